@@ -15,7 +15,7 @@ from gridctl.finops.inputs.spend import RUNS
 from gridctl.finops.record import Record
 from gridctl.finops.scenario import Scenario
 from gridctl.finops.spend import forecast, restart
-from gridctl.finops.spend.simulation import simulate
+from gridctl.finops.spend.forecast import simulate
 from gridctl.finops.spend.values import at_scores, completed
 
 

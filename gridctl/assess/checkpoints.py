@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from gridagent.wire import CHECKPOINT_TIERS, MEMORY_KEPT, PARTS, Copy, Item, Schedule, Vitals
 from gridagent.wire.preemption import StartAnswer
 from gridctl.errors import Refused
-from gridctl.model.fleet import join_names
+from gridctl.model.fleet import Node, join_names
 from gridctl.model.recovery.checkpoints import GOOD, Catalog, Checkpoint, Difference, Removal
 from gridctl.model.runbooks import CHECKPOINT_NOW
 
@@ -101,18 +101,23 @@ def by_series(checkpoints: Iterable[Checkpoint]) -> list[list[Checkpoint]]:
     return sorted(found.values(), key=lambda series: (series[-1].job, series[-1].t_unix_s))
 
 
-def _checkpoint(name: str, copies: list[Copy], marks: Marks) -> Checkpoint:
+def _without_superseded(copies: list[Copy]) -> list[Copy]:
+    """Sort the copies, and drop a revoked node's version of a shard if there is a trusted one."""
     trusted = {copy.shard.rank for copy in copies if not copy.revoked}
     digests = {copy.sha256 for copy in copies if not copy.revoked or copy.shard.rank not in trusted}
-    copies = sorted(
+    return sorted(
         (copy for copy in copies if copy.sha256 in digests),
         key=lambda copy: (copy.shard.rank, CHECKPOINT_TIERS.index(copy.tier), copy.holder),
     )
+
+
+def _checkpoint(name: str, copies: list[Copy], marks: Marks) -> Checkpoint:
+    copies = _without_superseded(copies)
     ranks = defaultdict(list)
     for copy in copies:
         ranks[copy.shard.rank].append(copy)
     shards, first = [group[0].shard for group in ranks.values()], copies[0].shard
-    sha256 = hashlib.sha256(" ".join(sorted(digests)).encode()).hexdigest()
+    sha256 = hashlib.sha256(" ".join(sorted({copy.sha256 for copy in copies})).encode()).hexdigest()
     state, why = _state(ranks, marks.tried.get(name, ("written", "")), seen=marks.seen.get(name) == sha256)
     if any(shard.order.escrow in marks.retired for shard in shards):
         state, why = "retired", "stale key: its escrow key was destroyed"
@@ -175,6 +180,18 @@ def _state(ranks: Mapping[int, list[Copy]], tried: tuple[str, str], *, seen: boo
 # ----------------------------------------------------------------------------------------- retention
 
 
+def _last_before(
+    among: list[Checkpoint], suspect: Checkpoint | None, suspicions: list[float]
+) -> list[Checkpoint]:
+    """Return the last checkpoints before a suspect one, and before the times when a fault was suspected."""
+    before = [c for c in among if suspect and (c.epoch, c.step) < (suspect.epoch, suspect.step)][-1:]
+    for t_unix_s in (*suspicions[:1], *suspicions[-_SUSPICIONS:]):
+        earlier = [c for c in among if c.t_unix_s < t_unix_s]
+        certainly = [c for c in earlier if c.t_unix_s + _LAG_STEPS * c.copies[0].shard.step_s < t_unix_s]
+        before += (certainly[-1:] or earlier[:1]) + earlier[-1:]
+    return before
+
+
 def _protected(series: Sequence[Checkpoint], marks: Marks) -> Iterator[tuple[str, str]]:
     """Yield (id, reason) of the checkpoints that retention must keep.
 
@@ -185,14 +202,7 @@ def _protected(series: Sequence[Checkpoint], marks: Marks) -> Iterator[tuple[str
     sane = [c for c in series if c.state != "rejected" and not _diverges(c)]
     good = [c for c in sane if c.state in GOOD and not c.abandoned]
     for among in (good, [c for c in sane if c.id in marks.seen]):
-        before = [c for c in among if suspect and (c.epoch, c.step) < (suspect.epoch, suspect.step)][-1:]
-        for t_unix_s in (*suspicions[:1], *suspicions[-_SUSPICIONS:]):
-            earlier = [c for c in among if c.t_unix_s < t_unix_s]
-            certainly_earlier = [
-                c for c in earlier if c.t_unix_s + _LAG_STEPS * c.copies[0].shard.step_s < t_unix_s
-            ]
-            before += (certainly_earlier[-1:] or earlier[:1]) + earlier[-1:]
-        yield from ((c.id, "last before a suspect step") for c in before)
+        yield from ((c.id, "last before a suspect step") for c in _last_before(among, suspect, suspicions))
     for among in (good, [c for c in series if c.state != "retired"]):
         yield from [(c.id, "newest verified") for c in among if c.id in marks.verified][-1:]
     yield from ((name, "being verified") for name in marks.reading.values())
@@ -354,3 +364,25 @@ def differences(old: Sequence[Sequence[Item]], new: Sequence[Sequence[Item]]) ->
             )
             change = "same" if before == after else "changed"
         yield Difference(name, (now or was)[0].category, change, sum(item.bytes for item in now or was))
+
+
+def slowest_writers(checkpoint: Checkpoint, nodes: Iterable[Node]) -> list[dict[str, Any]]:
+    """Return the slowest node of each class, with its time and its bytes.
+
+    A rank's time may be that of the checkpoint before: leaving out late reports would leave out the slow.
+    """
+    sizes = {copy.shard.rank: sum(copy.shard.bytes.values()) for copy in checkpoint.copies}
+    slowest: dict[tuple[str, int], dict[str, Any]] = {}
+    for node in nodes:
+        times_s = {
+            rank.rank: saving.write_s
+            for rank in (node.status.ranks if node.status else [])
+            if (saving := rank.protection.saving)
+            and saving.order.series == checkpoint.series
+            and saving.write_s
+        }
+        if node.status and (size_bytes := sum(sizes.get(rank, 0) for rank in times_s)):
+            own = {"node": node.name, "write_s": max(times_s.values()), "bytes": size_bytes}
+            kind = (node.status.gpu_model, node.status.gpus)
+            slowest[kind] = max(own, slowest.get(kind, own), key=lambda one: one["write_s"])
+    return list(slowest.values())

@@ -96,10 +96,8 @@ def redundancy(
     return FabricNode(node=node, addresses=addresses, state=state, why=why)
 
 
-def reach(source: str, target: str, paths: Sequence[FabricPath]) -> Reach:
-    """Judge the way between two nodes: by its own probes, or else by each end's probes with other nodes."""
-    if source == target:
-        return Reach()
+def _each_path(source: str, target: str, paths: Sequence[FabricPath]) -> tuple[list[str], list[float]]:
+    """Return the state of each path between two nodes, and the rates of those that are not down."""
     ends = [[path for path in paths if name in (path.node, path.peer)] for name in (source, target)]
     here, there = map(_links, ends)
     direct = [path for path in ends[1] if source in (path.node, path.peer)]
@@ -118,6 +116,14 @@ def reach(source: str, target: str, paths: Sequence[FabricPath]) -> Reach:
             out, into = (_rate(end, number) for end in ends)
             forward = _rate((path for path in direct if path.node == source), number)
             rates.append(forward or min(out or into, into))
+    return states, rates
+
+
+def reach(source: str, target: str, paths: Sequence[FabricPath]) -> Reach:
+    """Judge the way between two nodes: by its own probes, or else by each end's probes with other nodes."""
+    if source == target:
+        return Reach()
+    states, rates = _each_path(source, target, paths)
     if not states:
         return Reach()
     working, state = sum(one in ("up", "degraded") for one in states), min(states, key=STATES.index)

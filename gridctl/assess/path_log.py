@@ -1,4 +1,4 @@
-"""The newest probes of each pair of nodes, for as long as they can be believed."""
+"""The newest probes of each pair of nodes, until they are out of date."""
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence

@@ -1,4 +1,4 @@
-"""What detection holds against a node, in a form that outlives the controller."""
+"""A node's verdict, findings and holds, stored so that they survive a restart of the controller."""
 
 import msgspec
 

@@ -7,13 +7,14 @@ and a circuit breaker limits the evictions per hour.
 """
 
 from bisect import bisect
+from collections import deque
 from collections.abc import Iterable, Mapping
 from heapq import heappop, heappush
 
 import msgspec
 
+from gridagent.common.plural import plural
 from gridagent.wire import StreamRecord
-from gridctl.detect.fleet.breaker import Breaker
 from gridctl.detect.fleet.causes import Causes
 from gridctl.detect.fleet.correlation import SharedFateTracker
 from gridctl.detect.hardware.gpu import Cleared
@@ -22,7 +23,7 @@ from gridctl.detect.job.numerics import Numerics
 from gridctl.detect.job.stragglers import Steps
 from gridctl.detect.node import NodeWatch
 from gridctl.model.health.findings import Finding, Output, Suppressed, WatchedNode
-from gridctl.rules.tables import DetectPolicy
+from gridctl.rules.tables import BreakerLimits, DetectPolicy
 
 _OPERATOR = "operator"
 #: A node that has been silent for this share of another's silence may have fallen silent with it.
@@ -31,6 +32,7 @@ _QUIET_SHARE = 0.5
 _MISSING_GPU_CHECK_S = 60.0
 #: Kinds of records that are not about the node that sends them.
 _KINDS_ABOUT_OTHERS = ("probe", "progress")
+_KEPT_MAX = 4096
 
 
 class Watch:
@@ -311,3 +313,45 @@ class Watch:
                 names = ", ".join(sorted(name for _, name in also[: min(count, 8)]))
                 return f"{names} share a rack, domain or cooling zone and are all silent"
         return ""
+
+
+class Breaker:
+    """Limits the rate of new evictions: in the fleet (absolute and relative), each rack and NVLink domain.
+
+    A held-back eviction is retried with every later record of the node. While more nodes wait than the fleet
+    limit allows in total, none is evicted: that many at once have a common cause, and an operator decides.
+    """
+
+    def __init__(self, limits: BreakerLimits) -> None:
+        self.limits = limits
+        self._evictions: deque[tuple[float, WatchedNode]] = deque(maxlen=_KEPT_MAX)
+        self._waiting: set[str] = set()
+
+    def forget(self, node: str) -> None:
+        """Remove a node from the waiting set: it was released, or is healthy again."""
+        self._waiting.discard(node)
+
+    def check_eviction(self, t_unix_s: float, facts: WatchedNode, nodes: int) -> tuple[str, str] | None:
+        """Return the rule and the reason to hold back an eviction, or count it and return None."""
+        limits = self.limits
+        recent_nodes = {n.name for at, n in self._evictions if abs(t_unix_s - at) <= limits.fleet_window_s}
+        cap = max(limits.fleet_nodes, int(limits.fleet_share * nodes))
+        others = len(self._waiting - {facts.name})
+        if facts.name not in recent_nodes and (len(recent_nodes) >= cap or others >= cap):
+            self._waiting.add(facts.name)
+            within = f"{plural(len(recent_nodes), 'eviction')} within {limits.fleet_window_s:.0f} s"
+            why = f"{within} and {plural(others, 'node')} waiting (limit {cap})"
+            return "cap.fleet", why
+        for what in ("nvlink_domain", "rack"):
+            group = getattr(facts, what)
+            near = {
+                n.name
+                for at, n in self._evictions
+                if getattr(n, what) == group and abs(t_unix_s - at) <= limits.group_window_s
+            } - {facts.name}
+            if group and len(near) >= limits.group_nodes:
+                self._waiting.add(facts.name)
+                return f"cap.{what}", f"recently evicted from {what} {group}: {', '.join(sorted(near))}"
+        self._waiting.discard(facts.name)
+        self._evictions.append((t_unix_s, facts))
+        return None

@@ -123,18 +123,23 @@ def read(inputs: Sequence[InputText]) -> tuple[list[Error], int]:
     return sorted(found, key=lambda error: error.t_s), lines
 
 
+def _text_and_xid(row: Row) -> tuple[str, float | None]:
+    """Return a record's own error fields; else its log line, if that shows an error."""
+    text, xid = row.text(*_ERROR_FIELDS), row.number("xid")
+    placed = row.get(*_DOMAIN_FIELDS, *_RACK_FIELDS) is not None
+    if text or not (line := row.text("line") or (row.text(*_PLACED_FIELDS) if placed else "")):
+        return text, xid
+    if events := [event for event in KernelParser().feed(line) if isinstance(event, Xid)]:
+        return line, events[0].xid
+    bad = row.text("level", "severity").lower() in ("error", "critical", "fatal", "err")
+    return line if bad or (placed and _BAD.search(line)) else "", None
+
+
 def _error(row: Row) -> Error | None:
     host, t_s = row.text("host"), row.time_s()
     if not host or t_s is None:
         return None
-    text, xid = row.text(*_ERROR_FIELDS), row.number("xid")
-    placed = row.get(*_DOMAIN_FIELDS, *_RACK_FIELDS) is not None
-    if not text and (line := row.text("line") or (row.text(*_PLACED_FIELDS) if placed else "")):
-        events = [event for event in KernelParser().feed(line) if isinstance(event, Xid)]
-        bad = row.text("level", "severity").lower() in ("error", "critical", "fatal", "err")
-        if not events and not bad and not (placed and _BAD.search(line)):
-            return None
-        text, xid = line, events[0].xid if events else None
+    text, xid = _text_and_xid(row)
     if not text and xid is None:
         return None
     if xid is None and (match := _XID.match(text)):

@@ -24,7 +24,6 @@ from gridctl.diagnose.gpu.gauges import GPUS_MAX, Gpu, Gpus
 from gridctl.diagnose.gpu.output import Verdict
 from gridctl.diagnose.gpu.outputs import Outputs
 from gridctl.diagnose.gpu.past_faults import Past, past_of
-from gridctl.diagnose.gpu.pretty_json import PrettyJson
 from gridctl.diagnose.gpu.query import QueryXml
 from gridctl.diagnose.gpu.smi import Sample, record_sample
 from gridctl.diagnose.gpu.tables import Columns
@@ -74,6 +73,8 @@ _KERNEL_SOURCES = ("kmsg", "kernel", "dmesg", "journal", "syslog", "")
 #: Record kinds that report lost records.
 _GAPS = ("gap", "cursorlost", "recordslost", "overrun")
 _LINE_KEYS = ("line", "MESSAGE", "message", "msg", "log")
+_HELD_CHARS_MAX = 8 << 20
+_LINE_COST_CHARS = 160
 
 
 def devices(
@@ -419,3 +420,37 @@ def _time_s(record: Mapping[str, object]) -> float | None:
     if isinstance(micros, str) and micros.isdecimal() and len(micros) < 20:
         return int(micros) / 1e6
     return sample.t_s if sample else None
+
+
+class PrettyJson:
+    """Collects each host's JSON document among other output. One begins with a bracket on its own line."""
+
+    def __init__(self) -> None:
+        self._lines: dict[str, list[Line]] = {}
+        self._depth: dict[str, int] = {}
+        self._held_chars = 0
+
+    @property
+    def open(self) -> bool:
+        """Whether any next line may belong to a document."""
+        return bool(self._lines)
+
+    def feed(self, line: Line) -> list[Line] | None:
+        """Return a document's lines at its last, [] before that, and None for a line of something else."""
+        host, text = line.host, line.strip()
+        if host not in self._lines and line not in ("{", "["):
+            return None
+        stray = not line.startswith((" ", "\t", '"', "}", "]", "{")) and line not in ("[", "")
+        if stray or self._held_chars > _HELD_CHARS_MAX:
+            self._release(host)
+            return None
+        self._lines.setdefault(host, []).append(line)
+        self._held_chars += len(line) + _LINE_COST_CHARS
+        self._depth[host] = self._depth.get(host, 0) + text.endswith(("{", "[")) - text.startswith(("}", "]"))
+        return [] if self._depth[host] > 0 else self._release(host)
+
+    def _release(self, host: str) -> list[Line]:
+        lines = self._lines.pop(host, [])
+        self._depth.pop(host, None)
+        self._held_chars -= sum(len(line) + _LINE_COST_CHARS for line in lines)
+        return lines

@@ -108,27 +108,30 @@ def unread_inputs(inputs: Sequence[Sifted], found: Sequence[Diagnosis]) -> Itera
             yield diagnosis_for_rule("reading.joined", doubts, events=events, raw_lines=len(doubts))
 
 
-def _unread_lines(input_text: Sifted, found: Sequence[Diagnosis]) -> Iterator[Diagnosis]:
-    source = input_text.source
+def _examples(input_text: Sifted) -> tuple[list[Line], list[Line]]:
+    """Return a line of each form that has content, and those of them that no reader understood."""
     examples = [line for line in input_text.examples if not _EMPTY.fullmatch(line) and not PROMPT.match(line)]
     examples = [line for line in examples if not _COMMAND.fullmatch(line)] or examples
-    left = [line for line in examples if form_of(line) not in source.forms]
-    if source.all_understood:  # a document; other text may have been pasted around JSON
+    left = [line for line in examples if form_of(line) not in input_text.source.forms]
+    if input_text.source.all_understood:  # a document; other text may have been pasted around JSON
         left = [line for line in left if not _IN_JSON.match(line)] if looks_like_json(input_text) else []
+    return examples, left
+
+
+def _unread_lines(input_text: Sifted, found: Sequence[Diagnosis]) -> Iterator[Diagnosis]:
+    source = input_text.source
+    examples, left = _examples(input_text)
     logged = left if system.is_bare_log(examples) else [line for line in left if system.is_log_line(line)]
     other = sorted(set(left).difference(logged), key=lambda line: line.number)
-    faults = list(filter(system.sounds_like_fault, logged))
+    faults = list(filter(system.sounds_like_fault, logged)) or _passed_over(input_text, left, found)
     harmless = all(one.severity == "info" or one.action in _PASSIVE for one in found)
-    all_clear = _is_all_clear(found)
-    if found and all(one.action == "none" for one in found) and not faults:
-        faults = _passed_over(input_text, left, stopped=any(one.why.rule.startswith("job.") for one in found))
     if harmless and not faults and not source.unchecked_from:
         yield from _not_routine(input_text, examples, logged, found)
     if other and any(map(program.is_log_line, examples)):
         faults += filter(program.sounds_like_fault, other)
         if not faults and len(other) == len(examples):
             yield _diagnosis("reading.quiet-log", input_text, other)
-        elif not faults and all_clear and (text := list(filterfalse(program.is_routine, other))):
+        elif not faults and _is_all_clear(found) and (text := list(filterfalse(program.is_routine, other))):
             yield _diagnosis("reading.part", input_text, text)
     elif len(other) == len(examples) and not source.all_understood:
         yield _diagnosis("nothing-understood", input_text, other)
@@ -142,17 +145,15 @@ def _is_all_clear(found: Sequence[Diagnosis]) -> bool:
     return all(one.action in _PASSIVE for one in found)
 
 
-def _passed_over(input_text: Sifted, left: Sequence[Line], *, stopped: bool) -> list[Line]:
+def _passed_over(input_text: Sifted, left: Sequence[Line], found: Sequence[Diagnosis]) -> list[Line]:
     """Return the errors of other programs that passed for a comment, or for free text in a tool's output."""
-    if looks_like_json(input_text):
+    if {one.action for one in found} != {"none"} or looks_like_json(input_text):
         return []
     read = set(input_text.examples).difference(left)
     # Only the stop of a job excuses its reports about peers.
-    peers = (
-        set()
-        if stopped
-        else {line for line in read if "NCCL WARN" in line and any(map(line.__contains__, PEER_WORDS))}
-    )
+    stopped = any(one.why.rule.startswith("job.") for one in found)
+    warned = (line for line in read if "NCCL WARN" in line and not stopped)
+    peers = {line for line in warned if any(map(line.__contains__, PEER_WORDS))}
     return [line for line in read if line in peers or _FAILED_COMMENT.match(line) or _is_foreign(line)]
 
 

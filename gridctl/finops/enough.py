@@ -1,4 +1,4 @@
-"""The one rule for thin data: no rate or share is stated from less than these amounts."""
+"""The least data from which a rate or share is stated."""
 
 TOO_LITTLE = "too little data"
 EVENTS_MIN = 5

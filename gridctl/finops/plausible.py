@@ -1,4 +1,4 @@
-"""The prices that a market has. One outside them was probably written in another unit, or cut at a comma."""
+"""Plausible ranges of prices. One outside was probably written in another unit, or cut at a comma."""
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress

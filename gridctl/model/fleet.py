@@ -394,6 +394,20 @@ def _rank(node: Node, rank: RankStatus) -> Rank:
     )
 
 
+def _synchronous_state(ranks: list[Rank], *, whole: bool) -> str:
+    """Return the state of a job without quorum steps. `whole`: every rank is reported or was dropped."""
+    states = {rank.state for rank in ranks}
+    resuming = [rank.protection.resuming and rank.state == "training" for rank in ranks]
+    if not whole:
+        return "incomplete"
+    if any(resuming):
+        return "resuming" if all(resuming) else "incomplete"
+    if states <= {"training", "finished"}:
+        return "finished" if states == {"finished"} else "training"
+    is_stalled = "standing" in states and states <= {"standing", "unknown", *GIVEN_UP}
+    return "standing" if is_stalled else "incomplete"
+
+
 def _job(name: str, world_size: int, reported: list[Rank]) -> Job:
     newest = max(reported, key=lambda rank: _claim(rank, rank))
     held: dict[int, Rank] = {}
@@ -403,22 +417,11 @@ def _job(name: str, world_size: int, reported: list[Rank]) -> Job:
     absent = newest.protection.absent
     ranks = [held[rank] for rank in sorted(held) if rank not in absent]
     ranks = [rank for rank in ranks if rank.rank < world_size or rank.state in ACTIVE_STATES] or ranks
-    whole = len(ranks) + len(absent) == world_size
-    states = {rank.state for rank in ranks}
-    quorum = None
     if newest.protection.quorum and (voices := _voices(ranks)):
         quorum = quorum_of(voices)
         state = job_state(quorum, voices)
-    elif any(resuming := [rank.protection.resuming and rank.state == "training" for rank in ranks]):
-        state = "resuming" if whole and all(resuming) else "incomplete"
-    elif whole and states == {"finished"}:
-        state = "finished"
-    elif whole and states <= {"training", "finished"}:
-        state = "training"
-    elif whole and "standing" in states and states <= {"standing", "unknown", *GIVEN_UP}:
-        state = "standing"
     else:
-        state = "incomplete"
+        quorum, state = None, _synchronous_state(ranks, whole=len(ranks) + len(absent) == world_size)
     return Job(
         name=name,
         world_size=world_size,

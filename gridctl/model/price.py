@@ -1,4 +1,4 @@
-"""The price of a GPU-hour where none is set, and the words that say so."""
+"""The price of a GPU-hour that is assumed if none is set, and its label in output."""
 
 from gridctl.model.display.units import money
 

@@ -108,14 +108,9 @@ def _stall(scene: Scene, name: str, observed: JobObservation) -> Stall | None:
     trouble = troubles.find(observed, scene.policy.hangs)
     is_stalled = observed.is_stalled and not troubles.is_ending(observed)
     own = [i for i in scene.incidents if i.job == name and i.kind in _OF_STALLS]
-    stepped_unix_s = max(
-        (r.t_step_unix_s - observed.nodes[r.node].skew_s for r in observed.ranks), default=0.0
-    )
-    if hung := [
-        i for i in own if i.kind == _HANG and 0 < stepped_unix_s < i.opened_unix_s and not is_stalled
-    ]:
-        text = "no rank finishes a step, although its GPUs are busy"
-        trouble = trouble or Trouble(kind="hang", text=text, since_unix_s=hung[0].opened_unix_s)
+    stepped_unix_s = observed.stepped_unix_s
+    if not (trouble or is_stalled):
+        trouble = _busy_hang(own, stepped_unix_s)
     if not (trouble or is_stalled) or troubles.is_cancelled(observed):
         return None
     node = trouble.node if trouble else ""
@@ -145,6 +140,13 @@ def _stopped_pid(observed: JobObservation, number: int) -> int:
 def _to_continue(node: str, pid: int) -> str:
     which = "" if pid else "; `ps -eo pid,stat,args` shows it in state T"
     return f"`kill -CONT {pid or 'PID'}` on {node} also resumes the stopped process{which}"
+
+
+def _busy_hang(incidents: list[Incident], stepped_unix_s: float) -> Trouble | None:
+    """Return the hang that the watchdog has found, unless a step was finished since."""
+    opened = next((i for i in incidents if i.kind == _HANG and 0 < stepped_unix_s < i.opened_unix_s), None)
+    text = "no rank finishes a step, although its GPUs are busy"
+    return Trouble(kind="hang", text=text, since_unix_s=opened.opened_unix_s) if opened else None
 
 
 def _exit_of(observed: JobObservation, stepped_unix_s: float) -> tuple[float, bool]:

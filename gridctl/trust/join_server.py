@@ -166,7 +166,7 @@ class _Listener:
 
 
 class _Endpoint:
-    """The handlers."""
+    """The HTTP handlers of joins and renewals."""
 
     def __init__(self, authority: Authority, audit: Audit, review: Review | None) -> None:
         self._review = review

@@ -11,7 +11,7 @@ from gridagent.tpm.endorsement import split_certificates
 from gridctl.trust.tpm.certificate import load
 from gridctl.trust.tpm.endorsement import certified_key
 from gridctl.trust.tpm.structures import AttestationKey, NotAttested, parse_quote, signer_name
-from gridctl.trust.tpm.versions import at_least
+from gridctl.trust.tpm.verifier import at_least
 from support.fuzzing import fuzz, mutations
 from support.services.swtpm import Maker
 

@@ -6,8 +6,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from gridagent.wire import Holdings
-from gridctl.assess.checkpoints import assemble
-from gridctl.assess.write_times import slowest_writers
+from gridctl.assess.checkpoints import assemble, slowest_writers
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import Refused
 from gridctl.model.fleet import Node

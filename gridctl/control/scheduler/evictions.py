@@ -8,8 +8,8 @@ from gridctl.control.scheduler.changes import apply
 from gridctl.errors import Refused
 from gridctl.model.cluster.kubernetes import KubePod
 from gridctl.model.plans import Gate
+from gridctl.ports.kubernetes.budgets import evict
 from gridctl.ports.kubernetes.client import Kube
-from gridctl.ports.kubernetes.evictions import evict
 from gridctl.ports.kubernetes.lists import list_all
 from gridctl.ports.kubernetes.shapes import pod_of
 from gridctl.runbook.kubernetes_nodes import is_workload, why_pod_in_use, why_pod_needed

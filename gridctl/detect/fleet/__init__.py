@@ -1,1 +1,1 @@
-"""Findings that several nodes share, and the circuit breaker."""
+"""Findings that several nodes share."""

@@ -5,6 +5,8 @@ the rank's node does not respond, so that its process may still be alive.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from itertools import groupby
+from operator import attrgetter
 
 import msgspec
 
@@ -133,17 +135,14 @@ class StalledJobs:
         if before is not None:
             self._deaths[job.name] = before
         self._waiting += [reported[rank.session] for rank in dead]
-        self._waiting += [
-            _silence_finding(job, rank, now_unix_s)
-            if _has_died(reported[rank.session])
-            else reported[rank.session]
-            for rank in silent
-        ]
+        for rank in silent:
+            told = reported[rank.session]
+            self._waiting.append(_silence_finding(job, rank, now_unix_s) if _has_died(told) else told)
         yield from found.values()
-        fresh += newly_silent * covered
         if not again:
-            for node in sorted({rank.node for rank in fresh}):
-                yield _swap_decision(job, [rank for rank in fresh if rank.node == node], now_unix_s)
+            lost = sorted(fresh + newly_silent * covered, key=attrgetter("node"))
+            for _, on_node in groupby(lost, attrgetter("node")):
+                yield _swap_decision(job, list(on_node), now_unix_s)
 
     def _death_in_current_run(self, job: Job) -> Death | None:
         """Return the last death in the job's current run, and record the job's outcome."""

@@ -45,6 +45,11 @@ class JobObservation(msgspec.Struct, frozen=True, kw_only=True):
         return [rank for rank in (self.job.ranks if self.job else ()) if not rank.protection.sessionless]
 
     @property
+    def stepped_unix_s(self) -> float:
+        """When a rank last finished a step, on the controller's clock; 0 without ranks."""
+        return max((rank.t_step_unix_s - self.nodes[rank.node].skew_s for rank in self.ranks), default=0.0)
+
+    @property
     def holders(self) -> dict[int, Runner]:
         """The runners of the ranks, but for those whose rank lives on elsewhere or was dropped."""
         if self.launch is None:
@@ -156,9 +161,7 @@ def _lost(observed: JobObservation) -> Iterator[Trouble]:
             *(observed.job.absent if observed.job else ()),
         }
         silent |= missed.keys() if len(known) < observed.launch.world_size else set()
-    stepped_unix_s = max(
-        (r.t_step_unix_s - observed.nodes[r.node].skew_s for r in observed.ranks), default=0.0
-    )
+    stepped_unix_s = observed.stepped_unix_s
     for name in sorted(silent & observed.nodes.keys()):
         node = observed.nodes[name]
         since_unix_s = missed.get(name) or node.seen_unix_s
@@ -273,33 +276,39 @@ def _consequences(observed: JobObservation) -> Iterator[Trouble]:
             since_unix_s = runner.local(runner.of.changed_unix_s)
             yield Trouble(kind="interrupted", text="a restart did not finish", since_unix_s=since_unix_s)
     if observed.ranks and all(rank.state == "standing" for rank in observed.ranks):
-        since_unix_s = max(rank.t_step_unix_s - observed.nodes[rank.node].skew_s for rank in observed.ranks)
+        since_unix_s = observed.stepped_unix_s
         if observed.now_unix_s - since_unix_s > SETTLE_S:
             yield Trouble(
                 kind="connection", text="the ranks have lost a connection", since_unix_s=since_unix_s
             )
 
 
+def _can_judge(runners: Collection[Runner]) -> bool:
+    """Return whether silence means anything: each rank has made progress before, and is free to make more."""
+    seen = [runner.of.activity for runner in runners]
+    return (
+        all(runner.answers and not runner.of.suspended for runner in runners)
+        and all(activity.progress_unix_s and not activity.traced for activity in seen)
+        and any(not activity.stopped_unix_s for activity in seen)
+    )
+
+
+def _idle_limit_s(runners: Collection[Runner], hangs: Hangs) -> float:
+    paused_s = _PAUSE_FACTOR * min(runner.of.activity.longest_quiet_s for runner in runners)
+    return max(max(runner.of.hang_s for runner in runners) or hangs.idle_s, paused_s)
+
+
 def _hung(observed: JobObservation, hangs: Hangs) -> Iterator[Trouble]:
     """Any sign of life of any rank keeps the job alive: one evaluates or saves while the others wait."""
     runners = {rank: r for rank, r in observed.holders.items() if r.of.state == "running"}
-    seen = [runner.of.activity for runner in runners.values()]
-    if (
-        not runners
-        or (observed.job and observed.job.state == "resuming")  # it waits for gridctl, and gives up by itself
-        or any(a.traced or not a.progress_unix_s for a in seen)
-        or all(a.stopped_unix_s for a in seen)
-    ):
+    # A job that resumes waits for gridctl, and gives up by itself.
+    if (observed.job and observed.job.state == "resuming") or not _can_judge(runners.values()):
         return
-    if any(not runner.answers or runner.of.suspended for runner in runners.values()):
-        return
-    steps = (rank.t_step_unix_s - observed.nodes[rank.node].skew_s for rank in observed.ranks)
     marks = (r.local(max(r.of.activity.progress_unix_s, r.of.started_unix_s)) for r in runners.values())
-    since_unix_s = max([*steps, *marks])
+    since_unix_s = max(observed.stepped_unix_s, *marks)
     # By the oldest report, so that a controller that lags does not take that for the job's silence.
     quiet_s = min(runner.node.seen_unix_s for runner in runners.values()) - since_unix_s
-    paused_s = _PAUSE_FACTOR * min(activity.longest_quiet_s for activity in seen)
-    idle_s = max(max(runner.of.hang_s for runner in runners.values()) or hangs.idle_s, paused_s)
+    idle_s = _idle_limit_s(runners.values(), hangs)
     if quiet_s <= idle_s:
         return
     # A rank that waits for NCCL keeps a CPU and its GPU busy.
@@ -309,8 +318,12 @@ def _hung(observed: JobObservation, hangs: Hangs) -> Iterator[Trouble]:
     busy = [
         r for r in awake if observed.gpu_state(r) or _age_s(observed, r, r.of.activity.busy_unix_s) < idle_s
     ]
-    if busy and quiet_s <= max(hangs.busy_s, idle_s):
-        return
+    if not busy or quiet_s > hangs.busy_s:
+        yield _hang(runners, busy, since_unix_s, quiet_s)
+
+
+def _hang(runners: Mapping[int, Runner], busy: list[Runner], since_unix_s: float, quiet_s: float) -> Trouble:
+    """Describe a hang, and blame a rank if it alone is behind in the collectives."""
     counts = {rank: runner.of.activity.collectives for rank, runner in runners.items()}
     behind = [rank for rank, count in counts.items() if 0 <= count < max(counts.values())]
     text = f"no rank has printed, written or finished a collective for {quiet_s:.0f} s"
@@ -319,11 +332,7 @@ def _hung(observed: JobObservation, hangs: Hangs) -> Iterator[Trouble]:
     )
     if behind:
         text += f"; the others wait for rank {join_names(map(str, behind))}"
-    blamed = runners[behind[0]] if len(behind) == 1 else None
-    yield Trouble(
-        kind="hang",
-        text=text,
-        since_unix_s=since_unix_s,
-        node=blamed.node.name if blamed else "",
-        rank=blamed.of.rank if blamed else -1,
-    )
+    hang = Trouble(kind="hang", text=text, since_unix_s=since_unix_s)
+    if len(behind) != 1:
+        return hang
+    return replace(hang, node=runners[behind[0]].node.name, rank=runners[behind[0]].of.rank)

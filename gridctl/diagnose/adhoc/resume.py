@@ -99,8 +99,23 @@ def _row(pairs: _Pairs, row: Row, waiting: _Open) -> None:
     phases = (words_of(row.text(name)) for name in _PHASES)
     phase_words: tuple[str, ...] = next((words for words in phases if side_of(words)), ())
     phase = side_of(phase_words)
+    sides, around = _sides(pairs, row, phase)
+    rank = row.text("rank", "replica")
+    step = "" if around or _AROUND.intersection(phase_words) else row.text("step")
+    understood(*(row.input for values in sides.values() if len(values) == 2 or phase))
+    for stem, values in sides.items():
+        if len(values) == 1 and phase:
+            values = _other_side(waiting, (rank, step if stem.endswith(_CURVES) else "", stem), values)
+        if len(values) == 2:
+            _compare(pairs, rank, step, stem, values)
+        elif values and (len(pairs.alone) < _KEEP or stem in pairs.alone):
+            pairs.alone[stem] = "saved" if "loaded" in values else "loaded"
+
+
+def _sides(pairs: _Pairs, row: Row, phase: str) -> tuple[dict[str, dict[str, object]], bool]:
+    """Return a record's values by name and side, and whether its fields name two points in time."""
     sides: dict[str, dict[str, object]] = {}
-    around = bool(_AROUND.intersection(phase_words))
+    around = False
     for path, value in leaves(row.record):
         words = words_of(path[0]) if len(path) == 1 else [word for name in path for word in words_of(name)]
         side = side_of(words)
@@ -109,36 +124,33 @@ def _row(pairs: _Pairs, row: Row, waiting: _Open) -> None:
             if value is None and len(pairs.unset) < _KEEP:
                 pairs.unset.append(str(path[-1]))
             continue
-        around = around or bool(side and _AROUND.intersection(words))
-        kept = [word for word in words if word not in SAVED and word not in LOADED]
-        by_rank = side and kept and kept[-1].isdecimal()  # {"saved": {"0": ..., "1": ...}, "loaded": ...}
-        stem = " ".join(kept[:-1] or ["value digest"]) + f" #{kept[-1]}" if by_rank else " ".join(kept)
+        around |= bool(side and _AROUND.intersection(words))
+        stem = _stem(words, side)
         side = side or (phase if DIGESTS.intersection(words) or stem.endswith(_CURVES) else "")
         if side and stem:
             sides.setdefault(stem, {}).setdefault(side, value)
-    rank, step = row.text("rank", "replica"), row.text("step")
-    understood(*(row.input for values in sides.values() if len(values) == 2 or phase))
-    for stem, values in sides.items():
-        curve = stem.endswith(_CURVES)
-        if len(values) == 1 and phase:
-            values = _other_side(waiting, (rank, step if curve and not around else "", stem), values)
-        if len(values) == 1:
-            if len(pairs.alone) < _KEEP or stem in pairs.alone:
-                pairs.alone[stem] = "saved" if "loaded" in values else "loaded"
-        elif len(values) == 2 and curve:
-            _curve(pairs, "" if around else step, stem, values)
-        elif len(values) == 2:
-            stem, _, of_rank = stem.partition(" #")
-            for number_of, (saved, loaded) in enumerate(_value_pairs(values)):
-                _pair(pairs, of_rank or rank or str(number_of or ""), stem, saved, loaded)
+    return sides, around
 
 
-def _value_pairs(values: Mapping[str, object]) -> list[tuple[object, object]]:
-    """Return the (saved, loaded) pairs: one, or one per rank if both sides are lists."""
+def _stem(words: Sequence[str], side: str) -> str:
+    """Return a field's name without its side."""
+    kept = [word for word in words if word not in SAVED and word not in LOADED]
+    by_rank = side and kept and kept[-1].isdecimal()  # {"saved": {"0": ..., "1": ...}, "loaded": ...}
+    return " ".join(kept[:-1] or ["value digest"]) + f" #{kept[-1]}" if by_rank else " ".join(kept)
+
+
+def _compare(pairs: _Pairs, rank: str, step: str, stem: str, values: Mapping[str, object]) -> None:
+    """Compare the two sides of a value; rank by rank if both are lists."""
+    if stem.endswith(_CURVES):
+        _curve(pairs, step, stem, values)
+        return
+    stem, _, of_rank = stem.partition(" #")
     saved, loaded = values["saved"], values["loaded"]
     if isinstance(saved, list) and isinstance(loaded, list) and len(saved) == len(loaded):
-        return list(zip(saved, loaded, strict=True))
-    return [(saved, loaded)]
+        for at, both in enumerate(zip(saved, loaded, strict=True)):
+            _pair(pairs, of_rank or rank or str(at or ""), stem, *both)
+    else:
+        _pair(pairs, of_rank or rank, stem, saved, loaded)
 
 
 def _other_side(waiting: _Open, key: tuple[str, str, str], values: dict[str, object]) -> dict[str, object]:

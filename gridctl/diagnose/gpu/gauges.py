@@ -53,20 +53,8 @@ class Gpu:
         if "link:0" in sample.values and resets > self._taken.get("link:all", (None, resets))[1]:
             self.last.pop("link:all", None)
         for metric, value in sample.values.items():
-            if metric not in self.last and len(self.last) >= _METRICS_MAX and ":" in metric:
-                continue
-            if metric == "xid":
-                self._gauge(sample.t_s, value)
-            t_s, resets_then = self._taken.get(metric, (None, -1))
-            later = resets > resets_then or (t_s is not None and (sample.t_s or 0.0) > t_s)
-            if not later and metric != "xid" and self._is_better(metric, value):
-                continue
-            why = unreadable(value) or ("garbled" if is_garbled(metric, value) else None)
-            if why is None or (metric in _TEXT_METRICS and why not in ("lost", "requires_reset")):
-                self.unreadable.pop(metric, None)
-            else:
-                self.unreadable[metric] = why
-            self.last[metric], self._taken[metric] = value, (sample.t_s, resets)
+            if metric in self.last or len(self.last) < _METRICS_MAX or ":" not in metric:
+                self._keep(metric, value, sample.t_s, resets)
         corrected = next((m for m in ("ecc_sbe_total", "ecc_sbe_lifetime") if m in self.last), "")
         if corrected in sample.values and sample.t_s is not None:
             level, rate = self._rate.feed(sample.t_s, self.number(corrected), self.number("util_pct"))
@@ -76,6 +64,20 @@ class Gpu:
             self._link(later=sample.t_s is not None or resets > self._narrow_resets)
             self._narrow_resets = resets
         self._clocks(sample)
+
+    def _keep(self, metric: str, value: object, t_s: float | None, resets: int) -> None:
+        then_s, resets_then = self._taken.get(metric, (None, -1))
+        later = resets > resets_then or (then_s is not None and (t_s or 0.0) > then_s)
+        if metric == "xid":
+            self._gauge(t_s, value)
+        elif not later and self._is_better(metric, value):
+            return
+        why = unreadable(value) or ("garbled" if is_garbled(metric, value) else None)
+        if why is None or (metric in _TEXT_METRICS and why not in ("lost", "requires_reset")):
+            self.unreadable.pop(metric, None)
+        else:
+            self.unreadable[metric] = why
+        self.last[metric], self._taken[metric] = value, (t_s, resets)
 
     def _is_better(self, metric: str, value: object) -> bool:
         if metric in ("temp_c", "memory_temp_c", "hotspot_temp_c") and not is_fault(metric, value):

@@ -21,6 +21,8 @@ _BOARD = re.compile(r"SXM|\bH(?:800|20)\b(?! PCI| NVL)")
 _EXPORT = re.compile(r"\b[AH]800")
 _CARD = re.compile(r"PCI|NVL|RTX|Quadro|TITAN|A[34]0\b", re.IGNORECASE)
 _COUNTERS = ("recoveries", "failed", "errors", "retries", "ber")
+#: A rule, its GPU, the text after the GPU's name, and more fields of the event.
+_Hit = tuple[str, Gpu, str, dict[str, object]]
 
 
 def findings(gpus: Sequence[Gpu]) -> Iterator[Diagnosis]:
@@ -55,34 +57,41 @@ def _links(gpu: Gpu) -> dict[str, object]:
     return listed if listed and links.get("all") != "down" else links
 
 
-def _states(gpus: list[Gpu]) -> Iterator[tuple[str, Gpu, str, dict[str, object]]]:
+def _states(gpus: list[Gpu]) -> Iterator[_Hit]:
     most_up = max(map(links_up, gpus))
     fastest = max(amount(state) or 0.0 for gpu in gpus for state in _links(gpu).values())
     for gpu in gpus:
-        states = list(_links(gpu).values())
-        up, down = links_up(gpu), states.count("down")
-        wired = "switched" in gpu.last or _WIRED.search(gpu.product) is not None
-        board = wired or _BOARD.search(gpu.product) is not None
-        # The only GPU of a virtual machine has no links. One with a higher index is from a longer list.
-        several = len(gpus) > 1 or bool(gpu.index)
-        expected = (board and several) or (most_up and not _CARD.search(gpu.product))
-        # Without peers in the paste, nothing shows that the board leaves these links unused.
-        alone = len(gpus) == 1 and board and not _EXPORT.search(gpu.product)
-        if not up and down and expected:
-            yield "fabric.links_all_down", gpu, ": no link is up", {"links_down": max(down, most_up)}
-        elif up and down and (wired or alone or up < most_up):
-            yield "fabric.links_down", gpu, f": {plural(down, 'link')} down", {"links_down": down}
-        elif down and not gpu.product and (not up or len(gpus) == 1):
-            yield "fabric.links_unjudged", gpu, ": a link is not up", {}
-        elif not up and not gpu.name.startswith("?") and not most_up and not gpu.checked:
-            yield "fabric.no_links", gpu, ": no link is up", {}
+        if missing := _missing(gpu, len(gpus), most_up):
+            yield missing
         part = hardware().limit("fabric", "speed_part")
-        if slow := [speed for state in states if (speed := amount(state)) and speed < part * fastest]:
+        if slow := [
+            speed for state in _links(gpu).values() if (speed := amount(state)) and speed < part * fastest
+        ]:
             text = f": {plural(len(slow), 'link')} at {min(slow):g} GB/s, others at {fastest:g}"
             yield "fabric.links_slow", gpu, text, {"links_slow": len(slow)}
 
 
-def _errors(gpus: Sequence[Gpu]) -> Iterator[tuple[str, Gpu, str, dict[str, object]]]:
+def _missing(gpu: Gpu, gpus: int, most_up: int) -> _Hit | None:
+    """Judge the links that are not up. `most_up`: on any of the node's `gpus`."""
+    up, down = links_up(gpu), list(_links(gpu).values()).count("down")
+    wired = "switched" in gpu.last or _WIRED.search(gpu.product) is not None
+    board = wired or _BOARD.search(gpu.product) is not None
+    if up:
+        # Without peers in the paste, nothing shows that the board leaves these links unused.
+        alone = gpus == 1 and board and not _EXPORT.search(gpu.product)
+        if down and (wired or alone or up < most_up):
+            return "fabric.links_down", gpu, f": {plural(down, 'link')} down", {"links_down": down}
+    # The only GPU of a virtual machine has no links. One with a higher index is from a longer list.
+    elif down and ((board and (gpus > 1 or gpu.index)) or (most_up and not _CARD.search(gpu.product))):
+        return "fabric.links_all_down", gpu, ": no link is up", {"links_down": max(down, most_up)}
+    if down and not gpu.product and (not up or gpus == 1):
+        return "fabric.links_unjudged", gpu, ": a link is not up", {}
+    if not (most_up or gpu.name.startswith("?") or gpu.checked):
+        return "fabric.no_links", gpu, ": no link is up", {}
+    return None
+
+
+def _errors(gpus: Sequence[Gpu]) -> Iterator[_Hit]:
     for gpu in gpus:
         if gpu.flag("xgmi_errors"):
             yield "fabric.xgmi_errors", gpu, ": XGMI errors since the last reading", {}

@@ -2,7 +2,7 @@
 
 import re
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 
@@ -83,16 +83,17 @@ def all_clear(gpus: Sequence[Gpu]) -> Iterator[Diagnosis]:
         yield rule("smi.values", seen, count=len(events), events=events)
 
 
+def _about(name: str, said: Mapping[Gpu, object], **more: Callable[[Gpu], object]) -> Iterator[Diagnosis]:
+    """Yield one diagnosis with what is said about each GPU, if any. `more`: fields of their events."""
+    if said:
+        seen = [f"{gpu.label}: {text}" for gpu, text in said.items()]
+        events = [gpu.event | {key: value_of(gpu) for key, value_of in more.items()} for gpu in said]
+        yield rule(name, seen, pci=next(iter(said)).pci, count=len(said), events=events)
+
+
 def _each(name: str, gpus: Iterable[Gpu], text: Callable[[Gpu], object]) -> Iterator[Diagnosis]:
     """Yield one diagnosis for the GPUs about which `text` has something to say."""
-    if hit := {gpu: said for gpu in gpus if (said := text(gpu))}:
-        seen = [f"{gpu.label}: {said}" for gpu, said in hit.items()]
-        yield _gpu_diagnosis(name, list(hit), seen, [{} for _ in hit])
-
-
-def _gpu_diagnosis(name: str, gpus: list[Gpu], seen: list[str], more: list[dict[str, object]]) -> Diagnosis:
-    events = [gpu.event | extra for gpu, extra in zip(gpus, more, strict=True)]
-    return rule(name, seen, pci=gpus[0].pci, count=len(gpus), events=events)
+    return _about(name, {gpu: said for gpu in gpus if (said := text(gpu))})
 
 
 def _recovery(gpus: list[Gpu], policy: DetectPolicy) -> Iterator[Diagnosis]:
@@ -134,24 +135,17 @@ def _recovery_meaning(value: int, row: RecoveryRow | None) -> Meaning:
 
 def _memory(gpus: list[Gpu]) -> Iterator[Diagnosis]:
     for metric, name, text in _MEMORY_FLAGS:
-        if hit := [gpu for gpu in gpus if gpu.flag(metric)]:
-            yield _gpu_diagnosis(name, hit, [f"{gpu.label}: {text}" for gpu in hit], [{} for _ in hit])
-    if hit := [gpu for gpu in gpus if _retired(gpu) >= hardware().limit("memory", "retired_pages")]:
-        seen = [f"{gpu.label}: {_retired(gpu):g} retired pages" for gpu in hit]
-        yield _gpu_diagnosis(
-            "smi.retired_pages", hit, seen, [{"retired_pages": _retired(gpu)} for gpu in hit]
-        )
-    if hit := [gpu for gpu in gpus if gpu.flag("sram_threshold") or gpu.number("ecc_sram_ue_total")]:
-        yield _gpu_diagnosis("smi.sram", hit, [f"{gpu.label}: SRAM errors" for gpu in hit], [{} for _ in hit])
+        yield from _about(name, {gpu: text for gpu in gpus if gpu.flag(metric)})
+    limit = hardware().limit("memory", "retired_pages")
+    retired = {gpu: f"{_retired(gpu):g} retired pages" for gpu in gpus if _retired(gpu) >= limit}
+    yield from _about("smi.retired_pages", retired, retired_pages=_retired)
+    sram = (gpu for gpu in gpus if gpu.flag("sram_threshold") or gpu.number("ecc_sram_ue_total"))
+    yield from _about("smi.sram", dict.fromkeys(sram, "SRAM errors"))
     counted = [gpu for gpu in gpus if _uncorrected(gpu) and not gpu.recovery]
     for name, known in (("smi.uncorrected", False), ("smi.uncorrected_known", True)):
-        if hit := [gpu for gpu in counted if (gpu.recovery is not None) == known]:
-            counts = [_uncorrected(gpu) for gpu in hit]
-            seen = [
-                f"{gpu.label}: {count:g} uncorrected errors" for gpu, count in zip(hit, counts, strict=True)
-            ]
-            more: list[dict[str, object]] = [{"uncorrected": count} for count in counts]
-            yield _gpu_diagnosis(name, hit, seen, more)
+        hit = (gpu for gpu in counted if (gpu.recovery is not None) == known)
+        said = {gpu: f"{_uncorrected(gpu):g} uncorrected errors" for gpu in hit}
+        yield from _about(name, said, uncorrected=_uncorrected)
 
 
 def _retired(gpu: Gpu) -> float:
@@ -186,15 +180,14 @@ def _pcie(gpus: list[Gpu]) -> Iterator[Diagnosis]:
         widest[gpu.host, gpu.product] = max(
             widest.get((gpu.host, gpu.product), 0), gpu.number("pcie_width") or 0
         )
-    if hit := [gpu for gpu in gpus if gpu.narrow and not _built_so(gpu, widest[gpu.host, gpu.product])]:
-        seen: list[str] = []
-        more: list[dict[str, object]] = []
-        for gpu in hit:
-            gen, width = gpu.narrow or (None, None)
-            most = f"(max {gpu.gen_max or 0:g} x{gpu.number('pcie_width_max') or 0:g})"
-            seen.append(f"{gpu.label}: PCIe {gen or 0:g} x{width or 0:g} {most}")
-            more.append({"gen": gen, "width": width})
-        yield _gpu_diagnosis("smi.pcie_downgrade", hit, seen, more)
+    narrow = {
+        gpu: gpu.narrow for gpu in gpus if gpu.narrow and not _built_so(gpu, widest[gpu.host, gpu.product])
+    }
+    said = {}
+    for gpu, (gen, width) in narrow.items():
+        most = f"(max {gpu.gen_max or 0:g} x{gpu.number('pcie_width_max') or 0:g})"
+        said[gpu] = f"PCIe {gen or 0:g} x{width or 0:g} {most}"
+    yield from _about("smi.pcie_downgrade", said, gen=lambda g: narrow[g][0], width=lambda g: narrow[g][1])
 
 
 def _built_so(gpu: Gpu, widest: float) -> bool:
@@ -207,9 +200,8 @@ def _built_so(gpu: Gpu, widest: float) -> bool:
 
 def _rates(gpus: list[Gpu]) -> Iterator[Diagnosis]:
     for level, name in (("critical", "smi.ecc_rate"), ("watch", "smi.ecc_rate_watch")):
-        if hit := [gpu for gpu in gpus if gpu.level == level]:
-            seen = [f"{gpu.label}: {gpu.rate_per_s:.0f} corrected errors/s under load" for gpu in hit]
-            yield _gpu_diagnosis(name, hit, seen, [{"rate_per_s": round(gpu.rate_per_s)} for gpu in hit])
+        said = {g: f"{g.rate_per_s:.0f} corrected errors/s under load" for g in gpus if g.level == level}
+        yield from _about(name, said, rate_per_s=lambda gpu: round(gpu.rate_per_s))
     many = hardware().limit("memory", "gpu_corrected_many")
     counted = (gpu for gpu in gpus if not gpu.timed and (gpu.number("ecc_sbe_total") or 0) >= many)
     yield from _each("smi.ecc_many", counted, lambda gpu: f"{gpu.last['ecc_sbe_total']} corrected errors")
@@ -222,12 +214,9 @@ def _clocks(gpus: list[Gpu]) -> Iterator[Diagnosis]:
         always = Counter(gpu.host for gpu in once if not gpu.cleared & reason)
         signs = {gpu: _second_sign(gpu, reason, always[gpu.host]) for gpu in once}
         lasting = [gpu for gpu in once if gpu.most_polls[reason] >= polls or signs[gpu]]
-        if hit := lasting or once:
-            seen = [
-                f"{gpu.label}: {plural(gpu.most_polls[reason], 'poll')} in a row{signs[gpu]}" for gpu in hit
-            ]
-            more: list[dict[str, object]] = [{"consecutive_polls": gpu.most_polls[reason]} for gpu in hit]
-            yield _gpu_diagnosis(name if lasting else f"{name}_once", hit, seen, more)
+        runs = {gpu: gpu.most_polls[reason] for gpu in lasting or once}
+        said = {gpu: f"{plural(run, 'poll')} in a row{signs[gpu]}" for gpu, run in runs.items()}
+        yield from _about(name if lasting else f"{name}_once", said, consecutive_polls=runs.get)
     yield from _each("smi.throttled", (gpu for gpu in gpus if gpu.flag("throttled")), lambda _: "throttled")
     yield from _each("smi.hot", (gpu for gpu in gpus if not gpu.polls[HEAT]), _heat)
 
@@ -267,18 +256,13 @@ def _heat(gpu: Gpu, near_c: float = 0.0) -> str:
 def _values(gpus: list[Gpu]) -> Iterator[Diagnosis]:
     """Report the GPUs with unreadable values, grouped by the reason."""
     why_of = {gpu: _worst(gpu) for gpu in gpus}
-    if hit := [gpu for gpu in gpus if why_of[gpu] == "lost"]:
-        yield _gpu_diagnosis("smi.lost", hit, [f"{gpu.label}: GPU is lost" for gpu in hit], [{} for _ in hit])
+    yield from _about("smi.lost", {gpu: "GPU is lost" for gpu in gpus if why_of[gpu] == "lost"})
     failing = [gpu for gpu in gpus if why_of[gpu] == "unknown_error"]
     yield from _each("smi.not_answering", failing, _not_answering)
-    if hit := [gpu for gpu in failing if not _not_answering(gpu)]:
-        seen = [f"{gpu.label}: {_names(gpu, 'unknown_error')}" for gpu in hit]
-        yield _gpu_diagnosis(
-            "smi.values_bad", hit, seen, [{"unreadable": dict(gpu.unreadable)} for gpu in hit]
-        )
-    if hit := [gpu for gpu in gpus if why_of[gpu] == "blank"]:
-        seen = [f"{gpu.label}: {_names(gpu, 'blank')}" for gpu in hit]
-        yield _gpu_diagnosis("dcgm.blank", hit, seen, [{"unreadable": dict(gpu.unreadable)} for gpu in hit])
+    bad = {gpu: _names(gpu, "unknown_error") for gpu in failing if not _not_answering(gpu)}
+    blank = {gpu: _names(gpu, "blank") for gpu in gpus if why_of[gpu] == "blank"}
+    for name, said in (("smi.values_bad", bad), ("dcgm.blank", blank)):
+        yield from _about(name, said, unreadable=lambda gpu: dict(gpu.unreadable))
     yield from _each("smi.values_unknown", gpus, _garbled)
     yield from _each("dcgm.unhealthy", gpus, _watches)
     answers = {why for why in why_of.values() if why in ("lost", "requires_reset", "unknown_error")}

@@ -13,7 +13,7 @@ import msgspec
 from gridagent.common.plural import plural
 from gridctl.diagnose.input.blocks import Block, blocks
 from gridctl.diagnose.input.fields import key_of
-from gridctl.diagnose.input.json_docs import sized_documents
+from gridctl.diagnose.input.json_docs import sized_documents, value_at
 from gridctl.diagnose.input.text import contains_any, lines_with, sought, understood
 from gridctl.model.health.diagnosis import Diagnosis, InputText
 from gridctl.rules.diagnosis import rule
@@ -185,33 +185,29 @@ def _line(drive: _Drive, line: str) -> bool:
 
 
 def _documented(document: Mapping[str, Any]) -> _Drive:
-    drive = _Drive(name=str(_at(document, "device", "name") or ""))
+    drive = _Drive(name=str(value_at(document, "device", "name") or ""))
     if not any(key in document for key in ("smartctl", "smart_status", "critical_warning")):
         return drive
-    if isinstance(passed := _at(document, "smart_status", "passed"), bool):
+    if isinstance(passed := value_at(document, "smart_status", "passed"), bool):
         drive.passed = passed
     for fields in (document, document.get("nvme_smart_health_information_log")):
         for name, value in fields.items() if isinstance(fields, dict) else ():
             drive.field(name.removeprefix("scsi_"), value)
-    for row in _rows(_at(document, "ata_smart_attributes", "table")):
-        raw = re.match(r"[0-9]{1,20}", str(_at(row, "raw", "string")))  # the value packs several counts
-        drive.attribute(str(_at(row, "name")), str(_at(row, "when_failed")), int(raw[0]) if raw else 0)
+    for row in _rows(value_at(document, "ata_smart_attributes", "table")):
+        raw = re.match(r"[0-9]{1,20}", str(value_at(row, "raw", "string")))  # the value packs several counts
+        drive.attribute(
+            str(value_at(row, "name")), str(value_at(row, "when_failed")), int(raw[0]) if raw else 0
+        )
     for operation in ("read", "write", "verify"):
         if isinstance(
-            count := _at(document, "scsi_error_counter_log", operation, "total_uncorrected_errors"), int
+            count := value_at(document, "scsi_error_counter_log", operation, "total_uncorrected_errors"), int
         ):
             drive.count("media errors", count)
     for log in ("standard", "extended"):
-        tests = _rows(_at(document, "ata_smart_self_test_log", log, "table"))
-        if tests and _at(tests[0], "status", "passed") is False:
+        tests = _rows(value_at(document, "ata_smart_self_test_log", log, "table"))
+        if tests and value_at(tests[0], "status", "passed") is False:
             drive.failing.append("its last self-test failed")
     return drive
-
-
-def _at(value: object, *path: str) -> object:
-    for key in path:
-        value = value.get(key) if isinstance(value, dict) else None
-    return value
 
 
 def _rows(value: object) -> list[object]:

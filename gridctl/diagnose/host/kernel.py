@@ -1,5 +1,6 @@
 """Read kernel logs: strip prefixes, dispatch each line to its collector, and detect reboots."""
 
+from collections import deque
 from collections.abc import Iterator, Sequence
 
 from gridagent.common.plural import plural
@@ -12,13 +13,14 @@ from gridagent.signals.pcie import PcieLine
 from gridctl.diagnose.gpu.amd import Amd
 from gridctl.diagnose.gpu.episodes import Incidents, is_lost
 from gridctl.diagnose.gpu.sxid import Switches
-from gridctl.diagnose.host import aftermath, notices
+from gridctl.diagnose.host import notices
 from gridctl.diagnose.host.machine import Machine
 from gridctl.diagnose.host.pcie import Pcie
-from gridctl.diagnose.host.unknown import sounds_like_fault
+from gridctl.diagnose.host.unknown import sounds_like_fault, subject_of
 from gridctl.diagnose.host.wrappers import unwrap_pasted
 from gridctl.diagnose.input.pieces import Line
 from gridctl.diagnose.input.prefilter import form_of
+from gridctl.diagnose.input.text import understood
 from gridctl.diagnose.input.timestamps import When
 from gridctl.model.health.diagnosis import Diagnosis
 from gridctl.rules.classify import by_rule, by_site, classify_event
@@ -26,11 +28,19 @@ from gridctl.rules.diagnosis import diagnosis_for_rule
 from gridctl.rules.hardware import hardware
 from gridctl.rules.tables import DetectPolicy
 
+#: Words of the lines that drivers print around a fault, besides those that the parsers search for.
+_AFTERMATH_WORDS = (
+    "print_health_info", "wait_func", "mlx5_health", "mlx5_crdump", "mlx5_handle_bad_state", "mlx5_pci_",
+    "mlx5_error_sw_reset", "mlx5_wait_for", "cmd_work_handler", "Buffer I/O error", "EXT4-fs error",
+    "change power state", "nvidia-modeset", "nvidia-uvm", "nvidia-nvlink", "Log I/O Error", "metadata I/O",
+    ": I/O Cmd", "failing I/O", "md/raid", "Sense Key", "Add. Sense", "rejecting I/O", "Device offlined",
+    "BTRFS ", "capacity change", "nvidia: probe of",
+)  # fmt: skip
 _AMD_QUEUE = ("qcm fence wait", "The cp might be")
 #: Lines without any of these are skipped: this test is cheaper than unwrapping the line.
 WORDS = (
     "NVRM", "fallen off", "installed in", "nvswitch", "detected NVSwitch", "amdgpu", "[drm] VRAM",
-    *host_parser.WORDS, *aftermath.WORDS, *notices.WORDS, "] error status", ":   [", ":    [",
+    *host_parser.WORDS, *_AFTERMATH_WORDS, *notices.WORDS, "] error status", ":   [", ":    [",
     *_AMD_QUEUE,
     "Kernel panic", "soft lockup", "hard LOCKUP",
     "Link is ", "Link down", "Link up", "Link DOWN", "Link ACTIVE", "Port module event", "firmware version: ",
@@ -56,6 +66,9 @@ _AFTERMATH = {
     "files_away": ("files", True),
 }
 _AMD_PASSING = ("page_fault", "corrected")
+#: A driver prints what it knows about one error within this time.
+_TOGETHER_S = 5.0
+_BEFORE_MAX = 128
 
 
 class _Boot:
@@ -64,7 +77,7 @@ class _Boot:
     def __init__(self) -> None:
         self.driver = KernelParser()
         self.host = host_parser.HostParser()
-        self.aftermath = aftermath.Aftermath()
+        self.aftermath = Aftermath()
 
 
 class KernelLogs:
@@ -224,3 +237,44 @@ class KernelLogs:
         if lines := list(self._unknown.values()):
             what = f"{plural(len(lines), 'kernel message')} in JSON records not understood"
             yield diagnosis_for_rule("reading.unknown-errors", [what, *lines[:4]], event_count=len(lines))
+
+
+class Aftermath:
+    """Finds the traces, dumps and follow-up errors of one node's faults, by `unknown.subject_of`."""
+
+    def __init__(self) -> None:
+        self._faults: dict[str, When] = {}
+        self._lasting: set[str] = set()
+        self._before: deque[tuple[str, When, str]] = deque(maxlen=_BEFORE_MAX)
+
+    def fault(self, subject: str, when: When, *, lasting: bool) -> list[str]:
+        """Record a fault, and return the lines just before that it explains.
+
+        A `lasting` one takes its device out of service, and explains all that its driver says afterwards.
+        """
+        self._faults[subject] = self._faults["trace"] = when
+        if lasting:
+            self._lasting.add(subject)
+        if not self._before:
+            return []
+        near = [entry for entry in self._before if when.within(_TOGETHER_S, entry[1])]
+        own = [line for about, _, line in near if about in (subject, "trace")]
+        self._before = deque((entry for entry in near if entry[0] not in (subject, "trace")), _BEFORE_MAX)
+        understood(*own)
+        return own
+
+    def explains(self, message: str, when: When, line: str) -> bool:
+        """Return whether a message belongs to a fault. If not, a later one may still claim `line`."""
+        subject = subject_of(message)
+        if subject in self._lasting or (subject == "trace" and self.has_lost_gpu):
+            return True
+        if subject in self._faults and when.within(_TOGETHER_S, self._faults[subject]):
+            return True
+        if subject:
+            self._before.append((subject, when, line))
+        return False
+
+    @property
+    def has_lost_gpu(self) -> bool:
+        """Whether a GPU is out of service, which explains why tasks hang."""
+        return not self._lasting.isdisjoint(("nvidia", "amd"))

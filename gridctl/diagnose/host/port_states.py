@@ -76,7 +76,6 @@ class _Node:
 
     def down(self, port: PortState, was_up: bool) -> tuple[str, str]:
         """Return the rule for a port that is down, and what was seen."""
-        up, down = self._up[_kind(port)], self._down[_kind(port)]
         if was_up:
             return "nic.port-down", "was up and is down"
         if port.physical == "linkup" and port.layer == "infiniband":
@@ -87,18 +86,19 @@ class _Node:
             return "nic.port-no-link", f"has a cable and no link: {port.advice}"
         if port.physical in _TRAINING:
             return "nic.port-no-link", "has a peer and cannot train its link"
+        return self._down_among_peers(port)
+
+    def _down_among_peers(self, port: PortState) -> tuple[str, str]:
+        """Judge a port that does not itself show whether it is in use."""
+        up, down = self._up[_kind(port)], self._down[_kind(port)]
         spare = self._on_card[_card(port)] > 1 and _card(port) in self._used_cards and down > 1
         no_cable = port.layer == "infiniband" and port.addressed is False and port.physical == "disabled"
         if up >= _PEERS_MIN and up > down and not spare and not (no_cable and down > 2):
             return "nic.port-down-alone", f"is down while {up} ports of its kind are up"
         if not port.state:
             return "nic.interface-down", "has its network interface down"
-        if (
-            port.physical == "polling"
-            and (self._polling[_kind(port)] > 1 or not self._used_cards)
-            and not spare
-            and port.layer != "ethernet"
-        ):
+        polls = port.physical == "polling" and port.layer != "ethernet" and not spare
+        if polls and (self._polling[_kind(port)] > 1 or not self._used_cards):
             return "nic.port-no-link", f"finds no peer; of its kind, {down} down and {up} up"
         if not (port.advice or port.sampled or (self._used_cards and (port.physical or port.layer))):
             return "nic.port-unjudged", "is down"

@@ -6,6 +6,7 @@ A value is read whole, so it must not be longer than `WHOLE_CHARS_MAX`; the inpu
 import json
 import re
 from collections.abc import Iterator, Sequence
+from typing import Any
 
 from gridagent.common.plural import plural
 from gridctl.diagnose.input.normalise import normalised
@@ -141,3 +142,10 @@ def _read_at_least(pieces: Iterator[str], chars: int) -> str:
         if chars <= 0:
             break
     return "".join(found)
+
+
+def value_at(value: object, *path: str) -> Any:
+    """Return the value below these keys of nested objects, or None."""
+    for key in path:
+        value = value.get(key) if isinstance(value, dict) else None
+    return value

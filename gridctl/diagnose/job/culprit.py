@@ -51,17 +51,8 @@ class Witnesses:
         named = (*self._first, *(entry.place for entry in entries))
         hosts = {other.rank: other.host for other in named if other.host and other.rank is not None}
         codes = {entry.place.rank: entry.code for entry in entries if entry.place.rank is not None}
-        others = {
-            other: sign
-            for other, sign in self._first.items()
-            if other != first.place and (other.rank is None or other.rank != place.rank) and str(other)
-        }
-        form = form_of(bare(first.line))
-        alike = [other for other, sign in others.items() if form_of(bare(sign.line)) == form]
-        followed = [other for other, sign in others.items() if sign.rule in self._waiting]
+        alike, followed = self._others(first, place.rank)
         followed += [one.place for one in entries if one.code in _STOPPED and one.place.rank != place.rank]
-        own = first.rule not in self._waiting
-        alike = alike if own else []
         return FirstFailure(
             rank=place.rank,
             host=clean(place.host or hosts.get(place.rank, "")) or None,  # type: ignore[arg-type]
@@ -70,10 +61,22 @@ class Witnesses:
             exit_code=clean(codes.get(place.rank, "")) or None,  # type: ignore[arg-type]
             file=clean(first.line.source.name),
             line=first.line.number or None,
-            own=own,
+            own=first.rule not in self._waiting,
             alike=_names(alike, set()),
             followed=_names(followed, set(_names(alike, set()))),
         )
+
+    def _others(self, first: Sign, rank: int | None) -> tuple[list[Place], list[Place]]:
+        """Return the other processes that had the same error of their own, and those that only waited."""
+        others = {
+            other: sign
+            for other, sign in self._first.items()
+            if other != first.place and (other.rank is None or other.rank != rank) and str(other)
+        }
+        form = form_of(bare(first.line))
+        alike = [other for other, sign in others.items() if form_of(bare(sign.line)) == form]
+        waited = [other for other, sign in others.items() if sign.rule in self._waiting]
+        return [] if first.rule in self._waiting else alike, waited
 
 
 def dead_actor(error: Line, inputs: Sequence[InputText]) -> dict[str, str]:

@@ -326,27 +326,33 @@ class _Causes:
     def _is_own(self, one: Failure) -> bool:
         return one.sign.rule not in _NOT_OWN and (not self._broken or one.sign.rule in _INDEPENDENT | _STOPS)
 
-    def _cause(self, log: int, episode: Episode, victim: Failure) -> tuple[Failure | None, bool]:
-        own: list[tuple[Failure, bool]] = []
-        hardware: list[Failure] = []
+    def _not_after(self, log: int, episode: Episode, victim: Failure) -> Iterator[tuple[Episode, Failure]]:
+        """Yield the leading failures that may have happened shortly before the victim's."""
         for other_log, other_episode, one in self._first[:_CAUSES_MAX]:
-            rule, together = one.sign.rule, other_episode is episode
             timed = one.latest_s is not None and victim.earliest_s is not None
-            if not together and (other_log == log or (other_episode.survived and not timed)):
+            if other_episode is not episode and (other_log == log or (other_episode.survived and not timed)):
                 continue
             # The launcher logs a death only after it has stopped the other ranks.
             late_s = limits().job["launcher_delay_s"] if one.sign.root else self._skew_s
-            if _long_before(one, victim) or victim.before(one, late_s):
-                continue
+            if not (_long_before(one, victim) or victim.before(one, late_s)):
+                yield other_episode, one
+
+    def _cause(self, log: int, episode: Episode, victim: Failure) -> tuple[Failure | None, bool]:
+        own: list[tuple[Failure, bool]] = []
+        hardware: list[Failure] = []
+        for other_episode, one in self._not_after(log, episode, victim):
+            rule, together = one.sign.rule, other_episode is episode
+            timed = one.latest_s is not None and victim.earliest_s is not None
             above = together and one.sign.line.number <= victim.sign.line.number
             certain = above or one.sign.root or (timed and one.before(victim, -self._skew_s))
+            elsewhere = not together and rule not in _LAST_WORDS
             if rule in _HARDWARE:
                 hardware.append(one)
-            elif other_episode.survived and not together and rule not in _LAST_WORDS:
+            elif other_episode.survived and elsewhere:
                 continue
             elif self._is_own(one) and (certain or rule != "job.exited"):
-                certain = certain or not (together or rule in _LAST_WORDS)
-                own.append((one, certain and rule not in (_OF_DEVICE, "job.files", "cuda.no-context")))
+                vague = rule in (_OF_DEVICE, "job.files", "cuda.no-context")
+                own.append((one, (certain or elsewhere) and not vague))
         own = [pair for pair in own if all(self._surely_before(pair[0], other) for other in hardware)]
         return max(own, key=lambda pair: pair[1], default=(None, False))
 

@@ -2,9 +2,8 @@
 
 import re
 from collections.abc import Iterator
-from typing import Any
 
-from gridctl.diagnose.input.json_docs import documents
+from gridctl.diagnose.input.json_docs import documents, value_at
 from gridctl.diagnose.input.text import contains_any, sought, understood
 from gridctl.diagnose.kubernetes.objects import Cluster, Node, Symptom
 from gridctl.model.health.diagnosis import InputText
@@ -45,24 +44,18 @@ def _yaml(input_text: InputText) -> Iterator[object]:
             return
 
 
-def _at(value: object, *path: str) -> Any:
-    for key in path:
-        value = value.get(key) if isinstance(value, dict) else None
-    return value
-
-
 def _text(value: object, *path: str) -> str:
-    found = _at(value, *path)
+    found = value_at(value, *path)
     return str(found) if isinstance(found, str | int) else ""
 
 
 def _list(value: object, *path: str) -> list[object]:
-    found = _at(value, *path)
+    found = value_at(value, *path)
     return found if isinstance(found, list) else []
 
 
 def _texts(value: object, *path: str) -> dict[str, str]:
-    found = _at(value, *path)
+    found = value_at(value, *path)
     return {str(key): _text(found, key) for key in found} if isinstance(found, dict) else {}
 
 
@@ -85,8 +78,8 @@ def _pod(cluster: Cluster, item: object) -> None:
     cluster.pods += 1
     pod, node = _text(item, "metadata", "name"), _text(item, "spec", "nodeName")
     containers = _list(item, "status", "initContainerStatuses") + _list(item, "status", "containerStatuses")
-    states = [_at(item, "status")]
-    states += [_at(one, *at) for one in containers for at in _STATES]
+    states = [value_at(item, "status")]
+    states += [value_at(one, *at) for one in containers for at in _STATES]
     states += [one for one in _list(item, "status", "conditions") if _text(one, "reason") == "Unschedulable"]
     for state in states:
         cluster.add_state(
@@ -99,7 +92,7 @@ def _pod(cluster: Cluster, item: object) -> None:
 
 
 def _event(cluster: Cluster, item: object) -> None:
-    about = _at(item, "involvedObject") or _at(item, "regarding")
+    about = value_at(item, "involvedObject") or value_at(item, "regarding")
     name, is_node = _text(about, "name"), _text(about, "kind") == "Node"
     symptom = Symptom(
         reason=_text(item, "reason"),

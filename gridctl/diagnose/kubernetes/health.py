@@ -11,9 +11,8 @@ from gridagent.common.plural import plural
 from gridagent.signals.nvidia import Xid
 from gridctl.diagnose.input.fields import log_lines
 from gridctl.diagnose.input.text import sought, understood
-from gridctl.diagnose.kubernetes.devices import missing_devices
 from gridctl.diagnose.kubernetes.documents import read_documents
-from gridctl.diagnose.kubernetes.objects import Cluster, Symptom
+from gridctl.diagnose.kubernetes.objects import Cluster, Node, Symptom
 from gridctl.diagnose.kubernetes.printed import read_printed
 from gridctl.model.health.diagnosis import Diagnosis, InputText
 from gridctl.rules.classify import classify_event
@@ -62,6 +61,7 @@ _OOM = re.compile(r"[Rr]eason\W{1,20}OOMKilled")
 #: Warnings that only repeat another, or that every node logs when it starts.
 _REPEATS = re.compile(r"(?:Init:)?(?:CrashLoop)?BackOff|InvalidDiskCapacity|CgroupV1|ContainerStatusUnknown")
 _SYMPTOMS_MAX = 65_536
+_GPUS = ("nvidia.com/gpu", "amd.com/gpu")
 
 
 def kubernetes(inputs: Sequence[InputText], policy: DetectPolicy | None = None) -> Iterator[Diagnosis]:
@@ -71,7 +71,7 @@ def kubernetes(inputs: Sequence[InputText], policy: DetectPolicy | None = None) 
         if not read_documents(cluster, input_text):
             read_printed(cluster, input_text)
             _read_log(cluster, input_text)
-    found = [*_symptoms(cluster, policy), *missing_devices(cluster.nodes)]
+    found = [*_diagnoses(cluster, policy), *_missing_devices(cluster.nodes)]
     yield from found
     ready = [node.name for node in cluster.nodes if node.ready]
     if not found and (ready or cluster.pods or cluster.events):
@@ -108,16 +108,23 @@ def _rule(symptom: Symptom) -> str:
     return next((rule for rule, pattern in _RULES.items() if re.search(pattern, said)), "")
 
 
-def _symptoms(cluster: Cluster, policy: DetectPolicy | None) -> Iterator[Diagnosis]:
+def _current(cluster: Cluster) -> Iterator[Symptom]:
+    """Yield the symptoms that a node's Ready condition neither explains nor outdates."""
     ready = {node.name for node in cluster.nodes if node.ready}
     silent = {one.node for one in cluster.symptoms if (one.reason, one.status) == ("Ready", "Unknown")}
-    by_rule: dict[str, list[Symptom]] = {}
-    by_xid: dict[int, list[Symptom]] = {}
     for symptom in cluster.symptoms:
         if symptom.node in silent and symptom.reason != "Ready" and symptom.status == "Unknown":
             continue  # nobody reports any condition of that node
         if symptom.reason == "NodeNotReady" and (symptom.node in ready or symptom.node in silent):
             continue  # its condition is newer
+        yield symptom
+
+
+def _grouped(cluster: Cluster) -> tuple[dict[int, list[Symptom]], dict[str, list[Symptom]]]:
+    """Return the symptoms by Xid, and the others by rule, without those that only repeat another."""
+    by_rule: dict[str, list[Symptom]] = {}
+    by_xid: dict[int, list[Symptom]] = {}
+    for symptom in _current(cluster):
         xids = dict.fromkeys(map(int, _XID.findall(_said(symptom))))
         if symptom.reason == "XidCriticalError":  # GKE lists them as {"79":true}
             xids |= dict.fromkeys(map(int, re.findall(r'"([0-9]{1,3})": ?true', symptom.message)))
@@ -128,12 +135,6 @@ def _symptoms(cluster: Cluster, policy: DetectPolicy | None) -> Iterator[Diagnos
     if by_xid:  # the plugin says so after each Xid, whether or not the GPU is at fault
         unhealthy = by_rule.get("kubernetes.gpus-unhealthy", [])
         unhealthy[:] = [one for one in unhealthy if "marked unhealthy" not in one.message]
-        policy = policy or builtin()
-        for number, symptoms in by_xid.items():
-            if meaning := classify_event(policy, Xid(pci="", xid=number)):
-                yield build_diagnosis(
-                    meaning, _evidence(symptoms), events=_places(symptoms), lines=len(symptoms)
-                )
     explained = {one.pod for rule, some in by_rule.items() if rule != "kubernetes.unknown" for one in some}
     unknown = by_rule.get("kubernetes.unknown", [])
     unknown[:] = [
@@ -142,6 +143,14 @@ def _symptoms(cluster: Cluster, policy: DetectPolicy | None) -> Iterator[Diagnos
         if not _REPEATS.fullmatch(one.reason)
         or (one.reason.endswith(("BackOff", "Unknown")) and one.pod not in explained)
     ]
+    return by_xid, by_rule
+
+
+def _diagnoses(cluster: Cluster, policy: DetectPolicy | None) -> Iterator[Diagnosis]:
+    by_xid, by_rule = _grouped(cluster)
+    for number, symptoms in by_xid.items():
+        if meaning := classify_event(policy or builtin(), Xid(pci="", xid=number)):
+            yield build_diagnosis(meaning, _evidence(symptoms), events=_places(symptoms), lines=len(symptoms))
     for rule, symptoms in by_rule.items():
         if places := _places(symptoms):
             many = rule == "kubernetes.node-silent" and len(places) > limits().fleet["suspects_max"]
@@ -167,3 +176,43 @@ def _evidence(symptoms: Sequence[Symptom]) -> list[str]:
 def _places(symptoms: Sequence[Symptom]) -> list[dict[str, str | None]]:
     places = dict.fromkeys((one.node, one.pod) for one in symptoms)
     return [{"node": node or None, "pod": pod or None} for node, pod in places]
+
+
+def _missing_devices(nodes: Sequence[Node]) -> Iterator[Diagnosis]:
+    """Yield a diagnosis for the nodes without GPUs, those with too few, and those that lack other devices."""
+    what: dict[str, list[str]] = {}
+    events: dict[str, list[dict[str, str | int]]] = {}
+    for node in nodes:
+        for resource, seen, want in _shortages(node):
+            rule = "kubernetes.gpus-unhealthy" if seen else "kubernetes.gpus-none"
+            rule = rule if resource.startswith((*_GPUS, "nvidia.com/mig-")) else "kubernetes.unknown"
+            counts = f"{seen} of {want}" if want else "no"
+            what.setdefault(rule, []).append(f"{node.name or 'the node'}: {counts} {resource} allocatable")
+            events.setdefault(rule, []).append({"node": node.name, "seen": seen, "want": want})
+    for rule, lines in what.items():
+        yield diagnosis_for_rule(rule, lines, events=events[rule], event_count=len(lines))
+
+
+def _shortages(node: Node) -> Iterator[tuple[str, int, int]]:
+    """Yield each resource of a device plugin that is short, with its counts; 0 wanted means unknown."""
+    if not node.allocatable:
+        return
+    offered = {name: _count(count) for name, count in node.allocatable.items() if "/" in name}
+    for resource in dict.fromkeys((*_GPUS, *offered)):
+        seen, want = offered.get(resource, 0), _count(node.capacity.get(resource, ""))
+        # GPUs that are partitioned, shared or passed through are offered under other names.
+        vendor = resource.partition("/")[0]
+        renamed = any(
+            count for name, count in offered.items() if name != resource and name.startswith(vendor)
+        )
+        if resource in _GPUS and not renamed:
+            want = max(want, _count(node.labels.get(f"{resource}.count", "")))
+            if resource in offered and not seen and not want:
+                yield resource, 0, 0
+        if seen < want and (seen or not renamed):
+            yield resource, seen, want
+
+
+def _count(text: str) -> int:
+    number = text.replace("k", "000")  # a quantity, as in "1k"
+    return int(number) if number.isdecimal() and len(number) < 10 else 0

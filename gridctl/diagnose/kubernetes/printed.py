@@ -229,26 +229,24 @@ class _Described:
         is_pod = not is_node and (
             "Containers" in keys or {"Namespace", "Node"} <= keys or {"Reason", "Message"} <= keys
         )
-        if is_node or is_pod or self._events:
-            understood(
-                *(self._lines if is_node or is_pod else (n for n in self._lines if n.startswith("Events")))
-            )
-        node = (
-            self._node.name
-            if is_node
-            else self._values.get("Node", "").partition("/")[0].replace("<none>", "")
-        )
+        if is_node or is_pod:
+            understood(*self._lines)
+        elif self._events:
+            understood(*(line for line in self._lines if line.startswith("Events")))
         if is_node:
             self._node.cordoned = self._values.get("Unschedulable") == "true"
             self._cluster.nodes.append(self._node)
-        elif is_pod:
-            self._cluster.pods += 1
-            if self._values.get("Status") in ("Failed", "Unknown", "Pending") and not (
-                self._states or self._events
-            ):
-                self._states.append(Symptom(reason=self._values["Status"]))
+        self._cluster.pods += is_pod
+        self._add_symptoms(is_node=is_node, is_pod=is_pod)
+
+    def _add_symptoms(self, *, is_node: bool, is_pod: bool) -> None:
+        status = self._values.get("Status", "")
+        if status in ("Failed", "Unknown", "Pending") and not (self._states or self._events):
+            self._states.append(Symptom(reason=status))
+        runs_on = self._values.get("Node", "").partition("/")[0].replace("<none>", "")
+        node, pod = (self._node.name, "") if is_node else (runs_on, self._node.name)
         for symptom in (*self._states, *(symptom for _, symptom in self._events)):
-            symptom.node, symptom.pod = symptom.node or node, "" if is_node else self._node.name
+            symptom.node, symptom.pod = symptom.node or node, pod
         for symptom in self._states if is_pod else ():
             self._cluster.add_state(symptom)
         for kind, symptom in self._events:

@@ -117,12 +117,11 @@ def _cells(line: str, separator: str) -> list[str]:
     return cells
 
 
-def _row(separator: str, head: list[str], line: str) -> list[Node] | None:
-    """Parse a line below a header; None if it is no row. Only one cell may contain the separator."""
+def _by_column(separator: str, head: list[str], name: str, line: str) -> dict[str, str] | None:
+    """Return a line's cells, or None if it has too few. Only one cell may contain the separator."""
     cells = _cells(line, separator)
     if separator and len(cells) == len(head) + 1 and not cells[-1].strip():  # a separator at the end
         cells.pop()
-    name = next(column for column in _NAME_COLUMNS if column in head)
     if not separator and len(cells) == len(head) - 1:  # a partition without nodes, or an empty reason
         cells.insert(head.index(name if "n/a" in cells or "REASON" not in head else "REASON"), "")
     if (spare := len(cells) - len(head)) < 0:
@@ -131,7 +130,14 @@ def _row(separator: str, head: list[str], line: str) -> list[Node] | None:
     if separator == ":" and "TIMELIMIT" in head:
         at = head.index("TIMELIMIT")
     cells[at : at + spare + 1] = [(separator or " ").join(cells[at : at + spare + 1])]
-    row = {column: cell.strip().strip('"') for column, cell in zip(head, cells, strict=True)}
+    return {column: cell.strip().strip('"') for column, cell in zip(head, cells, strict=True)}
+
+
+def _row(separator: str, head: list[str], line: str) -> list[Node] | None:
+    """Parse a line below a header; None if it is no row."""
+    name = next(column for column in _NAME_COLUMNS if column in head)
+    if (row := _by_column(separator, head, name, line)) is None:
+        return None
     if row.get("STATE") == "n/a":
         return []
     state = parse_state(row.get("STATE", ""))
@@ -178,11 +184,22 @@ def _without_header(lines: list[Line]) -> list[tuple[Line, list[Node]]]:
 
 
 def _guessed(lines: list[Line], separator: str) -> list[tuple[Line, list[Node]]]:
-    """Find the columns by their content. Nodes are in the one with the most different names."""
+    """Parse rows without a header: find the columns by their content."""
     rows = [(line, [cell.strip() for cell in _cells(line, separator)]) for line in lines]
     stated = [(line, cells, at) for line, cells in rows if (at := _state_at(cells, separator)) is not None]
     if all(cells[at].lower() in _COMMON and len(cells) > 2 for _, cells, at in stated):
         return []
+    if (column := _name_column(stated, separator)) is not None:
+        named = (row for row in stated if column < len(row[1]) and _is_name(row[1][column]))
+        return [(line, _nodes_of(cells, column, at, separator)) for line, cells, at in named]
+    if all(cells[at].lower() in _COMMON for _, cells, at in stated):
+        return []
+    counted = ((line, cells[at]) for line, cells, at in stated if any(map(str.isdecimal, cells)))
+    return [(line, [Node("", parse_state(state), source="sinfo")]) for line, state in counted]
+
+
+def _name_column(stated: list[tuple[Line, list[str], int]], separator: str) -> int | None:
+    """Return the column with the most different names; None if nodes are only counted."""
     names = {
         (column, cell)
         for _, cells, at in stated
@@ -193,27 +210,14 @@ def _guessed(lines: list[Line], separator: str) -> list[tuple[Line, list[Node]]]
     weights = Counter[int]()
     for column, cell in sorted(names, key=lambda name: name[0]):
         weights[column] += 3 if "[" in cell else 2 if re.search("-|0[0-9]$", cell) else 1
-    found: list[tuple[Line, list[Node]]] = []
-    if not weights and any(
-        cells[at].lower() not in _COMMON for _, cells, at in stated
-    ):  # nodes are only counted
-        counted = ((line, cells[at]) for line, cells, at in stated if any(map(str.isdecimal, cells)))
-        return [(line, [Node("", parse_state(state), source="sinfo")]) for line, state in counted]
-    for column, _ in weights.most_common(1):
-        for line, cells, at in stated:
-            if column < len(cells) and _is_name(cells[column]):
-                state = _state(cells[at])
-                in_use = (
-                    state is not None and state.base in ("IDLE", "MIXED", "ALLOCATED") and not state.flags
-                )
-                reason, user = _reason("" if in_use else _free_text(cells, max(at, column), separator))
-                found.append(
-                    (
-                        line,
-                        [Node(host, state, reason, user, source="sinfo") for host in hosts_in(cells[column])],
-                    )
-                )
-    return found
+    return weights.most_common(1)[0][0] if weights else None
+
+
+def _nodes_of(cells: list[str], name_at: int, state_at: int, separator: str) -> list[Node]:
+    state = _state(cells[state_at])
+    in_use = state is not None and state.base in ("IDLE", "MIXED", "ALLOCATED") and not state.flags
+    reason, user = _reason("" if in_use else _free_text(cells, max(state_at, name_at), separator))
+    return [Node(host, state, reason, user, source="sinfo") for host in hosts_in(cells[name_at])]
 
 
 def _free_text(cells: list[str], last: int, separator: str) -> str:

@@ -6,7 +6,7 @@ from gridctl.finops.inputs import Input
 from gridctl.model.price import ASSUMED_USD_PER_GPU_H
 
 _KNOWN = priors()
-_TRACE = "the public InfiniteHBD trace; the range is a judgement"
+TRACE = "the public InfiniteHBD trace; the range is a judgement"
 _PRICE = "judgement for an H100-class node; set your own"
 
 NODES = Input("nodes", "nodes", "Nodes that work, without spares.", least=1, most=100_000, whole=True)
@@ -23,7 +23,7 @@ FAULT_RATE = Input(
     most=1000,
 )
 REPAIR_H = Input(
-    "repair_h", "h", "Mean time that a failed node is out of service.", (48, 132, 300), _TRACE, most=8760
+    "repair_h", "h", "Mean time that a failed node is out of service.", (48, 132, 300), TRACE, most=8760
 )
 RESTART_H = Input(
     "restart_h",

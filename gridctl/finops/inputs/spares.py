@@ -3,8 +3,6 @@
 from gridctl.finops.figure import FRACTION
 from gridctl.finops.inputs import Input, common
 
-_TRACE = "the public InfiniteHBD trace; the range is a judgement"
-
 CONFIDENCE = Input(
     "confidence",
     FRACTION,
@@ -15,14 +13,18 @@ CONFIDENCE = Input(
     choice=True,
 )
 DOWN_FRACTION = Input(
-    "down_fraction", FRACTION, "Mean share of nodes that are out of service.", (0.007, 0.0231, 0.06), _TRACE
+    "down_fraction",
+    FRACTION,
+    "Mean share of nodes that are out of service.",
+    (0.007, 0.0231, 0.06),
+    common.TRACE,
 )
 CORRELATION = Input(
     "correlation",
     "",
     "Correlation between two nodes being down (rho); 0 makes failures independent.",
     (0.005, 0.012, 0.025),
-    _TRACE,
+    common.TRACE,
     most=0.99,
 )
 IDLED_NODES = Input(

@@ -1,4 +1,4 @@
-"""What a controller that is behind says about itself, in its log, the commands and the console."""
+"""The warning that the controller lags, for its log, the commands and the console."""
 
 
 def lag_warning(lag_s: float) -> str:

@@ -29,7 +29,7 @@ class LogLine(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Logs(msgspec.Struct, frozen=True, kw_only=True):
-    """Oldest first."""
+    """The answer to a `LogQuery`, oldest first."""
 
     lines: list[LogLine]
     cursor: dict[str, dict[str, int]]  #: node -> segment or reported gap -> how far it was read

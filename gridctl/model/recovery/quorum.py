@@ -67,7 +67,7 @@ class Quorum(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Voice(NamedTuple):
-    """What one rank has last said."""
+    """One rank's latest report on the quorum."""
 
     state: str
     step: int

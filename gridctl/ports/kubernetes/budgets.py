@@ -1,9 +1,10 @@
-"""Read and write one fleet's PodDisruptionBudgets. They select by the labels that a Job gives its pods."""
+"""Evict pods, and keep one fleet's PodDisruptionBudgets, which select by the labels of a Job's pods."""
 
 import hashlib
 from typing import Any
 
 from gridctl.model.cluster.drains import Budget
+from gridctl.model.cluster.kubernetes import KubePod
 from gridctl.ports.kubernetes.client import Kube
 from gridctl.ports.kubernetes.errors import KubeRefused
 
@@ -82,3 +83,18 @@ def _budget_of(item: dict[str, Any]) -> Budget | None:
     return Budget(
         namespace=metadata["namespace"], job=job, job_uid=uid, indexes=indexes if intact else frozenset()
     )
+
+
+async def evict(kube: Kube, pod: KubePod, *, dry_run: bool = False) -> None:
+    """Evict this pod, never a later one of its name. Raises `KubeRefused`, with 429 if a budget forbids."""
+    body = {
+        "apiVersion": "policy/v1",
+        "kind": "Eviction",
+        "metadata": {"name": pod.name, "namespace": pod.namespace},
+        "deleteOptions": {"preconditions": {"uid": pod.uid}, "dryRun": ["All"] * dry_run},
+    }
+    try:
+        await kube.call("create", "pods/eviction", pod.name, namespace=pod.namespace, body=body)
+    except KubeRefused as error:
+        if error.status != 404:
+            raise

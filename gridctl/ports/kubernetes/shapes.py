@@ -1,5 +1,6 @@
 """Decode the API server's objects. Undeclared fields, which are most of a pod, are never built."""
 
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import msgspec
@@ -15,7 +16,6 @@ from gridctl.model.cluster.kubernetes import (
     Owner,
     Taint,
 )
-from gridctl.ports.kubernetes import topology
 
 #: Our name in managedFields and in events.
 MANAGER = "gridctl"
@@ -32,6 +32,20 @@ _JOB_STATES = {
     "SuccessCriteriaMet": "Completing",
     "Suspended": "Suspended",
 }
+_RACKS = ("gridctl/rack", "topology.kubernetes.io/rack")
+_DOMAINS = (
+    "nvidia.com/gpu.clique",
+    "accelerator.topograph.run/domain",
+    "network.topology.nvidia.com/accelerator",
+)
+#: Each from the leaf upwards: Topograph from 1.0 on and before, GKE, and EKS with four or three layers.
+_SWITCHES = (
+    [f"fabric.topograph.run/tier-{tier}" for tier in range(8)],
+    [f"network.topology.nvidia.com/{tier}" for tier in ("leaf", "spine", "core")],
+    [f"cloud.google.com/gce-topology-{tier}" for tier in ("subblock", "block")],
+    [f"topology.k8s.aws/network-node-layer-{layer}" for layer in (4, 3, 2, 1)],
+    [f"topology.k8s.aws/network-node-layer-{layer}" for layer in (3, 2, 1)],
+)
 
 
 class _Position(msgspec.Struct, frozen=True):
@@ -162,9 +176,9 @@ def node_of(data: bytes | msgspec.Raw, access: KubernetesAccess) -> KubeNode:
         labels=meta.labels,
         addresses=[entry["address"] for entry in status.addresses if entry["type"] == "InternalIP"],
         gpus=_gpus(status.allocatable),
-        rack=topology.rack(meta.labels, access),
-        switches=topology.switches(meta.labels, access),
-        nvlink_domain=topology.nvlink_domain(meta.labels),
+        rack=rack(meta.labels, access),
+        switches=switches(meta.labels, access),
+        nvlink_domain=nvlink_domain(meta.labels),
     )
 
 
@@ -259,3 +273,25 @@ def _gpus(resources: dict[str, str]) -> int:
 
 def _number(text: str) -> int | None:
     return int(text) if text.isascii() and text.isdecimal() and len(text) < 11 else None
+
+
+def rack(labels: Mapping[str, str], access: KubernetesAccess) -> str:
+    """Return the rack, or ""."""
+    return _first(labels, [access.rack_label] if access.rack_label else _RACKS)
+
+
+def switches(labels: Mapping[str, str], access: KubernetesAccess) -> list[str]:
+    """Return the switches from the leaf upwards; none without a leaf, or a spine would pass for one."""
+    for keys in [access.switch_labels] if access.switch_labels else _SWITCHES:
+        if labels.get(keys[0]):
+            return [labels[key] for key in keys if labels.get(key)]
+    return []
+
+
+def nvlink_domain(labels: Mapping[str, str]) -> str:
+    """Return the NVLink domain, or ""."""
+    return _first(labels, _DOMAINS)
+
+
+def _first(labels: Mapping[str, str], keys: Iterable[str]) -> str:
+    return next((labels[key] for key in keys if labels.get(key)), "")

@@ -33,10 +33,9 @@ def resume_of(
     step = job.step + 1 if job and not job.sessionless else None
     # One of an earlier submission counts only if this one was started from it.
     since_unix_s = 0.0 if any(r.of.resumes for r in launch.runners) else launch.launched_unix_s
-    ours = [c for c in catalog.checkpoints if c.t_unix_s >= since_unix_s and c.world_size]
     saved = saved if saved and saved.t_unix_s >= since_unix_s else None
     told = saved if saved and saved.state == "told" else None
-    newest = next((c for c in reversed(ours) if not reason_unusable(c, launch.job)), None)
+    newest = _newest_usable(catalog, launch.job, since_unix_s)
     if newest and not (told and told.step > newest.step):
         return _from_ours(newest, step, now_unix_s)
     own_unix_s = max(launch.checkpoint_unix_s, told.t_unix_s if told else 0.0)
@@ -51,14 +50,24 @@ def resume_of(
     if not waits:
         lost = max(0, step - told.step) if step is not None and told else 0
         return Resume(text=since, steps_lost=lost)
+    return _after_waiting(launch, since, never_saved=not own_unix_s and ran_s > _YOUNG_S)
+
+
+def _after_waiting(launch: Launch, since: str, *, never_saved: bool) -> Resume:
+    """Wait for the script's next checkpoint. `since`: what is lost if none comes."""
     asks = next((r.of.checkpoint_signal for r in launch.answering if r.of.checkpoint_signal), "")
     every_s = max(runner.of.activity.checkpoint_every_s for runner in launch.runners)
     wait_s = _WAIT_S if asks else min(_WAIT_S_MAX, max(_WAIT_S, 1.5 * every_s))
     how = f"saves on {asks}" if asks else "writes its next checkpoint"
     text = f"a few seconds, if the script {how} within {elapsed(wait_s)}; otherwise {since}, and the wait"
-    is_blind = not (own_unix_s or asks) and ran_s > _YOUNG_S
+    is_blind = never_saved and not asks
     doubt = f"{launch.job} was never seen to save: start it with --checkpoint-dir" if is_blind else ""
     return Resume(text=text, wait_s=wait_s, doubt=doubt)
+
+
+def _newest_usable(catalog: Catalog, job: str, since_unix_s: float) -> Checkpoint | None:
+    ours = [c for c in catalog.checkpoints if c.t_unix_s >= since_unix_s and c.world_size]
+    return next((c for c in reversed(ours) if not reason_unusable(c, job)), None)
 
 
 def _from_ours(checkpoint: Checkpoint, step: int | None, now_unix_s: float) -> Resume:

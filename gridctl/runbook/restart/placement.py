@@ -31,7 +31,7 @@ class Fleet(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Placement(msgspec.Struct, frozen=True):
-    """Each rank is in one of the two."""
+    """Where the ranks start again. Each is in one of the two fields."""
 
     runners: dict[int, Runner]
     spares: dict[int, Spare]

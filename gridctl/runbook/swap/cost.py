@@ -44,7 +44,6 @@ def estimate_cost(
     Raises:
         Refused: the requested transport is ruled out.
     """
-    state_bytes = sum(sum(report.state_bytes.values()) for report in reports)
     pairs = list(zip(selection.moves, reports, strict=False))
     following = [r for move, r in pairs if move.source.state_from == "shadow" and move in selection.to_parked]
     step_bytes = sum(map(_step_bytes, following))
@@ -53,7 +52,7 @@ def estimate_cost(
     predictor = Predictor(
         outcomes=outcomes,
         job=selection.job.name,
-        state_bytes=sum(sum(report.state_bytes.values()) for report in travelling or reports),
+        state_bytes=_state_bytes(travelling or reports),
         ranks=len(travelling) or 1,
         backend=reports[0].backend if reports else "",
         way=slowest(((move.source.node, move.target.node) for move in selection.moves), paths),
@@ -77,30 +76,16 @@ def estimate_cost(
     preparation_s = startup_s + slowed_s + steps * step_s
     # A stalled job also waits through the preparation.
     waits_s = pause_s + (preparation_s if selection.standing else slowed_s)
-    ranks = selection.job.ranks
-    gpus = sum(len(rank.gpus) for rank in ranks)
-    pause_gpu_h = pause_s / 3600 * (gpus or len(ranks))
-    comparison = compare(
-        Situation(
-            job_gpus=gpus or len(ranks),  # on CPU a rank counts as one device
-            spare_gpus=0,  # a parked spare costs the same whether it is used today or tomorrow
-            pause_s=waits_s + selection.way.steps_lost * step_s,
-            defer_h=policy.window_h,
-            recovery_h=policy.recovery_h or None,
-            usd_per_gpu_h=policy.price_usd_per_gpu_h or None,
-            stalled=selection.standing,
-            **_fault_probabilities(selection, policy.window_h, forecasts),
-        ),
-        priors(),
-    )
+    pause_gpu_h = pause_s / 3600 * _gpus(selection)
+    comparison = _compare(selection, policy, forecasts, waits_s + selection.way.steps_lost * step_s)
     cost = Cost(
         steps_lost=selection.way.steps_lost,
         shadow_bytes_per_step=step_bytes,
-        shadow_memory_bytes=step_bytes + sum(sum(report.state_bytes.values()) for report in following),
+        shadow_memory_bytes=step_bytes + _state_bytes(following),
         pause_s=pause_s,
         slowed_s=slowed_s,
         preparation_s=preparation_s,
-        state_bytes=state_bytes,
+        state_bytes=_state_bytes(reports),
         usd=pause_gpu_h * policy.price_usd_per_gpu_h if policy.price_usd_per_gpu_h else None,
         pause_gpu_h=pause_gpu_h,
         basis=why,
@@ -117,6 +102,32 @@ def estimate_cost(
         p_fault_basis=comparison.p_fault_basis,
         comparison=_lines(comparison),
     )
+
+
+def _compare(
+    selection: Selection, policy: Policy, forecasts: Mapping[str, Forecast], lost_s: float
+) -> Comparison:
+    """Compare acting now, which costs the job `lost_s`, with waiting."""
+    situation = Situation(
+        job_gpus=_gpus(selection),
+        spare_gpus=0,  # a parked spare costs the same whether it is used today or tomorrow
+        pause_s=lost_s,
+        defer_h=policy.window_h,
+        recovery_h=policy.recovery_h or None,
+        usd_per_gpu_h=policy.price_usd_per_gpu_h or None,
+        stalled=selection.standing,
+        **_fault_probabilities(selection, policy.window_h, forecasts),
+    )
+    return compare(situation, priors())
+
+
+def _gpus(selection: Selection) -> int:
+    """On CPU a rank counts as one device."""
+    return sum(len(rank.gpus) for rank in selection.job.ranks) or len(selection.job.ranks)
+
+
+def _state_bytes(reports: Sequence[SessionReport]) -> int:
+    return sum(sum(report.state_bytes.values()) for report in reports)
 
 
 def _step_bytes(report: SessionReport) -> int:

@@ -18,6 +18,7 @@ from gridagent.wire import (
     Blocker,
     LaunchSpec,
     Member,
+    NodeStatus,
     SessionReport,
 )
 from gridctl.assess.fabric import reach
@@ -322,6 +323,24 @@ def _risks(selection: Selection, launches: Sequence[LaunchSpec]) -> Iterator[str
             )
 
 
+def _target_notes(name: str, there: NodeStatus, here: NodeStatus) -> Iterator[str]:
+    if there.unmonitored:
+        yield f"{name} is unmonitored, so a fault there would go unseen: {there.unmonitored}"
+    if there.disk and there.disk.warning:
+        yield f"{name}: {there.disk.warning}"
+    if there.rack != here.rack:
+        yield f"{name} is in rack {there.rack or 'unknown'}, {here.node} in {here.rack or 'unknown'}"
+    if name != here.node and not (there.serial and here.serial):
+        yield (
+            f"cannot check that {name} and {here.node} are different machines: a chassis serial is"
+            " missing (`serial` in agent.toml sets one)"
+        )
+    if there.version != here.version:
+        yield f"agent versions differ: {there.version} on {name}, {here.version} on {here.node}"
+    if there.attestation != "attested":
+        yield f"{name} is {there.attestation.replace('_', ' ')}"
+
+
 def _notes(selection: Selection, nodes: Mapping[str, Node]) -> list[str]:
     notes = [
         f"the process of rank {move.rank} on {move.origin} {_death_text(move, selection)},"
@@ -344,24 +363,7 @@ def _notes(selection: Selection, nodes: Mapping[str, Node]) -> list[str]:
         )
     here = status_of(nodes[selection.request.node])
     for name in sorted({move.target.node for move in selection.moves}):
-        there = status_of(nodes[name])
-        if there.unmonitored:
-            notes.append(f"{name} is unmonitored, so a fault there would go unseen: {there.unmonitored}")
-        if there.disk and there.disk.warning:
-            notes.append(f"{name}: {there.disk.warning}")
-        if there.rack != here.rack:
-            notes.append(
-                f"{name} is in rack {there.rack or 'unknown'}, {here.node} in {here.rack or 'unknown'}"
-            )
-        if name != here.node and not (there.serial and here.serial):
-            notes.append(
-                f"cannot check that {name} and {here.node} are different machines: a chassis serial is"
-                " missing (`serial` in agent.toml sets one)"
-            )
-        if there.version != here.version:
-            notes.append(f"agent versions differ: {there.version} on {name}, {here.version} on {here.node}")
-        if there.attestation != "attested":
-            notes.append(f"{name} is {there.attestation.replace('_', ' ')}")
+        notes += _target_notes(name, status_of(nodes[name]), here)
     if here.cordoned:
         owner = here.cordon_owner or "somebody"
         notes.append(f"{here.node} is already cordoned by {owner} and stays cordoned whatever the outcome")

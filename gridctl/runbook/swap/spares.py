@@ -106,6 +106,17 @@ def choose(
     return Chosen(taken, [], found.ranking)
 
 
+def _by_node(free: list[Spare], ranks: Sequence[Rank], claims: Claims) -> dict[str, list[Spare]]:
+    """Group the spares, each node's best first; only unclaimed ones if there are enough."""
+    unwanted = [spare for spare in free if not claims.wanted(spare, ranks[0].job)]
+    by_node: dict[str, list[Spare]] = {}
+    for spare in unwanted if len(unwanted) >= len(ranks) else free:
+        by_node.setdefault(spare.node, []).append(spare)
+    for on_node in by_node.values():  # a spare that the pool has started for this job is the one to take
+        on_node.sort(key=lambda spare: (not spare.seat.lent_to, spare.seat.pool))
+    return by_node
+
+
 def _parked(
     ranks: Sequence[Rank],
     source: Node,
@@ -116,7 +127,7 @@ def _parked(
     known: Mapping[str, Candidate],
     tenant: str,
 ) -> Chosen:
-    """Choose parked spares, ranked by `gridctl.assess.spares`; only unclaimed ones if there are enough."""
+    """Choose parked spares, ranked by `gridctl.assess.spares`."""
     parked = [s for s in spares(nodes.values()) if s.state in WAITING and to in ("", s.node)]
     if not parked:
         return Chosen([], [_no_spare_blocker(nodes, to, in_pod=bool(ranks[0].seat.pod))])
@@ -134,13 +145,7 @@ def _parked(
             b for found in objections.values() for b in found if b.code in ("other-tenant", "other-user")
         )
         return Chosen([], [fatal("no-spare", text), *dict.fromkeys(foreign)])
-    unwanted = [spare for spare in free if not claims.wanted(spare, ranks[0].job)]
-    by_node: dict[str, list[Spare]] = {}
-    for spare in unwanted if len(unwanted) >= len(ranks) else free:
-        by_node.setdefault(spare.node, []).append(spare)
-
-    for on_node in by_node.values():  # a spare that the pool has started for this job is the one to take
-        on_node.sort(key=lambda spare: (not spare.seat.lent_to, spare.seat.pool))
+    by_node = _by_node(free, ranks, claims)
 
     def candidate_for(node: Node, processes: int) -> Candidate:
         return replace(

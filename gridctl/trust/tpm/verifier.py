@@ -1,14 +1,23 @@
 """Judge a quote. Pure: the caller supplies the nonce, the bindings and the policy."""
 
 import hashlib
-from collections.abc import Mapping
+import re
+from collections.abc import Iterator, Mapping
+from itertools import zip_longest
 
+import msgspec
 from msgspec.structs import replace
 
 from gridagent.wire.attestation import Quote, QuoteRequest, qualifying_data
-from gridctl.model.security.attestation import ATTESTED, Attestation, AttestationPolicy, Binding, Reference
+from gridctl.model.security.attestation import (
+    ATTESTED,
+    Attestation,
+    AttestationPolicy,
+    Binding,
+    MinVersions,
+    Reference,
+)
 from gridctl.trust.tpm.structures import AttestationKey, NotAttested, parse_quote, signer_name
-from gridctl.trust.tpm.versions import outdated
 
 _PCR_BYTES = 32
 _MEASURES = {
@@ -25,6 +34,11 @@ _MEASURES = {
     11: "unified kernel image",
     14: "machine owner keys",
 }
+#: A node reports its own versions, and `int` refuses thousands of digits.
+_VERSION_CHARS_MAX = 256
+#: NVIDIA's, such as 96.00.9F.00.01.
+_HEX_VBIOS = re.compile(r"[0-9a-f]{2}(\.[0-9a-f]{2}){1,4}")
+_PRERELEASE = ("rc", "alpha", "beta", "pre", "dev")
 
 
 def pcrs_to_quote(node: str, policy: AttestationPolicy) -> list[int]:
@@ -130,3 +144,42 @@ def _appraise(found: Attestation, reference: Reference, policy: AttestationPolic
 def pcr_title(index: int) -> str:
     """Return a PCR's number with what is usually measured into it."""
     return f"PCR {index} ({_MEASURES[index]})" if index in _MEASURES else f"PCR {index}"
+
+
+def outdated(versions: Mapping[str, list[str]], minimums: MinVersions) -> Iterator[str]:
+    """Yield a text for each version that is not known to reach its minimum."""
+    for name, minimum in msgspec.structs.asdict(minimums).items():
+        for version in (versions.get(name) or [""]) if minimum else ():
+            if not version:
+                yield f"its {name} version is unknown, and the minimum is {minimum}"
+            elif not (reached := at_least(version, minimum, vbios=name == "vbios")):
+                relation = "cannot be compared with" if reached is None else "is older than"
+                yield f"its {name} version {version!a} {relation} the minimum, {minimum}"
+
+
+def at_least(version: str, minimum: str, *, vbios: bool = False) -> bool | None:
+    """Compare number by number. Return None if the two follow different schemes."""
+    if max(len(version), len(minimum)) > _VERSION_CHARS_MAX:
+        return None
+    texts = [re.sub(r"^v(?=[0-9])", "", text.strip().lower()) for text in (version, minimum)]
+    if vbios and any(map(_HEX_VBIOS.fullmatch, texts)):
+        return texts[0] >= texts[1] if all(map(_HEX_VBIOS.fullmatch, texts)) else None
+    ours, theirs = (re.findall("[0-9]+|[a-z]+", text) for text in texts)
+    if not ours or ("." in minimum and "." not in version) or _model(texts[0]) != _model(texts[1]):
+        return None
+    for at, (has, needs) in enumerate(zip_longest(ours, theirs, fillvalue="")):
+        if not needs:
+            return not any(word in _PRERELEASE for word in ours[at:])
+        if (has or "0").isdecimal() and needs.isdecimal():
+            if int(has or 0) != int(needs):
+                return int(has or 0) > int(needs)
+        elif has != needs:
+            is_suffix = at == len(theirs) - 1 and re.fullmatch("[a-z]? [a-z]", f"{has} {needs}")  # 2.4a
+            return has > needs if is_suffix else None
+    return True
+
+
+def _model(version: str) -> str:
+    """Return the name of a board that precedes its version, as in "U46 v2.72" or "113-M3000100-102"."""
+    found = re.match(r"[^.]*[a-z][^.]*?[ ._-](?=v?[0-9])", version)
+    return found[0] if found else ""

@@ -12,9 +12,9 @@ from gridctl.control.scheduler.evictions import why_job_fails
 from gridctl.control.scheduler.kubernetes import KubernetesScheduler
 from gridctl.errors import Refused
 from gridctl.model.cluster.kubernetes import KubernetesAccess
+from gridctl.ports.kubernetes.budgets import evict
 from gridctl.ports.kubernetes.cluster import Cluster
 from gridctl.ports.kubernetes.errors import KubeRefused
-from gridctl.ports.kubernetes.evictions import evict
 from gridctl.runbook.scheduling import reason_of
 from support.fleets.maintenance_site import site_of
 from support.kubernetes.api_server import ApiServer

@@ -5,9 +5,8 @@ from typing import Any
 import pytest
 
 from gridagent.wire import StreamRecord
-from gridctl.detect.fleet.breaker import Breaker
 from gridctl.detect.liveness.heartbeat import Observers, PhiAccrualDetector
-from gridctl.detect.watchdog import Watch
+from gridctl.detect.watchdog import Breaker, Watch
 from gridctl.model.health.findings import Decision, Finding, Output, Suppressed, WatchedNode
 from gridctl.rules.tables import builtin
 

@@ -18,8 +18,8 @@ from gridctl.finops.record import Record
 from gridctl.finops.scenario import Scenario
 from gridctl.finops.spend import forecast, forecast_sections, restart, restart_sections
 from gridctl.finops.spend.expected import Expected
+from gridctl.finops.spend.forecast import simulate
 from gridctl.finops.spend.hourly import HOURS_PER_MONTH
-from gridctl.finops.spend.simulation import simulate
 from gridctl.finops.spend.values import at_scores, completed, drawn
 
 pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")

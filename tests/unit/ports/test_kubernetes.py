@@ -13,7 +13,7 @@ from gridctl.errors import ConfigError
 from gridctl.home import Home
 from gridctl.model.cluster.kubernetes import KubernetesAccess
 from gridctl.model.fleet import Node
-from gridctl.ports.kubernetes import shapes, topology
+from gridctl.ports.kubernetes import shapes
 from gridctl.ports.kubernetes.client import failure
 from gridctl.ports.kubernetes.connection import connect
 from gridctl.ports.kubernetes.errors import KubeRefused, KubeUnreachable
@@ -68,9 +68,9 @@ def test_neither_a_proxy_nor_an_admission_policy_is_misread():
 def test_switches_start_at_the_leaf():
     eks = {f"topology.k8s.aws/network-node-layer-{n}": f"nn-{n}" for n in (1, 2, 3)}
     own = KubernetesAccess(switch_labels=["leaf", "spine"])
-    assert topology.switches(eks, KubernetesAccess()) == ["nn-3", "nn-2", "nn-1"]
-    assert topology.switches(eks | {"spine": "s", "leaf": "l"}, own) == ["l", "s"]
-    assert topology.switches(eks | {"spine": "s"}, own) == []
+    assert shapes.switches(eks, KubernetesAccess()) == ["nn-3", "nn-2", "nn-1"]
+    assert shapes.switches(eks | {"spine": "s", "leaf": "l"}, own) == ["l", "s"]
+    assert shapes.switches(eks | {"spine": "s"}, own) == []
 
 
 @settings(derandomize=True, max_examples=50, deadline=None)
