@@ -9,6 +9,8 @@ from typing import Any
 from unittest import mock
 
 from gridagent import api
+from gridagent.ops.dispatcher import LEASE_FREE, READ_ONLY
+from gridagent.ops.freeze import STILL_ALLOWED
 from gridctl.client import routes
 from gridctl.control.api import hosted
 from gridctl.control.api.limited.guard import RULES
@@ -133,16 +135,8 @@ A sample is routine unless it has a new metric, a metric's first change in 5 min
 * One run at a time holds a node, from its first `handover.*` or `node.reset` until its `handover.release`,
   `handover.retire`, `handover.abort` or `run.end` completes, or until 15 minutes of inactivity.
 * `handover.retire` refuses (`not-taken`) to end a spare that is parked or belongs to another handover.
-
-These operations are exceptions:
-
-| Operations | Without a lease, or during another run | During a freeze |
-|---|---|---|
-| `job.describe`, `snapshot.list`, `evidence.collect` | allowed | allowed |
-| `rehearsal.check`, `rehearsal.read`, `rehearsal.end` | allowed | allowed |
-| `checkpoint.offer`, `checkpoint.verify`, `checkpoint.drop` | allowed | refused |
-| `rehearsal.pace`, `rehearsal.clear` | allowed | refused |
-| `handover.abort`, `handover.retire`, `run.end` | need a lease | allowed |
+* These need no lease, and are allowed during another run: {lease_free}.
+* These are allowed during a freeze: {unfrozen}.
 """
 
 
@@ -154,6 +148,8 @@ def page() -> str:
         controller="\n".join(_controller_rows()),
         hosted="\n".join(_hosted_rows()),
         agent="\n".join(_agent_rows()),
+        lease_free=", ".join(f"`{kind}`" for kind in sorted(LEASE_FREE)),
+        unfrozen=", ".join(f"`{kind}`" for kind in sorted(READ_ONLY | STILL_ALLOWED)),
     )
 
 
