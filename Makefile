@@ -1,6 +1,6 @@
 # On a fresh machine with Python 3.11 to 3.13, pip, venv and make: `make demo`, `make test`. No other setup is needed.
 .DEFAULT_GOAL := demo
-.PHONY: demo test lint types imports wheels lowest ci matrix support bench pictures clean
+.PHONY: demo test lint types imports wheels lowest ci matrix support bench docs pictures clean
 
 PYTHON ?= $(shell for p in python3 python3.13 python3.12 python3.11; do \
 	$$p -c 'import sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 13))' 2>/dev/null && echo $$p && break; done)
@@ -64,6 +64,10 @@ support: .venv/with-torchtitan .venv/deepspeed $(RELEASES:%=.venv/releases/%)
 bench: .venv/ready
 	for script in benchmarks/*.py; do $(BIN)/python $$script || exit 1; done
 
+# The manual as a site, in build/site. `python docs/generate` writes its reference.
+docs: .venv/docs
+	PYTHONPATH=.venv/docs NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build --strict -f docs/generate/mkdocs.yml
+
 pictures: .venv/ready
 	$(BIN)/python docs/pictures/make.py
 	$(BIN)/python docs/pictures/diagnose.py
@@ -115,6 +119,13 @@ $(FRAMEWORKS:%=.venv/with-%): .venv/with-%: .venv/with-demo
 .venv/with-torchtitan: .venv/ready
 	$(INSTALL) -e '.[torchtitan]'
 	@touch $@
+
+# The extra `docs`, which nothing else needs.
+.venv/docs: pyproject.toml constraints.txt | .venv/pyvenv.cfg
+	rm -rf $@ $@.new
+	$(BIN)/python -c 'import tomllib; print(*tomllib.load(open("pyproject.toml", "rb"))["project"]["optional-dependencies"]["docs"], sep="\n")' \
+		| $(INSTALL) --no-compile --target $@.new -r /dev/stdin
+	@mv $@.new $@
 
 # Kept apart, since Trainer and Accelerate behave differently once they can import it.
 .venv/deepspeed: | .venv/with-demo

@@ -54,7 +54,12 @@ def sample(items: list[pytest.Item]) -> list[pytest.Item]:
         item for item in items if item.get_closest_marker("quick") and not item.get_closest_marker("matrix")
     ]
     firsts = {item.nodeid.partition("[")[0]: item for item in reversed(quick)}.values()
-    slow = ("tests/real/", "tests/compatibility/", "tests/scenarios/incidents/test_fleet_day.py")
+    slow = (
+        "tests/real/",
+        "tests/docs/test_run.py",
+        "tests/compatibility/",
+        "tests/scenarios/incidents/test_fleet_day.py",
+    )
     return [item for item in items if not item.nodeid.startswith(slow) or item in firsts]
 
 

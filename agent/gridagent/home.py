@@ -52,7 +52,7 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     #: Per chunk, to or from object storage or another node.
     checkpoint_timeout_s: Annotated[float, usable(0.001, 86_400)] = 30.0
     checkpoint_pacing: bool = True  #: slow the copies of checkpoints down on congestion
-    spool_bytes_max: Annotated[int, usable(1024, 1 << 40)] = SPOOL_BYTES_MAX
+    spool_bytes_max: Annotated[int, usable(1024, 1 << 40)] = SPOOL_BYTES_MAX  #: of kept telemetry
     tpm: str = ""  #: a device, or a TCTI of tpm2-tools; "": /dev/tpmrm0
     sysroot: str = "/"  #: where /sys and /proc are read
 

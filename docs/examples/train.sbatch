@@ -1,5 +1,5 @@
 #!/bin/bash
-# sbatch train.sbatch train.py [ARGS]: three nodes train and one is a spare. See docs/deploy/slurm.md.
+# sbatch train.sbatch train.py [ARGS]: three nodes train and one is a spare.
 #SBATCH --job-name=llm --time=24:00:00
 #SBATCH --nodes=4 --ntasks-per-node=8 --gres=gpu:8
 #SBATCH --requeue --no-kill --open-mode=append

@@ -26,7 +26,7 @@ class XidOverride(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     """A site's override of one Xid, `[xid.N]`. Omitted fields keep their built-in values."""
 
     reason: str  #: the experience behind the override; replaces the row's source
-    severity: str | None = None  #: info, warning, critical or fatal
+    severity: str | None = None  #: one of info, warning, critical or fatal
     action: str | None = None  #: one of the actions in `gridctl policy list`
     preempt: bool | None = None  #: must a running job be moved off now?
     when: str | None = None  #: when to act, e.g. "window"; "now" goes with preempt, and only with it

@@ -36,13 +36,13 @@ def test_no_test_waits_blindly():
 
 
 def test_every_environment_variable_is_documented() -> None:
-    documents = "\n".join(
-        p.read_text(encoding="utf-8") for p in [*(ROOT / "docs").rglob("*.md"), *ROOT.glob("*.md")]
-    )
+    page = (ROOT / "docs/reference/variables.md").read_text(encoding="utf-8")
     pattern = re.compile(r"\b(?:GRIDCTL|GRIDAGENT)_[A-Z][A-Z_]*[A-Z]\b")
     used = {
         found
         for path in python_files(*SHIPPED)
         for found in pattern.findall(path.read_text(encoding="utf-8"))
     }
-    assert sorted(used - set(pattern.findall(documents))) == []
+    documented = set(pattern.findall(page))
+    assert sorted(used - documented) == [], "add it to docs/generate/variables.py"
+    assert [name for name in documented - used if not name.startswith("GRIDAGENT_QUORUM_")] == []

@@ -69,7 +69,5 @@ def test_each_fault_fires_its_alert_alone(tmp_path: Path) -> None:
 
 def test_rules_and_guide_name_the_metrics_that_exist() -> None:
     assert set(re.findall(r"gridctl_(\w+)", RULES)) <= set(METRICS)
-    table = (
-        (Path(__file__).parents[3] / "docs/deploy/systemd.md").read_text().partition("| About | Metrics |")[2]
-    )
-    assert set(re.findall(r"`(\w+)", table)) == set(METRICS)
+    table = (Path(__file__).parents[3] / "docs/reference/metrics.md").read_text()
+    assert set(re.findall(r"`gridctl_(\w+)", table)) == set(METRICS)

@@ -67,10 +67,8 @@ ANSWERS = {
 
 def exported():
     """Return metric -> labels as Prometheus stores them. test_monitored_fleet.py checks the guide's."""
-    guide = (
-        (Path(__file__).parents[3] / "docs/deploy/systemd.md").read_text().partition("| About | Metrics |")[2]
-    )
-    own = dict(re.findall(r"`(\w+)\{([\w,]+)\}`", guide))
+    guide = (Path(__file__).parents[3] / "docs/reference/metrics.md").read_text()
+    own = dict(re.findall(r"`gridctl_(\w+)\{([\w,]+)\}`", guide))
     found = {f"gridctl_{name}": {"fleet", "instance", *own.get(name, "").split(",")} for name in METRICS}
     for family in _rank_families(status("n1", ranks=[replace(rank(0), loss=1.0)])):
         name, labels = list(family.lines(openmetrics=False))[-1].split("{")

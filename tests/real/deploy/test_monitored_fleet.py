@@ -67,10 +67,8 @@ def stack() -> Iterator[ExitStack]:
 
 def check_labels(page: str) -> None:
     """The dashboard's test takes the labels from the guide."""
-    guide = (
-        (Path(__file__).parents[3] / "docs/deploy/systemd.md").read_text().partition("| About | Metrics |")[2]
-    )
-    documented = dict(re.findall(r"`(\w+)\{([\w,]+)\}`", guide))
+    guide = (Path(__file__).parents[3] / "docs/reference/metrics.md").read_text()
+    documented = dict(re.findall(r"`gridctl_(\w+)\{([\w,]+)\}`", guide))
     for name, labels in re.findall(r"^gridctl_(\w+)\{(.*)\}", page, re.M):
         assert set(re.findall(r'(\w+)="', labels)) == {"fleet", *documented.get(name, "fleet").split(",")}
 

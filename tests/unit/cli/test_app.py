@@ -1,7 +1,6 @@
 """The command tree: documentation, help, exit codes and every way to set read-only mode."""
 
 import os
-import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -13,7 +12,6 @@ import typer.main
 import yaml
 
 from gridctl.cli.app import root
-from gridctl.cli.docs import document, history
 from gridctl.cli.exits import MEANINGS, Exit
 
 ROOT = Path(__file__).parents[3]
@@ -53,23 +51,6 @@ COMMANDS = dict(commands(typer.main.get_command(root)))
 def test_every_expected_command_is_there() -> None:
     expected = {" ".join(name.split()) for name in EXPECTED.replace("\n", " ").split(",")}
     assert expected - set(COMMANDS) == set()
-
-
-def test_the_document_is_current() -> None:
-    assert (ROOT / "docs/reference/commands.md").read_text(encoding="utf-8") == document(), (
-        "run: python -m gridctl.cli.docs"
-    )
-    assert (ROOT / "docs/reference/sql-views.md").read_text(encoding="utf-8") == history()
-
-
-def test_the_document_names_every_command_of_the_agent() -> None:
-    text = subprocess.run(
-        [sys.executable, "-m", "gridagent", "--help"], capture_output=True, text=True, timeout=60, check=True
-    ).stdout
-    commands = re.findall(r"^ {4}(\w+) {2,}\S", text, re.MULTILINE)
-    assert "serve" in commands
-    missing = [name for name in commands if f"`gridagent {name}" not in document()]
-    assert missing == []
 
 
 @pytest.mark.parametrize("closed", ["<&-", ">&-", "2>&-", "<&- >&- 2>&-"])

@@ -50,7 +50,7 @@ def hints() -> Iterator[tuple[Path, str]]:
         *TOP.glob("gridctl/**/*.toml"),
         *TOP.glob("gridctl/**/*.sql"),
     ):
-        if path.name != "cli.md":  # generated from the strings above
+        if path.name != "commands.md":  # generated from the strings above
             for index, text in enumerate(path.read_text().replace("\\\n", " ").split("```")):
                 lines = [m[1] for m in IN_BLOCK.finditer(text) if index % 2 or m[0].startswith(" ")]
                 yield from ((path, hint) for hint in (*QUOTED.findall(text), *lines))

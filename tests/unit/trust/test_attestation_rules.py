@@ -182,7 +182,7 @@ def test_mistakes_in_the_policy_are_named(tmp_path: Path, text: str, problem: st
 def test_the_guide_has_every_cause_and_a_policy_that_only_lacks_its_ca(tmp_path: Path) -> None:
     assert set(re.findall(r"^\| `([a-z-]+)`", GUIDE.partition("| Cause")[2], re.MULTILINE)) == set(CAUSES)
     home = Home.at(tmp_path)
-    home.policy_file.write_text(GUIDE.partition("```toml")[2].partition("```")[0])
+    home.policy_file.write_text(GUIDE.partition('title="policy.toml"')[2].partition("```")[0])
     assert "endorsement.pem cannot be read" in config_warnings(home)[0]
     home.trust.mkdir()
     (home.trust / "endorsement.pem").write_text(ROOT.pem)

@@ -1,0 +1,16 @@
+"""Write docs/reference/ from the code: `python docs/generate [FOLDER]`."""
+
+import sys
+from importlib import import_module
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+#: Each has a module here with a `page()`. Tests write the other pages.
+PAGES = "commands configuration variables routes metrics telemetry findings refusal-codes sql-views limits"
+
+folder = Path(sys.argv[1]) if sys.argv[1:] else HERE.parent / "reference"
+for name in PAGES.split():
+    text = import_module(name.replace("-", "_")).page()
+    (folder / f"{name}.md").write_text(
+        f"<!-- Written by `python docs/generate`; do not edit. -->\n\n{text.strip()}\n", encoding="utf-8"
+    )

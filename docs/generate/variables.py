@@ -1,0 +1,96 @@
+"""Every environment variable. tests/unit/test_tidy.py compares the page with the code."""
+
+# ruff: noqa: E501
+
+from source import prose, table
+
+from gridagent.home import DEFAULT_HOME
+from gridagent.launcher import quorum_options
+from gridagent.launcher.runner import options as restart_options
+from gridagent.local.environment import _HOLD_S
+
+_PAGE = """\
+# Environment variables
+
+## For gridctl
+
+| Variable | Default | Meaning |
+|---|---|---|
+| `GRIDCTL_HOME` | `gridctl` in `$XDG_CONFIG_HOME` and `$XDG_STATE_HOME` | One folder for all configuration and state. |
+| `GRIDCTL_CONTEXT` | the context in use | The controller to talk to, as with `--context`. |
+| `GRIDCTL_READ_ONLY` | off | `1` refuses all changes, as with `--read-only`. |
+| `GRIDCTL_PAGER` | `$PAGER`, then `less` | Shows a table that is taller than the terminal. If empty, there is no pager. |
+| `GRIDCTL_BIND` | the host of `--listen` | The address that the controller binds, where `--listen` names a load balancer or a Service. |
+| `GRIDCTL_DEMO_STEP_S` | unset | The demo trains a tiny model, and each step also sleeps this long. |
+| `GRIDCTL_DEMO_SAVE_STEPS` | 20 | The steps between the checkpoints of the demo's plain script. |
+
+## For the agent
+
+| Variable | Default | Meaning |
+|---|---|---|
+| `GRIDAGENT_HOME` | `{home}` | The agent's home, as with `--home`. Jobs and spares need it too. |
+| `GRIDAGENT_DISCOVER` | on | `0` turns off the default telemetry sources, for several agents on one machine. |
+| `GRIDAGENT_HOST_ROOT` | unset | The host's files, in which an agent in a container looks for NVIDIA's driver. |
+
+## For a job
+
+Set these in the environment of every rank.
+
+| Variable | Default | Meaning |
+|---|---|---|
+| `GRIDAGENT_HOLD_S` | {hold_s:g}, or three times the script's start-up if that is longer | How long stalled ranks wait for a recovery or a restore. Then they exit with 75, and the scheduler requeues the job. |
+| `GRIDAGENT_RECOVERY` | on | `0` turns off recovery from a dead rank, and its cost in each step. Swaps still work. |
+| `GRIDAGENT_LOGS` | on | `0` keeps no output for `gridctl logs`. Spares need it too. |
+| `GRIDAGENT_CUDA_INNER` | `nccl` | `gloo` sends CUDA tensors through gloo. |
+| `GRIDAGENT_QUORUM_REJOIN` | off | `1` in a process that replaces a dead replica of a job without agents. |
+| `GRIDAGENT_DAMAGE` | unset | For drills: corrupts the state that a handover sends, for example with `bit` or `nan`. The agent needs `--allow-damage`. |
+
+These do the same as an option of [`gridagent exec`](commands.md#gridagent-exec) and `gridagent pod`:
+
+{options}
+
+## Set by gridctl and gridagent
+
+A script may read these. Do not set them.
+
+| Variable | Meaning |
+|---|---|
+| `GRIDAGENT_JOB` | The job's name. |
+| `GRIDAGENT_ATTEMPT` | The number of restarts so far. |
+| `GRIDAGENT_ROLE` | `spare` in a parked process. |
+| `GRIDAGENT_SOCKET` | The agent's socket. |
+| `GRIDAGENT_ADDR` | The node's address, on which listeners bind. |
+| `GRIDAGENT_ADDRESSES` | Its further `addresses`, separated by commas. |
+| `GRIDAGENT_HANDOVERS` | The folder for the coordinator's records. |
+| `GRIDAGENT_LAUNCHER` | The launcher under which a supervisor stands in for the rank. |
+| `GRIDAGENT_SUPERVISOR` | How to reach that supervisor. |
+| `GRIDAGENT_SLOT` | The job's name, in a process that a Slurm task, a pod or a runner holds for it. |
+| `GRIDAGENT_POOL` | `1` in a process that holds a GPU for the site's pool. |
+| `GRIDAGENT_LENT_BY` | In a spare on such a GPU: that process's session. |
+| `GRIDAGENT_LENT_TO` | In the same spare: the only job that may use it. |
+| `GRIDAGENT_PARKED_IN` | In a spare that has a rank: the Slurm job that it runs in, while `SLURM_JOB_ID` is the rank's. |
+| `GRIDAGENT_BORROWED` | The order to a runner that was started on a borrowed spare. |
+| `GRIDAGENT_REHEARSAL` | The folder of a rehearsal, in its processes. |
+| `GRIDAGENT_OUTPUT_SOCKET` | Where a process finds the recorder of its output. |
+| `GRIDAGENT_POD_SOCKET` | Where a rank reports to its `gridagent pod`. |
+| `GRIDAGENT_RUNNER_SOCKET` | Where a process reports to the runner that restarts it. |
+| `GRIDCTL_DEMO` | Marks the processes of `gridctl demo`, so that it can find and stop them. |
+"""
+
+_SWITCHES = {
+    "--auto": ("GRIDAGENT_AUTO", "1", "support an unchanged transformers.Trainer or Lightning script"),
+    "--resume": ("GRIDAGENT_RESUME", "1", "wait for `gridctl checkpoint restore`"),
+    "--auto-resume": ("GRIDAGENT_AUTO_RESUME", "1", "take checkpoints, and restore the newest at each start"),
+    "--tenant": ("GRIDAGENT_TENANT", "NAME", "whose key encrypts the state, until the site defines tenants"),
+}
+
+
+def page() -> str:
+    options = _SWITCHES | restart_options._OPTIONS | quorum_options._OPTIONS
+    rows = (
+        (f"`{name}`", value.replace("|", " or "), f"`{option}`", prose(text))
+        for option, (name, value, text) in options.items()
+    )
+    return _PAGE.format(
+        home=DEFAULT_HOME, hold_s=_HOLD_S, options=table("Variable | Value | Option | Meaning", rows)
+    )
