@@ -6,6 +6,7 @@ from gridagent.journal import Record
 from gridctl.history.report.facts import FollowUp
 from gridctl.model.cluster.drains import NODE_DRAINED
 from gridctl.model.health.actions import RECOVER
+from gridctl.model.records import Audit, RunRecord, StepRecord, parse
 from gridctl.model.runs import ENDS, Incident, Run
 from gridctl.runbook.engine.evidence import DESTROYED_BY, newest
 
@@ -49,17 +50,15 @@ def _cordons(records: Sequence[Record]) -> Iterator[FollowUp]:
     """Yield a follow-up for each node that a run cordoned and nobody has uncordoned."""
     cordoned, left = dict[str, str](), dict[str, str]()  # node -> run, run -> the node that it evacuates
     for record in sorted(records, key=lambda record: record.seq):
-        data = record.data
-        run = str(data.get("run", ""))
-        if record.kind == "run" and data.get("node"):
-            left[run] = str(data["node"])
-        elif record.kind == "step" and data.get("step") == "cordon" and run in left:
-            if data.get("state") == "done":
+        match parse(record.kind, record.data):
+            case RunRecord(run=run, node=node) if node:
+                left[run] = node
+            case StepRecord(run=run, step="cordon", state="done") if run in left:
                 cordoned[left[run]] = run
-            elif data.get("state") == "undone":
+            case StepRecord(run=run, step="cordon", state="undone") if run in left:
                 cordoned.pop(left[run], None)
-        elif record.kind == "audit" and data.get("what") == "uncordon":
-            cordoned.pop(str(data.get("node", "")), None)
+            case Audit(what="uncordon", node=node):
+                cordoned.pop(node or "", None)
     for node, run in cordoned.items():
         yield FollowUp(
             what=f"{node} has been cordoned since run {run}, and its repair is not confirmed",
