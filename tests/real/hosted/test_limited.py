@@ -127,9 +127,9 @@ def test_logs_are_the_tenants_own(site: Site) -> None:
     (kept / f"{JOB}@1@1000000@start@0").write_text("1000000 of an earlier namesake\n")
     assert "namesake" in site.run(site.host, "logs {job} --rank 1")
     own = site.run(site.ann, "logs {job} --rank 1")
-    assert re.search("started on n2.*moved from n2 to n4: gpu_lost.*has taken over rank 1", own, re.DOTALL), (
-        own
-    )
+    assert re.search(
+        "started on n2.*moved from n2 to n4: lost contact.*has taken over rank 1", own, re.DOTALL
+    ), own
     assert "namesake" not in own
     refusals = [site.run(site.zoe, f"logs {name}", Exit.NOT_FOUND) for name in (JOB, "none")]
     assert refusals[0].replace(JOB, "none") == refusals[1]
