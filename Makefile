@@ -64,7 +64,7 @@ support: .venv/with-torchtitan .venv/deepspeed $(RELEASES:%=.venv/releases/%)
 bench: .venv/ready
 	for script in benchmarks/*.py; do $(BIN)/python $$script || exit 1; done
 
-# The manual as a site, in build/site. `python docs/generate` writes its reference.
+# The manual as a site, in build/site. Its search needs a web server: python -m http.server -d build/site
 docs: .venv/docs
 	PYTHONPATH=.venv/docs NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build --strict -f docs/generate/mkdocs.yml
 

@@ -10,7 +10,6 @@ PAGES = "commands configuration variables routes metrics telemetry findings refu
 
 folder = Path(sys.argv[1]) if sys.argv[1:] else HERE.parent / "reference"
 for name in PAGES.split():
-    text = import_module(name.replace("-", "_")).page()
-    (folder / f"{name}.md").write_text(
-        f"<!-- Written by `python docs/generate`; do not edit. -->\n\n{text.strip()}\n", encoding="utf-8"
-    )
+    title, _, body = import_module(name.replace("-", "_")).page().strip().partition("\n")
+    text = f"{title}\n\n<!-- Written by `python docs/generate`; do not edit. -->\n{body}\n"
+    (folder / f"{name}.md").write_text(text, encoding="utf-8")
