@@ -12,6 +12,7 @@ from gridagent.home import Home as AgentHome
 from gridctl.cli.app import root
 from gridctl.control.hosted import settings
 from gridctl.home import Home
+from gridctl.trust.authority import Authority
 from support.manual import BLOCKS, DOCS, PAGES, ROOT, blocks, simple_commands
 
 TREE = typer.main.get_command(root)
@@ -68,6 +69,9 @@ def test_configuration_loads_without_a_warning(block, tmp_path):
     assert block.title, 'name its file, as in ```toml title="policy.toml"'
     (tmp_path / "fleet.toml").write_text('[fleet]\nname = "prod"\n')
     (tmp_path / block.title).write_text(block.text)
+    if "[attestation]" in block.text:  # which needs the TPM makers' CAs
+        Authority.ephemeral(tmp_path / "trust", "prod")
+        (tmp_path / "trust/ca.crt").rename(tmp_path / "trust/endorsement.pem")
     if block.title == "agent.toml":
         (home := AgentHome(tmp_path)).config()
         assert home.config_warnings == []
