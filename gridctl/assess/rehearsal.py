@@ -69,7 +69,10 @@ def _compare_states(baseline: Outcome, other: Outcome, ignored: Collection[str])
 
 
 def judge(trial: TrialResult, outcomes: Mapping[str, Outcome]) -> TrialResult:
-    """Return the trial with its identity. `outcomes` has its own, the baseline's and the repeat's."""
+    """Return the trial with its identity. Without the repeat's outcome, a difference leaves it unjudged."""
+    if "repeat" not in outcomes:
+        judged = judge(trial, {**outcomes, "repeat": outcomes["baseline"]})
+        return trial if judged.identity == "no" else judged
     baseline, repeat = outcomes["baseline"], outcomes["repeat"]
     ignored = unused_generators(baseline, repeat)
 
@@ -93,17 +96,23 @@ def judge(trial: TrialResult, outcomes: Mapping[str, Outcome]) -> TrialResult:
         losses=losses,
         digests=digests,
         identity="no" if "different" in (losses, digests) else identity,
-        text="; ".join(dict.fromkeys(filter(None, [*(text for _, text in found), trial.text]))),
+        text="; ".join(dict.fromkeys(filter(None, [*(text for _, text in found), *trial.text.split("; ")]))),
     )
 
 
-def verdict(trials: Sequence[TrialResult]) -> tuple[str, str]:
-    """Return the final state of a rehearsal with these trials, and why."""
+def differs(outcomes: Mapping[str, Outcome]) -> bool:
+    """Return whether any trial has computed something else than the baseline."""
+    baseline = outcomes["baseline"]
+    return any(one.losses != baseline.losses or differing_parts(baseline, one) for one in outcomes.values())
+
+
+def verdict(trials: Sequence[TrialResult], needed: Collection[str] = TRIALS) -> tuple[str, str]:
+    """Return the final state of a rehearsal with these trials, and why. It passes only with all `needed`."""
     for trial in trials:
         if trial.state == "failed" or (trial.identity == "no" and trial.name != "repeat"):
             return "failed", f"{trial.name}: {trial.text}".partition("\n")[0]
     by_name = {trial.name: trial for trial in trials}
-    for name in list(TRIALS)[1:]:
+    for name in (name for name in TRIALS if name in needed and name != "baseline"):
         trial = by_name.get(name, TrialResult(name=name))
         if trial.identity == "no":
             return "inconclusive", f"the job is not deterministic: {trial.text}"

@@ -12,7 +12,7 @@ from gridctl.errors import Refused
 from gridctl.model.display.rows import STALE_S
 from gridctl.model.fleet import Node, Sample, join_names
 from gridctl.model.plans import Call, DryCall
-from gridctl.model.recovery.rehearsals import TRIALS, Rehearsal, RehearsalRequest, TrialResult
+from gridctl.model.recovery.rehearsals import DEMO_TRIALS, TRIALS, Rehearsal, RehearsalRequest, TrialResult
 from gridctl.runbook.engine.calls import to_node
 from gridctl.runbook.scheduling import SchedulerView
 from gridctl.runbook.swap.selection import status_of
@@ -37,7 +37,7 @@ def outline(request: RehearsalRequest, gpus: int) -> Rehearsal:
         notes.append("no GPU: it runs on the CPU with gloo, and proves nothing about GPUs or NCCL")
     if per_node * (len(request.nodes) - 1) == 2:
         notes.append("two ranks cannot show a changed order of summation; three can")
-    if words:
+    if words and not request.demo:
         notes.append("the script starts from scratch in each trial and writes its own files as usual")
     return Rehearsal(
         id="",
@@ -47,7 +47,9 @@ def outline(request: RehearsalRequest, gpus: int) -> Rehearsal:
         steps=request.steps,
         deadline_s=request.deadline_s,
         script=" ".join(words[: 2 if words[:1] == ["-m"] else 1]),
-        trials=[TrialResult(name=name, text=text) for name, text in TRIALS.items()],
+        trials=[
+            TrialResult(name=name, text=TRIALS[name]) for name in (DEMO_TRIALS if request.demo else TRIALS)
+        ],
         notes=notes,
     )
 

@@ -10,6 +10,8 @@ from gridagent.wire.message import Count, Message
 #: Names the node's folder for the rehearsal, in each of its processes.
 FOLDER_VARIABLE = "GRIDAGENT_REHEARSAL"
 PACE_FILE = "pace.json"
+#: In the report of a rank that has ended, or was ended, before its first step.
+NO_STEP = "no step of a Session has ended"
 #: Variables that affect reproducibility or choose the network. None names a file, so all nodes accept them.
 SETTINGS = (
     *("NCCL_ALGO", "NCCL_PROTO", "NCCL_NVLS_ENABLE", "NCCL_MIN_NCHANNELS", "NCCL_MAX_NCHANNELS"),

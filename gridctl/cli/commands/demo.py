@@ -9,14 +9,15 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from gridctl.cli.commands.rehearse import TRIALS
 from gridctl.cli.commands.tui import require_terminal
 from gridctl.cli.confirm import check_can_confirm, consent
 from gridctl.cli.context import Reason, Yes, to_gate
 from gridctl.cli.exits import Exit
 from gridctl.cli.follow import plan_page
 from gridctl.cli.output import Column, Format
-from gridctl.cli.page import Output, Page, present, print_preview
-from gridctl.errors import GridctlError
+from gridctl.cli.page import Output, Page, present, print_preview, to_full_builtins
+from gridctl.errors import GridctlError, UsageError
 from gridctl.model.display.units import duration, size
 from gridctl.model.plans import Plan
 from gridctl.model.recovery.quorum import NOT_IDENTICAL
@@ -67,6 +68,12 @@ DIGESTS = (
 
 
 def demo(
+    command: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[-- python SCRIPT ARGS]", help="Swap and kill a rank of your own script instead."
+        ),
+    ] = None,
     fsdp: Annotated[bool, typer.Option("--fsdp", help="Train with FSDP2 instead of DDP.")] = False,
     framework: Annotated[
         Framework | None,
@@ -105,18 +112,28 @@ def demo(
     Starts four agents, a job of three ranks and a warm spare, then injects a memory fault on the second
     node. The same job then runs undisturbed, and every loss of the two runs is compared. Exits with 7 if
     they differ.
+
+    Your own script trains 40 steps undisturbed, with a swap, and with a kill, each time in a temporary copy
+    of this folder. Nothing is asked. Exits with 7 unless the runs are known to be bit-identical.
     """
     from gridctl.demo import Options, run
 
+    flags = {
+        "--fsdp": fsdp,
+        "--framework": framework,
+        "--ranks-per-node": ranks_per_node > 1,
+        "--evacuate": evacuate,
+        "--sabotage": sabotage,
+        "--console": console,
+        "--quorum": quorum,
+        "--night": night,
+    }
+    given = {flag for flag, value in flags.items() if value}
+    if command:
+        _script_demo(command, given, output)
+        return
     if night:
-        if (
-            quorum
-            or console
-            or evacuate
-            or sabotage
-            or ranks_per_node > 1
-            or framework not in (None, "trainer")
-        ):
+        if given - {"--night", "--fsdp", "--framework"} or framework not in (None, "trainer"):
             raise typer.BadParameter("--night has faults of its own; add only --fsdp or --framework trainer")
         _check_options(fsdp=fsdp, framework=framework, ranks_per_node=1, evacuate="")
         _night_demo(framework.value if framework else "fsdp" if fsdp else "ddp", output)
@@ -124,7 +141,7 @@ def demo(
     if console:
         require_terminal()
     if quorum:
-        if fsdp or framework or evacuate or sabotage or ranks_per_node > 1:
+        if given - {"--quorum", "--console"}:
             raise typer.BadParameter("--quorum has a job and a fault of its own; add only --console")
         _quorum_demo(output, console=console)
         return
@@ -149,6 +166,33 @@ def demo(
     report = run(options, apply_plan)
     present(_page(report), output)
     if not _identical(report):
+        raise typer.Exit(Exit.NOT_VERIFIED)
+
+
+def _script_demo(command: list[str], flags: set[str], output: Format) -> None:
+    from gridctl.demo.script import answer, program_for, run
+
+    if flags:
+        raise UsageError(f"{min(flags)} is for the built-in job: omit it, or the command")
+    program = program_for(command)
+    _require_packages("demo", "torch")
+    rehearsal = run(program)
+    identical, lines = answer(rehearsal)
+    trials = [trial for trial in rehearsal.trials if trial.state != "skipped" or trial.text]
+    page = Page(
+        data={
+            "identical": identical,
+            "answer": lines[0][1],
+            "advice": [text for label, text in lines if label == "next"],
+            **to_full_builtins(rehearsal),
+        },
+        columns=TRIALS,
+        items=trials if len(trials) > 1 or not output.is_table else [],
+        shown=TRIALS[:5],
+        verdict=lines,
+    )
+    present(page, output)
+    if not identical:
         raise typer.Exit(Exit.NOT_VERIFIED)
 
 

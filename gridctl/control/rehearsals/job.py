@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from gridagent.wire.quorum import QUORUM_STEPS
-from gridagent.wire.rehearsal import Order, Pace, Trace
+from gridagent.wire.rehearsal import NO_STEP, Order, Pace, Trace
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs.operations import operate_all
 from gridctl.errors import GridctlError, Refused
@@ -49,11 +49,16 @@ class RehearsedJob:
     def ranks(self) -> list[Rank]:
         return job.ranks if (job := self.status) else []
 
+    async def clear(self) -> tuple[str, int]:
+        """End the nodes' processes, and return a free address for the next ones' rendezvous."""
+        host, port = (await self._on_nodes("clear", Order(self._rehearsal.id)))[0]
+        return host, port
+
     async def start(self, wait_at: int, *, resume: bool = False) -> None:
         """Replace the nodes' processes with this job's, and wait until all have reported."""
-        host, port = (await self._on_nodes("clear", Order(self._rehearsal.id)))[0]
+        master = await self.clear()
         await self.allow(wait_at)
-        orders = start_orders(self._rehearsal, self._trial, (host, port), resume=resume)
+        orders = start_orders(self._rehearsal, self._trial, master, resume=resume)
         await self.operate([call(self._fleet.nodes[name], "start", order) for name, order in orders.items()])
         await self.in_state("resuming" if resume else "training", "every rank to create its Session")
         count = sum(order.count for order in orders.values() if order.node_rank < 0)
@@ -95,7 +100,7 @@ class RehearsedJob:
         while True:
             await self.poll()
             for node in self.nodes:
-                self._check_processes(node)
+                await self._check_processes(node)
             if ready():
                 return
             await asyncio.sleep(POLL_S)
@@ -115,7 +120,7 @@ class RehearsedJob:
         if why := self._fleet.read_only:
             raise Stopped(f"this controller cannot make changes: {why}")
 
-    def _check_processes(self, node: Node) -> None:
+    async def _check_processes(self, node: Node) -> None:
         if any(rank.job == self.name and rank.protection.quorum for rank in status_of(node).ranks):
             raise Refused(QUORUM_STEPS, NO_QUORUM)
         report = status_of(node).rehearsal
@@ -123,7 +128,10 @@ class RehearsedJob:
             if (node.name, pid) not in self.may_exit:
                 how, newline, output = text.partition("\n")
                 if how.endswith(" 0"):
-                    how += f"; the script must train {self._rehearsal.steps} steps with a Session or --auto"
+                    await self.read()
+                    done = max((len(trace.steps) for _, trace in self.traces), default=0)
+                    short = f"the script must train {self._rehearsal.steps} steps, but ended after {done}"
+                    how += f"; {short}" if done else f"; {NO_STEP}: the script needs one, or --auto"
                 raise Refused("step-failed", f"on {node.name}, {how}{newline}{output}")
 
     async def operate(self, calls: list[Call]) -> None:

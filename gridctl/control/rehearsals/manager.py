@@ -3,17 +3,20 @@
 import asyncio
 import contextlib
 import logging
+import os
 import secrets
 import time
 from collections.abc import Iterable, Iterator
+from pathlib import Path
 from typing import Any
 
 import msgspec
 from msgspec.structs import replace
 
-from gridagent.wire.rehearsal import Begin, Order, Program
-from gridctl.assess.rehearsal import Outcome, judge, missing_settings, unused_generators, verdict
+from gridagent.wire.rehearsal import Begin, Order
+from gridctl.assess.rehearsal import Outcome, differs, judge, missing_settings, unused_generators, verdict
 from gridctl.control.fleet.state import FleetState
+from gridctl.control.rehearsals.folder import FolderCopy
 from gridctl.control.rehearsals.job import RehearsedJob, Stopped
 from gridctl.control.rehearsals.trials import STEPS_BEFORE_WATCH, Trial
 from gridctl.control.runs.manager import RunManager
@@ -27,7 +30,6 @@ from gridctl.model.records import Audit, Note
 from gridctl.model.recovery.rehearsals import (
     CONFIRMATION,
     NODES_MIN,
-    TRIALS,
     Combination,
     Preview,
     Rehearsal,
@@ -47,6 +49,7 @@ _TRIAL_S, _TRIAL_FACTOR = 300.0, 5
 #: Refusals that say nothing about the combination.
 _CIRCUMSTANCES = ("fenced", "no-lease", "busy", "frozen", "node-unreachable", "disk-full", "journal")
 _CONTROLLER_EXITED = "its controller exited"
+_DEMO_ROOT = "GRIDCTL_DEMO"
 
 log = logging.getLogger("gridctl.control")
 
@@ -70,6 +73,8 @@ class RehearsalManager:
         """Check the request with the nodes, and return what it would do."""
         fleet = self._fleet
         fleet.refresh()
+        if request.demo and _DEMO_ROOT not in os.environ:
+            raise Refused("bad-request", "only the controller of `gridctl demo` runs a demo")
         if unknown := set(request.nodes) - fleet.nodes.keys():
             raise Refused("unknown-node", f"the fleet has no node {join_names(unknown)}; see `gridctl nodes`")
         if len(set(request.nodes)) < max(NODES_MIN, len(request.nodes)):
@@ -120,7 +125,7 @@ class RehearsalManager:
         begun = replace(planned, id=name, who=gate.who, reason=gate.reason, started_unix_s=time.time())
         self._journal(replace(begun, state="running"))
         self._stops[name] = asyncio.get_running_loop().create_future()
-        self._tasks[name] = asyncio.create_task(self._run(name, request.program))
+        self._tasks[name] = asyncio.create_task(self._run(name, request))
         return self._known[name]
 
     async def stop(self, name: str, gate: Gate) -> Rehearsal:
@@ -160,16 +165,17 @@ class RehearsalManager:
                 stop.set_result(why)
         await asyncio.gather(*filter(None, map(self._tasks.get, names)), return_exceptions=True)
 
-    async def _run(self, name: str, program: Program) -> None:
+    async def _run(self, name: str, request: RehearsalRequest) -> None:
         deadline_s, stop = self._known[name].deadline_s, self._stops[name]
-        trials = asyncio.create_task(self._run_trials(name, program))
+        trials = asyncio.create_task(self._run_trials(name, request))
         ends: list[asyncio.Future[Any]] = [trials, stop]
         await asyncio.wait(ends, timeout=deadline_s, return_when=asyncio.FIRST_COMPLETED)
         trials.cancel()
         (error,) = await asyncio.gather(trials, return_exceptions=True)
         del self._stops[name]
         if error is None:
-            await self._end(name, *verdict(self._known[name].trials))
+            results = self._known[name].trials
+            await self._end(name, *verdict(results, [result.name for result in results]))
         elif isinstance(error, asyncio.CancelledError):
             late = f"its deadline of {deadline_s:g} s has passed (--deadline)"
             await self._end(name, "stopped", stop.result() if stop.done() else late)
@@ -179,19 +185,28 @@ class RehearsalManager:
             log.error("%s failed", name, exc_info=error)
             await self._end(name, "stopped", f"the controller failed: {error!r}; please report it")
 
-    async def _run_trials(self, name: str, program: Program) -> None:
-        rehearsal = self._known[name]
+    async def _run_trials(self, name: str, request: RehearsalRequest) -> None:
+        rehearsal, program = self._known[name], request.program
         job = RehearsedJob(self._fleet, rehearsal, "begin")
+        if copy := FolderCopy(Path(program.cwd), Path(os.environ[_DEMO_ROOT])) if request.demo else None:
+            notes = await asyncio.to_thread(copy.renew)
+            program, rehearsal = copy.relocate(program), replace(rehearsal, notes=[*rehearsal.notes, *notes])
         begin = Begin(name, program, rehearsal.deadline_s + _NODE_GRACE_S)
         await job.operate([call(node, "begin", begin) for node in job.nodes])
         outcomes: dict[str, Outcome] = {}
         timeout_s, began_s = None, time.monotonic()
-        for trial_name, text in TRIALS.items():
-            self._journal(_with(self._known[name], TrialResult(name=trial_name, state="running", text=text)))
-            trial = Trial(self._fleet, self._planner, self._runs, rehearsal, trial_name)
+        for planned in rehearsal.trials:
+            if copy and outcomes:
+                if planned.name == "repeat" and not differs(outcomes):
+                    self._journal(replace(rehearsal, trials=rehearsal.trials[:-1]))
+                    return
+                await job.clear()
+                await asyncio.to_thread(copy.renew)
+            self._journal(_with(rehearsal, replace(planned, state="running")))
+            trial = Trial(self._fleet, self._planner, self._runs, rehearsal, planned.name)
             await self._try(name, trial, timeout_s)
-            self._journal(self._judged(self._known[name], trial, outcomes))
-            if trial_name in ("baseline", "repeat") and trial_name not in outcomes:
+            self._journal(rehearsal := self._judged(self._known[name], trial, outcomes))
+            if planned.name in ("baseline", "repeat") and planned.name not in outcomes:
                 return
             timeout_s = timeout_s or _TRIAL_S + _TRIAL_FACTOR * (time.monotonic() - began_s)
 
@@ -233,13 +248,14 @@ class RehearsalManager:
                 )
         if result.state == "done":
             outcomes[result.name] = Outcome((t for _, t in traces), rehearsal.world_size, rehearsal.steps)
-        if result.state == "done" and "repeat" in outcomes:
-            result = judge(result, outcomes)
+        if "repeat" in outcomes:
             rehearsal = replace(rehearsal, settings=missing_settings(rehearsal.facts, outcomes))
             if unused := unused_generators(outcomes["baseline"], outcomes["repeat"]):
                 notes.append(f"not compared, since unseeded and without effect: {join_names(unused)}")
-        rehearsal = replace(rehearsal, notes=list(dict.fromkeys(notes)))
-        return replace(_with(rehearsal, result), combinations=list(dict.fromkeys(combinations)))
+        rehearsal = replace(_with(rehearsal, result), notes=list(dict.fromkeys(notes)))
+        # All of them, since a demo's repeat comes last. The first is the baseline.
+        trials = [judge(one, outcomes) if one.name in list(outcomes)[1:] else one for one in rehearsal.trials]
+        return replace(rehearsal, trials=trials, combinations=list(dict.fromkeys(combinations)))
 
     async def _discard_runs(self, name: str) -> None:
         for run, plan in self._fleet.state.claims(time.time()).runs.items():

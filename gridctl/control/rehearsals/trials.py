@@ -52,9 +52,12 @@ class Trial:
             "kill": self._kill,
             "restore": self._restore,
         }.get(self.result.name)
-        await self.job.start(_DISTURBED_AT if disturb else self._rehearsal.steps)
+        await self.job.start(_DISTURBED_AT)
+        await self.job.until(f"step {_DISTURBED_AT}", self.job.is_waiting)
+        if (step := max((rank.step for rank in self.job.ranks), default=0)) > _DISTURBED_AT:
+            text = f"the script resumed at step {step - 1}, but every trial must start from scratch"
+            raise Refused("step-failed", f"{text}: give it an empty folder for its checkpoints")
         if disturb:
-            await self.job.until(f"step {_DISTURBED_AT}", self.job.is_waiting)
             await disturb()
         if self.result.state == "done":
             await self.job.finish()

@@ -26,6 +26,8 @@ TRIALS = {
     "kill": "kill a node's ranks and recover them",
     "restore": "take a checkpoint, kill all ranks and restore it",
 }
+#: Those of `gridctl demo -- COMMAND`. It repeats the undisturbed run only to explain a difference.
+DEMO_TRIALS = ("baseline", "swap", "kill", "repeat")
 
 
 class RehearsalRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -36,6 +38,9 @@ class RehearsalRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
     ranks_per_node: Annotated[int, msgspec.Meta(ge=0, le=64)] = 0  #: 0: one for each GPU
     steps: Annotated[int, msgspec.Meta(ge=STEPS_MIN, le=STEPS_MAX)] = STEPS
     deadline_s: Annotated[float, msgspec.Meta(gt=0, le=DEADLINE_S_MAX)] = DEADLINE_S
+    demo: bool = (
+        False  #: run `DEMO_TRIALS`, each in a new copy of the program's folder; only in a demo's fleet
+    )
     gate: Gate | None = None
 
 

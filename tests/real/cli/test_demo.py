@@ -16,6 +16,7 @@ import pytest
 
 from gridctl.cli.exits import Exit
 from gridctl.demo import DemoError, fleet, recording
+from support.fleets.swap_fleet import wait_for
 
 DEADLINE_S = 400.0
 
@@ -209,3 +210,73 @@ def test_the_demo_is_bit_identical_with_a_framework(folder: Path, framework: str
     assert all(part["identical"] for part in (*report["ranks"], *report["digests"].values()))
     assert (report["outcome"], report["steps"]) == ("commit", {"lost": 0, "repeated": 0})
     assert report["plan"]["bit_identical"]
+
+
+DOCS = Path(__file__).parents[3] / "docs"
+SHORTEST = (DOCS / "start/try-it.md").read_text().split("```python\n")[1].partition("```")[0]
+SEEDS = "import random, numpy\nrandom.seed(0)\nnumpy.random.seed(0)\n"
+#: Would start from other weights if it found an earlier trial's checkpoint.
+RESUMES = (
+    SHORTEST.replace(
+        "session = ",
+        "if os.path.exists('last.pt'):\n    model.load_state_dict(torch.load('last.pt'))\nsession = ",
+    )
+    + "    if step == 5 and session.rank == 0:\n        torch.save(model.state_dict(), 'last.pt')\n"
+)
+PLAIN = SHORTEST.replace("session = ", "# ").replace("session.steps(1000)", "range(10**9)")
+PLAIN = PLAIN.replace("with session.attempt(end_step=True)", "if True")
+
+
+def own_script(folder: Path, script: str) -> "subprocess.Popen[str]":
+    (folder / "train.py").write_text(script)
+    setup = f"import os; os.chdir({str(folder)!r}); os.environ['CUDA_VISIBLE_DEVICES'] = ''"
+    return demo(folder, "-o", "json", "--", "python", "train.py", "out", setup=setup)
+
+
+def assert_only_the_script_is_left(folder: Path) -> None:
+    assert (left_over(folder), os.listdir(folder)) == ([], ["train.py"])
+
+
+def test_your_own_script_is_bit_identical(folder: Path) -> None:
+    child = own_script(folder, f"import os\n{SEEDS}{RESUMES}")
+    output, narration = child.communicate(timeout=DEADLINE_S)
+    assert child.returncode == Exit.OK, output + narration
+    trials = [(trial["name"], trial["identity"]) for trial in json.loads(output)["trials"][1:]]
+    assert trials == [("swap", "yes"), ("kill", "yes")]
+    assert_only_the_script_is_left(folder)
+
+
+@pytest.mark.matrix
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    ("script", "identical", "text"),
+    [
+        pytest.param((DOCS / "examples/train_trainer.py").read_text(), True, "bit-identical", id="trainer"),
+        pytest.param(
+            (DOCS / "examples/train_lightning.py").read_text(), True, "bit-identical", id="lightning"
+        ),
+        pytest.param(PLAIN, None, "own-loop.md", id="plain"),
+        pytest.param(SHORTEST.replace("1000", "12"), None, "ended after 12", id="short"),
+        pytest.param(SHORTEST.replace("torch.manual_seed", "str"), None, "not deterministic", id="unseeded"),
+        pytest.param("import nosuchthing", None, "No module named 'nosuchthing'", id="crash"),
+    ],
+)
+def test_other_scripts_get_their_answer(folder: Path, script: str, identical: bool | None, text: str) -> None:
+    child = own_script(folder, script)
+    output, narration = child.communicate()
+    assert child.returncode == (Exit.OK if identical else Exit.NOT_VERIFIED), output + narration
+    assert json.loads(output)["identical"] is identical
+    assert text in output
+    assert_only_the_script_is_left(folder)
+
+
+@pytest.mark.matrix
+def test_an_interrupted_script_leaves_nothing(folder: Path) -> None:
+    child = own_script(
+        folder, "import os, signal\nos.fork() or os.setsid()\nopen('ran', 'w')\nsignal.pause()\n"
+    )
+    wait_for("the script runs", lambda: any(folder.glob(f"gridctl-*/copy{folder}/ran")))
+    child.send_signal(signal.SIGINT)
+    child.communicate(timeout=DEADLINE_S)
+    assert child.returncode == Exit.INTERRUPTED
+    assert_only_the_script_is_left(folder)

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from gridagent.wire.rehearsal import FinalState, Trace, TracedStep
-from gridctl.assess.rehearsal import Outcome, judge, missing_settings, pause_s, plan_notes, verdict
+from gridctl.assess.rehearsal import Outcome, differs, judge, missing_settings, pause_s, plan_notes, verdict
 from gridctl.demo.rehearsal import Gpu, divide
 from gridctl.errors import Refused
 from gridctl.model.recovery.rehearsals import TRIALS, Combination, Rehearsal, TrialResult
@@ -118,3 +118,13 @@ def test_no_two_local_ranks_share_a_gpu(count: int) -> None:
 def test_one_gpu_or_a_busy_one_is_refused(used_gib: list[int], why: str) -> None:
     with pytest.raises(Refused, match=why):
         divide([Gpu(str(n), "H100", gib << 30, 80 << 30) for n, gib in enumerate(used_gib)])
+
+
+@pytest.mark.parametrize(
+    "swap", [traces(other="parameters"), traces(other="rng/python"), traces((1.0).hex())]
+)
+def test_without_a_repeat_a_difference_is_neither_blamed_nor_excused(swap: list[Trace]) -> None:
+    found = {name: outcome for name, outcome in outcomes(swap=swap).items() if name != "repeat"}
+    assert [judge(TrialResult(name=name), found).identity for name in ("swap", "kill")] == ["unknown", "yes"]
+    assert differs(found)
+    assert not differs(outcomes())

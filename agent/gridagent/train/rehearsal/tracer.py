@@ -4,22 +4,65 @@ Without the wait, a fast script would be finished before a spare had warmed up.
 """
 
 import os
+import sys
 import time
 from collections import defaultdict
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import msgspec
+import torch
 import torch.distributed as dist
 
 from gridagent.train import device
 from gridagent.train.data.loaders import ReplayedLoader
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import digests, tree_entries
-from gridagent.wire.rehearsal import FOLDER_VARIABLE, PACE_FILE, SETTINGS, FinalState, Pace, TracedStep
+from gridagent.train.wrapping import wrap
+from gridagent.wire.rehearsal import (
+    FOLDER_VARIABLE,
+    NO_STEP,
+    PACE_FILE,
+    SETTINGS,
+    FinalState,
+    Pace,
+    TracedStep,
+)
 
 _POLL_S = 0.02
 #: Parts of a replayed loader's state with copies of the global generators, which are compared by themselves.
 _GENERATOR_COPIES = ("opened", "draws")
+#: Backward passes before the first step ends. With a Session, they may be accumulating gradients.
+_PASSES_MAX, _PASSES_WITH_SESSION_MAX = 20, 2048
+
+
+class _Passes:
+    """Watches `backward()`: for a loss that the script does not report, and for a loop that ends no step."""
+
+    def __init__(self) -> None:
+        self._loss: torch.Tensor | None = None
+        self._count: int | None = 0  #: None once a step has ended
+
+    def backward(self, original: Callable[..., Any], loss: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
+        if self._count is not None:
+            self._count += 1
+            if self._count > (_PASSES_MAX if CONTEXT.session is None else _PASSES_WITH_SESSION_MAX):
+                why = "" if dist.is_initialized() else ", and torch.distributed is not initialized"
+                sys.exit(f"gridagent: {NO_STEP} in {self._count - 1} backward passes{why}")
+        if type(loss) is torch.Tensor and loss.numel() == 1 and loss.is_floating_point():
+            self._loss = loss.detach().clone()
+        return original(loss, *args, **kwargs)
+
+    def end_step(self) -> float | None:
+        """Return the loss of the step's last backward pass."""
+        loss, self._loss, self._count = self._loss, None, None
+        return None if loss is None else float(loss)
+
+
+_PASSES = _Passes()
+if FOLDER_VARIABLE in os.environ:
+    wrap(torch.Tensor, "backward", _PASSES.backward)
 
 
 class Tracer:
@@ -33,8 +76,10 @@ class Tracer:
     def step_ended(self, loss: float | None) -> None:
         """Record the step and wait until the next may begin. After the last one this never returns."""
         runtime, now_s = self._runtime, time.perf_counter()
+        seen = _PASSES.end_step()
         if not runtime.is_owner:
             return
+        loss = seen if loss is None else loss
         loss_hex = "" if loss is None else loss.hex()
         step = TracedStep(runtime.step - 1, runtime.epoch, loss_hex, now_s - self._step_began_s)
         with open(f"{self._stem}.steps", "ab") as file:

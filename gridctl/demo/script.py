@@ -1,0 +1,99 @@
+"""`gridctl demo -- python SCRIPT`: a short local rehearsal of the user's own script, and its answer."""
+
+import os
+import sys
+import time
+
+from msgspec.structs import replace
+
+from gridagent.common.script import is_python, script_args
+from gridagent.wire.rehearsal import NO_STEP, Program
+from gridctl.client import routes
+from gridctl.demo.progress import Progress
+from gridctl.demo.rehearsal import divide, find_gpus, local_controller
+from gridctl.errors import Refused, UsageError
+from gridctl.model.plans import Gate
+from gridctl.model.recovery.rehearsals import STEPS_MIN, Rehearsal, RehearsalRequest
+
+_POLL_S = 0.3
+_LAUNCHERS = ("torchrun", "torch.distributed.run", "torch.distributed.launch", "accelerate", "deepspeed")
+_WITHOUT_SESSION = (
+    "a script needs one process for each rank, as under torchrun, and torch.distributed. A Trainer or"
+    " Lightning script then needs no change. In your own loop, change five lines (docs/train/own-loop.md):",
+    "1. from gridagent.train import Session",
+    "2. session = Session(model=model, optimizer=optimizer, loader=loader)",
+    "3. for epoch in session.epochs(10):",
+    "4. for batch in session.batches(loader):",
+    "5. with session.attempt(end_step=True):  # around the step",
+    "without them, `gridagent exec --max-restarts 10` restarts it from its own checkpoints"
+    " (docs/train/launchers.md)",
+)
+#: Words in the reason -> what to do about it.
+_ADVICE = {
+    "but ended after": "let it train longer, e.g. for more epochs",
+    "session.attempt()": "put each step into `with session.attempt(end_step=True):` (docs/train/own-loop.md)",
+    "raise --steps": "`gridctl rehearse --local --auto --steps N -- python SCRIPT` trains for longer",
+    "ModuleNotFoundError": f"the script ran in {sys.executable}: install gridctl where the script trains",
+    "not deterministic": "if it resumes from checkpoints, keep them in this folder: each run gets a new copy",
+}
+
+
+def program_for(command: list[str]) -> Program:
+    """Return one rank's program, whether `command` has Python, a launcher or neither. Raises `UsageError`."""
+    python, words = (command[0], script_args(command)) if is_python(command[0]) else ("python", command)
+    is_module = len(words) > 1 and words[0] == "-m"
+    if words and os.path.basename(words[is_module]) in _LAUNCHERS:  # the demo starts the ranks itself
+        words = next((words[at:] for at, word in enumerate(words) if word.endswith(".py")), [])
+    elif words is command and not command[0].endswith(".py"):
+        words = []
+    if not words:
+        raise UsageError("after --, give one rank's command: `python SCRIPT ...` or `python -m MODULE ...`")
+    if words[0] != "-m" and not os.path.exists(words[0]):
+        raise UsageError(f"{words[0]} does not exist: give the script's path from this folder")
+    # A script with a Session of its own runs the same under --auto.
+    return Program([os.path.abspath(python) if "/" in python else python, *words], os.getcwd(), auto=True)
+
+
+def run(program: Program) -> Rehearsal:
+    """Rehearse the program in a temporary fleet, and leave nothing of it. Raises `DemoError` or `Refused`."""
+    with Progress(sys.stderr) as progress:
+        progress.at(2, "starting a temporary fleet on this machine")
+        try:
+            nodes, notes = divide(find_gpus()), []
+        except Refused as error:
+            nodes, notes = divide([]), [f"the GPUs were not used: {error.text.rpartition('. ')[0]}"]
+        gate = Gate(who="demo", reason="gridctl demo", yes=True)
+        request = RehearsalRequest(nodes=list(nodes), program=program, steps=STEPS_MIN, demo=True, gate=gate)
+        with local_controller(nodes, program) as client:
+            found = client.request(routes.REHEARSAL_START, request)
+            while found.state == "running":
+                for position, trial in enumerate(found.trials):
+                    if trial.state == "running":
+                        progress.at(10 + 25 * position, f"{trial.name}: {trial.text}")
+                time.sleep(_POLL_S)
+                found = client.get("rehearsal", found.id, Rehearsal)
+    return replace(found, notes=[*notes, *found.notes])
+
+
+def answer(rehearsal: Rehearsal) -> tuple[bool | None, list[tuple[str, str]]]:
+    """Return whether the runs are bit-identical (None: unknown), and labelled lines, the answer first."""
+    failed = next((trial for trial in rehearsal.trials if trial.state == "failed"), None)
+    details = failed.text if failed else rehearsal.text
+    different = next((t for t in rehearsal.trials if t.identity == "no" and t.name != "repeat"), None)
+    output, advice = details.splitlines()[1:], [text for key, text in _ADVICE.items() if key in details]
+    if rehearsal.state == "passed":
+        identical, text = True, "bit-identical: a swap and a kill changed no loss and no final state"
+        advice = ["launch each rank with `gridagent exec --auto` (docs/train/launchers.md)"]
+    elif different:
+        identical, text = False, f"NOT identical: {different.name}: {different.text}"
+        advice = ["find the state that did not move (docs/train/own-loop.md)"]
+    elif NO_STEP in details:
+        identical, text = None, "unknown: no rank can move, because the script takes no step in a Session"
+        advice = list(_WITHOUT_SESSION)
+    else:
+        identical, text = None, f"unknown: {rehearsal.text}"
+    advice += rehearsal.settings if identical is None else []
+    lines = [("result", text), *(("output", line) for line in output), *(("next", line) for line in advice)]
+    if rehearsal.combinations:  # else it has not trained
+        lines += [fact for fact in rehearsal.summary() if fact[0] in ("job", "ran on")]
+    return identical, [*lines, *(("note", note) for note in rehearsal.notes)]
