@@ -18,8 +18,8 @@ from gridctl.model.recovery.rehearsals import STEPS_MIN, Rehearsal, RehearsalReq
 _POLL_S = 0.3
 _LAUNCHERS = ("torchrun", "torch.distributed.run", "torch.distributed.launch", "accelerate", "deepspeed")
 _WITHOUT_SESSION = (
-    "a script needs one process for each rank, as under torchrun, and torch.distributed. A Trainer or"
-    " Lightning script then needs no change. In your own loop, change five lines (docs/train/own-loop.md):",
+    "the script must use torch.distributed, with one process for each rank, as under torchrun",
+    "Trainer and Lightning need nothing more; your own loop needs five lines (docs/train/own-loop.md):",
     "1. from gridagent.train import Session",
     "2. session = Session(model=model, optimizer=optimizer, loader=loader)",
     "3. for epoch in session.epochs(10):",

@@ -189,7 +189,9 @@ def _script_demo(command: list[str], flags: set[str], output: Format) -> None:
         columns=TRIALS,
         items=trials if len(trials) > 1 or not output.is_table else [],
         shown=TRIALS[:5],
-        verdict=lines,
+        verdict=[
+            (label * (not at or label != lines[at - 1][0]), text) for at, (label, text) in enumerate(lines)
+        ],
     )
     present(page, output)
     if not identical:
