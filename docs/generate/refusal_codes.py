@@ -24,7 +24,8 @@ _PAGE = """\
 # Refusal codes
 
 A refused request changes nothing. Its code is stable, so scripts may rely on it; the text beside it says what
-to do. The same codes say why a run ended early. *Exit* is the [exit code](commands.md#exit-codes) of a
+to do. The same codes say why a run ended early; its command then exits with 6.
+*Exit* is the [exit code](commands.md#exit-codes) of a
 command that is refused, and *Agent* the HTTP status if a node's agent refuses.
 
 {refusals}
