@@ -43,11 +43,12 @@ class _Passes:
     def __init__(self) -> None:
         self._loss: torch.Tensor | None = None
         self._count: int | None = 0  #: None once a step has ended
+        self.count_max = _PASSES_MAX
 
     def backward(self, original: Callable[..., Any], loss: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
         if self._count is not None:
             self._count += 1
-            if self._count > (_PASSES_MAX if CONTEXT.session is None else _PASSES_WITH_SESSION_MAX):
+            if self._count > self.count_max:
                 why = "" if dist.is_initialized() else ", and torch.distributed is not initialized"
                 sys.exit(f"gridagent: {NO_STEP} in {self._count - 1} backward passes{why}")
         if type(loss) is torch.Tensor and loss.numel() == 1 and loss.is_floating_point():
@@ -71,6 +72,7 @@ class Tracer:
     def __init__(self, runtime: Runtime, folder: Path) -> None:
         self._runtime, self._folder = runtime, folder
         self._stem = f"{folder}/{runtime.rank}.{os.getpid()}"
+        _PASSES.count_max = _PASSES_WITH_SESSION_MAX
         self._step_began_s = time.perf_counter()
 
     def step_ended(self, loss: float | None) -> None:
