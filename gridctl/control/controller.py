@@ -7,6 +7,7 @@ from functools import partial
 from gridagent.journal import Writer
 from gridagent.wire import StreamRecord
 from gridagent.wire.rehearsal import is_rehearsal
+from gridctl.common.tasks import cancel_all
 from gridctl.config.files import detect_policy
 from gridctl.control.archive.signer import JournalSigner
 from gridctl.control.archive.taps import Taps
@@ -17,14 +18,13 @@ from gridctl.control.drains.notices import Notices
 from gridctl.control.drains.situations import is_vacated
 from gridctl.control.fleet.freezes import relay_missed
 from gridctl.control.fleet.polling.cursors import CursorFile, load_cursors
-from gridctl.control.fleet.polling.inventory import journal_facts
+from gridctl.control.fleet.polling.inventory import journal_facts, journal_lost_paths
 from gridctl.control.fleet.polling.peer_probes import PeerProbes
 from gridctl.control.fleet.polling.poller import POLL_S, PollTimer
 from gridctl.control.fleet.polling.streams import NodeStreams
 from gridctl.control.fleet.preconnect import Preconnector
 from gridctl.control.fleet.role import Role
 from gridctl.control.fleet.state import FleetState
-from gridctl.control.fleet.switches import leaf_switches
 from gridctl.control.fleet.trust.exposures import ExposureWatch
 from gridctl.control.incidents.job_deaths import JobDeaths
 from gridctl.control.incidents.monitor import IncidentMonitor
@@ -32,7 +32,7 @@ from gridctl.control.incidents.notifier import Notifier
 from gridctl.control.incidents.risk import Assessor
 from gridctl.control.kubernetes.reporter import NodeReporter
 from gridctl.control.ladder.manager import Ladder
-from gridctl.control.ladder.scenes import Scenes
+from gridctl.control.ladder.observer import Scenes
 from gridctl.control.maintenance.manager import MaintenanceManager
 from gridctl.control.maintenance.node import NodeMaintenance
 from gridctl.control.maintenance.pool import SparePool
@@ -41,10 +41,9 @@ from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecord
 from gridctl.control.rehearsals.manager import RehearsalManager
 from gridctl.control.runs.autopilot import Autopilot
 from gridctl.control.runs.loans import Loans
-from gridctl.control.runs.lost_paths import journal_lost_paths
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.path_probes import PathProbes
-from gridctl.control.runs.placement import candidates
+from gridctl.control.runs.placement import candidates, leaf_switches
 from gridctl.control.runs.planner import Planner
 from gridctl.control.runs.proofs import Prover
 from gridctl.control.runs.protection import Protector
@@ -190,7 +189,7 @@ class Controller:
             periodic("finding the tenants of jobs", fleet.tenancy, watchers),
             periodic("attesting nodes", fleet.attestor, watchers),
             periodic("watching for dead jobs", self.job_deaths, helpers),
-            Service("maintaining certificates", self._maintain_trust, self._cancel_trust),
+            Service("maintaining certificates", self._maintain_trust, lambda: cancel_all(self._trust_task)),
             Service("relaying freezes", lambda: relay_missed(fleet.agents, fleet.state, fleet.nodes)),
             Service("resuming interrupted runs", self.autopilot.resume_interrupted),
             periodic("recovering jobs", self.ladder, recovery),
@@ -310,11 +309,6 @@ class Controller:
         if task.done():
             self._trust_task = None
             task.result()
-
-    async def _cancel_trust(self) -> None:
-        if self._trust_task:
-            self._trust_task.cancel()
-            await asyncio.gather(self._trust_task, return_exceptions=True)
 
     async def _run_periodic_checks(self) -> None:
         self.peer_probes.tick(self.fleet.nodes)

@@ -27,19 +27,15 @@ from gridctl.assess.rates import tables
 from gridctl.detect.job.dead_ranks import Death
 from gridctl.errors import GridctlError, Refused
 from gridctl.home import Home
-from gridctl.journal.attestations import AttestationRecords
-from gridctl.journal.continuity import Continuity
-from gridctl.journal.exposures import OpenExposures
+from gridctl.journal.drains import MirroredDrains, WaitingDrains
 from gridctl.journal.incidents import Incidents, incident_record
 from gridctl.journal.job_ends import JobEnds
 from gridctl.journal.maintenance import MaintenanceRecords
-from gridctl.journal.mirrored_drains import MirroredDrains
 from gridctl.journal.proofs import ProofRecords
-from gridctl.journal.protection import ProtectionRecords
 from gridctl.journal.recoveries import Recoveries
 from gridctl.journal.rollout import RolloutRecords
 from gridctl.journal.tenants import TenantRecords
-from gridctl.journal.waiting_drains import WaitingDrains
+from gridctl.journal.trust import AttestationRecords, OpenExposures
 from gridctl.model.display.live import Saved
 from gridctl.model.plans import Plan
 from gridctl.model.records import (
@@ -60,7 +56,7 @@ from gridctl.model.records import (
     given,
     parse,
 )
-from gridctl.model.recovery.protection import RUNBOOK_OF
+from gridctl.model.recovery.protection import RUNBOOK_OF, SNAPSHOTS, Wanted
 from gridctl.model.recovery.rehearsals import Rehearsal
 from gridctl.model.recovery.transfers import Outcome
 from gridctl.model.runs import ENDS, Incident, Run
@@ -71,11 +67,68 @@ from gridctl.runbook.engine.outcome import outcome_of
 from gridctl.runbook.engine.progress import Progress
 from gridctl.runbook.engine.proofs import PROVE_STEP
 
+_WHAT = {runbook: what for what, runbook in RUNBOOK_OF.items()}
 #: The `who` of actions that gridctl confirms and drives itself because the site has armed them.
 POLICY = "policy"
 PREVIEWS_MAX = 32
 #: Whom the current task works for: the actor of its records. Empty: the controller itself.
 ACTOR: ContextVar[str] = ContextVar("actor", default="")
+
+
+class ProtectionRecords:
+    """The snapshots and checkpoints last set for a job, by tenant: a name may later be another tenant's."""
+
+    def __init__(self) -> None:
+        self._by_operators: dict[tuple[str, str, str], Wanted] = {}
+        self._by_policy: set[tuple[str, str, str]] = set()
+
+    def take_done(self, plan: Plan, tenant: str, who: str) -> None:
+        """Fold in a run that is done. `who` confirmed it."""
+        if (what := _WHAT.get(plan.runbook)) is None or plan.request is None:
+            return
+        if who == POLICY:
+            self._by_policy.add((tenant, plan.job, what))
+        else:
+            setting = plan.request.cadence if what == SNAPSHOTS else plan.request.schedule
+            self._by_operators[tenant, plan.job, what] = Wanted(setting, who or "an operator")
+
+    def remembered(self, tenant: str, job: str, what: str) -> Wanted | None:
+        """Return what an operator last set. What was set before there were tenants holds for each."""
+        return self._by_operators.get((tenant, job, what)) or self._by_operators.get(("", job, what))
+
+    def set_by_policy(self, tenant: str, job: str, what: str) -> bool:
+        """Return whether this home's controller has ever set it by itself."""
+        return not self._by_policy.isdisjoint({(tenant, job, what), ("", job, what)})
+
+
+class Continuity:
+    """What a new leader must know of the unfinished runs that it inherits."""
+
+    def __init__(self) -> None:
+        self.expected = False  #: whether a leader drives every run that is not `waiting`, or soon will
+        self.waiting: set[str] = set()  #: runs that a controller has reported as interrupted
+        self.undo_requests: dict[str, Audit] = {}  #: run -> an abort or rollback not yet begun
+        self.active_unix_s: dict[str, float] = {}  #: run -> when it last made progress
+
+    def take(self, record: RecordData, t_unix_s: float) -> None:
+        match record:
+            case RunRecord(run=run) | StepRecord(run=run):
+                self.waiting.discard(run)
+                self.active_unix_s[run] = t_unix_s
+                if isinstance(record, RunRecord) and record.state != "running":
+                    self.undo_requests.pop(run, None)
+                    if record.state in ENDS:
+                        del self.active_unix_s[run]
+            case Note(run=str(run)) if run and " was interrupted" in (record.text or ""):
+                self.waiting.add(run)
+            case Audit(what="aborted" | "rolled-back" | "rollback", run=str(run)):
+                self.undo_requests[run] = record
+            case Audit(what="resume", run=str(run)):
+                self.undo_requests.pop(run, None)
+
+    def goes_on(self, run: str) -> bool:
+        """Return whether a run continues although this process does not drive it."""
+        return self.expected and run not in self.waiting
 
 
 class JournalState:
@@ -94,7 +147,7 @@ class JournalState:
         self.notice_seqs: dict[tuple[str, ...], int] = {}  #: (route, thread, receiver) -> its last "sent"
         self.incidents = Incidents()
         self.rollout = RolloutRecords(self.plans, POLICY)
-        self.protection = ProtectionRecords(POLICY)
+        self.protection = ProtectionRecords()
         self.tenants = TenantRecords(self.plans)
         self.record = FleetRecord(tables())  #: faults, repairs and signals of each node
         self.notifications = NoticeHistory()  #: notifications sent, and silences

@@ -5,8 +5,7 @@ import tomllib
 import msgspec
 
 from gridctl.client import routes
-from gridctl.control.api.call import Call, Handlers
-from gridctl.control.api.selection import select_nodes
+from gridctl.control.api.call import Call, Handlers, select_nodes
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import ConfigError, Refused
 from gridctl.model.cluster.name_patterns import split

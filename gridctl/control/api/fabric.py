@@ -8,8 +8,7 @@ from msgspec.structs import replace
 from gridagent.wire import plain
 from gridagent.wire.fabric import Setup, SetupRequest
 from gridctl.client import routes
-from gridctl.control.api.call import Call, Handlers
-from gridctl.control.api.selection import select_nodes
+from gridctl.control.api.call import Call, Handlers, select_nodes
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs.operations import operate
 from gridctl.control.runs.path_probes import refusal

@@ -19,8 +19,7 @@ from gridctl.control.archive import taps
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.fleet.tenants import admin as tenant_admin
 from gridctl.control.incidents.digests import gather
-from gridctl.control.kubernetes.checks import checks
-from gridctl.control.kubernetes.listing import job_rows, node_rows
+from gridctl.control.kubernetes.listing import checks, job_rows, node_rows
 from gridctl.control.runs import placement, rollout
 from gridctl.detect.job.ended_jobs import listed_jobs
 from gridctl.errors import GridctlError, Refused

@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable
 
 from gridagent.wire import StreamRecord
+from gridctl.common.tasks import cancel_all
 from gridctl.control.archive.taps import TOO_SLOW, Taps
 from gridctl.history.storage.spool import Line, Spool, line_of
 from gridctl.home import Home
@@ -87,9 +88,7 @@ class TelemetryArchiver:
 
     async def close(self) -> None:
         """Flush the spool and terminate a running compaction; the next one resumes its work."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(*self._tasks)
         self._spool.close()
         if self.child is not None and self.child.returncode is None:
             with contextlib.suppress(ProcessLookupError):

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import re
 import time
 from collections import defaultdict
 from typing import Any
@@ -9,11 +10,13 @@ from typing import Any
 from msgspec.structs import replace
 
 from gridagent.common.plural import plural
-from gridagent.wire import Item
+from gridagent.wire import CHECKPOINT_TIERS, Item
 from gridagent.wire.rehearsal import is_rehearsal
-from gridctl.assess.checkpoints import differences, named, reason_unusable, removals
-from gridctl.control.checkpoints import export, restore
+from gridctl.assess.checkpoints import differences, named, reason_unusable, removals, to_export
+from gridctl.common.tasks import cancel_all
+from gridctl.control.checkpoints import restore
 from gridctl.control.checkpoints.custody import Custody
+from gridctl.control.checkpoints.key_audit import audited_release
 from gridctl.control.checkpoints.rotation import Rotation
 from gridctl.control.checkpoints.starts import Starts
 from gridctl.control.fleet.checkpoint_catalog import catalog_of, journal_checkpoint
@@ -29,15 +32,19 @@ from gridctl.model.recovery.checkpoints import (
     Checkpoint,
     CheckpointRequest,
     Difference,
+    ExportGrant,
     Removal,
     Trial,
 )
 from gridctl.model.recovery.launches import launches
+from gridctl.ports.agents import AgentRefused, AgentUnreachable
 from gridctl.runbook.engine import gates
 from gridctl.runbook.engine.calls import to_node
 from gridctl.runbook.lifetimes import resumes_by_itself
-from gridctl.trust.escrow import Escrow
+from gridctl.trust.escrow import Escrow, grant_export
 
+#: JOB/SERIES/NODE/KEY/FILE, and nothing that could name another route of the agent.
+_PATH = re.compile(r"((?!\.)[\w.:-]+/){4}[0-9][\w.-]+", re.ASCII)
 #: Pause between a job's listings: at least `_PAUSE_S`, and `_PAUSE_FACTOR` times the last one's duration.
 _PAUSE_S, _PAUSE_FACTOR = 2.0, 10
 _DROP_S = 600.0
@@ -78,9 +85,9 @@ class CheckpointManager:
                 with self._rotation.reading(request.name):
                     return await restore.verify(self._fleet, request)
             case "export":
-                return await export.export(self._fleet, request)
+                return await _export(self._fleet, request)
             case "file":
-                return await export.relay_file(self._fleet, request)
+                return await _relay_file(self._fleet, request)
             case "rotate":
                 return await self._rotation.rotate(request)
             case "retire":
@@ -123,9 +130,7 @@ class CheckpointManager:
     async def close(self) -> None:
         self.custody.close()
         await self._starts.close()
-        for task in self._tasks.values():
-            task.cancel()
-        await asyncio.gather(*self._tasks.values(), return_exceptions=True)
+        await cancel_all(*self._tasks.values())
 
     async def _maintain(self, name: str) -> None:
         fleet, took_s = self._fleet, 0.0
@@ -313,3 +318,39 @@ class CheckpointManager:
                 (checkpoint.id, copy.tier) in gone for copy in checkpoint.copies
             ):
                 journal_checkpoint(fleet, checkpoint, "removed", who=who)
+
+
+async def _export(fleet: FleetState, request: CheckpointRequest) -> Checkpoint | ExportGrant:
+    """Return the checkpoint that is meant or, with a confirmation, its keys. Raises `Refused`."""
+    await fleet.survey(set())
+    checkpoint = to_export(await catalog_of(fleet, request.name), request.name, force=request.force)
+    if (gate := request.gate) is None:
+        return checkpoint
+    fleet.check_may_act()
+    fleet.check_config_and_journal()
+    gates.check_confirmed(checkpoint.job, gate)
+    purpose = f"(tenant {checkpoint.tenant}), for {request.other}: {gate.reason}"
+    with audited_release(fleet.state, checkpoint, gate, Audit(what="checkpoint-export"), purpose):
+        if fleet.policy.attestation_mode == "require":
+            raise Refused(
+                "not-attested",
+                'policy.toml requires attestation (mode = "require" or require_attestation), so no key'
+                " goes to a person",
+            )
+        return grant_export(fleet.home.trust, checkpoint, request.offer, fleet.urls, gate.who)
+
+
+async def _relay_file(fleet: FleetState, request: CheckpointRequest) -> bytes:
+    """Return a node's file, still encrypted. Raises `Refused`."""
+    node = fleet.nodes.get(request.other)
+    if node is None or request.tier not in CHECKPOINT_TIERS or not _PATH.fullmatch(request.name):
+        raise Refused("bad-request", "name a node, a tier and the path of a checkpoint's file")
+    try:
+        return await fleet.agents.checkpoint_file(node.url, request.tier, request.name)
+    except AgentUnreachable as error:
+        raise Refused("node-unreachable", str(error)) from None
+    except AgentRefused as error:
+        if error.code == "forbidden":
+            text = f"{error.text}; upgrade the agent, or export with --backup and --from"
+            raise Refused("version-skew", text) from None
+        raise Refused("unknown-checkpoint" if error.code == "not-found" else error.code, error.text) from None

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from gridagent.wire import plain
 from gridagent.wire.preemption import StartAnswer
 from gridctl.assess.checkpoints import how_to_start
+from gridctl.common.tasks import end_tasks
 from gridctl.control.fleet.checkpoint_catalog import catalog_of
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs.operations import operate
@@ -18,7 +19,6 @@ from gridctl.errors import GridctlError, Refused
 from gridctl.journal.state import POLICY
 from gridctl.model.fleet import active_ranks
 from gridctl.model.records import Note
-from gridctl.ports.kubernetes.cluster import end_tasks
 from gridctl.runbook.engine.calls import to_node
 
 _RETRY_S = 2.0
@@ -49,7 +49,7 @@ class Starts:
             self._tasks[job] = asyncio.create_task(self._answer(job, waiting[job]))
 
     async def close(self) -> None:
-        await end_tasks(list(self._tasks.values()))
+        await end_tasks(*self._tasks.values())
 
     async def _answer(self, job: str, tokens: dict[str, list[str]]) -> None:
         fleet = self._fleet

@@ -5,10 +5,9 @@ import secrets
 import time
 from collections.abc import Sequence
 
-from gridctl.control.drains import records
-from gridctl.control.drains.events import DrainEvents
+from gridctl.common.tasks import end_tasks
 from gridctl.control.drains.guard import Guard
-from gridctl.control.drains.mover import Mover
+from gridctl.control.drains.mover import Mover, enter, note_once
 from gridctl.control.drains.notices import Notices
 from gridctl.control.drains.situations import situations
 from gridctl.control.fleet.state import FleetState
@@ -19,10 +18,43 @@ from gridctl.control.services import Service, run_forever
 from gridctl.model.cluster.drains import NODE_DRAINED, Drain
 from gridctl.model.cluster.scheduler import KUBERNETES, SchedulerNode
 from gridctl.model.fleet import Job
+from gridctl.ports.kubernetes import reports
 from gridctl.runbook import lifetimes
 from gridctl.runbook.drains.course import describe, describe_batch_host, next_state, title_of
 
+REASON = "GridctlDrainWaits"
 _PAUSE_S = 1.0
+
+
+class DrainEvents:
+    """Posts the newest note of a drain's incident as an event of its node.
+
+    It tells whoever drains a node why that waits: `kubectl drain` names only the disruption budget.
+    """
+
+    def __init__(self, fleet: FleetState) -> None:
+        self._fleet = fleet
+        self._posted: dict[str, int] = {}  #: incident -> the note's place in the journal
+
+    async def tick(self) -> None:
+        """Raises like `Kube`."""
+        fleet = self._fleet
+        drains = [d for d in fleet.state.waiting_drains.by_node.values() if d.scheduler == KUBERNETES]
+        self._posted = {d.incident: self._posted.get(d.incident, 0) for d in drains}
+        for drain in drains:
+            incident, node = fleet.state.incidents.get(drain.incident), fleet.kubernetes.nodes.get(drain.node)
+            if not (incident and node) or fleet.read_only:
+                continue
+            note = next((entry for entry in reversed(incident.timeline) if entry.kind == "note"), None)
+            is_moving = not set(incident.runs).isdisjoint(fleet.state.unfinished_runs())
+            if note and note.seq != self._posted[drain.incident] and not is_moving:
+                text = f"{note.what[:900]}. See `gridctl incident show {incident.id}`"
+                event = reports.event_about(
+                    node, REASON, text, warning=True, occasion=f"{incident.id} {note.seq}"
+                )
+                fleet.check_may_act()
+                await reports.post_event(fleet.kubernetes.client, event)
+                self._posted[drain.incident] = note.seq
 
 
 class DrainManager:
@@ -62,10 +94,10 @@ class DrainManager:
                 continue
             guarded = drain.scheduler == KUBERNETES
             if state and not (state == "expired" and guarded and fleet.read_only):
-                records.enter(fleet.state, drain, state, describe(drain, state, policy.deadline_s))
+                enter(fleet.state, drain, state, describe(drain, state, policy.deadline_s))
             if guarded and drain.incident and (why := fleet.read_only or self._guard.problem):
                 text = f"this controller cannot set or lift disruption budgets: {why}"
-                records.note_once(fleet.state, drain, f"budgets {bool(fleet.read_only)}", text)
+                note_once(fleet.state, drain, f"budgets {bool(fleet.read_only)}", text)
             if drain.incident and name in drains:
                 self._free_batch_host(drains[name], now.hosted)
 
@@ -75,15 +107,14 @@ class DrainManager:
             home = lifetimes.allocation_of(job, fleet.allocations)
             requeues = lifetimes.resumes_by_itself(job) and home is not None and home.may_requeue
             text = describe_batch_host(drain.node, job.name, requeues=requeues)
-            records.note_once(fleet.state, drain, f"batch {job.name}", text)
+            note_once(fleet.state, drain, f"batch {job.name}", text)
             is_armed = not fleet.state.rollout.why_not_armed(fleet.policy, job.name, {drain.node})
             is_ready = job.state == "training" and lifetimes.takes_checkpoints(job)
             if drain.expired and requeues and is_armed and is_ready and not fleet.read_only:
                 self._notices.stop(job, f"its batch script must leave {drain.node}, which is being drained")
 
     async def close(self) -> None:
-        while pending := [task for task in self._tasks if task.cancel()]:  # an HTTP client may swallow it
-            await asyncio.wait(pending, timeout=0.1)
+        await end_tasks(*self._tasks)
 
     def _new(self, entry: SchedulerNode) -> Drain:
         """An incident is open already if the last controller ended between two records."""

@@ -4,7 +4,8 @@ import contextlib
 import time
 from functools import partial
 
-from gridctl.control.drains import records
+from msgspec.structs import replace
+
 from gridctl.control.drains.guard import Guard
 from gridctl.control.drains.situations import jobs_by_node
 from gridctl.control.fleet.state import FleetState
@@ -12,9 +13,11 @@ from gridctl.control.runs.autopilot import Autopilot
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.scheduler.manager import Schedulers
 from gridctl.errors import GridctlError, Refused
-from gridctl.model.cluster.drains import Drain
+from gridctl.journal.state import POLICY, JournalState, close_incident, open_incident
+from gridctl.model.cluster.drains import DRAIN_WAIT, NODE_DRAINED, Drain
 from gridctl.model.fleet import Job
 from gridctl.model.plans import PROPOSER, Plan, Request
+from gridctl.model.records import DrainWaitAudit, Note
 from gridctl.runbook.drains.proposals import why_not_again, why_outdated
 from gridctl.runbook.engine.gates import check_no_other_run
 
@@ -48,7 +51,7 @@ class Mover:
                     if code != "busy":
                         self._retry_s[drain.incident, job.name] = time.monotonic() + _RETRY_S
                     text = f"{job.name} cannot leave {node} yet: {error}"
-                    records.note_once(state, drain, f"{job.name} {code}", text)
+                    note_once(state, drain, f"{job.name} {code}", text)
 
     def _is_due(self, drain: Drain) -> bool:
         """Return whether the drain still waits, and no operator has closed its incident."""
@@ -68,7 +71,7 @@ class Mover:
         plan = await self._proposal(drain, job.name)
         if not self._is_due(drain):
             if plan.incident == drain.incident and drain.node not in state.waiting_drains.by_node:
-                records.withdraw(state, plan, "the drain has ended")
+                withdraw(state, plan, "the drain has ended")
         elif plan.who == PROPOSER and not plan.standing:
             runs = (run for run, (applied, _) in state.runs.items() if state.plans[applied].job == job.name)
             ended = [(run, state.plans[run.plan]) for run in map(state.run, runs)]
@@ -92,7 +95,7 @@ class Mover:
             if not (why := fault or why_outdated(plan, fleet.nodes, fleet.scheduling, time.time())):
                 newest = plan
             elif plan.who == PROPOSER:
-                records.withdraw(state, plan, why)
+                withdraw(state, plan, why)
         request = Request(node=drain.node, job=job, incident=incident, who=PROPOSER)
         return newest or await self._runs.plan(request)
 
@@ -105,3 +108,32 @@ class Mover:
             raise Refused("stale-plan", "the drain has ended")
         if why := why_outdated(plan, self._fleet.nodes, view, time.time()):
             raise Refused("stale-plan", why)
+
+
+def enter(journal: JournalState, drain: Drain, state: str, text: str) -> None:
+    """Record a new state. The audit record comes last, since it is what makes the change final.
+
+    Like `withdraw` and `note_once`, it raises `Refused`, and may be called again after a crash.
+    """
+    if state == "begun" and drain.incident and journal.incidents.get(drain.incident) is None:
+        open_incident(journal, drain.incident, NODE_DRAINED, drain.node, "", drain.title)
+    if state in ("lifted", "vacated") and drain.incident:
+        for plan in journal.claims(time.time()).plans:
+            if plan.incident == drain.incident:
+                withdraw(journal, plan, text)
+        close_incident(
+            journal, drain.incident, f"{'the drain' if state == 'lifted' else drain.node} is {state}"
+        )
+    audit = DrainWaitAudit(what=DRAIN_WAIT, node=drain.node, scheduler=drain.scheduler, state=state)
+    journal.write(replace(audit, incident=drain.incident, who=POLICY, reason=drain.title, text=text))
+
+
+def withdraw(journal: JournalState, plan: Plan, why: str) -> None:
+    """Make a plan impossible to apply, which frees its spare."""
+    text = f"plan {plan.id} is withdrawn: {why}"
+    journal.write(Note(incident=plan.incident, withdrawn_plan=plan.id, text=text))
+
+
+def note_once(journal: JournalState, drain: Drain, about: str, text: str) -> None:
+    """Add a line to the drain's incident, unless it has one `about` this."""
+    journal.write_once(Note(incident=drain.incident, text=text, key=[DRAIN_WAIT, drain.incident, about]))

@@ -16,15 +16,15 @@ from msgspec.structs import replace
 
 from gridagent.wire.preemption import Preempt
 from gridagent.wire.rehearsal import is_rehearsal
+from gridctl.common.tasks import end_tasks
 from gridctl.control.fleet.state import FleetState
-from gridctl.control.runs.preempt import preempt
+from gridctl.control.runs.operations import preempt
 from gridctl.control.scheduler.allocations import Allocations
 from gridctl.errors import GridctlError
 from gridctl.journal.state import POLICY
 from gridctl.model.cluster.scheduler import NOTICE, SchedulerNode
 from gridctl.model.fleet import Job, Rank
 from gridctl.model.records import Audit, Note
-from gridctl.ports.kubernetes.cluster import end_tasks
 from gridctl.runbook import lifetimes
 from gridctl.runbook.kubernetes_nodes import NOTICE_TAINTS_S
 from gridctl.runbook.lifetimes import Departure
@@ -84,7 +84,7 @@ class Notices:
                 self._follow(job, leaving, now_unix_s)
 
     async def close(self) -> None:
-        await end_tasks(list(self._tasks))
+        await end_tasks(*self._tasks)
 
     def stop(self, job: Job, why: str) -> None:
         """Have the job write a checkpoint and exit to be requeued. Raises `Refused`."""

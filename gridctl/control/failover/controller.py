@@ -6,28 +6,90 @@ from collections.abc import Awaitable, Sequence
 from contextlib import suppress
 from functools import partial
 
+import msgspec
+
+from gridctl.common.tasks import cancel_all, end_tasks
 from gridctl.config.ha_settings import Settings
 from gridctl.control.controller import Controller
 from gridctl.control.failover.leadership import Leadership
 from gridctl.control.failover.monitor import StandbyMonitor
 from gridctl.control.failover.outage import OutageAlarm
-from gridctl.control.failover.receipts import SharedReceipts
 from gridctl.control.fleet.polling.poller import POLL_S
 from gridctl.control.fleet.state import FleetState
+from gridctl.control.incidents.notifier import Claim, Receipts
 from gridctl.control.services import Service, run_forever
 from gridctl.errors import Refused
+from gridctl.ha.database import NoDatabase, Rows
 from gridctl.home import Home
-from gridctl.journal.state import close_incident
+from gridctl.journal.state import JournalState, close_incident
 from gridctl.model.cluster.drains import NODE_DRAINED
 from gridctl.model.fleet import jobs
 from gridctl.model.records import Note
+from gridctl.notify.schedule import Notice
+from gridctl.notify.send import WHOLE_S
 from gridctl.ports.agents import AgentRefused, AgentUnreachable
 
+#: A sender that is silent for longer is dead. Its notice is then sent, perhaps again: never is worse.
+CLAIM_S = WHOLE_S + 5.0
+_RETRY_S = 0.5
+
+_CLAIM = """
+WITH purged AS (DELETE FROM gridctl.notices WHERE begun < now() - interval '7 days' AND key <> %(key)s)
+INSERT INTO gridctl.notices AS known
+SELECT %(key)s, %(sender)s, now(), false FROM gridctl.cluster WHERE term = %(term)s
+ON CONFLICT (key) DO UPDATE SET sender = excluded.sender, begun = now()
+WHERE known.sent OR known.sender = excluded.sender OR known.begun < now() - make_interval(secs => %(claim_s)s)
+RETURNING sent
+"""
+_RELEASE = "DELETE FROM gridctl.notices WHERE key = %(key)s AND sender = %(sender)s AND NOT sent"
 #: How long a new leader waits for the nodes of stalled jobs: one of them is probably dead.
 _FRESH_S = 1.0
 _NODES_PER_TICK = 128
 
 log = logging.getLogger("gridctl.control")
+
+
+class SharedReceipts(Receipts):
+    """Keeps the next leader from repeating a notification, or from losing it.
+
+    They are in the database, since a deposed leader cannot journal a notification that it was sending.
+    """
+
+    drain_s = 5.0
+
+    def __init__(self, leadership: Leadership, state: JournalState) -> None:
+        self._leadership, self._state = leadership, state
+
+    def may_send(self) -> bool:
+        return bool(self._leadership.term)
+
+    def begin(self, notice: Notice) -> None:
+        text = f"notifying {notice.receiver} of {notice.thread}"
+        with suppress(Refused):  # `may_send` stops a deposed leader; nothing else may stop a page
+            self._state.write(Note(sending=msgspec.to_builtins(notice), text=text))
+
+    async def claim(self, key: str) -> Claim:
+        with suppress(NoDatabase):
+            if (rows := await self._run(_CLAIM, key)) and self._leadership.term:
+                return "sent" if rows[0][0] else "send"
+        await self.release(key)
+        return "wait"
+
+    async def release(self, key: str) -> None:
+        with suppress(NoDatabase):
+            await self._run(_RELEASE, key)
+
+    async def keep(self, key: str) -> None:
+        while True:
+            with suppress(NoDatabase):
+                await self._run("UPDATE gridctl.notices SET sent = true WHERE key = %(key)s", key)
+                return
+            await asyncio.sleep(_RETRY_S)
+
+    async def _run(self, sql: str, key: str) -> Rows:
+        own = self._leadership
+        values = {"key": key, "sender": own.settings.url, "term": own.term, "claim_s": CLAIM_S}
+        return await asyncio.to_thread(own.cluster.database.repeat, sql, values)
 
 
 class FailoverController(Controller):
@@ -52,7 +114,7 @@ class FailoverController(Controller):
         try:
             await super().close()
         finally:
-            await asyncio.gather(*map(_cancel, self._duties))
+            await asyncio.gather(*map(end_tasks, self._duties))
             await asyncio.gather(*self._duties, return_exceptions=True)
             self._leadership.close()
 
@@ -72,8 +134,7 @@ class FailoverController(Controller):
         try:
             await next(asyncio.as_completed([terms, *self._duties]))
         finally:
-            terms.cancel()
-            await asyncio.gather(terms, return_exceptions=True)
+            await cancel_all(terms)
 
     async def _serve_terms(self) -> None:
         leadership, fleet = self._leadership, self.fleet
@@ -141,13 +202,7 @@ async def _run_until(services: Sequence[Service], event: Awaitable[None]) -> Non
     try:
         await event
     finally:
-        await _cancel(running)
-
-
-async def _cancel(task: asyncio.Task[None]) -> None:
-    while not task.done():  # an HTTP client may swallow a cancellation
-        task.cancel()
-        await asyncio.wait([task], timeout=0.1)
+        await end_tasks(running)
 
 
 class _Addresses:

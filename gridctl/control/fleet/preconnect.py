@@ -9,6 +9,7 @@ import time
 from collections.abc import Mapping
 
 from gridagent.wire import INTRODUCED_S
+from gridctl.common.tasks import cancel_all
 from gridctl.model.fleet import Node
 from gridctl.ports.agents import AgentError, Agents
 from gridctl.runbook.standby import callees
@@ -38,9 +39,7 @@ class Preconnector:
                 task.add_done_callback(self._tasks.discard)
 
     async def close(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(*self._tasks)
 
     async def _introduce(self, node: Node, urls: dict[str, str]) -> None:
         with contextlib.suppress(AgentError):

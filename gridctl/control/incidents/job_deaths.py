@@ -4,15 +4,15 @@ import asyncio
 import logging
 import secrets
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import msgspec
 from msgspec.structs import replace
 
+from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.checkpoint_catalog import catalog_of
 from gridctl.control.fleet.state import FleetState
-from gridctl.control.incidents.death_causes import fatal_fault
 from gridctl.control.incidents.job_notices import last_death
 from gridctl.detect.fleet.grouping import SILENT_HANG
 from gridctl.detect.job import dead_jobs, death_report
@@ -21,7 +21,7 @@ from gridctl.detect.job.dead_ranks import KINDS, RESUMED
 from gridctl.errors import GridctlError
 from gridctl.journal.incidents import incident_record
 from gridctl.journal.state import close_incident, open_incident
-from gridctl.model.fleet import join_names
+from gridctl.model.fleet import Node, join_names
 from gridctl.model.records import FindingRecord, IncidentRecord, Note
 from gridctl.model.recovery.checkpoints import Catalog
 from gridctl.model.recovery.launches import launches
@@ -29,6 +29,10 @@ from gridctl.model.runs import Incident
 from gridctl.model.titles import title_of
 from gridctl.ports.slurm import Slurm
 
+#: A fault may come this long before the job's last step. Its exit is no guide: ranks can hang for an hour.
+BEFORE_S = 600.0
+#: A fault that shows only in polled values or in silence may be found this long after the last exit.
+AFTER_S = 60.0
 #: How long to wait for the exits of ranks that no agent reports: one may be restarting.
 UNSEEN_S = 30.0
 #: The longest wait for each of Slurm, the nodes' streams and the list of checkpoints.
@@ -78,9 +82,7 @@ class JobDeaths:
         )
 
     async def close(self) -> None:
-        for task in self._tasks.values():
-            task.cancel()
-        await asyncio.gather(*self._tasks.values(), return_exceptions=True)
+        await cancel_all(*self._tasks.values())
 
     def _endings(self) -> list[Ending]:
         return dead_jobs.endings(self._fleet.nodes.values(), self._state.recoveries.restarted_unix_s)
@@ -221,3 +223,29 @@ def _facts(ending: Ending) -> dict[str, Any]:
         "last_step": ending.step if ending.step >= 0 else None,
         "exits": msgspec.to_builtins(death_report.exit_groups(ending)),
     }
+
+
+def fatal_fault(
+    ending: Ending, incidents: Iterable[Incident], nodes: Mapping[str, Node]
+) -> tuple[Incident, dict[str, Any]] | None:
+    """Return the incident and the finding of the first fatal fault on the job's nodes as it stopped."""
+    names = ({ended.node for ended in ending.exits} | set(ending.unseen.values())) & nodes.keys()
+    stopped_unix_s = max(ended.of.t_step_unix_s for ended in ending.exits) or ending.exits[0].of.t_unix_s
+    faults = [
+        (t_unix_s, incident, found)
+        for incident in incidents
+        if incident.node in names and incident.kind != JOB_DIED and incident.job in ("", ending.job)
+        for found in incident.findings
+        if _is_fatal(found)
+        and stopped_unix_s - BEFORE_S
+        <= (t_unix_s := found["t_unix_s"] - nodes[incident.node].skew_s)
+        <= ending.ended_unix_s + AFTER_S
+    ]
+    return min(faults, key=lambda fault: fault[0])[1:] if faults else None
+
+
+def _is_fatal(found: Mapping[str, Any]) -> bool:
+    of_hardware = (
+        found.get("type") == "finding" and found["kind"] not in KINDS and found.get("fault") != "app"
+    )
+    return of_hardware and bool(found.get("severity") == "fatal" or found.get("preempt_job"))

@@ -12,12 +12,12 @@ import msgspec
 from msgspec.structs import replace
 
 from gridagent.wire import NodeStatus, StreamRecord, uid_in
-from gridctl.control.fleet.polling.job_cache import JobCache
+from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.polling.step_cache import StepLog
-from gridctl.control.incidents.rank_exits import RankExits
 from gridctl.detect.fleet.grouping import Grouper, Relation, new_incident, opens_incident, title
 from gridctl.detect.ingest import Ingest
-from gridctl.detect.job.dead_ranks import KINDS, RANK_DIED, RANK_SILENT, StalledJobs
+from gridctl.detect.job.dead_ranks import EXIT, KINDS, RANK_DIED, RANK_SILENT, StalledJobs
+from gridctl.detect.job.death_report import describe
 from gridctl.detect.job.rank_spikes import RankSpikes
 from gridctl.detect.liveness.conditions import DISK_RULE, DRIVER_RULE, FORMS_OF_HEALTHY, Conditions
 from gridctl.detect.standing import Standing
@@ -25,7 +25,7 @@ from gridctl.detect.watchdog import Watch
 from gridctl.errors import Refused
 from gridctl.journal.state import JournalState, close_incident
 from gridctl.model.display.live import Saved
-from gridctl.model.fleet import Job, Node
+from gridctl.model.fleet import Job, Node, jobs, jobs_on
 from gridctl.model.health.findings import Decision, Finding, Output, Verdict, WatchedNode
 from gridctl.model.records import (
     CheckpointRecord,
@@ -41,11 +41,66 @@ from gridctl.model.runs import Incident
 from gridctl.rules.tables import DetectPolicy, builtin
 from gridctl.runbook.standby import covered
 
+#: The exits of a lost node never come; the oldest are given up.
+_AWAITED_MAX = 64
 #: States of a rank whose job runs on the node.
 _ACTIVE_STATES = ("training", "standing")
 _OF_SILENCE = ("peer_unreachable", "missing_data")
 #: Delay before retrying a refused plan for a stalled job.
 RETRY_S = 2.0
+
+
+class RankExits:
+    """Adds a note to the incident of each dead rank, once.
+
+    A rank's agent knows its signal or exception only a moment after the job has stalled.
+    """
+
+    def __init__(self, state: JournalState) -> None:
+        self._state = state
+        self._awaited: deque[tuple[str, Finding]] = deque(maxlen=_AWAITED_MAX)
+
+    def expect(self, incident: str, died: Finding) -> None:
+        """Wait for the exit of the process that a finding is about."""
+        self._awaited.append((incident, died))
+
+    def update(self, nodes: Mapping[str, Node]) -> None:
+        """Journal the exits that have arrived. Raises `Refused` if the journal cannot be written."""
+        for incident, died in list(self._awaited):
+            status = nodes[died.node].status if died.node in nodes else None
+            exits = status.exits if status else []
+            if not (ended := next((e for e in exits if died.whose.startswith(f"{e.session}@")), None)):
+                continue
+            key = ["exit", incident, ended.session]
+            how = ": ".join(filter(None, (describe(ended), ended.detail)))
+            text = f"{EXIT}rank {ended.rank} on {died.node}: {how}"
+            self._state.write_once(Note(incident=incident, job=died.job, node=died.node, text=text, key=key))
+            self._awaited.remove((incident, died))
+
+
+class JobCache:
+    """`jobs`, for a caller that asks about one fleet again and again."""
+
+    def __init__(self) -> None:
+        self._nodes: dict[str, tuple[object, set[str]]] = {}  #: all that `jobs` reads of it; its jobs
+        self._jobs: dict[str, Job] = {}
+
+    def jobs(self, nodes: Iterable[Node]) -> list[Job]:
+        nodes, before, self._nodes = list(nodes), self._nodes, {}
+        changed: set[str] = set()
+        for node in nodes:
+            # A stream leaves an unchanged list of ranks in place, which makes the comparison quick.
+            now = node.status and (node.status.ranks, node.status.complete, node.reachable, node.missed)
+            if node.name in before and before[node.name][0] == now:
+                names = before.pop(node.name)[1]
+            else:
+                changed |= (names := jobs_on(node))
+            self._nodes[node.name] = (now, names)
+        changed.update(*(names for _, names in before.values()))
+        built = jobs(node for node in nodes if not changed.isdisjoint(self._nodes[node.name][1]))
+        self._jobs = {name: job for name, job in self._jobs.items() if name not in changed}
+        self._jobs |= {job.name: job for job in built if job.name in changed}
+        return [self._jobs[name] for name in sorted(self._jobs)]
 
 
 def steady_clock() -> Callable[[], float]:
@@ -264,9 +319,7 @@ class IncidentMonitor:
         return self._stalls.warnings(job)
 
     async def close(self) -> None:
-        for task in self._proposals:
-            task.cancel()
-        await asyncio.gather(*self._proposals, return_exceptions=True)
+        await cancel_all(*self._proposals)
         with contextlib.suppress(Refused):
             self._journal_phases()
 

@@ -16,6 +16,7 @@ from typing import Any, Literal
 import msgspec
 from msgspec.structs import replace
 
+from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.digests import gather
 from gridctl.control.incidents.job_notices import (
@@ -247,9 +248,7 @@ class Notifier:
         """Cancel sends in progress; the next controller repeats them."""
         if self._sending and self.receipts.drain_s:
             await asyncio.wait(self._sending.values(), timeout=self.receipts.drain_s)
-        for task in self._sending.values():
-            task.cancel()
-        await asyncio.gather(*self._sending.values(), return_exceptions=True)
+        await cancel_all(*self._sending.values())
 
     def _sends_in_progress(self, receiver: str) -> int:
         return sum(key[2] == receiver for key in self._sending if key)

@@ -1,10 +1,13 @@
-"""The rows of `gridctl kube nodes` and `gridctl kube jobs`. A stale view is refused, not shown."""
+"""What `gridctl kube` and `gridctl doctor` show of a cluster. A stale view is refused, not shown."""
 
 from collections import defaultdict
 
+from gridagent.common.plural import plural
 from gridctl.control.fleet.state import FleetState
+from gridctl.errors import GridctlError, NoResponse
 from gridctl.model.cluster.kubernetes import KubeJobRow, KubeNodeRow
-from gridctl.model.fleet import active_ranks
+from gridctl.model.fleet import active_ranks, join_names
+from gridctl.ports.kubernetes.access_review import missing_permissions
 
 
 async def node_rows(fleet: FleetState) -> list[KubeNodeRow]:
@@ -38,3 +41,32 @@ async def job_rows(fleet: FleetState) -> list[KubeJobRow]:
         )
         for _, job in sorted(cluster.jobs.items())
     ]
+
+
+async def checks(fleet: FleetState) -> list[tuple[str, str]]:
+    """Return the state and text of each check; none without `[kubernetes]`.
+
+    The controller checks for `gridctl doctor`, because its credentials count.
+    """
+    if (access := fleet.config.kubernetes) is None:
+        return []
+    cluster = fleet.kubernetes
+    try:
+        missing = await missing_permissions(cluster.client, read_only=bool(fleet.read_only))
+    except GridctlError as error:
+        return [("unknown" if isinstance(error, NoResponse) else "fail", str(error))]
+    found = [
+        ("fail", f"the controller lacks the permission to {text}: grant it in its role") for text in missing
+    ]
+    await cluster.settled()
+    if cluster.stale:
+        return found or [("unknown", cluster.stale)]
+    if absent := fleet.urls.keys() - cluster.nodes.keys() - fleet.slurm.nodes.keys():
+        found.append(
+            ("warn", f"Kubernetes has no node {join_names(absent)}: enrol nodes by their names there")
+        )
+    for label in filter(None, [access.rack_label, *access.switch_labels]):
+        if not any(label in node.labels for node in cluster.nodes.values()):
+            found.append(("warn", f"no node has the label {label}: correct [kubernetes] in fleet.toml"))
+    counts = f"{plural(len(cluster.nodes), 'node')} and {plural(len(cluster.jobs), 'Job')}"
+    return found or [("ok", f"watching {counts}; no permission is missing")]

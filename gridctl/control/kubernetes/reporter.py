@@ -1,24 +1,28 @@
 """Keep the nodes' conditions in step with detection, with one event for each change.
 
 What was reported is read from the node itself, so neither a restart nor a new leader repeats it.
+There are two conditions because node healers match on type and status alone, and must not take a suspect
+node for a faulty one. As in node-problem-detector, True is the bad state.
 """
 
 import asyncio
 import math
 import time
 from collections import deque
+from collections.abc import Iterable
 from typing import Any
 
+from gridctl.common.tasks import end_tasks
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
-from gridctl.control.kubernetes.conditions import FAULTY, conditions_of, is_reported_by
 from gridctl.detect.fleet.grouping import opens_incident
 from gridctl.model.cluster.kubernetes import Condition, KubeNode
+from gridctl.model.fleet import Node, join_names, unmonitored
 from gridctl.model.health.findings import Finding
 from gridctl.ports.kubernetes import reports
-from gridctl.ports.kubernetes.cluster import end_tasks
 from gridctl.ports.kubernetes.errors import KubeForbidden, KubeRefused
 
+FAULTY, SUSPECT = "GridctlFaulty", "GridctlSuspect"
 #: Unchanged conditions are confirmed this often, so that an old lastHeartbeatTime shows that none leads.
 HEARTBEAT_S = 300.0
 #: A new controller has no verdicts yet. For this long, that is no news about the nodes.
@@ -51,7 +55,7 @@ class NodeReporter:
             raise self._error.with_traceback(None)
 
     async def close(self) -> None:
-        await end_tasks([self._round] if self._round else [])
+        await end_tasks(self._round)
 
     async def report(self) -> None:
         """Write what is due. Raises like `Kube`, and `Refused` once this controller may no longer act."""
@@ -113,3 +117,39 @@ class NodeReporter:
 
 def _has(node: KubeNode, conditions: list[Condition]) -> bool:
     return all(node.conditions.get(condition.type) == condition for condition in conditions)
+
+
+def conditions_of(
+    fleet: str, node: Node | None, verdict: str, findings: Iterable[Finding]
+) -> list[Condition]:
+    """Return both conditions. They hold no count, reading or time, so they change only with the findings."""
+    gap = "" if verdict == "faulty" else _gap(node, verdict)  # a missed poll must not repeat the fault
+    otherwise = "Unknown" if gap else "False"
+    bad = verdict in ("faulty", "suspect")
+    reason = verdict.capitalize() if bad else "Unmonitored" if gap else "Healthy"
+    found = join_names({f.kind if f.device == "node" else f"{f.kind} on {f.device}" for f in findings})
+    text = "; ".join(filter(None, [found, gap])) or (verdict if bad else "no significant findings")
+    message = text[:500] + _signature(fleet)
+    return [
+        Condition(FAULTY, "True" if verdict == "faulty" else otherwise, reason, message),
+        Condition(SUSPECT, "True" if bad else otherwise, reason, message),
+    ]
+
+
+def is_reported_by(fleet: str, node: KubeNode) -> bool:
+    """Return whether the node has conditions from this fleet. A cluster may hold several fleets."""
+    return FAULTY in node.conditions and node.conditions[FAULTY].message.endswith(_signature(fleet))
+
+
+def _signature(fleet: str) -> str:
+    return f" (fleet {fleet})"
+
+
+def _gap(node: Node | None, verdict: str) -> str:
+    """Return why a fault could go unseen, or ""."""
+    if node is None:
+        return "unmonitored: it is no longer enrolled"
+    if not node.reachable:
+        return "unmonitored: its agent does not answer"
+    judged = verdict in ("healthy", "suspect", "faulty")
+    return unmonitored(node) or ("" if judged else "unmonitored: its agent sends no telemetry")

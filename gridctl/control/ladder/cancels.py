@@ -13,8 +13,7 @@ from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.ladder.endings import end_job
 from gridctl.control.ladder.observer import JobObserver
 from gridctl.control.runs.manager import RunManager
-from gridctl.control.runs.operations import operate_with_lease
-from gridctl.control.runs.preempt import preempt
+from gridctl.control.runs.operations import operate_with_lease, preempt
 from gridctl.control.scheduler.allocations import Allocations
 from gridctl.errors import Refused
 from gridctl.journal.state import POLICY, close_incident

@@ -9,6 +9,7 @@ from typing import Any
 
 from gridagent.wire import StreamRecord, plain
 from gridagent.wire.runner import Roster
+from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.ladder import records
@@ -94,10 +95,7 @@ class Ladder:
         return bool(taken)
 
     async def close(self) -> None:
-        tasks = list(self._tasks.values())
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(*self._tasks.values())
 
     def _report_hang(self, job: str) -> None:
         trouble = troubles.find(self._observer.of(job), self._fleet.policy.hangs)

@@ -1,16 +1,22 @@
-"""Gather what is known about a job, for `detect/job/troubles.py`."""
+"""Gather what is known about a job, for `detect/job/troubles.py` and `runbook/fixes.py`."""
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from dataclasses import replace
 
 from gridagent.signals.values import number
+from gridctl.control.fleet.freezes import frozen_scopes
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.detect.job.troubles import JobObservation
 from gridctl.model.fleet import Job, JobIndex, jobs_on
 from gridctl.model.recovery.launches import Launch, Runner, launches
 from gridctl.model.recovery.rehearsals import without_rehearsals
+from gridctl.model.runs import Incident
+from gridctl.runbook.fixes import Scene
 
+#: Largest share of time spent on gathering for consoles and notifications, which ask every second.
+_SHARE = 0.05
 _SAMPLE_AGE_MAX_S = 120.0
 _USED_PCT = 5.0
 #: A kernel that spins in a collective shows full use, and draws little more than an idle GPU.
@@ -78,3 +84,43 @@ class JobObserver:
             if (used or 0.0) >= _USED_PCT and time.time() - runner.local(sample.t_unix_s) < _SAMPLE_AGE_MAX_S:
                 states.add("working" if power and limit and power >= _WORKING_POWER_SHARE * limit else "used")
         return max(states, default="")
+
+
+class Scenes:
+    """One per controller."""
+
+    def __init__(self, fleet: FleetState, monitor: IncidentMonitor) -> None:
+        self._fleet, self._monitor, self._observer = fleet, monitor, JobObserver(fleet, monitor)
+        self._last: Scene | None = None
+        self._due_s = 0.0
+
+    def now(self, owns: Callable[[str], bool] | None = None) -> Scene:
+        """Return the fleet's scene or, with `owns`, that of the tenant whose jobs it admits."""
+        if self._last is None or time.monotonic() >= self._due_s:
+            began_s = time.monotonic()
+            self._last = self._gather()
+            self._due_s = began_s + (time.monotonic() - began_s) / _SHARE
+        return replace(self._last, owns=owns) if owns else self._last
+
+    def _gather(self) -> Scene:
+        fleet, state, monitor = self._fleet, self._fleet.state, self._monitor
+        return Scene(
+            nodes=dict(fleet.nodes),
+            policy=fleet.policy,
+            observations={
+                name: observed
+                for name, observed in self._observer.all()
+                if not (observed.job and observed.is_stalled and monitor.is_in_doubt(observed.job))
+            },
+            incidents=state.incidents.open(),
+            runs=[state.run(run) for run in state.unfinished_runs() if not state.gives_way(run)],
+            is_faulty=lambda node: monitor.verdict(node) == "faulty",
+            frozen=lambda job: frozen_scopes(state, job, fleet.nodes.values()),
+            doubts=monitor.warnings,
+            failures=self._failures,
+        )
+
+    def _failures(self, incident: Incident) -> int:
+        state = self._fleet.state
+        runs = map(state.run, incident.runs)
+        return sum(run.state in ("aborted", "failed") and state.plan(run.plan).has_cutover for run in runs)

@@ -3,16 +3,16 @@
 import asyncio
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 from msgspec.structs import replace
 
+from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.state import FleetState
-from gridctl.control.maintenance.blockers import Blockers, up_to_date
 from gridctl.control.maintenance.node import NodeMaintenance
 from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecords, is_automatic
-from gridctl.errors import Refused
+from gridctl.errors import GridctlError, Refused
 from gridctl.model.cluster.hostlist import compress, expand
 from gridctl.model.fleet import join_names
 from gridctl.model.maintenance import (
@@ -27,7 +27,54 @@ from gridctl.model.maintenance import (
 )
 from gridctl.runbook import maintenance
 from gridctl.runbook.engine import gates
-from gridctl.runbook.maintenance import FleetView
+from gridctl.runbook.maintenance import FleetView, reassessed
+
+#: A check queries the schedulers, and a console asks twice a second.
+_EVERY_S, _WAIT_S = 5.0, 2.0
+
+Rechecked = dict[str, MaintenanceEntry]
+
+
+class Blockers:
+    """Keeps the latest check of each maintenance that somebody looks at."""
+
+    def __init__(self, scene: Callable[[], Awaitable[FleetView]]) -> None:
+        self._scene = scene
+        self._checks: dict[str, tuple[float, asyncio.Task[Rechecked]]] = {}  #: with when each began
+
+    async def recheck(self, current: Maintenance) -> Rechecked:
+        """Return the nodes that the plan has as blocked, as they are now; none if that is unknown."""
+        if current.state not in ("planned", *ACTIVE) or not any(entry.blocked for entry in current.entries):
+            return {}
+        now_s = time.monotonic()
+        self._checks = {
+            name: (began_s, task)
+            for name, (began_s, task) in self._checks.items()
+            if not task.done() or now_s < began_s + _EVERY_S
+        }
+        if current.id not in self._checks:
+            self._checks[current.id] = now_s, asyncio.create_task(self._check(current))
+        began_s, task = self._checks[current.id]
+        await asyncio.wait([task], timeout=max(0.0, began_s + _WAIT_S - now_s))
+        return task.result() if task.done() else {}
+
+    async def close(self) -> None:
+        await cancel_all(*(task for _, task in self._checks.values()))
+
+    async def _check(self, current: Maintenance) -> Rechecked:
+        try:
+            return reassessed(current, await self._scene())
+        except GridctlError:  # a scheduler does not answer
+            return {}
+
+
+def up_to_date(entry: MaintenanceEntry, rechecked: Rechecked) -> MaintenanceEntry:
+    """Return the entry with its present blocker, or else with the old one marked as old."""
+    if not entry.blocked:
+        return entry
+    return rechecked.get(entry.node) or replace(
+        entry, why=f"when planned: {entry.why.replace('as of now: ', '')}"
+    )
 
 
 class MaintenanceManager:
@@ -113,9 +160,7 @@ class MaintenanceManager:
 
     async def close(self) -> None:
         await self._blockers.close()
-        for task in self._tasks.values():
-            task.cancel()
-        await asyncio.gather(*self._tasks.values(), return_exceptions=True)
+        await cancel_all(*self._tasks.values())
 
     def _remaining_terms(self, current: Maintenance, terms: Terms) -> Terms:
         if not (left := current.untouched):

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from gridagent.common.plural import plural
 from gridagent.signals.values import number
 from gridagent.wire import NodeStatus, SpareStatus
+from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.polling.inventory import WRITES_PER_TICK, awaits_test
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
@@ -91,9 +92,7 @@ class SparePool:
             task.result()  # for the log, if it met a bug
 
     async def close(self) -> None:
-        for task in self._tasks.values():
-            task.cancel()
-        await asyncio.gather(*self._tasks.values(), return_exceptions=True)
+        await cancel_all(*self._tasks.values())
 
     def rows(self) -> list[SlotRow]:
         """Return each slot with its state, and the nodes without slots that were lost."""

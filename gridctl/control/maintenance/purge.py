@@ -7,6 +7,7 @@ import msgspec
 from msgspec.structs import replace
 
 from gridagent.wire.exposure import Gone, PurgeReport
+from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.fleet.trust.exposures import close_exposures
 from gridctl.control.runs.operations import operate
@@ -70,9 +71,7 @@ class QuarantinePurges:
             self._task = asyncio.create_task(self._purge_all())
 
     async def close(self) -> None:
-        if self._task:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+        await cancel_all(self._task)
 
     async def _purge_all(self) -> None:
         cases = self._fleet.state.maintenance.cases

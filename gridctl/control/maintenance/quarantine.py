@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from gridagent.common.plural import plural
 from gridctl.assess.handover_limits import DAY_S
+from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.maintenance.purge import QuarantinePurges
 from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecords
@@ -82,9 +83,7 @@ class QuarantineManager:
 
     async def close(self) -> None:
         await self._purges.close()
-        if self._marking:
-            self._marking.cancel()
-            await asyncio.gather(self._marking, return_exceptions=True)
+        await cancel_all(self._marking)
 
     def _quarantine_reason(self, node: Node) -> str:
         """Return why to quarantine a repeat offender without ranks, or "". Uncordoned nodes need `auto`."""

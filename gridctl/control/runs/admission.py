@@ -12,8 +12,8 @@ from gridagent.wire import Member, OpStatus
 from gridagent.wire.attestation import TransferKey
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import Refused
-from gridctl.journal.attestations import verdict_record
 from gridctl.journal.state import JournalState, open_incident
+from gridctl.journal.trust import verdict_record
 from gridctl.model.plans import Call
 from gridctl.model.records import JUDGED
 from gridctl.model.security.attestation import ATTESTATION_FAILED, NOT_ATTESTED, REFUSAL, Attestation

@@ -11,8 +11,7 @@ from gridagent.wire import (
     SessionReport,
 )
 from gridctl.control.fleet.state import FleetState
-from gridctl.control.runs.plan_inputs import Builder, Inputs, describe, new_id
-from gridctl.control.runs.survey import survey_for
+from gridctl.control.runs.plan_inputs import Builder, Inputs, describe, new_id, survey_for
 from gridctl.control.runs.wanted import wanted_for
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job

@@ -10,6 +10,7 @@ import msgspec
 
 from gridagent.wire import EXTENSIBLE, OpRequest, OpStatus, cap_s
 from gridagent.wire.rehearsal import is_rehearsal
+from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.evidence import collect
 from gridctl.control.runs import admission, snapshot_keys
@@ -87,9 +88,7 @@ class Driver:
             self._fleet.state.advancing.pop(self.state.run, None)
             if self._timer:
                 self._timer.cancel()
-            for task in self._tasks:
-                task.cancel()
-            await asyncio.gather(*self._tasks, return_exceptions=True)
+            await cancel_all(*self._tasks)
 
     def _handle(self, event: Event) -> bool:
         """Advance the engine by one event and start its effects. Returns whether to stop."""

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 
 from gridagent.wire import Owner, plain
 from gridagent.wire.loans import Lend, Seal
+from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs import admission
 from gridctl.control.runs.operations import operate, operate_with_lease
@@ -154,9 +155,7 @@ class Loans:
             self._task = asyncio.create_task(take_back(fleet, due))
 
     async def close(self) -> None:
-        if self._task:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+        await cancel_all(self._task)
 
     def _record_returns(self) -> None:
         fleet = self._fleet

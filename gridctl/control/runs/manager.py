@@ -10,36 +10,88 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
+from gridctl.control.incidents.risk import OURS
 from gridctl.control.runs.cordons import cordon, uncordon
 from gridctl.control.runs.executor import Driver
-from gridctl.control.runs.next_spare import NextSpare
 from gridctl.control.runs.operations import operate_all
 from gridctl.control.runs.planner import Planner
-from gridctl.errors import Refused
+from gridctl.control.runs.rollout import journal_rollout
+from gridctl.errors import GridctlError, Refused
+from gridctl.journal.rollout import by_standbys
 from gridctl.journal.state import POLICY, close_incident
 from gridctl.model.cluster.drains import NODE_DRAINED
-from gridctl.model.fleet import Node
+from gridctl.model.fleet import Node, join_names
 from gridctl.model.plans import DryCall, Gate, Plan, Request
-from gridctl.model.records import Audit, GateRecord, LeaseRecord, Note
+from gridctl.model.records import NEXT_SPARE, Audit, GateRecord, LeaseRecord, Note
 from gridctl.model.recovery.protection import RUNBOOK_OF
 from gridctl.model.recovery.quorum import QUORUM_LOST
 from gridctl.model.runbooks import FENCE
 from gridctl.model.runs import ENDS, Run
 from gridctl.model.security.attestation import REFUSAL
 from gridctl.runbook import attestation
+from gridctl.runbook.attestation import why_worse
 from gridctl.runbook.engine import gates
 from gridctl.runbook.engine.dry_run import dry_run, dry_run_remaining, leases
 from gridctl.runbook.engine.events import Event, Halted, RollbackRequested, Started
-from gridctl.runbook.engine.machine import RunState
+from gridctl.runbook.engine.machine import RunState, check_can_roll_back, done
 from gridctl.runbook.engine.progress import ended_record
-from gridctl.runbook.engine.rollback import check_can_roll_back, done
 from gridctl.runbook.engine.scope import Scope, scope_of
 from gridctl.runbook.swap import preflight
 from gridctl.runbook.swap.selection import refuse_if_fatal
 
 log = logging.getLogger("gridctl.control")
+
+
+class NextSpare:
+    """Each try leaves out all nodes that failed before it, so the tries end with the spares."""
+
+    def __init__(
+        self, fleet: FleetState, planner: Planner, apply: Callable[[str, Gate], Awaitable[Run]]
+    ) -> None:
+        self._fleet, self._planner, self._apply = fleet, planner, apply
+        self._records = fleet.state.attestations
+
+    async def after(self, name: str) -> bool:
+        """Follow up a run that has stopped. Returns whether it led to another plan. Raises `Refused`."""
+        state, gate = self._fleet.state, self._records.confirmations.get(name)
+        if gate is None or name not in state.runs:
+            return False
+        run, failed = state.run(name), self._records.failed.get(name, set())
+        confirmed = state.plan(run.plan)
+        if (run.state, run.code) != ("aborted", REFUSAL) or failed.isdisjoint(run.targets):
+            return False
+        if confirmed.request is None or confirmed.request.to or name in state.operator_runs:
+            return False
+        plan, started = None, ""
+        try:
+            if state.incident(run.incident).state != "open":
+                raise Refused("not-now", f"incident {run.incident} is closed")
+            plan = await self._planner.plan(replace(confirmed.request, incident=run.incident), without=failed)
+            if why := self._objections(confirmed, plan, gate):
+                text = f"the next spare needs an operator: {'; '.join(why)}. Use `{plan.apply_command}`"
+            else:
+                started = (await self._apply(plan.id, replace(gate, digest=plan.digest, yes=True))).id
+                targets = join_names({move.target.node for move in plan.moves})
+                text = f"run {started} tries {targets} instead, under the confirmation of run {name}"
+        except GridctlError as error:
+            text = f"no other spare can be tried: {error}"
+        state.write(
+            Audit(what=NEXT_SPARE, incident=run.incident, run=name, who=POLICY, id=started, text=text)
+        )
+        return plan is not None
+
+    def _objections(self, confirmed: Plan, plan: Plan, gate: Gate) -> list[str]:
+        fleet, why = self._fleet, why_worse(confirmed, plan)
+        if gate.who == POLICY and not by_standbys(plan):
+            journal_rollout(fleet)
+            why.append(fleet.state.rollout.why_plan_waits(fleet.policy, plan))
+            status = fleet.nodes[plan.node].status
+            if status and status.cordoned and status.cordon_owner != OURS:
+                why.append(f"{plan.node} is cordoned by {status.cordon_owner or 'somebody'}")
+        return list(filter(None, why))
 
 
 class RunManager:
@@ -61,10 +113,7 @@ class RunManager:
 
     async def close(self) -> None:
         """Cancel the runs. They stay in the journal as interrupted."""
-        tasks = list(self._tasks)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(*self._tasks)
 
     async def plan(self, request: Request, *, poll_only: set[str] | None = None) -> Plan:
         """Make a plan, polling only the nodes of `poll_only` if given. Raises `Refused` with all blockers."""
@@ -195,9 +244,7 @@ class RunManager:
 
     async def discard(self, run: str, why: str) -> None:
         """End a run wherever it is, because its job is about to be killed. Raises `Refused`."""
-        if task := self._runs.get(run):
-            task.cancel()
-            await asyncio.gather(task, return_exceptions=True)
+        await cancel_all(self._runs.get(run))
         found = self._journal_state.run(run)
         steps = self._journal_state.plan(found.plan).steps
         ends = [call for step in steps for call in step.calls if call.kind == "run.end"]

@@ -2,14 +2,21 @@
 
 import asyncio
 import secrets
+from collections.abc import Iterable
 from typing import Any
 
-from gridagent.wire import OpRequest
+from gridagent.wire import OpRequest, plain
+from gridagent.wire.preemption import Preempt
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import Refused
+from gridctl.journal.state import POLICY
+from gridctl.model.fleet import Rank
 from gridctl.model.plans import Call
 from gridctl.ports.agents import AgentRefused, AgentUnreachable
+from gridctl.runbook.engine.calls import to_node
 from gridctl.runbook.engine.scope import Scope
+
+_DEADLINE_S = 10.0
 
 
 async def operate(fleet: FleetState, call: Call, who: str, run: str = "", name: str = "") -> Any:
@@ -54,3 +61,23 @@ async def operate_with_lease(fleet: FleetState, call: Call, who: str, name: str 
         return await operate(fleet, call, who, name=name or user)
     finally:
         await fleet.lease.drop(user)
+
+
+async def preempt(fleet: FleetState, ranks: Iterable[Rank], order: Preempt) -> list[str]:
+    """Return the errors of the ranks that have not followed it. Raises `Refused` if nothing may be sent."""
+
+    async def send(rank: Rank) -> str:
+        args = {**plain(order), "session": rank.session}
+        deadline_s = _DEADLINE_S + order.wait_s * (order.action == "save")
+        try:
+            await operate(
+                fleet, to_node(fleet.nodes[rank.node], "job.preempt", rank.job, args, deadline_s), POLICY
+            )
+        except Refused as error:
+            return error.text
+        return ""
+
+    able = [rank for rank in ranks if rank.protection.stops]
+    if able:
+        fleet.check_may_start(able[0].job)
+    return list(filter(None, await asyncio.gather(*map(send, able))))

@@ -10,6 +10,7 @@ from gridagent.wire.fabric import PathProbe, PathReading
 from gridctl.assess import topology
 from gridctl.assess.fabric import FRESH_S, broken_ends, redundancy
 from gridctl.assess.path_log import Pair, addresses_of
+from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import Refused
 from gridctl.model.cluster.fabric import CHECK_S, STATES, Fabric, FabricPath
@@ -41,9 +42,7 @@ class PathProbes:
 
     async def close(self) -> None:
         """End the sweep."""
-        if self._sweep:
-            self._sweep.cancel()
-            await asyncio.gather(self._sweep, return_exceptions=True)
+        await cancel_all(self._sweep)
 
     async def check(self, names: Collection[str], to: str, *, load: bool) -> Fabric:
         """Probe, and return the result. `load`: also the links of nodes that train. Raises `Refused`."""

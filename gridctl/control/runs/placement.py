@@ -5,6 +5,7 @@ import contextlib
 import math
 import time
 from collections.abc import Callable, Collection, Iterable
+from functools import lru_cache
 
 from msgspec.structs import replace
 
@@ -12,10 +13,10 @@ from gridctl.assess.handover_limits import DAY_S
 from gridctl.assess.spares import Candidate
 from gridctl.assess.topology import pairs, places
 from gridctl.control.fleet.state import FleetState
-from gridctl.control.fleet.switches import leaf_switches
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.incidents.risk import Assessor
-from gridctl.model.cluster.topology import Latency, Place
+from gridctl.model.cluster.hostlist import expand
+from gridctl.model.cluster.topology import Latency, Place, Switch
 from gridctl.model.fleet import Node, Spare, spares
 from gridctl.ports.agents import AgentError
 from gridctl.runbook import serials
@@ -127,3 +128,19 @@ async def latencies(fleet: FleetState) -> list[Latency]:
 
     reachable = [node for node in fleet.nodes.values() if node.reachable]
     return await asyncio.gather(*(measure(*pair) for pair in pairs(reachable)))
+
+
+def leaf_switches(fleet: FleetState) -> dict[str, tuple[str, ...]]:
+    """Return node -> its switches in fleet.toml, or else its leaf according to Kubernetes or Slurm."""
+    in_slurm = {name: tuple(node.switches[:1]) for name, node in fleet.slurm.nodes.items()}
+    labelled = {name: (node.switches[0],) for name, node in fleet.kubernetes.nodes.items() if node.switches}
+    return in_slurm | labelled | _configured(tuple(fleet.config.switch))
+
+
+@lru_cache(maxsize=1)  # asked for at every tick, and hostlists are slow to expand
+def _configured(switches: tuple[Switch, ...]) -> dict[str, tuple[str, ...]]:
+    configured: dict[str, tuple[str, ...]] = {}
+    for switch in switches:
+        for name in expand(switch.nodes):
+            configured[name] = (*configured.get(name, ()), switch.name)
+    return configured

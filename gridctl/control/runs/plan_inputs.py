@@ -24,9 +24,12 @@ from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Node
 from gridctl.model.plans import Plan, Request
 from gridctl.ports.agents import AgentError
+from gridctl.runbook.engine.scope import job_nodes, jobs_on
 from gridctl.runbook.replication import remote_readers
 from gridctl.runbook.swap.sources import Copy
 
+#: Polling such a fleet whole costs little, and finds a job or a spare that started a moment ago.
+SMALL_FLEET_NODES = 32
 DESCRIBE_S = 15.0
 
 
@@ -104,3 +107,19 @@ async def query(
         deadline_s=deadline_s,
     )
     return await fleet.agents.operate(url, request)
+
+
+def concerned(request: Request, nodes: Mapping[str, Node]) -> set[str]:
+    """Return the request's nodes, those of their jobs and those with spares."""
+    about = {request.job} | (jobs_on(nodes[request.node]) if request.node in nodes else set())
+    statuses = {name: node.status for name, node in nodes.items() if node.status}
+    with_spares = {n for n, s in statuses.items() if s.spares or any(r.job in about for r in s.runners)}
+    return {request.node, request.to} | job_nodes(about, nodes) | with_spares
+
+
+async def survey_for(fleet: FleetState, request: Request) -> Mapping[str, Node]:
+    """Poll the nodes that are `concerned`. Return all nodes."""
+    if len(fleet.nodes) <= SMALL_FLEET_NODES:
+        return await fleet.survey({request.node, request.to})
+    polled = await fleet.poll_now(concerned(request, fleet.nodes))
+    return {**fleet.nodes, **polled}

@@ -10,8 +10,7 @@ from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.incidents.risk import Assessor
 from gridctl.control.runs import admission, command_plans, handover_plans, loans, restart_plans
 from gridctl.control.runs.placement import Candidates
-from gridctl.control.runs.plan_inputs import Inputs
-from gridctl.control.runs.survey import concerned, survey_for
+from gridctl.control.runs.plan_inputs import Inputs, concerned, survey_for
 from gridctl.errors import Refused
 from gridctl.journal.state import open_incident
 from gridctl.model.fleet import JobIndex, Node, join_names

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from gridagent.wire.proof import IDENTICAL
 from gridagent.wire.rehearsal import is_rehearsal
+from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.runs.manager import RunManager
@@ -98,9 +99,7 @@ class Prover:
                 return
 
     async def close(self) -> None:
-        if self._task:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+        await cancel_all(self._task)
 
     def proved(self, job: Job) -> Proved | None:
         """Return what is proved for a job, or why the controller could not try."""

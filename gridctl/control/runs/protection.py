@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 
 from gridagent.wire import LaunchSpec, SessionReport
 from gridagent.wire.rehearsal import is_rehearsal
+from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.freezes import frozen_scopes
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
@@ -135,10 +136,7 @@ class Protector:
         self._forget_ended(incidents)
 
     async def close(self) -> None:
-        tasks = [task for task, _ in self._tasks.values()]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(*(task for task, _ in self._tasks.values()))
 
     async def statuses(self, name: str = "", *, compare: bool = False) -> list[JobProtection]:
         """Return the protection of one running job, or of all. `compare`: first ask ranks, if need be."""

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from gridagent.common.plural import plural
 from gridagent.wire.quorum import QUORUM_STEPS
 from gridctl.assess.handover_limits import HOUR_S
+from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.runs.manager import RunManager
@@ -65,9 +66,7 @@ class ReplicaKeeper:
                 self._tasks[job] = asyncio.create_task(self._try(incident, absence, for_s))
 
     async def close(self) -> None:
-        for task in self._tasks.values():
-            task.cancel()
-        await asyncio.gather(*self._tasks.values(), return_exceptions=True)
+        await cancel_all(*self._tasks.values())
 
     def _incident(self, key: tuple[str, str]) -> Incident | None:
         """Return the open incident, or one that a person has closed during this absence."""

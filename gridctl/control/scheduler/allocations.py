@@ -6,11 +6,11 @@ import logging
 import time
 from collections.abc import Callable, Iterator
 
+from gridctl.common.tasks import end_tasks
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.scheduler.manager import Schedulers
 from gridctl.errors import GridctlError, Refused
 from gridctl.model.fleet import ACTIVE_STATES, Job, JobIndex
-from gridctl.ports.kubernetes.cluster import end_tasks
 from gridctl.runbook import lifetimes
 
 _POLL_S, _DISTURBED_POLL_S = 15.0, 1.0
@@ -57,7 +57,7 @@ class Allocations:
             self._poll = self._start(due)
 
     async def close(self) -> None:
-        await end_tasks(list(self._tasks))
+        await end_tasks(*self._tasks)
 
     def end_of(self, job: Job) -> lifetimes.End | None:
         """Return why the job is over, by what is known."""

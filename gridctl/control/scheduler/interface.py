@@ -1,11 +1,19 @@
-"""What gridctl asks of a scheduler. One contract test holds Slurm and Kubernetes to it."""
+"""What gridctl asks of a scheduler, and how a change is journaled. One contract test holds both to it."""
 
-from collections.abc import Collection, Mapping
-from typing import Protocol
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from typing import Any, Protocol
 
-from gridctl.errors import Refused
+from msgspec.structs import replace
+
+from gridctl.control.fleet.state import FleetState
+from gridctl.errors import GridctlError, NoResponse, Refused
 from gridctl.model.cluster.scheduler import Allocation, SchedulerNode, Workload
+from gridctl.model.plans import Gate
+from gridctl.model.records import Audit
 from gridctl.runbook.scheduling import SchedulerView
+
+#: A description of a change, and the function that makes it.
+Change = tuple[str, Callable[[], Awaitable[None]]]
 
 
 class Scheduler(Protocol):
@@ -42,3 +50,21 @@ def refuse_if(objection: str) -> None:
     """Raise `Refused` unless the objection is ""."""
     if objection:
         raise Refused("not-now", f"{objection}; nothing was changed")
+
+
+async def apply(fleet: FleetState, what: str, change: Change, gate: Gate, about: dict[str, Any]) -> None:
+    """Make a change, and journal it before and after. Raises `Refused`, and whatever the change raises."""
+    text, make = change
+    fleet.check_may_start("fleet")
+    if any(node.status and "fleet" in node.status.frozen for node in fleet.nodes.values() if node.reachable):
+        raise Refused("frozen", "the fleet is frozen; run `gridctl thaw` once the cause is resolved")
+    record = Audit(what=what, who=gate.who, reason=gate.reason, rest=about)
+    fleet.state.write(replace(record, state="begun", text=f"{text} ({gate.reason})"))
+    try:
+        fleet.role.check_leads()  # it may have been frozen while it waited for the journal
+        await make()
+    except GridctlError as error:
+        state = "unknown" if isinstance(error, NoResponse) else "failed"
+        fleet.state.write(replace(record, state=state, text=str(error)))
+        raise
+    fleet.state.write(replace(record, state="done", text=text))

@@ -7,7 +7,7 @@ from gridagent.wire import uid_in
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs.operations import operate_with_lease
 from gridctl.control.runs.placement import Candidates
-from gridctl.control.scheduler.changes import Change
+from gridctl.control.scheduler.interface import Change
 from gridctl.errors import ConfigError, Refused
 from gridctl.model.cluster.hostlist import compress
 from gridctl.model.cluster.slurm import SlurmJob, SlurmNode, SlurmRequest

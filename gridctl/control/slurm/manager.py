@@ -7,7 +7,7 @@ from typing import Any
 
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs.placement import Candidates
-from gridctl.control.scheduler.changes import Change, apply
+from gridctl.control.scheduler.interface import Change, apply
 from gridctl.control.scheduler.manager import Schedulers
 from gridctl.control.scheduler.slurm import SlurmScheduler
 from gridctl.control.slurm.allocations import down, hold, release, shrink

@@ -6,15 +6,16 @@ Queries are read-only and see only the tables and views that `views.sql` describ
 """
 
 import logging
+import re
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from gridagent.journal import JournalDamaged, read_verified, segments
 from gridctl.errors import GridctlError
-from gridctl.history.query.nesting import DEPTH_MAX, depth
 from gridctl.history.storage.archive import RECORDS
 from gridctl.history.storage.base import LocalStore, Store
 from gridctl.history.storage.catalog import Catalog, CatalogError, File
@@ -39,6 +40,11 @@ from gridctl.history.storage.tail import load_tail
 from gridctl.home import Home
 from gridctl.model.policy import Retention
 
+#: DuckDB allows 1000 levels of nesting, but takes minutes to bind 900 of lists.
+DEPTH_MAX = 100
+
+#: Strings, quoted names and comments come first, so that their brackets do not count.
+_TOKEN = re.compile(r"""'[^']*'?|"[^"]*"?|--[^\n]*|/\*.*?(?:\*/|\Z)|([(\[{])|([)\]}])""", re.DOTALL)
 if TYPE_CHECKING:
     import duckdb
 
@@ -345,3 +351,8 @@ def _execute(cursor: "duckdb.DuckDBPyConnection", sql: str, values: dict[str, st
 
 def _view(name: str, archived: str, fresh: str) -> str:
     return f"CREATE VIEW {name} AS {f'{archived} UNION ALL BY NAME ({fresh})' if archived else fresh}"
+
+
+def depth(sql: str) -> int:
+    """Return the deepest nesting of brackets of any kind."""
+    return max(accumulate(bool(opens) - bool(closes) for opens, closes in _TOKEN.findall(sql)), default=0)

@@ -1,6 +1,7 @@
 """Maintain a store: archive the journal, ingest and downsample telemetry, and delete replaced files."""
 
 import os
+import re
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -14,12 +15,18 @@ from gridctl.history.storage.archive import ArchiveError, Archiver, check_same
 from gridctl.history.storage.base import Store, StoreError
 from gridctl.history.storage.catalog import GRACE_S, Catalog, CatalogError, File, NewerCatalog
 from gridctl.history.storage.locate import store_at
-from gridctl.history.storage.salvage import salvage_files
-from gridctl.history.storage.tables import is_file_error, quoted
+from gridctl.history.storage.tables import is_file_error, parquet, quoted
 from gridctl.history.storage.telemetry import ORDERS, Telemetry, due
 from gridctl.home import Home
 from gridctl.model.policy import Retention
 
+if TYPE_CHECKING:
+    import duckdb
+
+#: File names as `Archiver.write` creates them. `rises` and the journal's tables are rebuilt instead.
+_NAME = re.compile(
+    r"(?P<table>samples|progress)/(?P<period>[0-9-]+)-(?P<span_s>[0-9]+)s-(?P<digest>[0-9a-f]{16})\.parquet"
+)
 if TYPE_CHECKING:
     import duckdb
 
@@ -171,3 +178,34 @@ def _reset_archive(place: HistoryPaths, writer: Archiver) -> list[File]:
 def _telemetry_rows(catalog: Catalog) -> int:
     """Count telemetry rows, excluding the derived table `rises`."""
     return sum(file.rows for file in catalog.files if file.table in ("samples", "progress"))
+
+
+def salvage_files(store: Store, database: "duckdb.DuckDBPyConnection") -> list[File]:
+    """Return all intact telemetry files, except those superseded by a coarser or longer one.
+
+    Telemetry has no second copy, so a lost catalog's entries are recovered from the files themselves.
+    """
+    files = []
+    for name in filter(None, map(_NAME.fullmatch, sorted(store.paths(young=True)))):
+        url = store.url(name[0])
+        ((size, digest),) = database.execute(
+            f"SELECT size, sha256(content) FROM read_blob({quoted(url)})"
+        ).fetchall()
+        if not digest.startswith(name["digest"]):
+            continue
+        extent = f"SELECT count(*), min(t_unix_s), max(t_unix_s) FROM {parquet([url])}"
+        ((rows, first, last),) = database.execute(extent).fetchall()
+        files.append(
+            File(
+                table=name["table"], path=name[0], period=name["period"], rows=rows, bytes=size,
+                sha256=digest, first=first, last=last, span_s=int(name["span_s"]),
+            )
+        )  # fmt: skip
+    thinned = [file for file in files if file.span_s > 1]
+    return [file for file in files if not any(_supersedes(coarser, file) for coarser in thinned)]
+
+
+def _supersedes(thinned: File, file: File) -> bool:
+    later = (thinned.span_s, thinned.rows, thinned.path) > (file.span_s, file.rows, file.path)
+    within = thinned.first - thinned.span_s < file.first and file.last < thinned.last + thinned.span_s
+    return thinned.table == file.table and file.period.startswith(thinned.period) and later and within

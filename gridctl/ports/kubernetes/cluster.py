@@ -2,10 +2,11 @@
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
+from gridctl.common.tasks import end_tasks
 from gridctl.errors import ConfigError, Refused
 from gridctl.model.cluster.kubernetes import ClusterView, KubernetesAccess
 from gridctl.ports.kubernetes import shapes
@@ -66,7 +67,7 @@ class Cluster(ClusterView):
     async def _close_retired(self) -> None:
         while self._retired:
             kube, tasks = self._retired.pop()
-            await end_tasks(tasks)
+            await end_tasks(*tasks)
             await kube.close()
 
     def _configure(self) -> None:
@@ -85,10 +86,3 @@ class Cluster(ClusterView):
         for namespace in dict.fromkeys(access.namespaces or [""]):
             self._watches.append(watch("pods", namespace, shapes.pod_of, self.pods))
             self._watches.append(watch("jobs", namespace, shapes.job_of, self.jobs))
-
-
-async def end_tasks(tasks: Collection[asyncio.Task[None]]) -> None:
-    """Cancel the tasks until they have ended: an HTTP client may swallow a cancellation."""
-    while running := [task for task in tasks if task.cancel()]:
-        await asyncio.wait(running, timeout=0.1)
-    await asyncio.gather(*tasks, return_exceptions=True)

@@ -7,11 +7,13 @@ so `Started` can resume from a fold over any prefix of the journal. Operation id
 so nothing is done twice.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
 import msgspec
 
+from gridctl.errors import Refused
 from gridctl.model.plans import NOT_TAKEN, Call, Plan, Step
 from gridctl.model.records import RecordData, RunRecord, StepRecord
 from gridctl.runbook.engine import checks
@@ -38,14 +40,49 @@ from gridctl.runbook.engine.events import (
     Watched,
     WatchPending,
 )
-from gridctl.runbook.engine.pending import Pending
 from gridctl.runbook.engine.progress import Progress, fold
 from gridctl.runbook.engine.watch import judge
 
+#: The newest reply, and those before it.
+_Replies = tuple[OpEnded, "_Replies"] | None
 #: A run has failed if one of its steps was given up with one of these codes.
 MISSED = ("job-lost", "not-back")
 RECHECK_S = 0.5
 UNDO_DEADLINE_S = 60.0
+
+
+@dataclass(frozen=True, slots=True)
+class Pending:
+    """Which operations have not ended, and the replies of the others. False once all have ended."""
+
+    _positions: Mapping[str, int] = field(default_factory=dict)
+    _open_bits: int = 0
+    _replies: _Replies = field(default=None, repr=False)
+
+    @classmethod
+    def of(cls, ops: Iterable[str]) -> "Pending":
+        """Start waiting for these distinct operations."""
+        positions = {op: position for position, op in enumerate(ops)}
+        return cls(positions, (1 << len(positions)) - 1)
+
+    def __bool__(self) -> bool:
+        return bool(self._open_bits)
+
+    def __contains__(self, op: str) -> bool:
+        return op in self._positions and bool(self._open_bits >> self._positions[op] & 1)
+
+    def after(self, reply: OpEnded) -> "Pending":
+        """Return what is left after the reply of a pending operation."""
+        open_bits = self._open_bits & ~(1 << self._positions[reply.op])
+        return Pending(self._positions, open_bits, (reply, self._replies))
+
+    def replies(self) -> list[OpEnded]:
+        """Return the replies in their order of arrival."""
+        found, rest = [], self._replies
+        while rest:
+            reply, rest = rest
+            found.append(reply)
+        return found[::-1]
 
 
 class Checks(msgspec.Struct, frozen=True):
@@ -523,3 +560,35 @@ def _unknown_outcome_text(state: RunState) -> str:
 def _timeout_text(call: Call, step: Step, state: RunState) -> str:
     limit_s = _undo_deadline_s(state) if state.progress.undoing else step.deadline_s
     return f"{call.kind} on {call.node} did not respond within {limit_s:g} s"
+
+
+def check_can_roll_back(state: RunState) -> None:
+    """Raise `Refused` if a run has gone too far to be undone."""
+    run, resume = state.run, f"`gridctl run resume {state.run}`"
+    moved = state.plan.has_cutover
+    if committed(state):
+        text = "the ranks have moved" if moved else "the destructive step has run"
+        back = ", and only a new handover can reverse it" if moved else "; it cannot be undone"
+        raise Refused("boundary-past", f"run {run} is past its commit: {text}; {resume} finishes it{back}")
+    if in_commit_step(state) and moved:
+        raise Refused(
+            "boundary-past",
+            f"run {run} is in its cutover, which commits or aborts automatically; if the run is held,"
+            f" {resume} determines the outcome",
+        )
+    if in_commit_step(state):
+        text = "may already have run its destructive step; if it is held"
+        raise Refused("boundary-past", f"run {run} {text}, {resume} continues from the observed state")
+
+
+def done(run: str, plan: Plan) -> Refused:
+    """Return the refusal for undoing or resuming a run that is done."""
+    if why := plan.traits.irreversible:
+        return Refused("boundary-past", f"run {run} is done, and {why}")
+    if not (plan.has_cutover and plan.moves):
+        return Refused("boundary-past", f"run {run} is done ({plan.purpose}): make a new plan to change it")
+    return Refused(
+        "boundary-past",
+        f"run {run} was committed and is done; to reverse it, start a new handover: `gridctl swap plan` for"
+        f" the node that has the ranks now, with --to {plan.node}",
+    )

@@ -206,7 +206,7 @@ def site(monkeypatch, capfd):
     with tempfile.TemporaryDirectory(dir="/tmp") as folder:
         monkeypatch.setenv("GRIDCTL_HOME", folder)
         monkeypatch.setattr("gridctl.cli.follow.POLL_S", 0.02)
-        monkeypatch.setattr("gridctl.control.ladder.scenes._SHARE", float("inf"))  # never an earlier case's
+        monkeypatch.setattr("gridctl.control.ladder.observer._SHARE", float("inf"))  # never an earlier case's
         made = Site(Home.at(Path(folder)), capfd)
         thread = threading.Thread(target=made.loop.run_forever, daemon=True)
         thread.start()

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from aiosmtpd.smtp import SMTP
 
-from gridctl.control.failover.receipts import SharedReceipts
+from gridctl.control.failover.controller import SharedReceipts
 from gridctl.control.incidents.notifier import Receipts
 from support.services.notices import NotifierHarness, config, served
 

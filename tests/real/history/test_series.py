@@ -8,9 +8,9 @@ import duckdb
 import pytest
 
 from gridagent.wire import StreamRecord
-from gridctl.history.storage.series import sample_lines, series
 from gridctl.history.storage.spool import line_of
 from gridctl.history.storage.tables import spooled_samples
+from gridctl.history.storage.telemetry import sample_lines, series
 
 NAMES = ["a", "A", "", "b.c", 'q"', "*", "温度", "d,e", "\0"]
 

@@ -8,8 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from gridctl.cli.exits import Exit
-from gridctl.control.scheduler.evictions import why_job_fails
-from gridctl.control.scheduler.kubernetes import KubernetesScheduler
+from gridctl.control.scheduler.kubernetes import KubernetesScheduler, why_job_fails
 from gridctl.errors import Refused
 from gridctl.model.cluster.kubernetes import KubernetesAccess
 from gridctl.ports.kubernetes.budgets import evict

@@ -9,7 +9,7 @@ import typer
 
 from gridctl.cli.app import root, run
 from gridctl.history import History, HistoryError
-from gridctl.history.query.nesting import DEPTH_MAX, depth
+from gridctl.history.query.reader import DEPTH_MAX, depth
 
 
 def numeric(command: Any) -> Iterator[tuple[Any, Any]]:

@@ -7,9 +7,8 @@ import pytest
 
 from gridagent.wire import StreamRecord
 from gridagent.wire.batches import Packer, Unpacker
-from gridctl.control.fleet.polling.backlog import WAITING_MAX
 from gridctl.control.fleet.polling.poller import Poll
-from gridctl.control.fleet.polling.streams import HOLD_NODES, NodeStreams
+from gridctl.control.fleet.polling.streams import HOLD_NODES, WAITING_MAX, NodeStreams
 from gridctl.ports.agents import AgentTimeout
 from support.samples.runbook_world import node, status
 

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from gridagent.wire import StreamRecord
-from gridctl.control.fleet.polling.job_cache import JobCache
+from gridctl.control.incidents.monitor import JobCache
 from gridctl.control.runs.placement import node_places
 from gridctl.model.cluster.kubernetes import ClusterView
 from gridctl.model.cluster.topology import Switch, Zone

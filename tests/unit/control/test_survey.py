@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from gridagent.wire import NodeStatus
 from gridctl.config.files import FleetNode
 from gridctl.control.fleet.polling.poller import Poll
-from gridctl.control.runs.survey import SMALL_FLEET_NODES, survey_for
+from gridctl.control.runs.plan_inputs import SMALL_FLEET_NODES, survey_for
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Request
 from gridctl.ports.agents import AgentUnreachable

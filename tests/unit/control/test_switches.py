@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 from gridctl.config.files import load_fleet
-from gridctl.control.fleet.switches import leaf_switches
+from gridctl.control.runs.placement import leaf_switches
 from gridctl.home import Home
 from gridctl.model.cluster.kubernetes import ClusterView
 

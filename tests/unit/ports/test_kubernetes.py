@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gridctl.config.files import load_fleet
-from gridctl.control.kubernetes.conditions import conditions_of
+from gridctl.control.kubernetes.reporter import conditions_of
 from gridctl.errors import ConfigError
 from gridctl.home import Home
 from gridctl.model.cluster.kubernetes import KubernetesAccess

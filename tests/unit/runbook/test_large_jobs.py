@@ -18,8 +18,7 @@ from gridctl.runbook import checkpointing, degrade, fence, replication
 from gridctl.runbook.engine.dry_run import dry_run
 from gridctl.runbook.engine.events import OpEnded, Send, Started
 from gridctl.runbook.engine.gates import digest
-from gridctl.runbook.engine.machine import Checks, RunState, advance
-from gridctl.runbook.engine.pending import Pending
+from gridctl.runbook.engine.machine import Checks, Pending, RunState, advance
 from gridctl.runbook.engine.references import member_lists, resolve
 from gridctl.runbook.engine.scope import scope_of
 from gridctl.runbook.swap.plan import build

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from gridagent.wire import LoadReport
 from gridctl.assess import acceptance
 from gridctl.assess.timetable import DueNode, order, rounds
-from gridctl.control.maintenance.blockers import Blockers, up_to_date
+from gridctl.control.maintenance.manager import Blockers, up_to_date
 from gridctl.errors import Refused
 from gridctl.model.cluster.slurm import Reservation, SlurmJob, SlurmNode
 from gridctl.model.cluster.slurm_states import State

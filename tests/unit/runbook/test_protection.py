@@ -12,7 +12,7 @@ from gridagent.wire import Cadence, Checkpointing, Protection, Replication, Savi
 from gridctl.config.files import load_policy
 from gridctl.errors import ConfigError, Refused
 from gridctl.home import Home
-from gridctl.journal.protection import ProtectionRecords
+from gridctl.journal.state import ProtectionRecords
 from gridctl.model.fleet import Job, jobs
 from gridctl.model.plans import Request
 from gridctl.model.policy import Policy
@@ -109,7 +109,7 @@ def test_ranks_without_a_session_are_left_alone() -> None:
 
 
 def test_an_operators_setting_is_remembered_for_the_tenant() -> None:
-    records, swap = ProtectionRecords("policy"), plan_for(fleet())
+    records, swap = ProtectionRecords(), plan_for(fleet())
 
     def take(steps: int | None, tenant: str, who: str) -> None:
         request = None if steps is None else Request(cadence=Cadence(steps))

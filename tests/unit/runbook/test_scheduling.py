@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gridagent.wire import PodRef, Seat, SupervisorStatus
-from gridctl.journal.mirrored_drains import MirroredDrains
+from gridctl.journal.drains import MirroredDrains
 from gridctl.model.cluster.kubernetes import Condition, Cordon, KubeJob, KubeNode, KubePod, Owner
 from gridctl.model.cluster.scheduler import KUBERNETES, SLURM
 from gridctl.model.cluster.slurm import SlurmNode

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from gridagent.wire import PodRef, Seat
 from gridctl.control.drains.situations import situations
-from gridctl.journal.waiting_drains import WaitingDrains
+from gridctl.journal.drains import WaitingDrains
 from gridctl.model.cluster.drains import DRAIN_WAIT, Drain
 from gridctl.model.cluster.kubernetes import KubePod, Owner
 from gridctl.model.cluster.scheduler import KUBERNETES, SLURM, SchedulerNode

@@ -1,14 +1,18 @@
-"""Journal each node's inventory when it changes, so that history can query by rack, class and driver."""
+"""Journal what polls show: each node's inventory, for queries by rack, class and driver, and lost paths."""
 
 from collections.abc import Iterable
+
+from msgspec.structs import replace
 
 from gridagent.wire import NodeStatus
 from gridctl.journal.state import JournalState
 from gridctl.model.fleet import Node
 from gridctl.model.health.device_cache import DeviceLog
-from gridctl.model.records import FactsRecord
+from gridctl.model.records import Audit, FactsRecord
 from gridctl.model.security.tenants import UNKNOWN
 
+#: Each write blocks the event loop on the disk, and one switch can take every standby's path.
+_WRITES_PER_TICK = 16
 #: States of a rank whose job runs on the node.
 _ACTIVE_STATES = ("training", "standing")
 #: Each write blocks the event loop on the disk, so a large fleet is spread over several ticks.
@@ -67,3 +71,18 @@ def _facts(node: Node, status: NodeStatus, devices: dict[str, dict[str, str]]) -
         tenant=node.tenant if has_tenants else None,
         job_tenants=tenants if has_tenants else None,
     )
+
+
+def journal_lost_paths(state: JournalState, nodes: Iterable[Node]) -> None:
+    """Write one record for each process and path. Raises `Refused` if the journal cannot be written."""
+    losses = [
+        (node.name, rank, path, key)
+        for node in nodes
+        for rank in (node.status.ranks if node.status else ())
+        for path in rank.protection.lost_paths
+        if (key := ("path-lost", rank.session, path)) not in state.journaled_keys
+    ]
+    for name, rank, path, key in losses[:_WRITES_PER_TICK]:
+        text = f"rank {rank.rank} of {rank.job} lost the path {path} to its hot standby, and uses the others"
+        audit = Audit(what="path-lost", who="gridctl", node=name, job=rank.job, text=text, key=list(key))
+        state.write(replace(audit, rest={"path": path}))

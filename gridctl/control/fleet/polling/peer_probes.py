@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Mapping, Sequence
 
+from gridctl.common.tasks import cancel_all
 from gridctl.model.fleet import Node
 from gridctl.ports.agents import AgentError, Agents
 
@@ -47,9 +48,7 @@ class PeerProbes:
                     self._probes[witness.name, name] = asyncio.create_task(self._probe(witness, nodes[name]))
 
     async def close(self) -> None:
-        for task in self._probes.values():
-            task.cancel()
-        await asyncio.gather(*self._probes.values(), return_exceptions=True)
+        await cancel_all(*self._probes.values())
 
     async def _probe(self, witness: Node, silent: Node) -> None:
         with contextlib.suppress(AgentError):  # an unreachable witness counts neither way

@@ -5,22 +5,25 @@ import contextlib
 import logging
 import random
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 
 import msgspec
 
 from gridagent.signals.values import number
 from gridagent.wire import NodeStatus, StreamRecord
 from gridagent.wire.batches import STATUS_S
+from gridctl.common.tasks import cancel_all
 from gridctl.config.files import FleetNode
 from gridctl.control.fleet.polling.lag import Lag
-from gridctl.control.fleet.polling.pacing import Pacer
 from gridctl.errors import Refused
 from gridctl.model.cluster.kubernetes import ClusterView
 from gridctl.model.fleet import Node, jobs, missed
 from gridctl.model.health.device_cache import DeviceLog
 from gridctl.ports.agents import KEEPALIVE_S, AgentError, Agents, AgentTimeout
 
+SLOTS = 24
+#: A silent node gives up its slot after this long, and goes on waiting without one.
+SLOT_S = 0.5
 POLL_S = 2.0
 PAUSE_S_MAX = 30.0
 #: Jitter, as a share of the pause, so that nodes that fell silent together are not always polled together.
@@ -46,6 +49,29 @@ _RETRY_S = 0.1
 #: Only a sample of this age at most shows that an older agent reads its GPUs.
 _SAMPLE_AGE_MAX_S = 300.0
 _OLDER_AGENT = "its agent is too old to find its GPUs or report its sources: upgrade gridctl-agent"
+
+
+class Pacer:
+    """Lets `SLOTS` callers start at a time: on a busy host, hundreds of handshakes at once all time out."""
+
+    def __init__(self) -> None:
+        self._slots = asyncio.Semaphore(SLOTS)
+
+    @contextlib.asynccontextmanager
+    async def slot(self) -> AsyncIterator[Callable[[], None]]:
+        """Wait for a slot, and yield a function that frees it early."""
+
+        def free() -> None:
+            if not timer.cancelled():
+                timer.cancel()
+                self._slots.release()
+
+        await self._slots.acquire()
+        timer = asyncio.get_running_loop().call_later(SLOT_S, free)
+        try:
+            yield free
+        finally:
+            free()
 
 
 def pause_s(failures: int, chance: float) -> float:
@@ -166,10 +192,7 @@ class Poll:
             resting.set()
 
     async def close(self) -> None:
-        tasks = [*self._tasks.values(), *self._background]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(*self._tasks.values(), *self._background)
 
     async def _sweep(self) -> None:
         while True:
@@ -308,10 +331,7 @@ class PollTimer:
         self._polls[job][1].set()
 
     async def close(self) -> None:
-        tasks = [task for task, _ in self._polls.values()]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(*(task for task, _ in self._polls.values()))
 
     async def _poll_until_stalled(self, job: str, reported: asyncio.Event) -> None:
         until_s = time.monotonic() + POLL_S

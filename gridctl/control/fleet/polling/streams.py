@@ -5,21 +5,25 @@ import contextlib
 import logging
 import math
 import time
+from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Protocol
 
 from gridagent.wire import StreamRecord
 from gridagent.wire.batches import Unpacked
-from gridctl.control.fleet.polling.backlog import Backlog
+from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.polling.cursors import Cursor, first_position
-from gridctl.control.fleet.polling.pacing import Pacer
-from gridctl.control.fleet.polling.poller import Poll
+from gridctl.control.fleet.polling.poller import Pacer, Poll
 from gridctl.detect.standing import Standing
 from gridctl.errors import Refused
 from gridctl.model.fleet import Node
 from gridctl.ports.agents import AgentError, Agents, Position
 
+#: The sockets are read again after this much routine work.
+SLICE_S = 0.0005
+#: A node with this many batches waiting is served at once, which slows its reader down and bounds memory.
+WAITING_MAX = 4
 #: Yield to the event loop this often, so that a burst of records on a slow disk does not starve other tasks.
 YIELD_S = 0.05
 #: From this fleet size on, agents send routine samples every `HOLD_MAX_S`, and they give way to events.
@@ -31,6 +35,47 @@ _ROUTINE_MAX = 100
 _DRIFT = 1e-3
 
 log = logging.getLogger("gridctl.control")
+
+
+class Backlog:
+    """Runs each node's work in order, and the node that has waited longest first.
+
+    Routine work waits its turn, so that a fault is not queued behind other nodes' samples.
+    """
+
+    def __init__(self) -> None:
+        self._waiting: OrderedDict[str, list[Callable[[], None]]] = OrderedDict()
+        self._scheduled = False
+
+    def add(self, node: str, work: Callable[[], None]) -> None:
+        waiting = self._waiting.setdefault(node, [])
+        waiting.append(work)
+        if len(waiting) >= WAITING_MAX:
+            self.flush(node)
+        self._schedule()
+
+    def flush(self, node: str) -> None:
+        """Do a node's work now."""
+        for work in self._waiting.pop(node, ()):
+            work()
+
+    def discard(self, node: str) -> None:
+        self._waiting.pop(node, None)
+
+    def _schedule(self) -> None:
+        if self._waiting and not self._scheduled:
+            self._scheduled = True
+            asyncio.get_running_loop().call_soon(self._work)
+
+    def _work(self) -> None:
+        self._scheduled, until_s = False, time.monotonic() + SLICE_S
+        try:
+            while self._waiting:
+                self.flush(next(iter(self._waiting)))
+                if time.monotonic() > until_s:
+                    break
+        finally:
+            self._schedule()
 
 
 class Detection(Protocol):
@@ -97,9 +142,7 @@ class NodeStreams:
         return self._cursors
 
     async def close(self) -> None:
-        for task in self._tasks.values():
-            task.cancel()
-        await asyncio.gather(*self._tasks.values(), return_exceptions=True)
+        await cancel_all(*self._tasks.values())
 
     def _position(self, name: str, newest: int, nodes: int) -> Position:
         if (seq := self.seqs.get(name)) is not None:

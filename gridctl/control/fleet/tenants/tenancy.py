@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from gridagent.wire import DEFAULT_TENANT, RankStatus, SpareStatus
 from gridagent.wire.rehearsal import is_rehearsal
 from gridctl.assess.tenancy import Attribution, Runner, by_account, by_namespace, by_user, why_no_guests
+from gridctl.common.tasks import cancel_all
 from gridctl.config.files import FleetNode
 from gridctl.control.fleet.polling.poller import Poll
 from gridctl.errors import GridctlError
@@ -105,9 +106,7 @@ class Tenancy:
         return waits
 
     async def close(self) -> None:
-        if self._task:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+        await cancel_all(self._task)
 
     async def _list_jobs(self) -> None:
         if access := self._slurm():

@@ -11,24 +11,27 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from gridagent.wire.attestation import Quote, QuoteRequest
+from gridagent.wire.attestation import Activated, Credential, Quote, QuoteRequest, TpmIdentity, TpmRequest
+from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.guarded_agents import GuardedAgents
 from gridctl.control.fleet.polling.poller import Poll
 from gridctl.control.fleet.role import Role
-from gridctl.control.fleet.trust.tpm_binding import prove_binding
 from gridctl.errors import GridctlError, Refused
-from gridctl.journal.attestations import verdict_record
 from gridctl.journal.state import JournalState
+from gridctl.journal.trust import verdict_record
 from gridctl.model.fleet import Node
 from gridctl.model.policy import Policy
 from gridctl.model.records import BOUND, CHANGED, AttestationAudit
-from gridctl.model.security.attestation import Attestation
+from gridctl.model.security.attestation import Attestation, Binding
 from gridctl.ports.agents import AgentRefused, AgentUnreachable
 from gridctl.trust.tpm.certificate import Certificate
-from gridctl.trust.tpm.endorsement import certified_key, load_authorities
-from gridctl.trust.tpm.structures import NotAttested
+from gridctl.trust.tpm.credential import make_credential
+from gridctl.trust.tpm.endorsement import certified_key, fingerprint, load_authorities
+from gridctl.trust.tpm.structures import AttestationKey, NotAttested
 from gridctl.trust.tpm.verifier import pcrs_to_quote, verify
 
+#: Deriving an RSA endorsement key can take a chip a minute.
+BIND_S = 120.0
 #: Between routine quotes of a node that failed.
 RETRY_S = 30.0
 #: How long a verdict outlives `interval_s`, while the next quote waits for its turn.
@@ -124,10 +127,7 @@ class Attestor:
                 self._routine[name] = asyncio.create_task(self._attest(name))
 
     async def close(self) -> None:
-        tasks = [*self._routine.values(), *self._binding.values()]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(*self._routine.values(), *self._binding.values())
 
     def _due_s(self, node: Node) -> float:
         if (kept := self._current(node)) is None:
@@ -255,3 +255,35 @@ def _cause(error: Exception, timeout_s: float) -> tuple[str, str]:
         case AgentUnreachable():
             return "unreachable", str(error)
     return "unbound", f"its TPM cannot be bound: {error}"
+
+
+async def prove_binding(agents: GuardedAgents, node: Node, authorities: list[Certificate]) -> Binding:
+    """Try each of the TPM's endorsement certificates. Raises `NotAttested` or `AgentError`."""
+    identity = await agents.tpm(node.url, "identity", TpmRequest(timeout_s=BIND_S), TpmIdentity)
+    name = AttestationKey(identity.attestation_key).name
+    problems: list[NotAttested] = []
+    for index, certificate in sorted(identity.certificates.items()):
+        secret = secrets.token_bytes(32)
+        try:
+            key = certified_key(certificate, identity.intermediates, authorities, time.time())
+            credential = Credential(timeout_s=BIND_S, index=index, blob=make_credential(key, name, secret))
+            answer = await agents.tpm(node.url, "activate", credential, Activated)
+        except NotAttested as error:
+            problems.append(error)
+            continue
+        except AgentRefused as error:
+            if error.code != "failed":
+                raise
+            why = error.text
+        else:
+            if secrets.compare_digest(answer.secret, secret):
+                return Binding(
+                    node=node.name,
+                    endorsement_key=fingerprint(key),
+                    attestation_key=identity.attestation_key,
+                    certificate=certificate,
+                    intermediates=identity.intermediates,
+                )
+            why = "it returned the wrong secret"
+        problems.insert(0, NotAttested("unbound", f"it did not prove that it has the certified TPM: {why}"))
+    raise problems[0] if problems else NotAttested("unknown-ek", "its TPM holds no endorsement certificate")

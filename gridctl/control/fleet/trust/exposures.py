@@ -6,6 +6,7 @@ import time
 from collections.abc import Sequence
 
 from gridagent.wire.exposure import Gone, Inquiry
+from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import GridctlError
 from gridctl.journal.state import JournalState
@@ -57,9 +58,7 @@ class ExposureWatch:
                 self._tasks[name] = asyncio.create_task(self._ask(node, wanted))
 
     async def close(self) -> None:
-        for task in self._tasks.values():
-            task.cancel()
-        await asyncio.gather(*self._tasks.values(), return_exceptions=True)
+        await cancel_all(*self._tasks.values())
 
     def _possibly_over(self, node: Node) -> list[Exposure]:
         if not (node.reachable and (status := node.status)):

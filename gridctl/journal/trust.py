@@ -1,5 +1,6 @@
-"""Fold the journal's records on attestation: which TPM is bound to which node, and the last verdicts."""
+"""Fold the journal's records on trust: each node's TPM, the last verdicts, and the open exposures."""
 
+from collections.abc import Mapping
 from typing import Any
 
 import msgspec
@@ -14,10 +15,14 @@ from gridctl.model.records import (
     NEXT_SPARE,
     AttestationAudit,
     Audit,
+    ExposureRecord,
+    FactsRecord,
+    RecordData,
     given,
 )
 from gridctl.model.runs import Run
 from gridctl.model.security.attestation import REFUSAL, Attestation, Binding
+from gridctl.model.security.exposure import STORED, Exposure
 
 
 def verdict_record(what: str, verdict: Attestation) -> AttestationAudit:
@@ -59,3 +64,33 @@ class AttestationRecords:
             self.failed.setdefault(audit.run, set()).add(audit.node)
         elif audit.what == CHANGED:
             self.verdicts[audit.node] = [given(audit.code), given(audit.reference), given(audit.changed_pcrs)]
+
+
+class OpenExposures:
+    """The exposures that no node has confirmed as over. `facts` is each node's last inventory."""
+
+    def __init__(self, facts: Mapping[str, FactsRecord]) -> None:
+        self._facts = facts
+        #: Node -> exposure -> its chassis serial then. Another machine of that name cannot confirm it.
+        self.by_node: dict[str, dict[Exposure, str]] = {}
+        self.departures: dict[tuple[str, str], str] = {}  #: (run, node) -> its boot id then
+        self._purged: set[tuple[str, str]] = set()
+
+    def is_purged(self, run: str, node: str) -> bool:
+        return (run, node) in self._purged
+
+    def take(self, record: RecordData) -> None:
+        for one in msgspec.convert(record.exposes, list[Exposure]) if record.exposes else ():
+            facts = self._facts.get(one.node)
+            self.by_node.setdefault(one.node, {}).setdefault(one, (facts.serial or "") if facts else "")
+            if one.holds == STORED:
+                self.departures[one.run, one.node] = given(record.boot_id)
+        if isinstance(record, ExposureRecord) and record.state == "closed":
+            node = given(record.node)
+            gone, held = {entry["holder"] for entry in given(record.gone)}, self.by_node.get(node, {})
+            for one in [one for one in held if one.run == record.run and one.holder in gone]:
+                del held[one]
+                if one.holds == STORED:
+                    self._purged.add((one.run, one.node))
+            if not held:
+                self.by_node.pop(node, None)
