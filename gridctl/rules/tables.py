@@ -4,6 +4,7 @@ The tables are stored next to this file, with the source of every row. An Xid wi
 `unknown_xid` and never moves a job.
 """
 
+from functools import cache
 from typing import Any, TypeVar
 
 import msgspec
@@ -369,6 +370,7 @@ def parse_table(text: str, row: type[_R], name: str) -> list[_R]:
     return rows
 
 
+@cache
 def builtin() -> DetectPolicy:
     """Return the policy that ships with gridctl."""
     return DetectPolicy(
