@@ -1,12 +1,13 @@
 # On a fresh machine with Python 3.11 to 3.13, pip, venv and make: `make demo`, `make test`. No other setup is needed.
 .DEFAULT_GOAL := demo
-.PHONY: demo test lint types imports wheels lowest ci matrix support bench docs pictures clean
+.PHONY: demo test lint types imports wheels lowest ci test-tools matrix matrix-cases matrix-examples matrix-torch matrix-slurm support bench docs pictures clean
 
 PYTHON ?= $(shell for p in python3 python3.13 python3.12 python3.11; do \
 	$$p -c 'import sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 13))' 2>/dev/null && echo $$p && break; done)
 BIN := .venv/bin
-# Test files that run in parallel. Tests also wait for deadlines, so it takes three to keep two cores busy.
-WORKERS ?= 3
+# Test files that run in parallel on two cores. A test with real processes waits for more than half of its time.
+WORKERS ?= $(if $(WHOLE)$(filter matrix%,$(MAKECMDGOALS)),5,3)
+PYTEST := $(BIN)/python -m pytest -q -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 # A real Secret Service on a private bus, for the tests of the CA's key; compilers, for the simulated GPU and the stubs of NVML and AMD SMI;
 # Prometheus, which validates the agent's metrics; Alertmanager, for notifications; tmux and Chromium, for the console;
 # iproute2, for network partitions; Slurm; PostgreSQL; etcd and OpenSSL, for Kubernetes; systemd, which verifies the units;
@@ -45,14 +46,27 @@ demo: .venv/with-demo $(FRAMEWORK:%=.venv/with-%) $(APART)
 	@$(if $(APART),export PYTHONPATH="$(CURDIR)/$(APART)";) if [ -t 0 ]; then $(BIN)/gridctl demo $(ARGS); \
 	else $(BIN)/gridctl demo --yes --reason "make demo without a terminal" $(ARGS); fi
 
-# Of the tests with real processes, only those marked `quick` run; `make test WHOLE=1`, as in CI, runs them all.
-test: .venv/ready .venv/test-packages .venv/duckdb-1 .venv/kubernetes .venv/deepspeed
-	$(BIN)/python -m pytest -q -m "not matrix" $(if $(WHOLE),,--sample) -n $(WORKERS) --dist loadfile --no-loadscope-reorder $(ARGS)
+test-tools: .venv/ready .venv/test-packages .venv/duckdb-1 .venv/kubernetes .venv/deepspeed
 
-matrix: .venv/with-torchtitan .venv/ready .venv/test-packages .venv/kubernetes .venv/deepspeed .venv/public $(RELEASES:%=.venv/releases/%)
-	$(BIN)/python -m pytest -q -m matrix $(ARGS)
-	$(BIN)/python -m pytest -q -n $(WORKERS) --dist loadfile --hypothesis-profile many tests/unit tests/tui
-	PYTHON=$(BIN)/python bash .ci/newest-torch
+# A sample, by the marks `quick` and `costly`; `make test WHOLE=1`, as in CI, runs all but those marked `matrix`.
+test: test-tools
+	$(PYTEST) -m "not matrix" $(if $(WHOLE),,--sample) $(ARGS)
+
+# Takes hours. ARGS=FOLDER runs only that folder's cases. RESUME=FOLDER notes there what has passed, and leaves that out.
+matrix: matrix-cases $(if $(ARGS),,matrix-examples matrix-torch matrix-slurm)
+# pytest exits with 5 if no test is left.
+resumable = $(if $(RESUME),mkdir -p $(RESUME) && { $(1) --resume=$(abspath $(RESUME))/$@ || [ $$? = 5 ]; },$(1))
+
+matrix-cases: .venv/with-torchtitan test-tools .venv/public $(RELEASES:%=.venv/releases/%)
+	$(call resumable,$(PYTEST) -m matrix $(ARGS))
+
+matrix-examples: test-tools
+	$(call resumable,$(PYTEST) --hypothesis-profile many $(or $(ARGS),tests/unit tests/tui))
+
+matrix-torch: .venv/ready
+	$(call resumable,PYTHON=$(BIN)/python bash .ci/newest-torch)
+
+matrix-slurm: test-tools
 	PYTHON=$(BIN)/python bash .ci/newer-slurm
 
 # The table of docs/reference/frameworks.md.
