@@ -1,12 +1,18 @@
 """Settings for all tests: none depends on the machine's speed, and every skip gives its reason."""
 
+import gc
 import os
 import shutil
 import signal
 import sys
+import zlib
+from collections.abc import Generator
+from contextlib import suppress
+from pathlib import Path
 
 import pytest
 from _pytest import runner
+from _pytest.assertion import rewrite
 from hypothesis import HealthCheck, settings
 
 # Hundreds of processes import our modules; without bytecode files each would compile them again.
@@ -20,6 +26,8 @@ os.environ["GRIDAGENT_DISCOVER"] = "0"
 runner._update_current_test_var = lambda *_: None
 # A shell starts `make test &` with Ctrl-C ignored, which every process of the tests would inherit.
 signal.signal(signal.SIGINT, signal.default_int_handler)
+# Collection leaves millions of objects, and by default Python scans young ones after every 700 new ones.
+gc.set_threshold(100_000)
 
 # Use the same few examples in every run, so that failures are reproducible. `make matrix` tries new ones.
 patient = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -27,6 +35,14 @@ settings.register_profile("few", patient, max_examples=25, derandomize=True, dat
 settings.register_profile("many", patient, max_examples=300, derandomize=False)
 settings.load_profile("few")
 
+#: Tests with real processes, and one that takes as long.
+REAL = (
+    "tests/real/",
+    "tests/docs/test_run.py",
+    "tests/compatibility/",
+    "tests/scenarios/incidents/test_fleet_day.py",
+)
+PASSED = pytest.StashKey[bool]()
 #: Test file -> programs that it needs and a fresh machine lacks. In CI a missing one is a failure.
 NEEDED = {
     "trust/test_keyring.py": ("gnome-keyring-daemon", "dbus-daemon", "dbus-send"),
@@ -42,30 +58,96 @@ PACKAGES = {"gcc": "gcc libc6-dev", "gnome-keyring-daemon": "gnome-keyring", "ps
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption(
-        "--sample", action="store_true", help="of the tests with real processes only `quick` ones"
-    )
+    parser.addoption("--sample", action="store_true", help="what `make test` runs: see `quick` and `costly`")
+    parser.addoption("--resume", type=Path, help="leave out the tests in this file, and add those that pass")
     parser.addoption("--cuda", action="store_true", help="run the tests marked `device` on real GPUs")
 
 
+def pytest_collection(session: pytest.Session) -> None:
+    """Compile this worker's share of the test files: else each worker compiles all, at the same time."""
+    config = session.config
+    if not (worker := getattr(config, "workerinput", None)):
+        return
+    files = [file for folder in config.args for file in sorted(Path(folder).absolute().rglob("test_*.py"))]
+    for file in files[int(worker["workerid"].removeprefix("gw")) :: worker["workercount"]]:
+        cached = rewrite.get_cache_dir(file) / f"{file.stem}{rewrite.PYC_TAIL}"
+        if cached.exists() or pytest_ignore_collect(file, config) or not rewrite.try_makedirs(cached.parent):
+            continue
+        with suppress(SyntaxError):  # collection reports it
+            digest, code = rewrite._rewrite_test(file, config)
+            rewrite._write_pyc(config.stash[rewrite.assertstate_key], code, digest, cached)
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Do not import a file of which `sample` would keep nothing."""
+    sampled = config.getoption("--sample") and collection_path.match("test_*.py")
+    if sampled and collection_path.as_posix().removeprefix(f"{config.rootpath}/").startswith(REAL):
+        return "mark.quick" not in collection_path.read_text() or None
+    return None
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup() -> None:
+    """Hide what earlier tests left from the collector, and from a `Session`, which scans all objects."""
+    gc.collect()
+    gc.freeze()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    report = yield
+    if report.when == "call":
+        item.stash[PASSED] = report.passed
+    resume = item.config.getoption("--resume")
+    if resume and report.when == "teardown" and report.passed and item.stash.get(PASSED, False):
+        with resume.open("a") as passed:
+            passed.write(f"{item.nodeid}\n")
+    return report
+
+
 def sample(items: list[pytest.Item]) -> list[pytest.Item]:
-    """Of the tests with real processes, keep the first case of each that is marked `quick`."""
-    quick = [
-        item for item in items if item.get_closest_marker("quick") and not item.get_closest_marker("matrix")
-    ]
-    firsts = {item.nodeid.partition("[")[0]: item for item in reversed(quick)}.values()
-    slow = (
-        "tests/real/",
-        "tests/docs/test_run.py",
-        "tests/compatibility/",
-        "tests/scenarios/incidents/test_fleet_day.py",
-    )
-    return [item for item in items if not item.nodeid.startswith(slow) or item in firsts]
+    """Keep the first case of each `quick` test with real processes, and of each `costly` one with cases."""
+    tests: dict[str, list[pytest.Item]] = {}
+    for item in items:
+        if not item.get_closest_marker("matrix"):
+            tests.setdefault(item.nodeid.partition("[")[0], []).append(item)
+    kept = set()
+    for name, cases in tests.items():
+        if name.startswith(REAL):
+            kept.update([case for case in cases if case.get_closest_marker("quick")][:1])
+        elif not cases[0].get_closest_marker("costly"):
+            kept.update(cases)
+        elif len(cases) > 1:
+            kept.add(cases[0])
+    covered = {item.path for item in kept}
+    for name, (first, *_) in tests.items():
+        if first.path not in covered and not name.startswith(REAL):  # no file is left out altogether
+            covered.add(first.path)
+            kept.add(first)
+    return [item for item in items if item in kept]
+
+
+def mixed(items: list[pytest.Item]) -> list[pytest.Item]:
+    """Order the files so that no worker is left alone with a long one, and waiting overlaps computing."""
+    costly = {item.path for item in items if item.get_closest_marker("costly")}
+
+    def place(item: pytest.Item) -> tuple[int, int]:
+        file = item.nodeid.partition("::")[0]
+        if file.startswith((*REAL, "tests/matrix/")):
+            return 0, 0
+        return 1 if item.path in costly else 2, zlib.crc32(file.encode())
+
+    return sorted(items, key=place)
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if config.getoption("--sample"):
         items[:] = sample(items)
+    if (resume := config.getoption("--resume")) and resume.exists():
+        passed = set(resume.read_text().splitlines())
+        items[:] = [item for item in items if item.nodeid not in passed]
+    if hasattr(config, "workerinput"):
+        items[:] = mixed(items)
     if os.environ.get("CI"):
         return
     for item in items:

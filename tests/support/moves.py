@@ -47,7 +47,8 @@ def sessions_call(at_boundary):
         patch.setattr(Session, "__init__", init)
         patch.setattr(Session, "_look_at_variables", lambda session: session.state.variables.step_ended())
         patch.setattr(Session, "_at_boundary", at_boundary)
-        gc.freeze()  # a Session scans all objects that are not frozen
+        gc.collect()
+        gc.freeze()  # a Session scans all objects that are not frozen, also those of the run before
         dist.init_process_group("grid", store=dist.HashStore(), rank=0, world_size=1)
         try:
             yield patch
@@ -56,7 +57,6 @@ def sessions_call(at_boundary):
                 CONTEXT.session.close()
             if dist.is_initialized():
                 dist.destroy_process_group()
-            gc.unfreeze()
 
 
 def run(path, at_boundary):

@@ -25,6 +25,7 @@ def many(count: int) -> Live:
     )
 
 
+@pytest.mark.costly
 def test_keys_typed_before_the_dialog_appears_do_not_answer_it() -> None:
     world = ConsoleHarness(FULL_UPDATE)
 
@@ -44,6 +45,7 @@ def test_keys_typed_before_the_dialog_appears_do_not_answer_it() -> None:
     play(world, test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("size", [(80, 24), (300, 100), (40, 10)])
 def test_a_confirmation_works_at_any_terminal_size(size: tuple[int, int]) -> None:
     world = ConsoleHarness(FULL_UPDATE)
@@ -83,6 +85,7 @@ def test_an_unavailable_action_shows_the_reason() -> None:
     play(world, test)
 
 
+@pytest.mark.costly
 def test_bulk_actions_need_a_second_person_and_have_a_limit() -> None:
     world = ConsoleHarness(many(BULK_MAX + 1))
 
@@ -135,6 +138,7 @@ def test_arming_expires() -> None:
     play(world, test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("size", [(80, 24), (40, 10)])
 def test_untrusted_text_in_a_confirmation_is_escaped(size: tuple[int, int]) -> None:
     node = NodeRow(name=HOSTILE, rack=HOSTILE, state="cordoned", verdict=HOSTILE, ranks=[HOSTILE])

@@ -13,6 +13,7 @@ from gridctl.tui.settings.themes import themes
 from support.console.console_world import FULL_UPDATE, HEALTH, HOSTILE, NODES, T0, ConsoleHarness, play
 
 
+@pytest.mark.costly
 def test_from_the_fleet_to_a_node_and_back_with_keys() -> None:
     world = ConsoleHarness(FULL_UPDATE)
 
@@ -44,6 +45,7 @@ def test_from_the_fleet_to_a_node_and_back_with_keys() -> None:
     play(world, test, (120, 30))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("size", [(80, 24), (300, 100), (40, 10)])
 def test_header_and_footer_are_always_visible(size: tuple[int, int]) -> None:
     world = ConsoleHarness(FULL_UPDATE)
@@ -57,6 +59,7 @@ def test_header_and_footer_are_always_visible(size: tuple[int, int]) -> None:
     play(world, test, size)
 
 
+@pytest.mark.costly
 def test_filters_use_the_cli_syntax_and_an_invalid_one_changes_nothing() -> None:
     world = ConsoleHarness(FULL_UPDATE)
 
@@ -91,6 +94,7 @@ def test_filters_use_the_cli_syntax_and_an_invalid_one_changes_nothing() -> None
     play(world, test)
 
 
+@pytest.mark.costly
 def test_stale_data_is_marked_until_the_controller_responds_again() -> None:
     world = ConsoleHarness(FULL_UPDATE)
 
@@ -114,6 +118,7 @@ def test_stale_data_is_marked_until_the_controller_responds_again() -> None:
     play(world, test, (120, 30))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("size", [(80, 24), (300, 100), (40, 10), (1, 1)])
 def test_untrusted_text_is_escaped(size: tuple[int, int]) -> None:
     node = NodeRow(name=HOSTILE, rack=HOSTILE, state=HOSTILE, verdict=HOSTILE, why=HOSTILE, gpus=1,
@@ -134,6 +139,7 @@ def test_untrusted_text_is_escaped(size: tuple[int, int]) -> None:
     play(world, test, size)
 
 
+@pytest.mark.costly
 def test_commands_and_themes() -> None:
     world = ConsoleHarness(FULL_UPDATE)
 
@@ -177,6 +183,7 @@ def test_an_invalid_theme_error_names_the_file(tmp_path: Path) -> None:
             themes(tmp_path)
 
 
+@pytest.mark.costly
 def test_new_metrics_are_shown_and_sorted_while_keys_are_pressed() -> None:
     world = ConsoleHarness(FULL_UPDATE)
 

@@ -71,6 +71,7 @@ def test_the_start_does_not_import_other_views() -> None:
     assert not [name for name in ("policy", "maintenance", "history") if f"tui.views.{name}" in loaded]
 
 
+@pytest.mark.costly
 def test_every_view_opens_in_ascii_without_a_controller() -> None:
     world = ConsoleHarness(FULL_UPDATE, ascii=True)
 

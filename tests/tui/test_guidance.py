@@ -58,6 +58,7 @@ def test_a_burst_of_keys_acts_like_single_keys() -> None:
     play(world, test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "keys", [("enter", "enter"), ("escape", "escape"), ("tab", "enter", "enter", "escape")]
 )
@@ -77,6 +78,7 @@ def test_a_repeated_key_closes_a_dialog_only_once(keys: tuple[str, ...]) -> None
     play(world, test)
 
 
+@pytest.mark.costly
 def test_a_confirmation_follows_the_current_state() -> None:
     world = ConsoleHarness(FULL_UPDATE)
 
@@ -96,6 +98,7 @@ def test_a_confirmation_follows_the_current_state() -> None:
     play(world, test)
 
 
+@pytest.mark.costly
 def test_a_burst_of_answers_fills_the_right_fields() -> None:
     world = ConsoleHarness(FULL_UPDATE)
 
@@ -129,6 +132,7 @@ def test_a_confirmation_accepts_typing_and_ignores_a_second_enter() -> None:
     play(world, test)
 
 
+@pytest.mark.costly
 def test_the_action_menu_accepts_arrows_and_shows_how_to_leave() -> None:
     world = ConsoleHarness(FULL_UPDATE)
 
@@ -164,6 +168,7 @@ def test_a_page_has_the_whole_width_as_soon_as_it_is_opened() -> None:
     play(world, test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("key", ["1", "2", "3", "4", "5", "6"])
 def test_no_screen_is_empty_without_a_reason(key: str) -> None:
     world = ConsoleHarness(Live(t_unix_s=T0, whole=True, health=HEALTH))
@@ -194,6 +199,7 @@ def test_a_filter_that_hides_all_rows_shows_how_to_clear_it() -> None:
     play(world, test)
 
 
+@pytest.mark.costly
 def test_tab_completes_a_command_and_its_name() -> None:
     world = ConsoleHarness(FULL_UPDATE)
 

@@ -16,6 +16,7 @@ from support.console.asked_world import asked, painted
 from support.console.console_world import FULL_UPDATE, NODES, T0, ConsoleHarness, play
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("key", "12")
 def test_changes_to_a_hidden_view_are_painted_on_return(key: str) -> None:
     world = ConsoleHarness(FULL_UPDATE)
@@ -32,6 +33,7 @@ def test_changes_to_a_hidden_view_are_painted_on_return(key: str) -> None:
     play(world, test)
 
 
+@pytest.mark.costly
 def test_rows_are_marked_while_the_controller_is_silent() -> None:
     world = ConsoleHarness(FULL_UPDATE)
 
@@ -45,6 +47,7 @@ def test_rows_are_marked_while_the_controller_is_silent() -> None:
     play(world, test)
 
 
+@pytest.mark.costly
 def test_a_confirmation_is_disabled_when_arming_expires() -> None:
     world = ConsoleHarness(FULL_UPDATE)
 

@@ -13,6 +13,7 @@ from gridctl.tui.views.base import View
 from support.console.console_world import FULL_UPDATE, ConsoleHarness, play
 
 
+@pytest.mark.costly
 def test_custom_keys_replace_the_defaults(tmp_path: Path) -> None:
     file = tmp_path / "keys.toml"
     file.write_text('"view.nodes" = "n,f2"\n"table.down" = "n"\n"view.help" = "0"\n', encoding="utf-8")
@@ -61,6 +62,7 @@ def test_defaults_apply_without_a_file_and_use_no_reserved_key(tmp_path: Path) -
     assert not RESERVED & {key for binding in known_keys().values() for key in binding.key.split(",")}
 
 
+@pytest.mark.costly
 def test_ascii_mode_paints_only_ascii() -> None:
     world = ConsoleHarness(FULL_UPDATE, ascii=True)
 

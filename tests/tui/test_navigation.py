@@ -75,6 +75,7 @@ def test_keys_lead_back_and_forth() -> None:
     play(world, test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("enter", ["enter", "ctrl+j"])
 @pytest.mark.parametrize(
     ("burst", "foot"),
@@ -103,6 +104,7 @@ async def types(world: ConsoleHarness, pilot: Pilot[None], text: str) -> None:
     await pilot.press("enter")
 
 
+@pytest.mark.costly
 def test_order_and_columns_are_kept_over_restarts(tmp_path: Path) -> None:
     file = tmp_path / "state" / "console.json"
     world = ConsoleHarness(FULL_UPDATE, saved_layouts=SavedLayouts(file))

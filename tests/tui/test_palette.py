@@ -78,6 +78,7 @@ def test_every_entry_begins_its_action_or_leads_to_a_subject(kind):
             assert app.went == entry.name or app.said.startswith(f"{entry.name}: "), entry
 
 
+@pytest.mark.costly
 def test_the_usual_words_work_in_the_console():
     world = ConsoleHarness(FULL_UPDATE)
 

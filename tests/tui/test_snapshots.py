@@ -33,6 +33,7 @@ async def compare(world: ConsoleHarness, pilot: Pilot[None], name: str) -> None:
     assert drawn(world) == file.read_text(), f"{file} differs; if intended, set GRIDCTL_SNAPSHOTS=write"
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("theme", ["dark", "light", "mono"])
 @pytest.mark.parametrize("size", [(80, 24), (120, 36), (40, 12)])
 def test_nodes_view_with_the_action_menu(theme: str, size: tuple[int, int]) -> None:

@@ -165,6 +165,7 @@ def test_a_warm_python_runs_the_script_as_a_cold_one_does(tmp_path):
     assert outputs[0] == outputs[1] != ""
 
 
+@pytest.mark.costly
 def test_a_warm_rank_polls_for_the_store_of_a_late_rank_0(tmp_path):
     script = tmp_path / "train.py"
     script.write_text(

@@ -16,6 +16,7 @@ from gridctl.rules.tables import builtin
 from gridctl.simulate.emit import play
 from gridctl.simulate.incidents import INCIDENTS, incident_story
 
+pytestmark = pytest.mark.costly  # the tests share one replay of each incident
 TRACES = Path(__file__).with_name("traces")
 SEED = 1
 

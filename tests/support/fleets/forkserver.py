@@ -39,7 +39,10 @@ SYS_PIDFD_OPEN = 434  # on every architecture; conda-forge's Python has no os.pi
 #: What a training script and its session import sooner or later.
 TRAINING = (
     "blake3",
+    "cryptography.hazmat.backends.openssl",
+    "encodings.idna",
     "gridagent.cli",
+    "gridagent.launcher.command",
     "gridagent.wire",
     "torch.profiler",
     "cryptography.hazmat.primitives.ciphers.aead",
@@ -53,7 +56,9 @@ TRAINING = (
 )
 #: What an agent and most commands import.
 PROGRAMS = (
+    "cryptography.hazmat.backends.openssl",
     "duckdb",
+    "encodings.idna",
     "gridagent.daemon",
     "gridctl.cli.app",
     "gridctl.cli.commands.incidents",
@@ -192,9 +197,11 @@ def run(argv: list[str], env: dict[str, str], types: str) -> subprocess.Complete
 
 def main() -> int:
     """Serves until stdin ends; returns in every fork with its exit status."""
+    gc.disable()  # collections would take a fifth of the time of the imports
     for name in sys.argv[1:]:
         importlib.import_module(name)
     gc.freeze()  # otherwise each fork's collector scans all objects, which copies their pages
+    gc.enable()
 
     children: dict[int, int] = {}  # pidfd -> pid
     stdin = os.fdopen(0, "rb", buffering=0)  # poll cannot see buffered input

@@ -1,5 +1,6 @@
 """The view of the digest."""
 
+import pytest
 from textual.pilot import Pilot
 
 from gridctl.errors import NoResponse
@@ -8,6 +9,7 @@ from support.console.asked_world import FakeClientHarness
 from support.console.console_world import FULL_UPDATE, HOSTILE, play
 
 
+@pytest.mark.costly
 def test_it_shows_a_jobs_faults_as_text() -> None:
     world = FakeClientHarness(FULL_UPDATE)
     fault = Entry(t_unix_s=1e9, incident="i-1", job="llm", node="n2", what=HOSTILE[:60], rung="restart")

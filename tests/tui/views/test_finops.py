@@ -16,6 +16,7 @@ from support.console.console_world import FULL_UPDATE, ConsoleHarness, play
 from support.fleets.command_line import data
 
 
+@pytest.mark.costly
 def test_inputs_are_checked_shared_exported_and_undone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

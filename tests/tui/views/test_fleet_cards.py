@@ -15,6 +15,7 @@ def fleet(count):
     return FakeClientHarness(replace(FULL_UPDATE, nodes=nodes))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("size", [(80, 24), (200, 60)])
 def test_the_cards_follow_the_cursor(size):
     world = fleet(32)

@@ -102,6 +102,7 @@ def test_unreadable_entries_are_counted_and_long_text_is_truncated() -> None:
     assert "  5 older events not shown" in "\n".join(lines)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("size", [(80, 24), (40, 10), (300, 100)])
 def test_from_the_list_to_the_incident_through_its_sections_and_on_to_its_node(size: tuple[int, int]) -> None:
     world = opened()

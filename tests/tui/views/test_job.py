@@ -39,6 +39,7 @@ def world_with(row: JobRow = ROW) -> FakeClientHarness:
     return world
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("size", [(80, 24), (40, 10), (300, 100)])
 def test_plots_ranks_handovers_and_the_link_to_its_nodes(size: tuple[int, int]) -> None:
     world = world_with()
@@ -85,6 +86,7 @@ def test_ascii_mode() -> None:
     play(world, test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("loss", [None, math.nan, math.inf, -math.inf, 1e308])
 def test_a_non_finite_loss_breaks_nothing(loss: float | None) -> None:
     world = world_with(replace(ROW, loss=loss))

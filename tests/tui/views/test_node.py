@@ -117,6 +117,7 @@ def test_a_node_that_does_not_answer_is_marked_and_dimmed() -> None:
     play(world, test)
 
 
+@pytest.mark.costly
 def test_the_node_is_queried_on_a_new_finding_and_every_30_s() -> None:
     world = asked()
     each = ["incident/i-1", "findings/n2", "risk/n2"]
@@ -160,6 +161,7 @@ def test_a_node_that_is_removed_from_the_fleet() -> None:
     play(world, test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("size", [(80, 24), (40, 10), (1, 1)])
 def test_untrusted_text_does_not_break_the_node_page(size: tuple[int, int]) -> None:
     row = NodeRow(name=HOSTILE, rack=HOSTILE, state=HOSTILE, verdict=HOSTILE, why=HOSTILE, gpus=3,

@@ -87,15 +87,19 @@ def test_a_silent_idle_node_is_only_mentioned() -> None:
 
 
 def test_histograms_count_each_current_reading_once_and_cards_fit() -> None:
-    chance = random.Random(2)
+    chance, fitted = random.Random(2), 0
     for _ in range(100):
         values = [chance.randint(-5, 2000) for _ in range(chance.randint(1, 16))]
         row = replace(NODES[0], power_w=[*values, None])
         lines = gpus.histogram([row, replace(row, stale_since_unix_s=T0)], "power_w", 40)
         assert sum(int(line[-1][0]) for line in lines) == len(values)
         count, width, height = chance.randint(1, 64), chance.randint(1, 200), chance.randint(1, 60)
-        if grid := gpus.card_grid(count, len(values), width, height):
+        grid = gpus.card_grid(count, len(values), width, height)
+        assert bool(grid) == ((width // gpus.CARD_CELLS) * (height // 2) >= count), "the smallest has 2 lines"
+        if grid:
+            fitted += 1
             assert grid[0] * (height // len(gpus.card(row, width // grid[0], grid[1]))) >= count
+    assert fitted > 20
 
 
 def test_clicks_the_maintenance_panel_and_the_fleet_views_marks() -> None:

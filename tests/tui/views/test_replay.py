@@ -80,6 +80,7 @@ def test_the_final_state_matches_the_replay_command() -> None:
     assert [spare.node for spare in found.spares] == ["n4"]
 
 
+@pytest.mark.costly
 @settings(max_examples=15, deadline=None)
 @given(st.lists(st.sampled_from([0.0, 1.0, 3.5, 8.4, 12.1, 20.0, 39.0, END_S]), min_size=1, max_size=5))
 def test_seeking_back_and_forth_equals_seeking_directly(moments: list[float]) -> None:
@@ -156,6 +157,7 @@ def test_playback_is_deterministic() -> None:
     assert len(first) > 3
 
 
+@pytest.mark.costly
 def test_a_replay_in_the_console_and_back_to_the_fleet() -> None:
     orders: queue.Queue[str] = queue.Queue()
 
@@ -233,6 +235,7 @@ def test_a_long_seek_shows_progress_and_can_be_stopped_or_replaced() -> None:
     assert any(replay.t_s == 2 for _ in islice(lines, 8))
 
 
+@pytest.mark.costly
 def test_a_replayed_node_has_findings_risk_and_xids_of_that_moment() -> None:
     world, player = ConsoleHarness(FULL_UPDATE), Player(open_replay(), "ecc-storm")
     object.__setattr__(world.app.preferences, "play", lambda what: player)

@@ -189,6 +189,7 @@ def test_every_node_of_a_large_rack_is_reached() -> None:
     run(drive, [rack("a", 1250, ((0, "."),) * 8)], (160, 50))
 
 
+@pytest.mark.costly
 def test_only_changed_lines_are_painted() -> None:
     groups = [rack(f"r{at:02}", 32, ((0, "."),) * 8) for at in range(40)]
 

@@ -98,6 +98,7 @@ def run(widget: Any, act: Callable[[random.Random], Any], chance: random.Random)
     asyncio.run(play())
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(2))
 def test_table(seed: int) -> None:
     table = Table(COLUMNS, lambda row: row.name, stale=lambda row: row.stale)
@@ -105,6 +106,7 @@ def test_table(seed: int) -> None:
     run(table, lambda chance: act_on_table(table, rows, chance), random.Random(seed))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(2))
 def test_heat(seed: int) -> None:
     heat = Heat()

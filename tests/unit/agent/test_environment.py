@@ -108,6 +108,7 @@ assert first["LOSS_SCALE"] == now["LOSS_SCALE"]
 """
 
 
+@pytest.mark.costly
 def test_a_spare_reports_its_scripts_environment_and_drops_its_own_job_settings(
     tmp_path: os.PathLike[str],
 ) -> None:

@@ -57,6 +57,7 @@ def test_the_hash_is_over_the_line_without_it(tmp_path: Path) -> None:
             assert hashlib.sha256(bare.encode()).hexdigest() == digest
 
 
+@pytest.mark.costly
 @given(st.lists(st.dictionaries(st.text(), VALUES, max_size=4), max_size=6), st.integers(100, 900))
 def test_any_data_survives(tmp_path_factory: pytest.TempPathFactory, items: list[dict], size: int) -> None:
     directory = tmp_path_factory.mktemp("j")

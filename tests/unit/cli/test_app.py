@@ -141,6 +141,7 @@ EFFECTS = [
 READ_ONLY = [(effect, "flag") for effect in EFFECTS] + [("thaw", "environment"), ("thaw", "file")]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("effect", "way"), READ_ONLY)
 def test_read_only_mode_refuses_every_effect(tmp_path: Path, effect: str, way: str) -> None:
     (tmp_path / "fleet.toml").write_text(f'[fleet]\nname = "f"\nread_only = {str(way == "file").lower()}\n')

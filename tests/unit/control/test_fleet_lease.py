@@ -86,6 +86,7 @@ def test_a_dead_node_does_not_block_its_job(nodes: Nodes, job: str, asked: str) 
     asyncio.run(check())
 
 
+@pytest.mark.costly
 def test_no_partition_gives_a_job_to_two_controllers(nodes: Nodes) -> None:
     async def winners(rng: random.Random) -> int:
         job, side = "abcde"[: rng.randint(1, 5)], {name for name in nodes if rng.random() < 0.5}

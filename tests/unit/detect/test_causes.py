@@ -193,6 +193,7 @@ def test_a_full_gpu_is_normal() -> None:
     assert fleet.reported("") == []
 
 
+@pytest.mark.costly
 @settings(max_examples=25, deadline=None)
 @given(st.permutations([f"n{number:02d}" for number in range(12)]), st.data())
 def test_the_order_of_nodes_changes_nothing(order: list[str], data: st.DataObject) -> None:

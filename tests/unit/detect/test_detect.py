@@ -390,6 +390,7 @@ def test_more_evidence_never_lowers_anything(events: list[str], more: str) -> No
     assert max((SEVERITIES.index(f.severity) for f in node.watch.findings("n1")), default=0) >= worst
 
 
+@pytest.mark.costly
 def test_a_storm_stays_small() -> None:
     node = Node()
     outputs = [

@@ -3,6 +3,7 @@
 from typing import Any
 
 import msgspec
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -116,6 +117,7 @@ def state(watch: Watch) -> Any:
     )
 
 
+@pytest.mark.costly
 @settings(max_examples=200, deadline=None)
 @given(streams(), st.lists(st.integers(1, 40), min_size=1))
 def test_the_fast_path_matches_feeding_every_record(records: list[StreamRecord], cuts: list[int]) -> None:

@@ -47,6 +47,7 @@ def run_month(
     ]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("nodes", "hours", "times", "seed"),
     [

@@ -60,6 +60,7 @@ def test_a_job_that_ends_on_its_first_bad_loss_counts_too() -> None:
     assert moved(replayed(xid(202), ends=True)) == [("u3", "gpu:1", "isolate_suspect_rank")]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("extra", "how"),
     [

@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -105,6 +106,7 @@ def played(records: list[StreamRecord], names: list[str]) -> bytes:
     return b"\n".join(msgspec.json.encode(line) for record in records for line in playback.feed(record))
 
 
+@pytest.mark.costly
 @settings(max_examples=40, deadline=None)
 @given(st.data())
 def test_the_order_of_nodes_in_the_header_changes_no_byte(data: st.DataObject) -> None:

@@ -68,6 +68,7 @@ def faults() -> list[str]:
     return [line for line in found if line not in BOOT and not UNUSED_AT_BOOT.search(line)]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("tries", [15, pytest.param(10_000, marks=pytest.mark.matrix)])
 @pytest.mark.parametrize("name", HEALTHY)
 def test_a_fault_from_any_other_test_withholds_the_all_clear(name, tries, faults):

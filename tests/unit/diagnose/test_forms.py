@@ -75,6 +75,7 @@ def test_skipping_lines_changes_nothing(inputs: list[tuple[str, set[int]]]) -> N
     assert diagnosis_json(given) == diagnosis_json_unfiltered(given)
 
 
+@pytest.mark.costly
 def test_every_relevant_line_is_found_in_a_large_log() -> None:
     """Test the lines one at a time, so that none masks another."""
     dull = "\n".join(line.format(n=n) for n in range(7) for line in DULL)

@@ -45,7 +45,7 @@ def test_every_layer_gives_the_same_result_for_pieces_as_for_the_whole(
 def test_the_sample_lines_trigger_every_line_based_layer() -> None:
     """Otherwise the comparison above would check nothing for that layer."""
     texts = ["\n".join(LITERALS), *LITERALS]
-    awake = {layer.__name__ for layer in LAYERS for text in texts if list(layer([InputText("m", text)]))}
+    awake = {layer.__name__ for layer in LAYERS if any(list(layer([InputText("m", t)])) for t in texts)}
     assert awake >= {"nccl", "nic", "rdma", "torch_log", "flight_recorder", "slurm", "slurmstepd"}
     assert awake >= {"progress", "checkpoint_files", "checkpoint_facts"}
 
@@ -170,6 +170,7 @@ def test_an_oversized_json_document_is_rejected_with_advice(
     assert [one.why.rule for one in diagnose([InputText("rows.jsonl", lines)])] == ["progress.well"]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("noise", [*NOISE[:2], LITERALS[-1], *STORM.split("\n")[:1]])
 def test_memory_does_not_grow_with_the_log(noise: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Peak memory is the same for a log four times as long: only counts and examples are kept."""

@@ -17,6 +17,7 @@ from gridctl.history.report import page
 SCENARIO = Scenario.of(nodes=32, months=2, runs=200)
 
 
+@pytest.mark.costly
 def test_a_report_without_a_fleet(tmp_path: Path) -> None:
     offers = tmp_path / "offers.csv"
     offers.write_text("name,encryption\n<script>x</script>,yes\nInputs,no\n")
@@ -49,6 +50,7 @@ def test_a_period_is_not_ignored_where_there_is_no_record() -> None:
         REPORT.compute(Question(SCENARIO, Record(), {"since": "7d"}))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(6))
 def test_all_figures_of_a_report_agree(seed: int) -> None:
     rng = random.Random(seed)

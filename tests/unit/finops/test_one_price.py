@@ -34,6 +34,7 @@ def test_a_node_is_held_spare_broken_or_idle(tmp_path: Path) -> None:
     assert (early.broken_gpu_h, early.idle_gpu_h, early.spare_gpu_h) == (16, 16, 32)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("policy", "own", "price"),
     [("", "", 2.5), ("price_usd_per_gpu_h = 3", "", 3), ("price_usd_per_gpu_h = 3", "usd_per_gpu_h = 4", 4)],

@@ -32,6 +32,7 @@ def spares(folder: Path, *flags: object) -> str:
     return done.stdout
 
 
+@pytest.mark.costly
 def test_each_layer_overrides_those_below(tmp_path: Path) -> None:
     def price(*flags: object) -> float:
         return json.loads(spares(tmp_path, "-o", "json", *flags))["inputs"]["usd_per_gpu_h"]["value"]

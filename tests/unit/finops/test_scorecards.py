@@ -192,6 +192,7 @@ def test_each_further_spare_recovers_less_and_none_recovers_nothing() -> None:
     assert few.low < few.value < many.value < many.high
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("budget", "shown", "over"),
     [

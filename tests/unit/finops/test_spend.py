@@ -153,6 +153,7 @@ def test_a_job_must_fit_the_fleet():
         forecast_of(job_nodes=129)
 
 
+@pytest.mark.costly
 def test_nothing_is_saved_at_the_break_even():
     result = compared()
     assert result.net_saving_usd.value == pytest.approx(

@@ -14,6 +14,7 @@ from gridctl.history.query.ask import BY, QueryOptions, compose, parse, parse_ti
 from gridctl.history.query.schema import schema
 from gridctl.history.storage.tables import needed
 from gridctl.model.policy import Policy, Slo
+from support.marks import in_full
 from support.samples.history_story import (
     HOUR,
     T0,
@@ -248,14 +249,24 @@ def test_covariance(tmp_path: Path) -> None:
     assert "no result" in few["note"]
 
 
+@pytest.fixture(scope="module")
+def empty(tmp_path_factory: pytest.TempPathFactory) -> History:
+    return written(tmp_path_factory.mktemp("empty"), [])
+
+
+@pytest.fixture(scope="module")
+def old(tmp_path_factory: pytest.TempPathFactory) -> History:
+    return written(tmp_path_factory.mktemp("old"), [entries for entries in story() if entries[1] != "facts"])
+
+
+@pytest.mark.costly
 @pytest.mark.parametrize("by", ["", *BY])
 @pytest.mark.parametrize("name", list(questions(Path("nowhere"))))
 def test_every_question_works_with_every_grouping_and_on_empty_or_old_journals(
-    tmp_path: Path, history: History, name: str, by: str
+    history: History, empty: History, old: History, name: str, by: str
 ) -> None:
     answer(history, name, by=by)
-    assert answer(written(tmp_path / "empty", []), name, by=by) == []
-    old = written(tmp_path / "old", [entries for entries in story() if entries[1] != "facts"])
+    assert answer(empty, name, by=by) == []
     for row in answer(old, name, by=by):
         assert row["scope"] in ("fleet", None, "n1", "n2", "n3", "n4")
         assert row["scope"] or row["note"] or name in ("swaps", "lemons", "spare-use")
@@ -467,7 +478,8 @@ JUNK: list[Any] = [
 ]
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.costly
+@pytest.mark.parametrize("seed", [0, 1, *in_full(2, 3, 4, 5)])
 def test_malformed_records_break_no_view_and_no_question(tmp_path: Path, seed: int) -> None:
     chance = random.Random(seed)
     entries = story()

@@ -98,6 +98,7 @@ def asked(entries: list[Event], name: str, **about: Any) -> list[dict[str, Any]]
         return answer(written(Path(folder), entries), name, until_h=END_H, **about)
 
 
+@pytest.mark.costly
 @settings(max_examples=25, deadline=None)
 @given(st.lists(acts, max_size=40))
 def test_mttr_matches_the_python_reference(drawn: list[tuple[float, str, str]]) -> None:
@@ -123,6 +124,7 @@ def test_mttr_matches_the_python_reference(drawn: list[tuple[float, str, str]]) 
     assert row["median_s"] == (pytest.approx(statistics.median(lasted), abs=1e-3) if lasted else None)
 
 
+@pytest.mark.costly
 @settings(max_examples=25, deadline=None)
 @given(st.lists(acts, max_size=40))
 def test_mtbf_matches_the_python_reference(drawn: list[tuple[float, str, str]]) -> None:
@@ -156,6 +158,7 @@ def test_the_first_fault_after_a_healthy_node_s_uncordon_is_no_relapse() -> None
     assert (row["faults"], row["opened"], row["relapses"], row["lemon"]) == (2, 2, 1, False)
 
 
+@pytest.mark.costly
 @settings(max_examples=25, deadline=None)
 @given(st.lists(acts, max_size=40))
 def test_lemons_match_the_python_reference(drawn: list[tuple[float, str, str]]) -> None:

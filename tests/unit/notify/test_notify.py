@@ -222,6 +222,7 @@ STEPS = st.lists(
 )
 
 
+@pytest.mark.costly
 @given(STEPS)
 @settings(deadline=None)
 def test_no_notice_is_sent_twice_and_notices_eventually_stop(steps: list[tuple[str, int]]) -> None:

@@ -74,6 +74,7 @@ def test_damage_is_reported_after_what_precedes_it(pack):
         assert not error.beyond_limit
 
 
+@pytest.mark.costly
 @every_format
 def test_a_bomb_is_refused_before_its_first_byte(pack):
     got, error = read_until_error(pack(log(20)) + pack(b"\n" * (8 << 20)) * 400)

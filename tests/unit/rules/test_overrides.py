@@ -5,7 +5,7 @@ import json
 from pathlib import Path
 
 import pytest
-from hypothesis import given
+from hypothesis import HealthCheck, given, reject, settings
 from hypothesis import strategies as st
 from typer.testing import CliRunner
 
@@ -187,11 +187,12 @@ def test_no_override_lets_an_application_move_a_job(said: dict[int, XidOverride]
 
 
 @given(xid=st.integers(1, 200), override=overrides)
+@settings(suppress_health_check=[HealthCheck.filter_too_much, HealthCheck.too_slow])
 def test_an_accepted_override_is_applied_and_nothing_else_changes(xid: int, override: XidOverride) -> None:
     try:
         policy = with_overrides(builtin(), {xid: override})
     except OverrideError:
-        return
+        reject()  # does not count as an example, and the test fails if none is left
     row = policy.xids[xid]
     for name in ("severity", "action", "when"):
         assert getattr(override, name) in (None, getattr(row, name))

@@ -40,6 +40,7 @@ def assert_in_time(plan, shape):
         assert call.deadline_s > 1.5 * (cost.slowed_s + COPY_STEPS * shape.step_s)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("link_gbit", [0, 25, 400])
 @pytest.mark.parametrize("shape", SHAPES, ids=lambda shape: f"{shape.name} on {shape.gpus}")
 def test_the_default_plan_meets_its_deadlines(shape, link_gbit):
@@ -122,5 +123,6 @@ def row(shape):
     return f"| {' | '.join(cells)} |"
 
 
+@pytest.mark.costly
 def test_the_docs_have_these_predictions():
     assert "\n".join(map(row, SHAPES)) in (Path(__file__).parents[3] / "docs/train/gpus.md").read_text()

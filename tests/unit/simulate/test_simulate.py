@@ -33,6 +33,7 @@ def written(path: Path, seed: int = 1) -> Path:
     return path
 
 
+@pytest.mark.costly
 def test_the_same_seed_gives_the_same_bytes_and_another_seed_does_not(tmp_path: Path) -> None:
     first, again = written(tmp_path / "a.jsonl.gz"), written(tmp_path / "b.jsonl.gz")
     assert first.read_bytes() == again.read_bytes()
@@ -40,6 +41,7 @@ def test_the_same_seed_gives_the_same_bytes_and_another_seed_does_not(tmp_path: 
     assert written(tmp_path / "c.jsonl.gz", seed=2).read_bytes() != first.read_bytes()
 
 
+@pytest.mark.costly
 def test_a_written_recording_reads_back_unchanged(tmp_path: Path) -> None:
     recording = Recording(written(tmp_path / "a.jsonl"))
     read = list(recording.records())

@@ -5,6 +5,7 @@ import subprocess
 import sys
 from datetime import timedelta
 
+import pytest
 import torch
 import torch.distributed as dist
 from torch.distributed import HashStore
@@ -25,6 +26,7 @@ def test_this_torch_is_known() -> None:
     assert [name for name in unknown_methods() if not re.search("_hook$|window|reconfigure", name)] == []
 
 
+@pytest.mark.costly
 def test_an_unknown_method_fails_only_when_it_is_called() -> None:
     script = """
 import torch.distributed as dist

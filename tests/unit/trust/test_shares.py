@@ -134,6 +134,7 @@ def test_a_key_that_was_not_stored_is_not_used(tmp_path: Path, monkeypatch: pyte
     assert escrow.public() == first
 
 
+@pytest.mark.costly
 def test_all_issuers_are_replaced_at_once_or_not_at_all(tmp_path: Path) -> None:
     authority = authority_with_root_key(tmp_path / "trust", "lab")
     authority.write_identity(tmp_path / "ann", "operator", "ann")

@@ -33,6 +33,7 @@ def outcomes(found: Found) -> set[str]:
     return {outcome for outcome, _ in found.endings}
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("survivors", "pairs", "faults"), [(2, 1, 1), (1, 1, 2), pytest.param(1, 2, 1, marks=pytest.mark.matrix)]
 )
@@ -46,6 +47,7 @@ def test_without_faults_a_handover_commits_aborts_or_returns() -> None:
     assert ("commit", ("RUNNING",) * 5) in found.endings
 
 
+@pytest.mark.costly
 def test_lean_and_full_exploration_reach_the_same_endings() -> None:
     lean, full = explored(1, 1, 1), explored(1, 1, 1, lean=False)
     assert lean.endings.keys() == full.endings.keys()
@@ -177,6 +179,7 @@ BROKEN: list[tuple[type[Coordinator] | type[Member], str]] = [
 ]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("broken", "found"), BROKEN, ids=[broken.__name__ for broken, _ in BROKEN])
 def test_a_broken_machine_is_found(broken: type, found: str) -> None:
     coordinator = broken if issubclass(broken, Coordinator) else Coordinator

@@ -58,6 +58,7 @@ LOOPS = {
 }
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("name", LOOPS)
 def test_a_loop_moves_or_says_what_does_not(tmp_path, name):
     expected, loop = LOOPS[name]
@@ -68,6 +69,7 @@ def test_a_loop_moves_or_says_what_does_not(tmp_path, name):
         assert (found.doubts, found.after) == ("", found.undisturbed)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", [*range(20), *in_full(*range(20, 500))])
 def test_a_generated_script_moves_identically_unless_its_state_is_named(tmp_path, seed):
     script = generate(seed)
