@@ -12,6 +12,7 @@ def words(*pages):
 
 def test_the_written_pages_can_be_read_in_an_evening():
     assert words(*PAGES) <= 35_000
+    assert words(ROOT / "README.md") <= 900
 
 
 def test_the_reference_is_current_and_describes_every_key(tmp_path):

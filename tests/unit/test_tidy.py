@@ -28,6 +28,20 @@ def test_digits_of_patterns_are_ascii():
     assert [path for path in python_files(*SHIPPED) if rb"\d" in path.read_bytes()] == []
 
 
+def test_no_function_is_tangled():
+    from radon.visitors import ComplexityVisitor
+
+    found = {
+        f"{path.relative_to(ROOT)}:{function.name}": function.complexity
+        for path in python_files(*SHIPPED)
+        for block in ComplexityVisitor.from_code(path.read_text(encoding="utf-8")).blocks
+        for function in (block, *getattr(block, "closures", ()))
+        if function.letter != "C"
+    }
+    assert len(found) > 1000
+    assert {name: count for name, count in found.items() if count > 25} == {}
+
+
 def test_no_test_waits_blindly():
     """Training scripts may: they pace their steps."""
     paths = [path for path in python_files("tests") if "jobs" not in path.relative_to(ROOT).parts]
