@@ -4,6 +4,8 @@ import ast
 import re
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[2]
 SHIPPED = ("agent/gridagent", "gridctl")
 
@@ -28,6 +30,7 @@ def test_digits_of_patterns_are_ascii():
     assert [path for path in python_files(*SHIPPED) if rb"\d" in path.read_bytes()] == []
 
 
+@pytest.mark.costly
 def test_no_function_is_tangled():
     from radon.visitors import ComplexityVisitor
 

@@ -68,8 +68,9 @@ def become_subreaper() -> None:
 
 def kill_children() -> None:
     """Kill every child of this process and, after `become_subreaper`, all their descendants."""
-    end_s = time.monotonic() + KILL_WAIT_S
-    while (left := _children()) and time.monotonic() < end_s:
+    for _ in range(round(KILL_WAIT_S / POLL_S)):  # not by the clock: on a busy node one round may take longer
+        if not (left := _children()):
+            return
         for pid in left:
             with contextlib.suppress(OSError):
                 os.kill(pid, signal.SIGKILL)
