@@ -7,7 +7,6 @@ Categories: parameters, optimizer, buffers, rng, other (scheduler, scaler, loade
 A digest is SHA-256 over "name dtype shape sha256(bytes)" of a category's entries, in order of name.
 """
 
-import gc
 import hashlib
 import random
 import sys
@@ -29,6 +28,7 @@ from gridagent.train.state import earlier, registered
 from gridagent.train.state.engine import Engine
 from gridagent.train.state.gradients import GradientWatch
 from gridagent.train.state.hashes import hash_of
+from gridagent.train.state.instances import instances
 from gridagent.train.state.modules import unreduced_parameters, unwrap, with_extra_state
 from gridagent.train.state.optimizers import (
     extra_state,
@@ -192,11 +192,10 @@ class RankState:
         """
         parameters = (p for module in self.modules.values() for p in module.parameters())
         order = {id(parameter): index for index, parameter in enumerate(parameters)}
-        kind = nn.parallel.DistributedDataParallel
         found = {
             min(order[id(parameter)] for parameter in ddp.parameters()): ddp
-            for ddp in gc.get_objects()
-            if issubclass(type(ddp), kind) and all(id(parameter) in order for parameter in ddp.parameters())
+            for ddp in instances("torch.nn.parallel", "DistributedDataParallel")
+            if all(id(parameter) in order for parameter in ddp.parameters())
         }
         return [ddp for _, ddp in sorted(found.items())]
 
