@@ -119,14 +119,14 @@ class Handling:
     def _take_plan(self, record: PlanRecord) -> None:
         plan = record.plan
         runbook, lost = plan.get("runbook", ""), plan.get("cost", {}).get("steps_lost")
-        if runbook == RESTART or traits_of(runbook).cutover:
+        if (traits := traits_of(runbook)).restarts or traits.cutover:
             self._plans[plan["id"]] = _Plan(
                 runbook,
                 plan["job"],
                 plan["node"],
                 record.tenant or "",
                 plan.get("standing", False),
-                (lost or None) if runbook == RESTART else lost,  # a restart's plan has 0 for unknown
+                (lost or None) if traits.restarts else lost,  # a restart's plan has 0 for unknown
                 {move.get("origin", "") for move in plan.get("moves", ())},
                 plan.get("assume_dead", False),
             )

@@ -56,7 +56,7 @@ from gridctl.model.records import (
     given,
     parse,
 )
-from gridctl.model.recovery.protection import RUNBOOK_OF, SNAPSHOTS, Wanted
+from gridctl.model.recovery.protection import CHECKPOINTS, SNAPSHOTS, Wanted
 from gridctl.model.recovery.rehearsals import Rehearsal
 from gridctl.model.recovery.transfers import Outcome
 from gridctl.model.runs import ENDS, Incident, Run
@@ -67,7 +67,6 @@ from gridctl.runbook.engine.outcome import outcome_of
 from gridctl.runbook.engine.progress import Progress
 from gridctl.runbook.engine.proofs import PROVE_STEP
 
-_WHAT = {runbook: what for what, runbook in RUNBOOK_OF.items()}
 #: The `who` of actions that gridctl confirms and drives itself because the site has armed them.
 POLICY = "policy"
 PREVIEWS_MAX = 32
@@ -84,8 +83,9 @@ class ProtectionRecords:
 
     def take_done(self, plan: Plan, tenant: str, who: str) -> None:
         """Fold in a run that is done. `who` confirmed it."""
-        if (what := _WHAT.get(plan.runbook)) is None or plan.request is None:
+        if not plan.traits.protects or plan.request is None:
             return
+        what = SNAPSHOTS if plan.traits.sets_snapshots else CHECKPOINTS
         if who == POLICY:
             self._by_policy.add((tenant, plan.job, what))
         else:
@@ -405,7 +405,7 @@ class JournalState:
     def gives_way(self, run: str) -> bool:
         """Return whether the run only protects or proves a job. That can be done again later."""
         plan, state = self.plans[self.runs[run][0]], self.runs[run][1]
-        return plan.traits.borrows or (state.who == POLICY and plan.runbook in RUNBOOK_OF.values())
+        return plan.traits.borrows or (state.who == POLICY and plan.traits.protects)
 
     def unfinished_runs(self) -> Iterator[str]:
         """Return the ids of unfinished runs."""

@@ -40,6 +40,7 @@ class Runbook(msgspec.Struct, frozen=True):
     adds_standby: bool = False
     borrows: bool = False  #: its spares only compute, and are parked again; it gives way to any other run
     restarts: bool = False  #: all ranks are killed, and start again from a checkpoint
+    fences: bool = False  #: the job stops waiting for a node, and stalls until it is recovered
     resets: bool = False  #: it resets a GPU or reboots the node
     sets_snapshots: bool = False
     sets_checkpoints: bool = False
@@ -48,6 +49,11 @@ class Runbook(msgspec.Struct, frozen=True):
     moves_title: str = "Ranks that move"
     pause: str = ""  #: how it holds up training, if not by a cutover or a restart
     identity: str = ""  #: whether later losses stay bit-identical, if that is the same for all its plans
+
+    @property
+    def protects(self) -> bool:
+        """Whether it only sets how often a job takes snapshots or checkpoints."""
+        return self.sets_snapshots or self.sets_checkpoints
 
 
 _UNTOUCHED = "not affected"
@@ -113,6 +119,7 @@ RUNBOOKS = {
         "recover fence {node}",
         "{job} stops waiting for {node}",
         "the job stalls until it is recovered",
+        fences=True,
         identity="depends on the recovery",
     ),
     "standby-add": Runbook(

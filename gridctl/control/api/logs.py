@@ -18,7 +18,6 @@ from gridctl.errors import Refused
 from gridctl.model.display.logs import LogLine, LogQuery, Logs
 from gridctl.model.fleet import JobIndex, join_names
 from gridctl.model.records import FactsRecord
-from gridctl.model.runbooks import RESTART
 from gridctl.model.security.tenants import UNKNOWN
 from gridctl.ports.agents import AgentError, AgentRefused
 
@@ -238,7 +237,7 @@ class _Stream:
                 continue
             plan = state.plans.get(run.plan)
             is_then = run.started_unix_s - 1 <= t_unix_s <= (run.ended_unix_s or inf) + _LATE_S
-            if plan and is_then and (plan.moves or plan.runbook == RESTART):
+            if plan and is_then and (plan.moves or plan.traits.restarts):
                 origins = [
                     m.origin for m in plan.moves if (m.rank, m.target.node) == (self._query.rank, node)
                 ]

@@ -347,7 +347,7 @@ class Climb:
         run = await self._runs.apply(plan.id, gate, just_made=True)
         text = f"run {run.id} tries the rung {rung_of(plan)}: {plan.purpose}"
         records.note(self._state, self._job, "tried", text, rung=rung_of(plan), run=run.id)
-        if plan.runbook == FENCE:  # until its effect shows, the job would look as before
+        if plan.traits.fences:  # until its effect shows, the job would look as before
             await self._runs.wait(run.id, _PASSING_S)
             await asyncio.sleep(_PAUSE_S)
 

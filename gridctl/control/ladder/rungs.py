@@ -205,7 +205,7 @@ def _parked_for(job: str, observed: JobObservation, names: set[str]) -> list[str
 
 def rung_of(plan: Plan) -> str:
     """Return which of `RUNGS` a plan is, or "fence"."""
-    if plan.runbook in (FENCE, RESTART):
+    if plan.traits.fences or plan.traits.restarts:
         return plan.runbook
     if plan.request and plan.request.shrink:
         return "shrink"

@@ -464,9 +464,7 @@ class NodeMaintenance:
         state, ours = self._fleet.state, (self._gate.who, self._name, reset)
         plans = {run: state.plans[plan] for run, (plan, _) in state.runs.items()}
         return [
-            state.run(run)
-            for run, plan in plans.items()
-            if (plan.who, plan.node, plan.runbook == "reset") == ours
+            state.run(run) for run, plan in plans.items() if (plan.who, plan.node, plan.traits.resets) == ours
         ]
 
     @property

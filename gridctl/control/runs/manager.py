@@ -26,9 +26,7 @@ from gridctl.model.cluster.drains import NODE_DRAINED
 from gridctl.model.fleet import Node, join_names
 from gridctl.model.plans import DryCall, Gate, Plan, Request
 from gridctl.model.records import NEXT_SPARE, Audit, GateRecord, LeaseRecord, Note
-from gridctl.model.recovery.protection import RUNBOOK_OF
 from gridctl.model.recovery.quorum import QUORUM_LOST
-from gridctl.model.runbooks import FENCE
 from gridctl.model.runs import ENDS, Run
 from gridctl.model.security.attestation import REFUSAL
 from gridctl.runbook import attestation
@@ -212,7 +210,7 @@ class RunManager:
     async def _make_way(self, plan: Plan, who: str) -> None:
         """End the runs on the plan's nodes that only protect a job. Raises `Refused` if the plan can wait."""
         state = self._journal_state
-        can_wait = who == POLICY and (plan.traits.borrows or plan.runbook in RUNBOOK_OF.values())
+        can_wait = who == POLICY and (plan.traits.borrows or plan.traits.protects)
         for run in list(filter(state.gives_way, state.unfinished_runs())):
             other = state.run(run)
             if other.state not in ENDS and state.plan(other.plan).nodes & {plan.node, *plan.nodes}:
@@ -338,7 +336,7 @@ class RunManager:
         if found.kind == "manual":
             return run_state in ENDS
         # After a fence the job is still stalled, and a proof repairs nothing.
-        return run_state == "done" and plan.runbook != FENCE and not plan.traits.borrows
+        return run_state == "done" and not (plan.traits.fences or plan.traits.borrows)
 
     def _confirmed_plan(self, run: str, gate: Gate, verb: str) -> Plan:
         """Check the confirmation for changing a run and return the run's plan. Raises `Refused`."""

@@ -45,6 +45,7 @@ class _Work(NamedTuple):
     reason: str
     tests_node: bool = False
     control_of: str = ""  #: the run whose suspicion it decides
+    is_routine: bool = False
 
 
 @dataclass
@@ -69,6 +70,8 @@ class Prover:
         self._fleet, self._monitor, self._planner, self._runs = fleet, monitor, planner, runs
         self._watches: dict[str, _Watch] = {}
         self._task: asyncio.Task[None] | None = None
+        self._starting = asyncio.Lock()  #: held from a proof's plan, which may borrow spares, until its run
+        self._waiting = 0  #: how many plans wait for that
         self._returning = asyncio.Lock()
         self._returned: set[str] = set()  #: sessions that have ended, and that their agents still list
         runs.free_spares = self.free_spares
@@ -94,7 +97,8 @@ class Prover:
         busy = {node for run in state.unfinished_runs() for node in state.plan(state.runs[run][0]).nodes}
         for job in jobs.values():
             is_free = job.state == "training" and busy.isdisjoint(rank.node for rank in job.ranks)
-            if is_free and now_s >= self._watches[job.name].next_s and (work := self._due(job, now_s)):
+            is_due = is_free and now_s >= self._watches[job.name].next_s
+            if is_due and (work := self._due(job, now_s)) and not (work.is_routine and self._is_planned(job)):
                 self._task = asyncio.create_task(self._prove(job, self._watches[job.name], work))
                 return
 
@@ -121,15 +125,20 @@ class Prover:
         if now_s - watch.seen_s < policy.proofs.after_s:
             return None
         if policy.unattended and not records.is_tried(job):
-            return _Work(ranks[0], "the job is not proved yet")
+            return _Work(ranks[0], "the job is not proved yet", is_routine=True)
         if policy.auto and policy.proofs.patrol_share and now_s >= watch.patrol_s:
             tested = records.tested_unix_s
             oldest = min(ranks, key=lambda rank: tested.get((job.name, rank.rank, rank.node), 0.0))
-            return _Work(oldest, "patrol", tests_node=True)
+            return _Work(oldest, "patrol", tests_node=True, is_routine=True)
         return None
 
+    def _is_planned(self, job: Job) -> bool:
+        """Return whether a person may yet apply a plan of the job, whose spare a proof could take."""
+        plans = self._fleet.state.claims(time.time()).plans
+        return any(plan.job == job.name and plan.moves and plan.who != PROPOSER for plan in plans)
+
     async def _prove(self, job: Job, watch: _Watch, work: _Work) -> None:
-        rank, reason, tests_node, control_of = work
+        rank, reason, tests_node, control_of, _ = work
         began_s, spike = time.monotonic(), watch.spike
         request = Request(runbook=PROVE, job=job.name, rank=rank.rank, who=PROPOSER, tests_node=tests_node)
         try:
@@ -149,9 +158,12 @@ class Prover:
     async def _run(self, request: Request, reason: str) -> RankProof:
         """Raises `GridctlError` or `AgentError` unless there is a verdict."""
         self._fleet.check_may_start(request.job)
-        plan = await self._planner.plan_without_incident(request)
-        gate = Gate(digest=plan.digest, who=POLICY, reason=reason, yes=True)
-        name = (await self._runs.apply(plan.id, gate, just_made=True, next_spare=False)).id
+        async with self._starting:
+            plan = await self._planner.plan_without_incident(request)
+            if self._waiting:
+                raise Refused("busy", "its spares are needed")
+            gate = Gate(digest=plan.digest, who=POLICY, reason=reason, yes=True)
+            name = (await self._runs.apply(plan.id, gate, just_made=True, next_spare=False)).id
         await self._runs.wait(name, _RUN_S_MAX)
         if (run := self._fleet.state.run(name)).state != "done":
             raise Refused("step-failed", f"run {name} is {run.state}: {run.text}")
@@ -228,7 +240,13 @@ class Prover:
 
     async def free_spares(self) -> bool:
         """End all proofs, and wait until their spares are parked again. Return whether there were any."""
-        state = self._fleet.state
+        state, was_starting = self._fleet.state, self._starting.locked()
+        self._waiting += 1
+        try:
+            async with self._starting:  # a spare that the pool is starting is of use only once it is parked
+                pass
+        finally:
+            self._waiting -= 1
         running = [run for run in state.unfinished_runs() if self._plan_of(run).traits.borrows]
         for run in running:
             if "retire" in state.runs[run][1].started:  # it is about to park them itself
@@ -236,7 +254,7 @@ class Prover:
             else:
                 await self._runs.discard(run, "its spares are needed")
             await self._fleet.poll_now({move.target.node for move in self._plan_of(run).moves})
-        is_lent = bool(running or self._returning.locked() or self._borrowed())
+        is_lent = bool(was_starting or running or self._returning.locked() or self._borrowed())
         await self._return_spares()
         return is_lent
 
