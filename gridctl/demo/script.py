@@ -80,7 +80,8 @@ def answer(rehearsal: Rehearsal) -> tuple[bool | None, list[tuple[str, str]]]:
     failed = next((trial for trial in rehearsal.trials if trial.state == "failed"), None)
     details = failed.text if failed else rehearsal.text
     different = next((t for t in rehearsal.trials if t.identity == "no" and t.name != "repeat"), None)
-    output, advice = details.splitlines()[1:], [text for key, text in _ADVICE.items() if key in details]
+    output, reasons = details.splitlines()[1:], " ".join([details, *(t.text for t in rehearsal.trials)])
+    advice = [*rehearsal.settings, *(text for key, text in _ADVICE.items() if key in reasons)]
     if rehearsal.state == "passed":
         identical, text = True, "bit-identical: a swap and a kill changed no loss and no final state"
         advice = ["launch each rank with `gridagent exec --auto` (docs/train/launchers.md)"]
@@ -92,7 +93,6 @@ def answer(rehearsal: Rehearsal) -> tuple[bool | None, list[tuple[str, str]]]:
         advice = list(_WITHOUT_SESSION)
     else:
         identical, text = None, f"unknown: {rehearsal.text}"
-    advice += rehearsal.settings if identical is None else []
     lines = [("result", text), *(("output", line) for line in output), *(("next", line) for line in advice)]
     if rehearsal.combinations:  # else it has not trained
         lines += [fact for fact in rehearsal.summary() if fact[0] in ("job", "ran on")]
