@@ -298,8 +298,7 @@ class Controller:
 
     async def _maintain_trust(self) -> None:
         for action in self.fleet.tls_identity.audit_records():
-            if tuple(action["key"]) not in self.fleet.state.journaled_keys:
-                self.fleet.state.append("audit", action)
+            self.fleet.state.write_once(action)
         # Reaching every node of a large fleet takes longer than the other services may wait.
         fleet = self.fleet
         task = self._trust_task = self._trust_task or asyncio.create_task(

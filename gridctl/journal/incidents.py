@@ -111,11 +111,11 @@ class Incidents:
             if incident.state == "open" and incident.kind not in TICKETS
         )
 
-    def take(self, record: Record) -> None:
-        """Fold in one record. Records without an incident are ignored."""
+    def take(self, record: Record, parsed: RecordData | None = None) -> None:
+        """Fold in one record, which the caller may have `parsed`. Records without an incident are ignored."""
         if not (name := record.data.get("incident")):
             return
-        data = parse(record.kind, record.data)
+        data = parsed or parse(record.kind, record.data)
         if (incident := self.get(name)) is None:
             if not isinstance(data, IncidentRecord):
                 return

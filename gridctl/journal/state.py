@@ -208,17 +208,13 @@ class JournalState:
 
     def write(self, record: RecordData) -> Record:
         """Write one record to disk. Raises `Refused` (`disk-full` or `journal`); the caller must stop."""
-        return self.append(record.KIND, record.stored())
+        self.flush_unwritten()
+        return self._write(record.KIND, self.tenants.labelled(record.KIND, record.stored()))
 
     def write_once(self, record: RecordData) -> None:
         """Like `write`, unless a record with the same `key` is in the journal."""
         if tuple(record.key or ()) not in self.journaled_keys:
             self.write(record)
-
-    def append(self, kind: str, data: dict[str, Any]) -> Record:
-        """Like `write`, for data that is already as it will be stored."""
-        self.flush_unwritten()
-        return self._write(kind, self.tenants.labelled(kind, data))
 
     def write_or_defer(self, audit: FreezeAudit | RelayAudit) -> None:
         """Journal a freeze or its relay. If the write fails, apply it anyway and add it to `unwritten`."""
@@ -336,7 +332,7 @@ class JournalState:
             self.proofs.take_note(data)
             self.recoveries.take(data, t_unix_s)
         self.job_ends.take(data, t_unix_s)
-        self.incidents.take(record)
+        self.incidents.take(record, data)
         if data.rehearsal:
             self.rehearsals[data.rehearsal["id"]] = msgspec.convert(data.rehearsal, Rehearsal)
         elif not is_rehearsal(data.job):  # its records stay out of the nodes' fault history

@@ -58,6 +58,8 @@ class RecordData(msgspec.Struct, kw_only=True):
         A required field that is missing raises `AttributeError` only when it is used.
         """
         defaults, required = _declared(cls)
+        if required <= data.keys() <= defaults.keys() and None not in data.values():
+            return cls(**data)  # most records; a controller reads a year of them when it starts
         known: _Object = {}
         rest: _Object = {}
         for name, value in data.items():

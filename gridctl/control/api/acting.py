@@ -21,6 +21,7 @@ from gridctl.model.fleet import Node
 from gridctl.model.health.evidence import CollectedEvidence, EvidenceRequest
 from gridctl.model.maintenance import MaintenanceRequest
 from gridctl.model.plans import Gate, Plan, Request
+from gridctl.model.records import given
 from gridctl.model.recovery.checkpoints import CheckpointRequest
 from gridctl.model.recovery.rehearsals import Preview, Rehearsal, RehearsalRequest
 from gridctl.model.recovery.rollout import RolloutStatus
@@ -172,12 +173,11 @@ async def _change_trust(call: Call[TrustRequest]) -> TrustChange:
     except UsageError as error:
         raise Refused("bad-request", str(error)) from None
     for action in fleet.tls_identity.audit_records():  # now: standbys get the files with the record
-        if tuple(action["key"]) not in fleet.state.journaled_keys:
-            before = ACTOR.set(action["who"])
-            try:
-                fleet.state.append("audit", action)
-            finally:
-                ACTOR.reset(before)
+        before = ACTOR.set(given(action.who))
+        try:
+            fleet.state.write_once(action)
+        finally:
+            ACTOR.reset(before)
     return changed
 
 

@@ -14,6 +14,7 @@ from gridctl.control.api.call import ADMISSION, Call, Handlers, read_body
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import Refused
 from gridctl.model.plans import Gate
+from gridctl.model.records import Audit
 from gridctl.model.security.team import (
     APPROVAL_HEADER,
     OPERATOR,
@@ -141,10 +142,7 @@ async def _answer(call: Call[Gate]) -> Approval:
 def _record(fleet: FleetState, what: str, person: Caller, approval: Approval, reason: str) -> Approval:
     fleet.check_may_act()
     text = f"{approval.id} for {approval.who} to {approval.request.text}: {reason}"
-    fleet.state.append(
-        "audit",
-        {"what": what, "who": person.name, "text": text, "approval": msgspec.to_builtins(approval)},
-    )
+    fleet.state.write(Audit(what=what, who=person.name, text=text, approval=msgspec.to_builtins(approval)))
     return approval
 
 

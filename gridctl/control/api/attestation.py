@@ -10,7 +10,7 @@ from gridctl.control.fleet.state import FleetState
 from gridctl.errors import ConfigError, Refused
 from gridctl.model.cluster.name_patterns import split
 from gridctl.model.plans import Gate
-from gridctl.model.records import FORGOTTEN
+from gridctl.model.records import FORGOTTEN, Audit
 from gridctl.model.security.attestation import (
     BASELINE,
     Attestation,
@@ -90,9 +90,7 @@ def _check_may_change(fleet: FleetState, name: str, gate: Gate) -> None:
 
 
 def _audit(fleet: FleetState, what: str, gate: Gate, value: str, **more: object) -> None:
-    fleet.state.append(
-        "audit", {"what": what, "who": gate.who, "reason": gate.reason, "value": value, **more}
-    )
+    fleet.state.write(Audit(what=what, who=gate.who, reason=gate.reason, value=value, rest=more))
 
 
 async def _quote(fleet: FleetState, selection: Selection) -> list[Attestation]:

@@ -16,6 +16,7 @@ from gridctl.errors import Refused
 from gridctl.model.cluster.fabric import LOAD, Fabric, FabricQuery, SetupOrder
 from gridctl.model.fleet import Node, jobs_on
 from gridctl.model.plans import Gate
+from gridctl.model.records import Audit
 from gridctl.ports.agents import AgentError
 from gridctl.runbook.engine import gates
 from gridctl.runbook.engine.calls import to_node
@@ -77,7 +78,7 @@ async def _change(call: Call[SetupOrder]) -> Any:
 
 
 def _audit(fleet: FleetState, what: str, gate: Gate, **more: object) -> None:
-    fleet.state.append("audit", {"what": what, "who": gate.who, "reason": gate.reason, **more})
+    fleet.state.write(Audit(what=what, who=gate.who, reason=gate.reason, rest=more))
 
 
 def _select(fleet: FleetState, query: FabricQuery) -> list[str]:

@@ -19,6 +19,7 @@ from gridctl.control.api.server import Service
 from gridctl.control.controller import Controller
 from gridctl.control.fleet.trust import joins
 from gridctl.errors import ConfigError, GridctlError, Refused
+from gridctl.model.records import Audit
 from gridctl.trust import Authority, serve_join
 
 log = logging.getLogger("gridctl.control")
@@ -102,4 +103,4 @@ class _Port:
         return self._service.url
 
     def _audit(self, data: dict[str, Any]) -> None:
-        self._controller.fleet.state.append("audit", {"what": "join", **data})
+        self._controller.fleet.state.write(Audit(what="join", rest=data))

@@ -38,6 +38,7 @@ from gridctl.control.fleet.role import NotLeader
 from gridctl.control.hosted.workers import Workers
 from gridctl.errors import ConfigError, GridctlError, Refused
 from gridctl.model.display.live import update_between
+from gridctl.model.records import Audit
 from gridctl.model.security.team import VIEWER, StopRequest
 
 BODY_BYTES_MAX = 1 << 20
@@ -147,9 +148,7 @@ class Service:
                 runs = ", ".join(sorted(fleet.state.driven))
                 raise Refused("busy", f"{runs} is in progress: wait, or `gridctl controller stop --force`")
             with suppress(Refused):  # a standby, or a full disk
-                fleet.state.append(
-                    "audit", {"what": "stop-controller", "who": body.who, "reason": body.reason}
-                )
+                fleet.state.write(Audit(what="stop-controller", who=body.who, reason=body.reason))
             mark_stopped(fleet.home, body)
         self._stop.set()
         return {"pid": os.getpid()}

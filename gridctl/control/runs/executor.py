@@ -18,6 +18,7 @@ from gridctl.detect.job.troubles import SILENT_S
 from gridctl.errors import Refused
 from gridctl.model.health.evidence import EvidenceRequest
 from gridctl.model.plans import Call, Plan
+from gridctl.model.records import StepRecord
 from gridctl.model.security.attestation import ATTEST
 from gridctl.model.security.exposure import of_step, opening
 from gridctl.ports.agents import AgentError, AgentRefused, AgentUnreachable
@@ -106,11 +107,11 @@ class Driver:
 
     def _start(self, effect: Effect) -> None:
         match effect:
-            case Record("step", {"state": "started", "step": step} as data):
+            case Record(StepRecord(state="started", step=step) as data):
                 exposed = of_step(self.state.run, self.state.plan, step, self._fleet.nodes)
-                self._fleet.state.append("step", data | opening(exposed))
-            case Record(kind, data):
-                self._fleet.state.append(kind, data)
+                self._fleet.state.write(msgspec.structs.replace(data, **opening(exposed)))
+            case Record(data):
+                self._fleet.state.write(data)
             case Arm(token, after_s):
                 self._arm(Deadline(token), after_s)
             case Postpone(token, after_s):

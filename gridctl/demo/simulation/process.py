@@ -21,6 +21,7 @@ from gridctl.errors import Refused
 from gridctl.home import Home
 from gridctl.model.maintenance import MaintenanceRequest, Terms
 from gridctl.model.plans import Gate
+from gridctl.model.records import CheckpointRecord
 from gridctl.trust.authority import Authority
 
 _HOST = "127.0.0.1"
@@ -53,8 +54,10 @@ class _SimulationController(Controller):
             if job.protected and (last is None or time.time() - last.t_unix_s > _CHECKPOINT_S):
                 t_unix_s = time.time() - 40 * job.step_s
                 step = job.step(t_unix_s - self._start_unix_s)
-                saved = {"job": job.name, "step": step, "path": f"/simulated/{step}", "t_unix_s": t_unix_s}
-                self.fleet.state.append("checkpoint", saved)
+                saved = CheckpointRecord(
+                    job=job.name, step=step, path=f"/simulated/{step}", t_unix_s=t_unix_s
+                )
+                self.fleet.state.write(saved)
 
 
 async def _start_nodes(home: Home, start_unix_s: float) -> list[SimulatedNode]:

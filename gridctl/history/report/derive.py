@@ -89,8 +89,13 @@ class _IncidentState:
         incidents, found = Incidents(), dict[str, tuple[str, Progress]]()
         for record in source.records:
             try:
-                incidents.take(record)
-                self._apply_record(record, found)
+                data = parse(record.kind, record.data)
+                incidents.take(record, data)
+                if isinstance(data, PlanRecord):
+                    plan = msgspec.convert(data.plan, Plan)
+                    self.plans[plan.id] = (record, plan)
+                elif isinstance(data, RunRecord | StepRecord):
+                    progress.fold_into(found, data, record.t_unix_s)
             except _MALFORMED:
                 self.unread += 1
         known = incidents.get(source.incident)
@@ -100,14 +105,6 @@ class _IncidentState:
             for run, (plan, state) in found.items()
             if plan in self.plans
         ]
-
-    def _apply_record(self, record: Record, runs: dict[str, tuple[str, Progress]]) -> None:
-        match data := parse(record.kind, record.data):
-            case PlanRecord():
-                plan = msgspec.convert(data.plan, Plan)
-                self.plans[plan.id] = (record, plan)
-            case RunRecord() | StepRecord():
-                progress.fold_into(runs, data, record.t_unix_s)
 
     def convert_all(self, kind: str, make: Callable[[Record], T], of_type: str = "") -> list[T]:
         """Return `make(record)` for each well-formed record of a kind."""

@@ -6,6 +6,7 @@ from typing import Any
 
 from gridctl.model.fleet import Node, Sample
 from gridctl.model.plans import Call
+from gridctl.model.records import RecordData
 from gridctl.model.runs import Incident
 from gridctl.runbook.engine.watch import Entries
 
@@ -99,8 +100,7 @@ Event = (
 class Record:
     """A journal record. It must be on disk before any later effect of the same list starts."""
 
-    kind: str
-    data: dict[str, Any]
+    data: RecordData
 
 
 @dataclass(frozen=True)

@@ -481,7 +481,7 @@ def _record_step(state: RunState, what: str, **more: Any) -> tuple[RunState, lis
 def _record(state: RunState, record: RecordData) -> tuple[RunState, list[Effect]]:
     # No clock here: a run's times are those of its journal records (`progress.view`).
     progress = fold(state.progress, record, 0.0)
-    return _replace(state, progress=progress), [Record(record.KIND, record.stored())]
+    return _replace(state, progress=progress), [Record(record)]
 
 
 def _fresh(state: RunState, step: str) -> RunState:

@@ -36,6 +36,7 @@ from gridctl.home import Home
 from gridctl.journal.state import close_incident
 from gridctl.model.health.actions import strength
 from gridctl.model.health.findings import Finding
+from gridctl.model.records import parse
 from gridctl.model.runs import Incident
 from gridctl.runbook import advice
 from gridctl.trust.authority import Authority
@@ -183,9 +184,9 @@ class Site:
         )
 
         def append():
-            self.state.append("incident", opening)
+            self.state.write(parse("incident", opening))
             if action:
-                self.state.append("finding", {**msgspec.to_builtins(found), "incident": name})
+                self.state.write(parse("finding", {**msgspec.to_builtins(found), "incident": name}))
 
         self.call(append)
         return name

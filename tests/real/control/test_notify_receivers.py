@@ -23,6 +23,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from gridagent import journal
+from gridctl.model.records import parse
 from gridctl.notify import send
 from support.fleets.agents import free_port, wait_for
 from support.fleets.command_line import data, gridctl
@@ -72,8 +73,10 @@ def test_each_receiver_is_notified_once_and_gets_the_acknowledgement(tmp_path: P
             assert "gridctl incident ack i-1" in by_path["/chat"][0]["text"]
             event = by_path["/v2/enqueue"][0]
             assert (event["routing_key"], event["event_action"]) == ("ROUTING", "trigger")
-            harness.state.append(
-                "audit", {"what": "ack", "incident": "i-1", "who": "ann", "value": "", "reason": "mine"}
+            harness.state.write(
+                parse(
+                    "audit", {"what": "ack", "incident": "i-1", "who": "ann", "value": "", "reason": "mine"}
+                )
             )
             await harness.until(lambda: len(harness.deliveries()) == 6)
             acked = [body for path, body, *_ in server.received if path == "/v2/enqueue"][1]
@@ -236,8 +239,8 @@ def test_alertmanager_has_the_alert_until_it_is_over_and_is_silent_once_it_is_ac
         (alert,) = alerts()
         assert alert["status"]["state"] in ("active", "unprocessed")
         assert alert["labels"]["incident"] == "i-1"
-        harness.state.append(
-            "audit", {"what": "ack", "incident": "i-1", "who": "ann", "value": "", "reason": "mine"}
+        harness.state.write(
+            parse("audit", {"what": "ack", "incident": "i-1", "who": "ann", "value": "", "reason": "mine"})
         )
         await harness.until(lambda: [a["status"]["state"] for a in alerts()] == ["suppressed"])
         (silence,) = httpx.get(f"{alertmanager}/api/v2/silences").json()

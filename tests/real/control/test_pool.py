@@ -14,6 +14,7 @@ from gridagent.journal import read
 from gridctl.detect.liveness.heartbeat import unreachable_finding
 from gridctl.journal.state import JournalState
 from gridctl.model.plans import Request
+from gridctl.model.records import parse
 from gridctl.model.recovery.ladder import LadderEvent, Trouble
 from gridctl.model.recovery.pool import SlotRow
 from gridctl.model.runs import Run
@@ -70,7 +71,7 @@ def restart_with(site: Site, *records: tuple[str, dict[str, Any]]) -> None:
     kill_controller(site.home)
     state = JournalState(site.home, "test")
     for kind, fields in records:
-        state.append(kind, fields)
+        state.write(parse(kind, fields))
     state.close()
     site.client = controller_of(site.home)
 
@@ -153,7 +154,7 @@ def test_what_a_run_has_left_on_a_node_is_ended_and_replaced() -> None:
         state = JournalState(fleet.home, "test")
         about = {"incident": plan.incident, "run": "r-1", "plan": plan.id, "node": "n2", "job": plan.job}
         for end in ("running", "rolled-back"):
-            state.append("run", {**about, "state": end, "who": "ann"})
+            state.write(parse("run", {**about, "state": end, "who": "ann"}))
         state.close()
         (call,) = next(step.calls for step in plan.steps if step.name == "specialise")
         launch = fleet.agents["n2"].client().get(f"/v1/launch?job={plan.job}&rank=1")

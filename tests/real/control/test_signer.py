@@ -22,6 +22,7 @@ import asyncio, os, sys, time
 from gridctl.journal.state import JournalState
 from gridctl.control.archive.signer import EVERY_S, FIRST_S, KEYRING_WARN_S, JournalSigner
 from gridctl.home import Home
+from gridctl.model.records import Note
 from gridctl.trust.checkpoints import AuditKey, account
 
 home = Home.at(sys.argv[1])
@@ -34,7 +35,7 @@ def later(seconds):
     passed_s += seconds
 
 def write():
-    ledger.append("note", {"text": "a test"})
+    ledger.write(Note(text="a test"))
 
 async def until(true):
     end_s = time.monotonic() + 60

@@ -258,7 +258,7 @@ class FakeFleet:
                 elif isinstance(effect, Record):
                     if len(self.journal) >= self.crash_after:
                         return None
-                    self.journal.append((effect.kind, effect.data))
+                    self.journal.append((effect.data.KIND, effect.data.stored()))
                 else:
                     events.extend(self._answer(effect, late=turn > 100))
         raise AssertionError("the run does not end")

@@ -7,6 +7,7 @@ import msgspec
 
 from gridctl.journal.state import POLICY, JournalState, close_incident
 from gridctl.model.plans import Cost, Plan
+from gridctl.model.records import parse
 from gridctl.model.recovery.ladder import LadderEvent, Trouble
 
 FIRST_FAILURE = "rank 3 on n2: killed by SIGKILL"
@@ -20,19 +21,19 @@ class Night:
 
     def open(self, name: str, kind: str, node: str = "n2", **more: Any) -> None:
         about = {"incident": name, "state": "open", "kind": kind, "node": node, "job": self.job}
-        self.state.append("incident", {**about, "title": f"{kind} on {node}", **more})
+        self.state.write(parse("incident", {**about, "title": f"{kind} on {node}", **more}))
         self.finding(name, kind, "a symptom")
 
     def finding(self, name: str, kind: str, why: str, record: str = "finding", **more: Any) -> None:
         about = {"incident": name, "type": record, "kind": kind, "node": "n2", "device": "node", "why": [why]}
-        self.state.append(record, {**about, "severity": "critical", "t_unix_s": time.time(), **more})
+        self.state.write(parse(record, {**about, "severity": "critical", "t_unix_s": time.time(), **more}))
 
     def hardware(self, name: str) -> None:
         self.open(name, "ecc", job="")
         self.finding(name, "ecc", "Xid 48", "decision", decision="swap_now")
 
     def note(self, name: str, text: str, **more: Any) -> None:
-        self.state.append("note", {"incident": name, "text": text, **more})
+        self.state.write(parse("note", {"incident": name, "text": text, **more}))
 
     def ladder(self, name: str, event: str, **fields: Any) -> None:
         found = msgspec.to_builtins(LadderEvent(event=event, **fields))
@@ -62,14 +63,16 @@ class Night:
             standing=runbook.startswith("recover"),
             cost=Cost(steps_lost=steps_lost, pause_s=0, preparation_s=0, state_bytes=0),
         )
-        self.state.append("plan", {"incident": name, "plan": msgspec.to_builtins(plan)})
-        self.state.append("gate", {"incident": name, "plan": plan.id, "run": run, "who": who, "reason": "x"})
+        self.state.write(parse("plan", {"incident": name, "plan": msgspec.to_builtins(plan)}))
+        self.state.write(
+            parse("gate", {"incident": name, "plan": plan.id, "run": run, "who": who, "reason": "x"})
+        )
         self.end(name, run, "running")
         return run
 
     def end(self, name: str, run: str, state: str = "done") -> None:
         about = {"incident": name, "run": run, "plan": f"p{run}", "node": "n2", "job": self.job}
-        self.state.append("run", {**about, "state": state, "who": POLICY, "code": "", "text": ""})
+        self.state.write(parse("run", {**about, "state": state, "who": POLICY, "code": "", "text": ""}))
         if state == "done":
             close_incident(self.state, name, f"run {run} is done")
 

@@ -17,6 +17,7 @@ from gridctl.home import Home
 from gridctl.journal.state import JournalState
 from gridctl.model.fleet import Node
 from gridctl.model.policy import Policy
+from gridctl.model.records import parse
 from support.fleets.agents import free_port
 
 PATIENCE_S = 60.0
@@ -36,7 +37,7 @@ class NotifierHarness:
 
     def incident(self, state: str = "open", title: str = "ecc on n1", **more: Any) -> None:
         about = {"incident": "i-1", "kind": "ecc", "node": "n1", "job": "llm"}
-        self.state.append("incident", {**about, "state": state, "title": title, **more})
+        self.state.write(parse("incident", {**about, "state": state, "title": title, **more}))
 
     def finding(self, severity: str) -> None:
         details = {
@@ -46,7 +47,7 @@ class NotifierHarness:
             "severity": severity,
             "why": ["Xid 48"],
         }
-        self.state.append("finding", {"incident": "i-1", "node": "n1", **details})
+        self.state.write(parse("finding", {"incident": "i-1", "node": "n1", **details}))
 
     async def until(self, done: Callable[[], bool]) -> None:
         """Tick the notifier until `done` returns true."""

@@ -19,6 +19,7 @@ from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.errors import Refused
 from gridctl.home import Home
 from gridctl.journal.state import JournalState, close_incident
+from gridctl.model.records import parse
 from gridctl.model.runs import Incident, IncidentAction
 from gridctl.runbook.engine.events import Started
 from support.samples.runbook_world import FakeFleet, fleet, plan_for
@@ -44,7 +45,7 @@ def opened(ledger: JournalState, name: str, node: str = "n1") -> None:
         "job": "",
         "title": f"ecc on {node}",
     }
-    ledger.append("incident", about)
+    ledger.write(parse("incident", about))
 
 
 def do(
@@ -215,7 +216,7 @@ def test_any_actions_replay_from_the_journal_and_merges_form_no_cycle(
 def test_a_reopened_incident_is_not_closed_as_abandoned(tmp_path: Path) -> None:
     ledger = JournalState(Home.at(tmp_path), "ctl")
     about = {"incident": "i1", "kind": "manual", "node": "n1", "job": "lm", "title": "t"}
-    ledger.append("incident", {**about, "state": "open"})
+    ledger.write(parse("incident", {**about, "state": "open"}))
     assert [i.id for i in ledger.incidents.abandoned(2e9, {})] == ["i1"]
     close_incident(ledger, "i1", "no plan of it was applied")
     assert do(ledger, "i1", "reopen").reopened_by == "ann"
@@ -236,15 +237,15 @@ def test_an_incident_whose_run_has_not_ended_is_neither_closed_nor_merged(tmp_pa
     ledger = JournalState(Home.at(tmp_path), "ctl")
     opened(ledger, plan.incident, plan.node)
     opened(ledger, "i2")
-    ledger.append("plan", {"incident": plan.incident, "plan": msgspec.to_builtins(plan)})
+    ledger.write(parse("plan", {"incident": plan.incident, "plan": msgspec.to_builtins(plan)}))
     world = FakeFleet(plan)
     world.drive(Started("ann"))
     for kind, data in world.journal[:4]:
-        ledger.append(kind, data)
+        ledger.write(parse(kind, data))
     assert refused(ledger, plan.incident, "close", "unknown").code == "not-now"
     assert refused(ledger, plan.incident, "merge", "i2").code == "not-now"
     for kind, data in world.journal[4:]:
-        ledger.append(kind, data)
+        ledger.write(parse(kind, data))
     assert do(ledger, plan.incident, "close", "unknown").state == "closed"
     ledger.close()
 

@@ -14,6 +14,7 @@ from gridctl.control.runs.executor import Driver
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Plan
 from gridctl.model.policy import Policy
+from gridctl.model.records import RecordData
 from gridctl.runbook.engine.events import Started
 from support.samples.runbook_world import JOB, NOW, FakeFleet, fleet, plan_for, rank
 
@@ -65,12 +66,12 @@ def driven(plan: Plan, log: StepLog, poll: Callable[[], Mapping[str, Node]]) -> 
     async def drive() -> None:
         stopped = asyncio.Event()
 
-        def append(kind: str, data: dict[str, Any]) -> None:
-            records.append(data)
-            if data.get("state") in ("done", "held"):
+        def write(record: RecordData) -> None:
+            records.append(record.stored())
+            if record.state in ("done", "held"):
                 stopped.set()
 
-        ledger = SimpleNamespace(runs={"r1": ("p1", before.progress())}, append=append, advancing={})
+        ledger = SimpleNamespace(runs={"r1": ("p1", before.progress())}, write=write, advancing={})
         lease = SimpleNamespace(fence_on=lambda _: 1, holder="h")
         world: Any = SimpleNamespace(
             state=ledger,

@@ -27,6 +27,7 @@ from gridctl.model.display.live import Saved
 from gridctl.model.display.rows import job_row
 from gridctl.model.fleet import Node, jobs
 from gridctl.model.health.findings import Finding
+from gridctl.model.records import parse
 from gridctl.model.recovery.checkpoints import Catalog, Checkpoint
 from gridctl.model.runs import Incident
 from support.samples.runbook_world import node, rank, status
@@ -283,14 +284,14 @@ def test_it_stays_open_until_the_job_makes_a_step(site: Site) -> None:
 def test_one_that_a_person_closed_stays_closed(site: Site) -> None:
     site.see(*DEAD)
     about = {"incident": site.death.id, "kind": "job_died", "node": "", "title": "seen"}
-    site.state.append("incident", {**about, "state": "closed"})
+    site.state.write(parse("incident", {**about, "state": "closed"}))
     site.restart()
     assert site.see(*DEAD) == [("job_died", "closed")]
 
 
 @pytest.mark.parametrize(("target", "expected"), [("42", []), ("43", OPEN)])
 def test_a_signal_sent_through_gridctl_pages_nobody(site: Site, target: str, expected: list[Any]) -> None:
-    site.state.append("audit", {"what": "slurm-signal", "id": target, "state": "begun", "who": "ann"})
+    site.state.write(parse("audit", {"what": "slurm-signal", "id": target, "state": "begun", "who": "ann"}))
     assert site.see(*(ended(r, KILLED, time.time() - T, allocation="42") for r in range(3))) == expected
 
 

@@ -17,7 +17,7 @@ from gridctl.journal.state import JournalState, close_incident
 from gridctl.model.fleet import Sample
 from gridctl.model.health.device_cache import DEVICES_MAX, DeviceLog
 from gridctl.model.policy import Policy
-from gridctl.model.records import FreezeAudit, RelayAudit
+from gridctl.model.records import FreezeAudit, RelayAudit, parse
 from gridctl.runbook.engine.events import Started
 from support.samples.runbook_world import FakeFleet, fleet, plan_for
 
@@ -33,12 +33,12 @@ def filled(home: Home, records: int = 10**9) -> JournalState:
     """Return a journal state with a whole swap, or only its first records."""
     ledger = JournalState(home, "ann-1")
     about = {"incident": "i1", "state": "open", "kind": "manual", "node": "n2", "job": "lm", "title": "t"}
-    ledger.append("incident", about)
-    ledger.append("plan", {"incident": "i1", "plan": msgspec.to_builtins(PLAN)})
+    ledger.write(parse("incident", about))
+    ledger.write(parse("plan", {"incident": "i1", "plan": msgspec.to_builtins(PLAN)}))
     world = FakeFleet(PLAN)
     world.drive(Started("ann"))
     for kind, data in world.journal[:records]:
-        ledger.append(kind, data)
+        ledger.write(parse(kind, data))
     return ledger
 
 
@@ -72,7 +72,7 @@ def test_an_incident_whose_plans_were_never_applied_is_forgotten(home: Home) -> 
     ledger = filled(home, 0)
     assert ledger.incidents.abandoned(expiry - 1, ledger.plans) == []
     later = msgspec.structs.replace(PLAN, id="p2", expires_unix_s=expiry + 100)
-    ledger.append("plan", {"incident": "i1", "plan": msgspec.to_builtins(later)})
+    ledger.write(parse("plan", {"incident": "i1", "plan": msgspec.to_builtins(later)}))
     assert ledger.incidents.abandoned(expiry + 1, ledger.plans) == [], "a newer plan can still be applied"
     assert [found.id for found in ledger.incidents.abandoned(expiry + 100, ledger.plans)] == ["i1"]
     assert ledger.incidents.open_for("n2", "lm") is not None
@@ -153,32 +153,32 @@ def test_a_journal_has_one_writer(home: Home) -> None:
 
 def test_a_freeze_and_the_nodes_it_missed_are_remembered(home: Home) -> None:
     ledger = JournalState(home, "ann-1")
-    ledger.append("audit", {"what": "freeze", "scope": "fleet", "who": "ann", "reason": "r"})
-    ledger.append("audit", {"what": "relayed", "scope": "fleet", "missed": ["n3"]})
+    ledger.write(parse("audit", {"what": "freeze", "scope": "fleet", "who": "ann", "reason": "r"}))
+    ledger.write(parse("audit", {"what": "relayed", "scope": "fleet", "missed": ["n3"]}))
     ledger.close()
     again = JournalState(home, "ann-1")
     assert (again.freezes["fleet"].what, again.missed) == ("freeze", {"fleet": {"n3"}})
-    again.append("audit", {"what": "thaw", "scope": "fleet", "who": "ann", "reason": "r"})
+    again.write(parse("audit", {"what": "thaw", "scope": "fleet", "who": "ann", "reason": "r"}))
     assert again.freezes["fleet"].what == "thaw"
     again.close()
 
 
 def test_a_freeze_that_cannot_be_written_is_in_force_and_written_before_anything_else(home: Home) -> None:
     ledger = JournalState(home, "ann-1")
-    ledger.append("note", {"text": "before"})
+    ledger.write(parse("note", {"text": "before"}))
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (0, limits[1]))
     try:
         ledger.write_or_defer(FreezeAudit(what="freeze", scope="fleet", who="ann", reason="r"))
         ledger.write_or_defer(RelayAudit(what="relayed", scope="fleet", missed=["n3"], refused=[]))
         with pytest.raises(Refused):
-            ledger.append("note", {"text": "lost"})
+            ledger.write(parse("note", {"text": "lost"}))
         with pytest.raises(Refused):
             ledger.flush_unwritten()
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
     assert (ledger.freezes["fleet"].what, ledger.missed) == ("freeze", {"fleet": {"n3"}})
-    ledger.append("note", {"text": "after"})
+    ledger.write(parse("note", {"text": "after"}))
     assert ledger.unwritten == []
     ledger.close()
     written = [record.data.get("what", record.data.get("text")) for record in read(home.journal)]
@@ -198,7 +198,7 @@ def test_events_stream_from_any_position_and_follow_new_records(home: Home) -> N
 
         listener = asyncio.create_task(listen())
         await asyncio.sleep(0)
-        ledger.append("note", {"text": "late"})
+        ledger.write(parse("note", {"text": "late"}))
         await asyncio.wait_for(listener, 60)
         ledger.close()
         return seen

@@ -18,6 +18,7 @@ from gridctl.home import Home
 from gridctl.journal.state import JournalState
 from gridctl.model.fleet import Node
 from gridctl.model.health.findings import Decision, Verdict
+from gridctl.model.records import parse
 from gridctl.model.runs import Incident
 from support.samples.runbook_world import fleet, node, plan_for, rank, status
 
@@ -224,13 +225,13 @@ def test_a_run_that_has_not_ended_closes_its_own_incident(watching: Watching) ->
     watching.see([stalled_rank("lm", 0)], [stalled_rank("lm", 1, state="lost")])
     (incident,) = watching.ledger.incidents.all()
     plan = msgspec.structs.replace(plan_for(fleet()), incident=incident.id)
-    watching.ledger.append("plan", {"incident": incident.id, "plan": msgspec.to_builtins(plan)})
+    watching.ledger.write(parse("plan", {"incident": incident.id, "plan": msgspec.to_builtins(plan)}))
     run = {"incident": incident.id, "run": "r1", "plan": "p1", "node": "n2", "job": "lm"}
-    watching.ledger.append("run", {**run, "state": "running"})
+    watching.ledger.write(parse("run", {**run, "state": "running"}))
     on = [stalled_rank("lm", 0, epoch=1, state="training"), rank(1, world_size=2, epoch=1)]
     watching.see(on[:1], on[1:])
     assert watching.incidents() == [("n2", "lm", "open")]
-    watching.ledger.append("run", {**run, "state": "failed"})
+    watching.ledger.write(parse("run", {**run, "state": "failed"}))
     watching.see(on[:1], on[1:])
     assert watching.incidents() == [("n2", "lm", "closed")]
 

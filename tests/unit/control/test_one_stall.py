@@ -14,6 +14,7 @@ from gridctl.detect.job.dead_ranks import EXIT
 from gridctl.home import Home
 from gridctl.journal.state import JournalState
 from gridctl.model.health.findings import Finding
+from gridctl.model.records import parse
 from gridctl.model.recovery.fixes import FOLLOW, NOTHING, Fix, Stall
 from gridctl.model.recovery.ladder import Trouble
 from support.samples.runbook_world import node, rank, status
@@ -98,7 +99,7 @@ def pages(home, script):
 def test_the_page_of_a_dead_rank_says_how_it_ended(tmp_path, cause):
     def script(harness):
         harness.incident(title="a rank died on n1", kind="rank_died", t_unix_s=time.time() - 100)
-        harness.state.append("note", {"incident": "i-1", "text": f"{EXIT}rank 1 on n1: {cause}"})
+        harness.state.write(parse("note", {"incident": "i-1", "text": f"{EXIT}rank 1 on n1: {cause}"}))
         yield
 
     ((page,),) = pages(tmp_path, script)

@@ -19,6 +19,7 @@ from gridctl.model.fleet import Node, jobs
 from gridctl.model.health.findings import Decision
 from gridctl.model.plans import PROPOSER, Gate, Plan, Request
 from gridctl.model.policy import Policy, Rollout
+from gridctl.model.records import parse
 from gridctl.model.runs import Run
 from gridctl.runbook.engine.gates import with_digest
 from support.samples.runbook_world import fleet, plan_for, rank
@@ -48,7 +49,7 @@ class FakeController:
         self.assessor: Any = SimpleNamespace(choice_for=self._weigh)
         self.state = JournalState(Home.at(folder), "ann-1")
         if not self.state.incidents.all():
-            self.state.append("incident", OPENED)
+            self.state.write(parse("incident", OPENED))
         self.autopilot = Autopilot(self, self.assessor, self)
 
     def _weigh(self, _: object) -> Any:
@@ -60,14 +61,14 @@ class FakeController:
         name = f"p{len(self.state.plans) + 1}"
         changes = {"blockers": self.blockers, "standing": self.stands}
         made = with_digest(msgspec.structs.replace(made, who=PROPOSER, id=name, **changes))
-        self.state.append("plan", {"incident": "i1", "plan": msgspec.to_builtins(made)})
+        self.state.write(parse("plan", {"incident": "i1", "plan": msgspec.to_builtins(made)}))
         return made
 
     async def apply(self, plan_id: str, gate: Gate) -> Run:
         if self.refuse:
             raise Refused(self.refuse.pop(0), "not now")
         self.applied.append(plan_id)
-        self.state.append("run", {**RUN, "plan": plan_id, "state": "running", "who": gate.who})
+        self.state.write(parse("run", {**RUN, "plan": plan_id, "state": "running", "who": gate.who}))
         return self.state.run("r1")
 
     async def resume(self, run: str, gate: Gate) -> Run:
@@ -91,9 +92,9 @@ class FakeController:
     def interrupted(self, who: str) -> None:
         """Leave a run interrupted in its second step, and start the next controller."""
         asyncio.run(self.plan(Request(node="n2", job="lm")))
-        self.state.append("run", {**RUN, "state": "running", "who": who})
-        self.state.append("step", {**RUN, "step": "preflight", "index": 0, "state": "done"})
-        self.state.append("step", {**RUN, "step": "engage", "index": 1, "state": "started"})
+        self.state.write(parse("run", {**RUN, "state": "running", "who": who}))
+        self.state.write(parse("step", {**RUN, "step": "preflight", "index": 0, "state": "done"}))
+        self.state.write(parse("step", {**RUN, "step": "engage", "index": 1, "state": "started"}))
         self.autopilot = Autopilot(self, self.assessor, self)
 
     def resume_interrupted(self) -> None:
@@ -138,7 +139,7 @@ def test_outside_the_stage_a_plan_waits_and_stays_the_operators(controller: Fake
 
 def test_an_interrupted_run_waits_while_auto_is_disarmed(controller: FakeController) -> None:
     controller.interrupted(POLICY)
-    controller.state.append("audit", {"what": "disarm", "incident": "i2", "text": "failed swaps"})
+    controller.state.write(parse("audit", {"what": "disarm", "incident": "i2", "text": "failed swaps"}))
     controller.resume_interrupted()
     assert controller.resumed == []
     assert "disarmed until `gridctl policy rearm`: failed swaps" in controller.notes()[0]
@@ -213,7 +214,9 @@ def test_a_run_in_which_an_operator_intervened_is_not_resumed_automatically(
 ) -> None:
     controller = FakeController(tmp_path)
     controller.interrupted(POLICY)
-    controller.state.append("audit", {**RUN, "what": what, "who": "ann", "reason": "no", "text": "ann: no"})
+    controller.state.write(
+        parse("audit", {**RUN, "what": what, "who": "ann", "reason": "no", "text": "ann: no"})
+    )
     controller.state.close()
     controller = FakeController(tmp_path)
     controller.resume_interrupted()
@@ -224,7 +227,7 @@ def test_a_run_in_which_an_operator_intervened_is_not_resumed_automatically(
 
 def test_a_held_run_is_left_to_a_person(controller: FakeController) -> None:
     controller.interrupted(POLICY)
-    controller.state.append("run", {**RUN, "state": "held", "code": "out-of-band", "text": "nan"})
+    controller.state.write(parse("run", {**RUN, "state": "held", "code": "out-of-band", "text": "nan"}))
     controller.resume_interrupted()
     assert (controller.resumed, controller.notes()) == ([], [])
 
@@ -244,7 +247,7 @@ def test_a_blocked_resume_waits_and_reports_the_reason_once(
         case "read-only":
             controller.read_only = words = "it is read-only"
         case "frozen":
-            controller.state.append("audit", freeze)
+            controller.state.write(parse("audit", freeze))
             words = "lm is frozen"
         case "frozen there":
             controller.nodes, words = fleet(n4={"frozen": ["fleet"]}), "fleet is frozen"
@@ -260,6 +263,6 @@ def test_a_blocked_resume_waits_and_reports_the_reason_once(
     assert words in note
     controller.policy, controller.read_only, controller.nodes = policy, "", nodes
     if hindrance == "frozen":
-        controller.state.append("audit", {**freeze, "what": "thaw"})
+        controller.state.write(parse("audit", {**freeze, "what": "thaw"}))
     controller.resume_interrupted()
     assert [run for run, _ in controller.resumed] == ["r1"]

@@ -26,6 +26,7 @@ from gridctl.journal.state import JournalState
 from gridctl.model.fleet import Node
 from gridctl.model.plans import PROPOSER, Request
 from gridctl.model.policy import Caps, Policy, Rollout
+from gridctl.model.records import parse
 from gridctl.runbook.swap.cost import estimate_cost
 from gridctl.runbook.swap.selection import select
 from support.samples.findings import BASE, finding
@@ -157,8 +158,8 @@ def test_a_reset_does_not_count_against_the_caps(
         run = f"r-{plan.runbook}"
         about = {"incident": incident.id, "run": run, "plan": plan.id, "node": plan.node, "job": plan.job}
         plan = msgspec.structs.replace(plan, id=run, node="n2")
-        world.state.append("plan", {"incident": incident.id, "plan": msgspec.to_builtins(plan)})
-        world.state.append("run", {**about, "plan": run, "state": "running"})
+        world.state.write(parse("plan", {"incident": incident.id, "plan": msgspec.to_builtins(plan)}))
+        world.state.write(parse("run", {**about, "plan": run, "state": "running"}))
         automatic = world.assessor.choice_for(incident).automatic
         assert automatic == (plan.runbook == "reset"), "a handover counts"
     shown = world.state.incident(incident.id)
@@ -210,7 +211,7 @@ def test_a_node_without_ranks_is_quarantined(world: FakeController) -> None:
 
 def test_history_outlives_the_controller(world: FakeController, tmp_path: Path) -> None:
     world.feed_sample("n2", {"remap_failed": 1.0}, NOW - 7200)
-    world.state.append("audit", {"what": "uncordon", "node": "n2", "who": "ann", "reason": "new GPU"})
+    world.state.write(parse("audit", {"what": "uncordon", "node": "n2", "who": "ann", "reason": "new GPU"}))
     world.state.close()
     again = JournalState(Home.at(tmp_path), "ann-1")
     later = again.record.node("n2", NOW)
@@ -298,7 +299,7 @@ def test_a_plan_that_needs_an_operator_is_not_shown_as_automatic(world: FakeCont
     spoken = {"who": PROPOSER, "blockers": [unproven], "standing": True}
     nodes = fleet(**STALLED, n2={"ranks": [rank(1, state="lost", mark="50 aa")]})
     plan = msgspec.structs.replace(plan_for(nodes), incident=incident.id, **spoken)
-    world.state.append("plan", {"incident": incident.id, "plan": msgspec.to_builtins(plan)})
+    world.state.write(parse("plan", {"incident": incident.id, "plan": msgspec.to_builtins(plan)}))
     world.assessor.tick()
     choice = world.state.incident(incident.id).choice
     assert (choice["action"], choice["automatic"]) == ("swap_now", False)

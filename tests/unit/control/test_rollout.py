@@ -23,7 +23,7 @@ from gridctl.journal.rollout import SPIKE_WITHIN_S, RolloutRecords
 from gridctl.journal.state import POLICY, JournalState, close_incident
 from gridctl.model.plans import Gate, Plan
 from gridctl.model.policy import Policy, Rollout
-from gridctl.model.records import parse
+from gridctl.model.records import RecordData, parse
 from gridctl.model.recovery.checkpoints import Catalog
 from gridctl.runbook.engine.events import RollbackRequested, Started
 from support.samples.runbook_world import NOW, FakeFleet, fleet, plan_for, rank
@@ -153,23 +153,23 @@ def tripped(tmp_path: Path) -> Iterator[Any]:
         state=JournalState(Home.at(tmp_path), "a"), policy=ALL, read_only="", config_error="", **checks
     )
     journal_rollout(made)
-    made.state.append("plan", {"plan": msgspec.to_builtins(PLAN)})
-    made.state.append("gate", GATE)
-    made.state.append("step", {**GATE, **RESULTS["bad_losses"]})
+    made.state.write(parse("plan", {"plan": msgspec.to_builtins(PLAN)}))
+    made.state.write(parse("gate", GATE))
+    made.state.write(parse("step", {**GATE, **RESULTS["bad_losses"]}))
     yield made
     made.state.close()
 
 
 @pytest.mark.parametrize("crash_at", ["audit", "incident"])
 def test_it_trips_once_wherever_the_controller_dies(tripped: Any, tmp_path: Path, crash_at: str) -> None:
-    append = tripped.state.append
+    write = tripped.state.write
 
-    def fails(kind: str, data: dict[str, Any]) -> None:
-        if kind == crash_at:
+    def fails(record: RecordData) -> None:
+        if crash_at == record.KIND:
             raise Refused("disk-full", "full")
-        append(kind, data)
+        write(record)
 
-    tripped.state.append = fails
+    tripped.state.write = fails
     with pytest.raises(Refused):
         journal_rollout(tripped)
     for _ in range(2):

@@ -14,6 +14,7 @@ from gridctl.journal.state import close_incident
 from gridctl.model.display.digest import DigestPolicy
 from gridctl.model.fleet import Node
 from gridctl.model.policy import Policy, Rollout
+from gridctl.model.records import parse
 from gridctl.notify.digest import lines
 from support.services.nights import FIRST_FAILURE, Night
 from support.services.notices import NotifierHarness, Web, served
@@ -107,7 +108,7 @@ def test_an_acknowledged_notice_becomes_a_new_page(play, routes):
     async def story(site):
         def ack() -> None:
             about = {"what": "ack", "incident": "i-1", "who": "ann", "reason": "seen", "value": ""}
-            site.fleet.state.append("audit", about)
+            site.fleet.state.write(parse("audit", about))
 
         site.night.open("i-1", "rank_died")
         site.night.trouble("i-1")
@@ -187,7 +188,9 @@ def test_where_it_is_not_armed_a_fault_settles_and_pages(play, why):
         site.policy = {"auto": Policy(auto=True), "off": Policy(), "canary": canary}.get(why, UNATTENDED)
         site.fleet.config_error = "broken" * (why == "config")
         if why == "frozen":
-            site.fleet.state.append("audit", {"what": "freeze", "scope": "llm", "who": "ann", "reason": "x"})
+            site.fleet.state.write(
+                parse("audit", {"what": "freeze", "scope": "llm", "who": "ann", "reason": "x"})
+            )
         site.night.recovery("i-0")
         site.night.open("i-1", "job_failed")
         site.night.trouble("i-1")
@@ -237,7 +240,9 @@ def test_a_handled_member_of_a_cause_does_not_speak_for_one_that_needs_a_person(
             night = Night(site.fleet.state, job)
             night.open(name, "rank_died", node=f"n{name[-1]}")
             cause = {"incident": "i-c", "state": "open", "kind": "rank_died", "node": "", "title": "a rack"}
-            site.fleet.state.append("incident", {**cause, "member": name, "member_node": f"n{name[-1]}"})
+            site.fleet.state.write(
+                parse("incident", {**cause, "member": name, "member_node": f"n{name[-1]}"})
+            )
             night.trouble(name)
         assert await site.sent() == ["page trigger"]
         night.give_up("i-2")

@@ -9,9 +9,8 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
 from gridctl.model.fleet import Node
+from gridctl.model.records import Audit
 from gridctl.ports.agents import AgentRefused, Agents, AgentUnreachable
 from gridctl.trust import (
     Authority,
@@ -63,7 +62,7 @@ class TlsIdentity:
             return f"the certificate in {self._trust} is not valid yet, or the local clock is wrong"
         return ""
 
-    def audit_records(self) -> Iterator[dict[str, Any]]:
+    def audit_records(self) -> Iterator[Audit]:
         """Yield the actions on the fleet's trust as audit records, each with a unique `key`.
 
         Yields nothing if the file is unchanged since it was last read to the end, as this runs every tick.
@@ -75,10 +74,7 @@ class TlsIdentity:
         if size == self._log_bytes:
             return
         for number, action in read_acts(self._trust):
-            yield {
-                **msgspec.to_builtins(action),
-                "key": ["trust", number, action.what, action.target, action.t_unix_s],
-            }
+            yield Audit.of(action, key=["trust", number, action.what, action.target, action.t_unix_s])
         self._log_bytes = size
 
     def reload(self) -> None:
