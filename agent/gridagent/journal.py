@@ -439,7 +439,7 @@ class _Checker:
         expected = self.records + 1
         if record is None:
             return "the line is not a valid record: modified or truncated"
-        if _parse_verified(line) is None:
+        if not _has_its_hash(line):
             return "the record was modified: hash mismatch"
         if record.seq > expected:
             return f"records {expected} to {record.seq - 1} are missing or out of order"
@@ -482,13 +482,17 @@ def _parse(line: bytes) -> Record | None:
 
 
 def _parse_verified(line: bytes) -> Record | None:
-    """Return the line's record if its hash matches its bytes, else None."""
+    return _parse(line) if _has_its_hash(line) else None
+
+
+def _has_its_hash(line: bytes) -> bool:
+    """Return whether the hash at the end of a line matches its bytes."""
     member = _HASH_MEMBER.fullmatch(line[-_HASH_MEMBER_BYTES:])
     if member is None:
-        return None
+        return False
     hasher = hashlib.sha256(memoryview(line)[:-_HASH_MEMBER_BYTES])  # no copy: a line may have 100 MB
     hasher.update(b"}")
-    return _parse(line) if hasher.hexdigest().encode() == member[1] else None
+    return hasher.hexdigest().encode() == member[1]
 
 
 def _segments(directory: Path) -> list[Path]:

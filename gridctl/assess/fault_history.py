@@ -75,7 +75,7 @@ class FleetRecord:
         name, t = data.get("node"), data.get("t_unix_s", t_unix_s)
         if not isinstance(name, str) or not name or not isinstance(t, int | float):
             return
-        node = self._nodes.setdefault(name, _Node(t))
+        node = self._nodes.get(name) or self._nodes.setdefault(name, _Node(t))
         if data.get("action") == RECOVER:
             return  # a dead process is not evidence of a node fault
         if kind == "finding":

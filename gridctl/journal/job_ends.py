@@ -21,9 +21,13 @@ class JobEnds:
     def take(self, record: RecordData, t_unix_s: float) -> None:
         """Apply one journal record."""
         self._began_unix_s = self._began_unix_s or t_unix_s
+        if ended := record.job_end:
+            self._last[given(record.job)] = (ended["session"], ended["ended_unix_s"])
+        elif isinstance(record, Audit):
+            self._take_audit(record, t_unix_s)
+
+    def _take_audit(self, record: Audit, t_unix_s: float) -> None:
         match record:
-            case RecordData(job_end=ended) if ended:
-                self._last[given(record.job)] = (ended["session"], ended["ended_unix_s"])
             case Audit(what=what, state="wanted") if what == JOB_END:
                 self._wanted[given(record.job)] = (t_unix_s, given(record.reason))
             case Audit(what="slurm-signal" | "slurm-down", state="begun"):

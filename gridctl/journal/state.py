@@ -318,19 +318,17 @@ class JournalState:
 
     def _take(self, record: Record) -> None:
         data, t_unix_s = parse(record.kind, record.data), record.t_unix_s
-        self._take_by_kind(data, record)
+        if record.kind != "decision":  # suppressed ones are most of a journal, and only slow these folds down
+            self._take_by_kind(data, record)
+            self.notifications.apply(record.kind, record.data, t_unix_s)
+            self.rollout.take(data, t_unix_s)
+            self.continuity.take(data, t_unix_s)
+            self.waiting_drains.take(data, t_unix_s)
+            self.tenants.take(data)
+            self.exposures.take(data)
+            self.marks.take(record.kind, record.data)
         if data.key:
             self.journaled_keys.add(tuple(data.key))
-        self.notifications.apply(record.kind, record.data, t_unix_s)
-        self.rollout.take(data, t_unix_s)
-        self.continuity.take(data, t_unix_s)
-        self.waiting_drains.take(data, t_unix_s)
-        self.tenants.take(data)
-        self.exposures.take(data)
-        self.marks.take(record.kind, record.data)
-        if isinstance(data, Note):
-            self.proofs.take_note(data)
-            self.recoveries.take(data, t_unix_s)
         self.job_ends.take(data, t_unix_s)
         self.incidents.take(record, data)
         if data.rehearsal:
@@ -351,6 +349,9 @@ class JournalState:
                 self._take_audit(data)
                 self.attestations.take(data)
                 self.maintenance.take(data, record.t_unix_s)
+            case Note():
+                self.proofs.take_note(data)
+                self.recoveries.take(data, record.t_unix_s)
             case FactsRecord():
                 self.facts[data.node] = data
             case CheckpointRecord():

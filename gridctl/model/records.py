@@ -5,7 +5,7 @@ A field that is None is not stored. The journal sorts keys, so the order of fiel
 """
 
 from collections.abc import Mapping
-from functools import cache
+from functools import cache, lru_cache
 from typing import Any, ClassVar, Self, TypeVar
 
 import msgspec
@@ -57,16 +57,15 @@ class RecordData(msgspec.Struct, kw_only=True):
 
         A required field that is missing raises `AttributeError` only when it is used.
         """
-        defaults, required = _declared(cls)
-        if required <= data.keys() <= defaults.keys() and None not in data.values():
-            return cls(**data)  # most records; a controller reads a year of them when it starts
-        known: _Object = {}
-        rest: _Object = {}
-        for name, value in data.items():
-            is_field = name in defaults and (value is not None or defaults[name] is not None)
-            (known if is_field else rest)[name] = value
-        missing: _Object = dict.fromkeys(required.difference(known))
-        found = cls(**known, **missing, rest=rest)
+        names = tuple(data)
+        nulls = tuple(name for name in names if data[name] is None) if None in data.values() else ()
+        known, others, missing = _sorted_keys(cls, names, nulls)
+        fields = missing.copy()
+        for name in known:
+            fields[name] = data[name]
+        found = cls(**fields)
+        if others:
+            found.rest = {name: data[name] for name in others}
         for name in missing:
             delattr(found, name)
         return found
@@ -86,6 +85,16 @@ def _declared(shape: type[RecordData]) -> tuple[_Object, frozenset[str]]:
     """Return the default of each stored field, and the fields that have none."""
     defaults = {field.name: field.default for field in msgspec.structs.fields(shape) if field.name != "rest"}
     return defaults, frozenset(name for name in defaults if defaults[name] is NODEFAULT)
+
+
+@lru_cache(maxsize=1024)  # a controller starts by reading a year of records, with few sets of keys
+def _sorted_keys(
+    shape: type[RecordData], names: tuple[str, ...], nulls: tuple[str, ...]
+) -> tuple[list[str], list[str], _Object]:
+    """Return the keys that are fields, those for `rest`, and a placeholder for each missing field."""
+    defaults, required = _declared(shape)
+    known = [name for name in defaults if name in names and not (name in nulls and defaults[name] is None)]
+    return known, [name for name in names if name not in known], dict.fromkeys(required.difference(known))
 
 
 def given(field: _T | None) -> _T:

@@ -1,5 +1,6 @@
 """Every stored record decodes into its struct and is encoded to the same bytes."""
 
+import json
 import tarfile
 from pathlib import Path
 from typing import Any
@@ -10,6 +11,8 @@ import pytest
 from gridagent.journal import Journal, Record, read, segments
 from gridctl.assess.decide import Choice
 from gridctl.demo.simulation import past
+from gridctl.home import Home
+from gridctl.journal.state import JournalState
 from gridctl.model import records
 from gridctl.model.health.findings import Decision, Finding
 from gridctl.model.plans import Gate
@@ -22,8 +25,43 @@ CARRIED = {
     "decision": {*Decision.__struct_fields__, *Choice.__struct_fields__, "p_24h", "basis"},
     "gate": set(Gate.__struct_fields__),
     "checkpoint": {"parent", "slowest"},
+    "notice": {"incidents", "escalation", "page", "news", "message_id"},
     "audit": {"target", "serials", "serial", "from", "match", "until_unix_s", "repaired"},
 }
+#: What the archives lack, as releases that wrote dicts have stored it: a kind, then its data.
+LITERALS = """
+notice {"escalation":0,"event":"opened","incident":"i1","incidents":["i1"],"message_id":"m","news":[],
+    "page":0,"receiver":"pager","route":"r","state":"sent","text":"sent","thread":"i1"}
+note {"sending":{"escalation":0,"event":"acked","incidents":["i1"],"message_id":"m","news":[],"page":0,
+    "receiver":"pager","route":"r","thread":"i1"},"text":"sending"}
+note {"incident":"i1","job":"lm","ladder":{"event":"trouble","trouble":{"kind":"lost","node":"n1",
+    "since_unix_s":1.0,"text":"gone"}},"node":"n1","text":"gone"}
+note {"incident":"i1","text":"plan p1 is withdrawn: late","withdrawn_plan":"p1"}
+note {"incident":"i1","key":["unarmed","p2"],"text":"operator needed","unarmed_plan":"p2"}
+note {"accused":"","concludes":true,"incident":"i1","job":"lm","node":"n1","run":"r1","text":"no node"}
+note {"detail":null,"handover":"h1","incident":"i1","key":["phase","h1",null,"cut",1.0],"node":"n1",
+    "phase":"cut","rank":0,"role":null,"run":"r1","session":null,"t_unix_s":1.0}
+audit {"binding":{"attestation_key":"YQ==","certificate":"Yg==","endorsement_key":"e","intermediates":[],
+    "node":"n1"},"node":"n1","text":"endorsement key e","what":"tpm-bound"}
+audit {"changed_pcrs":[],"code":"","node":"n1","reference":"","sha256":"","state":"attested","text":"",
+    "what":"attestation-changed"}
+audit {"changed_pcrs":[7],"code":"pcrs","incident":"","mode":"require","node":"n2","public_keys":[],
+    "run":"r1","sha256":"","state":"failed","text":"n2 is refused","what":"attestation","who":"ann"}
+audit {"id":"","incident":"i1","run":"r1","text":"no other spare","what":"next-spare","who":"policy"}
+audit {"node":"n3","reason":"new board","value":"endorsement key e","what":"tpm-forgotten","who":"ann"}
+audit {"node":"","state":"on","text":"on","what":"pool","who":"policy"}
+audit {"node":"n1","slots":[],"state":"ended","text":"none is left","what":"pool","who":"policy"}
+audit {"node":"n2","state":"test","test":"m1","text":"it has come back","what":"pool","who":"policy"}
+audit {"missed":["n2"],"refused":[],"scope":"fleet","what":"relayed"}
+audit {"incident":"","node":"n1","reason":"drained","scheduler":"slurm","state":"begun","text":"waits",
+    "what":"drain-wait","who":"policy"}
+audit {"drain":"gridctl: hot","incident":"","node":"n1","reason":"hot","state":"done","text":"drained",
+    "what":"slurm-drain","who":"ann"}
+audit {"stage":"","text":"[rollout] was removed from policy.toml","what":"rollout","who":"policy"}
+audit {"bytes":0,"file":"/e.tar.gz","id":"e1","incident":"i1","node":"n1","sha256":"0","state":"collected",
+    "taken_unix_s":1.0,"text":"collected","what":"evidence","who":"ann"}
+audit {"approval":{"id":"a1"},"text":"a1 for ann","what":"approve","who":"bob"}
+"""
 
 
 def check_journal(folder: Path, copy: Path) -> None:
@@ -55,6 +93,29 @@ def test_the_journal_of_a_release_is_written_again_byte_for_byte(archive: Path, 
 def test_the_simulated_past_is_written_again_byte_for_byte(tmp_path: Path) -> None:
     past.write(tmp_path / "journal", 1.8e9)
     check_journal(tmp_path / "journal", tmp_path / "copy")
+
+
+def test_the_other_kinds_are_written_again_byte_for_byte_and_folded(tmp_path: Path) -> None:
+    home = Home.at(tmp_path / "home")
+    with Journal(home.journal) as journal:
+        for line in LITERALS.replace("\n    ", "").strip().splitlines():
+            kind, _, data = line.partition(" ")
+            journal.append(kind, "old", json.loads(data))
+    check_journal(home.journal, tmp_path / "copy")
+    state = JournalState(home, "new")
+    state.close()
+    assert state.notifications.paged == {"i1": {"pager"}}
+    assert len(state.notifications.begun) == 1
+    assert state.recoveries.open["lm"].trouble.kind == "lost"
+    assert state.attestations.bindings.keys() == {"n1"}
+    assert state.attestations.verdicts == {"n1": ["", "", []]}
+    assert state.attestations.failed == {"r1": {"n2"}}
+    assert state.maintenance.pool_slots == {"n1": []}
+    assert state.maintenance.pool_tests["n2"][1] == "m1"
+    assert state.missed == {"fleet": {"n2"}}
+    assert (state.waiting_drains.by_node.keys(), state.waiting_drains.withdrawn.keys()) == ({"n1"}, {"p1"})
+    assert state.drains.get("slurm", "n1").drain == "gridctl: hot"
+    assert state.approvals.keys() == {"a1"}
 
 
 @pytest.mark.parametrize(
