@@ -53,7 +53,7 @@ audit {"node":"","state":"on","text":"on","what":"pool","who":"policy"}
 audit {"node":"n1","slots":[],"state":"ended","text":"none is left","what":"pool","who":"policy"}
 audit {"node":"n2","state":"test","test":"m1","text":"it has come back","what":"pool","who":"policy"}
 audit {"missed":["n2"],"refused":[],"scope":"fleet","what":"relayed"}
-audit {"incident":"","node":"n1","reason":"drained","scheduler":"slurm","state":"begun","text":"waits",
+audit {"incident":"","node":"n1","reason":"drained","scheduler":"Slurm","state":"begun","text":"waits",
     "what":"drain-wait","who":"policy"}
 audit {"drain":"gridctl: hot","incident":"","node":"n1","reason":"hot","state":"done","text":"drained",
     "what":"slurm-drain","who":"ann"}
@@ -114,7 +114,7 @@ def test_the_other_kinds_are_written_again_byte_for_byte_and_folded(tmp_path: Pa
     assert state.maintenance.pool_tests["n2"][1] == "m1"
     assert state.missed == {"fleet": {"n2"}}
     assert (state.waiting_drains.by_node.keys(), state.waiting_drains.withdrawn.keys()) == ({"n1"}, {"p1"})
-    assert state.drains.get("slurm", "n1").drain == "gridctl: hot"
+    assert state.drains.get("Slurm", "n1").drain == "gridctl: hot"
     assert state.approvals.keys() == {"a1"}
 
 
