@@ -126,7 +126,9 @@ class Controller:
         self.runs: RunManager = RunManager(fleet, planner, self.monitor)
         self.autopilot: Autopilot = Autopilot(fleet, self.assessor, self.runs)
         self.schedulers = Schedulers(fleet)
-        self.allocations = Allocations(fleet, self.schedulers, self._nodes_changed)
+        self.allocations = Allocations(
+            fleet.files, fleet.poll, fleet.allocations, self.schedulers, self._nodes_changed
+        )
         self.runs.check_not_over = self.allocations.check_not_over
         self.monitor.is_in_doubt = self.allocations.is_in_doubt
         self.monitor.is_vacated = partial(is_vacated, fleet)

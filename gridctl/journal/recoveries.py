@@ -1,13 +1,17 @@
-"""Fold the ladder's notes: which jobs it is recovering, what it has tried, and what failed before. Pure."""
+"""Fold the journal into the ladder's recoveries, what it has tried in them, and the ends of jobs. Pure."""
 
 from collections import deque
 from dataclasses import dataclass, field
 
 import msgspec
 
-from gridctl.model.records import Note, given
+from gridctl.detect.job.dead_jobs import FOLLOWS_S, ORDER_S, Ending
+from gridctl.model.cluster.scheduler import JOB_END
+from gridctl.model.records import Audit, Note, RecordData, given
 from gridctl.model.recovery.ladder import LadderEvent, Trouble
 
+#: A home that replaces a lost one still reports the deaths of this long before its first record.
+RECENT_S = 86400.0
 _EARLIER_MAX = 32
 
 
@@ -56,3 +60,54 @@ class Recoveries:
                 self.restarted_unix_s[job] = recovery.trouble.since_unix_s + event.stalled_s
             if event.event == "ended" and recovery.gave_up:  # whoever starts it again may have fixed it
                 del self._troubles[job]
+
+
+class JobEnds:
+    """The last end that was journaled for each job, and gridctl's own actions that end jobs."""
+
+    def __init__(self) -> None:
+        self._began_unix_s = 0.0
+        self._last: dict[str, tuple[str, float]] = {}  #: job -> `Ending.session`, when it ended
+        #: (action, Slurm's job or a node) -> when, and who ordered it
+        self._orders: dict[tuple[str, str], tuple[float, str]] = {}
+        self._wanted: dict[str, tuple[float, str]] = {}  #: job -> when its scheduler last ended it, and how
+
+    def take(self, record: RecordData, t_unix_s: float) -> None:
+        """Apply one journal record."""
+        self._began_unix_s = self._began_unix_s or t_unix_s
+        if ended := record.job_end:
+            self._last[given(record.job)] = (ended["session"], ended["ended_unix_s"])
+        elif isinstance(record, Audit):
+            self._take_audit(record, t_unix_s)
+
+    def _take_audit(self, record: Audit, t_unix_s: float) -> None:
+        match record:
+            case Audit(what=what, state="wanted") if what == JOB_END:
+                self._wanted[given(record.job)] = (t_unix_s, given(record.reason))
+            case Audit(what="slurm-signal" | "slurm-down", state="begun"):
+                self._orders[record.what, str(record.id)] = (t_unix_s, str(record.who))
+            case Audit(what="slurm-signal" | "slurm-down", state="failed"):
+                self._orders.pop((record.what, str(record.id)), None)
+
+    def is_known(self, ending: Ending) -> bool:
+        """Return whether the end of this run, or of a later one, is in the journal."""
+        session, ended_unix_s = self._last.get(ending.job, ("", float("-inf")))
+        return ending.session == session or ending.started_unix_s <= ended_unix_s
+
+    def predates_journal(self, ending: Ending, now_unix_s: float) -> bool:
+        """Return whether the job ended well before this home began to watch: agents keep exits for a week."""
+        return ending.ended_unix_s < (self._began_unix_s or now_unix_s) - RECENT_S
+
+    def ended_on_purpose(self, ending: Ending) -> str:
+        """Return how a scheduler or launcher has ended this run of the job, or ""."""
+        t_unix_s, why = self._wanted.get(ending.job, (0.0, ""))
+        return why if ending.started_unix_s <= t_unix_s <= ending.ended_unix_s + FOLLOWS_S else ""
+
+    def ordered_by(self, ending: Ending) -> str:
+        """Return who had gridctl end the job in Slurm just before its first exit, or ""."""
+        keys = {("slurm-signal", ended.of.allocation) for ended in ending.exits}
+        keys |= {("slurm-down", ended.node) for ended in ending.exits}
+        for t_unix_s, who in (self._orders[key] for key in sorted(keys & self._orders.keys())):
+            if -ORDER_S <= ending.exits[0].of.t_unix_s - t_unix_s <= FOLLOWS_S:
+                return who
+        return ""

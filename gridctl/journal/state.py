@@ -29,10 +29,9 @@ from gridctl.errors import GridctlError, Refused
 from gridctl.home import Home
 from gridctl.journal.drains import MirroredDrains, WaitingDrains
 from gridctl.journal.incidents import Incidents, incident_record
-from gridctl.journal.job_ends import JobEnds
 from gridctl.journal.maintenance import MaintenanceRecords
 from gridctl.journal.proofs import ProofRecords
-from gridctl.journal.recoveries import Recoveries
+from gridctl.journal.recoveries import JobEnds, Recoveries
 from gridctl.journal.rollout import RolloutRecords
 from gridctl.journal.tenants import TenantRecords
 from gridctl.journal.trust import AttestationRecords, OpenExposures

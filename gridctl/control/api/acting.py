@@ -5,9 +5,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from gridagent.wire import FreezeRequest
 from gridctl.client import routes
 from gridctl.control.api.call import Call, Handlers, shielded
-from gridctl.control.fleet.freezes import freeze
+from gridctl.control.fleet.freezes import journal_and_relay
 from gridctl.control.fleet.tenants import admin as tenant_admin
 from gridctl.control.fleet.trust import admissions
 from gridctl.control.incidents.actions import apply_action
@@ -30,6 +31,7 @@ from gridctl.model.security.keys import KeyRequest, KeyStatus
 from gridctl.model.security.team import TrustChange, TrustRequest
 from gridctl.model.security.tenants import TenantRequest, TenantRow
 from gridctl.runbook.engine import gates
+from gridctl.runbook.engine.gates import check_confirmed
 from gridctl.trust import own_identity
 
 handlers = Handlers()
@@ -62,8 +64,11 @@ async def _control_run(call: Call[Gate]) -> Any:
 
 @handlers.add(routes.FREEZE)
 async def _freeze(call: Call[routes.Freeze]) -> list[dict[str, str]]:
-    body = await call.body()
-    return await shielded(freeze(call.fleet, body.scope, body.gate, frozen=call.verb == "freeze"))
+    body, fleet = await call.body(), call.fleet
+    fleet.checks.may_act()
+    check_confirmed(body.scope, body.gate)
+    request = FreezeRequest(body.scope, call.verb == "freeze", body.gate.who, body.gate.reason)
+    return await shielded(journal_and_relay(fleet.agents, fleet.state, request, fleet.files.urls))
 
 
 @handlers.add(routes.REARM)
@@ -88,13 +93,13 @@ async def _collect(call: Call[EvidenceRequest]) -> CollectedEvidence:
 
 @handlers.add(routes.SILENCE)
 async def _silence(call: Call[SilenceRequest]) -> Silence:
-    call.fleet.check_may_act()
+    call.fleet.checks.may_act()
     return call.controller.notifier.silence(await call.body())
 
 
 @handlers.add(routes.UNSILENCE)
 async def _unsilence(call: Call[Gate]) -> Silence:
-    call.fleet.check_may_act()
+    call.fleet.checks.may_act()
     gate = await call.body()
     return call.controller.notifier.unsilence(call.name, gate.who, gate.reason)
 
@@ -159,7 +164,7 @@ async def _record_rehearsal(call: Call[Rehearsal]) -> Rehearsal:
 @handlers.add(routes.CHANGE_TRUST)
 async def _change_trust(call: Call[TrustRequest]) -> TrustChange:
     fleet, verb, body = call.fleet, call.verb, await call.body()
-    fleet.check_may_act()
+    fleet.checks.may_act()
     if verb != "enroll":
         gates.check_confirmed(body.name, body.gate)
     own = own_identity(fleet.home.trust)

@@ -13,6 +13,8 @@ from gridctl.client import routes
 from gridctl.control.api.call import ADMISSION, Call, Handlers, read_body
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import Refused
+from gridctl.home import Home
+from gridctl.journal.state import JournalState
 from gridctl.model.plans import Gate
 from gridctl.model.records import Audit
 from gridctl.model.security.team import (
@@ -52,8 +54,8 @@ def team_status(fleet: FleetState, person: Caller) -> TeamStatus | None:
         return None
     if person.tenant:  # approvals guard the fleet, on which they cannot act
         return TeamStatus(caller=person, second_person=False)
-    pending = [approval for approval in _open(fleet) if approval.state == "pending"]
-    return TeamStatus(caller=person, second_person=_required(fleet, person), pending=pending)
+    pending = [approval for approval in _open(fleet.state) if approval.state == "pending"]
+    return TeamStatus(caller=person, second_person=_required(fleet.home, person), pending=pending)
 
 
 async def check_approval(call: Call[Any]) -> None:
@@ -65,17 +67,17 @@ async def check_approval(call: Call[Any]) -> None:
     subject = call.name or getattr(body, call.route.subject, "")
     if name:
         call.request[ADMISSION].second = _use(call.fleet, name, call.caller, action, subject, body.value)
-    elif subject == _FLEET and _required(call.fleet, call.caller):
+    elif subject == _FLEET and _required(call.fleet.home, call.caller):
         raise Refused("needs-approval", "a thaw of the whole fleet needs a second person's approval")
 
 
-def _required(fleet: FleetState, person: Caller) -> bool:
-    acting = people.acting(fleet.home.trust)
+def _required(home: Home, person: Caller) -> bool:
+    acting = people.acting(home.trust)
     return len(acting | ({person.name.lower()} if person.may(OPERATOR) else set())) > 1
 
 
 def _use(fleet: FleetState, name: str, person: Caller, action: str, subject: str, value: str) -> str:
-    approval = _find(fleet, name)
+    approval = _find(fleet.state, name)
     asked = approval.request
     if approval.state != "approved":
         raise Refused("needs-approval", f"{name} is {approval.state}")
@@ -93,19 +95,19 @@ def _use(fleet: FleetState, name: str, person: Caller, action: str, subject: str
 
 @handlers.add(routes.APPROVALS)
 async def _list(call: Call[None]) -> list[Approval]:
-    return _open(call.fleet)
+    return _open(call.fleet.state)
 
 
 @handlers.add(routes.APPROVAL)
 async def _show(call: Call[None]) -> Approval:
-    return _find(call.fleet, call.name)
+    return _find(call.fleet.state, call.name)
 
 
 @handlers.add(routes.ASK_APPROVAL)
 async def _ask(call: Call[ApprovalRequest]) -> Approval:
     person, asked = call.caller, await call.body()
     gates.check_confirmed("", Gate(who=person.name, reason=asked.reason, yes=True))
-    own = [approval for approval in _open(call.fleet) if approval.who == person.name]
+    own = [approval for approval in _open(call.fleet.state) if approval.who == person.name]
     for approval in own:
         if replace(approval.request, reason=asked.reason) == asked and not approval.done:
             return approval
@@ -116,7 +118,7 @@ async def _ask(call: Call[ApprovalRequest]) -> Approval:
         request=asked,
         who=person.name,
         expires_unix_s=time.time() + VALID_S,
-        freeze=_freeze(call.fleet, asked),
+        freeze=_freeze(call.fleet.state, asked),
     )
     return _record(call.fleet, "ask-approval", person, approval, asked.reason)
 
@@ -124,7 +126,7 @@ async def _ask(call: Call[ApprovalRequest]) -> Approval:
 @handlers.add(routes.ANSWER_APPROVAL)
 async def _answer(call: Call[Gate]) -> Approval:
     person, verb, gate = call.caller, call.verb, await call.body()
-    approval = _find(call.fleet, call.name)
+    approval = _find(call.fleet.state, call.name)
     gates.check_confirmed(approval.id, gate)
     if not (approval.state == "pending" if verb == "approve" else approval.is_open):
         raise Refused("not-now", f"{approval.id} is already {approval.state}")
@@ -140,29 +142,29 @@ async def _answer(call: Call[Gate]) -> Approval:
 
 
 def _record(fleet: FleetState, what: str, person: Caller, approval: Approval, reason: str) -> Approval:
-    fleet.check_may_act()
+    fleet.checks.may_act()
     text = f"{approval.id} for {approval.who} to {approval.request.text}: {reason}"
     fleet.state.write(Audit(what=what, who=person.name, text=text, approval=msgspec.to_builtins(approval)))
     return approval
 
 
-def _open(fleet: FleetState) -> list[Approval]:
-    now, known = time.time(), fleet.state.approvals
-    recent = (_find(fleet, name) for name, data in known.items() if data["expires_unix_s"] > now)
+def _open(state: JournalState) -> list[Approval]:
+    now, known = time.time(), state.approvals
+    recent = (_find(state, name) for name, data in known.items() if data["expires_unix_s"] > now)
     return [approval for approval in recent if approval.is_open]
 
 
-def _find(fleet: FleetState, name: str) -> Approval:
-    if (data := fleet.state.approvals.get(name)) is None:
+def _find(state: JournalState, name: str) -> Approval:
+    if (data := state.approvals.get(name)) is None:
         raise Refused("unknown-approval", f"unknown request {name[:40]!a}: see `gridctl approvals`")
     found = msgspec.convert(data, Approval)
-    lapsed = time.time() > found.expires_unix_s or found.freeze != _freeze(fleet, found.request)
+    lapsed = time.time() > found.expires_unix_s or found.freeze != _freeze(state, found.request)
     return replace(found, state="expired") if found.is_open and lapsed else found
 
 
-def _freeze(fleet: FleetState, asked: ApprovalRequest) -> str:
+def _freeze(state: JournalState, asked: ApprovalRequest) -> str:
     """Describe the freeze that a thaw would end, so that its approval does not end a later one."""
-    last = fleet.state.freezes.get(_FLEET)
+    last = state.freezes.get(_FLEET)
     if last is None or (asked.action, asked.subjects) != ("thaw", [_FLEET]):
         return ""
     return f"{last.what} by {last.who}: {last.reason}"

@@ -84,8 +84,8 @@ async def _forget(call: Call[Gate]) -> str:
 
 def _check_may_change(fleet: FleetState, name: str, gate: Gate) -> None:
     fleet.refresh()
-    fleet.check_may_act()
-    fleet.check_config_and_journal()
+    fleet.checks.may_act()
+    fleet.checks.config_and_journal()
     check_confirmed(name, gate)
 
 
@@ -95,6 +95,6 @@ def _audit(fleet: FleetState, what: str, gate: Gate, value: str, **more: object)
 
 async def _quote(fleet: FleetState, selection: Selection) -> list[Attestation]:
     names = select_nodes(fleet, selection.nodes)
-    fleet.check_config_and_journal()  # a verdict by the previous policy would mislead
-    await fleet.poll_now({name for name in names if not fleet.nodes[name].reachable})
+    fleet.checks.config_and_journal()  # a verdict by the previous policy would mislead
+    await fleet.poll.poll_now({name for name in names if not fleet.nodes[name].reachable})
     return await fleet.attestor.attest_all(names)

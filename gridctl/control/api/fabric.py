@@ -10,7 +10,6 @@ from gridagent.wire.fabric import Setup, SetupRequest
 from gridctl.client import routes
 from gridctl.control.api.call import Call, Handlers, select_nodes
 from gridctl.control.fleet.state import FleetState
-from gridctl.control.runs.operations import operate
 from gridctl.control.runs.path_probes import refusal
 from gridctl.errors import Refused
 from gridctl.model.cluster.fabric import LOAD, Fabric, FabricQuery, SetupOrder
@@ -20,7 +19,6 @@ from gridctl.model.records import Audit
 from gridctl.ports.agents import AgentError
 from gridctl.runbook.engine import gates
 from gridctl.runbook.engine.calls import to_node
-from gridctl.runbook.engine.scope import Scope
 
 _DEADLINE_S = 60.0
 
@@ -38,10 +36,10 @@ async def _paths(call: Call[FabricQuery]) -> Fabric:
 async def _check(call: Call[FabricQuery]) -> Fabric:
     query = await call.body()
     names = _select(call.fleet, query)
-    call.fleet.check_may_act()
+    call.fleet.checks.may_act()
     if query.load:
         gates.check_confirmed(LOAD, query.load)
-        call.fleet.check_may_start("")
+        call.fleet.checks.may_start("")
         _audit(call.fleet, "fabric-load", query.load, value=query.nodes or "all nodes")
     return await call.controller.path_probes.check(names, query.to, load=bool(query.load))
 
@@ -65,16 +63,13 @@ async def _change(call: Call[SetupOrder]) -> Any:
     fleet, node, verb = call.fleet, _node(call.fleet, call.name), call.verb
     gates.check_confirmed(node.name, order.gate)
     for job in ("", *jobs_on(node)):
-        fleet.check_may_start(job)
+        fleet.checks.may_start(job)
         gates.check_no_other_run(node.name, job, fleet.state.all_runs())
     wanted = replace(order.request, undo=verb == "undo")
-    await fleet.take_lease(user, Scope.of_nodes([node.name]))
-    try:
+    async with fleet.ops.leased(user, [node.name]):
         _audit(fleet, f"fabric-{verb}", order.gate, node=node.name, commands=wanted.shown)
         op = to_node(node, "fabric.setup", "", plain(wanted), _DEADLINE_S)
-        return await operate(fleet, op, order.gate.who, user)
-    finally:
-        await fleet.lease.drop(user)
+        return await fleet.ops.run(op, order.gate.who, user)
 
 
 def _audit(fleet: FleetState, what: str, gate: Gate, **more: object) -> None:

@@ -37,7 +37,10 @@ async def listening(controller: Controller, stop: asyncio.Event, listen: str) ->
     runner = web.AppRunner(
         service.application(), access_log=None, shutdown_timeout=1.0, logger=server_log("gridctl.http")
     )
-    publishing = asyncio.create_task(joins.keep_published(controller.fleet, lambda: service.url))
+    fleet = controller.fleet
+    publishing = asyncio.create_task(
+        joins.keep_published(fleet.files, fleet.kubernetes, fleet.role, lambda: service.url)
+    )
     try:
         await (port.open(listen) if listen else port.reopen())
         await runner.setup()
@@ -66,7 +69,7 @@ class _Port:
             await self.close()
         elif self._service.url != f"https://{listen}":
             app = self._service.application(remote=True)
-            review = partial(joins.review, self._controller.fleet)
+            review = partial(joins.review, self._controller.fleet.files, self._controller.fleet.kubernetes)
             try:
                 url, close = await serve_join(
                     Authority(self._home.trust), *split_listen(listen), self._audit, app, review

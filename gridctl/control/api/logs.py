@@ -77,7 +77,7 @@ class LogReader:
         query = await call.body()
         await shielded(self._catch_up())
         if query.cursor is None:
-            await self._fleet.survey(set())
+            await self._fleet.poll.survey(set())
         view = call.request.get(TENANT_VIEW)
         return await _Stream(self._fleet, call.name, query, self._stays.by_job, view).gather()
 

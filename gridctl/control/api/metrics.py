@@ -65,7 +65,7 @@ async def targets(call: Call[None]) -> list[dict[str, object]]:
     """Handle `routes.TARGETS`."""
     return [
         {"targets": [urlsplit(url).netloc], "labels": {"fleet": call.fleet.config.fleet.name, "node": node}}
-        for node, url in call.fleet.urls.items()
+        for node, url in call.fleet.files.urls.items()
     ]
 
 
@@ -96,7 +96,7 @@ def _add_process(page: _Page, controller: Controller) -> None:
     page.add("leader", fleet.role.name != "standby")
     page.add("read_only", bool(fleet.read_only))
     problems = {
-        "config": fleet.config_error,
+        "config": fleet.files.config_error,
         "journal": fleet.state.damage or fleet.state.unwritten,
         "database": fleet.role.problem,
         "notify": controller.notifier.config_error,

@@ -16,7 +16,7 @@ from gridctl.client import routes
 from gridctl.client.routes import Route
 from gridctl.control.api.call import Call, Handlers, json_lines
 from gridctl.control.archive import taps
-from gridctl.control.fleet.state import FleetState
+from gridctl.control.fleet.guarded_agents import GuardedAgents
 from gridctl.control.fleet.tenants import admin as tenant_admin
 from gridctl.control.incidents.digests import gather
 from gridctl.control.kubernetes.listing import checks, job_rows, node_rows
@@ -26,6 +26,7 @@ from gridctl.errors import GridctlError, Refused
 from gridctl.model.cluster.topology import Latency, Place
 from gridctl.model.display.digest import Digest
 from gridctl.model.fleet import Job, Node
+from gridctl.model.health.device_cache import DeviceLog
 from gridctl.model.health.devices import NodeDevices, with_found_xids
 from gridctl.model.recovery.protection import JobProtection
 from gridctl.model.runs import Incident
@@ -106,7 +107,7 @@ async def _places(call: Call[None]) -> list[Place]:
 @handlers.add(routes.JOB)
 async def _job(call: Call[None]) -> Job:
     """Poll first, because the client is about to change the job."""
-    for job in listed_jobs((await call.fleet.survey(set())).values()):
+    for job in listed_jobs((await call.fleet.poll.survey(set())).values()):
         if job.name == call.name:
             return job
     raise Refused("unknown-job", f"no running job {call.name!r}; `gridctl jobs` lists them")
@@ -169,25 +170,25 @@ async def _records(call: Call[None]) -> web.StreamResponse:
 async def _devices(call: Call[None]) -> NodeDevices:
     """Ask the agent, which keeps the recent readings, so that they cost nothing until somebody looks."""
     node = call.node
-    report, problem = await _device_report(call.fleet, node)
+    report, problem = await _device_report(call.fleet.agents, call.fleet.devices, node)
     report = with_found_xids(report, call.controller.monitor.findings(node.name))
     gpus = node.status.gpus if node.status else 0
     return NodeDevices(node=node.name, gpus=gpus, report=report, problem=problem)
 
 
-async def _device_report(fleet: FleetState, node: Node) -> tuple[DeviceReport, str]:
+async def _device_report(agents: GuardedAgents, devices: DeviceLog, node: Node) -> tuple[DeviceReport, str]:
     """Return the agent's report, or else the newest samples and the reason."""
     if not node.reachable:
         return DeviceReport(), f"the node is unreachable: {node.error}"
     try:
-        return await asyncio.wait_for(fleet.agents.devices(node.url), DEVICES_S), ""
+        return await asyncio.wait_for(agents.devices(node.url), DEVICES_S), ""
     except TimeoutError:
         problem = f"its agent did not answer within {DEVICES_S:g} s"
     except AgentError as error:
         older = isinstance(error, AgentRefused) and error.code == "not-found"
         problem = "its agent keeps no recent readings; upgrade it" if older else str(error)
     newest = RecentDevices()
-    for device, sample in fleet.devices.samples_for(node.name).items():
+    for device, sample in devices.samples_for(node.name).items():
         newest.take("sample", {"device": device, "v": sample.values, **sample.about}, sample.t_unix_s)
     found = newest.report(time.time() + node.skew_s).devices
     return DeviceReport(devices={name: replace(one, past={}) for name, one in found.items()}), problem

@@ -19,15 +19,7 @@ from aiohttp.typedefs import Handler
 from gridctl import __version__
 from gridctl.client import routes
 from gridctl.client.spawn import BACKGROUND, mark_stopped
-from gridctl.control.api import (
-    acting,
-    approvals,
-    attestation,
-    fabric,
-    hosted,
-    metrics,
-    reading,
-)
+from gridctl.control.api import acting, approvals, attestation, fabric, hosted, metrics, reading
 from gridctl.control.api.access import Access, Denied
 from gridctl.control.api.call import ADMISSION, Call, Handle, Handlers, json_lines, json_response
 from gridctl.control.api.limited.guard import TenantGuard

@@ -34,7 +34,7 @@ class Custody:
     def handle(self, verb: str, request: KeyRequest) -> KeyStatus:
         """Split, unlock, lock or merge. A freeze stops none of them: they touch no node."""
         self._fleet.refresh()
-        self._fleet.check_may_act()
+        self._fleet.checks.may_act()
         if verb != "unlock":
             gates.check_confirmed(request.tenant, request.gate)
         {"split": self._split, "unlock": self._unlock, "lock": self._lock, "merge": self._merge}[verb](

@@ -21,7 +21,6 @@ from gridctl.control.checkpoints.rotation import Rotation
 from gridctl.control.checkpoints.starts import Starts
 from gridctl.control.fleet.checkpoint_catalog import catalog_of, journal_checkpoint
 from gridctl.control.fleet.state import FleetState
-from gridctl.control.runs.operations import operate_all
 from gridctl.errors import GridctlError, Refused
 from gridctl.journal.state import POLICY
 from gridctl.model.fleet import jobs, join_names
@@ -73,7 +72,7 @@ class CheckpointManager:
         """Handle a verb of /v1/checkpoint."""
         match verb:
             case "ls":
-                await self._fleet.survey(set())
+                await self._fleet.poll.survey(set())
                 found = await catalog_of(self._fleet, request.name)
                 matching = [c for c in found.checkpoints if c.matches_name(request.name or c.job)]
                 return replace(found, checkpoints=[replace(c, copies=[]) for c in matching])
@@ -265,7 +264,7 @@ class CheckpointManager:
         self._fleet.state.write(audit)
 
     async def _pin(self, verb: str, request: CheckpointRequest) -> Checkpoint:
-        self._fleet.check_may_act()
+        self._fleet.checks.may_act()
         checkpoint = await self._find(request.name)
         self._check_owned(checkpoint)
         if verb == "pin" and all(copy.tier == "memory" for copy in checkpoint.copies):
@@ -292,7 +291,7 @@ class CheckpointManager:
             self._check_owned(checkpoint)
         found = removals(catalog, request.keep)
         if request.gate is not None:
-            self._fleet.check_may_start(request.name)
+            self._fleet.checks.may_start(request.name)
             text = f"{plural(len(found), 'copy', 'copies')} of {request.name}"
             self._audit("checkpoint-gc", request.name, request.gate, text)
             await self._remove(catalog, found, request.gate.who)
@@ -302,7 +301,7 @@ class CheckpointManager:
         if not found:
             return
         fleet, job = self._fleet, catalog.checkpoints[0].job
-        fleet.check_may_start(job)
+        fleet.checks.may_start(job)
         drops: dict[str, dict[str, list[str]]] = defaultdict(dict)
         for removal in found:
             for holder in removal.holders:
@@ -311,23 +310,23 @@ class CheckpointManager:
             to_node(fleet.nodes[name], "checkpoint.drop", job, {"job": job, "checkpoints": tiers}, _DROP_S)
             for name, tiers in drops.items()
         ]
-        await operate_all(fleet, calls, who)
+        await fleet.ops.run_all(calls, who)
         gone = {(removal.checkpoint, tier) for removal in found for tier in (removal.tier, "memory")}
         for checkpoint in catalog.checkpoints:
             if checkpoint.id in fleet.state.marks.seen and all(
                 (checkpoint.id, copy.tier) in gone for copy in checkpoint.copies
             ):
-                journal_checkpoint(fleet, checkpoint, "removed", who=who)
+                journal_checkpoint(fleet.state, checkpoint, "removed", who=who)
 
 
 async def _export(fleet: FleetState, request: CheckpointRequest) -> Checkpoint | ExportGrant:
     """Return the checkpoint that is meant or, with a confirmation, its keys. Raises `Refused`."""
-    await fleet.survey(set())
+    await fleet.poll.survey(set())
     checkpoint = to_export(await catalog_of(fleet, request.name), request.name, force=request.force)
     if (gate := request.gate) is None:
         return checkpoint
-    fleet.check_may_act()
-    fleet.check_config_and_journal()
+    fleet.checks.may_act()
+    fleet.checks.config_and_journal()
     gates.check_confirmed(checkpoint.job, gate)
     purpose = f"(tenant {checkpoint.tenant}), for {request.other}: {gate.reason}"
     with audited_release(fleet.state, checkpoint, gate, Audit(what="checkpoint-export"), purpose):
@@ -337,7 +336,7 @@ async def _export(fleet: FleetState, request: CheckpointRequest) -> Checkpoint |
                 'policy.toml requires attestation (mode = "require" or require_attestation), so no key'
                 " goes to a person",
             )
-        return grant_export(fleet.home.trust, checkpoint, request.offer, fleet.urls, gate.who)
+        return grant_export(fleet.home.trust, checkpoint, request.offer, fleet.files.urls, gate.who)
 
 
 async def _relay_file(fleet: FleetState, request: CheckpointRequest) -> bytes:

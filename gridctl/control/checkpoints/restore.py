@@ -25,7 +25,6 @@ from gridctl.control.checkpoints.key_audit import audited_release
 from gridctl.control.fleet.checkpoint_catalog import catalog_of, journal_checkpoint
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs import admission
-from gridctl.control.runs.operations import operate, operate_all
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Node, active_ranks, jobs, join_names, ranks_of, state_of
 from gridctl.model.plans import Call, Gate
@@ -50,7 +49,7 @@ _TRIES_MAX = 8
 
 async def verify(fleet: FleetState, request: CheckpointRequest) -> list[Trial]:
     """Verify the named checkpoint, or the job's newest one that is or once was complete."""
-    nodes = await fleet.survey({request.other})
+    nodes = await fleet.poll.survey({request.other})
     catalog, marks = await catalog_of(fleet, request.name), fleet.state.marks
     found = named(catalog, request.name)
     checkpoint = next(
@@ -70,7 +69,7 @@ async def verify(fleet: FleetState, request: CheckpointRequest) -> list[Trial]:
     try:
         terms = await _terms(fleet, checkpoint, node, checkpoint.tenant, request.gate.who)
         call = _release_keys(fleet, checkpoint, terms, request.gate, "verify")
-        vitals = msgspec.convert(await operate(fleet, call, request.gate.who), list[Vitals])
+        vitals = msgspec.convert(await fleet.ops.run(call, request.gate.who), list[Vitals])
     except Refused as error:
         trial, vitals = _failed_trial(checkpoint, error), []
     else:
@@ -101,7 +100,7 @@ def _choose_sandbox(checkpoint: Checkpoint, wanted: str, nodes: Mapping[str, Nod
 
 async def restore(fleet: FleetState, request: CheckpointRequest) -> list[Trial]:
     """Restore a job and return the checkpoints tried or skipped. The restored one, if any, is last."""
-    nodes = await fleet.survey(set())
+    nodes = await fleet.poll.survey(set())
     catalog = await catalog_of(fleet, request.name)
     found = named(catalog, request.name)
     if request.force and "@" not in request.name:
@@ -127,7 +126,7 @@ async def restore(fleet: FleetState, request: CheckpointRequest) -> list[Trial]:
     epoch = _unused_epoch(fleet, job.name, nodes, catalog.checkpoints, series)
     schedule = schedule_of([c for c in catalog.checkpoints if c.series == series])
     run, trials = _Restore(fleet, job, nodes, request.gate, epoch, schedule), []
-    await fleet.take_lease(run.name, Scope.of_job(rank.node for rank in job.ranks))
+    await fleet.ops.take_lease(run.name, Scope.of_job(rank.node for rank in job.ranks))
     try:
         run.audit("begun", request.name, **opening(of_restore(run.name, job.name, members_of(job, nodes))))
         for checkpoint in found:
@@ -337,14 +336,14 @@ class _Restore:
         except Refused as error:
             text = f"not all ranks confirmed that they resumed ({error.text}); check `gridctl jobs`"
             raise Refused("outcome-unknown", f"{text} and restart the job if it is not training") from None
-        await self._fleet.poll_now(set(self._names))
+        await self._fleet.poll.poll_now(set(self._names))
 
     async def _operate_all(self, calls: list[Call]) -> list[Any]:
-        return await operate_all(self._fleet, calls, self._gate.who, self.name)
+        return await self._fleet.ops.run_all(calls, self._gate.who, self.name)
 
 
 def _check(fleet: FleetState, nodes: Sequence[Node], job: str) -> None:
-    fleet.check_may_start(job)
+    fleet.checks.may_start(job)
     refuse_if_fatal(
         [blocker for node in nodes for blocker in preflight.node_blockers(node, job, fleet.policy)]
     )
@@ -354,7 +353,7 @@ async def _terms(
     fleet: FleetState, checkpoint: Checkpoint, node: Node, tenant: str, who: str, run: str = ""
 ) -> Terms:
     """Fetch the node's offer, and attest the node over it."""
-    offer = await operate(fleet, to_node(node, "checkpoint.offer", checkpoint.job, {}), who)
+    offer = await fleet.ops.run(to_node(node, "checkpoint.offer", checkpoint.job, {}), who)
     asker = {"run": run, "who": who, "id": checkpoint.id}
     attestation = await admission.admit_key(fleet, node.name, offer, f"the keys of {checkpoint.id}", asker)
     return Terms(
@@ -427,7 +426,7 @@ def _journal_trial(
 ) -> None:
     found = {"why": trial.why, "probe_loss": trial.probe_loss, "notes": trial.notes, "nodes": nodes}
     journal_checkpoint(
-        fleet,
+        fleet.state,
         checkpoint,
         trial.outcome,
         magnitude=magnitude(vitals),

@@ -38,11 +38,11 @@ class Rotation:
 
     async def rotate(self, request: CheckpointRequest) -> list[str]:
         """Add a key, and return the jobs that still use an older one."""
-        await self._fleet.survey(set())
+        await self._fleet.poll.survey(set())
         escrow = existing_escrow(self._fleet, request.name)
         old = [*escrow.older(), escrow.public()]
         if gate := request.gate:
-            self._fleet.check_may_start("fleet")
+            self._fleet.checks.may_start("fleet")
             gates.check_confirmed(escrow.tenant, gate)
             audit_key_change(self._fleet.state, "rotate", escrow.tenant, gate, "a new key", keys=old)
             escrow.rotate()
@@ -54,7 +54,7 @@ class Rotation:
         old = escrow.older()
         # In the order in which a key travels, so that none slips through: plan, rank, checkpoint.
         self._check_no_action_needs(old)
-        nodes = (await fleet.survey(set())).values()
+        nodes = (await fleet.poll.survey(set())).values()
         if old and (
             starting := [n.name for n in nodes if n.reachable and n.status and not n.status.complete]
         ):
@@ -73,7 +73,7 @@ class Rotation:
             text = f"no key was destroyed: {'; '.join(losses[:3])}{more}. To accept that, pass --force"
             raise Refused("not-now", text)
         if gate := request.gate:
-            fleet.check_may_start("fleet")
+            fleet.checks.may_start("fleet")
             gates.check_confirmed(escrow.tenant, gate)
             count = plural(len(old), "key")
             audit_key_change(fleet.state, "retire", escrow.tenant, gate, count, keys=old, force=request.force)

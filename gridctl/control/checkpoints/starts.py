@@ -14,7 +14,6 @@ from gridctl.assess.checkpoints import how_to_start
 from gridctl.common.tasks import end_tasks
 from gridctl.control.fleet.checkpoint_catalog import catalog_of
 from gridctl.control.fleet.state import FleetState
-from gridctl.control.runs.operations import operate
 from gridctl.errors import GridctlError, Refused
 from gridctl.journal.state import POLICY
 from gridctl.model.fleet import active_ranks
@@ -59,7 +58,7 @@ class Starts:
             verb = {"resume": "resumes", "fresh": "starts fresh", "wait": "cannot start yet"}[answer.how]
             fleet.state.write_once(Note(job=job, text=f"{job} {verb}: {answer.why}", key=key))
             await asyncio.gather(*(self._tell(name, job, some, answer) for name, some in tokens.items()))
-            await fleet.poll_now(set(tokens))
+            await fleet.poll.poll_now(set(tokens))
             if answer.how != "wait":
                 return
         except GridctlError as error:
@@ -82,5 +81,5 @@ class Starts:
                 self._fleet.nodes[name], "job.start", job, plain(replace(answer, tokens=new)), 10.0
             )
             with contextlib.suppress(Refused):  # it is asked again
-                await operate(self._fleet, call, POLICY)
+                await self._fleet.ops.run(call, POLICY)
                 self._told |= dict.fromkeys(new, answer.why)

@@ -72,7 +72,7 @@ class Guard:
             old, new = self._present.get(uid), wanted.get(uid)
             if old == new or unseen & {"", budget.namespace}:
                 continue
-            self._fleet.check_may_act()
+            self._fleet.checks.may_act()
             try:
                 await (budgets.change if old and new else budgets.create if new else budgets.delete)(budget)
             except KubeRefused as error:

@@ -52,7 +52,7 @@ class DrainEvents:
                 event = reports.event_about(
                     node, REASON, text, warning=True, occasion=f"{incident.id} {note.seq}"
                 )
-                fleet.check_may_act()
+                fleet.checks.may_act()
                 await reports.post_event(fleet.kubernetes.client, event)
                 self._posted[drain.incident] = note.seq
 

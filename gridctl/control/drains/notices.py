@@ -18,7 +18,6 @@ from gridagent.wire.preemption import Preempt
 from gridagent.wire.rehearsal import is_rehearsal
 from gridctl.common.tasks import end_tasks
 from gridctl.control.fleet.state import FleetState
-from gridctl.control.runs.operations import preempt
 from gridctl.control.scheduler.allocations import Allocations
 from gridctl.errors import GridctlError
 from gridctl.journal.state import POLICY
@@ -161,7 +160,7 @@ class Notices:
         keys = [(PREEMPTION, action, why, rank.session) for rank in job.ranks]
         if not state.journaled_keys.isdisjoint(keys) or not all(r.protection.stops for r in job.ranks):
             return False
-        self._fleet.check_may_start(job.name)
+        self._fleet.checks.may_start(job.name)
         audit = Audit(what=PREEMPTION, who=POLICY, id=job.name, job=job.name, key=list(keys[0]))
         text = f"{job.name} {effect}, after step {job.step}: {why}"
         state.write(replace(audit, state=action, reason=why, text=text))
@@ -169,7 +168,7 @@ class Notices:
 
     async def _send(self, job: Job, ranks: list[Rank], order: Preempt) -> None:
         await self._allocations.check_not_over(job.name)
-        errors = await preempt(self._fleet, ranks, order)
+        errors = await self._fleet.ops.preempt(ranks, order)
         if errors and order.action in ("save", "stop"):
             text = f"{job.name} did not follow the order to {order.action}: {errors[0]}"
             self._fleet.state.write(Note(job=job.name, text=text))

@@ -187,7 +187,7 @@ class FailoverController(Controller):
         # The last leader may just have recovered them, and a stale view would page for it again.
         stalled = {r.node for job in jobs(fleet.nodes.values()) if job.state == "standing" for r in job.ranks}
         with suppress(TimeoutError):
-            await asyncio.wait_for(fleet.poll_now(stalled), _FRESH_S)
+            await asyncio.wait_for(fleet.poll.poll_now(stalled), _FRESH_S)
         for incident in state.incidents.open():  # the last leader may have ended between two records
             if incident.kind == NODE_DRAINED:
                 continue

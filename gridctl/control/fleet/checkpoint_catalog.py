@@ -9,6 +9,7 @@ from gridagent.wire import Holdings
 from gridctl.assess.checkpoints import assemble, slowest_writers
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import Refused
+from gridctl.journal.state import JournalState
 from gridctl.model.fleet import Node
 from gridctl.model.records import CheckpointRecord
 from gridctl.model.recovery.checkpoints import Catalog, Checkpoint
@@ -55,7 +56,7 @@ async def catalog_of(fleet: FleetState, name: str) -> Catalog:
             and checkpoint.id not in fleet.state.marks.seen
         ):
             journal_checkpoint(
-                fleet,
+                fleet.state,
                 checkpoint,
                 "written",
                 t_unix_s=checkpoint.t_unix_s,
@@ -65,9 +66,9 @@ async def catalog_of(fleet: FleetState, name: str) -> Catalog:
     return Catalog(checkpoints, [flaw for held in holdings for flaw in held.flaws], sorted(unread))
 
 
-def journal_checkpoint(fleet: FleetState, checkpoint: Checkpoint, state: str, **more: Any) -> None:
+def journal_checkpoint(journal: JournalState, checkpoint: Checkpoint, state: str, **more: Any) -> None:
     """Journal a checkpoint's new state. Raises `Refused`."""
     record = CheckpointRecord(
         job=checkpoint.job, step=checkpoint.step, path=checkpoint.id, state=state, rest=more
     )
-    fleet.state.write(replace(record, sha256=checkpoint.sha256, bytes=sum(checkpoint.bytes.values())))
+    journal.write(replace(record, sha256=checkpoint.sha256, bytes=sum(checkpoint.bytes.values())))

@@ -5,16 +5,13 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from gridagent.wire import FreezeRequest
 from gridctl.config.files import load_fleet
-from gridctl.control.fleet.state import FleetState
 from gridctl.control.fleet.trust.tls import TlsIdentity
 from gridctl.errors import ConfigError, Refused
 from gridctl.home import Home
 from gridctl.journal.state import JournalState
 from gridctl.model.fleet import Node
-from gridctl.model.plans import Gate
 from gridctl.model.records import FreezeAudit, RelayAudit, given
 from gridctl.ports.agents import AgentError, AgentRefused, Agents
-from gridctl.runbook.engine import gates
 from gridctl.trust import IdentityError
 
 
@@ -119,11 +116,3 @@ def freeze_directly(home: Home, request: FreezeRequest) -> list[dict[str, str]]:
             await agents.close()
 
     return asyncio.run(send())
-
-
-async def freeze(fleet: FleetState, scope: str, gate: Gate, *, frozen: bool) -> list[dict[str, str]]:
-    """Relay a freeze or thaw to all agents. Those that miss it get it when they are reachable again."""
-    fleet.check_may_act()
-    gates.check_confirmed(scope, gate)
-    request = FreezeRequest(scope=scope, frozen=frozen, who=gate.who, reason=gate.reason)
-    return await journal_and_relay(fleet.agents, fleet.state, request, fleet.urls)

@@ -38,7 +38,7 @@ def review(home: Home, week: str, from_unix_s: float, until_unix_s: float) -> Re
     from gridctl.finops.goodput import period_cost
     from gridctl.finops.scenario import Scenario
     from gridctl.history.review import source
-    from gridctl.history.review.levels import levels
+    from gridctl.history.review.source import levels
 
     history, now_unix_s = open_history(home), time.time()
     targets = levels(history, load_policy(home), home.questions, from_unix_s, min(until_unix_s, now_unix_s))

@@ -29,7 +29,7 @@ async def collect(fleet: FleetState, evidence_request: EvidenceRequest) -> Colle
         raise Refused("read-only", f"this controller cannot collect evidence: {why}")
     incident = fleet.state.incidents.get(evidence_request.target)
     node = incident.node if incident else evidence_request.target
-    if node not in fleet.urls:
+    if node not in fleet.files.urls:
         what = f"{evidence_request.target} is on {node!a}, which is" if incident else f"{node!a} is"
         raise Refused("unknown-node", f"{what} not a node of this fleet; `gridctl nodes` lists them")
     about = incident or fleet.state.incidents.open_on(node)
@@ -78,7 +78,7 @@ async def _collect_once(
 
 async def _request_evidence(fleet: FleetState, node: str, name: str, incident: str, who: str) -> Evidence:
     """Have the node collect evidence and return its description. Raises `Refused`."""
-    polled = (await fleet.poll_now({node}))[node]
+    polled = (await fleet.poll.poll_now({node}))[node]
     if not polled.reachable:
         raise Refused(
             "node-unreachable",
@@ -96,7 +96,7 @@ async def _request_evidence(fleet: FleetState, node: str, name: str, incident: s
         deadline_s=DEADLINE_S,
     )
     try:
-        return _parse_evidence(node, await fleet.agents.operate(fleet.urls[node], request))
+        return _parse_evidence(node, await fleet.agents.operate(fleet.files.urls[node], request))
     except AgentRefused as error:
         if error.code == "unknown-op":
             raise Refused(
@@ -124,7 +124,7 @@ async def _fetch(fleet: FleetState, node: str, declared: Evidence, file: Path) -
     try:
         archive = ArchiveFile(file, declared)
         try:
-            while part := await fleet.agents.evidence(fleet.urls[node], declared.id, archive.size):
+            while part := await fleet.agents.evidence(fleet.files.urls[node], declared.id, archive.size):
                 await asyncio.to_thread(archive.write, part)
             await asyncio.to_thread(archive.commit)
         finally:

@@ -224,7 +224,7 @@ def _is_held_back(fleet: FleetState, job: str, nodes: set[str]) -> bool:
     state = fleet.state
     return bool(
         fleet.read_only
-        or fleet.config_error
+        or fleet.files.config_error
         or state.damage
         or state.rollout.why_not_armed(fleet.policy, job, nodes)
         or frozen_scopes(state, job, map(fleet.nodes.get, nodes))

@@ -19,7 +19,7 @@ async def node_rows(fleet: FleetState) -> list[KubeNodeRow]:
         if pod.live and (job := cluster.job_of(pod)):
             jobs[pod.node].add(f"{job.namespace}/{job.name}")
     return [
-        KubeNodeRow(node=node, enrolled=name in fleet.urls, jobs=sorted(jobs[name]))
+        KubeNodeRow(node=node, enrolled=name in fleet.files.urls, jobs=sorted(jobs[name]))
         for name, node in sorted(cluster.nodes.items())
     ]
 
@@ -61,7 +61,7 @@ async def checks(fleet: FleetState) -> list[tuple[str, str]]:
     await cluster.settled()
     if cluster.stale:
         return found or [("unknown", cluster.stale)]
-    if absent := fleet.urls.keys() - cluster.nodes.keys() - fleet.slurm.nodes.keys():
+    if absent := fleet.files.urls.keys() - cluster.nodes.keys() - fleet.slurm.nodes.keys():
         found.append(
             ("warn", f"Kubernetes has no node {join_names(absent)}: enrol nodes by their names there")
         )

@@ -70,7 +70,7 @@ class NodeReporter:
             except KubeRefused as error:  # an admission policy may protect just this node
                 refusal, self._written_s[name] = error, time.monotonic()
         for _ in range(min(len(self._unsent), _WRITES_MAX)):
-            self._fleet.check_may_act()
+            self._fleet.checks.may_act()
             self._unsent.rotate(-1)  # one that is always rejected must not hold up the others
             await reports.post_event(self._fleet.kubernetes.client, self._unsent[-1])
             self._unsent.pop()
@@ -105,7 +105,7 @@ class NodeReporter:
         cluster = self._fleet.kubernetes
         if (node := cluster.nodes.get(name)) is None or not (wanted := self._wanted(node)):
             return
-        self._fleet.check_may_act()
+        self._fleet.checks.may_act()
         evidence = [found.why[0] for found in self._findings(name) if found.why]
         if not await reports.set_conditions(cluster.client, node, wanted):
             return

@@ -13,7 +13,6 @@ from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.ladder.endings import end_job
 from gridctl.control.ladder.observer import JobObserver
 from gridctl.control.runs.manager import RunManager
-from gridctl.control.runs.operations import operate_with_lease, preempt
 from gridctl.control.scheduler.allocations import Allocations
 from gridctl.errors import Refused
 from gridctl.journal.state import POLICY, close_incident
@@ -55,7 +54,7 @@ class Cancel:
         job = self._observer.of(name).job
         if job is None or (end := await self._allocations.ask(job)) is None:
             return
-        self._fleet.check_may_start(name)
+        self._fleet.checks.may_start(name)
         self._journal(job, end)
         runs = [run for run in self._state.unfinished_runs() if self._state.run(run).job == name]
         await self._stop(job, end)  # first, since the grace time runs
@@ -87,7 +86,7 @@ class Cancel:
     async def _stop(self, job: Job, end: End) -> None:
         if new := [rank for rank in lifetimes.live(job) if rank.session not in self._ordered_s]:
             self._ordered_s |= dict.fromkeys((rank.session for rank in new), time.monotonic())
-            await preempt(self._fleet, new, Preempt("stop", end.why))
+            await self._fleet.ops.preempt(new, Preempt("stop", end.why))
 
     def _is_overdue(self, job: Job) -> bool:
         """Return whether no rank that is left will write a checkpoint any more."""
@@ -115,8 +114,8 @@ class Cancel:
         observed = self._observer.of(name)
         runners = observed.launch.answering if observed.launch else []
         if runners and all(runner.of.borrowed for runner in runners):
-            await end_job(self._fleet, name, observed, EXIT_CANCELLED, end.why)
-        await self._fleet.poll_now(self._observer.nodes_of(name, with_spares=True))
+            await end_job(self._fleet.ops, name, observed, EXIT_CANCELLED, end.why)
+        await self._fleet.poll.poll_now(self._observer.nodes_of(name, with_spares=True))
         calls = []
         for node in self._fleet.nodes.values():
             if not (node.reachable and node.status):
@@ -143,5 +142,5 @@ class Cancel:
 
     async def _send(self, calls: list[Call]) -> None:
         """A process may have ended by itself meanwhile."""
-        sent = (operate_with_lease(self._fleet, call, POLICY) for call in calls)
+        sent = (self._fleet.ops.run_leased(call, POLICY) for call in calls)
         await asyncio.gather(*sent, return_exceptions=True)

@@ -157,7 +157,7 @@ class Climb:
         patience_s = {"running": _RETRY_S, "interrupted": _PASSING_S}.get(run.state, 0.0)
         patience_s += _LAST_CHANCE_S * (run.state != "running" and run.who != POLICY)
         if time.monotonic() - self._troubled_s >= patience_s:
-            self._fleet.check_may_start(self._job)
+            self._fleet.checks.may_start(self._job)
             await self._runs.discard(name, f"{self._job} must be recovered first: {trouble.text}")
             self._troubled_s = 0.0
 
@@ -242,10 +242,10 @@ class Climb:
         then = "its ranks are ended" if ends else "its ranks wait for a while, then exit"
         lines.append(f"{then}; no node is blamed. See the job's log, and start it again")
         if ends:
-            self._fleet.check_may_start(self._job)
+            self._fleet.checks.may_start(self._job)
         records.give_up(self._state, self._job, lines, by_script=bool(verdict))
         if ends:
-            await end_job(self._fleet, self._job, observed, first.status or 1, f"{why}: {first.text}")
+            await end_job(self._fleet.ops, self._job, observed, first.status or 1, f"{why}: {first.text}")
         return True
 
     async def _propose(self, recovery: Recovery, observed: JobObservation) -> None:
@@ -275,7 +275,7 @@ class Climb:
         return why
 
     async def _next_rung(self, recovery: Recovery, trouble: Trouble, observed: JobObservation) -> bool:
-        self._fleet.check_may_start(self._job)
+        self._fleet.checks.may_start(self._job)
         if why := self._holds_node(trouble):  # the ranks may well go on once the network is back
             self._stuck_s = self._stuck_s or time.monotonic()
             if not recovery.gave_up and time.monotonic() - self._stuck_s > _LAST_CHANCE_S:
@@ -283,7 +283,8 @@ class Climb:
             await asyncio.sleep(_RETRY_S)
             return True
         rungs = Rungs(
-            self._fleet,
+            self._fleet.poll,
+            self._fleet.ops,
             self._runs,
             self._observer,
             self._job,
@@ -368,7 +369,7 @@ class Climb:
         ]
         records.give_up(self._state, self._job, lines)
         with contextlib.suppress(GridctlError):  # they then give up by themselves
-            await end_job(self._fleet, self._job, observed, EXIT_REQUEUE, f"no rung is left: {lines[0]}")
+            await end_job(self._fleet.ops, self._job, observed, EXIT_REQUEUE, f"no rung is left: {lines[0]}")
 
 
 def _way_of(rung: str) -> str:

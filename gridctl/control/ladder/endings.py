@@ -5,17 +5,15 @@ import secrets
 
 from gridagent.wire import plain
 from gridagent.wire.runner import End
-from gridctl.control.fleet.state import FleetState
-from gridctl.control.runs.operations import operate
+from gridctl.control.fleet.operations import Operations
 from gridctl.detect.job.troubles import JobObservation
 from gridctl.journal.state import POLICY
 from gridctl.model.fleet import ACTIVE_STATES
 from gridctl.model.plans import Call
 from gridctl.runbook.engine.calls import to_node
-from gridctl.runbook.engine.scope import Scope
 
 
-async def end_job(fleet: FleetState, job: str, observed: JobObservation, status: int, why: str) -> None:
+async def end_job(ops: Operations, job: str, observed: JobObservation, status: int, why: str) -> None:
     """Have the runners exit with `status`, and other ranks with 75. Raises `Refused`.
 
     A runner that is not reached learns it from its peers, and a rank gives up by itself later.
@@ -34,11 +32,8 @@ async def end_job(fleet: FleetState, job: str, observed: JobObservation, status:
             calls.append(
                 to_node(observed.nodes[rank.node], kind, job, {**args, "session": rank.session}, 15.0)
             )
-    fleet.check_may_start(job)
+    ops.checks.may_start(job)
     user = f"o-{secrets.token_hex(8)}"
-    await fleet.take_lease(user, Scope.of_nodes(call.node for call in calls))
-    try:
+    async with ops.leased(user, (call.node for call in calls)):
         for some in (calls[:1], calls[1:]):  # or the first might hear of the end from a peer
-            await asyncio.gather(*(operate(fleet, c, POLICY, user) for c in some), return_exceptions=True)
-    finally:
-        await fleet.lease.drop(user)
+            await asyncio.gather(*(ops.run(c, POLICY, user) for c in some), return_exceptions=True)

@@ -18,7 +18,6 @@ from gridctl.control.ladder.climb import Climb, is_armed
 from gridctl.control.ladder.endings import end_job
 from gridctl.control.ladder.observer import JobObserver
 from gridctl.control.runs.manager import RunManager
-from gridctl.control.runs.operations import operate
 from gridctl.control.scheduler.allocations import Allocations
 from gridctl.detect.job import troubles
 from gridctl.detect.job.troubles import JobObservation
@@ -118,10 +117,10 @@ class Ladder:
         states = [runner.of.state for runner in observed.holders.values()]
         is_saving = (job, "cancel") in self._tasks
         if states.count("finished") + len(absent) == launch.world_size:
-            self._spawn(job, "end", lambda: end_job(fleet, job, observed, 0, "all ranks have finished"))
+            self._spawn(job, "end", lambda: end_job(fleet.ops, job, observed, 0, "all ranks have finished"))
         elif troubles.is_cancelled(observed) and not is_saving:
             why = "its launcher or scheduler has ended the job"
-            self._spawn(job, "end", lambda: end_job(fleet, job, observed, EXIT_CANCELLED, why))
+            self._spawn(job, "end", lambda: end_job(fleet.ops, job, observed, EXIT_CANCELLED, why))
         elif changes := list(rosters.updates(launch, absent)):
             self._spawn(job, "rosters", lambda: self._send_rosters(job, changes))
 
@@ -130,10 +129,10 @@ class Ladder:
             call = to_node(runner.node, "runner.roster", job, {**plain(roster), "session": runner.of.id}, 5.0)
             async with self._sending:
                 with contextlib.suppress(Refused):  # its status has moved on; the next tick looks again
-                    await operate(self._fleet, call, POLICY)
+                    await self._fleet.ops.run(call, POLICY)
 
         await asyncio.gather(*(send(runner, roster) for runner, roster in changes))
-        await self._fleet.poll_now({runner.node.name for runner, _ in changes})
+        await self._fleet.poll.poll_now({runner.node.name for runner, _ in changes})
 
     def _spawn(self, job: str, purpose: str, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         key = job, purpose

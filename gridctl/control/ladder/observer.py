@@ -45,7 +45,7 @@ class JobObserver:
 
     async def refresh(self, name: str) -> None:
         """Poll the job's nodes that answer, and let detection see them."""
-        await self._fleet.poll_now(self.nodes_of(name))
+        await self._fleet.poll.poll_now(self.nodes_of(name))
         self._monitor.nodes_changed(without_rehearsals(self._fleet.nodes.values()))
 
     def nodes_of(self, name: str, *, with_spares: bool = False) -> set[str]:

@@ -8,10 +8,10 @@ from collections import Counter
 from msgspec.structs import replace
 
 from gridagent.wire import VARIABLES_LOST
-from gridctl.control.fleet.state import FleetState
+from gridctl.control.fleet.operations import Operations
+from gridctl.control.fleet.polling.poller import Poll
 from gridctl.control.ladder.observer import JobObserver
 from gridctl.control.runs.manager import RunManager
-from gridctl.control.runs.operations import operate_all, operate_with_lease
 from gridctl.detect.job.troubles import JobObservation
 from gridctl.errors import Refused
 from gridctl.journal.rollout import by_standbys
@@ -39,20 +39,16 @@ class Rungs:
 
     def __init__(
         self,
-        fleet: FleetState,
+        poll: Poll,
+        ops: Operations,
         runs: RunManager,
         observer: JobObserver,
         job: str,
         incident: str,
         bad_node: str,
     ) -> None:
-        self._fleet, self._runs, self._observer, self._job, self._bad_node = (
-            fleet,
-            runs,
-            observer,
-            job,
-            bad_node,
-        )
+        self._poll, self._ops, self._runs, self._observer = poll, ops, runs, observer
+        self._job, self._bad_node = job, bad_node
         self._request = Request(job=job, incident=incident, who=PROPOSER)
 
     async def fence(self, trouble: Trouble) -> Plan:
@@ -75,7 +71,7 @@ class Rungs:
     async def live_with_differences(self, trouble: Trouble) -> Plan:
         """Replace the dead ranks with whatever spares there are."""
         await self._wait_for_stall()
-        if trouble.kind == "lost" and not self._fleet.nodes[trouble.node].reachable:
+        if trouble.kind == "lost" and not self._poll.nodes[trouble.node].reachable:
             await self._park_in_place()
             return await self._plan(runbook=RECOVER_NODE, node=trouble.node, assume_dead=True)
         if self._bad_node:
@@ -109,7 +105,7 @@ class Rungs:
 
     async def shrink(self, trouble: Trouble) -> Plan:
         """Go on without the dead ranks."""
-        if trouble.kind == "lost" and not self._fleet.nodes[trouble.node].reachable:
+        if trouble.kind == "lost" and not self._poll.nodes[trouble.node].reachable:
             return await self._plan(runbook=RECOVER_NODE, node=trouble.node, assume_dead=True, shrink=True)
         return await self._plan(runbook=RECOVER_RANK, shrink=True)
 
@@ -150,7 +146,7 @@ class Rungs:
             ):
                 return
             await _pause(began_s)
-            await self._fleet.poll_now({rank.node for rank in lacking})
+            await self._poll.poll_now({rank.node for rank in lacking})
 
     async def _ask_to_park(self, runners: list[Runner], asked: set[str]) -> None:
         """Ask each runner whose rank has failed to park a spare, unless it is in `asked`; add it there."""
@@ -158,7 +154,7 @@ class Rungs:
             asked.update(runner.of.id for runner in idle)
             calls = [to_node(r.node, "runner.park", self._job, {"session": r.of.id}, 5.0) for r in idle]
             with contextlib.suppress(Refused):  # they park by themselves a little later
-                await operate_all(self._fleet, calls, POLICY)
+                await self._ops.run_all(calls, POLICY)
 
     async def _park_for_runners(self) -> None:
         """Get a spare on the GPU of each runner that was killed, unless a scheduler owns that GPU."""
@@ -171,11 +167,11 @@ class Rungs:
         )
 
     async def _park(self, wanted: list[tuple[str, dict[str, object]]]) -> None:
-        fleet = self._fleet
-        calls = (to_node(fleet.nodes[name], "spare.park", self._job, args, _PARK_S) for name, args in wanted)
+        nodes = self._poll.nodes
+        calls = (to_node(nodes[name], "spare.park", self._job, args, _PARK_S) for name, args in wanted)
         for call in calls:  # one by one: an agent serves one caller at a time
             with contextlib.suppress(Refused):
-                await operate_with_lease(fleet, call, POLICY)
+                await self._ops.run_leased(call, POLICY)
 
 
 async def _pause(began_s: float) -> None:

@@ -106,7 +106,7 @@ class MaintenanceManager:
                 "unknown-maintenance", f"there is no maintenance {request.id}; see `gridctl maintain list`"
             )
         if verb in ("plan", "replan"):
-            await fleet.survey(set())
+            await fleet.poll.survey(set())
             terms = (
                 self._remaining_terms(self._all[request.id], request.terms)
                 if verb == "replan"
@@ -116,7 +116,7 @@ class MaintenanceManager:
             return planned if preview else self._plans.write(planned, gate.who)
         current = self._all[request.id]
         if verb != "show":
-            fleet.check_may_act() if verb in ("pause", "cancel") else fleet.check_may_start("fleet")
+            fleet.checks.may_act() if verb in ("pause", "cancel") else fleet.checks.may_start("fleet")
             gates.check_confirmed(request.node or current.id, gate)
         if verb == "apply":
             if gate.digest != current.digest:
@@ -168,7 +168,7 @@ class MaintenanceManager:
         return replace(terms, nodes=compress(left.intersection(expand(current.terms.nodes))))
 
     async def _mark_done(self, current: Maintenance, request: MaintenanceRequest) -> None:
-        await self._fleet.poll_now({request.node})
+        await self._fleet.poll.poll_now({request.node})
         entry = next((v for v in self._all[current.id].entries if v.node == request.node), None)
         if entry is None or not entry.awaits_person:
             raise Refused("not-now", f"{current.id} is not waiting for manual work on {request.node}")

@@ -28,7 +28,6 @@ from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.maintenance.purge import purge
 from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecords, is_automatic
 from gridctl.control.runs.manager import RunManager
-from gridctl.control.runs.operations import operate_with_lease
 from gridctl.control.scheduler.manager import Schedulers
 from gridctl.control.slurm.manager import SlurmManager
 from gridctl.errors import GridctlError, Refused
@@ -353,7 +352,7 @@ class NodeMaintenance:
 
     def _check_may_continue(self, scene: FleetView, needs_s: float) -> None:
         maintenance = self._maintenance
-        self._fleet.check_may_start("fleet")
+        self._fleet.checks.may_start("fleet")
         if maintenance.state != "running" or time.time() + needs_s > maintenance.end_unix_s:
             raise _not_yet(
                 "not enough time left in the window" if maintenance.state == "running" else maintenance.why
@@ -429,9 +428,9 @@ class NodeMaintenance:
     ) -> Any:
         """Run an operation on the node. `once` gives it a fixed id, so that it never runs twice."""
         await self._status()
-        self._fleet.check_may_start("fleet")
+        self._fleet.checks.may_start("fleet")
         call = to_node(self._fleet.nodes[self._name], kind, "", args, deadline_s)
-        return await operate_with_lease(self._fleet, call, self._gate.who, once and f"{self._id}.{once}")
+        return await self._fleet.ops.run_leased(call, self._gate.who, once and f"{self._id}.{once}")
 
     async def _was_started(self, once: str) -> bool:
         await self._status()
@@ -448,11 +447,11 @@ class NodeMaintenance:
         await self._slurm_manager.handle(verb, request)
 
     async def _scene(self) -> FleetView:
-        await self._fleet.poll_now({self._name})
+        await self._fleet.poll.poll_now({self._name})
         return await self._plans.scene(self._name)
 
     async def _status(self) -> NodeStatus:
-        node = (await self._fleet.poll_now({self._name})).get(self._name)
+        node = (await self._fleet.poll.poll_now({self._name})).get(self._name)
         if node is None or not node.reachable:
             raise Refused("node-unreachable", f"{self._name} does not answer")
         return status_of(node)

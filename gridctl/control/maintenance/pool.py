@@ -20,7 +20,6 @@ from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.maintenance.returns import Action, Returns, record
 from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecords, is_automatic
-from gridctl.control.runs.operations import operate, operate_with_lease
 from gridctl.errors import GridctlError, Refused
 from gridctl.journal.state import POLICY
 from gridctl.model.cluster.hostlist import expand
@@ -72,7 +71,7 @@ class SparePool:
     async def tick(self) -> None:
         """Start the next action on each node that needs one. Raises `Refused` on a journal error."""
         fleet, policy = self._fleet, self._fleet.policy
-        if fleet.read_only or fleet.config_error:
+        if fleet.read_only or fleet.files.config_error:
             return
         is_on = policy.unattended and policy.pool.enabled
         if is_on != bool(self._records.pool_since_unix_s):
@@ -220,7 +219,7 @@ class SparePool:
         names = sorted({"", *(slot.job for slot in self._records.pool_slots.get(name, ()))})
         try:
             for job in names:
-                fleet.check_may_start(job)
+                fleet.checks.may_start(job)
         except GridctlError as error:
             return str(error)
         if frozen := {"fleet", *names}.intersection(status.frozen):
@@ -256,7 +255,7 @@ class SparePool:
     async def _act(self, name: str, action: Action) -> None:
         try:
             await action()
-            await self._fleet.poll_now({name})
+            await self._fleet.poll.poll_now({name})
         except GridctlError as error:
             self._why[name] = str(error)
             if not await self._release(name, error):
@@ -269,8 +268,8 @@ class SparePool:
         if not (held and held[1] in fleet.state.runs and fleet.state.runs[held[1]][1].state in ENDS):
             return False
         try:
-            await fleet.take_lease(user, Scope.of_nodes([name]))
-            await operate(fleet, to_node(fleet.nodes[name], "run.end", "", {}), POLICY, held[1])
+            await fleet.ops.take_lease(user, Scope.of_nodes([name]))
+            await fleet.ops.run(to_node(fleet.nodes[name], "run.end", "", {}), POLICY, held[1])
         except Refused:
             return False
         finally:
@@ -283,7 +282,7 @@ class SparePool:
         if fleet.config.slurm or fleet.config.kubernetes:
             for seen in (await self._plans.scene(name)).scheduling.of(name):
                 raise Refused("not-owner", f"{seen.scheduler} hands out its GPUs")
-        status = (await fleet.poll_now({name}))[name].status
+        status = (await fleet.poll.poll_now({name}))[name].status
         if status is None or status.cordoned or pool.assign(slots, pool.occupants_of(status))[0][at]:
             return
         slot = slots[at] = replace(slots[at], tries=slots[at].tries + 1, tried_unix_s=time.time())
@@ -312,7 +311,7 @@ class SparePool:
 
     async def _operate(self, name: str, kind: str, args: dict[str, Any], deadline_s: float) -> Any:
         call = to_node(self._fleet.nodes[name], kind, "", args, deadline_s)
-        return await operate_with_lease(self._fleet, call, POLICY)
+        return await self._fleet.ops.run_leased(call, POLICY)
 
     def _store(self, name: str, event: str, text: str, slots: list[Slot]) -> None:
         record(self._fleet.state, name, event, text, slots=msgspec.to_builtins(slots))

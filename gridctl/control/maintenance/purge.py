@@ -10,7 +10,6 @@ from gridagent.wire.exposure import Gone, PurgeReport
 from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.fleet.trust.exposures import close_exposures
-from gridctl.control.runs.operations import operate
 from gridctl.errors import GridctlError, Refused
 from gridctl.journal.state import POLICY
 from gridctl.model.fleet import active_ranks, join_names
@@ -34,7 +33,7 @@ async def purge(fleet: FleetState, run: str, name: str, serial: str, who: str) -
         record = ExposureRecord(state="open", run=run, node=name, boot_id=(known and known.boot_id) or "")
         text = f"{name} is to leave for repair ({run})"
         fleet.state.write(replace(record, text=text, **opening([departure])))
-    fleet.check_may_start("fleet")
+    fleet.checks.may_start("fleet")
     if not (node and node.reachable and node.status):
         raise Refused("node-unreachable", f"{name} does not answer")
     if serial not in ("", node.status.serial):
@@ -42,7 +41,7 @@ async def purge(fleet: FleetState, run: str, name: str, serial: str, who: str) -
     if why := _still_needed(fleet, name, node.status.series):
         raise Refused("not-now", why)
     report = msgspec.convert(
-        await operate(fleet, to_node(node, "node.purge", "", {}, _PURGE_S), who), PurgeReport
+        await fleet.ops.run(to_node(node, "node.purge", "", {}, _PURGE_S), who), PurgeReport
     )
     if report.left:
         raise Refused("step-failed", f"{name} still has {join_names(report.left)}")

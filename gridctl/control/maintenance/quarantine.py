@@ -13,7 +13,6 @@ from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.maintenance.purge import QuarantinePurges
 from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecords
-from gridctl.control.runs.operations import operate_with_lease
 from gridctl.errors import GridctlError, Refused
 from gridctl.journal.state import POLICY
 from gridctl.model.fleet import Node, active_ranks, state_of
@@ -47,9 +46,9 @@ class QuarantineManager:
         """Handle a verb of /v1/quarantine. Return all cases; for `return`, the maintenance that tests it."""
         fleet, name, gate = self._fleet, request.node, request.gate
         if verb != "list":
-            fleet.check_may_start("fleet")
+            fleet.checks.may_start("fleet")
             gates.check_confirmed(name, gate)
-            if not await fleet.poll_now({name}) and name not in self._state.cases:
+            if not await fleet.poll.poll_now({name}) and name not in self._state.cases:
                 raise Refused("unknown-node", f"the fleet has no node {name!r}; `gridctl nodes` lists them")
             if verb == "add":
                 self._records.enter(name, gate.reason, gate.who)
@@ -133,7 +132,7 @@ class QuarantineManager:
         """Cordon the node, best effort: the mark is retried at the next tick and ends with the cordon."""
         if node := self._fleet.nodes.get(name):
             with contextlib.suppress(GridctlError):
-                self._fleet.check_may_start("fleet")
+                self._fleet.checks.may_start("fleet")
                 args = {"reason": reason, "quarantine": quarantine}
-                await operate_with_lease(self._fleet, to_node(node, "node.cordon", "", args), POLICY)
-                await self._fleet.poll_now({name})
+                await self._fleet.ops.run_leased(to_node(node, "node.cordon", "", args), POLICY)
+                await self._fleet.poll.poll_now({name})

@@ -157,7 +157,7 @@ class Returns:
     async def _start_test(self, name: str, status: NodeStatus) -> None:
         fleet, plans = self._fleet, self._plans
         test = await plans.plan_test(name, fleet.policy.pool.test_s if status.gpus else _CPU_TEST_S)
-        now = (await fleet.poll_now({name}))[name].status
+        now = (await fleet.poll.poll_now({name}))[name].status
         if why := fleet.scheduling.taken(name):
             raise Refused("not-owner", why)
         if now is None or now.cordon_reason != status.cordon_reason:

@@ -9,12 +9,10 @@ import msgspec
 from gridagent.wire.quorum import QUORUM_STEPS
 from gridagent.wire.rehearsal import NO_STEP, Order, Pace, Trace
 from gridctl.control.fleet.state import FleetState
-from gridctl.control.runs.operations import operate_all
 from gridctl.errors import GridctlError, Refused
 from gridctl.model.fleet import Job, Node, Rank, jobs, spares
 from gridctl.model.plans import Call
 from gridctl.model.recovery.rehearsals import Rehearsal
-from gridctl.runbook.engine.scope import Scope
 from gridctl.runbook.rehearsal import NO_QUORUM, call, start_orders
 from gridctl.runbook.swap.selection import status_of
 
@@ -107,7 +105,7 @@ class RehearsedJob:
 
     async def poll(self) -> None:
         """Poll the nodes, and raise `Stopped` if the rehearsal has lost one."""
-        polled = await self._fleet.poll_now(set(self._rehearsal.nodes))
+        polled = await self._fleet.poll.poll_now(set(self._rehearsal.nodes))
         for name in self._rehearsal.nodes:
             if (node := polled.get(name)) is None or not node.reachable or not (status := node.status):
                 raise Stopped(f"{name} does not answer: its state is unknown")
@@ -136,12 +134,9 @@ class RehearsedJob:
 
     async def operate(self, calls: list[Call]) -> None:
         """Make calls under the lease. It is not kept: another controller may have a real job to recover."""
-        await self._fleet.take_lease(self.name, Scope.of_nodes(call.node for call in calls))
-        try:
-            await operate_all(self._fleet, calls, self._rehearsal.who, self._rehearsal.id)
-        finally:
-            await self._fleet.lease.drop(self.name)
+        async with self._fleet.ops.leased(self.name, (call.node for call in calls)):
+            await self._fleet.ops.run_all(calls, self._rehearsal.who, self._rehearsal.id)
 
     async def _on_nodes(self, verb: str, order: Order, names: Iterable[str] = ()) -> list[Any]:
         calls = [call(self._fleet.nodes[name], verb, order) for name in names or self._rehearsal.nodes]
-        return await operate_all(self._fleet, calls, self._rehearsal.who, self._rehearsal.id)
+        return await self._fleet.ops.run_all(calls, self._rehearsal.who, self._rehearsal.id)

@@ -20,7 +20,6 @@ from gridctl.control.rehearsals.folder import FolderCopy
 from gridctl.control.rehearsals.job import RehearsedJob, Stopped
 from gridctl.control.rehearsals.trials import STEPS_BEFORE_WATCH, Trial
 from gridctl.control.runs.manager import RunManager
-from gridctl.control.runs.operations import operate, operate_all
 from gridctl.control.runs.planner import Planner
 from gridctl.control.scheduler.manager import Schedulers
 from gridctl.errors import GridctlError, Refused
@@ -83,7 +82,7 @@ class RehearsalManager:
         if request.steps < (needed := STEPS_BEFORE_WATCH + fleet.policy.watch_steps):
             raise Refused("bad-request", f"with watch_steps of policy.toml, --steps must be {needed} or more")
         scheduling = await self._schedulers.poll_now()
-        nodes = list((await fleet.poll_now(set(request.nodes))).values())
+        nodes = list((await fleet.poll.poll_now(set(request.nodes))).values())
         refuse_if_fatal([blocker for node in nodes for blocker in node_blockers(node, "", fleet.policy)])
         refuse_if_fatal(
             [
@@ -102,12 +101,12 @@ class RehearsalManager:
             rehearsal = replace(rehearsal, notes=[note, *rehearsal.notes])
         check = Begin(_new_id(), request.program, request.deadline_s)
         try:
-            await operate_all(fleet, [call(node, "check", check) for node in nodes], "planner")
+            await fleet.ops.run_all([call(node, "check", check) for node in nodes], "planner")
         except Refused as error:
             if error.code != "unknown-op":
                 raise
             raise Refused("version-skew", f"{error.text}: upgrade it") from None
-        return Preview(rehearsal, dry_calls(rehearsal, fleet.urls))
+        return Preview(rehearsal, dry_calls(rehearsal, fleet.files.urls))
 
     def _why_busy(self, node: Node, scheduling: SchedulerView) -> Iterator[str]:
         fleet, now_unix_s = self._fleet, time.time()
@@ -118,7 +117,7 @@ class RehearsalManager:
 
     async def start(self, request: RehearsalRequest) -> Rehearsal:
         """Start a rehearsal and return at once."""
-        self._fleet.check_may_start("")
+        self._fleet.checks.may_start("")
         gate = request.gate or Gate(who="")
         gates.check_confirmed(CONFIRMATION, gate)
         planned, name = (await self.preview(request)).rehearsal, _new_id()
@@ -130,14 +129,14 @@ class RehearsalManager:
 
     async def stop(self, name: str, gate: Gate) -> Rehearsal:
         """Stop a rehearsal if it runs, and return it once its nodes are cleaned up."""
-        self._fleet.check_may_act()
+        self._fleet.checks.may_act()
         gates.check_confirmed(self.find(name).id, gate)
         await self._stop([name], f"{gate.who} stopped it: {gate.reason}")
         return self._known[name]
 
     def record(self, rehearsal: Rehearsal) -> Rehearsal:
         """Journal the result of `gridctl rehearse --local`, which had a controller of its own."""
-        self._fleet.check_may_act()
+        self._fleet.checks.may_act()
         ended = rehearsal.state in ("stopped", verdict(rehearsal.trials)[0])
         if not (rehearsal.local and ended) or rehearsal.id in self._known:
             raise Refused("bad-request", "only the result of a local rehearsal can be recorded, and once")
@@ -282,9 +281,9 @@ class RehearsalManager:
 
     async def _clean_up(self, rehearsal: Rehearsal, nodes: Iterable[Node]) -> list[str]:
         """End the rehearsal on its nodes; return a note for each that did not confirm it."""
-        ends = (operate(self._fleet, call(node, "end", Order(rehearsal.id)), rehearsal.who) for node in nodes)
+        ends = (self._fleet.ops.run(call(node, "end", Order(rehearsal.id)), rehearsal.who) for node in nodes)
         errors = [end for end in await asyncio.gather(*ends, return_exceptions=True) if end]
-        await self._fleet.poll_now(set(rehearsal.nodes))
+        await self._fleet.poll.poll_now(set(rehearsal.nodes))
         return [f"not cleaned up yet: {error}. The agent does it by the deadline" for error in errors]
 
     def _journal(self, rehearsal: Rehearsal) -> None:

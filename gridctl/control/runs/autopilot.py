@@ -155,7 +155,7 @@ class Autopilot:
             text = f"plan {plan.id} waits for confirmation. {_how_to_apply(plan)}"
             self._fleet.state.write_once(Note(incident=plan.incident, text=text, key=["proposed", plan.id]))
             return False
-        fleet.check_may_start(plan.job)
+        fleet.checks.may_start(plan.job)
         journal_rollout(fleet)
         why = [
             *objections,

@@ -5,11 +5,7 @@ import time
 
 import msgspec
 
-from gridagent.wire import (
-    UNREGISTERED_CONTROL,
-    Checkpointing,
-    SessionReport,
-)
+from gridagent.wire import UNREGISTERED_CONTROL, Checkpointing, SessionReport
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs.plan_inputs import Builder, Inputs, describe, new_id, survey_for
 from gridctl.control.runs.wanted import wanted_for
@@ -174,7 +170,7 @@ async def plan_reset(fleet: FleetState, request: Request) -> Plan:
     """Plan a GPU reset, or a reboot if no GPU is named. Raises `Refused` without writing anything."""
     incidents, now_unix_s = fleet.state.incidents, time.time()
     gates.check_no_other_run(request.node, "", fleet.state.all_runs())
-    nodes = await survey_for(fleet, request)
+    nodes = await survey_for(fleet.poll, request)
     if request.incident:
         incident = fleet.state.incident(request.incident)
         if incident.node != request.node:

@@ -5,14 +5,12 @@ import secrets
 from msgspec.structs import replace
 
 from gridctl.control.fleet.state import FleetState
-from gridctl.control.runs.operations import operate
 from gridctl.errors import Refused
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Gate
 from gridctl.model.records import Audit
 from gridctl.runbook.engine import gates
 from gridctl.runbook.engine.calls import to_node
-from gridctl.runbook.engine.scope import Scope
 
 DEADLINE_S = 15.0
 
@@ -53,17 +51,14 @@ async def uncordon(fleet: FleetState, name: str, gate: Gate, *, repaired: bool) 
 
 async def _change(fleet: FleetState, node: Node, gate: Gate, audit: Audit, args: dict[str, str]) -> Node:
     name, user = node.name, f"u-{secrets.token_hex(4)}"
-    await fleet.take_lease(user, Scope.of_nodes([name]))
-    try:
+    async with fleet.ops.leased(user, [name]):
         fleet.state.write(replace(audit, node=name, who=gate.who, reason=gate.reason))
-        await operate(fleet, to_node(node, f"node.{audit.what}", "", args, DEADLINE_S), gate.who, user)
-    finally:
-        await fleet.lease.drop(user)
-    return (await fleet.poll_now({name}))[name]
+        await fleet.ops.run(to_node(node, f"node.{audit.what}", "", args, DEADLINE_S), gate.who, user)
+    return (await fleet.poll.poll_now({name}))[name]
 
 
 async def _reachable(fleet: FleetState, name: str) -> Node:
-    node = (await fleet.poll_now({name})).get(name)
+    node = (await fleet.poll.poll_now({name})).get(name)
     if node is None:
         raise Refused("unknown-node", f"the fleet has no node {name!r}; `gridctl nodes` lists them")
     if not node.reachable or node.status is None:

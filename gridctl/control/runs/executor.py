@@ -161,7 +161,7 @@ class Driver:
     async def _observe(self, after_s: float) -> Event:
         await asyncio.sleep(after_s)
         plan, fleet = self.state.plan, self._fleet
-        nodes = await fleet.poll_now(plan.nodes if plan.assume_dead else {plan.node, *plan.nodes})
+        nodes = await fleet.poll.poll_now(plan.nodes if plan.assume_dead else {plan.node, *plan.nodes})
         return Observed(nodes, fleet.devices.samples_for(plan.node), fleet.state.incidents.get(plan.incident))
 
     # ----------------------------------------------------------------------------------------------
@@ -338,7 +338,7 @@ class Driver:
         are blocked, a target that its agent does not list counts as lost: it died before it first reported.
         """
         try:
-            nodes = await self._fleet.poll_now({member.node for member in plan.members})
+            nodes = await self._fleet.poll.poll_now({member.node for member in plan.members})
         except AgentError:
             return {}
         sessions = {member.session for member in plan.members if member.role != "source"}

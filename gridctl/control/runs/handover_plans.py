@@ -7,14 +7,11 @@ from collections.abc import Mapping
 
 import msgspec
 
-from gridagent.wire import (
-    LaunchSpec,
-    PodRef,
-)
+from gridagent.wire import LaunchSpec, PodRef
 from gridagent.wire.rehearsal import is_rehearsal
 from gridctl.assess.rehearsal import plan_notes
 from gridctl.assess.spares import Candidate
-from gridctl.control.fleet.state import FleetState
+from gridctl.control.fleet.files import HomeFiles
 from gridctl.control.runs.loans import check_lent
 from gridctl.control.runs.plan_inputs import Builder, Inputs, concerned, describe, new_id, snapshot_copies
 from gridctl.control.runs.snapshot_keys import check_releasable
@@ -26,11 +23,10 @@ from gridctl.model.plans import Move, Plan, Request
 from gridctl.model.recovery.proofs import SILENT_CORRUPTION
 from gridctl.model.recovery.rehearsals import Combination
 from gridctl.model.runbooks import GROW, PROVE, RUNBOOKS
-from gridctl.ports.agents import AgentRefused
+from gridctl.ports.agents import AgentRefused, Agents
+from gridctl.ports.kubernetes.cluster import Cluster
 from gridctl.ports.kubernetes.errors import KubeRefused, KubeUnreachable
-from gridctl.runbook import (
-    tenant_domain,
-)
+from gridctl.runbook import tenant_domain
 from gridctl.runbook.drains.proposals import adapt_to_drain
 from gridctl.runbook.engine import gates
 from gridctl.runbook.quorum import plan as rejoin_plan
@@ -60,12 +56,12 @@ async def plan_rejoin(inputs: Inputs, request: Request, job: Job) -> Plan:
     plan = rejoin_plan.build(
         selection,
         await describe(fleet, selection.chair),
-        [await _launch(fleet, selection, move) for move in selection.moves],
+        [await _launch(fleet.agents, selection, move) for move in selection.moves],
         nodes,
         fleet.policy,
         ids=(new_id("p"), f"h-{secrets.token_hex(6)}", incident),
         now_unix_s=time.time(),
-        warnings=await check_pods(fleet, selection),
+        warnings=await check_pods(fleet.files, fleet.kubernetes, selection),
     )
     return gates.with_digest(adapt_to_drain(plan, incidents.get(incident)))
 
@@ -87,7 +83,7 @@ async def plan_proof(inputs: Inputs, request: Request) -> Plan:
     return proving.build(
         selections,
         await describe(fleet, move.source),
-        await _launch(fleet, selections[0], move),
+        await _launch(fleet.agents, selections[0], move),
         nodes,
         fleet.policy,
         ids=(new_id("p"), f"h-{secrets.token_hex(6)}", request.incident or new_id("i")),
@@ -114,7 +110,7 @@ async def plan_handover(inputs: Inputs, request: Request) -> Plan:
     if why := tenant_domain.why_no_rollback(fleet.tenancy.tenants, job):
         raise Refused("other-tenant", why)
     replication = job.replication
-    copies = await snapshot_copies(fleet, job, replication.series, nodes) if replication else []
+    copies = await snapshot_copies(fleet.ops, job, replication.series, nodes) if replication else []
     return await _plan_handover(inputs, request, StoredSnapshots(copies, because))
 
 
@@ -136,10 +132,10 @@ async def _plan_handover(inputs: Inputs, request: Request, snapshots: StoredSnap
     fixes = request.traits.cutover and (selection.moves or request.shrink)
     known = fleet.state.incidents.open_for(node, job) if fixes and not grows else None
     incident = request.incident or (known.id if known else new_id("i"))
-    pod_notes = await check_pods(fleet, selection)
+    pod_notes = await check_pods(fleet.files, fleet.kubernetes, selection)
     reports = await asyncio.gather(*(describe(fleet, speaker) for speaker in selection.reporters))
-    launches = [await _launch(fleet, selection, move) for move in selection.to_parked]
-    doubts = await _launch_doubts(fleet, selection, launches) if grows else []
+    launches = [await _launch(fleet.agents, selection, move) for move in selection.to_parked]
+    doubts = await _launch_doubts(fleet.agents, selection, launches) if grows else []
     plan = build(
         selection,
         reports,
@@ -158,7 +154,7 @@ async def _plan_handover(inputs: Inputs, request: Request, snapshots: StoredSnap
         warnings=[*inputs.monitor.warnings(job), *pod_notes, *doubts],
         allocations=fleet.allocations,
     )
-    check_releasable(fleet, selection.job, plan)
+    check_releasable(fleet.home, selection.job, plan)
     plan = adapt_to_drain(plan, fleet.state.incidents.get(incident))
     statuses = filter(None, (nodes[name].status for name in sorted(plan.nodes)))
     used = [Combination.from_facts(reports[0].facts, status.driver) for status in statuses]
@@ -166,7 +162,7 @@ async def _plan_handover(inputs: Inputs, request: Request, snapshots: StoredSnap
     return gates.with_digest(msgspec.structs.replace(plan, notes=[*plan.notes, *notes]))
 
 
-async def _launch(fleet: FleetState, selection: Selection, move: Move) -> LaunchSpec:
+async def _launch(agents: Agents, selection: Selection, move: Move) -> LaunchSpec:
     """Return a rank's launch spec; for a dead rank whose node no longer has it, the donor replica's.
 
     Raises `AgentRefused` or `AgentUnreachable`.
@@ -176,20 +172,20 @@ async def _launch(fleet: FleetState, selection: Selection, move: Move) -> Launch
     silent |= bool(selection.job.quorum) and selection.rank(move).state == "unknown"
     if selection.rank(move).session and not silent:  # a stand-in for an absent rank has no session
         try:
-            return await fleet.agents.launch(move.origin_url, job, move.rank)
+            return await agents.launch(move.origin_url, job, move.rank)
         except AgentRefused as error:
             if error.code != "not-found" or not move.dead:
                 raise
     donor = selection.donor(move)
-    return await fleet.agents.launch(donor.url, job, donor.rank)
+    return await agents.launch(donor.url, job, donor.rank)
 
 
-async def _launch_doubts(fleet: FleetState, selection: Selection, launches: list[LaunchSpec]) -> list[str]:
+async def _launch_doubts(agents: Agents, selection: Selection, launches: list[LaunchSpec]) -> list[str]:
     """Compare how absent ranks were started with how their adopters were. Raises like `_launch`."""
     doubts: list[str] = []
     for move, own in zip(selection.moves, launches, strict=True):
         adopter = selection.donor(move)
-        doubts += launch_doubts(move, own, await fleet.agents.launch(adopter.url, own.job, adopter.rank))
+        doubts += launch_doubts(move, own, await agents.launch(adopter.url, own.job, adopter.rank))
     return doubts
 
 
@@ -200,7 +196,7 @@ BUILDERS: dict[str, Builder] = {
 }
 
 
-async def check_pods(fleet: FleetState, selection: Selection) -> list[str]:
+async def check_pods(files: HomeFiles, kubernetes: Cluster, selection: Selection) -> list[str]:
     """Return the plan's notes. Raises `Refused` if emptying the node would fail the Job.
 
     The swap itself ends no pod. So it does not depend on the API server, and a stalled job does not wait
@@ -209,10 +205,10 @@ async def check_pods(fleet: FleetState, selection: Selection) -> list[str]:
     left = next(filter(None, (selection.rank(move).seat.pod for move in selection.moves)), None)
     if left is None or selection.standing or not selection.traits.vacates:
         return []
-    if fleet.config.kubernetes is None:
+    if files.config.kubernetes is None:
         return [f"{_UNKNOWN}: add [kubernetes] to fleet.toml"]
     try:
-        job, pods = await _read(fleet, left, selection.request.node)
+        job, pods = await _read(kubernetes, left, selection.request.node)
     except (ConfigError, KubeRefused, KubeUnreachable) as error:
         return [f"{_UNKNOWN}: {error}"]
     if job is None:
@@ -222,9 +218,8 @@ async def check_pods(fleet: FleetState, selection: Selection) -> list[str]:
     return list(job_notes(job))
 
 
-async def _read(fleet: FleetState, left: PodRef, node: str) -> tuple[KubeJob | None, list[KubePod]]:
+async def _read(cluster: Cluster, left: PodRef, node: str) -> tuple[KubeJob | None, list[KubePod]]:
     """Return the pod's Job, as just patched perhaps, and all its pods on the node: a drain evicts each."""
-    cluster = fleet.kubernetes
     pod = await cluster.client.pod(left.namespace, left.name)
     if pod is None or pod.uid != left.uid or pod.owner is None:
         return None, []

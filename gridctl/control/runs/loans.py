@@ -10,7 +10,6 @@ from gridagent.wire.loans import Lend, Seal
 from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs import admission
-from gridctl.control.runs.operations import operate, operate_with_lease
 from gridctl.errors import Refused
 from gridctl.journal.state import POLICY
 from gridctl.model.fleet import Node, Spare, active_ranks, spares
@@ -40,12 +39,12 @@ def check_lent(job: str, chosen: Iterable[Spare], *, preview: bool) -> None:
 
 async def lend(fleet: FleetState, job: str, places: Sequence[Spare], who: str) -> None:
     """Start a spare of the job in each place. Raises `Refused`."""
-    fleet.check_may_start(job)
+    fleet.checks.may_start(job)
     source = _sealer(job, fleet.nodes.values())
     results = await asyncio.gather(
         *(_lend(fleet, job, p, source, who) for p in places), return_exceptions=True
     )
-    await fleet.poll_now({place.node for place in places})
+    await fleet.poll.poll_now({place.node for place in places})
     for place, error in zip(places, results, strict=True):
         if isinstance(error, Refused) and error.code == "step-failed":
             raise Refused("no-spare", f"the pool cannot start a spare of {job} on {place.node}: {error.text}")
@@ -76,17 +75,17 @@ async def _lend(
     fleet: FleetState, job: str, place: Spare, source: tuple[Node, str, Owner | None, str], who: str
 ) -> None:
     (holder, session, owner, home), node = source, fleet.nodes[place.node]
-    offer = await operate(fleet, to_node(node, "spare.offer", job, {}), who)
+    offer = await fleet.ops.run(to_node(node, "spare.offer", job, {}), who)
     await admission.admit_key(fleet, node.name, offer, f"the environment of {job}", {"who": who, "id": job})
-    sealed = await operate(
-        fleet, to_node(holder, "job.seal", job, {**plain(Seal(offer)), "session": session}), who
+    sealed = await fleet.ops.run(
+        to_node(holder, "job.seal", job, {**plain(Seal(offer)), "session": session}), who
     )
     user = f"user {owner or 'unknown'}" + f", Slurm job {home}" * bool(home)
     about = {"user": owner.user if owner else "", "uid": owner and owner.uid, "slurm_job": home}
     _record(fleet, "lent", job, place, f"{job} ({user}) borrows {_title(place)}", who=who, **about)
     order = Lend(job, owner if owner and owner.guest else None, offer, sealed)
-    await operate(
-        fleet, to_node(node, "spare.lend", job, {**plain(order), "session": place.session}, _PARK_S), who
+    await fleet.ops.run(
+        to_node(node, "spare.lend", job, {**plain(order), "session": place.session}, _PARK_S), who
     )
 
 
@@ -123,10 +122,10 @@ async def take_back(fleet: FleetState, idle: Sequence[Spare]) -> None:
     async def end(spare: Spare) -> None:
         with contextlib.suppress(Refused):  # a run has just taken it
             call = to_node(fleet.nodes[spare.node], "spare.end", "", {"session": spare.session})
-            await operate_with_lease(fleet, call, POLICY)
+            await fleet.ops.run_leased(call, POLICY)
 
     await asyncio.gather(*map(end, idle))
-    await fleet.poll_now({spare.node for spare in idle})
+    await fleet.poll.poll_now({spare.node for spare in idle})
 
 
 class Loans:

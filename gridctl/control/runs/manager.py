@@ -16,7 +16,6 @@ from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.incidents.risk import OURS
 from gridctl.control.runs.cordons import cordon, uncordon
 from gridctl.control.runs.executor import Driver
-from gridctl.control.runs.operations import operate_all
 from gridctl.control.runs.planner import Planner
 from gridctl.control.runs.rollout import journal_rollout
 from gridctl.errors import GridctlError, Refused
@@ -129,7 +128,7 @@ class RunManager:
         return await self._planner.preview(request)
 
     def _check_may_plan(self) -> None:
-        self._fleet.check_config_and_journal()
+        self._fleet.checks.config_and_journal()
         if why := self._fleet.tls_identity.read_only_reason:
             raise Refused("forbidden", f"planning queries the ranks, which needs the operator role: {why}")
 
@@ -140,7 +139,7 @@ class RunManager:
 
     def _involved_urls(self, plan: Plan) -> dict[str, str]:
         involved = scope_of(plan, self._fleet.nodes).nodes
-        return {name: url for name, url in self._fleet.urls.items() if name in involved}
+        return {name: url for name, url in self._fleet.files.urls.items() if name in involved}
 
     def dry_run_control(self, run: str, verb: str) -> list[DryCall]:
         """Return the calls that abort, rollback or resume would make now. Raises `Refused` if they would."""
@@ -151,7 +150,7 @@ class RunManager:
         elif run in self._drivers:
             raise _already_running(run)
         taken = [] if run in self._drivers else leases(self._involved_urls(plan))
-        return taken + dry_run_remaining(plan, state.progress, self._fleet.urls, back=verb != "resume")
+        return taken + dry_run_remaining(plan, state.progress, self._fleet.files.urls, back=verb != "resume")
 
     async def apply(
         self, plan_id: str, gate: Gate, *, just_made: bool = False, next_spare: bool = True
@@ -161,8 +160,8 @@ class RunManager:
         Pass `just_made` if the plan was made just now from a fresh poll, to skip polling again.
         With `next_spare`, the confirmation also covers other spares if the plan's fails attestation.
         """
-        self._fleet.check_may_act()
-        self._fleet.check_config_and_journal()
+        self._fleet.checks.may_act()
+        self._fleet.checks.config_and_journal()
         await self.check_not_over(self._journal_state.plan(plan_id).job)
         just_made = just_made and not self._applying.locked()
         async with self._applying:
@@ -178,8 +177,8 @@ class RunManager:
             gates.check_no_other_run(plan.node, plan.job, self._journal_state.all_runs())
             gates.check_nodes(plan, self._journal_state.claims(time.time()))
             known = {name: self._fleet.nodes[name] for name in plan.nodes & self._fleet.nodes.keys()}
-            nodes = known if just_made else await self._fleet.poll_now(plan.nodes)
-            self._fleet.refuse_frozen(plan.job)
+            nodes = known if just_made else await self._fleet.poll.poll_now(plan.nodes)
+            self._fleet.checks.refuse_frozen(plan.job)
             gates.check_lease_free(self._fleet.lease.holder, nodes.values())
             refuse_if_fatal(
                 [
@@ -191,11 +190,11 @@ class RunManager:
             gates.check_fresh(plan, time.time(), nodes)
             attestation.check_covered(plan, self._fleet.policy)
             if plan.assume_dead:
-                gates.check_still_unreachable(plan, await self._fleet.poll_now({plan.node}))
+                gates.check_still_unreachable(plan, await self._fleet.poll.poll_now({plan.node}))
             await self._make_way(plan, gate.who)
             run = f"r-{secrets.token_hex(4)}"
             scope = scope_of(plan, self._fleet.nodes)
-            await self._fleet.take_lease(run, scope)
+            await self._fleet.ops.take_lease(run, scope)
             try:
                 self._fleet.lease.check_granted(plan.nodes, scope.voters)
                 self._journal_state.write(GateRecord.of(gate, incident=plan.incident, plan=plan.id, run=run))
@@ -233,7 +232,7 @@ class RunManager:
 
     async def resume(self, run: str, gate: Gate) -> Run:
         """Resume an interrupted or held run. Raises `Refused`."""
-        self._fleet.check_config_and_journal()
+        self._fleet.checks.config_and_journal()
         plan = self._confirmed_plan(run, gate, "resume")
         await self.check_not_over(plan.job)
         if run in self._drivers:
@@ -249,23 +248,23 @@ class RunManager:
         try:
             with contextlib.suppress(Refused):  # a run's hold on a node also expires
                 if ends:
-                    await self._fleet.take_lease(run, Scope.of_nodes(call.node for call in ends))
-                    await operate_all(self._fleet, ends, found.who, run)
+                    await self._fleet.ops.take_lease(run, Scope.of_nodes(call.node for call in ends))
+                    await self._fleet.ops.run_all(ends, found.who, run)
         finally:
             await self._fleet.lease.drop(run)
         self._journal_state.write(ended_record(found, "aborted", "aborted", why))
 
     async def cordon(self, node: str, gate: Gate) -> Node:
         """Cordon a node. Raises `Refused`."""
-        self._fleet.check_may_act()
-        self._fleet.check_config_and_journal()
+        self._fleet.checks.may_act()
+        self._fleet.checks.config_and_journal()
         async with self._applying:
             return await cordon(self._fleet, node, gate)
 
     async def uncordon(self, node: str, gate: Gate, *, repaired: bool = True) -> Node:
         """Uncordon a repaired node. Raises `Refused`."""
-        self._fleet.check_may_act()
-        self._fleet.check_config_and_journal()
+        self._fleet.checks.may_act()
+        self._fleet.checks.config_and_journal()
         async with self._applying:
             return await uncordon(self._fleet, node, gate, repaired=repaired)
 
@@ -340,7 +339,7 @@ class RunManager:
 
     def _confirmed_plan(self, run: str, gate: Gate, verb: str) -> Plan:
         """Check the confirmation for changing a run and return the run's plan. Raises `Refused`."""
-        self._fleet.check_may_act()
+        self._fleet.checks.may_act()
         gates.check_confirmed(self._journal_state.run(run).node, gate)
         return self._unfinished_plan(run, verb)
 
@@ -357,7 +356,7 @@ class RunManager:
         plan = self._confirmed_plan(run, gate, "undo")
         driver = self._drivers.get(run)
         if driver is None:  # only the journal knows what the run has done
-            self._fleet.check_config_and_journal()
+            self._fleet.checks.config_and_journal()
         check_can_roll_back(self._state(run, plan))
         event = RollbackRequested(gate.who, gate.reason, end)
         if driver is None:
@@ -375,9 +374,9 @@ class RunManager:
         async with self._applying:
             if run in self._drivers:  # another request has resumed it meanwhile
                 raise _already_running(run)
-            await self._fleet.poll_now(plan.nodes)
+            await self._fleet.poll.poll_now(plan.nodes)
             scope = scope_of(plan, self._fleet.nodes)
-            await self._fleet.take_lease(run, scope)
+            await self._fleet.ops.take_lease(run, scope)
             try:
                 what = "resume" if isinstance(event, Started) else "rollback"
                 self._audit(what, run, plan, gate)

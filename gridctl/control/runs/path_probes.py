@@ -51,7 +51,7 @@ class PathProbes:
         async with self._checking:
             await self.close()
             pairs, end_s = self._pairs(names, to), time.monotonic() + CHECK_S
-            await self._fleet.poll_now({name for pair in pairs for name in pair})
+            await self._fleet.poll.poll_now({name for pair in pairs for name in pair})
             pairs = self._pairs(names, to)
             await self._probe_all(pairs, end_s, lambda _: True)
             # Afterwards, or the first probes would see this load as congestion.

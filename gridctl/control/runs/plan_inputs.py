@@ -4,18 +4,12 @@ import asyncio
 import secrets
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
-from typing import Any
 
 import msgspec
 
-from gridagent.wire import (
-    OPERATION_S_MAX,
-    Member,
-    OpRequest,
-    OpStatus,
-    SessionReport,
-    Snapshot,
-)
+from gridagent.wire import OPERATION_S_MAX, Member, SessionReport, Snapshot
+from gridctl.control.fleet.operations import Operations
+from gridctl.control.fleet.polling.poller import Poll
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.incidents.risk import Assessor
@@ -54,13 +48,13 @@ def new_id(prefix: str) -> str:
     return f"{prefix}-{secrets.token_hex(4)}"
 
 
-async def snapshot_copies(fleet: FleetState, job: Job, series: str, nodes: Mapping[str, Node]) -> list[Copy]:
+async def snapshot_copies(ops: Operations, job: Job, series: str, nodes: Mapping[str, Node]) -> list[Copy]:
     """Return the snapshots of a series on the nodes that answer."""
 
     async def copies_on(node: Node, remote_ranks: list[int]) -> list[Copy]:
         try:
             args = {"series": series, "remote_ranks": remote_ranks}
-            status = await query(fleet, node.url, "snapshot.list", args)
+            status = await ops.query(node.url, "snapshot.list", args, DESCRIBE_S)
             return [Copy(node.name, snapshot) for snapshot in msgspec.convert(status.value, list[Snapshot])]
         except (AgentError, msgspec.ValidationError):
             return []
@@ -78,7 +72,7 @@ async def describe(fleet: FleetState, member: Member) -> SessionReport:
     ranks = node.status.ranks if node and node.status else []
     step_s = next((rank.step_s_median for rank in ranks if rank.session == member.session), 0.0)
     deadline_s = min(DESCRIBE_S + 2 * step_s, OPERATION_S_MAX)  # it answers between two steps
-    status = await query(fleet, member.url, "job.describe", {"session": member.session}, deadline_s)
+    status = await fleet.ops.query(member.url, "job.describe", {"session": member.session}, deadline_s)
     if status.state != "done":
         raise Refused(
             "rank-silent",
@@ -91,24 +85,6 @@ async def describe(fleet: FleetState, member: Member) -> SessionReport:
         raise Refused("version-skew", f"rank {member.rank} on {member.node}: {error}") from None
 
 
-async def query(
-    fleet: FleetState, url: str, kind: str, args: dict[str, Any], deadline_s: float = DESCRIBE_S
-) -> OpStatus:
-    """Run a read-only operation."""
-    name = f"look-{secrets.token_hex(8)}"
-    request = OpRequest(
-        id=name,
-        run=name,
-        fence=fleet.lease.fence,
-        holder=fleet.lease.holder,
-        who="planner",
-        kind=kind,
-        args=args,
-        deadline_s=deadline_s,
-    )
-    return await fleet.agents.operate(url, request)
-
-
 def concerned(request: Request, nodes: Mapping[str, Node]) -> set[str]:
     """Return the request's nodes, those of their jobs and those with spares."""
     about = {request.job} | (jobs_on(nodes[request.node]) if request.node in nodes else set())
@@ -117,9 +93,9 @@ def concerned(request: Request, nodes: Mapping[str, Node]) -> set[str]:
     return {request.node, request.to} | job_nodes(about, nodes) | with_spares
 
 
-async def survey_for(fleet: FleetState, request: Request) -> Mapping[str, Node]:
+async def survey_for(poll: Poll, request: Request) -> Mapping[str, Node]:
     """Poll the nodes that are `concerned`. Return all nodes."""
-    if len(fleet.nodes) <= SMALL_FLEET_NODES:
-        return await fleet.survey({request.node, request.to})
-    polled = await fleet.poll_now(concerned(request, fleet.nodes))
-    return {**fleet.nodes, **polled}
+    if len(poll.nodes) <= SMALL_FLEET_NODES:
+        return await poll.survey({request.node, request.to})
+    polled = await poll.poll_now(concerned(request, poll.nodes))
+    return {**poll.nodes, **polled}

@@ -16,14 +16,9 @@ from gridctl.journal.state import open_incident
 from gridctl.model.fleet import JobIndex, Node, join_names
 from gridctl.model.plans import Plan, Request
 from gridctl.model.records import Audit, PlanRecord
-from gridctl.model.runbooks import (
-    RUNBOOKS,
-    traits_of,
-)
+from gridctl.model.runbooks import RUNBOOKS, traits_of
 from gridctl.ports.agents import AgentRefused, AgentUnreachable
-from gridctl.runbook import (
-    attestation,
-)
+from gridctl.runbook import attestation
 from gridctl.runbook.engine import gates
 from gridctl.runbook.quorum import selection as rejoin
 
@@ -113,7 +108,9 @@ class Planner:
         if request.incident:
             self._fleet.state.incident(request.incident)
         polled = await (
-            survey_for(self._fleet, request) if poll_only is None else self._fleet.poll_now(poll_only)
+            survey_for(self._fleet.poll, request)
+            if poll_only is None
+            else self._fleet.poll.poll_now(poll_only)
         )
         nodes = {**self._fleet.nodes, **polled}
         if await self._fleet.tenancy.settle(request.job, request.node):

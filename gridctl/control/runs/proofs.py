@@ -17,7 +17,6 @@ from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.runs.manager import RunManager
-from gridctl.control.runs.operations import operate_with_lease
 from gridctl.control.runs.planner import Planner
 from gridctl.errors import GridctlError, Refused
 from gridctl.journal.proofs import Suspicion
@@ -157,7 +156,7 @@ class Prover:
 
     async def _run(self, request: Request, reason: str) -> RankProof:
         """Raises `GridctlError` or `AgentError` unless there is a verdict."""
-        self._fleet.check_may_start(request.job)
+        self._fleet.checks.may_start(request.job)
         async with self._starting:
             plan = await self._planner.plan_without_incident(request)
             if self._waiting:
@@ -253,7 +252,7 @@ class Prover:
                 await self._runs.wait(run, RETRY_S * 6)
             else:
                 await self._runs.discard(run, "its spares are needed")
-            await self._fleet.poll_now({move.target.node for move in self._plan_of(run).moves})
+            await self._fleet.poll.poll_now({move.target.node for move in self._plan_of(run).moves})
         is_lent = bool(was_starting or running or self._returning.locked() or self._borrowed())
         await self._return_spares()
         return is_lent
@@ -268,19 +267,19 @@ class Prover:
                     await self._replace(
                         call, [other for other in park if other.node == call.node][index:][:1]
                     )
-                await self._fleet.poll_now({call.node})
+                await self._fleet.poll.poll_now({call.node})
 
     async def _replace(self, retire: Call, parks: list[Call]) -> None:
         """End a spare and park a new one, once. Raises `Refused`."""
         try:
-            await operate_with_lease(self._fleet, retire, POLICY)
+            await self._fleet.ops.run_leased(retire, POLICY)
         except Refused as error:
             if error.code not in ("step-failed", "not-found"):  # else it has exited
                 await asyncio.sleep(_BUSY_S)
                 raise
         self._returned.add(retire.args["session"])
         for park in parks:
-            await operate_with_lease(self._fleet, park, POLICY, f"c-park-{retire.args['session']}")
+            await self._fleet.ops.run_leased(park, POLICY, f"c-park-{retire.args['session']}")
 
 
 def _checkpoint_advice(suspicion: Suspicion) -> str:

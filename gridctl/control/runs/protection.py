@@ -225,7 +225,7 @@ class Protector:
 
     async def _polled(self, job: Job) -> Job:
         """Return the job as it is now. Raises `Refused` unless the same processes train."""
-        nodes = await self._fleet.poll_now({rank.node for rank in job.ranks})
+        nodes = await self._fleet.poll.poll_now({rank.node for rank in job.ranks})
         found = JobIndex(nodes.values()).get(job.name)
         if found is None or found.state != "training" or _sessions(found) != _sessions(job):
             raise Refused("not-now", f"the ranks of {job.name} have changed")
@@ -238,7 +238,7 @@ class Protector:
         is_default = value == ADVISED or isinstance(value, Interval)
         if effort.reached and (None in settings or not is_default):
             return None
-        is_ours = state.protection.set_by_policy(tenant_of(self._fleet, job), job.name, what)
+        is_ours = state.protection.set_by_policy(tenant_of(self._fleet.tenancy, job), job.name, what)
         if is_default and not is_ours and None not in settings:
             return None
         measures = self._measures(job, (await self._describe(job))[0]) if value == ADVISED else None
@@ -247,7 +247,7 @@ class Protector:
     async def _run(self, job: Job, what: str, request: Request, effort: _Effort) -> None:
         """Plan, apply, and wait for the run's end. Raises `GridctlError` unless it is done."""
         fleet, state = self._fleet, self._fleet.state
-        fleet.check_may_start(job.name)
+        fleet.checks.may_start(job.name)
         nodes = {rank.node for rank in job.ranks}
         for run, other in state.claims(time.time()).runs.items():  # before a plan is journaled in vain
             if nodes & {other.node, *other.nodes}:

@@ -137,7 +137,7 @@ class ReplicaKeeper:
             yield "read-only", fleet.read_only
         if why := why_not_dead(absence, for_s, policy.silent_s):
             yield "not-dead", why
-        fleet.check_may_start(job)
+        fleet.checks.may_start(job)
         runs = [state.run(run) for run, (plan, _) in state.runs.items() if state.plans[plan].job == job]
         tries = sum(
             state.plans[run.plan].traits.quorum

@@ -8,7 +8,6 @@ from msgspec.structs import replace
 from gridagent.wire import LaunchSpec, Protection
 from gridctl.control.fleet.checkpoint_catalog import catalog_of
 from gridctl.control.fleet.polling.inventory import awaits_test
-from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs.loans import check_lent
 from gridctl.control.runs.plan_inputs import Builder, Inputs, new_id
 from gridctl.errors import Refused
@@ -17,7 +16,7 @@ from gridctl.model.plans import Plan, Request
 from gridctl.model.recovery.checkpoints import Catalog
 from gridctl.model.recovery.launches import Launch, launches
 from gridctl.model.runbooks import RESTART
-from gridctl.ports.agents import AgentRefused
+from gridctl.ports.agents import AgentRefused, Agents
 from gridctl.runbook.drains.proposals import adapt_to_drain
 from gridctl.runbook.engine import gates
 from gridctl.runbook.restart.lost_work import resume_of
@@ -71,7 +70,7 @@ async def plan_restart(inputs: Inputs, request: Request) -> Plan:
     may_have_ours = saved or (job and not job.sessionless) or any(r.of.resumes for r in launch.runners)
     catalog = await catalog_of(fleet, launch.job) if may_have_ours else Catalog([])
     resume = resume_of(launch, job, catalog, saved, now_unix_s, waits=not (stalled or request.at_once))
-    spec = await _spec(fleet, launch) if placement.spares else None
+    spec = await _spec(fleet.agents, launch) if placement.spares else None
     recovery = fleet.state.recoveries.open.get(launch.job)
     known = fleet.state.incidents.open_for(request.node, launch.job) if request.node else None
     incident = request.incident or (recovery.incident if recovery else known.id if known else new_id("i"))
@@ -112,11 +111,11 @@ def _is_stalled(launch: Launch, job: Job | None) -> bool:
     )
 
 
-async def _spec(fleet: FleetState, launch: Launch) -> tuple[str, LaunchSpec]:
+async def _spec(agents: Agents, launch: Launch) -> tuple[str, LaunchSpec]:
     """Return any rank's launch spec, and its node. The launcher's own tasks know the job best."""
     for runner in sorted(launch.answering, key=lambda runner: (runner.of.borrowed, runner.of.rank < 0)):
         with contextlib.suppress(AgentRefused):
-            return runner.node.name, await fleet.agents.launch(runner.node.url, launch.job, runner.of.rank)
+            return runner.node.name, await agents.launch(runner.node.url, launch.job, runner.of.rank)
     raise Refused("not-possible", f"no node knows how {launch.job} was started, so no spare can run it")
 
 

@@ -19,7 +19,7 @@ from gridctl.runbook.engine.gates import check_confirmed
 def rollout_status(fleet: FleetState) -> RolloutStatus:
     """Return the status of this controller's rollout."""
     status = fleet.state.rollout.status(fleet.policy)
-    if error := fleet.config_error:
+    if error := fleet.files.config_error:
         # The policy in force is no longer the file's, so its reasons would mislead.
         status = replace(status, config_error=error)
         if status.state != "disarmed":
@@ -61,8 +61,8 @@ def journal_rollout(fleet: FleetState) -> None:
 def rearm(fleet: FleetState, gate: Gate) -> RolloutStatus:
     """End a disarming, close its incident and count from zero. Raises `Refused` or `ConfigError`."""
     fleet.refresh()
-    fleet.check_may_act()
-    fleet.check_config_and_journal()
+    fleet.checks.may_act()
+    fleet.checks.config_and_journal()
     check_confirmed("fleet", gate)
     if gate.who.strip() in ("", POLICY, PROPOSER):
         raise Refused("bad-request", "only a person re-arms `auto`: the operator's name is required")

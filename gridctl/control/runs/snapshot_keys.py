@@ -11,6 +11,7 @@ from gridagent.wire import Release, Snapshot, SnapshotOffer, Terms, plain
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs import admission
 from gridctl.errors import Refused
+from gridctl.home import Home
 from gridctl.model.fleet import Job
 from gridctl.model.plans import Call, Plan
 from gridctl.model.records import Audit
@@ -21,10 +22,10 @@ from gridctl.trust.escrow import Escrow
 _VALID_S = 3600.0
 
 
-def check_releasable(fleet: FleetState, job: Job, plan: Plan) -> None:
+def check_releasable(home: Home, job: Job, plan: Plan) -> None:
     """Raise `Refused` if the plan needs a snapshot's key that this home cannot release now."""
     if (order := job.replication) and any(step.name == "unlock" for step in plan.steps):
-        escrow = Escrow(fleet.home.trust, order.tenant)
+        escrow = Escrow(home.trust, order.tenant)
         known = [key for key in (order.escrow, *order.former_escrows) if key in escrow.generations]
         if not known:
             raise Refused(

@@ -7,9 +7,11 @@ import time
 from collections.abc import Callable, Iterator
 
 from gridctl.common.tasks import end_tasks
-from gridctl.control.fleet.state import FleetState
+from gridctl.control.fleet.files import HomeFiles
+from gridctl.control.fleet.polling.poller import Poll
 from gridctl.control.scheduler.manager import Schedulers
 from gridctl.errors import GridctlError, Refused
+from gridctl.model.cluster.scheduler import Allocation
 from gridctl.model.fleet import ACTIVE_STATES, Job, JobIndex
 from gridctl.runbook import lifetimes
 
@@ -23,15 +25,23 @@ log = logging.getLogger("gridctl.control")
 
 
 class Allocations:
-    """Keeps `FleetState.allocations`. `on_answer` is called once a stall may be reported."""
+    """Keeps `known` current. `on_answer` is called once a stall may be reported."""
 
-    def __init__(self, fleet: FleetState, schedulers: Schedulers, on_answer: Callable[[], None]) -> None:
-        self._fleet, self._schedulers, self._on_answer = fleet, schedulers, on_answer
+    def __init__(
+        self,
+        files: HomeFiles,
+        poll: Poll,
+        known: dict[str, Allocation],
+        schedulers: Schedulers,
+        on_answer: Callable[[], None],
+    ) -> None:
+        self._files, self._poll, self._known = files, poll, known
+        self._schedulers, self._on_answer = schedulers, on_answer
         self._running: set[tuple[str, int]] = set()  #: with how often each had been requeued
         self._asked_s: dict[str, float] = {}  #: when the last question began that was answered
         self._stalls: dict[str, tuple[frozenset[str], float]] = {}  #: job -> its dead, and since when
         self._tasks: set[asyncio.Task[None]] = set()
-        self._poll: asyncio.Task[None] | None = None
+        self._asking: asyncio.Task[None] | None = None
         self._polled_s, self._error = float("-inf"), ""
         self._tried: set[str] = set()
 
@@ -42,9 +52,9 @@ class Allocations:
         for name in [name for name, at_s in self._asked_s.items() if now_s - at_s > _KEPT_S]:
             if name not in used:
                 del self._asked_s[name]
-                self._fleet.allocations.pop(name, None)
+                self._known.pop(name, None)
                 self._running = {pair for pair in self._running if pair[0] != name}
-        if self._poll and not self._poll.done():
+        if self._asking and not self._asking.done():
             return
         disturbed = (job for job in jobs if lifetimes.live(job) and lifetimes.is_disturbed(job))
         homes = {seat.home for job in disturbed if (seat := lifetimes.home_of(job))}
@@ -54,7 +64,7 @@ class Allocations:
             due, self._polled_s = used, now_s
         if due:
             self._tried = (self._tried | due) & used
-            self._poll = self._start(due)
+            self._asking = self._start(due)
 
     async def close(self) -> None:
         await end_tasks(*self._tasks)
@@ -63,7 +73,7 @@ class Allocations:
         """Return why the job is over, by what is known."""
         seat = lifetimes.home_of(job)
         was_running = seat is not None and (seat.home, seat.requeues) in self._running
-        return lifetimes.end_of(job, self._fleet.allocations, self._fleet.nodes, was_running=was_running)
+        return lifetimes.end_of(job, self._known, self._poll.nodes, was_running=was_running)
 
     async def ask(self, job: Job) -> lifetimes.End | None:
         """Like `end_of`, by what the scheduler says now."""
@@ -73,12 +83,12 @@ class Allocations:
             if task.done() and not self._error:
                 return self.end_of(job)
         # An old answer may be of the time before these processes: a suspended Job may run again.
-        found = lifetimes.allocation_of(job, self._fleet.allocations)
+        found = lifetimes.allocation_of(job, self._known)
         return self.end_of(job) if found is None or found.is_certain else None
 
     async def check_not_over(self, name: str) -> None:
         """Raise `Refused` if the scheduler or the launcher has ended the job."""
-        job = JobIndex(self._fleet.nodes.values()).get(name) if name else None
+        job = JobIndex(self._poll.nodes.values()).get(name) if name else None
         if job and (end := await self.ask(job)):
             raise Refused("job-over", f"{name} is over: {end.why}")
 
@@ -92,13 +102,13 @@ class Allocations:
                 self._start({seat.home}).add_done_callback(lambda _: self._answered())
         since_s = self._stalls[job.name][1]
         is_asked = not (seat and self._has_scheduler) or self._asked_s.get(seat.home, 0.0) >= since_s
-        statuses = filter(None, (self._fleet.nodes[rank.node].status for rank in job.ranks))
+        statuses = filter(None, (self._poll.nodes[rank.node].status for rank in job.ranks))
         awaits_exits = lifetimes.may_have_lost_launcher(job) and any(job.name in s.exiting for s in statuses)
         return awaits_exits or (not is_asked and now_s - since_s < ASK_S) or self.end_of(job) is not None
 
     @property
     def _has_scheduler(self) -> bool:
-        return bool(self._fleet.config.slurm or self._fleet.config.kubernetes)
+        return bool(self._files.config.slurm or self._files.config.kubernetes)
 
     def _answered(self) -> None:
         with contextlib.suppress(Refused):  # the next tick meets the journal's error too
@@ -108,7 +118,7 @@ class Allocations:
         if not self._has_scheduler:
             return
         seats = [rank.seat for job in jobs for rank in lifetimes.live(job)]
-        seats += [s.seat for node in self._fleet.nodes.values() if node.status for s in node.status.spares]
+        seats += [s.seat for node in self._poll.nodes.values() if node.status for s in node.status.spares]
         yield from {name for seat in seats for name in (seat.home, seat.allocation) if name}
 
     def _start(self, ids: set[str]) -> asyncio.Task[None]:
@@ -129,6 +139,6 @@ class Allocations:
         self._error, latest = "", {name for name in ids if began_s > self._asked_s.get(name, 0.0)}
         self._asked_s |= dict.fromkeys(latest, began_s)
         for one in (one for one in found if one.id in latest):
-            self._fleet.allocations[one.id] = one
+            self._known[one.id] = one
             if one.state != "ended":
                 self._running.add((one.id, one.requeues))

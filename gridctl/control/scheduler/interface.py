@@ -55,7 +55,7 @@ def refuse_if(objection: str) -> None:
 async def apply(fleet: FleetState, what: str, change: Change, gate: Gate, about: dict[str, Any]) -> None:
     """Make a change, and journal it before and after. Raises `Refused`, and whatever the change raises."""
     text, make = change
-    fleet.check_may_start("fleet")
+    fleet.checks.may_start("fleet")
     if any(node.status and "fleet" in node.status.frozen for node in fleet.nodes.values() if node.reachable):
         raise Refused("frozen", "the fleet is frozen; run `gridctl thaw` once the cause is resolved")
     record = Audit(what=what, who=gate.who, reason=gate.reason, rest=about)

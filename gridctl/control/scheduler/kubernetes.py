@@ -88,7 +88,7 @@ async def evict_idle(fleet: FleetState, node: str, uids: Collection[str], gate: 
             continue
         title = f"{pod.namespace}/{pod.name}"
         await evict(kube, pod, dry_run=True)  # waiting for a budget must not fill the journal
-        if why := await why_job_fails(kube, pod) or why_pod_in_use(await fleet.survey({node}), pod):
+        if why := await why_job_fails(kube, pod) or why_pod_in_use(await fleet.poll.survey({node}), pod):
             raise Refused("not-idle", f"pod {title} is not evicted: {why}")
         change = f"{node}: pod {title} evicted", partial(evict, kube, pod)
         await apply(fleet, "kube-evict", change, gate, {"id": title, "node": node, "incident": incident})

@@ -5,7 +5,6 @@ from functools import partial
 
 from gridagent.wire import uid_in
 from gridctl.control.fleet.state import FleetState
-from gridctl.control.runs.operations import operate_with_lease
 from gridctl.control.runs.placement import Candidates
 from gridctl.control.scheduler.interface import Change
 from gridctl.errors import ConfigError, Refused
@@ -33,7 +32,7 @@ async def hold(
         raise ConfigError(
             "[slurm] in fleet.toml has no spare_job, the script for sbatch (docs/deploy/slurm.md)"
         )
-    nodes, pool = await fleet.survey(set()), await pool_of(slurm)
+    nodes, pool = await fleet.poll.survey(set()), await pool_of(slurm)
     group = {n.name: nodes[n.name].rack * request.per_rack for n in targets if n.name in nodes}
     free = {name for name in group if state_of(nodes[name]) == "ready" and not active_ranks(nodes[name])}
     held = Counter(group[name] for name in free & pool.keys())
@@ -65,7 +64,7 @@ async def release(fleet: FleetState, slurm: Slurm, request: SlurmRequest, target
     """Cancel pool jobs. The agents end the spares first, since they know whether one was just taken."""
     names = {n.name for n in targets}
     pool = {name: job for name, job in (await pool_of(slurm)).items() if name in names}
-    nodes = await fleet.poll_now(set(pool))
+    nodes = await fleet.poll.poll_now(set(pool))
     used = {name: why for name, job in pool.items() if job.nodes and (why := in_use(nodes.get(name), job))}
     stay = join_names(f"{name} stays: {why}" for name, why in used.items())
     if used and used.keys() == pool.keys():
@@ -84,7 +83,7 @@ async def release(fleet: FleetState, slurm: Slurm, request: SlurmRequest, target
 async def shrink(fleet: FleetState, slurm: Slurm, request: SlurmRequest, targets: list[SlurmNode]) -> Change:
     """Remove a node from the allocations whose ranks have left it. This cannot be undone."""
     name = (node := _single_node(targets)).name
-    nodes, node_jobs = await fleet.survey({name}), await jobs_on(slurm, name)
+    nodes, node_jobs = await fleet.poll.survey({name}), await jobs_on(slurm, name)
     if not node_jobs:
         raise Refused("not-now", f"no Slurm job is allocated {name}")
     for job in node_jobs:
@@ -114,7 +113,7 @@ async def down(fleet: FleetState, slurm: Slurm, request: SlurmRequest, targets: 
     name = _single_node(targets).name
     if why := drains.objection("down", targets[0]):
         raise Refused("not-now", f"{why}; nothing was changed")
-    node, ended = (await fleet.survey({name})).get(name), {}
+    node, ended = (await fleet.poll.survey({name})).get(name), {}
     for job in await jobs_on(slurm, name):
         usage = in_use(node, job) if node and node.reachable else ""
         if (
@@ -152,19 +151,19 @@ async def _down_risk(slurm: Slurm, job: SlurmJob) -> str:
 
 
 async def _vacate(fleet: FleetState, name: str, job: SlurmJob, request: SlurmRequest) -> None:
-    node = (await fleet.poll_now({name}))[name]
+    node = (await fleet.poll.poll_now({name}))[name]
     if why := in_use(node, job):
         raise Refused("not-idle", f"{name}: {why}")
     for spare in status_of(node).spares:
         if request.gate and spare.connected and spare.seat.allocation == str(job.id):
-            await operate_with_lease(
-                fleet, to_node(node, "spare.end", "", {"session": spare.session}), request.gate.who
+            await fleet.ops.run_leased(
+                to_node(node, "spare.end", "", {"session": spare.session}), request.gate.who
             )
     for task in status_of(node).supervisors:  # if Slurm killed them, srun would see a failure
         launcher = task.seat.launcher
         if request.gate and task.seat.allocation == str(job.id) and launcher and launcher.name == "srun":
-            await operate_with_lease(
-                fleet, to_node(node, "supervisor.end", "", {"pid": task.pid}), request.gate.who
+            await fleet.ops.run_leased(
+                to_node(node, "supervisor.end", "", {"pid": task.pid}), request.gate.who
             )
 
 

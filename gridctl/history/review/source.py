@@ -3,6 +3,7 @@
 import json
 from collections import Counter
 from collections.abc import Iterable, Mapping
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -11,8 +12,11 @@ from gridctl.assess.fault_history import FleetRecord
 from gridctl.assess.rates import tables
 from gridctl.assess.risk import NODE, Known, Part, indices, weights
 from gridctl.history import History
+from gridctl.history.query.ask import QueryOptions, compose, questions
 from gridctl.history.review.facts import Mover, Moves, Open, Override, Repeat, Review, Spares, Target
+from gridctl.model.policy import Policy
 
+_LIMITS = {"recover": "{:g} s", "pause": "{:g} ms"}
 _MONTH_S = 30 * 86400.0
 #: The confirming user of runs that the site's policy starts automatically.
 _POLICY = "policy"
@@ -258,3 +262,32 @@ def _override(row: Row, what: str) -> Override:
     return Override(
         t_unix_s=row["t_unix_s"], incident=row["incident"] or "", node=row["node"] or "", what=what
     )
+
+
+def levels(
+    history: History, policy: Policy, site: Path, from_unix_s: float, until_unix_s: float
+) -> list[Target]:
+    """Return each objective's target, result and remaining error budget. Raises `HistoryError`."""
+    period = QueryOptions(since_unix_s=from_unix_s, until_unix_s=until_unix_s)
+    names, rows = history.query(compose(history, questions(site)["slo"], period, policy))
+    found = (dict(zip(names, row, strict=True)) for row in rows)
+    return [
+        Target(
+            name=row["objective"],
+            target=f"{row['target']:.1%}" + _within(row["objective"], row["limit"]),
+            was=f"{row['good']} of {row['events']}" if row["events"] else "no events",
+            budget_left=_budget(row["budget_left"]),
+            missed=round(row["budget_left"] or 0, 2) < 0,
+        )
+        for row in found
+    ]
+
+
+def _within(objective: str, limit: float | None) -> str:
+    return "" if limit is None else f" within {_LIMITS.get(objective, '{:g}').format(limit)}"
+
+
+def _budget(left: float | None) -> str:
+    if left is None:
+        return "unknown"
+    return f"{abs(left):.0%}" if round(left, 2) >= 0 else f"none: spent {1 - left:,.1f} times"

@@ -291,7 +291,7 @@ def test_every_kind_of_incident_is_opened_and_its_recommendation_carried_out(sit
     site.stall("d", state="lost", connected=False, mark="100 abc")
     site.stall("f", stopped_unix_s=time.time() - 90)
     site.stall("l")
-    site.do(site.controller.fleet.poll_now({"l1"}))
+    site.do(site.controller.fleet.poll.poll_now({"l1"}))
     site.nodes["l1"].answers = False
 
     done = {carry_out(site, kind, action) for kind, action in cases()}

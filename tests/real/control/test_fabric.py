@@ -119,7 +119,8 @@ def test_a_large_fleet_is_probed_within_bounds(monkeypatch: pytest.MonkeyPatch) 
         return [PathReading("answered", round_trips_us=[9], bytes_per_s=1e9)] * 2
 
     fleet: Any = SimpleNamespace(nodes=nodes, paths=PathLog(), policy=Policy(), read_only="")
-    fleet.agents, fleet.poll_now = SimpleNamespace(fabric=answer), lambda _: asyncio.sleep(0)
+    fleet.agents = SimpleNamespace(fabric=answer)
+    fleet.poll = SimpleNamespace(poll_now=lambda _: asyncio.sleep(0))
 
     async def play() -> None:
         monkeypatch.setattr(path_probes, "SWEEP_S", 0)

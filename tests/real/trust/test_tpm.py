@@ -38,7 +38,7 @@ class Site:
     async def open(self) -> None:
         self.fleet = FleetState(self.home, read_only=False, on_policy=id, on_lease_lost=print)
         self.fleet.refresh()
-        await self.fleet.poll_now(set(self.fleet.urls))
+        await self.fleet.poll.poll_now(set(self.fleet.files.urls))
 
     async def close(self) -> None:
         for part in (self.fleet.attestor, self.fleet.poll, self.fleet.agents):
@@ -55,10 +55,10 @@ class Site:
         self.home.policy_file.write_text(text)
         os.utime(self.home.policy_file, ns=(0, random.randrange(10**18)))
         self.fleet.refresh()
-        assert not self.fleet.config_error
+        assert not self.fleet.files.config_error
 
     def quote(self, node: str, request: QuoteRequest) -> Quote:
-        return self.run(self.fleet.agents.tpm(self.fleet.urls[node], "quote", request, Quote))
+        return self.run(self.fleet.agents.tpm(self.fleet.files.urls[node], "quote", request, Quote))
 
 
 @contextlib.contextmanager

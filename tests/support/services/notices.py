@@ -32,6 +32,7 @@ class NotifierHarness:
         self.state = JournalState(self.home, "test")
         self.nodes: dict[str, Node] = {}
         self.read_only = self.config_error = ""
+        self.files = self
         self.policy = Policy()
         self.notifier = Notifier(self)
 

@@ -78,7 +78,7 @@ def driven(plan: Plan, log: StepLog, poll: Callable[[], Mapping[str, Node]]) -> 
             lease=lease,
             steps=log,
             policy=Policy(),
-            poll_now=poll_now,
+            poll=SimpleNamespace(poll_now=poll_now),
             agents=None,
             nodes=fleet(),
         )

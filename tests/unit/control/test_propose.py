@@ -43,7 +43,7 @@ class FakeController:
         self.refuse: list[str] = []
         self.automatic, self.blockers = True, list[Blocker]()
         self.stands = True
-        self.config_error = ""
+        self.config_error, self.files, self.checks = "", self, self
         self.policy, self.read_only = Policy(auto=True, plan_expiry_s=1e12), ""
         self.nodes: dict[str, Node] = fleet()
         self.assessor: Any = SimpleNamespace(choice_for=self._weigh)

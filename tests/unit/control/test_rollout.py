@@ -148,10 +148,11 @@ def test_a_loss_spike_counts_soon_after_its_jobs_cutover(job: str, after_s: floa
 @pytest.fixture
 def tripped(tmp_path: Path) -> Iterator[Any]:
     """A controller's state with a real journal, just after a bad loss."""
-    checks = dict.fromkeys(("refresh", "check_may_act", "check_config_and_journal"), lambda: None)
+    checks = dict.fromkeys(("refresh", "may_act", "config_and_journal"), lambda: None)
     made: Any = SimpleNamespace(
         state=JournalState(Home.at(tmp_path), "a"), policy=ALL, read_only="", config_error="", **checks
     )
+    made.files = made.checks = made
     journal_rollout(made)
     made.state.write(parse("plan", {"plan": msgspec.to_builtins(PLAN)}))
     made.state.write(parse("gate", GATE))

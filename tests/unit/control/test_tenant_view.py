@@ -19,8 +19,8 @@ def rank_of(tenant, number):
 
 def view_of(tenant, tmp_path, *nodes):
     tenancy = SimpleNamespace(tenants=Tenants([Tenant(name="acme"), Tenant(name="zeta")]))
-    fleet = SimpleNamespace(nodes={one.name: one for one in nodes}, tenancy=tenancy, home=Home.at(tmp_path))
-    return TenantView(fleet, tenant)
+    poll = SimpleNamespace(nodes={one.name: one for one in nodes})
+    return TenantView(Home.at(tmp_path), poll, tenancy, tenant)
 
 
 def test_a_shared_node_shows_only_the_tenants_own_ranks_and_spares(tmp_path):

@@ -146,7 +146,7 @@ async def _checkpoint(call: TenantCall) -> object:
 
 
 async def _silence(call: TenantCall) -> Silence:
-    call.fleet.check_may_act()
+    call.fleet.checks.may_act()
     request, tenant = await read_body(call.request, SilenceRequest), call.view.tenant
     if request.match.get("tenant", tenant) != tenant:
         raise beyond(call, "this would silence other tenants")

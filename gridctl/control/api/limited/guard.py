@@ -88,7 +88,7 @@ class TenantGuard:
             raise Refused("journal", "the journal is damaged, so what is yours is unknown: ask an admin")
         view = self._views.get(tenant)
         if view is None or view.share.tenants.by_name != defined:
-            view = self._views[tenant] = TenantView(fleet, tenant)
+            view = self._views[tenant] = TenantView(fleet.home, fleet.poll, fleet.tenancy, tenant)
         await shielded(view.catch_up())
         return view
 

@@ -139,7 +139,7 @@ async def _findings(call: TenantCall) -> list[Finding]:
 
 
 async def _job(call: TenantCall) -> Job:
-    await call.fleet.survey(set())
+    await call.fleet.poll.survey(set())
     for job in listed_jobs(call.view.nodes()):
         if job.name == call.name:
             return job

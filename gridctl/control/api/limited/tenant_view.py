@@ -11,9 +11,11 @@ from msgspec.structs import replace
 
 from gridagent.journal import Tail
 from gridagent.wire import NodeStatus, RankStatus
-from gridctl.control.fleet.state import FleetState
+from gridctl.control.fleet.polling.poller import Poll
+from gridctl.control.fleet.tenants.tenancy import Tenancy
 from gridctl.detect.job.ended_jobs import listed_jobs
 from gridctl.errors import Refused
+from gridctl.home import Home
 from gridctl.journal.incidents import Incidents
 from gridctl.journal.tenant_share import FLEET, TenantShare
 from gridctl.model.display.live import NodeRow, Picture
@@ -51,12 +53,12 @@ class TenantView:
     A lookup raises the same `NotTheirs` for what is hidden and for what does not exist.
     """
 
-    def __init__(self, fleet: FleetState, tenant: str) -> None:
-        self.tenant, self._fleet = tenant, fleet
-        self.share = TenantShare(tenant, fleet.tenancy.tenants)
+    def __init__(self, home: Home, poll: Poll, tenancy: Tenancy, tenant: str) -> None:
+        self.tenant, self._poll, self._tenancy = tenant, poll, tenancy
+        self.share = TenantShare(tenant, tenancy.tenants)
         self.incidents = Incidents()
         self.seq = 0  #: of the newest journal record that the tenant may see
-        self._tail, self._reading = Tail(fleet.home.journal), asyncio.Lock()
+        self._tail, self._reading = Tail(home.journal), asyncio.Lock()
 
     async def catch_up(self) -> None:
         """Read the new records of the journal; all of them the first time."""
@@ -70,29 +72,29 @@ class TenantView:
 
     def masked(self, value: Any) -> Any:
         """Return JSON data whose sentences name no job of another tenant."""
-        running = foreign_jobs(self._fleet.nodes, self.tenant)  # the journal learns of a job a moment later
+        running = foreign_jobs(self._poll.nodes, self.tenant)  # the journal learns of a job a moment later
         return masked(msgspec.to_builtins(value), lambda word: word in running or self.share.is_foreign(word))
 
     def sees(self, name: str) -> bool:
         """Return whether the tenant may see the node of this name."""
-        if (node := self._fleet.nodes.get(name)) is None:
+        if (node := self._poll.nodes.get(name)) is None:
             return False
         ranks = node.status.ranks + node.missed if node.status else node.missed
         return node.tenant in ("", self.tenant) or bool(self._own(ranks))
 
     def nodes(self, nodes: Iterable[Node] | None = None) -> list[Node]:
         """Return the visible ones of `nodes`, or of the whole fleet, sorted by name."""
-        found = sorted(self._fleet.nodes.values() if nodes is None else nodes, key=lambda node: node.name)
+        found = sorted(self._poll.nodes.values() if nodes is None else nodes, key=lambda node: node.name)
         return [self._stripped(node) for node in found if self.sees(node.name)]
 
     def node(self, name: str) -> Node:
         if not self.sees(name):
             raise self.unknown("node", name, "nodes")
-        return self._stripped(self._fleet.nodes[name])
+        return self._stripped(self._poll.nodes[name])
 
     def owns_job(self, name: str) -> bool:
         """Return whether the job that the agents report under this name is the tenant's."""
-        return self._fleet.tenancy.of_job(name) == self.tenant
+        return self._tenancy.of_job(name) == self.tenant
 
     def check_job(self, name: str) -> None:
         if not self.owns_job(name):

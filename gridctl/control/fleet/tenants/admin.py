@@ -105,8 +105,8 @@ def _job_warnings(job: Job, nodes: Mapping[str, Node], tenants: Tenants) -> Iter
 
 def change(fleet: FleetState, verb: str, request: TenantRequest) -> list[TenantRow]:
     """Add, change or remove a tenant, and return all. Raises `Refused` or `ConfigError`."""
-    fleet.check_may_act()
-    fleet.check_config_and_journal()
+    fleet.checks.may_act()
+    fleet.checks.config_and_journal()
     after = changed(fleet.tenancy.tenants, verb, request, _users(fleet.nodes.values()))
     if request.gate is None:
         return rows(fleet)

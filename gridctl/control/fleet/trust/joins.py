@@ -7,11 +7,13 @@ from collections.abc import Callable
 from functools import partial
 
 from gridctl.config.files import FleetNode, load_fleet
-from gridctl.control.fleet.state import FleetState
+from gridctl.control.fleet.files import HomeFiles
+from gridctl.control.fleet.role import Role
 from gridctl.control.fleet.trust import admissions
 from gridctl.errors import GridctlError
 from gridctl.home import Home
 from gridctl.ports.kubernetes import enrolment
+from gridctl.ports.kubernetes.cluster import Cluster
 from gridctl.trust import Authority, TokenRefused, list_tokens, one_url
 from gridctl.trust.applicants import NODE, Admitted, Applicant, listen_address
 from gridctl.trust.authority import check_name, split_address
@@ -23,11 +25,11 @@ PUBLISH_AGAIN_S = 30.0
 log = logging.getLogger("gridctl.control")
 
 
-async def review(fleet: FleetState, applicant: Applicant) -> Callable[[], Admitted]:
+async def review(files: HomeFiles, kubernetes: Cluster, applicant: Applicant) -> Callable[[], Admitted]:
     """Return the blocking step that admits a node. Both raise `TrustError`, or another error if undecided."""
     if applicant.kind == "list":
-        return partial(admit_listed, fleet.home, applicant)
-    kube = fleet.kubernetes.client if fleet.config.kubernetes else None
+        return partial(admit_listed, files.home, applicant)
+    kube = kubernetes.client if files.config.kubernetes else None
     if kube is None or not kube.access.agent_account:
         raise TokenRefused("pods may not enrol here: set agent_account under [kubernetes] in fleet.toml")
     try:
@@ -44,10 +46,10 @@ async def review(fleet: FleetState, applicant: Applicant) -> Callable[[], Admitt
         raise TokenRefused(f"pod {pod.name} has the address {' and '.join(pod.addresses)}, not {host}")
     entry = FleetNode(name=pod.node, url=f"https://{listen}")
     # A cloud gives the address of a deleted node to a new one.
-    listed = (await asyncio.to_thread(load_fleet, fleet.home)).node
+    listed = (await asyncio.to_thread(load_fleet, files.home)).node
     others = [node.name for node in listed if node.url == entry.url and node.name != pod.node]
     gone = [name for name in others if host not in await enrolment.node_addresses(kube, name)]
-    return partial(_admit_pod, fleet.home, applicant, entry, f"pod {pod.name}", gone)
+    return partial(_admit_pod, files.home, applicant, entry, f"pod {pod.name}", gone)
 
 
 def _admit_pod(home: Home, applicant: Applicant, entry: FleetNode, proof: str, gone: list[str]) -> Admitted:
@@ -88,16 +90,18 @@ def admit_listed(home: Home, applicant: Applicant) -> Admitted:
     return Admitted(chain, listen, token.name)
 
 
-async def keep_published(fleet: FleetState, own_url: Callable[[], str]) -> None:
+async def keep_published(
+    files: HomeFiles, kubernetes: Cluster, role: Role, own_url: Callable[[], str]
+) -> None:
     """Tell the agents' pods, for as long as this controller leads, whom to trust and where to join."""
     published, due_s, problem = ("", ""), 0.0, ""
     while True:
-        kube = fleet.kubernetes.client if fleet.config.kubernetes else None
-        if kube and kube.access.agent_account and (url := own_url()) and fleet.role.name != "standby":
-            urls = one_url([url, *sorted(set(fleet.role.urls) - {url})])
+        kube = kubernetes.client if files.config.kubernetes else None
+        if kube and kube.access.agent_account and (url := own_url()) and role.name != "standby":
+            urls = one_url([url, *sorted(set(role.urls) - {url})])
             if (kube.access.agent_account, urls) != published or time.monotonic() > due_s:
                 try:
-                    await enrolment.publish(kube, (fleet.home.trust / "ca.crt").read_text(), urls)
+                    await enrolment.publish(kube, (files.home.trust / "ca.crt").read_text(), urls)
                 except (GridctlError, OSError) as error:
                     if problem != (problem := str(error)):
                         log.warning("agents' pods cannot find this controller: %s", problem)
