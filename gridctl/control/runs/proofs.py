@@ -91,7 +91,10 @@ class Prover:
         self._conclude_without_control(jobs)
         if self._borrowed():
             self._task = asyncio.create_task(self._return_spares())
-            return
+        else:
+            self._start_due(jobs, now_s)
+
+    def _start_due(self, jobs: dict[str, Job], now_s: float) -> None:
         state = self._fleet.state
         busy = {node for run in state.unfinished_runs() for node in state.plan(state.runs[run][0]).nodes}
         for job in jobs.values():
