@@ -113,8 +113,8 @@ def advise(
     job = job_names.resolve(change.console, job, yes=change.yes)
     client = change.client if job else None
     given = {"mtti": mtti, "stall": stall, "restart": restart}
-    price = None if job else _price(change.console)
-    conditions, found = cadence.ADVISE.call(client, job, None, price=price, **given)
+    given["price"] = None if job else _price(change.console)
+    conditions, found = cadence.ADVISE.call(client, job, None, **given)
     price = f"at {money(conditions.usd_per_gpu_h)}/GPU-h" if conditions.usd_per_gpu_h else ASSUMED
     basis = "from --mtti" if mtti else "counts all faults of its nodes, even those a spare would cover"
     facts = [
