@@ -122,7 +122,7 @@ async def _deliver(
         raise DeliveryError(f"its url must begin with {' or '.join(schemes)}")
     origin = _url_origin(url)
     try:
-        context = _context(receiver)
+        context = _context(receiver, url)
         if receiver.kind == "mail":
             await asyncio.to_thread(_mail, receiver, message, url, secret, context, check_from_thread)
             return
@@ -299,7 +299,9 @@ def build_mail(receiver: Receiver, message: Message) -> EmailMessage:
     return mail
 
 
-def _context(receiver: Receiver) -> ssl.SSLContext:
+def _context(receiver: Receiver, url: str) -> ssl.SSLContext:
+    if url.startswith("http://") and not receiver.ca:  # reading the system's roots stalls the event loop
+        return ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # trusts nobody
     try:
         return ssl.create_default_context(cafile=receiver.ca or None)
     except OSError as error:
