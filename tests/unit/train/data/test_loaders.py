@@ -93,6 +93,7 @@ def moved(make, epoch, position):
     return wanted, [Sample(batch).digest for batch in (*batches, *begin(second, epoch + 1))], second
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("kind", KINDS)
 @given(epoch=st.integers(0, 2), position=st.integers(1, SIZE // 2))
 def test_a_loader_resumes_at_any_batch_of_any_epoch(kind, epoch, position):
