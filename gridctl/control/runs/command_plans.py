@@ -10,7 +10,7 @@ from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs.plan_inputs import Builder, Inputs, describe, new_id, survey_for
 from gridctl.control.runs.wanted import wanted_for
 from gridctl.errors import Refused
-from gridctl.model.fleet import Job
+from gridctl.model.fleet import Job, Node
 from gridctl.model.plans import PROPOSER, Plan, Request, Step
 from gridctl.model.recovery.protection import CHECKPOINTS, SNAPSHOTS
 from gridctl.model.runbooks import CHECKPOINT_NOW, FENCE
@@ -41,11 +41,8 @@ async def plan_standby_drop(inputs: Inputs, request: Request) -> Plan:
 
 async def plan_power_cap(inputs: Inputs, request: Request) -> Plan:
     """Limit the power of a node's GPUs, or lift the limit."""
-    fleet = inputs.fleet
-    if (node := inputs.nodes.get(request.node)) is None:
-        raise Refused("unknown-node", f"the fleet has no node {request.node!r}; `gridctl nodes` lists them")
-    refuse_if_fatal(list(preflight.node_blockers(node, "", fleet.policy)))
-    return _as_plan(inputs, request, degrade.power_cap(request, node, fleet.devices.samples_for(node.name)))
+    node, samples = _usable_node(inputs, request), inputs.fleet.devices.samples_for(request.node)
+    return _as_plan(inputs, request, degrade.power_cap(request, node, samples))
 
 
 async def plan_shares(inputs: Inputs, request: Request) -> Plan:
@@ -106,6 +103,14 @@ async def plan_checkpoint_now(inputs: Inputs, request: Request) -> Plan:
     notes = [f"a restore is NOT bit-identical: {blocker.text}" for blocker in report.blockers]
     command = _attested(inputs, request, job, command)
     return _as_plan(inputs, request, msgspec.structs.replace(command, notes=notes))
+
+
+def _usable_node(inputs: Inputs, request: Request) -> Node:
+    """Return the request's node. Raises `Refused` if it is unknown, unreachable or forbids actions."""
+    if (node := inputs.nodes.get(request.node)) is None:
+        raise Refused("unknown-node", f"the fleet has no node {request.node!r}; `gridctl nodes` lists them")
+    refuse_if_fatal(list(preflight.node_blockers(node, "", inputs.fleet.policy)))
+    return node
 
 
 def _settings(inputs: Inputs, request: Request, job: Job, report: SessionReport) -> Checkpointing:

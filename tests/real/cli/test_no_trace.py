@@ -28,6 +28,7 @@ VALUES = {
     "node": "n2",
     "nodes": "n2",
     "target": "n2",
+    "subject": "n2",
     "job": JOB,
     "name": JOB,
     "old": JOB,

@@ -56,7 +56,7 @@ def test_no_swap_costs_a_job_its_quorum(others, shards, number):
 
 @pytest.mark.parametrize(
     "runbook",
-    sorted({*RUNBOOKS} - {"hot-swap", "evacuate-device", "recover-rank", "recover-node", "power-cap"}),
+    [name for name, traits in RUNBOOKS.items() if traits.on_job and not traits.replaces],
 )
 def test_other_runbooks_are_refused_for_quorum_jobs_only(runbook):
     request = Request(runbook=runbook, job="lm")
