@@ -70,7 +70,7 @@ def test_the_command_line_takes_each_equivalent_command(verb: Verb[Any]) -> None
 def test_the_keys_of_a_menu_differ_and_its_views_exist() -> None:
     for kind in {verb.on for verb in VERBS}:
         keys = [v.key for v in VERBS if v.on == kind or (v.on == FLEET and (v.views or kind == "node"))]
-        assert len(keys) == len(set(keys)), kind
+        assert len(keys) == len(set(keys)), f"a key repeats in the {kind} menu: {sorted(keys)}"
     assert {view for verb in VERBS for view in (*verb.views, *verb.opens.split()[:1])} <= set(PLACES)
 
 
