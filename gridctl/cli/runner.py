@@ -21,7 +21,7 @@ from gridctl.cli.output import Format, emit, escape, print_notice
 from gridctl.cli.page import Output, Page, present, print_preview
 from gridctl.errors import Refused
 from gridctl.model.plans import Gate, Plan, Request
-from gridctl.model.runbooks import RESET
+from gridctl.model.runbooks import traits_of
 from gridctl.model.runs import Run
 from gridctl.model.security.team import ApprovalRequest
 
@@ -155,7 +155,7 @@ class Change:
         """Apply and follow an earlier plan. A command applies either only resets, or none."""
         self.check_writable()
         plan = self.client.get("plan", plan_id, Plan)
-        if (plan.runbook == RESET) != resets:
+        if traits_of(plan.runbook).resets != resets:
             text = f"wrong command for plan {plan.id} ({plan.purpose}); use `{plan.apply_command}`"
             raise Refused("bad-request", text)
         if self.dry_run:

@@ -97,12 +97,8 @@ class SeekableReplay:
             yield
         self.t_s = min(t_s, self._playback.now_s) if self.ended else t_s
 
-    def seek_next_event(self) -> None:
-        """Advance to the next event, or to the end."""
-        deque(self.seeking_next_event(), maxlen=0)
-
     def seeking_next_event(self) -> Iterator[None]:
-        """Like `seek_next_event`, but yield after each record."""
+        """Advance to the next event, or to the end, and yield after each record."""
         last = self.events[-1] if self.events else None
         while (self.events[-1] if self.events else None) is last and self._read_next():
             self.t_s = max(self.t_s, self._playback.now_s)

@@ -4,15 +4,18 @@ Only the scenario and one second of records are in memory, whatever the duration
 """
 
 from bisect import bisect_left
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from functools import partial
 from heapq import heappop, heappush
 from operator import itemgetter
+from pathlib import Path
 from typing import Any
 
 import msgspec
 
 from gridagent.wire import StreamRecord
+from gridctl.model.health.truth import Truth
+from gridctl.ports.recording.reader import compressing_writer, truth_path
 from gridctl.simulate.actors import Actor, Job
 from gridctl.simulate.layout import pci
 from gridctl.simulate.machine import NIC
@@ -23,7 +26,7 @@ from gridctl.simulate.story import EVER, Crowd, Line, Story
 #: A node's devices other than its GPUs.
 _OTHERS = (NIC, "psu:0", "node")
 
-Told = tuple[float, str, str, str, dict[str, Any]]  #: time, node, boot, kind, fields
+Emitted = tuple[float, str, str, str, dict[str, Any]]  #: time, node, boot, kind, fields
 
 
 class Quiet(msgspec.Struct, frozen=True):
@@ -69,7 +72,7 @@ class Stage:
         self.dense: dict[str, Actor] = {}
         self._pci = [pci(gpu) for gpu in range(fleet.gpus)]
         self._lag_s = [round(0.9 * index / len(self.actors), 4) for index in range(len(self.actors))]
-        self._out: list[Told] = []
+        self._out: list[Emitted] = []
         self._ahead: list[tuple[float, int, Line, Iterator[Line]]] = []
         self._told = 0
         for name, members in fleet.jobs.items():
@@ -287,3 +290,17 @@ class Stage:
 def play(story: Story, hours: float, passes: Passes = _never) -> Iterator[StreamRecord]:
     """Yield a scenario's records, except for the `Quiet` periods that `passes` consumes."""
     return Stage(story).play(hours, passes)
+
+
+def write(path: Path, header: dict[str, Any], records: Iterable[StreamRecord], truth: Truth) -> int:
+    """Write both files and return the number of records. Streams line by line; the bytes are reproducible."""
+    encode = msgspec.json.Encoder().encode
+    count = 0
+    with path.open("wb") as raw, compressing_writer(path, raw) as out:
+        out.write(encode(header) + b"\n")
+        for record in records:
+            line = {"t": record.t_unix_s, "node": record.node, "kind": record.kind, **record.v}
+            out.write(encode(line) + b"\n")
+            count += 1
+    truth_path(path).write_bytes(msgspec.json.format(encode(truth), indent=1) + b"\n")
+    return count

@@ -101,19 +101,7 @@ def blind_agent(story: Story, chance: random.Random, t_s: float, node: str) -> N
     """Hang the driver or the agent for a while: no GPU reports values, but the job keeps running."""
     end_s = t_s + chance.uniform(300.0, 3600.0)
     story.mute(t_s, end_s, node, "gpu")
-    story.out(t_s, end_s, node)
-    story.look(t_s, node)
-    story.fault(
-        "blind-agent",
-        t_s,
-        node,
-        "node",
-        "missing_data",
-        fault="monitor",
-        also=["driver_unresponsive"],
-        signal="polled",
-        until_t=round(end_s, 3),
-    )
+    _unmonitored(story, "blind-agent", t_s, end_s, node, "node")
 
 
 def blind_gpu(story: Story, chance: random.Random, t_s: float, node: str) -> None:
@@ -121,14 +109,18 @@ def blind_gpu(story: Story, chance: random.Random, t_s: float, node: str) -> Non
     gpu = f"gpu:{chance.randrange(story.fleet.gpus)}"
     end_s = t_s + chance.uniform(30.0, 900.0)
     story.mute(t_s, end_s, node, gpu)
+    _unmonitored(story, "blind-gpu", t_s, end_s, node, gpu)
+
+
+def _unmonitored(story: Story, name: str, t_s: float, end_s: float, node: str, device: str) -> None:
     story.out(t_s, end_s, node)
     story.look(t_s, node)
     also = ["driver_unresponsive"]
     story.fault(
-        "blind-gpu",
+        name,
         t_s,
         node,
-        gpu,
+        device,
         "missing_data",
         fault="monitor",
         also=also,

@@ -10,12 +10,13 @@ from importlib import import_module
 from typing import TYPE_CHECKING, ClassVar
 
 from textual import events
-from textual.app import ComposeResult
+from textual.app import App, ComposeResult
 from textual.binding import Binding, BindingType
 from textual.command import Provider
 from textual.filter import LineFilter
 from textual.screen import ModalScreen
 from textual.theme import Theme
+from textual.widget import Widget
 
 from gridagent.common.plural import plural
 from gridctl.actions.catalog import HOME, PLACES
@@ -35,7 +36,6 @@ from gridctl.tui.settings.keys import bindings, key_word
 from gridctl.tui.settings.preferences import Preferences
 from gridctl.tui.settings.themes import DEFAULT, MONO
 from gridctl.tui.terminal.features import AsciiFilter, Colourless, copy, toggle_mouse
-from gridctl.tui.typeahead import edits_text, handle_key_now
 from gridctl.tui.views.base import Change, View
 from gridctl.tui.views.chooser import Chooser
 from gridctl.tui.views.detail import Page, PageView
@@ -148,7 +148,7 @@ class ConsoleApp(LiveApp, inherit_bindings=False):
         View.ascii = self.preferences.ascii
         await self._mount_current()
         self.call_after_refresh(
-            in_thread, self, self.preferences.problems, self._say_problems, self._show_error
+            in_thread, self, self.preferences.problems, self._report_problems, self._show_error
         )
         self._feed.start()
         self.set_interval(1.0, self.show_age)
@@ -208,7 +208,7 @@ class ConsoleApp(LiveApp, inherit_bindings=False):
         self._message = text
         self.show_footer()
 
-    def _say_problems(self, problems: list[str]) -> None:
+    def _report_problems(self, problems: list[str]) -> None:
         if problems:
             self.say(f"{plural(len(problems), 'problem')} (see :policy): {problems[0]}")
 
@@ -426,3 +426,27 @@ class ConsoleApp(LiveApp, inherit_bindings=False):
 def known_keys() -> dict[str, Binding]:
     """Return every binding that keys.toml may change, by its id."""
     return bindings((ConsoleApp, Table, Heat, Page, PageView, *map(view_class, PLACES)))
+
+
+def edits_text(widget: Widget | None) -> bool:
+    """Return whether the widget is a text field."""
+    return widget is not None and widget.check_consume_key("a", "a")
+
+
+async def handle_key_now(app: App[None], event: events.Key) -> bool:
+    """Handle a key immediately. Return False if it is unbound or for a dialog, which handles its own.
+
+    Textual queues a key to the focused widget and back, so later keys can overtake it: Enter would submit
+    text typed after it, and an action would apply to the row that the cursor is leaving.
+    """
+    if event.is_forwarded or isinstance(app.screen, ModalScreen) or isinstance(app.focused, Chooser):
+        return False
+    field = app.focused if edits_text(app.focused) else None
+    key = "enter" if event.key == "ctrl+j" else event.key  # Enter, from a terminal not yet in raw mode
+    is_text = field is not None and event.is_printable
+    if not is_text and (await app._check_bindings(key, priority=True) or await app._check_bindings(key)):
+        return True
+    if field is not None and (is_text or key == "enter"):
+        await field._on_key(event)
+        return True
+    return False

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from gridctl.errors import GridctlError, Refused, UsageError
 from gridctl.model.display.live import Live, Picture
-from gridctl.tui.data.feed import Feed, KeyPriority, Lost, Told, in_thread
+from gridctl.tui.data.feed import Feed, KeyPriority, Lost, Received, in_thread
 from gridctl.tui.data.replay import Player
 from gridctl.tui.frame.header import Header
 from gridctl.tui.frame.stage import Stage
@@ -81,7 +81,7 @@ class LiveApp(ScreenDiffApp, inherit_bindings=False):
         self._feed = self._new_feed()
         self._feed.start()
 
-    def on_told(self, update: Told) -> None:
+    def on_received(self, update: Received) -> None:
         # During shutdown the views have lost their styles, and can no longer paint.
         if update.feed is not self._feed or not self.is_running:
             return

@@ -1,6 +1,9 @@
 """`gridctl finops`: what failures cost, and what to buy."""
 
 import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from importlib import import_module
 from operator import itemgetter
 from pathlib import Path
@@ -13,7 +16,6 @@ from gridctl.cli.commands.postmortem import Form, output_report
 from gridctl.cli.context import Console
 from gridctl.cli.output import Column, Format
 from gridctl.cli.page import Output
-from gridctl.cli.progress import progress
 from gridctl.cli.scenario import show, with_scenario
 from gridctl.errors import UsageError
 from gridctl.finops.goodput import INPUTS, MODEL_INPUTS
@@ -26,6 +28,7 @@ from gridctl.finops.scenario import Scenario
 from gridctl.finops.studies import Question
 
 app = typer.Typer(no_args_is_help=True)
+_QUIET_S = 2.0
 
 
 @app.callback()
@@ -162,9 +165,9 @@ def report(
         raise UsageError(f"--out {out}: there is no directory {out.parent}; create it first")
     form = form or _form(out)
     typed = {name: str(value) for name, value in context.params.items() if value is not None}
-    with progress("computing") as tell:
+    with progress("computing") as report:
         result = REPORT.compute(
-            Question(scenario, record, typed, None if context.params["no_fleet"] else call, tell)
+            Question(scenario, record, typed, None if context.params["no_fleet"] else call, report)
         )
     output_report("report", result, REPORT.document(result), form, out)
 
@@ -175,3 +178,30 @@ def _form(out: Path | None) -> Form:
     if out.suffix.lower() not in _FORMS:
         raise UsageError(f"--out {out}: end the name in .html, .md or .json; for a PDF, print the HTML")
     return _FORMS[out.suffix.lower()]
+
+
+@contextmanager
+def progress(what: str, clock: Callable[[], float] = time.monotonic) -> Iterator[Callable[[float], None]]:
+    """Yield a function that takes the share that is done.
+
+    A terminal gets one line, which is erased at the end. A log gets a line every two seconds.
+    """
+    terminal, due_s, shown = sys.stderr.isatty(), clock() + _QUIET_S, ""
+
+    def report(share: float) -> None:
+        nonlocal due_s, shown
+        if clock() >= due_s:
+            due_s, shown = clock() + (0.1 if terminal else _QUIET_S), f"{what}: {share * 100:.0f} %"
+            _write(f"\r{shown}" if terminal else f"{shown}\n")
+
+    try:
+        yield report
+    finally:
+        if terminal and shown:
+            _write(f"\r{' ' * len(shown)}\r")
+
+
+def _write(text: str) -> None:
+    with suppress(OSError):  # a closed stderr must not cost the result
+        sys.stderr.write(text)
+        sys.stderr.flush()

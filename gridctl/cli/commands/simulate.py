@@ -36,8 +36,7 @@ def simulate(
     The ground truth is written next to it, as NAME.truth.json.
     """
     from gridctl.ports.recording.reader import truth_path
-    from gridctl.simulate.emit import play
-    from gridctl.simulate.files import write
+    from gridctl.simulate.emit import play, write
     from gridctl.simulate.incidents import INCIDENTS, incident_story
     from gridctl.simulate.layout import fleet
     from gridctl.simulate.plan import life

@@ -21,7 +21,7 @@ from gridctl.model.security.attestation import (
 )
 from gridctl.runbook.engine.gates import check_confirmed
 from gridctl.trust import write_file
-from gridctl.trust.tpm.baseline import baseline
+from gridctl.trust.tpm.verifier import baseline
 
 handlers = Handlers()
 

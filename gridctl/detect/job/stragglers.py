@@ -6,6 +6,7 @@ nodes are never compared: a rank's lag is computed from its own step durations.
 
 from collections import deque
 from collections.abc import Iterator, Mapping
+from statistics import median
 from typing import Any
 
 import msgspec
@@ -34,13 +35,8 @@ class _Report(msgspec.Struct, frozen=True, gc=False):
 
 def center(values: list[float]) -> tuple[float, float]:
     """Return the median and the robust standard deviation (from the MAD) of one or more values."""
-    middle = _median(sorted(values))
-    return middle, _MAD * _median(sorted(abs(value - middle) for value in values))
-
-
-def _median(ordered: list[float]) -> float:
-    half = len(ordered) // 2
-    return ordered[half] if len(ordered) % 2 else (ordered[half - 1] + ordered[half]) / 2
+    middle = median(values)
+    return middle, _MAD * median(abs(value - middle) for value in values)
 
 
 class _Rank:

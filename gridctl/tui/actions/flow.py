@@ -182,7 +182,7 @@ class ActionFlow:
             self._app.say(fix.line)
         else:
             is_twice = subject.name in picture.nodes and any(job.name == subject.name for job in picture.jobs)
-            self._look(FIX, f"{subject.kind}/{subject.name}" if is_twice else subject.name, {})
+            self._inspect(FIX, f"{subject.kind}/{subject.name}" if is_twice else subject.name, {})
 
     def _targets(self, verb: Verb[Any], subjects: Sequence[Subject]) -> Sequence[Subject]:
         """Return what the action applies to. An open incident stands for its node."""
@@ -240,7 +240,7 @@ class ActionFlow:
             if ask:
                 self._ask_values(verb, name, values, partial(self._look, verb, name))
             else:
-                self._look(verb, name, values)
+                self._inspect(verb, name, values)
         elif not self.arming.left_s:
             self._offer_arming(lambda: self._begin(verb, subjects, values, ask=ask))
         elif verb is REHEARSE:
@@ -284,7 +284,7 @@ class ActionFlow:
         )
         self._app.push_screen(Confirm(question), lambda texts: None if texts is None else then(texts))
 
-    def _look(self, verb: Verb[Any], name: str, values: Mapping[str, str]) -> None:
+    def _inspect(self, verb: Verb[Any], name: str, values: Mapping[str, str]) -> None:
         entered = Answers(self._who, values=values)
         if verb.plans:
             texts = verb.texts(entered)
@@ -402,7 +402,7 @@ class ActionFlow:
             self._open(verb, name, entered, result)
             # A state that the view follows would soon be outdated in the footer.
             followed = self._from_view("follows", result)
-            self._tell(f"{verb.name} {name}: accepted" if followed else verb.result(name, result))
+            self._report(f"{verb.name} {name}: accepted" if followed else verb.result(name, result))
 
         self._app.say(f"{verb.name} ...")
         self._app.ask(lambda client: verb.run(client, name, entered), done)
@@ -412,7 +412,7 @@ class ActionFlow:
             view, _, about = verb.opens.format(name=name, result=result, **verb.texts(entered)).partition(" ")
             self._app.go(view, about.strip())
 
-    def _tell(self, result: str) -> None:
+    def _report(self, result: str) -> None:
         headline, _, more = result.partition("\n")
         self._from_view("reload")
         self._app.say(headline)

@@ -21,7 +21,7 @@ RECONNECT_S = 2.0
 TYPING_S = 0.2
 
 
-class Told(Message):
+class Received(Message):
     """One update from the feed."""
 
     def __init__(self, feed: "Feed", line: Live) -> None:
@@ -90,7 +90,7 @@ class Feed:
                         self._key_priority.wait()
                     if self._stopped.is_set():
                         return
-                    self._app.post_message(Told(self, line))
+                    self._app.post_message(Received(self, line))
             except GridctlError as error:
                 why = str(error)
             if not self._stopped.is_set():

@@ -12,6 +12,7 @@ from gridctl.actions.verb import Answers, Verb
 from gridctl.common.visible import visible
 from gridctl.errors import GridctlError, UsageError
 from gridctl.model.plans import Plan, Request
+from gridctl.model.runbooks import traits_of
 from gridctl.model.runs import Run
 from gridctl.tui.views.base import Change, Subject
 from gridctl.tui.views.detail import PageView
@@ -67,7 +68,9 @@ class RunbookView(PageView):
         if (run := self.run) is not None:
             return Subject("run", run.id, run.node)
         if (plan := self.plan) is not None:
-            return Subject("reset" if plan.runbook == "reset" else "plan", plan.id, plan.name, plan.digest)
+            return Subject(
+                "reset" if traits_of(plan.runbook).resets else "plan", plan.id, plan.name, plan.digest
+            )
         return None
 
     @property

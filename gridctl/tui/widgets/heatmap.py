@@ -89,28 +89,22 @@ class Heat(Sheet, inherit_bindings=False):
         Binding("enter", "open", "Open", id="heat.open"),
     ]
 
-    class Told(Message):
-        """The base class of messages about `node`."""
+    @dataclass
+    class NodeMessage(Message):
+        """The base class of messages about a node."""
 
-        def __init__(self, heat: "Heat", node: str) -> None:
-            super().__init__()
-            self.heat = heat
-            self.node = node
+        node: str
 
-        @property
-        def control(self) -> "Heat":
-            return self.heat
-
-    class Moved(Told):
+    class Moved(NodeMessage):
         """The cursor moved to another node; "" means none."""
 
-    class Opened(Told):
+    class Opened(NodeMessage):
         """Enter was pressed on the node."""
 
     ascii: var[bool] = var(False)  #: ASCII only, no blocks
 
-    def __init__(self, *, id: str | None = None, classes: str | None = None) -> None:  # noqa: A002
-        super().__init__(id=id, classes=classes)
+    def __init__(self) -> None:
+        super().__init__()
         self.cursor = ""  #: the selected node
         self._groups: Sequence[Group] = ()
         self._in_order: list[str] = []
@@ -121,7 +115,6 @@ class Heat(Sheet, inherit_bindings=False):
         self._where: dict[str, tuple[int, int]] = {}  # line and column of a node
         self._painted: dict[int, tuple[list[Sequence[Cell]], list[Segment]]] = {}  # cells, segments
         self._pieces: dict[object, list[Segment]] = {}  # by name, or by cells: most nodes share theirs
-        self._styles: dict[tuple[str, ...], Style] = {}
 
     # Contents
 
@@ -199,7 +192,7 @@ class Heat(Sheet, inherit_bindings=False):
         self.cursor = node
         self._repaint(lines)
         self._scroll_to_cursor()
-        self.post_message(self.Moved(self, node))
+        self.post_message(self.Moved(node))
 
     def _scroll_to_cursor(self) -> None:
         if self.cursor not in self._where or not self.height:
@@ -252,7 +245,7 @@ class Heat(Sheet, inherit_bindings=False):
     def action_open(self) -> None:
         """Post `Opened` for the selected node."""
         if self.cursor:
-            self.post_message(self.Opened(self, self.cursor))
+            self.post_message(self.Opened(self.cursor))
 
     def on_click(self, event: events.Click) -> None:
         """Move the cursor to the clicked node."""
@@ -267,7 +260,6 @@ class Heat(Sheet, inherit_bindings=False):
     def notify_style_update(self) -> None:
         """Discard everything painted, after a change of theme or style."""
         super().notify_style_update()
-        self._styles.clear()
         self._forget()
 
     def watch_ascii(self) -> None:

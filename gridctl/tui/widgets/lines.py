@@ -48,7 +48,6 @@ class Lines(Sheet, can_focus=False):
         super().__init__(classes=classes)
         self._draw = draw
         self._lines: list[Line] = []
-        self._styles: dict[str, Style] = {}
 
     def redraw(self) -> None:
         """Draw the lines again."""
@@ -58,10 +57,6 @@ class Lines(Sheet, can_focus=False):
 
     def resized(self) -> None:
         self.redraw()
-
-    def notify_style_update(self) -> None:
-        super().notify_style_update()
-        self._styles.clear()
 
     def segments(self, y: int) -> list[Segment]:
         line = padded(self._lines[y] if y < len(self._lines) else [], self.line_width)

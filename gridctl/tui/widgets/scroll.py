@@ -4,7 +4,7 @@ A sheet scrolls itself and draws its own scrollbar. With Textual's scrolling, ev
 a screen layout, and the scrollbar cost as much as all the lines beside it.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Hashable, Iterable, Sequence
 from typing import Self
 
 from rich.segment import Segment
@@ -35,11 +35,12 @@ class Sheet(Widget, can_focus=True, inherit_bindings=False):
     DEFAULT_CSS = "Sheet { height: 1fr; background: $background; }"
     ALLOW_SELECT = False
 
-    def __init__(self, *, id: str | None = None, classes: str | None = None) -> None:  # noqa: A002
+    def __init__(self, *, classes: str | None = None) -> None:
+        self._styles: dict[Hashable, Style] = {}  #: those that a subclass has resolved
         self._rendered: dict[int, Strip] = {}
         self.top = 0  #: the first visible line
         self.length = 0  #: the total number of lines
-        super().__init__(id=id, classes=classes)
+        super().__init__(classes=classes)
 
     def segments(self, y: int) -> list[Segment]:
         """Return visible line `y`: exactly `line_width` cells, in styles resolved by `final`."""
@@ -155,6 +156,7 @@ class Sheet(Widget, can_focus=True, inherit_bindings=False):
     def notify_style_update(self) -> None:
         """Discard all rendered lines, after a change of theme or style."""
         super().notify_style_update()
+        self._styles.clear()
         self._rendered.clear()
 
     def watch_has_focus(self, _has_focus: bool) -> None:

@@ -90,25 +90,20 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
         Binding("ctrl+@,ctrl+space", "mark_range", "Mark to here", show=False, id="table.mark_range"),
     ]
 
-    class Told(Message):
+    @dataclass
+    class RowMessage(Message):
         """The base class of messages about the row `key`."""
 
-        def __init__(self, table: "Table[Any]", key: str) -> None:
-            super().__init__()
-            self.table = table
-            self.key = key
+        table: "Table[Any]"
+        key: str
 
-        @property
-        def control(self) -> "Table[Any]":
-            return self.table
-
-    class Moved(Told):
+    class Moved(RowMessage):
         """The cursor moved to another row; key "" means none."""
 
-    class Opened(Told):
+    class Opened(RowMessage):
         """Enter was pressed on the row, which may be one that is gone."""
 
-    class Marked(Told):
+    class Marked(RowMessage):
         """`marked` changed."""
 
     frozen: var[bool] = var(False)  #: no row moves
@@ -122,10 +117,8 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
         key: Callable[[T], str],
         *,
         stale: Callable[[T], bool] | None = None,
-        id: str | None = None,  # noqa: A002 (as every widget calls it)
-        classes: str | None = None,
     ) -> None:
-        super().__init__(id=id, classes=classes)
+        super().__init__()
         self.columns = tuple(columns)
         self.marked: set[str] = set()
         self.cursor = ""  #: the key of its row
@@ -139,7 +132,6 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
         self._layout: tuple[int, list[tuple[Column[T], int]]] = (-1, [])
         self._rows_painted: dict[str, list[Segment]] = {}  # recently visible rows
         self._cells: dict[tuple[int, str, str, tuple[str, ...]], Segment] = {}  # shared by most rows
-        self._styles: dict[tuple[str, tuple[str, ...]], Style] = {}
 
     # Contents
 
@@ -334,7 +326,6 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
     def notify_style_update(self) -> None:
         """Discard everything painted, after a change of theme or style."""
         super().notify_style_update()
-        self._styles.clear()
         self._restyle()
 
     def resized(self) -> None:

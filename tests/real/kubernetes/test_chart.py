@@ -12,7 +12,7 @@ import yaml
 import gridctl
 from gridctl.config.files import load_fleet
 from gridctl.control.config_check import config_problems
-from gridctl.deploy.kubernetes.fleet_file import as_toml, merged
+from gridctl.deploy.kubernetes.prepare import as_toml, merged
 from gridctl.home import Home
 from gridctl.ports.kubernetes.permissions import NEEDED
 from support.kubernetes.api_server import ApiServer

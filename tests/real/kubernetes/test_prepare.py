@@ -10,8 +10,7 @@ from msgspec.structs import replace
 
 from gridctl.config.ha_settings import require_settings
 from gridctl.deploy.kubernetes import prepare as preparing
-from gridctl.deploy.kubernetes.fleet_file import as_toml
-from gridctl.deploy.kubernetes.prepare import Pod, prepare
+from gridctl.deploy.kubernetes.prepare import Pod, as_toml, prepare
 from gridctl.errors import ConfigError, GridctlError
 from gridctl.home import Home
 from gridctl.trust import KeyringUnavailable, keyrings

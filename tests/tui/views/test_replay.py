@@ -96,7 +96,7 @@ def test_from_event_to_event() -> None:
     replay = open_replay()
     seen = []
     while not replay.ended:
-        replay.seek_next_event()
+        list(replay.seeking_next_event())
         seen.append(round(replay.t_s, 1))
     assert seen[:3] == [3.3, 8.3, 10.3]
     assert replay.previous_event_s() == pytest.approx(12.3)

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from gridctl.assess.cadence import Conditions, advise, daly_s
-from gridctl.cli.progress import progress
+from gridctl.cli.commands.finops import progress
 from gridctl.cli.scenario import render
 from gridctl.errors import UsageError
 from gridctl.finops.figure import MEASURED, exact

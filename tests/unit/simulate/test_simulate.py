@@ -8,8 +8,7 @@ import pytest
 from gridctl.errors import ConfigError
 from gridctl.model.health.truth import Fault
 from gridctl.ports.recording.reader import Recording, truth_of
-from gridctl.simulate.emit import play
-from gridctl.simulate.files import write
+from gridctl.simulate.emit import play, write
 from gridctl.simulate.hardware import GPU_FAULTS
 from gridctl.simulate.layout import fleet
 from gridctl.simulate.machine import NODE_FAULTS

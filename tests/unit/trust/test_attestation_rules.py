@@ -17,11 +17,10 @@ from gridctl.control.config_check import config_warnings
 from gridctl.errors import ConfigError
 from gridctl.home import Home
 from gridctl.model.security.attestation import CAUSES, Attestation, AttestationPolicy, MinVersions, Reference
-from gridctl.trust.tpm.baseline import baseline
 from gridctl.trust.tpm.certificate import _encode, _split, load
 from gridctl.trust.tpm.endorsement import certified_key, load_authorities
 from gridctl.trust.tpm.structures import NotAttested
-from gridctl.trust.tpm.verifier import at_least, outdated
+from gridctl.trust.tpm.verifier import at_least, baseline, outdated
 from support.services.swtpm import ENDORSEMENT, IS_CA, MAKER_NAME, Maker, measured
 
 ROOT = Maker("Root")

@@ -62,7 +62,7 @@ class HistoryView(View):
 
     def __init__(self, answer: Widget) -> None:
         super().__init__(id=self.name)
-        self.asking, self.exporting = Task(self, self.failed), Task(self, self._say)
+        self.asking, self.exporting = Task(self, self.failed), Task(self, self._show_message)
         self.tasks = [self.asking, self.exporting]
         self.filters = Filters(self.options, self.action_run)
         self.notice = Static("", markup=False, classes="notice")
@@ -159,12 +159,12 @@ class HistoryView(View):
         if self.asking.running:
             self.announce(f"Running for {self.asking.elapsed_s:.0f} s. Esc cancels.")
 
-    def _say(self, text: str) -> None:
+    def _show_message(self, text: str) -> None:
         self.console.say(text)
 
     def action_run(self) -> None:
         """Run the query with the filters as they are typed."""
-        self._say("")
+        self._show_message("")
         self.reload()
         if isinstance(self.screen.focused, Field):
             self.take_focus()
@@ -173,7 +173,7 @@ class HistoryView(View):
         if isinstance(self.screen.focused, Field):
             self.enter(self._at or self.stops[0])
         elif self.exporting.cancel():
-            self._say("export cancelled")
+            self._show_message("export cancelled")
         elif self.asking.cancel():
             self.announce("Cancelled. Ctrl-R runs it again.", "warn")
         elif self.has_class("zoomed"):
@@ -214,7 +214,7 @@ class HistoryView(View):
         if self.options:
             self.enter(next(iter(self.filters.fields.values())))
         else:
-            self._say("this view has no filters")
+            self._show_message("this view has no filters")
 
     def action_zoom(self) -> None:
         """Hide or show the other panels."""
@@ -226,19 +226,19 @@ class HistoryView(View):
         if name := self.incident():
             self.console.replay(name)
         else:
-            self._say("nothing to replay: choose a row with an incident")
+            self._show_message("nothing to replay: choose a row with an incident")
 
     # Export
 
     def action_export(self) -> None:
         """Ask for the file's name."""
         if self.exporting.running:
-            self._say("an export is running: wait, or cancel it with Esc")
+            self._show_message("an export is running: wait, or cancel it with Esc")
         elif found := self.exported():
             self._file.value = export.free_name(found[0], self.suffixes[0])
             self._ask_name("")
         else:
-            self._say("there is no answer to export yet")
+            self._show_message("there is no answer to export yet")
 
     def _ask_name(self, problem: str) -> None:
         self._prompt.label(f"Export the whole answer to a new file ({' or '.join(self.suffixes)})", problem)
@@ -252,5 +252,5 @@ class HistoryView(View):
             return
         self.take_focus()
         if found := self.exported():
-            self._say(f"exporting to {out}; Esc cancels")
-            self.exporting.start(partial(export.create, out, found[1]), self._say)
+            self._show_message(f"exporting to {out}; Esc cancels")
+            self.exporting.start(partial(export.create, out, found[1]), self._show_message)
