@@ -357,19 +357,6 @@ def read(directory: Path | str, after: int = 0, *, damaged: bool = False) -> Ite
     return Tail(directory, after, damaged=damaged).new()
 
 
-def follow(directory: Path | str, after: int, wait: Callable[[], bool]) -> Iterator[Record]:
-    """Yield the records above `after`, then new ones as they arrive.
-
-    `wait` is called whenever there is nothing new; it returns False to stop. Code on an event loop should
-    call `Tail.new` instead.
-    """
-    tail = Tail(directory, after)
-    while True:
-        yield from tail.new()
-        if not wait():
-            return
-
-
 def segments(directory: Path | str, after: int = 0) -> list[Path]:
     """Return the files with the records above `after`, in order; the first may also hold earlier ones."""
     return _segments_from(_segments(Path(directory)), after + 1)

@@ -1,9 +1,8 @@
 """Read the TOML files that users write, with the agent's loader. Errors are gridctl's `ConfigError`s."""
 
-import copy
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from gridagent.common import toml_file
 from gridagent.common.toml_file import Document, TomlError
@@ -26,19 +25,6 @@ def checked(file: Document, kind: type[T], elsewhere: Mapping[str, str] | None =
         return toml_file.convert(file, kind, elsewhere)
     except TomlError as error:
         raise ConfigError(str(error)) from None
-
-
-def read(path: Path) -> tuple[str, dict[str, Any]]:
-    """Return a file's text and its table. `FileNotFoundError` is left to the caller."""
-    file = document(path)
-    return file.text, copy.deepcopy(file.table)
-
-
-def convert(path: Path, table: dict[str, Any], kind: type[T]) -> T:
-    """Return the table that was read from `path` as a `kind`."""
-    file = document(path, "")
-    file.table = table
-    return checked(file, kind)[0]
 
 
 def load(path: Path, kind: type[T]) -> T:

@@ -45,7 +45,7 @@ def sessions_call(at_boundary):
     with pytest.MonkeyPatch.context() as patch:
         patch.delenv("GRIDAGENT_SOCKET", raising=False)
         patch.setattr(Session, "__init__", init)
-        patch.setattr(Session, "_look_at_variables", lambda session: session.state.variables.step_ended())
+        patch.setattr(Session, "_check_variables", lambda session: session.state.variables.step_ended())
         patch.setattr(Session, "_at_boundary", at_boundary)
         gc.collect()
         gc.freeze()  # a Session scans all objects that are not frozen, also those of the run before

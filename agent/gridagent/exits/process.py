@@ -73,3 +73,8 @@ def stat_fields(pid: int | str) -> list[str]:
         return Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
     except OSError:
         return []
+
+
+def shell_status(returncode: int) -> int:
+    """Return the status as a shell reports it: 128 and the signal's number, for a negative one."""
+    return 128 - returncode if returncode < 0 else returncode

@@ -23,15 +23,15 @@ class DiskWatch:
     def __init__(self, home: Path) -> None:
         self._home = home.absolute()
         self.status: DiskStatus | None = None
-        self._look()
+        self._poll()
 
     async def run(self) -> None:
         """Keep `status` current until cancelled."""
         while True:
             await asyncio.sleep(INTERVAL_S)
-            await asyncio.to_thread(self._look)
+            await asyncio.to_thread(self._poll)
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         reserve_bytes, status = reserve.fill(self._home), None
         with contextlib.suppress(OSError):
             status = assess(self._home, os.statvfs(self._home), reserve_bytes, self.status, time.time())

@@ -31,16 +31,16 @@ class MemoryClaim:
 
     def __init__(self, size_bytes: int, what: str, file: Path | int | None = None) -> None:
         self._left_bytes, self._what, self._file = size_bytes, what, file
-        self._look()
+        self._check()
 
     def filled(self, size_bytes: int) -> None:
         """Count bytes that are in memory now."""
         self._left_bytes -= size_bytes
-        if self._looked_bytes - self._left_bytes >= STEP_BYTES:
-            self._look()
+        if self._checked_bytes - self._left_bytes >= STEP_BYTES:
+            self._check()
 
-    def _look(self) -> None:
-        self._looked_bytes = self._left_bytes
+    def _check(self) -> None:
+        self._checked_bytes = self._left_bytes
         if self._left_bytes < _SMALL_BYTES:
             return
         for where, room_bytes in _rooms(self._file):

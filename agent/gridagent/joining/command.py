@@ -46,7 +46,7 @@ def join_command(arguments: argparse.Namespace) -> int:
         token = read_token(sys.stdin) if arguments.token == "-" else JoinToken.decode(arguments.token)
         peer = join_with_token(token, home, wish, WAIT_S if wait_s is None else wait_s)
         if peer != before and home.socket.exists():
-            _say("restart the agent, so that it uses the new certificate")
+            _report("restart the agent, so that it uses the new certificate")
     print(f"{'already enrolled' if peer == before else 'joined'} as {peer}", file=sys.stderr)
     return 0
 
@@ -84,7 +84,7 @@ def join_with_token(token: JoinToken, home: Home, wish: Wish, wait_s: float = WA
         if root and (own := _valid_identity(home)) and not _is_revoked(own, token.url, root):
             if wish.names not in ([], [own.name]):
                 raise IdentityError(f"this node is already enrolled as {own.name}: {move_away}")
-            if _serves_as_wished(own, listen_of(home), wish):
+            if _serves_as_requested(own, listen_of(home), wish):
                 configure(home, own.name, listen_of(home))
                 _learn_controllers(home, token.url)
                 return own
@@ -115,7 +115,7 @@ def join_as_pod(folder: Path, home: Home, wish: Wish, wait_s: float = POD_WAIT_S
             ) from None
         own, listen = _valid_identity(home), listen_of(home)
         if own and not (
-            root_of(home) == ca and own.name in wish.names and _serves_as_wished(own, listen, wish)
+            root_of(home) == ca and own.name in wish.names and _serves_as_requested(own, listen, wish)
         ):
             own = None
         proof, timeout_s = {"secret": secret, "kind": "pod"}, _OPTIONAL_S if own else QUEUE_S
@@ -127,7 +127,7 @@ def join_as_pod(folder: Path, home: Home, wish: Wish, wait_s: float = POD_WAIT_S
         except IdentityError as error:
             if own is None:
                 raise
-            _say(f"keeping the present certificate: {error}")
+            _report(f"keeping the present certificate: {error}")
             configure(home, own.name, listen)
             return own
 
@@ -150,7 +150,7 @@ def _learn_controllers(home: Home, urls: str) -> None:
         identity.write_file(path, f"{enrolment.one_url([*new, *known])}\n".encode(), 0o644)
 
 
-def _serves_as_wished(own: Peer, listen: str, wish: Wish) -> bool:
+def _serves_as_requested(own: Peer, listen: str, wish: Wish) -> bool:
     host, _, port = listen.rpartition(":")
     return bool(host) and wish.address in ("", listen, *own.addresses) and str(wish.port) in ("0", port)
 
@@ -174,7 +174,7 @@ def _is_revoked(own: Peer, urls: str, ca: x509.Certificate) -> bool:
     try:
         return enrolment.at_any(urls, ask)
     except IdentityError as error:
-        _say(f"cannot tell whether the certificate was revoked: {error}")
+        _report(f"cannot tell whether the certificate was revoked: {error}")
         return False
 
 
@@ -187,10 +187,10 @@ def _patiently(attempt: Callable[[], Peer], wait_s: float) -> Peer:
             if time.monotonic() >= deadline_s:
                 raise
             if str(error) != said:
-                _say(f"waiting: {(said := str(error))}")
+                _report(f"waiting: {(said := str(error))}")
         time.sleep(random.uniform(pause_s / 2, pause_s))  # a whole fleet must not retry in step
         pause_s = min(2 * pause_s, _PAUSE_MAX_S)
 
 
-def _say(text: str) -> None:
+def _report(text: str) -> None:
     print(f"gridagent: {text}", file=sys.stderr, flush=True)

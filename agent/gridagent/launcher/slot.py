@@ -23,6 +23,7 @@ from typing import Any
 from gridagent.common.plural import plural
 from gridagent.errors import AgentError
 from gridagent.exits import notes
+from gridagent.exits.process import shell_status
 from gridagent.home import Home
 from gridagent.launcher.agent_client import query_agent
 from gridagent.launcher.requeue import is_preempted, requeue_if_due, status_after
@@ -146,7 +147,7 @@ class Slot:
         while True:
             # In the grace time, ranks on other nodes still write their checkpoint.
             if self._signals != signals and (status or not is_preempted()):
-                return _exit_status(status)
+                return shell_status(status)
             signals = self._signals
             if self._heartbeat.has_ended():
                 if self._heartbeat.status is not None:
@@ -184,7 +185,7 @@ class Slot:
         if (status := status_after(self._stop, child.returncode)) == 0:
             self._heartbeat.end(0)
             return 0
-        self._failed = _exit_status(status)
+        self._failed = shell_status(status)
         if not (known or agent_silent):  # it died before it had a session, so no spare can take over
             self._heartbeat.end(self._failed)
         elif status == EXIT_REQUEUE:
@@ -208,7 +209,3 @@ def _state(node: dict[str, Any], kind: str, pid: int) -> str:
     return next(
         (process.get("state", "training") for process in node.get(kind, []) if process["pid"] == pid), ""
     )
-
-
-def _exit_status(returncode: int) -> int:
-    return 128 - returncode if returncode < 0 else returncode

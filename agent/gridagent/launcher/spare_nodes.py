@@ -7,6 +7,7 @@ import sys
 from collections.abc import Mapping
 
 from gridagent.common.plural import plural
+from gridagent.exits.process import shell_status
 from gridagent.launcher.command import (
     default_job,
     launcher_options,
@@ -64,7 +65,7 @@ def run_all(lines: list[Line], environ: Mapping[str, str]) -> int:
     for number in (signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, lambda *_: None)
     status = next(filter(None, [child.wait() for child in children]), 0)
-    return 128 - status if status < 0 else status
+    return shell_status(status)
 
 
 def _nodes(options: argparse.Namespace) -> int:

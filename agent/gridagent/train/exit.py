@@ -15,13 +15,11 @@ from gridagent.common.notice import print_notice
 from gridagent.common.redact import redacted_text
 from gridagent.exits import notes
 from gridagent.launcher.pod.reports import report_now
-from gridagent.local.environment import EXIT_REQUEUE, hold_s, release_exit_status
+from gridagent.local.environment import EXIT_REQUEUE, release_exit_status
 from gridagent.network.bundle import finish_sending
 from gridagent.train.context import CONTEXT
 from gridagent.train.runtime import Runtime
 from gridagent.train.supervisors import REPORTER
-
-__all__ = ["EXIT_REQUEUE", "end_process", "end_soon", "hold_s", "requeue"]
 
 
 def note_end(what: str, detail: str = "", status: int | None = None) -> None:

@@ -83,6 +83,13 @@ class Runtime:
         assert self.link is not None
         return self.link
 
+    def report_saved(self, path: str | os.PathLike[str], size_bytes: int | None) -> None:
+        """Report a checkpoint that the script has written to the agent, if there is one."""
+        if self.link is not None:
+            name = os.fsencode(path).decode(errors="replace")
+            args = {"step": self.step, "path": name, "bytes": size_bytes}
+            self.link.send(wire.Ask(id=0, kind="saved", args=args))
+
     def cancel_stop(self, last_job: Callable[[], None] | None = None) -> None:
         """Cancel the stop: the training thread leaves the boundary after `last_job`, or does not block."""
         with self.lock:

@@ -360,10 +360,10 @@ class Session:
         """
         loss, grad_norm = self._prefetched(loss), self._prefetched(grad_norm)
         if self.attempts.used:
-            self.attempts.end_step(self._look_at_variables)
+            self.attempts.end_step(self._check_variables)
             self.sharing.check_step()
         else:
-            self._look_at_variables()
+            self._check_variables()
         now_s = time.perf_counter()
         step_s, self.runtime.boundary_s = now_s - self.runtime.boundary_s, now_s
         self.runtime.step += 1
@@ -401,7 +401,7 @@ class Session:
         is_needed = self.runtime.link is not None and type(value) is torch.Tensor and not value.is_cpu
         return device.prefetched(value.detach()) if is_needed else value
 
-    def _look_at_variables(self) -> None:
+    def _check_variables(self) -> None:
         if self.runtime.link is None:
             return
         proofs, made = self.proofs, CONTEXT.registry.made
@@ -438,13 +438,8 @@ class Session:
 
         Nothing is read or verified, and the call does not wait. The report is lost if the agent is down.
         """
-        if self.runtime.link is not None and self.runtime.is_owner:
-            args = {
-                "step": self.runtime.step,
-                "path": os.fsencode(path).decode(errors="replace"),
-                "bytes": size_bytes,
-            }
-            self.runtime.link.send(wire.Ask(id=0, kind="saved", args=args))
+        if self.runtime.is_owner:
+            self.runtime.report_saved(path, size_bytes)
 
     def close(self) -> dict[str, str]:
         """End the session after the last step and return the digests of the final state, by category.

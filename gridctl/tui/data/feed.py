@@ -4,6 +4,7 @@ import contextlib
 import threading
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
@@ -21,20 +22,20 @@ RECONNECT_S = 2.0
 TYPING_S = 0.2
 
 
+@dataclass
 class Received(Message):
     """One update from the feed."""
 
-    def __init__(self, feed: "Feed", line: Live) -> None:
-        super().__init__()
-        self.feed, self.line = feed, line
+    feed: "Feed"
+    line: Live
 
 
+@dataclass
 class Lost(Message):
     """Updates have stopped, for the reason `why`. What is shown is stale from now on."""
 
-    def __init__(self, feed: "Feed", why: str) -> None:
-        super().__init__()
-        self.feed, self.why = feed, why
+    feed: "Feed"
+    why: str
 
 
 class KeyPriority:

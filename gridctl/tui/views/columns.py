@@ -1,15 +1,13 @@
 """The columns of the console's lists. Their names are those of `--where` on the command line."""
 
 from collections.abc import Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from gridctl.model.display.live import IncidentRow, JobRow, NodeRow
 from gridctl.model.display.units import step_time
 from gridctl.model.fleet import NOT_FINITE, Spare, loss_text, user_of
 from gridctl.model.runs import Run
 from gridctl.tui.widgets.table import Column
-
-T = TypeVar("T")
 
 #: Tone -> state names. The name is always shown too.
 TONES = {

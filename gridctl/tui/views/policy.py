@@ -154,18 +154,16 @@ class PolicyView(ListView):
     def open(self, about: str) -> None:
         self.table.show(self._rows(self.picture))
         # Under a context the files are on another machine, and keys must not wait for it.
-        in_thread(
-            self.app, partial(_read_files, self.console.preferences), self._show_files, self._show_error
-        )
+        in_thread(self.app, partial(_read_files, self.console.preferences), self._show_files, self._report)
 
-    def _show_error(self, error: GridctlError) -> None:
+    def _report(self, error: GridctlError) -> None:
         if self.is_current:
             self.console.say(str(error))
 
     def _show_files(self, read: tuple[list[Row], GridctlError | None]) -> None:
         found, error = read
         if error:
-            self._show_error(error)
+            self._report(error)
         self._from_files = tuple(found) or self._from_files
         self.table.show(self._rows(self.picture))
 

@@ -68,9 +68,8 @@ class RunbookView(PageView):
         if (run := self.run) is not None:
             return Subject("run", run.id, run.node)
         if (plan := self.plan) is not None:
-            return Subject(
-                "reset" if traits_of(plan.runbook).resets else "plan", plan.id, plan.name, plan.digest
-            )
+            kind = "reset" if traits_of(plan.runbook).resets else "plan"
+            return Subject(kind, plan.id, plan.name, plan.digest)
         return None
 
     @property

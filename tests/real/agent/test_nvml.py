@@ -456,11 +456,11 @@ def test_the_number_of_unkillable_children_is_bounded(stub: Stub, monkeypatch: p
     async def test(heard: Readings) -> None:
         with monkeypatch.context() as patch:
             patch.setattr(subprocess.Popen, "kill", spare)
-            while heard.source.hung_children() < HUNG_MAX:
+            while heard.source._children.reap() < HUNG_MAX:
                 await heard.says("driver unresponsive: gpu:1")
             for _ in range(50):
                 await heard.sample("gpu:0", temp_c=41)
-            assert heard.source.hung_children() == HUNG_MAX
+            assert heard.source._children.reap() == HUNG_MAX
             assert len(stub.lines("hanging")) == HUNG_MAX
         stub.clear("1/temp")
         for process in spared:

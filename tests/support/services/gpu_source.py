@@ -53,7 +53,7 @@ class Readings:
         closing = self._readings
         assert isinstance(closing, collections.abc.AsyncGenerator)
         await closing.aclose()
-        while self.source.hung_children():
+        while self.source._children.reap():
             await asyncio.sleep(0.01)
 
 

@@ -239,20 +239,15 @@ def test_non_json_data_is_refused_and_nothing_is_written(tmp_path: Path) -> None
         log.append("note", "x", {})
 
 
-def test_follow_sees_new_records_over_segments(tmp_path: Path) -> None:
+def test_a_tail_sees_new_records_over_segments(tmp_path: Path) -> None:
     log = Journal(tmp_path, segment_bytes=500)
     log.append("note", "x", {"n": 0})
-    turns = iter(range(1, 8))
-
-    def wait() -> bool:
-        turn = next(turns, None)
-        if turn is None:
-            return False
-        log.append("note", "x", {"n": turn})
-        return True
-
-    assert [r.data["n"] for r in journal.follow(tmp_path, 0, wait)] == list(range(8))
-    assert [r.seq for r in journal.follow(tmp_path, 5, lambda: False)] == [6, 7, 8]
+    tail = journal.Tail(tmp_path, 0)
+    assert [r.data["n"] for r in tail.new()] == [0]
+    for n in range(1, 8):
+        log.append("note", "x", {"n": n})
+        assert [r.data["n"] for r in tail.new()] == [n]
+    assert [r.seq for r in journal.Tail(tmp_path, 5).new()] == [6, 7, 8]
     log.close()
 
 

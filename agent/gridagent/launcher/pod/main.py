@@ -16,6 +16,7 @@ import msgspec
 
 from gridagent.common.notice import print_notice
 from gridagent.exits import notes
+from gridagent.exits.process import shell_status
 from gridagent.exits.starts import announce_start
 from gridagent.home import AgentConfig, Home
 from gridagent.launcher.pod.layout import Layout
@@ -65,7 +66,7 @@ class Worker:
         self.send_signal(signal.SIGKILL)  # its children may hold the GPU
         if self.report.ranks:
             self._note_exit(status)
-        return 128 - status if status < 0 else status
+        return shell_status(status)
 
     def send_signal(self, number: int) -> None:
         with contextlib.suppress(ProcessLookupError):

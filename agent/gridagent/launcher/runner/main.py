@@ -25,6 +25,7 @@ from msgspec.structs import replace
 from gridagent import wire
 from gridagent.common.notice import print_notice
 from gridagent.exits import notes
+from gridagent.exits.process import shell_status
 from gridagent.exits.starts import announce_start
 from gridagent.home import AgentConfig, Home
 from gridagent.launcher.detect import find_store, launcher_name
@@ -71,10 +72,6 @@ _UNUSED_S = 120.0
 _PR_SET_CHILD_SUBREAPER = 36
 _TERMINATING_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 _NO_SESSION = wire.Blocker("not-possible", "its script has no Session, or none yet", fatal=True)
-
-
-def _for_shell(status: int) -> int:
-    return 128 - status if status < 0 else status
 
 
 class Runner:
@@ -194,7 +191,7 @@ class Runner:
             status = status_after(self._stop_note, status) if self._status.rank >= 0 else status
             requeue_if_due(status, lambda: self._signals)
         drain()
-        return _for_shell(status)
+        return shell_status(status)
 
     def _loop(self) -> int:
         ticked_s = time.monotonic()
@@ -476,7 +473,7 @@ class Runner:
 
     def _finish(self, order: End) -> None:
         if order.status:
-            self._log(f"exits with status {_for_shell(order.status)}: {order.why}")
+            self._log(f"exits with status {shell_status(order.status)}: {order.why}")
         self._end = order
         self._kill()
         self._enter("finished" if self._status.state == "finished" else "ended")

@@ -183,10 +183,6 @@ class Gpus:
         await asyncio.sleep(_RELEASE_POLL_S)
         return []
 
-    def hung_children(self) -> int:
-        """Return how many abandoned children still exist."""
-        return self._children.reap()
-
     async def _tick(self) -> list[Reading]:
         """Run one tick: start a child, read one GPU, or wait for an event until the next interval."""
         if self._release_requests:

@@ -17,11 +17,11 @@ from msgspec.structs import replace
 
 from gridagent import wire
 from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
-from gridagent.local.environment import resumes_by_itself
+from gridagent.local.environment import hold_s, resumes_by_itself
 from gridagent.train import runs
 from gridagent.train.checkpoint.saving import RUN_KEY, Saver, provenance
 from gridagent.train.data.feeds import Feeds
-from gridagent.train.exit import hold_s, requeue
+from gridagent.train.exit import requeue
 from gridagent.train.run_keys import is_another_run
 from gridagent.train.runtime import Runtime
 from gridagent.train.step.ddp import bind_bucket_views

@@ -9,9 +9,10 @@ import msgspec
 
 from gridagent import wire
 from gridagent.common.notice import print_notice
+from gridagent.local.environment import hold_s
 from gridagent.train.collectives import sockets
 from gridagent.train.errors import HandoverError
-from gridagent.train.exit import end_process, end_soon, hold_s, requeue
+from gridagent.train.exit import end_process, end_soon, requeue
 from gridagent.train.handover.channels import MEET_TIMEOUT_S
 from gridagent.train.handover.driver import Driver
 from gridagent.train.handover.events import Refuse

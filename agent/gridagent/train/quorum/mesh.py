@@ -230,7 +230,7 @@ class Mesh:
             queued.put(_Table(self.ticket.peers))
             self._outgoing[peer.rank] = (channel, queued)
             self._changed.notify_all()
-        self._tell("connected", peer.rank)
+        self._notify("connected", peer.rank)
         ping_s = 0.0
         while self.ticket.peers[peer.rank] == peer and not self._closed.is_set():
             if time.monotonic() >= ping_s:
@@ -304,7 +304,7 @@ class Mesh:
             self._changed.notify_all()
         try:
             while True:
-                message = _DECODER.decode(_read(channel, lambda: self._tell("heard", rank)))
+                message = _DECODER.decode(_read(channel, lambda: self._notify("heard", rank)))
                 if self._incoming.get(rank) is not channel or self.ticket.peers[rank].key != peer.key:
                     return
                 self._deliver(rank, message)
@@ -316,9 +316,9 @@ class Mesh:
             self.lost |= {rank} - self._finished
             self._letters[rank].put(None)
             if is_current:
-                self._tell("disconnected", rank)
+                self._notify("disconnected", rank)
 
-    def _tell(self, event: str, rank: int, *args: Message) -> None:
+    def _notify(self, event: str, rank: int, *args: Message) -> None:
         if self.listener and rank in self.counterparts:
             getattr(self.listener, event)(self.counterparts.index(rank), *args)
 
@@ -328,14 +328,14 @@ class Mesh:
         elif isinstance(message, _Letter):
             self._letters[rank].put(message.content)
         elif isinstance(message, _Ping):
-            self._tell("heard", rank)
+            self._notify("heard", rank)
             with self._changed:
                 self._steps_done_by[rank] = max(message.steps_done, self._steps_done_by.get(rank, 0))
                 if message.finished:
                     self._finished.add(rank)
                 self._changed.notify_all()
         else:
-            self._tell("received", rank, message)
+            self._notify("received", rank, message)
 
 
 def _spawn(target: Callable[..., None], *args: Any) -> threading.Thread:

@@ -255,13 +255,8 @@ class QuorumSession:
         self._reporting.step_times_s.append(step_s)
 
     def saved(self, path: str | os.PathLike[str], size_bytes: int | None = None) -> None:
-        if self.runtime.link is not None and self.is_owner:
-            args = {
-                "step": self.step,
-                "path": os.fsencode(path).decode(errors="replace"),
-                "bytes": size_bytes,
-            }
-            self.runtime.link.send(wire.Ask(id=0, kind="saved", args=args))
+        if self.is_owner:
+            self.runtime.report_saved(path, size_bytes)
 
     def close(self) -> dict[str, str]:
         """Give slower replicas the final state, and return its digests."""

@@ -8,9 +8,10 @@ import torch
 from msgspec.structs import replace
 
 from gridagent import wire
+from gridagent.local.environment import hold_s
 from gridagent.train import device
 from gridagent.train.data.feeds import Feeds
-from gridagent.train.exit import end_process, hold_s
+from gridagent.train.exit import end_process
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import (
     Entry,

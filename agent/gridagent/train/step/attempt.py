@@ -18,13 +18,14 @@ from typing import Any
 import torch
 
 from gridagent.common.notice import print_notice
+from gridagent.local.environment import hold_s
 from gridagent.train.collectives.failures import CollectiveError, FailureHandler, StepAborted
 from gridagent.train.data.batch import Batch
 from gridagent.train.data.feeds import Feed, Feeds
 from gridagent.train.data.loops import Loops
 from gridagent.train.data.passes import Passes
 from gridagent.train.errors import SessionError
-from gridagent.train.exit import hold_s, requeue
+from gridagent.train.exit import requeue
 from gridagent.train.output_guard import OUTPUTS
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import StateError

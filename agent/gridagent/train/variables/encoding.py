@@ -252,7 +252,7 @@ class Encoder:
         if kind is Leaf.HANDLE:
             return (KEPT,)
         if kind is Leaf.CODE:
-            self._index.code.setdefault(code := values.code_name(value), value)
+            self._index.code.setdefault(code := kinds.name_of(value), value)
             return (CODE, code)
         if isinstance(kind, Leaf):
             if hasattr(type(value), "__next__"):

@@ -68,9 +68,9 @@ class Surroundings:
     parameters: dict[int, tuple[nn.Module, dict[str, Any]]] = field(default_factory=dict)
 
 
-def name_of(kind: type) -> str:
-    """Return the name by which another process knows a class."""
-    return f"{kind.__module__}:{kind.__qualname__}"
+def name_of(code: Any) -> str:
+    """Return the name by which another process knows a class or a library's function."""
+    return f"{code.__module__}:{code.__qualname__}"
 
 
 class Kind:

@@ -255,7 +255,7 @@ class Restoring:
         if tag == encoding.GROUP:
             return {group_name: group for group, group_name in c10d._world.pg_names.items()}[name]
         if tag == encoding.CODE:
-            is_same = kinds.kind_of(ours, self._around.stack) is Leaf.CODE and values.code_name(ours) == name
+            is_same = kinds.kind_of(ours, self._around.stack) is Leaf.CODE and kinds.name_of(ours) == name
             return ours if is_same else values.find_code(name, self._baseline.index.code)
         return self._object(name)
 

@@ -107,13 +107,8 @@ def _device(kind: str, is_any: bool) -> torch.device:
     return own if own and own.type == kind and not is_any else torch.device(kind)
 
 
-def code_name(value: Any) -> str:
-    """Return the name of a library's function or class."""
-    return f"{value.__module__}:{value.__qualname__}"
-
-
 def find(name: str) -> Any:
-    """Return what a module that is already imported defines under a `code_name`. Raises `LookupError`."""
+    """Return what a module that is already imported defines under a `name_of`. Raises `LookupError`."""
     module, _, path = name.partition(":")
     found: Any = sys.modules[module]
     for part in path.split("."):
