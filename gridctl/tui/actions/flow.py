@@ -238,7 +238,7 @@ class ActionFlow:
                 or any(field.wrong(field.initial) for field in _value_fields(verb, values))
             )
             if ask:
-                self._ask_values(verb, name, values, partial(self._look, verb, name))
+                self._ask_values(verb, name, values, partial(self._inspect, verb, name))
             else:
                 self._inspect(verb, name, values)
         elif not self.arming.left_s:
@@ -393,7 +393,7 @@ class ActionFlow:
             elif len(wanted) == 1:
                 self._run(verb, *wanted[0])
             else:
-                self._app.ask(lambda client: _run_all(client, verb, wanted), self._tell)
+                self._app.ask(lambda client: _run_all(client, verb, wanted), self._report)
 
         self._app.push_screen(Confirm(question), answered)
 
@@ -436,7 +436,7 @@ class ActionFlow:
 
         def asked(approval: Approval) -> None:
             self._app.say(f"waiting for another operator to :approve {approval.id}; :disarm withdraws it")
-            self._app.ask(lambda client: run(client, approval), self._tell)
+            self._app.ask(lambda client: run(client, approval), self._report)
 
         self._app.ask(lambda client: approvals.ask(client, request), asked)
 
