@@ -20,13 +20,12 @@ from typing import Any
 
 import msgspec
 
-from gridagent.enrolment import key_pem
 from gridagent.identity import server_context
 from gridagent.wire import NodeStatus, RankStatus, SourceStatus, StreamRecord
 from gridagent.wire.batches import CONTENT_TYPE, Packer
 from gridctl import __version__
 from gridctl.trust.authority import Authority
-from gridctl.trust.certificates import new_key
+from gridctl.trust.certificates import key_pem, new_key
 
 GPUS = 8
 GROUPS = 100

@@ -4,11 +4,10 @@ from collections.abc import Mapping
 
 from cryptography import x509
 
-from gridagent.enrolment import key_pem
 from gridctl.backup.status import AUDIT_KEY, ROOT_KEY
 from gridctl.ha.shared import audit_key
 from gridctl.home import Home
-from gridctl.trust import TrustError, rootkey
+from gridctl.trust import TrustError, certificates, rootkey
 from gridctl.trust.checkpoints import AuditKey, account
 
 
@@ -17,7 +16,7 @@ def collect(home: Home, wanted: Mapping[str, str]) -> tuple[dict[str, str], dict
     found, missing = {}, {}
     if ROOT_KEY in wanted and not (home.trust / rootkey.ENCRYPTED_FILE).exists():
         try:
-            found[ROOT_KEY] = key_pem(rootkey.load(home.trust, _ca(home), None)).decode()
+            found[ROOT_KEY] = certificates.key_pem(rootkey.load(home.trust, _ca(home), None)).decode()
         except TrustError as error:
             missing[ROOT_KEY] = str(error)
     if AUDIT_KEY in wanted:

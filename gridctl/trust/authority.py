@@ -26,7 +26,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
 from gridagent import identity
-from gridagent.enrolment import JoinToken, key_pem
+from gridagent.enrolment import JoinToken
 from gridagent.identity import Peer, write_file
 from gridctl.model.security import team
 from gridctl.trust import certificates, list_tokens, people, revocations, rootkey, tokens
@@ -108,7 +108,7 @@ class Authority:
             by_root = certificates.revocation_list(ca, root_key, 1, [], now)
             write_file(folder / "ca.crt", certificates.pem(ca), 0o644)
             write_file(folder / "issuer.crt", certificates.pem(issuer), 0o644)
-            write_file(folder / "issuer.key", key_pem(issuer_key), 0o600)
+            write_file(folder / "issuer.key", certificates.key_pem(issuer_key), 0o600)
             write_file(folder / "crl.pem", _bundle(issuer, by_issuer, by_root), 0o644)
             cls(folder).write_identity(folder, "operator", _local_user())
             os.rename(folder, trust_dir)
@@ -183,7 +183,7 @@ class Authority:
                 write_file(trust_dir / "ca.crt", certificates.pem(self.ca), 0o644)
                 write_file(trust_dir / "crl.pem", self.crl_pem(), 0o644)
             file_name = "node" if role == "node" else "operator"
-            identity.replace_pair(trust_dir, file_name, chain, key_pem(key))
+            identity.replace_pair(trust_dir, file_name, chain, certificates.key_pem(key))
         return f"{x509.load_pem_x509_certificate(chain).serial_number:x}"
 
     def enroll(self, node: str, address: str = "", url: str = "", ttl_s: float = tokens.TTL_S) -> JoinToken:
@@ -391,7 +391,7 @@ class Authority:
             files = {
                 "crl.pem": _bundle(issuer, by_issuer, by_root),
                 "issuer.crt": certificates.pem(issuer),
-                "issuer.key": key_pem(key),
+                "issuer.key": certificates.key_pem(key),
             }
             identity.replace_together(self.trust_dir, files)
         own = identity.own_identity(self.trust_dir)

@@ -34,6 +34,13 @@ def new_key() -> Key:
     return ec.generate_private_key(ec.SECP256R1())
 
 
+def key_pem(key: Key) -> bytes:
+    """Return the key as unencrypted PKCS#8, for files of mode 0600 and for the keyring."""
+    return key.private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
+
+
 def pem(thing: x509.Certificate | x509.CertificateRevocationList) -> bytes:
     """Return the PEM encoding, as used in files and on the wire."""
     return thing.public_bytes(serialization.Encoding.PEM)

@@ -26,7 +26,6 @@ from cryptography.x509.oid import NameOID
 from gridagent import identity
 from gridagent.common.http_log import server_log
 from gridagent.common.nesting import shallow
-from gridagent.enrolment import key_pem
 from gridagent.identity import IdentityError, write_file
 from gridagent.wire import Refusal
 from gridctl.errors import GridctlError
@@ -155,7 +154,7 @@ class _Listener:
         with tempfile.TemporaryDirectory() as folder:  # mode 0700; OpenSSL only reads files
             crt, key_file = Path(folder, "crt"), Path(folder, "key")
             write_file(crt, chain, 0o600)
-            write_file(key_file, key_pem(key), 0o600)
+            write_file(key_file, certificates.key_pem(key), 0o600)
             self.context.load_cert_chain(crt, key_file)
         self._issuer, self._loaded_unix_s = issuer, time.time()
 

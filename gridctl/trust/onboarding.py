@@ -11,7 +11,6 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 
 from gridagent import enrolment, identity
-from gridagent.enrolment import key_pem
 from gridagent.identity import IdentityError, Peer, write_file
 from gridctl.trust import certificates, people
 
@@ -88,4 +87,4 @@ def _verified(answer: dict[str, Any], key: certificates.Key, trust_dir: Path) ->
     except (KeyError, AttributeError, ValueError, TypeError, InvalidSignature) as error:
         raise IdentityError(f"the controller sent no usable certificate ({error!r})") from None
     identity.read_lists(crl, ca)
-    return Certified(identity.read_peer(leaf), chain, key_pem(key), crl)
+    return Certified(identity.read_peer(leaf), chain, certificates.key_pem(key), crl)

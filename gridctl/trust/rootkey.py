@@ -16,7 +16,6 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 
-from gridagent.enrolment import key_pem
 from gridagent.identity import write_file
 from gridctl.trust import certificates, keyrings
 from gridctl.trust.errors import KeyringUnavailable, TrustError
@@ -82,7 +81,7 @@ def _account(ca: x509.Certificate) -> str:
 
 
 def _store_in_keyring(ca: x509.Certificate, key: certificates.Key) -> str:
-    backend, text = keyrings.backend(), key_pem(key).decode()
+    backend, text = keyrings.backend(), certificates.key_pem(key).decode()
     keyrings.call(backend, lambda: backend.set_password(_SERVICE, _account(ca), text))
     if keyrings.call(backend, lambda: backend.get_password(_SERVICE, _account(ca))) != text:
         raise TrustError(f"the keyring {keyrings.name(backend)} did not return the stored key")
@@ -113,7 +112,9 @@ def _store_in_file(path: Path, ca: x509.Certificate, key: certificates.Key, prom
     if prompt("Repeat the passphrase: ") != passphrase:
         raise TrustError("the two passphrases differ; run this again")
     salt, nonce = os.urandom(16), os.urandom(12)
-    ciphertext = AESGCM(_stretch(passphrase, salt)).encrypt(nonce, key_pem(key), _account(ca).encode())
+    ciphertext = AESGCM(_stretch(passphrase, salt)).encrypt(
+        nonce, certificates.key_pem(key), _account(ca).encode()
+    )
     fields = {"salt": salt, "nonce": nonce, "sealed": ciphertext}
     document = {name: base64.b64encode(value).decode() for name, value in fields.items()}
     write_file(path, json.dumps({"cipher": "scrypt-aes256gcm", **_SCRYPT, **document}).encode(), 0o600)

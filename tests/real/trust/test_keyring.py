@@ -11,8 +11,7 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 
-from gridagent.enrolment import key_pem
-from gridctl.trust import Authority, TrustError, rootkey
+from gridctl.trust import Authority, TrustError, certificates, rootkey
 from support.services.secret_service import clean_environment, secret_service
 
 # Each action runs in its own process, as with `gridctl`: a keyring is chosen once per process.
@@ -156,7 +155,7 @@ def test_without_a_keyring_a_passphrase_is_used_and_the_user_is_notified(
     assert not root_key_files(tmp_path)
     assert run_action(no_service, "renew-issuer", trust, "correct horse battery") == (0, "")
     key = rootkey.load(trust, Authority(trust).ca, lambda _: "correct horse battery")
-    (tmp_path / "leak").write_bytes(key_pem(key))
+    (tmp_path / "leak").write_bytes(certificates.key_pem(key))
     assert root_key_files(tmp_path) == [tmp_path / "leak"]  # so the search above can find it
     status, stderr = run_action(no_service, "renew-issuer", trust, "incorrect horse battery")
     assert (status, "wrong passphrase" in stderr) == (1, True)

@@ -9,7 +9,6 @@ import pytest
 from cryptography import x509
 
 from gridagent import identity
-from gridagent.enrolment import key_pem
 from gridagent.identity import IdentityError
 from gridctl.trust import Authority, certificates, client_context
 from support.services.trust_parties import HOST, NodeServer, ask, connected, forge, node_server
@@ -146,7 +145,7 @@ def test_a_node_cannot_issue(server: NodeServer, authority: Authority, tmp_path:
         7,
     )
     (tmp_path / "n2" / "node.crt").write_bytes(b"".join(map(certificates.pem, [leaf, *chain])))
-    (tmp_path / "n2" / "node.key").write_bytes(key_pem(node_key))
+    (tmp_path / "n2" / "node.key").write_bytes(certificates.key_pem(node_key))
     with pytest.raises(REFUSED), connected(client_context(tmp_path / "n2"), server.port) as connection:
         ask(connection)
 

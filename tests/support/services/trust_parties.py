@@ -16,7 +16,6 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from gridagent import identity
-from gridagent.enrolment import key_pem
 from gridctl.trust import Authority, certificates
 
 HOST = "127.0.0.1"
@@ -143,4 +142,4 @@ def forge(
     (trust_dir / "ca.crt").write_bytes(certificates.pem(authority.ca))
     (trust_dir / "crl.pem").write_bytes(authority.crl_pem())
     (trust_dir / f"{file_name}.crt").write_bytes(certificates.pem(leaf) + certificates.pem(issuer))
-    identity.write_file(trust_dir / f"{file_name}.key", key_pem(key), 0o600)
+    identity.write_file(trust_dir / f"{file_name}.key", certificates.key_pem(key), 0o600)
