@@ -37,12 +37,15 @@ def _in_source():
             return text if isinstance(text, str) else ""
 
         for part in ast.walk(ast.parse(path.read_text())):
-            if isinstance(part, ast.Dict):
-                fields = {value(key): item for key, item in zip(part.keys, part.values, strict=True)}
-                if "title" in fields or value(fields.get("state")) == "open" or "job" in fields:
-                    yield value(fields.get("kind")), ""
-            elif isinstance(part, ast.Call) and getattr(part.func, "id", "") in ("Finding", "Decision"):
-                fields = {keyword.arg: keyword.value for keyword in part.keywords}
+            if not isinstance(part, ast.Call):
+                continue
+            called = getattr(part.func, "id", "") or getattr(part.func, "attr", "")
+            fields = {keyword.arg: keyword.value for keyword in part.keywords}
+            if called in ("IncidentRecord", "FindingRecord"):
+                yield value(fields.get("kind")), ""
+            elif called == "open_incident":
+                yield value(part.args[2]), ""
+            elif called in ("Finding", "Decision"):
                 yield value(fields.get("kind")), value(fields.get("action")) or "manual_review"
-            elif isinstance(part, ast.Call) and getattr(part.func, "attr", "") == "ticket":
+            elif called == "ticket":
                 yield value(part.args[0]), ""
