@@ -1,6 +1,6 @@
 # On a fresh machine with Python 3.11 to 3.13, pip, venv and make: `make demo`, `make test`. No other setup is needed.
 .DEFAULT_GOAL := demo
-.PHONY: demo test lint types imports wheels lowest ci test-tools matrix matrix-cases matrix-examples matrix-torch matrix-slurm support bench docs pictures clean
+.PHONY: demo test lint types imports wheels lowest ci test-tools matrix mutants matrix-cases matrix-examples matrix-torch matrix-slurm support bench docs pictures clean
 
 PYTHON ?= $(shell for p in python3 python3.13 python3.12 python3.11; do \
 	$$p -c 'import sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 13))' 2>/dev/null && echo $$p && break; done)
@@ -74,6 +74,10 @@ support: .venv/with-torchtitan .venv/deepspeed $(RELEASES:%=.venv/releases/%)
 	-$(BIN)/python -m pytest -q -o junit_family=xunit1 --junitxml=.venv/support.xml \
 		tests/real/train/test_frameworks.py tests/real/train/test_torchtitan.py tests/real/train/test_releases.py tests/real/train/test_parallelisms.py
 	$(BIN)/python docs/support_table.py .venv/support.xml
+
+# Decisions that no unit test checks. ARGS names the area: engine, fencing, tenants or paging.
+mutants: .venv/ready .venv/mutants
+	PYTHONPATH=.venv/mutants $(BIN)/python .ci/mutants.py $(ARGS)
 
 bench: .venv/ready
 	for script in benchmarks/*.py; do $(BIN)/python $$script || exit 1; done
@@ -151,6 +155,10 @@ $(FRAMEWORKS:%=.venv/with-%): .venv/with-%: .venv/with-demo
 
 .venv/releases/%: | .venv/ready
 	$(BIN)/python -m pip install -q --disable-pip-version-check --no-deps --target $@ $($*)
+
+# Only Cosmic Ray's operators are used, and they need no more than this.
+.venv/mutants: | .venv/ready
+	$(INSTALL) --no-deps --upgrade --target $@ cosmic-ray==8.9.0 parso==0.8.8
 
 # The oldest DuckDB that exports support, installed next to the current one (a 20 MB wheel).
 .venv/duckdb-1: .venv/ready

@@ -14,7 +14,7 @@ from gridagent.ops.lease import Lease
 from gridagent.wire import LeaseReply, LeaseRequest
 from gridctl.control.fleet.lease import FleetLease
 from gridctl.errors import Refused
-from gridctl.ports.agents import AgentUnreachable
+from gridctl.ports.agents import AgentRefused, AgentUnreachable
 from gridctl.runbook.engine.scope import Scope
 
 Nodes = dict[str, Lease]
@@ -145,5 +145,82 @@ def test_a_leader_deposed_while_it_asks_does_not_outbid_the_new_one(nodes: Nodes
         old.forget()
         assert not await asking
         assert new.acts_on() == "abc"
+
+    asyncio.run(check())
+
+
+def test_a_node_that_did_not_grant_the_lease_or_too_few_voters_keep_a_run_from_starting(nodes: Nodes) -> None:
+    async def check() -> None:
+        ann = Controller(nodes, "ann", silent="ab")
+        await ann.take("run", 0, Scope.of_job("abc"))
+        ann.check_granted("cd", "ac")
+        with pytest.raises(Refused, match="a did not grant the lease: no answer"):
+            ann.check_granted("ca")
+        with pytest.raises(Refused, match="1 of 3 nodes of the job"):
+            ann.check_granted("c", "abc")
+        assert ann.held
+        await ann.drop("run")
+        assert not ann.held
+
+    asyncio.run(check())
+
+
+def test_a_refusal_leaves_no_lease_behind(nodes: Nodes) -> None:
+    class Viewer(Controller):
+        async def lease(self, url: str, request: LeaseRequest) -> LeaseReply:
+            raise AgentRefused("forbidden", "a viewer may not act")
+
+    async def check() -> None:
+        for controller, code in (
+            (Controller(nodes, "ann", "abcd"), "no-lease"),
+            (Viewer(nodes, "v"), "forbidden"),
+        ):
+            with pytest.raises(Refused) as refused:
+                await controller.take("run", 0)
+            assert (refused.value.code, any(node.live for node in nodes.values())) == (code, False)
+
+    asyncio.run(check())
+
+
+def test_a_deposed_leader_gets_no_lease_even_without_a_vote(nodes: Nodes) -> None:
+    async def check() -> None:
+        old = Controller(nodes, "team")
+        asking = asyncio.create_task(old.take("run", 0, Scope.of_nodes("a")))
+        await asyncio.sleep(0)
+        old.forget()
+        with pytest.raises(Refused, match="lost its leases"):
+            await asking
+
+    asyncio.run(check())
+
+
+def test_it_is_renewed_as_long_as_any_run_needs_it(nodes: Nodes) -> None:
+    async def check() -> None:
+        ann = Controller(nodes, "ann")
+        assert [await ann.starts("a"), await ann.starts("b")] == [True, True]
+        await ann.drop("a")
+        assert ann._renewal
+        await ann.drop("b")
+        assert not ann._renewal
+
+    asyncio.run(check())
+
+
+def test_a_fence_that_was_overtaken_is_lost_even_after_the_other_has_let_go(nodes: Nodes) -> None:
+    async def check() -> None:
+        old, new = Controller(nodes, "team"), Controller(nodes, "team")
+        await old.take("run", 0, Scope.of_nodes("a"))
+        await new.take("run", 1000, Scope.of_nodes("a"))
+        await old._request(old._asks.values(), 3600.0)
+        with pytest.raises(Refused, match="team holds it with fence 1001"):
+            old.check_granted("a")
+        await new.drop("run")
+        await old._request(old._asks.values(), 3600.0)
+        with pytest.raises(Refused, match="seen a newer fence"):
+            old.check_granted("a")
+        with pytest.raises(Refused, match="another controller took the lease"):
+            await old._check_renewed()
+        assert not old.held
+        assert await Controller(nodes, "bob").starts("a"), "it asks again above the fence that it is told"
 
     asyncio.run(check())

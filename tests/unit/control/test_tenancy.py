@@ -1,7 +1,9 @@
 """A process's tenant, and tenants.toml."""
 
+import asyncio
 import random
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -23,7 +25,7 @@ from gridctl.model.fleet import Node
 from gridctl.model.plans import Gate
 from gridctl.model.policy import Policy
 from gridctl.model.records import parse
-from gridctl.model.security.tenants import KINDS, UNKNOWN, Tenant, TenantRequest, Tenants
+from gridctl.model.security.tenants import KINDS, REHEARSAL, UNKNOWN, Tenant, TenantRequest, Tenants
 from gridctl.ports.kubernetes.shapes import pod_of
 from support.samples.runbook_world import fleet, node, plan_for, rank, spare, status
 
@@ -149,6 +151,8 @@ def test_any_series_of_changes_reads_back_and_nothing_has_two_tenants(tmp_path: 
         ('name = "a"', "more than once"),
         ('name = "b"\nusers = "bob, ann"', "line 6.*both a and b"),
         ('name = "../b"', "invalid tenant name"),
+        ('name = "rehearsal"', "reserved"),
+        ('name = "b"\nusers = ["b b"]', "exact names"),
         ('name = "b"\nuser = ["bob"]', "users"),
         ('name = "b"\nracks = ["r*"]', "exact names"),
         ('name = "b"\nnodes = "n[1-"', "hostlist"),
@@ -159,3 +163,83 @@ def test_a_mistake_in_the_file_is_an_error(tmp_path: Path, text: str, why: str) 
     home.tenants_file.write_text(f'[[tenant]]\nname = "a"\nusers = ["ann"]\n[[tenant]]\n{text}\n')
     with pytest.raises(ConfigError, match=why):
         load_tenants(home)
+
+
+def test_only_accounts_ignore_case_and_only_a_listed_tenant_is_restored_from() -> None:
+    tenants = Tenants(
+        [Tenant(name="a", users=["Ann"], accounts=["Ml"], restores_from=["b"]), Tenant(name="b")]
+    )
+    asked = (("users", "Ann"), ("users", "ann"), ("accounts", "mL"))
+    assert [tenants.owner(*one) for one in asked] == ["a", "", "a"]
+    assert [a + b for a in "abc" for b in "abc" if tenants.may_restore(a, b)] == ["aa", "ab", "bb", "cc"]
+
+
+def test_a_label_goes_with_the_last_tenant() -> None:
+    site, member = Site(), FleetNode(name="n4", url="")
+    owned = site.tenancy._poll.nodes["n4"] = site.node(ranks=[rank(0, owner=BOB)])
+    assert (bool(owned.guests_barred), site.node("n4", "r2").guests_barred) == (True, "")
+    asked = (("lm", "n4"), ("", "n4"), ("other", "n4"), ("", "n9"))
+    assert [site.records.tenant_of(*one) for one in asked] == ["zeta", "acme", UNKNOWN, ""]
+    site.tenancy.define(Tenants(), Policy())
+    assert site.tenancy.labelled(member, owned).tenant == site.tenancy.of_job("lm") == ""
+
+
+def test_a_pooled_spare_serves_anybody_and_a_lent_one_its_job() -> None:
+    site = Site(Tenants([Tenant(name="acme", users=["alice", "root"]), Tenant(name="zeta", users=["bob"])]))
+    site.tenancy._poll.nodes["n1"] = site.node("n1", ranks=[rank(0, owner=BOB)])
+    assert site.of_spare(EVE) == site.of_spare(ROOT) == site.of_spare(ALICE, seat=Seat(pool=True)) == ""
+    assert site.of_spare(ALICE, seat=Seat(lent_by="other", lent_to="lm")) == "zeta"
+    assert site.of_spare(ALICE, seat=Seat(lent_by="other", lent_to="ended")) == "acme"
+    assert site.of_rank(ALICE, job="rehearsal-0123abcd.swap") == REHEARSAL
+
+
+def test_a_moved_rank_keeps_its_tenant_where_nothing_else_tells() -> None:
+    site = Site()
+    site.records.served["n4", "s0"] = "acme"
+    assert (site.of_rank(EVE), site.of_rank(BOB)) == ("acme", "zeta")
+    assert site.of_rank(BOB, seat=Seat(allocation="7")) == "acme"
+    assert site.of_rank(BOB, "n5", seat=Seat(allocation="7")) == UNKNOWN
+
+
+def test_slurm_is_asked_at_once_about_a_new_job_and_only_now_and_then_about_an_unknown_one(
+    monkeypatch,
+) -> None:
+    site, clock, asked, listed = Site(), SimpleNamespace(now_s=100.0), [], []
+    tenancy, poll = site.tenancy, site.tenancy._poll
+
+    async def jobs():
+        asked.append(clock.now_s)
+        return listed
+
+    def runs(number: str) -> None:
+        poll._members["n4"] = FleetNode(name="n4", url="")
+        poll.nodes["n4"] = site.node(ranks=[rank(0, owner=ALICE, seat=Seat(allocation=number))])
+
+    async def ticks(*times_s: float) -> None:
+        for clock.now_s in times_s:
+            await tenancy.tick()
+            await asyncio.sleep(0)
+
+    async def story() -> None:
+        runs("6")
+        await ticks(100, 101, 116)
+        runs("7")
+        await ticks(117)
+        assert (asked, tenancy.of_job("lm")) == ([100, 116, 117], UNKNOWN)
+        job = SlurmJob(id=7, name="", user="", state="", nodes=["n4"], priority=0, end_unix_s=0, user_id=1)
+        listed.append(replace(job, account="physics"))
+        assert not await tenancy.settle("other", "n4")
+        assert await tenancy.settle("", "n4")
+        assert (tenancy.of_job("lm"), await tenancy.settle("lm")) == ("zeta", False)
+        await ticks(200)
+        tenancy.define(Tenants([Tenant(name="acme")]), Policy())
+        poll.nodes["n4"] = site.node(ranks=[rank(0, owner=None, seat=Seat(allocation="8"))])
+        await ticks(300)
+        assert not await tenancy.settle("lm")
+        assert asked == [100, 116, 117, 117]
+
+    module = "gridctl.control.fleet.tenants.tenancy"
+    monkeypatch.setattr(f"{module}.Slurm", lambda _: SimpleNamespace(jobs=jobs))
+    monkeypatch.setattr(f"{module}.time", SimpleNamespace(monotonic=lambda: clock.now_s))
+    tenancy._slurm = object
+    asyncio.run(story())

@@ -120,3 +120,104 @@ def test_telemetry_follows_the_owner_and_damage_closes_the_history(tmp_path: Pat
 def test_only_its_own_quorum_jobs_are_named() -> None:
     data = facts("shared", llm="a", vit="b") | {"quorum_jobs": ["llm", "vit"]}
     assert (shown(TenantShare("a", TENANTS), "facts", data) or {})["quorum_jobs"] == ["llm"]
+
+
+def site() -> TenantShare:
+    """Tenant a runs llm on all but nb, and b runs vit there and on `both`. Each node has an incident."""
+    share = TenantShare("a", TENANTS)
+    for now in (
+        facts("na", llm="a"),
+        facts("nb", vit="b"),
+        facts("s", llm="a"),
+        facts("both", llm="a", vit="b"),
+    ):
+        shown(share, "facts", now)
+        shown(share, "incident", {"incident": now["node"], "node": now["node"], "tenant": now["tenant"]})
+    return share
+
+
+@pytest.mark.parametrize(
+    ("kind", "data", "is_shown"),
+    [
+        ("finding", {"node": "s"}, True),
+        ("finding", {"node": "nb"}, False),
+        ("finding", {"incident": "both"}, True),
+        ("finding", {"incident": "nb", "node": "s"}, False),
+        ("exposure", {"node": "s"}, True),
+        ("exposure", {"node": "nb"}, False),
+        ("note", {"incident": "s"}, True),
+        ("note", {"incident": "both"}, False),
+        ("note", {"incident": "na", "sending": {}}, False),
+        ("note", {"job": "llm", "rehearsal": "r"}, False),
+        ("audit", {"incident": "na", "what": "evidence"}, True),
+        ("audit", {"incident": "s", "what": "evidence"}, False),
+        ("audit", {"incident": "s", "what": "ack"}, True),
+        ("audit", {"what": "cordon", "node": "na"}, True),
+        ("audit", {"what": "cordon", "node": "s"}, False),
+        ("audit", {"what": "silence", "match": {"tenant": "a"}}, True),
+        ("audit", {"what": "silence", "match": {}}, False),
+        ("audit", {"what": "invite", "tenant": "a"}, False),
+    ],
+)
+def test_a_record_outside_a_run_goes_by_its_subject(kind, data, is_shown) -> None:
+    assert bool(shown(site(), kind, data)) == is_shown
+
+
+def test_the_grounds_of_a_choice_are_shown_only_where_no_other_job_can_be_in_them() -> None:
+    def has_grounds(incident: str, node: str) -> bool:
+        choice = {"type": "choice", "incident": incident, "node": node, "why": ["8 ranks"]}
+        return shown(share, "decision", choice)["why"] == ["8 ranks"]
+
+    share = site()
+    shown(share, "incident", {"incident": "own", "node": "both", "job": "llm", "tenant": "a"})
+    assert [has_grounds(*one) for one in (("s", "s"), ("own", "both"), ("both", "both"))] == [
+        True,
+        True,
+        False,
+    ]
+    shown(share, "facts", facts("both", llm="a"))
+    shown(share, "facts", facts("s", llm="a", vit="b"))
+    assert [has_grounds(name, name) for name in ("s", "both")] == [False, False]
+
+
+def test_an_incident_loses_what_points_to_others() -> None:
+    share, more = site(), {"reason": "typed", "like": "nb", "follows": "na", "job": "vit", "tenant": "b"}
+    assert shown(share, "incident", {"incident": "both", **more}) == {
+        "incident": "both",
+        "reason": "",
+        "follows": "na",
+        "job": "",
+    }
+    own = {"incident": "s", "reason": "typed", "job": "llm", "tenant": "a"}
+    assert shown(share, "incident", own) == own
+
+
+@pytest.mark.parametrize(
+    ("opening", "stake"),
+    [
+        ({"node": "new"}, SEEN),
+        ({"node": "nb"}, 0),
+        ({"node": "new", "tenant": "b"}, 0),
+        ({"node": "x"}, 0),
+        ({}, 0),
+    ],
+)
+def test_a_fault_before_its_nodes_facts_is_seen_only_on_a_shared_node(opening, stake) -> None:
+    share = TenantShare("a", TENANTS)
+    shown(share, "facts", {"node": "x", "tenant": "b"})
+    shown(share, "incident", {"incident": "i", **opening})
+    assert share.incidents == {"i": stake}
+
+
+def test_a_name_is_foreign_only_if_it_never_was_theirs_or_a_nodes() -> None:
+    share = site()
+    shown(share, "facts", facts("nb", s="b", llm="b"))
+    shown(share, "incident", {"incident": "i", "job": "bert", "tenant": "a"})
+    assert [word for word in ("llm", "vit", "s", "bert", "word") if share.is_foreign(word)] == ["vit"]
+
+
+def test_a_name_from_another_tenants_incident_is_theirs_only_from_its_arrival() -> None:
+    share = TenantShare("a", TENANTS)
+    shown(share, "incident", {"incident": "i", "job": "vit", "tenant": "b"})
+    shown(share, "facts", facts("na", llm="a", vit="a"))
+    assert share.since_unix_s == {"vit": 1.0}

@@ -1,0 +1,132 @@
+"""Whether gridctl or a person has an incident. It is of lm on n2, and opens at 100 s."""
+
+import pytest
+
+from gridctl.control.incidents.unattended import (
+    EXPECTED,
+    HANDLED,
+    HEADWAY_S,
+    PERSON,
+    describe,
+    judge,
+    out_of_service,
+)
+from gridctl.journal.handling import Course, Handling, Left
+from gridctl.model.cluster.drains import NODE_DRAINED
+from gridctl.model.display.digest import ENDED, GAVE_UP, RECOVERED, RUNNING
+from gridctl.model.fleet import Node
+from gridctl.model.runs import Incident
+from support.samples.runbook_world import node, status
+
+HARDWARE = {"kind": "ecc", "decision": {"decision": "swap_now"}}
+LOST = {"kind": "missing_data", "job": ""}
+CLOSED = {"state": "closed", "closed_unix_s": 105.0}
+
+
+def course(outcome=RECOVERED, at_s=110.0, **more):
+    usual = {"incident": "i", "job": "lm", "node": "n2", "what": "", "nodes": {more.get("node", "n2")}}
+    times = dict.fromkeys(("t_unix_s", "tried_unix_s", "headway_unix_s"), at_s)
+    return Course(outcome=outcome, **usual | times | more)
+
+
+def other(*given, **more):
+    return course(*given, incident="other", **more)
+
+
+def found(kind, **more):
+    return {"findings": [{"type": "finding", "kind": kind, "severity": "critical", **more}]}
+
+
+def judged(about, *courses, now_s=120.0, jobs=("lm",), is_out=False, symptom_s=100.0, **left):
+    usual = {"id": "i", "kind": "job_failed", "state": "open", "title": "", "node": "n2", "job": "lm"}
+    handling = Handling()
+    handling.symptom_unix_s["i"] = symptom_s
+    for one in courses:
+        handling.by_incident[one.incident].append(one)
+        handling.by_job[one.job].append(one)
+        handling.by_node[one.node].append(one)
+    for name, at_s in left.items():
+        getattr(handling, name)["i"] = Left(at_s, name)
+    return judge(Incident(**usual | about, opened_unix_s=100.0), handling, jobs, now_s, is_out=is_out)
+
+
+@pytest.mark.parametrize(
+    ("about", "courses", "more", "state"),
+    [
+        ({}, [], {}, EXPECTED),
+        ({}, [], {"now_s": 160.0}, PERSON),
+        ({}, [], {"jobs": ()}, PERSON),
+        (CLOSED, [], {}, PERSON),
+        ({"reopened_by": "ann"}, [course()], {}, PERSON),
+        ({"members": ["i2"]}, [course()], {}, PERSON),
+        ({"kind": "job_died"}, [course()], {}, PERSON),
+        ({}, [course(person="ann")], {}, PERSON),
+        ({}, [course(GAVE_UP)], {}, PERSON),
+        ({}, [course(RUNNING)], {"now_s": 109 + HEADWAY_S}, HANDLED),
+        ({}, [course(RUNNING)], {"now_s": 110 + HEADWAY_S}, PERSON),
+        # A later attempt takes back what was left to a person.
+        ({}, [course()], {"asked": 110.0}, PERSON),
+        ({}, [course()], {"gave_up": 109.0}, HANDLED),
+        # What else was found
+        (found("ecc"), [course()], {}, PERSON),
+        (found("ecc", severity="info"), [course()], {}, HANDLED),
+        (found("ecc", type="decision"), [course()], {}, HANDLED),
+        (found("rank_died", fault="node"), [course(by_ladder=True)], {}, HANDLED),
+        (HARDWARE | CLOSED | found("ecc", fault="node"), [course(by_ladder=True)], {}, PERSON),
+        (HARDWARE | CLOSED | found("ecc", fault="node"), [course(by_ladder=True)], {"is_out": True}, HANDLED),
+        (HARDWARE | CLOSED | found("ecc", fault="node"), [course()], {}, HANDLED),
+        # Which courses count
+        ({}, [other(node="n3")], {}, HANDLED),
+        ({}, [other(node="n3", is_swap=True)], {}, EXPECTED),
+        ({}, [other(job="vit")], {}, EXPECTED),
+        ({}, [other(at_s=99.0)], {}, EXPECTED),
+        ({}, [other(at_s=100.0)], {}, HANDLED),
+        ({}, [other(RUNNING, at_s=99.0)], {}, HANDLED),
+        (CLOSED, [other()], {}, PERSON),
+        (CLOSED, [other(at_s=105.0)], {}, HANDLED),
+        (CLOSED, [course()], {}, HANDLED),
+        (HARDWARE, [other(RUNNING)], {}, HANDLED),
+        (HARDWARE | found("rank_died"), [other(RUNNING, node="n3")], {}, EXPECTED),
+        (HARDWARE | found("missing_data"), [other(at_s=50.0)], {"is_out": True}, EXPECTED),
+        (LOST, [other(at_s=50.0, is_loss=True)], {}, HANDLED),
+        (LOST, [other()], {}, EXPECTED),
+        (LOST, [course()], {}, HANDLED),
+        # What is left to do after a course has ended
+        ({"kind": "rank_died"}, [course()], {}, EXPECTED),
+        ({"kind": "rank_died"}, [course()], {"jobs": ()}, EXPECTED),
+        ({"kind": NODE_DRAINED}, [course()], {"is_out": True}, EXPECTED),
+        (HARDWARE, [course()], {}, EXPECTED),
+        (HARDWARE, [course()], {"is_out": True}, HANDLED),
+        (HARDWARE, [course(ENDED)], {"is_out": True}, EXPECTED),
+        ({}, [course(ENDED)], {}, HANDLED),
+        # A refused swap
+        (HARDWARE, [course()], {"refused": 110.0}, PERSON),
+        (HARDWARE, [course()], {"refused": 109.0}, EXPECTED),
+        (HARDWARE | found("rank_died"), [], {"refused": 110.0}, EXPECTED),
+        (LOST, [], {"refused": 110.0}, EXPECTED),
+        # Neither another run of the job nor new symptoms put the page off for ever.
+        (HARDWARE, [other(RUNNING, node="n3")], {"now_s": 500.0}, EXPECTED),
+        (HARDWARE, [other(node="n3")], {"now_s": 500.0}, PERSON),
+        (HARDWARE, [other(RUNNING, node="n3")], {"now_s": 100 + HEADWAY_S}, PERSON),
+        ({}, [], {"now_s": 100 + HEADWAY_S, "symptom_s": 99 + HEADWAY_S}, PERSON),
+    ],
+)
+def test_whose_it_is(about, courses, more, state):
+    assert judged(about, *courses, **more).state == state
+
+
+def test_it_says_why():
+    assert judged({}, asked=110.0) == (PERSON, "asked", 110.0)
+    assert judged({}, now_s=500.0, refused=110.0) == (PERSON, "refused", 160.0)
+    assert judged({}, course(GAVE_UP), refused=110.0).why == "refused"
+    assert [describe(one) for one in (course(RUNNING), course(rung="restart"), course(ENDED))] == [
+        "gridctl is handling it; nobody is needed",
+        "gridctl has handled it (restart)",
+        "no recovery was needed",
+    ]
+
+
+def test_a_node_that_was_never_polled_is_not_out_of_service():
+    nodes = [node(status("n1", **{key: True})) for key in ("quarantined", "cordoned", "complete")]
+    nodes += [Node(name="n1", url="", error="timed out"), Node(name="n1", url="")]
+    assert list(map(out_of_service, nodes)) == ["quarantined", "cordoned", "", "unreachable", ""]
