@@ -104,7 +104,7 @@ def mutants_of(path):
     lines, seen = source.splitlines(), Counter()
     for node in _nodes_of(parso.parse(source)):
         for kind, operator in OPERATORS.items():
-            for index, ((line, column), _) in enumerate(operator.mutation_positions(node)):
+            for index, ((line, column), (last, _)) in enumerate(operator.mutation_positions(node)):
                 inside = [one.name for one in functions if one.body[0].lineno <= line <= one.end_lineno]
                 if not inside or node.search_ancestor("assert_stmt", "fstring") or node.type == "assert_stmt":
                     continue
@@ -114,7 +114,7 @@ def mutants_of(path):
                 text = f"{lines[line - 1][:column]}»{lines[line - 1][column:]}".strip()
                 name = f"{path.name} {inside[0]} {kind.rpartition('Operator_')[2]}: {text}"
                 seen[name] += 1
-                yield f"{name} #{seen[name]}", line, range(first, line + 1), (operator, node, index)
+                yield f"{name} #{seen[name]}", line, range(first, last + 1), (operator, node, index)
 
 
 def install(path, functions, operator, node, index):
@@ -179,7 +179,8 @@ class Mutation:
                 signal.signal(signal.SIGALRM, signal.SIG_DFL)
                 signal.setitimer(signal.ITIMER_PROF, 2 + 3 * spent_s)  # it spins
                 signal.alarm(12 + int(8 * spent_s))  # it waits for ever
-                install(*change)
+                if change:
+                    install(*change)
                 status = next((at for at, item in enumerate(chosen) if not _passes(item)), 254)
             finally:
                 os._exit(status)
@@ -208,6 +209,11 @@ class Mutation:
         for item in session.items:
             self.measure(item)
         gc.unfreeze()  # frozen objects are not listed
+        for item in set().union(*self.reach.values()):  # one that always fails would kill every mutant
+            if (verdict := self.judge([item])[0]) != "survived":
+                print(f"left out, since it fails in a fork without a mutant ({verdict}):", item.nodeid)
+                for items in self.reach.values():
+                    items.discard(item)
         everything = [one for one in gc.get_objects() if type(one) is FunctionType]
         gc.freeze()
         old, verdicts = json.loads(self.store.read_text()) if self.store.exists() else {}, {}

@@ -1,7 +1,6 @@
 """Dispatch operations: check, journal, run, journal the result. One event loop orders them all."""
 
 import asyncio
-import math
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -185,7 +184,7 @@ class Dispatcher:
             raise Refused("unknown-op", f"this agent version does not support operation {request.kind!a}")
         if not (request.id and request.run):
             raise Refused("bad-request", "an operation needs an id and a run")
-        if not 0 < request.deadline_s <= OPERATION_S_MAX or math.isnan(request.deadline_s):
+        if not 0 < request.deadline_s <= OPERATION_S_MAX:  # also NaN
             raise Refused("bad-request", f"deadline_s must be between 0 and {OPERATION_S_MAX:.0f}")
         if request.args.get("damage") and not self._allow_damage:
             raise Refused(

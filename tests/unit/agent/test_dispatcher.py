@@ -10,7 +10,8 @@ from gridagent.ops.dispatcher import HOLD_S, Dispatcher, RunEnd
 from gridagent.ops.freeze import Freezes
 from gridagent.ops.lease import Lease
 from gridagent.ops.oplog import OpLog
-from gridagent.wire import FreezeRequest, LeaseRequest, OpRequest
+from gridagent.ops.progress import EXTENDING
+from gridagent.wire import OPERATION_S_MAX, FreezeRequest, LeaseRequest, OpRequest
 
 KINDS = "job.describe job.start node.cordon node.reset handover.open handover.join handover.abort".split()
 
@@ -35,6 +36,8 @@ class Agent:
 
     async def run(self, request):
         self.done.append(request.id)
+        if progress := EXTENDING.get():
+            progress.advanced("half")
         if request.args.get("waits"):
             await self.go_on.wait()
         if request.args.get("fails"):
@@ -72,6 +75,7 @@ def play(tmp_path):
     ("kind", "more", "answer"),
     [
         ("node.cordon", {}, "done"),
+        ("node.cordon", {"deadline_s": OPERATION_S_MAX}, "done"),
         ("node.cordon", {"fence": 2}, "fenced"),
         ("node.cordon", {"holder": "bob", "fence": 4}, "fenced"),
         ("node.cordon", {"fence": 4}, "no-lease"),
@@ -125,6 +129,8 @@ def test_a_run_holds_the_node_across_a_restart_until_it_lets_go(play, kind):
         assert await agent.ask("handover.abort") == "done"
         assert await agent.ask("node.cordon", "r2") == "done"
         assert await agent.ask(kind) == await agent.ask("run.end") == "done"
+        agent.log.close()
+        agent.start()
         late = [await agent.ask(one) for one in (kind, "handover.abort", "node.cordon")]
         assert late == ["run-over", "done", "done"]
 
@@ -169,4 +175,17 @@ def test_a_join_that_outlives_the_abort_still_keeps_other_runs_off(play):
         assert not agent.dispatcher.running
         await running
 
+    play(story)
+
+
+def test_only_a_caller_who_asks_for_it_is_told_of_progress(play, monkeypatch):
+    async def story(agent):
+        running = await agent.begin("job.start")
+        assert not (await agent.dispatcher.wait("op0", 0.0)).left_s
+        assert await agent.ask("job.start", extends=True, args={"waits": True}) == "accepted"
+        assert (await agent.dispatcher.wait("op1", 0.0)).progress == "half"
+        agent.go_on.set()
+        assert await running == "done"
+
+    monkeypatch.setattr("gridagent.ops.dispatcher._STATUS_S", 0.0)
     play(story)

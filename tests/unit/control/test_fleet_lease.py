@@ -224,3 +224,19 @@ def test_a_fence_that_was_overtaken_is_lost_even_after_the_other_has_let_go(node
         assert await Controller(nodes, "bob").starts("a"), "it asks again above the fence that it is told"
 
     asyncio.run(check())
+
+
+def test_a_node_that_had_seen_the_same_fence_does_not_halt_the_run(nodes: Nodes) -> None:
+    async def check() -> None:
+        ann, bob = Controller(nodes, "ann", silent="a"), Controller(nodes, "bob")
+        assert [await ann.starts("abc"), await bob.starts("a")] == [True, True]
+        await bob.drop("a")
+        ann.silent.clear()
+        await ann._request(ann._asks.values(), 3600.0)
+        await ann._check_renewed()
+        assert ann.acts_on() == "bc"
+        ann._asks["b"].until_s = 0.0
+        with pytest.raises(Refused, match="it ran out"):
+            ann.check_granted("b")
+
+    asyncio.run(check())

@@ -108,6 +108,8 @@ def test_a_pod_counts_only_as_kubernetes_lists_it_and_is_remembered() -> None:
     assert site.of_rank(EVE, seat=Seat(pod=PodRef("ml", "p", "u2"))) == UNKNOWN
     site.cluster.pods.clear()
     assert site.of_rank(EVE, seat=seat) == site.of_spare(EVE, seat=seat) == "acme"
+    asyncio.run(site.tenancy.tick())  # no node of the poll has a process in it
+    assert site.of_rank(EVE, seat=seat) == UNKNOWN
 
 
 def test_a_spare_is_bound_by_who_parked_it_or_by_its_first_run() -> None:

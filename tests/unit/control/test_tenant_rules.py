@@ -162,6 +162,8 @@ def test_the_guard_closes_whatever_it_cannot_limit(site):
 
 def test_answers_and_errors_name_no_other_job_unless_the_caller_did(site):
     assert site.ask(routes.DIGEST, whole={"why": "llm waits for vit"}) == {"why": "llm waits for [hidden]"}
+    site.incident("of-an-ended-job", "n2", "old")
+    assert site.ask(routes.DIGEST, whole={"why": "old died"}) == {"why": "[hidden] died"}
     assert site.ask(routes.DIGEST, whole=Refused("busy", "vit has it")) == "busy"
     assert site.text == "[hidden] has it"
     assert site.ask(routes.JOB, name="vit") == "unknown-job"
@@ -351,6 +353,7 @@ def test_lists_lose_the_rows_of_others(site):
         return [row[key] for row in site.ask(route, whole=rows, **more)]
 
     assert left(routes.TENANTS, "name", {"name": "acme"}, {"name": "zeta"}) == ["acme"]
+    assert left(routes.NODES, "name", site.nodes["n2"], replace(site.nodes["n3"], status=None)) == ["n3"]
     assert left(routes.TEAM, "name", *MEMBERS) == ["ann", "root"]
     assert left(routes.PLACES, "node", {"node": "n2"}, {"node": "n3"}) == ["n3"]
     assert left(routes.PROTECTION, "job", {"job": "llm"}, {"job": "vit"}) == ["llm"]

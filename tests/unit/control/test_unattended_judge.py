@@ -1,7 +1,10 @@
 """Whether gridctl or a person has an incident. It is of lm on n2, and opens at 100 s."""
 
+from types import SimpleNamespace
+
 import pytest
 
+from gridagent.wire.runner import RunnerStatus
 from gridctl.control.incidents.unattended import (
     EXPECTED,
     HANDLED,
@@ -9,6 +12,7 @@ from gridctl.control.incidents.unattended import (
     PERSON,
     describe,
     judge,
+    judge_now,
     out_of_service,
 )
 from gridctl.journal.handling import Course, Handling, Left
@@ -91,6 +95,7 @@ def judged(about, *courses, now_s=120.0, jobs=("lm",), is_out=False, symptom_s=1
         (LOST, [other(at_s=50.0, is_loss=True)], {}, HANDLED),
         (LOST, [other()], {}, EXPECTED),
         (LOST, [course()], {}, HANDLED),
+        (found("missing_data"), [other(node="n3")], {}, HANDLED),
         # What is left to do after a course has ended
         ({"kind": "rank_died"}, [course()], {}, EXPECTED),
         ({"kind": "rank_died"}, [course()], {"jobs": ()}, EXPECTED),
@@ -130,3 +135,27 @@ def test_a_node_that_was_never_polled_is_not_out_of_service():
     nodes = [node(status("n1", **{key: True})) for key in ("quarantined", "cordoned", "complete")]
     nodes += [Node(name="n1", url="", error="timed out"), Node(name="n1", url="")]
     assert list(map(out_of_service, nodes)) == ["quarantined", "cordoned", "", "unreachable", ""]
+
+
+def test_it_is_quiet_only_if_auto_is_armed_for_all_that_it_concerns():
+    def state(job="lm", unarmed="", damage="", runners=()):
+        rollout = SimpleNamespace(why_not_armed=lambda _policy, job, nodes: unarmed in {job, *nodes})
+        journal = SimpleNamespace(
+            incidents=SimpleNamespace(handling=handling), rollout=rollout, damage=damage, freezes={}
+        )
+        fleet = SimpleNamespace(
+            policy=SimpleNamespace(unattended=True),
+            nodes={"n2": node(status("n2", runners=list(runners)))},
+            files=SimpleNamespace(config_error=""),
+            state=journal,
+            read_only="",
+        )
+        incident = Incident(id="i", kind="job_failed", state="open", title="", node="n2", job=job)
+        return judge_now(fleet, incident, 1.0).state
+
+    handling = Handling()
+    runner = RunnerStatus(job="lm", world_size=1, state="running", rank=0)
+    assert (state(), state(job="", runners=[runner]), state(job="")) == (EXPECTED, EXPECTED, PERSON)
+    assert state(unarmed="lm") == state(damage="record 3 was altered") == PERSON
+    handling.by_incident["i"].append(course(RUNNING, 0.0, node="n3", job="vit"))
+    assert (state(), state(unarmed="n3"), state(unarmed="vit")) == (HANDLED, PERSON, PERSON)

@@ -1,12 +1,14 @@
 """The engine event by event, on plans of a few steps: what it ignores, waits for and refuses."""
 
+from collections import defaultdict
+
 import pytest
 from msgspec.structs import replace
 
 from gridctl.errors import Refused
 from gridctl.model.plans import Step
 from gridctl.runbook.engine import machine
-from gridctl.runbook.engine.checks import Problem
+from gridctl.runbook.engine.checks import RESULT_ONLY, Problem
 from gridctl.runbook.engine.events import (
     Arm,
     Deadline,
@@ -45,11 +47,11 @@ def failed(op, code="op-failed"):
 
 
 class Run:
-    """A started run. Its check "c", and what the ranks show of a commit, is `verdict`."""
+    """A started run. Every check of it, and what the ranks show of a commit, is `verdict`."""
 
     def __init__(self, *steps, **plan):
         self.verdict, self.token = None, ""
-        checks = Checks({"c": lambda _: self.verdict}, {PLAN.runbook: self._settled})
+        checks = Checks(defaultdict(lambda: lambda _: self.verdict), {PLAN.runbook: self._settled})
         self.state = RunState(run="r", plan=replace(PLAN, steps=list(steps), **plan), checks=checks)
         self.gets(Started("ann"))
 
@@ -193,3 +195,17 @@ def test_a_run_that_is_done_says_how_to_reverse_it():
     assert "make a new plan" in machine.done("r", replace(PLAN, moves=[])).text
     reset = replace(PLAN, runbook="reset")
     assert machine.done("r", reset).text.endswith(reset.traits.irreversible)
+
+
+def test_a_check_of_the_replies_needs_no_poll_and_its_failure_keeps_them():
+    run = Run(step(calls=2, verify=min(RESULT_ONLY)))
+    run.verdict = Problem("differs", "")
+    assert Observe not in run.gets(ok("a.0"), OpEnded("r.a.1", True, value="seen"))
+    assert run.effects[0].data.values == ["seen"]
+
+
+def test_a_step_that_is_not_undone_keeps_no_earlier_one_from_it():
+    waits = step("c", inverse=[replace(CALL, undoes=("d", 0))])
+    run = Run(step(), step("b", stays_after="c"), waits, step("d"))
+    run.gets(ok("a.0"), ok("b.0"), ok("c.0"), failed("d.0"), failed("d.undo1.0"))
+    assert run.sent == ["a.undo1.0"]
