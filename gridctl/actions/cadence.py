@@ -12,8 +12,7 @@ from msgspec.structs import replace
 from gridagent.common import duration
 from gridagent.wire import Schedule
 from gridctl.actions.planning import of_job, planned
-from gridctl.actions.values import optional, whole
-from gridctl.actions.verb import READ_ONLY, Param, Verb
+from gridctl.actions.verb import READ_ONLY, Param, Verb, optional, whole
 from gridctl.errors import Refused, UsageError
 from gridctl.model.fleet import Job
 from gridctl.model.plans import Gate, Request

@@ -4,8 +4,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from gridagent.common.plural import plural
-from gridctl.actions.values import optional, whole
-from gridctl.actions.verb import DISRUPTIVE, READ_ONLY, REVERSIBLE, Param, Verb
+from gridctl.actions.verb import DISRUPTIVE, READ_ONLY, REVERSIBLE, Param, Verb, optional, whole
 from gridctl.client import routes
 from gridctl.model.fleet import join_names
 from gridctl.model.plans import Gate

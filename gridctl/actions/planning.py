@@ -7,8 +7,7 @@ from typing import TYPE_CHECKING
 
 from gridagent.wire import Cadence
 from gridctl.actions.nodes import unknown_node
-from gridctl.actions.values import optional, whole
-from gridctl.actions.verb import READ_ONLY, Param, Verb
+from gridctl.actions.verb import READ_ONLY, Param, Verb, optional, whole
 from gridctl.model.display.live import Picture
 from gridctl.model.plans import Gate, Request
 from gridctl.model.runbooks import GROW, PROVE, ROLLBACK

@@ -5,8 +5,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from gridagent.common import duration
-from gridctl.actions.values import whole
-from gridctl.actions.verb import DISRUPTIVE, FLEET, Param, Verb
+from gridctl.actions.verb import DISRUPTIVE, FLEET, Param, Verb, whole
 from gridctl.client import routes
 from gridctl.model.cluster.slurm import SlurmRequest
 from gridctl.model.plans import Gate

@@ -1,5 +1,6 @@
 """An action as data: its subject, confirmation level, fields, precondition, call and equivalent command."""
 
+import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from shlex import quote
@@ -173,3 +174,19 @@ class Verb(Generic[T]):
         if self.level != READ_ONLY and self.reason_label:
             words += [*self.reason_option.split(), quote(entered.reason or "...")]
         return " ".join(words)
+
+
+def whole(low: int = 0, high: int = 10**9) -> Callable[[str], int]:
+    """Return a parser of whole numbers in a range."""
+
+    def parse(text: str) -> int:
+        if not (re.fullmatch("[0-9]{1,12}", text) and low <= int(text) <= high):
+            raise ValueError(f"expected a whole number from {low} to {high:,}")
+        return int(text)
+
+    return parse
+
+
+def optional(name: str, label: str, parse: Callable[[str], object] = str) -> Param:
+    """Return a value that may be left empty, whose option is `--name`."""
+    return Param(name, label, f"--{name.replace('_', '-')}", required=False, parse=parse)

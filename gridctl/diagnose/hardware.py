@@ -30,12 +30,11 @@ from gridctl.diagnose.gpu.tables import Columns
 from gridctl.diagnose.gpu.tools import Tools
 from gridctl.diagnose.host import routine, unknown
 from gridctl.diagnose.host.kernel import WORDS, KernelLogs
-from gridctl.diagnose.input.blocks import PROMPT
 from gridctl.diagnose.input.fields import key_of
 from gridctl.diagnose.input.normalise import normalised
 from gridctl.diagnose.input.pieces import Line, Piece
 from gridctl.diagnose.input.prefilter import Test, containing, like
-from gridctl.diagnose.input.text import Scan, Sifted, all_lines, pieces_of, understood
+from gridctl.diagnose.input.text import PROMPT, Scan, Sifted, all_lines, pieces_of, understood
 from gridctl.diagnose.input.timestamps import When
 from gridctl.model.health.diagnosis import Diagnosis, InputText
 from gridctl.rules.classify import classify_event

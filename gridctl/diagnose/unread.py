@@ -14,12 +14,11 @@ from gridctl.diagnose.gpu.errors import error_of
 from gridctl.diagnose.gpu.lspci import Lspci
 from gridctl.diagnose.host import routine
 from gridctl.diagnose.host import unknown as system
-from gridctl.diagnose.input.blocks import PROMPT
 from gridctl.diagnose.input.fields import bare
 from gridctl.diagnose.input.json_docs import looks_like_json
 from gridctl.diagnose.input.pieces import Line
 from gridctl.diagnose.input.prefilter import form_of
-from gridctl.diagnose.input.text import Sifted, all_lines, lines_with, sought
+from gridctl.diagnose.input.text import PROMPT, Sifted, all_lines, lines_with, sought
 from gridctl.diagnose.job import unknown as program
 from gridctl.diagnose.job.decorations import undecorated
 from gridctl.diagnose.job.messages import message_in

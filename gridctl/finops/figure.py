@@ -16,6 +16,14 @@ _STRONGEST_FIRST: tuple[Source, ...] = (MEASURED, CONFIGURED, PRIOR)
 #: The unit of a share from 0 to 1, which prints as a percentage.
 FRACTION = "fraction"
 
+TOO_LITTLE = "too little data"
+EVENTS_MIN = 5
+NODE_DAYS_MIN = 100
+#: Below this, the time of a write is that of opening and syncing a file, not of its bytes.
+WRITTEN_BYTES_MIN = 10**9
+#: The share of a job's GPU-hours, or of a score's weights, that must be known.
+KNOWN_SHARE_MIN = 0.5
+
 
 class Figure(msgspec.Struct, frozen=True, kw_only=True):
     """A value and its interval: 90 %, unless `basis` says otherwise."""
@@ -100,3 +108,8 @@ def _by_name(items: list[Any]) -> Iterable[tuple[object, Any]]:
     """Key items by their names if those tell them apart, else by position."""
     named = {item["name"]: item for item in items if isinstance(item, dict) and item.get("name")}
     return named.items() if len(named) == len(items) else enumerate(items)
+
+
+def too_little(found: str, needed: str) -> str:
+    """Return what is said in place of such a figure."""
+    return f"{TOO_LITTLE} ({found}; it takes {needed})"

@@ -8,8 +8,19 @@ import msgspec
 
 from gridagent.common.plural import plural
 from gridctl.errors import UsageError
-from gridctl.finops.enough import KNOWN_SHARE_MIN, TOO_LITTLE, too_little
-from gridctl.finops.figure import CONFIGURED, FRACTION, MEASURED, PRIOR, Figure, amount, derived, exact
+from gridctl.finops.figure import (
+    CONFIGURED,
+    FRACTION,
+    KNOWN_SHARE_MIN,
+    MEASURED,
+    PRIOR,
+    TOO_LITTLE,
+    Figure,
+    amount,
+    derived,
+    exact,
+    too_little,
+)
 from gridctl.finops.inputs import Input, spend
 from gridctl.finops.inputs.common import (
     FAULT_RATE,
@@ -31,9 +42,8 @@ from gridctl.finops.spend.values import Values, completed, sampled
 from gridctl.history.report import charts
 from gridctl.history.report.document import Block, Section, Table, Text
 from gridctl.history.review.facts import Cost
-from gridctl.model.display.units import money
+from gridctl.model.display.units import ASSUMED, money
 from gridctl.model.fleet import join_names
-from gridctl.model.price import ASSUMED
 
 _PRICING = (USD_PER_GPU_H, GPUS_PER_NODE, NODE_KW, IDLE_NODE_KW, RESTART_H)
 #: Used only without a record.

@@ -9,8 +9,16 @@ import msgspec
 
 from gridagent.common.plural import plural
 from gridctl.assess.rates import Gamma, prior_of, tables
-from gridctl.finops.enough import EVENTS_MIN, NODE_DAYS_MIN, too_little
-from gridctl.finops.figure import MEASURED, PRIOR, Figure, Source, amount
+from gridctl.finops.figure import (
+    EVENTS_MIN,
+    MEASURED,
+    NODE_DAYS_MIN,
+    PRIOR,
+    Figure,
+    Source,
+    amount,
+    too_little,
+)
 from gridctl.finops.inputs import Input, common
 from gridctl.finops.record import NodeRecord, Outage, Record
 from gridctl.finops.scenario import Scenario

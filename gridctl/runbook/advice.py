@@ -1,8 +1,11 @@
 """What a person must do where no runbook helps: words and a command, with {node}, {job} and {id}."""
 
+from gridctl.assess.decide import LEAVING
 from gridctl.detect.job.dead_jobs import JOB_DIED
 from gridctl.detect.liveness.conditions import DISK_FULL
+from gridctl.model.cluster.drains import NODE_DRAINED
 from gridctl.model.recovery.ladder import SCRIPT_FAILED
+from gridctl.model.runs import Incident
 
 Advice = tuple[str, str]
 
@@ -68,3 +71,12 @@ _GROUPS: dict[str, Advice] = {
 }
 #: By the strongest action of the incident's findings: all of `model.actions.ACTIONS` that ask for something.
 BY_ACTION = {action: advice for actions, advice in _GROUPS.items() for action in actions.split()}
+
+
+def move_command(node: str, incident: Incident | None) -> str:
+    """Return `gridctl fix` if the incident recommends the move. Otherwise that would move nothing."""
+    if incident and incident.state == "open" and incident.choice.get("action") != "watch":
+        wanted = incident.choice.get("wanted") or incident.decision.get("decision")
+        if wanted in LEAVING or incident.kind == NODE_DRAINED:
+            return f"gridctl fix {incident.id}"
+    return f"gridctl swap plan {node}"

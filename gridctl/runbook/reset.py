@@ -16,11 +16,11 @@ from gridctl.model.fleet import Node, Sample, jobs
 from gridctl.model.plans import Call, Plan, Request, Step
 from gridctl.model.policy import Policy
 from gridctl.model.runs import Incident
+from gridctl.runbook.advice import move_command
 from gridctl.runbook.engine import preconditions
 from gridctl.runbook.engine.checks import Check, Context, Problem
 from gridctl.runbook.engine.evidence import DESTROYED_BY, missing, newest
 from gridctl.runbook.engine.gates import with_digest
-from gridctl.runbook.leaving import move_command
 from gridctl.runbook.swap import preflight
 from gridctl.runbook.swap.launchers import must_stay_up
 from gridctl.runbook.swap.preflight import fatal

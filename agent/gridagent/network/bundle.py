@@ -19,7 +19,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from gridagent.network.cells import CELL_BYTES, Cell, Inbox, Outbox
-from gridagent.network.silence import is_silent
+from gridagent.network.paths import is_silent
 
 #: The offset that is acknowledged, and the offset and size of the cell that follows.
 _HEADER = struct.Struct(">QqI")

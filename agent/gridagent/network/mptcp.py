@@ -4,8 +4,7 @@ import ctypes
 import socket
 import struct
 
-from gridagent.network.paths import IPPROTO_MPTCP, PATHS_MAX, NetworkPath
-from gridagent.network.silence import TCP_INFO, shows_silence
+from gridagent.network.paths import IPPROTO_MPTCP, PATHS_MAX, TCP_INFO, NetworkPath, shows_silence
 
 _SOL_MPTCP = 284
 _INFO, _TCPINFO, _SUBFLOW_ADDRS = 1, 2, 3

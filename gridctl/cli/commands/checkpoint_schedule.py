@@ -13,8 +13,7 @@ from gridctl.cli.output import Column
 from gridctl.cli.page import Page, print_preview, to_full_builtins
 from gridctl.cli.runner import Change, applies, changes, command_for
 from gridctl.errors import GridctlError
-from gridctl.model.display.units import duration, money
-from gridctl.model.price import ASSUMED, dollars
+from gridctl.model.display.units import ASSUMED, dollars, duration, money
 
 ADVICE = (
     Column("by", lambda a: a.by),

@@ -26,7 +26,7 @@ from gridctl.cli.stalls import stall_facts
 from gridctl.client.queries import stalls_of
 from gridctl.model.cluster.hostlist import compress
 from gridctl.model.display import units
-from gridctl.model.price import AT_ASSUMED, dollars
+from gridctl.model.display.units import AT_ASSUMED, dollars
 from gridctl.model.recovery.fixes import Stall
 from gridctl.model.runs import Incident
 

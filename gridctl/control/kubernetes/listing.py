@@ -7,7 +7,7 @@ from gridctl.control.fleet.state import FleetState
 from gridctl.errors import GridctlError, NoResponse
 from gridctl.model.cluster.kubernetes import KubeJobRow, KubeNodeRow
 from gridctl.model.fleet import active_ranks, join_names
-from gridctl.ports.kubernetes.access_review import missing_permissions
+from gridctl.ports.kubernetes.client import missing_permissions
 
 
 async def node_rows(fleet: FleetState) -> list[KubeNodeRow]:

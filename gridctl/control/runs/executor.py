@@ -4,6 +4,7 @@ import asyncio
 import secrets
 import time
 from collections.abc import Awaitable
+from importlib import import_module
 from typing import Any
 
 import msgspec
@@ -19,10 +20,10 @@ from gridctl.errors import Refused
 from gridctl.model.health.evidence import EvidenceRequest
 from gridctl.model.plans import Call, Plan
 from gridctl.model.records import StepRecord
+from gridctl.model.runbooks import ALL_RUNBOOKS
 from gridctl.model.security.attestation import ATTEST
 from gridctl.model.security.exposure import of_step, opening
 from gridctl.ports.agents import AgentError, AgentRefused, AgentUnreachable
-from gridctl.runbook.all_checks import CHECKS
 from gridctl.runbook.engine.events import (
     Arm,
     Deadline,
@@ -42,9 +43,19 @@ from gridctl.runbook.engine.events import (
     Watched,
     WatchPending,
 )
-from gridctl.runbook.engine.machine import RunState, advance
+from gridctl.runbook.engine.machine import Checks, RunState, advance
 from gridctl.runbook.engine.references import launch_digest, launches_in, member_lists, resolve
 from gridctl.runbook.engine.watch import RankReport, describe_pending
+
+MODULES = {
+    name: import_module(f"gridctl.runbook.{traits.checks}")
+    for name, traits in ALL_RUNBOOKS.items()
+    if traits.checks
+}
+CHECKS = Checks(
+    by_name={name: check for module in MODULES.values() for name, check in module.CHECKS.items()},
+    settled={name: module.settled for name, module in MODULES.items() if hasattr(module, "settled")},
+)
 
 RETRY_S = 0.5
 #: Added to a call's deadline, so that the agent's own deadline fires before its silence fails the call.

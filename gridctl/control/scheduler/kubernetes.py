@@ -11,9 +11,8 @@ from gridctl.model.cluster.scheduler import KUBERNETES, Allocation, SchedulerNod
 from gridctl.model.plans import Gate
 from gridctl.ports.kubernetes import cordons, shapes
 from gridctl.ports.kubernetes.budgets import evict
-from gridctl.ports.kubernetes.client import Kube
+from gridctl.ports.kubernetes.client import Kube, list_all
 from gridctl.ports.kubernetes.cluster import Cluster
-from gridctl.ports.kubernetes.lists import list_all
 from gridctl.ports.kubernetes.shapes import pod_of
 from gridctl.runbook.kubernetes_nodes import (
     allocation,

@@ -19,8 +19,8 @@ from gridctl.model.fleet import active_ranks
 from gridctl.model.plans import Gate
 from gridctl.ports.slurm import Slurm
 from gridctl.ports.slurm.shapes import SlurmUnreachable
+from gridctl.runbook.advice import move_command
 from gridctl.runbook.engine import gates
-from gridctl.runbook.leaving import move_command
 from gridctl.runbook.scheduling import reason_of
 from gridctl.runbook.slurm import drains
 

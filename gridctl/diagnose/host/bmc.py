@@ -13,8 +13,7 @@ from datetime import date
 import msgspec
 
 from gridagent.common.plural import plural
-from gridctl.diagnose.input.blocks import blocks
-from gridctl.diagnose.input.text import lines_with, sought, understood
+from gridctl.diagnose.input.text import blocks, lines_with, sought, understood
 from gridctl.model.health.diagnosis import Diagnosis, InputText
 from gridctl.rules.diagnosis import rule
 from gridctl.rules.hardware import hardware

@@ -11,10 +11,9 @@ from typing import Any
 import msgspec
 
 from gridagent.common.plural import plural
-from gridctl.diagnose.input.blocks import Block, blocks
 from gridctl.diagnose.input.fields import key_of
 from gridctl.diagnose.input.json_docs import sized_documents, value_at
-from gridctl.diagnose.input.text import contains_any, lines_with, sought, understood
+from gridctl.diagnose.input.text import Block, blocks, contains_any, lines_with, sought, understood
 from gridctl.model.health.diagnosis import Diagnosis, InputText
 from gridctl.rules.diagnosis import rule
 

@@ -5,10 +5,9 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
-from gridctl.diagnose.input.blocks import Block, blocks
 from gridctl.diagnose.input.fields import key_of
 from gridctl.diagnose.input.json_docs import sized_documents
-from gridctl.diagnose.input.text import contains_any, lines_with, sought, understood
+from gridctl.diagnose.input.text import Block, blocks, contains_any, lines_with, sought, understood
 from gridctl.model.health.diagnosis import InputText
 
 _WORDS = sought(

@@ -2,9 +2,8 @@
 
 import re
 
-from gridctl.diagnose.input.blocks import blocks
 from gridctl.diagnose.input.pieces import Line
-from gridctl.diagnose.input.text import lines_with, sought, understood
+from gridctl.diagnose.input.text import blocks, lines_with, sought, understood
 from gridctl.diagnose.kubernetes.objects import Cluster, Node, Symptom
 from gridctl.model.health.diagnosis import InputText
 

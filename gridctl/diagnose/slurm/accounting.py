@@ -6,10 +6,9 @@ from collections.abc import Iterator, Sequence
 import msgspec
 
 from gridagent.common.plural import plural
-from gridctl.diagnose.input.blocks import blocks
 from gridctl.diagnose.input.fields import hosts_in
 from gridctl.diagnose.input.pieces import Line
-from gridctl.diagnose.input.text import lines_with, sought, understood
+from gridctl.diagnose.input.text import blocks, lines_with, sought, understood
 from gridctl.diagnose.slurm.stepd import node_failures
 from gridctl.model.health.diagnosis import Diagnosis, InputText
 from gridctl.rules.diagnosis import diagnosis_for_rule

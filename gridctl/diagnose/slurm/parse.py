@@ -6,10 +6,9 @@ from typing import Any
 
 import msgspec
 
-from gridctl.diagnose.input.blocks import PROMPT
 from gridctl.diagnose.input.fields import bare, field, hosts_in, ranks_in, rows_of
 from gridctl.diagnose.input.json_docs import documents, looks_like_json
-from gridctl.diagnose.input.text import all_lines, lines_with, sought, understood
+from gridctl.diagnose.input.text import PROMPT, all_lines, lines_with, sought, understood
 from gridctl.diagnose.slurm.node import NODES_MAX, Node, without_stamp
 from gridctl.diagnose.slurm.sinfo import sinfo
 from gridctl.model.cluster.slurm_states import parse_state

@@ -6,11 +6,10 @@ from collections.abc import Iterator
 from functools import lru_cache
 from itertools import chain, islice
 
-from gridctl.diagnose.input.blocks import PROMPT
 from gridctl.diagnose.input.fields import hosts_in
 from gridctl.diagnose.input.json_docs import looks_like_json
 from gridctl.diagnose.input.pieces import Line
-from gridctl.diagnose.input.text import all_lines, contains_any, sought, understood
+from gridctl.diagnose.input.text import PROMPT, all_lines, contains_any, sought, understood
 from gridctl.diagnose.slurm.node import NODES_MAX, Node, without_stamp
 from gridctl.model.cluster.slurm_states import State, parse_state
 from gridctl.model.health.diagnosis import InputText

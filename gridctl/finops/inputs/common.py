@@ -3,7 +3,7 @@
 from gridctl.assess.costs import priors
 from gridctl.finops.figure import FRACTION
 from gridctl.finops.inputs import Input
-from gridctl.model.price import ASSUMED_USD_PER_GPU_H
+from gridctl.model.display.units import ASSUMED_USD_PER_GPU_H
 
 _KNOWN = priors()
 TRACE = "the public InfiniteHBD trace; the range is a judgement"

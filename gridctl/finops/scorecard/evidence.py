@@ -8,8 +8,7 @@ from typing import Any
 import msgspec
 
 from gridagent.common.plural import plural
-from gridctl.finops.enough import WRITTEN_BYTES_MIN, too_little
-from gridctl.finops.figure import MEASURED, Figure, amount, derived, exact
+from gridctl.finops.figure import MEASURED, WRITTEN_BYTES_MIN, Figure, amount, derived, exact, too_little
 from gridctl.finops.inputs.scorecard import BOOLEAN, CHECKPOINT, ENCRYPTION, HANDOFF, POWER
 from gridctl.finops.record import Outage, Record
 from gridctl.history import History

@@ -4,8 +4,16 @@ import datetime
 from collections.abc import Iterator
 
 from gridagent.common.plural import plural
-from gridctl.finops.enough import EVENTS_MIN, KNOWN_SHARE_MIN, NODE_DAYS_MIN, too_little
-from gridctl.finops.figure import CONFIGURED, FRACTION, Figure, amount
+from gridctl.finops.figure import (
+    CONFIGURED,
+    EVENTS_MIN,
+    FRACTION,
+    KNOWN_SHARE_MIN,
+    NODE_DAYS_MIN,
+    Figure,
+    amount,
+    too_little,
+)
 from gridctl.finops.inputs.scorecard import BOOLEAN, METRICS, Metric
 from gridctl.finops.scorecard.evidence import Evidence
 from gridctl.finops.scorecard.nodes import Card, Line, NodeScores

@@ -11,7 +11,7 @@ from gridctl.finops.spend.forecast import Answer, Forecast
 from gridctl.finops.spend.hourly import LABELS
 from gridctl.history.report.charts import Swing, Tornado
 from gridctl.history.report.document import Block, Section, Table, Text
-from gridctl.model.price import AT_ASSUMED
+from gridctl.model.display.units import AT_ASSUMED
 
 _SWINGS_MAX = 8
 #: If more of the futures cost more than the total, the reader is told.

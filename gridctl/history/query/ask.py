@@ -24,9 +24,9 @@ from gridagent.common import duration
 from gridctl.errors import ConfigError, UsageError
 from gridctl.history import VIEWS, History
 from gridctl.history.query.condition import condition
+from gridctl.model.display.units import ASSUMED, ASSUMED_USD_PER_GPU_H
 from gridctl.model.filter import parser as where
 from gridctl.model.policy import Policy
-from gridctl.model.price import ASSUMED, ASSUMED_USD_PER_GPU_H
 
 #: Columns that results can be grouped by; the default is the whole fleet.
 BY = ("node_class", "rack", "driver", "node")

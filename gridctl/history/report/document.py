@@ -11,8 +11,8 @@ from gridctl.history.report.facts import Choice, Cut, Evidence, IncidentReport, 
 from gridctl.history.report.plots import NOT_STORED
 from gridctl.model.cluster.drains import NODE_DRAINED
 from gridctl.model.display import units
+from gridctl.model.display.units import priced
 from gridctl.model.maintenance import TICKETS
-from gridctl.model.price import priced
 from gridctl.model.runs import StepRun
 
 #: Maximum characters of a timeline entry.

@@ -15,9 +15,8 @@ from gridctl.detect.job.dead_jobs import JOB_DIED
 from gridctl.history.report.facts import IncidentReport
 from gridctl.model.cluster.hostlist import compress
 from gridctl.model.display.plan_text import routes_of
-from gridctl.model.display.units import duration, gpu_time
+from gridctl.model.display.units import duration, gpu_time, priced
 from gridctl.model.plans import Plan
-from gridctl.model.price import priced
 from gridctl.model.recovery import ladder
 from gridctl.model.recovery.ladder import LadderEvent
 from gridctl.model.recovery.quorum import LEFT_OUT, QUORUM_LOST

@@ -4,9 +4,8 @@ from collections.abc import Iterator
 
 from gridagent.common.plural import plural
 from gridctl.model.cluster.hostlist import compress
-from gridctl.model.display.units import duration, elapsed, gpu_time, share, size
+from gridctl.model.display.units import duration, elapsed, gpu_time, priced, share, size
 from gridctl.model.plans import Plan
-from gridctl.model.price import priced
 
 Fact = tuple[str, str]
 

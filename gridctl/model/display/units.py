@@ -96,3 +96,18 @@ def money(usd: float) -> str:
 def share(part: float) -> str:
     """Format a share or a probability without rounding it to none or all: "97.7 %", "<0.1 %"."""
     return "<0.1 %" if 0 < part < 0.001 else ">99.9 %" if 0.999 < part < 1 else f"{100 * part:.1f} %"
+
+
+ASSUMED_USD_PER_GPU_H = 2.5
+AT_ASSUMED = f"at an assumed {money(ASSUMED_USD_PER_GPU_H)}/GPU-h"
+ASSUMED = f"{AT_ASSUMED}; set price_usd_per_gpu_h in policy.toml"
+
+
+def dollars(gpu_h: float, usd: float | None) -> str:
+    """Format a cost in a table that says elsewhere whether the price is assumed. `usd` is then None."""
+    return money(gpu_h * ASSUMED_USD_PER_GPU_H if usd is None else usd)
+
+
+def priced(gpu_h: float, usd: float | None) -> str:
+    """Format a cost. `usd` is None if no price was set."""
+    return dollars(gpu_h, usd) + f" {AT_ASSUMED}" * (usd is None)

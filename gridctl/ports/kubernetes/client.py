@@ -18,7 +18,9 @@ from gridctl.model.cluster.kubernetes import KubeJob, KubeNode, KubePod, Kuberne
 from gridctl.ports.kubernetes import shapes
 from gridctl.ports.kubernetes.connection import connect, kubeconfig_mtime_ns
 from gridctl.ports.kubernetes.errors import KubeForbidden, KubeRefused, KubeUnreachable
-from gridctl.ports.kubernetes.permissions import GROUPS, describe
+from gridctl.ports.kubernetes.permissions import GROUPS, READ, Permission, describe, needed_by
+from gridctl.ports.kubernetes.shapes import Reply
+from gridctl.ports.kubernetes.watch import PAGE
 
 if TYPE_CHECKING:
     import httpx2
@@ -172,3 +174,32 @@ def failure(status: int, body: bytes, verb: str, resource: str, namespace: str) 
     if status >= 500:
         return KubeUnreachable(f"the Kubernetes API server failed to {verb} {resource}: {message}")
     return KubeRefused(status, f"Kubernetes refused to {verb} {resource}: {message}")
+
+
+async def list_all(kube: Kube, resource: str, namespace: str = "", fields: str = "") -> list[msgspec.Raw]:
+    """Return the objects that match the field selector, as they are now."""
+    found: list[msgspec.Raw] = []
+    params = {"limit": str(PAGE), "fieldSelector": fields}
+    while True:
+        page: Reply = await kube.call("list", resource, namespace=namespace, params=params, shape=Reply)
+        found += page.items or []
+        if not page.metadata.more:
+            return found
+        params["continue"] = page.metadata.more
+
+
+async def missing_permissions(kube: Kube, *, read_only: bool = False) -> list[str]:
+    """Describe each permission that the settings need and the account lacks."""
+    missing = []
+    for rule, namespace, name in needed_by(kube.access):
+        verbs = [verb for verb in rule.verbs if verb in READ or not read_only]
+        if denied := [verb for verb in verbs if not await _allows(kube, rule, verb, namespace, name)]:
+            missing.append(", ".join([*denied[:-1], describe(denied[-1], rule.resource, namespace, rule)]))
+    return missing
+
+
+async def _allows(kube: Kube, rule: Permission, verb: str, namespace: str, name: str) -> bool:
+    resource, _, part = rule.resource.partition("/")
+    what = {"group": rule.group, "resource": resource, "subresource": part, "name": name}
+    review = {"spec": {"resourceAttributes": what | {"verb": verb, "namespace": namespace}}}
+    return bool((await kube.call("create", "selfsubjectaccessreviews", body=review))["status"]["allowed"])

@@ -18,8 +18,6 @@ from gridctl.runbook.engine.events import OpEnded
 from gridctl.runbook.engine.preconditions import changes, report_facts
 from gridctl.runbook.engine.proofs import rank_proofs
 
-OWNER = "gridctl"
-
 
 @dataclass(frozen=True)
 class Problem:

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from gridctl.model.display import units
+from gridctl.model.display.units import priced
 from gridctl.model.health.findings import SEVERITIES
-from gridctl.model.price import priced
 from gridctl.tui.data.times import clock
 from gridctl.tui.widgets.text import short
 

@@ -9,7 +9,7 @@ import pytest
 from gridctl.errors import ConfigError, Refused
 from gridctl.model.cluster.kubernetes import Condition, Cordon, FailureRule
 from gridctl.ports.kubernetes import reports, watch
-from gridctl.ports.kubernetes.access_review import missing_permissions
+from gridctl.ports.kubernetes.client import missing_permissions
 from gridctl.ports.kubernetes.cluster import Cluster
 from gridctl.ports.kubernetes.cordons import cordon, uncordon
 from gridctl.ports.kubernetes.errors import KubeForbidden, KubeRefused

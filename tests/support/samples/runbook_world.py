@@ -18,11 +18,11 @@ from gridagent.wire import (
     SpareStatus,
     StepEntry,
 )
+from gridctl.control.runs.executor import CHECKS
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Call, Plan, Request
 from gridctl.model.policy import Policy
 from gridctl.model.records import parse
-from gridctl.runbook.all_checks import CHECKS
 from gridctl.runbook.engine.events import (
     Arm,
     Deadline,

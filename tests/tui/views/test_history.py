@@ -13,7 +13,7 @@ from gridctl.errors import GridctlError, UsageError
 from gridctl.history.query import row_file
 from gridctl.history.report.document import Document, Section, Table
 from gridctl.home import Home
-from gridctl.model.price import ASSUMED
+from gridctl.model.display.units import ASSUMED
 from gridctl.tui.views.history import chart, export
 from gridctl.tui.views.history.editor import completion
 from gridctl.tui.views.history.questions import total_cost

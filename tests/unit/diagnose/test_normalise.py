@@ -14,8 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gridctl.diagnose import diagnose
-from gridctl.diagnose.input.blocks import blocks
-from gridctl.diagnose.input.text import all_lines
+from gridctl.diagnose.input.text import all_lines, blocks
 from gridctl.errors import ConfigError
 from gridctl.model.health.diagnosis import InputText
 from gridctl.ports import inputs

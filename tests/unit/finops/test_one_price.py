@@ -11,7 +11,7 @@ from gridctl.finops.price import priced_policy
 from gridctl.finops.scenario import Scenario
 from gridctl.history.review.document import document
 from gridctl.home import Home
-from gridctl.model.price import ASSUMED
+from gridctl.model.display.units import ASSUMED
 from support.samples.history_story import HOUR, T0, facts, story, written
 
 

@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gridagent.wire import Blocker
+from gridctl.control.runs.executor import CHECKS
 from gridctl.model.runs import ENDS
-from gridctl.runbook.all_checks import CHECKS
 from gridctl.runbook.engine import progress
 from gridctl.runbook.engine.events import (
     Arm,

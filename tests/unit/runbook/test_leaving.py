@@ -4,7 +4,7 @@ import pytest
 
 from gridctl.model.cluster.drains import NODE_DRAINED
 from gridctl.model.runs import Incident
-from gridctl.runbook.leaving import move_command
+from gridctl.runbook.advice import move_command
 
 
 @pytest.mark.parametrize(

@@ -1,9 +1,9 @@
 """The tables that are gathered from the runbooks' own files are complete, and free of clashes."""
 
+from gridctl.control.runs.executor import CHECKS, MODULES
 from gridctl.control.runs.planner import BUILDERS
 from gridctl.model.recovery.protection import CHECKPOINTS, RUNBOOK_OF, SNAPSHOTS
 from gridctl.model.runbooks import ALL_RUNBOOKS, RUNBOOKS
-from gridctl.runbook.all_checks import CHECKS, MODULES
 
 
 def test_every_runbook_has_a_builder():

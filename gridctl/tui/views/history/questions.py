@@ -10,7 +10,7 @@ from textual.binding import Binding, BindingType
 from textual.containers import Horizontal, Vertical
 
 from gridctl.control.hosted.caller import Caller
-from gridctl.model.price import ASSUMED, AT_ASSUMED
+from gridctl.model.display.units import ASSUMED, AT_ASSUMED
 from gridctl.tui.views.history.base import PERIOD
 from gridctl.tui.views.history.controls import Picker
 from gridctl.tui.views.history.lines import Line, TextPane, paragraph

@@ -12,6 +12,7 @@ from gridctl.model.display import units
 from gridctl.model.display.live import Picture, Saved
 from gridctl.model.fleet import Job, Spare
 from gridctl.model.recovery.checkpoints import Catalog, Checkpoint, CheckpointRequest
+from gridctl.model.recovery.pool import NO_SLOTS, SlotRow
 from gridctl.tui.data.times import utc
 from gridctl.tui.views.base import Subject
 from gridctl.tui.views.columns import several, tone
@@ -140,3 +141,22 @@ class StandbysView(DetailedList):
     def suggested_values(self) -> dict[str, str]:
         """Return the selected rank, for the menu's dialogs."""
         return {"rank": str(row.following.rank)} if (row := self.row()) else {}
+
+
+class SlotsView(DetailedList):
+    """Where gridctl keeps spares parked, and why a place is vacant."""
+
+    name, command, neighbours = "slots", "gridctl spares slots", ("slots", "spares")
+    none = f"{NO_SLOTS.capitalize()}."
+    key = staticmethod(lambda row: f"{row.node} {row.slot}")
+    shown = (
+        column("node", 12, share=1),
+        column("state", 10, tone=lambda row: "warn" * (row.state in ("vacant", "returning"))),
+        column("gpus", 8, text=lambda gpus: " ".join(map(str, gpus)) or "-"),
+        column("user", 8),
+        column("job", 10, share=1),
+        column("why", 16, share=3),
+    )
+
+    def fetch(self, client: Client) -> list[SlotRow]:
+        return client.view("slots", SlotRow)
