@@ -10,7 +10,7 @@ import typer
 
 from gridctl.cli.context import Console
 from gridctl.cli.exits import Exit
-from gridctl.cli.output import Column, Format, display_width, escape, print_notice, wrap
+from gridctl.cli.output import Column, Format, attribute_columns, display_width, escape, print_notice, wrap
 from gridctl.cli.page import Page, local_time, present, to_full_builtins
 from gridctl.common.cells import flatten
 from gridctl.errors import NoResponse
@@ -54,18 +54,10 @@ RANKING = (
 )
 SOURCES = (
     Column("source", lambda s: s.name),
-    Column("chosen", lambda s: s.chosen),
-    Column("steps_lost", lambda s: s.steps_lost),
+    *attribute_columns("chosen", "steps_lost"),
     Column("text", lambda s: s.text, wraps=True),
 )
-CALLS = (
-    Column("step", lambda c: c.step),
-    Column("when", lambda c: c.when),
-    Column("method", lambda c: c.method),
-    Column("url", lambda c: c.url),
-    Column("kind", lambda c: c.kind),
-    Column("args", lambda c: c.args),
-)
+CALLS = attribute_columns("step", "when", "method", "url", "kind", "args")
 CALLS_SHOWN = (
     *CALLS[:2],
     Column("call", lambda c: " ".join(filter(None, (c.method, c.url, c.kind, flatten(c.args)))), wraps=True),

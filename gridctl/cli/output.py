@@ -7,6 +7,7 @@ import shutil
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from operator import attrgetter, itemgetter
 from typing import Any, TextIO
 
 from gridctl.cli.exits import Exit
@@ -113,6 +114,16 @@ class Column:
             return escape(self.cell(item)) or "-"
         value = self.value(item)
         return escape(self.show(value) if self.show else flatten(value)) or "-"
+
+
+def attribute_columns(*names: str) -> tuple[Column, ...]:
+    """Return a plain column for each of these attributes of an item."""
+    return tuple(Column(name, attrgetter(name)) for name in names)
+
+
+def key_columns(*names: str) -> tuple[Column, ...]:
+    """Return a plain column for each of these keys of an item."""
+    return tuple(Column(name, itemgetter(name)) for name in names)
 
 
 def escape(text: object) -> str:

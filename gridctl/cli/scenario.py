@@ -4,7 +4,6 @@ import inspect
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import zip_longest
-from operator import itemgetter
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -20,6 +19,7 @@ from gridctl.cli.output import (
     display_width,
     escape,
     fit,
+    key_columns,
     print_notice,
     terminal_width,
     wrap,
@@ -59,7 +59,7 @@ _SHARED = {
     ),
     "no_fleet": (bool, False, typer.Option("--no-fleet", help="Ignore the fleet's record and settings.")),
 }
-_FIGURE_COLUMNS = [Column(name, itemgetter(name)) for name in ("figure", *Figure.__struct_fields__)]
+_FIGURE_COLUMNS = key_columns("figure", *Figure.__struct_fields__)
 
 
 def with_scenario(inputs: Iterable[Input]) -> Callable[[Command], Command]:

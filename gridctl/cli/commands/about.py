@@ -4,7 +4,6 @@ import inspect
 import platform
 import shlex
 from collections.abc import Iterable, Iterator
-from operator import itemgetter
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -14,7 +13,7 @@ import typer
 import gridctl
 from gridagent.wire import WIRE_VERSION
 from gridctl.cli.exits import MEANINGS
-from gridctl.cli.output import Column, Format, as_json, emit, print_notice
+from gridctl.cli.output import Column, Format, as_json, emit, key_columns, print_notice
 from gridctl.cli.page import Output, Page, present
 
 app = typer.Typer(no_args_is_help=True, help="Show help on topics other than commands.")
@@ -25,7 +24,7 @@ EXITS = (Column("code", lambda pair: int(pair[0])), Column("meaning", lambda pai
 def version(output: Output = Format.table) -> None:
     """Print the gridctl, wire protocol and Python versions."""
     found = {"gridctl": gridctl.__version__, "wire": WIRE_VERSION, "python": platform.python_version()}
-    columns = [Column(name, itemgetter(name)) for name in found]
+    columns = key_columns(*found)
     present(Page(data=found, columns=columns, items=[found], vertical=True), output)
 
 

@@ -9,7 +9,7 @@ import typer
 
 from gridagent.common.plural import plural
 from gridctl.cli.context import Console
-from gridctl.cli.output import Column, Format, emit, escape, print_notice
+from gridctl.cli.output import Column, Format, attribute_columns, emit, escape, print_notice
 from gridctl.cli.page import Output, Page, listing, local_time, present, to_full_builtins
 from gridctl.common.cells import flatten
 from gridctl.errors import UsageError
@@ -29,9 +29,7 @@ QUESTIONS = (
     Column("meaning", lambda q: q.meaning, wraps=True),
 )
 SCHEMA = (
-    Column("view", lambda c: c.view),
-    Column("column", lambda c: c.column),
-    Column("type", lambda c: c.type),
+    *attribute_columns("view", "column", "type"),
     Column("meaning", lambda c: c.meaning, wraps=True),
 )
 

@@ -10,7 +10,7 @@ from gridctl.cli import complete
 from gridctl.cli.commands.recover import Node
 from gridctl.cli.context import Console
 from gridctl.cli.exits import Exit
-from gridctl.cli.output import Column, Format, emit, print_notice
+from gridctl.cli.output import Column, Format, attribute_columns, emit, print_notice
 from gridctl.cli.page import Output, age, listing, present, where_option
 from gridctl.cli.runner import Change, changes
 from gridctl.errors import UsageError
@@ -25,9 +25,7 @@ Nodes = Annotated[
 #: It binds new TPMs and journals verdicts.
 _QUOTE = "take quotes"
 VERDICTS = (
-    Column("node", lambda v: v.node),
-    Column("state", lambda v: v.state),
-    Column("cause", lambda v: v.cause),
+    *attribute_columns("node", "state", "cause"),
     Column("checked_unix_s", lambda v: v.t_unix_s or None, age),
     Column("text", lambda v: v.text, wraps=True),
 )
@@ -36,8 +34,7 @@ _WIDE = (
     Column("endorsement_key", lambda v: v.endorsement_key),
 )
 _REFERENCES = (
-    Column("name", lambda r: r.name),
-    Column("nodes", lambda r: r.nodes),
+    *attribute_columns("name", "nodes"),
     Column("pcrs", lambda r: [f"{index}={value}" for index, value in r.pcrs.items()]),
 )
 

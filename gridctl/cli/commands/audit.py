@@ -12,7 +12,15 @@ import typer
 
 from gridctl.cli.context import Console
 from gridctl.cli.exits import Exit
-from gridctl.cli.output import Column, Format, discard_blocked_output, emit, print_notice
+from gridctl.cli.output import (
+    Column,
+    Format,
+    attribute_columns,
+    discard_blocked_output,
+    emit,
+    key_columns,
+    print_notice,
+)
 from gridctl.cli.page import Output, Page, listing, local_time, present, to_full_builtins
 from gridctl.cli.runner import Change, changes
 from gridctl.errors import ConfigError
@@ -23,14 +31,7 @@ if TYPE_CHECKING:
 app = typer.Typer(no_args_is_help=True, help="Verify the audit trail, and show who did what.")
 
 AUDIT_COLUMNS = (
-    Column("ok", lambda a: a.ok),
-    Column("path", lambda a: a.path),
-    Column("records", lambda a: a.records),
-    Column("first_bad", lambda a: a.first_bad),
-    Column("what", lambda a: a.what),
-    Column("segment", lambda a: a.segment),
-    Column("offset", lambda a: a.offset),
-    Column("head", lambda a: a.head),
+    *attribute_columns("ok", "path", "records", "first_bad", "what", "segment", "offset", "head"),
     Column("checkpoints", lambda a: a.checkpoints, label="signatures"),
     Column("covered_seq", lambda a: a.covered_seq),
     Column("signed_unix_s", lambda a: a.signed_unix_s, local_time),
@@ -39,13 +40,9 @@ AUDIT_COLUMNS = (
 )
 ACTIONS = (
     Column("t_unix_s", lambda a: a["t_unix_s"], local_time),
-    Column("what", lambda a: a["what"]),
-    Column("who", lambda a: a["who"]),
-    Column("node", lambda a: a["node"]),
+    *key_columns("what", "who", "node"),
     Column("to", lambda a: a["to_nodes"], lambda names: " ".join(names or [])),
-    Column("incident", lambda a: a["incident"]),
-    Column("run", lambda a: a["run"]),
-    Column("state", lambda a: a["state"]),
+    *key_columns("incident", "run", "state"),
     Column("text", lambda a: a["text"], wraps=True),
 )
 Folder = Annotated[

@@ -10,7 +10,7 @@ from gridagent.common.plural import plural
 from gridctl.cli.commands.trust import local_who, passphrase_from_file, prompt_passphrase
 from gridctl.cli.confirm import who
 from gridctl.cli.exits import Exit
-from gridctl.cli.output import Column, Format, print_notice
+from gridctl.cli.output import Column, Format, attribute_columns, print_notice
 from gridctl.cli.page import Output, Page, local_time, present, to_full_builtins
 from gridctl.cli.runner import Change, changes
 from gridctl.errors import UsageError
@@ -36,8 +36,7 @@ PassphraseFile = Annotated[
     ),
 ]
 SUMMARY = (
-    Column("path", lambda s: s.path),
-    Column("fleet", lambda s: s.fleet),
+    *attribute_columns("path", "fleet"),
     Column("created_unix_s", lambda s: s.t_unix_s, local_time),
     Column("by", lambda s: s.who),
     Column("files", lambda s: s.files),

@@ -16,7 +16,7 @@ from gridctl.cli.commands.keys import read_share
 from gridctl.cli.commands.recover import Job
 from gridctl.cli.context import Console, Reason, Yes
 from gridctl.cli.exits import Exit
-from gridctl.cli.output import Column, Format, print_notice
+from gridctl.cli.output import Column, Format, attribute_columns, print_notice
 from gridctl.cli.page import Output, Page, age, listing, local_time, present, to_full_builtins, where_option
 from gridctl.cli.runner import Change, changes
 from gridctl.client import routes
@@ -44,8 +44,7 @@ PreviewOnly = Annotated[bool, typer.Option("--dry-run", help="Show what would be
 
 
 CHECKPOINTS = (
-    Column("id", lambda c: c.id),
-    Column("state", lambda c: c.state),
+    *attribute_columns("id", "state"),
     Column("taken_unix_s", lambda c: c.t_unix_s, age),
     Column("ranks", lambda c: c.world_size),
     Column("bytes", lambda c: sum(c.bytes.values()), size),
@@ -61,26 +60,20 @@ COPIES = (
     Column("flaw", lambda c: c.flaw, wraps=True),
 )
 TRIALS = (
-    Column("checkpoint", lambda t: t.checkpoint),
-    Column("outcome", lambda t: t.outcome),
-    Column("probe_loss", lambda t: t.probe_loss),
+    *attribute_columns("checkpoint", "outcome", "probe_loss"),
     Column("why", lambda t: "; ".join(filter(None, (t.why, *t.notes))), wraps=True),
 )
 REMOVALS = (
-    Column("checkpoint", lambda r: r.checkpoint),
-    Column("tier", lambda r: r.tier),
+    *attribute_columns("checkpoint", "tier"),
     Column("holders", lambda r: r.holders, join_names),
 )
 DIFFERENCES = (
-    Column("name", lambda d: d.name),
-    Column("category", lambda d: d.category),
+    *attribute_columns("name", "category"),
     Column("bytes", lambda d: d.bytes, size),
     Column("change", lambda d: d.change),
 )
 EXPORTED = (
-    Column("checkpoint", lambda e: e.checkpoint),
-    Column("format", lambda e: e.format),
-    Column("folder", lambda e: e.folder),
+    *attribute_columns("checkpoint", "format", "folder"),
     Column("bytes", lambda e: e.bytes, size),
 )
 

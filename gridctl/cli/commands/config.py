@@ -11,7 +11,7 @@ import typer
 
 from gridctl.cli.commands.doctor import present_checks
 from gridctl.cli.context import Console
-from gridctl.cli.output import Column, Format, as_json, emit
+from gridctl.cli.output import Column, Format, as_json, attribute_columns, emit
 from gridctl.cli.page import Output, listing, present, where_option
 from gridctl.control.hosted import settings
 from gridctl.errors import UsageError
@@ -20,8 +20,7 @@ from gridctl.home import Home
 app = typer.Typer(no_args_is_help=True, help="Show or validate the configuration, or print its schema.")
 
 SETTINGS = (
-    Column("file", lambda s: s.file),
-    Column("key", lambda s: s.key),
+    *attribute_columns("file", "key"),
     Column("value", lambda s: s.value, lambda v: "" if v is None else json.dumps(v, ensure_ascii=False)),
     Column("origin", lambda s: s.origin, lambda origin: origin.rpartition("/")[2]),
 )

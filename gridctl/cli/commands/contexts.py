@@ -10,7 +10,7 @@ import typer
 
 from gridctl.cli.confirm import prompt_line
 from gridctl.cli.context import Console
-from gridctl.cli.output import Column, Format, print_notice
+from gridctl.cli.output import Column, Format, key_columns, print_notice
 from gridctl.cli.page import Output, listing, present
 from gridctl.common import contexts
 from gridctl.errors import ConfigError, GridctlError, Refused, UsageError
@@ -21,7 +21,7 @@ app = typer.Typer(help="Choose which controller your commands go to.", no_args_i
 Name = Annotated[str, typer.Argument(help="Name the context.")]
 COLUMNS = (
     Column("current", itemgetter("current"), lambda chosen: "*" if chosen else ""),
-    *(Column(name, itemgetter(name)) for name in ("name", "fleet", "person", "role")),
+    *key_columns("name", "fleet", "person", "role"),
     Column("urls", itemgetter("urls"), " ".join, wraps=True),
 )
 

@@ -7,7 +7,7 @@ import typer
 from gridctl.cli.commands.watch import Listen
 from gridctl.cli.confirm import who
 from gridctl.cli.context import Console
-from gridctl.cli.output import Column, Format, print_notice
+from gridctl.cli.output import Column, Format, key_columns, print_notice
 from gridctl.cli.page import Output, Page, local_time, present
 from gridctl.cli.runner import Change, changes
 from gridctl.client import routes
@@ -18,8 +18,7 @@ from gridctl.model.security.team import StopRequest
 app = typer.Typer(help="Show, start or stop the controller.", no_args_is_help=True)
 
 STATUS = (
-    Column("context", lambda h: h["context"]),
-    Column("fleet", lambda h: h["fleet"]),
+    *key_columns("context", "fleet"),
     Column("you", lambda h: "{name} ({role})".format_map(h["caller"]) if "caller" in h else ""),
     Column("pid", lambda h: h["pid"]),
     Column("background", lambda h: h.get("background")),

@@ -4,7 +4,6 @@ import enum
 import subprocess
 import sys
 from importlib.util import find_spec
-from operator import itemgetter
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -15,7 +14,7 @@ from gridctl.cli.confirm import check_can_confirm, consent
 from gridctl.cli.context import Reason, Yes, to_gate
 from gridctl.cli.exits import Exit
 from gridctl.cli.follow import plan_page
-from gridctl.cli.output import Column, Format
+from gridctl.cli.output import Column, Format, key_columns
 from gridctl.cli.page import Output, Page, present, print_preview, to_full_builtins
 from gridctl.errors import GridctlError, UsageError
 from gridctl.model.display.units import duration, size
@@ -55,8 +54,7 @@ _PACKAGES = {
 RANKS = (
     Column("rank", lambda r: r["rank"]),
     Column("steps", lambda r: len(r["losses_hex"])),
-    Column("identical", lambda r: r["identical"]),
-    Column("first_difference", lambda r: r["first_difference"]),
+    *key_columns("identical", "first_difference"),
     Column("last_loss", lambda r: r["losses_hex"][-1] if r["losses_hex"] else ""),
 )
 DIGESTS = (
@@ -208,7 +206,7 @@ def _night_demo(script: str, output: Format) -> None:
         losses = "bit-identical to an undisturbed run" if report["identical"] else losses
         print(f"{report['steps']} steps; losses and final state are {losses}", "", *lines(digest), sep="\n")
     else:
-        columns = [Column(name, itemgetter(name)) for name in ("fault", "acted_s", "lost_s")]
+        columns = key_columns("fault", "acted_s", "lost_s")
         present(Page(data=report, columns=columns, items=report["faults"]), output)
     if not report["identical"]:
         raise typer.Exit(Exit.NOT_VERIFIED)
@@ -229,7 +227,7 @@ def _quorum_demo(output: Format, *, console: bool) -> None:
     runs = (Column("demo", lambda pair: pair[1]["demo"]), Column("replay", lambda pair: pair[1]["replay"]))
     digests = list(report["digests"].items())
     below = [Page(data=None, columns=(*DIGESTS[:2], *runs), items=digests, title="Final state")]
-    columns = [Column(name, itemgetter(name)) for name in ("replica", "steps", "processes")]
+    columns = key_columns("replica", "steps", "processes")
     page = Page(
         data=report, columns=columns, items=report["replicas"], facts=facts, below=below, title="Replicas"
     )

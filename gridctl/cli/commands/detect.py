@@ -7,7 +7,7 @@ from typing import Annotated, Any
 import msgspec
 import typer
 
-from gridctl.cli.output import Column, Format, print_notice
+from gridctl.cli.output import Column, Format, key_columns, print_notice
 from gridctl.cli.page import Output, Page, present
 
 app = typer.Typer(no_args_is_help=True, help="Score the watchdog on labelled recordings.")
@@ -17,8 +17,7 @@ COLUMNS = (
     Column("found", lambda s: f"{s['found']} of {s['faults']}"),
     Column("median s", lambda s: _number(s["delay_median_s"])),
     Column("p99 s", lambda s: _number(s["delay_p99_s"])),
-    Column("preemptions", lambda s: s["preemptions"]),
-    Column("unnecessary", lambda s: s["unnecessary"]),
+    *key_columns("preemptions", "unnecessary"),
     Column("at most (95 %)", lambda s: _share(s["unnecessary_share_bound_95"])),
     Column("false nodes", lambda s: len(s["false_nodes"])),
     Column("false / node-month", lambda s: _number(s["false_per_node_month"])),

@@ -8,17 +8,14 @@ import typer
 
 from gridctl.cli import pager
 from gridctl.cli.context import Console
-from gridctl.cli.output import Column, Format, terminal_width, use_colour
+from gridctl.cli.output import Column, Format, key_columns, terminal_width, use_colour
 from gridctl.cli.page import Output, Page, present
 from gridctl.model.health.diagnosis import Diagnosis
 
 COLUMNS = (
-    Column("severity", lambda d: d["severity"]),
-    Column("kind", lambda d: d["kind"]),
+    *key_columns("severity", "kind"),
     Column("device", lambda d: d["pci"] or ""),
-    Column("action", lambda d: d["action"]),
-    Column("when", lambda d: d["when"]),
-    Column("fault", lambda d: d["fault"]),
+    *key_columns("action", "when", "fault"),
     Column("moves the job", lambda d: d["preempt_job"]),
     Column("events", lambda d: d["event_count"]),
     Column("why", lambda d: f"{'; '.join(d['why']['evidence'])} [{d['why']['rule']}]"),

@@ -1,14 +1,13 @@
 """`gridctl digest`: what failed while you were away, and how it was handled."""
 
 import time
-from operator import attrgetter
 from typing import Annotated
 
 import typer
 
 from gridctl.cli import complete, pager
 from gridctl.cli.context import Console
-from gridctl.cli.output import Column, Format
+from gridctl.cli.output import Column, Format, attribute_columns
 from gridctl.cli.page import Output, Page, present, to_full_builtins
 from gridctl.errors import UsageError
 from gridctl.model.display.digest import Entry
@@ -39,6 +38,6 @@ def digest(
     swaps = set(map(id, found.swaps))
     columns = [
         Column("type", lambda entry: "swap" if id(entry) in swaps else "fault"),
-        *(Column(name, attrgetter(name)) for name in Entry.__struct_fields__),
+        *attribute_columns(*Entry.__struct_fields__),
     ]
     present(Page(to_full_builtins(found), columns, [*found.faults, *found.swaps]), output)

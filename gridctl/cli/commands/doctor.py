@@ -8,14 +8,13 @@ import typer
 
 from gridctl.cli.context import Console
 from gridctl.cli.exits import Exit
-from gridctl.cli.output import Column, Format, print_notice
+from gridctl.cli.output import Column, Format, attribute_columns, print_notice
 from gridctl.cli.page import Output, listing, present
 from gridctl.control import doctor as set_up
 from gridctl.control.hosted.checks import Check
 
 CHECKS = (
-    Column("state", lambda c: c.state),
-    Column("what", lambda c: c.what),
+    *attribute_columns("state", "what"),
     Column("text", lambda c: c.text, wraps=True),
 )
 

@@ -12,7 +12,7 @@ from gridctl.cli.commands.attest import Nodes
 from gridctl.cli.commands.recover import Node
 from gridctl.cli.context import Console, DryRun
 from gridctl.cli.exits import Exit
-from gridctl.cli.output import Column, Format, emit, escape, print_notice
+from gridctl.cli.output import Column, Format, attribute_columns, emit, escape, print_notice
 from gridctl.cli.page import Output, age, listing, present, to_full_builtins, where_option
 from gridctl.cli.runner import Change, changes
 from gridctl.errors import UsageError
@@ -28,30 +28,24 @@ To = Annotated[
 ]
 Only = Annotated[Literal["queues", "mptcp"] | None, typer.Option(help="Leave the other part as it is.")]
 _SHOWN = (
-    Column("node", lambda p: p.node),
-    Column("peer", lambda p: p.peer),
-    Column("remote", lambda p: p.remote),
-    Column("state", lambda p: p.state),
+    *attribute_columns("node", "peer", "remote", "state"),
     Column("bytes_per_s", lambda p: p.bytes_per_s, bandwidth_text, label="bandwidth"),
     Column("rtt_us", lambda p: p.rtt_us, latency_text, label="rtt"),
     Column("slo_us", lambda p: p.slo_us, latency_text, label="slo"),
-    Column("microbursts", lambda p: p.microbursts),
-    Column("marks", lambda p: p.marks),
+    *attribute_columns("microbursts", "marks"),
     Column("checked_unix_s", lambda p: p.t_unix_s, age),
     Column("why", lambda p: p.why, wraps=True),
 )
 _PATHS = (
     *_SHOWN,
-    Column("local", lambda p: p.local),
-    Column("device", lambda p: p.device),
+    *attribute_columns("local", "device"),
     Column("median_rtt_us", lambda p: p.median_rtt_us, latency_text, label="median rtt"),
     Column("longest_rtt_us", lambda p: p.longest_rtt_us, latency_text, label="longest rtt"),
     Column("congested", lambda p: p.congested),
     Column("loaded_unix_s", lambda p: p.bandwidth_unix_s, age),
 )
 _NODES = (
-    Column("node", lambda n: n.node),
-    Column("state", lambda n: n.state),
+    *attribute_columns("node", "state"),
     Column("why", lambda n: n.why, wraps=True),
 )
 

@@ -5,7 +5,6 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from importlib import import_module
-from operator import itemgetter
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -14,7 +13,7 @@ import typer
 
 from gridctl.cli.commands.postmortem import Form, output_report
 from gridctl.cli.context import Console
-from gridctl.cli.output import Column, Format
+from gridctl.cli.output import Format, key_columns
 from gridctl.cli.page import Output
 from gridctl.cli.scenario import show, with_scenario
 from gridctl.errors import UsageError
@@ -109,7 +108,7 @@ def forecast(
             "faults": period.faults,
         }.items()
     ]
-    columns = [Column(name, itemgetter(name)) for name in ("month", "item", *Spread.__struct_fields__)]
+    columns = key_columns("month", "item", *Spread.__struct_fields__)
     show(result, sections(result), output, columns, rows)
 
 

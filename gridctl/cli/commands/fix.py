@@ -16,7 +16,7 @@ from gridctl.cli.confirm import who
 from gridctl.cli.context import Console
 from gridctl.cli.exits import Exit
 from gridctl.cli.follow import follow, plan_page
-from gridctl.cli.output import STALLED, Column, Format, print_notice
+from gridctl.cli.output import STALLED, Column, Format, attribute_columns, print_notice
 from gridctl.cli.page import Page, to_full_builtins
 from gridctl.cli.runner import Change, changes
 from gridctl.client.queries import stalls_of
@@ -40,8 +40,7 @@ _OTHERS_MAX = 2
 _COLUMNS = (
     Column("action", lambda fix: fix.action),
     Column("text", lambda fix: fix.text, label="what to do"),
-    Column("command", lambda fix: fix.command),
-    Column("incident", lambda fix: fix.incident),
+    *attribute_columns("command", "incident"),
 )
 
 

@@ -11,7 +11,7 @@ import typer
 from gridagent.common.plural import plural
 from gridctl.cli import complete, job_names
 from gridctl.cli.context import Console
-from gridctl.cli.output import Column, Format
+from gridctl.cli.output import Column, Format, attribute_columns
 from gridctl.cli.page import (
     Output,
     Page,
@@ -152,15 +152,13 @@ def _is_stopped(rank: Rank) -> bool:
 
 
 RANKS = (
-    Column("rank", lambda r: r.rank),
-    Column("node", lambda r: r.node),
+    *attribute_columns("rank", "node"),
     Column("state", _rank_state, cell=lambda r: "stopped" if _is_stopped(r) else _rank_state(r)),
     Column("epoch", lambda r: r.epoch, label="generation"),
     Column("step", lambda r: r.step),
     Column("step_s_median", lambda r: r.step_s_median, step_time, label="step time"),
     Column("loss", lambda r: r.loss, cell=lambda r: loss_text(r.loss, r.no_loss, ".4f")),
-    Column("pid", lambda r: r.pid),
-    Column("session", lambda r: r.session),
+    *attribute_columns("pid", "session"),
 )
 
 JOBS = (
@@ -178,12 +176,7 @@ JOBS = (
 ENDED = Column("ended_why", lambda j: j.ended_why, wraps=True, label="first exit")
 
 SPARES = (
-    Column("node", lambda s: s.node),
-    Column("state", lambda s: s.state),
-    Column("rack", lambda s: s.rack),
-    Column("gpus", lambda s: s.gpus),
-    Column("session", lambda s: s.session),
-    Column("why", lambda s: s.why),
+    *attribute_columns("node", "state", "rack", "gpus", "session", "why"),
     Column("user", user_of),
 )
 

@@ -14,7 +14,7 @@ from gridctl.cli.commands.trust import local_who
 from gridctl.cli.confirm import who
 from gridctl.cli.context import Console
 from gridctl.cli.exits import Exit
-from gridctl.cli.output import Column, Format, print_notice
+from gridctl.cli.output import Column, Format, attribute_columns, print_notice
 from gridctl.cli.page import Output, listing, present
 from gridctl.cli.runner import Change, changes
 from gridctl.errors import GridctlError, NoResponse, Refused, UsageError
@@ -27,8 +27,7 @@ app = typer.Typer(no_args_is_help=True, help="Run several controllers on Postgre
 
 STOP_S = 60.0
 MEMBERS = (
-    Column("url", lambda m: m.url),
-    Column("role", lambda m: m.role),
+    *attribute_columns("url", "role"),
     Column("seen_ago_s", lambda m: None if m.seen_ago_s is None else round(m.seen_ago_s)),
     Column("journal_seq", lambda m: m.journal_seq),
     Column("problem", lambda m: m.problem, wraps=True),

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from gridagent.common.plural import plural
 from gridctl.cli.context import Console, DryRun
 from gridctl.cli.exits import Exit
-from gridctl.cli.output import Column, Format
+from gridctl.cli.output import Column, Format, attribute_columns
 from gridctl.cli.page import Output, Page, listing, present, to_full_builtins
 from gridctl.cli.runner import Change, changes
 from gridctl.model.display.units import size
@@ -19,8 +19,7 @@ app = typer.Typer(no_args_is_help=True, help="Manage the archived journal and te
 COMPACTED = (
     Column("records", lambda c: c.records),
     Column("sealed_seq", lambda c: c.sealed_seq, label="archived seq"),
-    Column("samples", lambda c: c.samples),
-    Column("files", lambda c: c.files),
+    *attribute_columns("samples", "files"),
     Column("bytes", lambda c: c.bytes, size),
     Column("problem", lambda c: c.problem),
     Column("damaged", lambda c: list(c.damaged)),
@@ -31,9 +30,7 @@ TABLES = (
     Column("rows", lambda t: t.rows),
     Column("bytes", lambda t: t.bytes, size),
     Column("bytes_per_row", lambda t: t.bytes_per_row, lambda b: "-" if b is None else f"{b:.2f}"),
-    Column("files", lambda t: t.files),
-    Column("first", lambda t: t.first),
-    Column("last", lambda t: t.last),
+    *attribute_columns("files", "first", "last"),
 )
 DUE = (
     Column("path", lambda d: d[0].path),
@@ -45,9 +42,7 @@ DUE = (
 EXPORTED = (
     Column("file", lambda e: e.file),
     Column("bytes", lambda e: e.bytes, size),
-    Column("records", lambda e: e.records),
-    Column("samples", lambda e: e.samples),
-    Column("head", lambda e: e.head),
+    *attribute_columns("records", "samples", "head"),
 )
 
 

@@ -9,7 +9,7 @@ import typer
 from gridagent.common.plural import plural
 from gridctl.cli import complete
 from gridctl.cli.context import Console
-from gridctl.cli.output import Column, Format, print_notice
+from gridctl.cli.output import Column, Format, attribute_columns, print_notice
 from gridctl.cli.page import (
     Output,
     Page,
@@ -34,16 +34,11 @@ from gridctl.model.runs import Incident
 LIMIT = 500
 
 INCIDENTS = (
-    Column("id", lambda i: i.id),
-    Column("state", lambda i: i.state),
-    Column("kind", lambda i: i.kind),
+    *attribute_columns("id", "state", "kind"),
     Column("node", lambda i: i.node or compress(i.nodes)),
     Column("job", lambda i: i.job),
     Column("opened_unix_s", lambda i: i.opened_unix_s, lambda t: f"{age(t)} ago"),
-    Column("runs", lambda i: i.runs),
-    Column("acked_by", lambda i: i.acked_by),
-    Column("assigned_to", lambda i: i.assigned_to),
-    Column("title", lambda i: i.title),
+    *attribute_columns("runs", "acked_by", "assigned_to", "title"),
 )
 FIXES = (Column("id", lambda i: i.id), Column("fix", lambda i: i.fix.line, label="what to do", wraps=True))
 TIMELINE = (

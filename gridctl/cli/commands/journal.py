@@ -4,20 +4,12 @@ import typer
 
 from gridctl.cli.context import Console
 from gridctl.cli.exits import Exit
-from gridctl.cli.output import Column, Format
+from gridctl.cli.output import Format, attribute_columns
 from gridctl.cli.page import Output, Page, present, to_full_builtins
 
 app = typer.Typer(no_args_is_help=True, help="Verify the append-only, hash-chained journal.")
 
-VERIFICATION = (
-    Column("ok", lambda v: v.ok),
-    Column("records", lambda v: v.records),
-    Column("first_bad", lambda v: v.first_bad),
-    Column("what", lambda v: v.what),
-    Column("head", lambda v: v.head),
-    Column("torn_bytes", lambda v: v.torn_bytes),
-    Column("clock_back", lambda v: v.clock_back),
-)
+VERIFICATION = attribute_columns("ok", "records", "first_bad", "what", "head", "torn_bytes", "clock_back")
 
 
 @app.command()

@@ -12,7 +12,7 @@ from gridctl.cli.commands.trust import PassphraseFile, local_who, root_key_promp
 from gridctl.cli.confirm import who
 from gridctl.cli.context import Console
 from gridctl.cli.exits import Exit
-from gridctl.cli.output import Column, Format, print_notice
+from gridctl.cli.output import Column, Format, attribute_columns, print_notice
 from gridctl.cli.page import Output, listing, present, where_option
 from gridctl.cli.runner import Change, changes
 from gridctl.client import routes
@@ -29,10 +29,7 @@ app = typer.Typer(
 
 Tenant = Annotated[str, typer.Argument(help="Specify the tenant; without tenants, `default`.")]
 STATUSES = (
-    Column("tenant", lambda s: s.tenant),
-    Column("state", lambda s: s.state),
-    Column("key", lambda s: s.key),
-    Column("older", lambda s: s.older),
+    *attribute_columns("tenant", "state", "key", "older"),
     Column("split", lambda s: s.split, wraps=True),
     Column("todo", lambda s: s.todo, wraps=True),
 )

@@ -5,7 +5,7 @@ from typing import Annotated
 import typer
 
 from gridctl.cli.context import Console
-from gridctl.cli.output import Column, Format
+from gridctl.cli.output import Column, Format, attribute_columns
 from gridctl.cli.page import Output, listing, present, where_option
 from gridctl.client import routes
 from gridctl.model.cluster.hostlist import compress
@@ -14,12 +14,10 @@ app = typer.Typer(no_args_is_help=True, help="List Kubernetes's nodes and Jobs."
 
 NODES = (
     Column("node", lambda row: row.node.name),
-    Column("state", lambda row: row.state),
-    Column("enrolled", lambda row: row.enrolled),
+    *attribute_columns("state", "enrolled"),
     Column("rack", lambda row: row.node.rack),
     Column("gpus", lambda row: row.node.gpus),
-    Column("jobs", lambda row: row.jobs),
-    Column("owner", lambda row: row.owner),
+    *attribute_columns("jobs", "owner"),
     Column("reason", lambda row: row.reason, wraps=True),
 )
 JOBS = (

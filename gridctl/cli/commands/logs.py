@@ -11,7 +11,7 @@ import typer
 from gridctl.cli import complete
 from gridctl.cli.context import Console
 from gridctl.cli.job_names import resolve
-from gridctl.cli.output import Column, Format, as_csv, as_json, as_yaml, emit, print_notice
+from gridctl.cli.output import Format, as_csv, as_json, as_yaml, emit, key_columns, print_notice
 from gridctl.cli.page import Output
 from gridctl.client.queries import POLL_S, fetch_logs
 from gridctl.common.visible import visible
@@ -20,7 +20,7 @@ from gridctl.model.display.logs import LogLine, LogQuery, Logs
 
 #: Polls without a process of the job, after which it has ended; and without a controller.
 _ENDED_POLLS, _LOST_POLLS = 3, 120
-_COLUMNS = [Column(name, lambda line, name=name: line[name]) for name in LogLine.__struct_fields__]  # type: ignore[misc]
+_COLUMNS = key_columns(*LogLine.__struct_fields__)
 
 
 def logs(

@@ -22,7 +22,7 @@ from gridctl.actions.maintenance import (
 from gridctl.cli.confirm import who
 from gridctl.cli.context import Console, node_names, time_option
 from gridctl.cli.exits import Exit
-from gridctl.cli.output import Column, Format, print_notice
+from gridctl.cli.output import Column, Format, attribute_columns, print_notice
 from gridctl.cli.page import (
     Output,
     Page,
@@ -46,17 +46,13 @@ app = typer.Typer(
 _POLL_S = 0.5
 
 NODES = (
-    Column("node", lambda v: v.node),
-    Column("rack", lambda v: v.rack),
-    Column("jobs", lambda v: v.jobs),
-    Column("work", lambda v: v.work),
+    *attribute_columns("node", "rack", "jobs", "work"),
     Column("state", lambda v: v.phase),
     Column("at_unix_s", lambda v: v.at_unix_s, local_time),
     Column("why", lambda v: v.why, wraps=True),
 )
 MAINTENANCES = (
-    Column("id", lambda m: m.id),
-    Column("state", lambda m: m.state),
+    *attribute_columns("id", "state"),
     Column("start_unix_s", lambda m: m.start_unix_s, local_time),
     Column("nodes", phase_counts),
     Column("why", lambda m: m.why, wraps=True),

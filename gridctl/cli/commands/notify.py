@@ -7,7 +7,7 @@ import typer
 from gridctl.actions import notify
 from gridctl.cli.context import Console
 from gridctl.cli.exits import Exit
-from gridctl.cli.output import Column, Format, print_notice
+from gridctl.cli.output import Column, Format, attribute_columns, key_columns, print_notice
 from gridctl.cli.page import Output, Page, listing, local_time, present, to_full_builtins
 from gridctl.cli.runner import Change, changes
 from gridctl.client import routes
@@ -16,13 +16,11 @@ from gridctl.model.display.notices import NotifyStatus, format_matchers
 app = typer.Typer(no_args_is_help=True, help="Test, inspect or silence notifications.")
 
 RECEIVERS = (
-    Column("name", lambda r: r.name),
-    Column("kind", lambda r: r.kind),
+    *attribute_columns("name", "kind"),
     Column("incidents", lambda r: r.threads, " ".join),
 )
 LATE = (
-    Column("receiver", lambda n: n.receiver),
-    Column("event", lambda n: n.event),
+    *attribute_columns("receiver", "event"),
     Column("incident", lambda n: n.thread),
     Column("attempts", lambda n: n.attempts),
     Column("next_unix_s", lambda n: n.next_unix_s, local_time),
@@ -36,8 +34,7 @@ SILENCES = (
     Column("reason", lambda s: s.reason, wraps=True),
 )
 TEST_RESULTS = (
-    Column("receiver", lambda r: r["receiver"]),
-    Column("kind", lambda r: r["kind"]),
+    *key_columns("receiver", "kind"),
     Column("answer", lambda r: r["answer"], wraps=True),
 )
 

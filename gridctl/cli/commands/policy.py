@@ -8,7 +8,7 @@ import typer
 
 from gridctl.actions import safety
 from gridctl.cli.context import Console
-from gridctl.cli.output import Column, Format, print_notice
+from gridctl.cli.output import Column, Format, attribute_columns, print_notice
 from gridctl.cli.page import Output, Page, listing, present, to_full_builtins, where_option
 from gridctl.cli.runner import Change, changes
 from gridctl.client import routes
@@ -21,25 +21,16 @@ if TYPE_CHECKING:
 app = typer.Typer(no_args_is_help=True, help="Explain the detection rules; show and re-arm automation.")
 
 ROWS = (
-    Column("rule", lambda r: r.rule),
-    Column("kind", lambda r: r.kind),
-    Column("severity", lambda r: r.severity),
-    Column("action", lambda r: r.action),
-    Column("preempt", lambda r: r.preempt),
-    Column("when", lambda r: r.when),
-    Column("fault", lambda r: r.fault),
-    Column("table", lambda r: r.table),
+    *attribute_columns("rule", "kind", "severity", "action", "preempt", "when", "fault", "table"),
     Column("meaning", lambda r: f"{r.meaning} [{r.source}]", wraps=True),
 )
 USES = (
-    Column("rule", lambda u: u.rule),
-    Column("table", lambda u: u.table),
+    *attribute_columns("rule", "table"),
     Column("says", lambda u: u.says, wraps=True, label="description"),
 )
 CRITERIA = (
     Column("criterion", lambda c: c.name),
-    Column("count", lambda c: c.count),
-    Column("allowed", lambda c: c.allowed),
+    *attribute_columns("count", "allowed"),
     Column("evidence", lambda c: "; ".join(c.evidence), wraps=True),
 )
 _XID = re.compile(r"(?:xid[. ]?)?([0-9]{1,5})", re.IGNORECASE)

@@ -8,7 +8,7 @@ from gridctl.actions.maintenance import QUARANTINE, RELEASE, RETURN, quarantine
 from gridctl.cli.commands.maintain import Soak, follow
 from gridctl.cli.commands.recover import Node
 from gridctl.cli.context import Console
-from gridctl.cli.output import Column, Format, print_notice
+from gridctl.cli.output import Column, Format, attribute_columns, print_notice
 from gridctl.cli.page import Output, age, listing, local_time, present
 from gridctl.cli.runner import Change, changes
 from gridctl.model.maintenance import Terms
@@ -20,8 +20,7 @@ CASES = (
     Column("serial", lambda c: c.hardware.get("chassis")),
     Column("since_unix_s", lambda c: c.since_unix_s, age),
     Column("due_unix_s", lambda c: c.due_unix_s, local_time),
-    Column("attempts", lambda c: c.attempts),
-    Column("purged", lambda c: c.purged),
+    *attribute_columns("attempts", "purged"),
     Column("tickets", lambda c: c.incidents),
     Column("reason", lambda c: c.reason, wraps=True),
 )

@@ -9,7 +9,7 @@ import msgspec
 import typer
 
 from gridctl.cli.context import Console
-from gridctl.cli.output import Column, Format, print_notice
+from gridctl.cli.output import Column, Format, key_columns, print_notice
 from gridctl.cli.page import Output, Page, present
 from gridctl.errors import UsageError
 from gridctl.home import Home
@@ -20,10 +20,7 @@ COLUMNS = (
     Column("t", lambda o: f"{o['t']:.3f}"),
     Column("what", lambda o: o["type"]),
     Column("node", lambda o: o["node"] or ""),
-    Column("device", lambda o: o["device"]),
-    Column("kind", lambda o: o["kind"]),
-    Column("severity", lambda o: o["severity"]),
-    Column("action", lambda o: o["action"]),
+    *key_columns("device", "kind", "severity", "action"),
     Column("moves the job", lambda o: o["preempt_job"]),
     Column("why", lambda o: f"{'; '.join(o['why'])} [{o['rule']}]"),
 )

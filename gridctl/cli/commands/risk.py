@@ -7,7 +7,7 @@ import typer
 from gridctl.cli import complete
 from gridctl.cli.commands.incidents import alternatives, choice_facts
 from gridctl.cli.context import Console
-from gridctl.cli.output import Column, Format
+from gridctl.cli.output import Column, Format, attribute_columns
 from gridctl.cli.page import Output, Page, Watch, fetch_and_present, listing, to_full_builtins, where_option
 from gridctl.model.display.units import duration
 
@@ -46,8 +46,7 @@ PARTS = (
 )
 SKILL = (
     Column("class", lambda s: s.name),
-    Column("forecasts", lambda s: s.forecasts),
-    Column("events", lambda s: s.events),
+    *attribute_columns("forecasts", "events"),
     Column("brier", lambda s: s.brier, "{:.3g}".format),
     Column("brier_base", lambda s: s.brier_base, "{:.3g}".format),
     Column("skill", lambda s: s.skill, lambda skill: "" if skill is None else f"{skill:.2f}"),

@@ -9,7 +9,7 @@ from gridctl.actions.verb import Verb
 from gridctl.cli import complete
 from gridctl.cli.context import Console, DryRun
 from gridctl.cli.follow import calls_page, follow, run_page
-from gridctl.cli.output import Column, Format
+from gridctl.cli.output import Column, Format, attribute_columns
 from gridctl.cli.page import Output, Watch, age, fetch_and_present, listing, where_option
 from gridctl.cli.runner import Change, changes
 from gridctl.model.display.units import duration
@@ -18,10 +18,7 @@ from gridctl.model.runs import Run
 app = typer.Typer(no_args_is_help=True, help="List, follow, abort, roll back or resume runs.")
 
 RUNS = (
-    Column("id", lambda r: r.id),
-    Column("state", lambda r: r.state),
-    Column("node", lambda r: r.node),
-    Column("job", lambda r: r.job),
+    *attribute_columns("id", "state", "node", "job"),
     Column("step", lambda r: next((s.name for s in reversed(r.steps) if s.started_unix_s), "")),
     Column("started_unix_s", lambda r: r.started_unix_s, lambda t: f"{age(t)} ago"),
     Column("took_s", lambda r: _took(r), lambda s: "-" if s is None else duration(s)),

@@ -9,7 +9,7 @@ from msgspec.structs import asdict, replace
 
 from gridctl.actions import slurm
 from gridctl.cli.context import Console, node_names
-from gridctl.cli.output import Column, Format, emit, escape, print_notice
+from gridctl.cli.output import Column, Format, attribute_columns, emit, escape, print_notice
 from gridctl.cli.page import Output, listing, local_time, present, where_option
 from gridctl.cli.runner import Change, changes
 from gridctl.client import routes
@@ -28,17 +28,12 @@ _ON_NODES = ("drain", "resume", "reboot", "shrink", "down", "reserve")
 NODES = (
     Column("node", lambda n: n.name),
     Column("state", lambda n: "+".join((n.state.base, *n.state.flags)).lower()),
-    Column("switches", lambda n: n.switches),
-    Column("block", lambda n: n.block),
-    Column("gres", lambda n: n.gres),
-    Column("features", lambda n: n.features),
+    *attribute_columns("switches", "block", "gres", "features"),
     Column("owner", lambda n: "gridctl" if is_ours(n) else reason_in_force(n) and n.reason_by),
     Column("reason", lambda n: "; ".join(filter(None, (reason_in_force(n), n.comment))), wraps=True),
 )
 JOBS = (
-    Column("id", lambda j: j.id),
-    Column("name", lambda j: j.name),
-    Column("user", lambda j: j.user),
+    *attribute_columns("id", "name", "user"),
     Column("state", lambda j: j.state.lower()),
     Column("nodes", lambda j: compress(j.nodes)),
     Column("steps", lambda j: [f"{step}:{compress(nodes)}" for step, nodes in j.steps.items()], wraps=True),

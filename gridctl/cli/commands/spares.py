@@ -7,7 +7,7 @@ import typer
 from gridctl.cli.commands import fleet
 from gridctl.cli.commands.slurm import changes_slurm, send
 from gridctl.cli.context import Console
-from gridctl.cli.output import Column, Format
+from gridctl.cli.output import Column, Format, attribute_columns
 from gridctl.cli.page import Output, listing, present, where_option
 from gridctl.cli.runner import Change
 from gridctl.model.cluster.slurm import SlurmRequest
@@ -17,11 +17,7 @@ app = typer.Typer()
 app.callback(invoke_without_command=True)(fleet.spares)
 
 SLOTS = (
-    Column("node", lambda row: row.node),
-    Column("state", lambda row: row.state),
-    Column("gpus", lambda row: row.gpus),
-    Column("user", lambda row: row.user),
-    Column("job", lambda row: row.job),
+    *attribute_columns("node", "state", "gpus", "user", "job"),
     Column("why", lambda row: row.why, wraps=True),
 )
 

@@ -10,7 +10,7 @@ from gridctl.actions import safety
 from gridctl.actions.verb import Verb
 from gridctl.cli.commands.trust import ControllerUrl, change_trust
 from gridctl.cli.context import Console
-from gridctl.cli.output import Column, Format, emit, print_notice
+from gridctl.cli.output import Column, Format, attribute_columns, emit, print_notice
 from gridctl.cli.page import Output, listing, local_time, present
 from gridctl.cli.runner import Change, changes
 from gridctl.client import routes
@@ -22,14 +22,12 @@ app = typer.Typer(help="Invite colleagues to this controller, and list them.", n
 
 ApprovalId = Annotated[str, typer.Argument(help="Answer this request of `gridctl approvals`.", metavar="ID")]
 MEMBERS = (
-    Column("name", attrgetter("name")),
-    Column("role", attrgetter("role")),
+    *attribute_columns("name", "role"),
     Column("until", attrgetter("until_unix_s"), local_time),
-    Column("revoke_as", attrgetter("revoke_as")),
-    Column("tenant", attrgetter("tenant")),
+    *attribute_columns("revoke_as", "tenant"),
 )
 APPROVALS = (
-    *(Column(name, attrgetter(name)) for name in ("id", "state", "who", "second")),
+    *attribute_columns("id", "state", "who", "second"),
     Column("expires", attrgetter("expires_unix_s"), local_time),
     Column("action", attrgetter("request.text"), wraps=True),
     Column("reason", attrgetter("request.reason"), wraps=True),

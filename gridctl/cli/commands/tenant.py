@@ -8,7 +8,7 @@ from gridctl.actions.tenants import ADD, CHANGE, REMOVE, tenants
 from gridctl.actions.verb import Verb
 from gridctl.cli import complete
 from gridctl.cli.context import Console
-from gridctl.cli.output import Column, Format, print_notice
+from gridctl.cli.output import Column, Format, attribute_columns, print_notice
 from gridctl.cli.page import Output, Page, listing, present, to_full_builtins, where_option
 from gridctl.cli.runner import Change, changes
 from gridctl.errors import Refused
@@ -28,11 +28,7 @@ Racks = Annotated[list[str] | None, typer.Option("--racks", "--rack", help="List
 RestoresFrom = Annotated[list[str] | None, typer.Option(help="Let its jobs load these tenants' checkpoints.")]
 
 TENANTS = (
-    Column("name", lambda row: row.name),
-    Column("users", lambda row: row.users),
-    Column("accounts", lambda row: row.accounts),
-    Column("namespaces", lambda row: row.namespaces),
-    Column("racks", lambda row: row.racks),
+    *attribute_columns("name", "users", "accounts", "namespaces", "racks"),
     Column("nodes", lambda row: compress(row.owns)),
     Column("spares", lambda row: row.spares),
     Column("jobs", lambda row: list(row.jobs), wraps=True),

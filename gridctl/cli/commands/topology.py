@@ -7,7 +7,7 @@ import typer
 
 from gridctl.cli.context import Console
 from gridctl.cli.exits import Exit
-from gridctl.cli.output import Column, Format
+from gridctl.cli.output import Column, Format, attribute_columns
 from gridctl.cli.page import Output, listing, present, where_option
 from gridctl.client import routes
 from gridctl.model.cluster.topology import Place
@@ -18,8 +18,7 @@ def _formatter(form: str) -> Callable[[float | None], str]:
 
 
 PLACES = (
-    Column("node", lambda p: p.node),
-    Column("rack", lambda p: p.rack),
+    *attribute_columns("node", "rack"),
     Column("nvlink", lambda p: p.nvlink_domain),
     Column("switch", lambda p: p.switch),
     Column("zone", lambda p: p.cooling_zone),
@@ -31,8 +30,7 @@ PLACES = (
     Column("barred", lambda p: p.barred, wraps=True),
 )
 LATENCIES = (
-    Column("node", lambda link: link.node),
-    Column("peer", lambda link: link.peer),
+    *attribute_columns("node", "peer"),
     Column("rtt_us", lambda link: link.rtt_us, _formatter(".0f")),
     Column("slo_us", lambda link: link.slo_us, _formatter("g")),
     Column("met", lambda link: link.met, {True: "met", False: "NOT MET", None: "unknown"}.__getitem__),

@@ -9,7 +9,6 @@ import unicodedata
 from collections.abc import Callable
 from contextlib import suppress
 from enum import StrEnum
-from operator import itemgetter
 from pathlib import Path
 from typing import Annotated
 
@@ -20,7 +19,7 @@ from gridagent.common.plural import plural
 from gridctl.cli import complete
 from gridctl.cli.confirm import who
 from gridctl.cli.context import Console, seconds
-from gridctl.cli.output import Column, Format, emit, print_notice
+from gridctl.cli.output import Format, emit, key_columns, print_notice
 from gridctl.cli.page import Output, Page, local_time
 from gridctl.cli.runner import Change, changes
 from gridctl.client import routes
@@ -29,7 +28,7 @@ from gridctl.home import Home
 from gridctl.model.cluster import hostlist
 from gridctl.model.security.team import TrustChange, TrustRequest
 
-ENROLLED = tuple(Column(name, itemgetter(name)) for name in ("node", "url", "token"))
+ENROLLED = key_columns("node", "url", "token")
 
 
 class Role(StrEnum):
