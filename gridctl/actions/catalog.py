@@ -18,7 +18,7 @@ TASKS = {
         "grant": ("trust:grant", "Give a colleague a certificate."),
         "revoke": ("trust:revoke", "Revoke a node's or a person's certificates."),
         "keys": ("keys:app", "Split escrow keys among people; replace the issuer."),
-        "watch": ("watch:watch", "Run the controller in this terminal."),
+        "watch": ("controller:watch", "Run the controller in this terminal."),
         "ha": ("ha:app", "Run several controllers on PostgreSQL."),
         "controller": ("controller:app", "Show, start or stop the controller."),
         "doctor": ("doctor:doctor", "Check the set-up and suggest fixes."),
@@ -38,7 +38,7 @@ TASKS = {
     "Monitor": {
         "tui": ("tui:tui", "Open the console."),
         "fleet": ("fleet:fleet", "Show the fleet at a glance."),
-        "digest": ("digest:digest", "Sum up the faults of a night, and what needs a person now."),
+        "digest": ("incidents:digest", "Sum up the faults of a night, and what needs a person now."),
         "nodes": ("fleet:nodes", "List nodes and what runs on them."),
         "gpus": ("gpus:gpus", "Show each GPU's readings, errors and processes."),
         "jobs": ("fleet:jobs", "List training jobs and their ranks."),

@@ -1,5 +1,6 @@
-"""`gridctl incidents` and `gridctl incident show`: what went wrong, what was decided, what was done."""
+"""`gridctl incidents`, `incident show` and `digest`: what went wrong, and what was done about it."""
 
+import time
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Annotated, Any
@@ -7,7 +8,7 @@ from typing import Annotated, Any
 import typer
 
 from gridagent.common.plural import plural
-from gridctl.cli import complete
+from gridctl.cli import complete, pager
 from gridctl.cli.context import Console
 from gridctl.cli.output import Column, Format, attribute_columns, print_notice
 from gridctl.cli.page import (
@@ -19,13 +20,16 @@ from gridctl.cli.page import (
     filter_items,
     listing,
     local_time,
+    present,
     to_full_builtins,
     where_option,
 )
 from gridctl.cli.stalls import stall_facts
 from gridctl.client.queries import stalls_of
+from gridctl.errors import UsageError
 from gridctl.model.cluster.hostlist import compress
 from gridctl.model.display import units
+from gridctl.model.display.digest import Entry
 from gridctl.model.display.units import AT_ASSUMED, dollars
 from gridctl.model.recovery.fixes import Stall
 from gridctl.model.runs import Incident
@@ -190,3 +194,33 @@ def show(
         output,
         watch,
     )
+
+
+def digest(
+    context: typer.Context,
+    since: Annotated[str, typer.Option(help="Start at this time: 12h, 7d, or a date (default UTC).")] = "12h",
+    job: Annotated[str, typer.Option(autocompletion=complete.jobs, help="Cover only this job.")] = "",
+    output: Output = Format.table,
+) -> None:
+    """Sum up the faults of a night, and what needs a person now.
+
+    Lists each fault with its recovery, the automatic swaps, and the nodes that are still out. `?` is an
+    unknown figure. CSV has a row for each fault and swap.
+    """
+    from gridctl.client.queries import fetch_digest
+    from gridctl.history.query.ask import parse_time
+    from gridctl.notify.digest import lines
+
+    now_unix_s = time.time()
+    if (last_s := round(now_unix_s - parse_time(since, now_unix_s), 3)) <= 0:
+        raise UsageError("--since must be in the past, such as 12h")
+    found = fetch_digest(Console.of(context).controller, last_s, job)
+    if output.is_table:
+        pager.show("".join(f"{line}\n" for line in lines(found)))
+        return
+    swaps = set(map(id, found.swaps))
+    columns = [
+        Column("type", lambda entry: "swap" if id(entry) in swaps else "fault"),
+        *attribute_columns(*Entry.__struct_fields__),
+    ]
+    present(Page(to_full_builtins(found), columns, [*found.faults, *found.swaps]), output)

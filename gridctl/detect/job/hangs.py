@@ -5,6 +5,7 @@ A job whose GPUs are idle has ended, and a hang is explained if one of the job's
 """
 
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
 from typing import Any
 
 from gridagent.signals.values import number
@@ -29,34 +30,21 @@ Reason = Callable[[set[str], float], str]
 Busy = Callable[[set[str], float], bool]
 
 
+@dataclass(slots=True, eq=False)
 class _Job:
-    __slots__ = (
-        "hangs",
-        "lost",
-        "nans",
-        "nodes",
-        "pause_s",
-        "pauses",
-        "rhythm",
-        "runs",
-        "step",
-        "t_s",
-        "unexplained",
-    )
-
-    def __init__(self) -> None:
-        self.rhythm = PhiAccrualDetector()
-        self.t_s = 0.0
-        self.step = float("-inf")
-        self.nodes: set[str] = set()
-        self.hangs = False
-        self.unexplained = False  #: hung, and the state of its nodes does not explain why
-        self.pauses = 0  #: unexplained hangs that ended by themselves
-        self.pause_s = 0.0  #: the longest of them
-        self.runs: dict[Hashable, int] = {}  #: rank -> consecutive finite losses; negative: non-finite since
-        self.lost: set[Hashable] = set()  #: ranks whose loss is no longer finite
-        #: rank -> how many losses in a row it has reported as not finite, and the step of the last
-        self.nans: dict[Hashable, tuple[int, float]] = {}
+    rhythm: PhiAccrualDetector = field(default_factory=PhiAccrualDetector)
+    t_s: float = 0.0
+    step: float = float("-inf")
+    nodes: set[str] = field(default_factory=set)
+    hangs: bool = False
+    unexplained: bool = False  #: hung, and the state of its nodes does not explain why
+    pauses: int = 0  #: unexplained hangs that ended by themselves
+    pause_s: float = 0.0  #: the longest of them
+    #: rank -> consecutive finite losses; negative: non-finite since
+    runs: dict[Hashable, int] = field(default_factory=dict)
+    lost: set[Hashable] = field(default_factory=set)  #: ranks whose loss is no longer finite
+    #: rank -> how many losses in a row it has reported as not finite, and the step of the last
+    nans: dict[Hashable, tuple[int, float]] = field(default_factory=dict)
 
 
 class Jobs:

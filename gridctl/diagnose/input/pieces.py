@@ -1,6 +1,7 @@
 """Normalised text: pieces of whole lines, and lines that know where they came from."""
 
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 
 from gridagent.signals.lines import LINE_CHARS_MAX
 from gridctl.diagnose.input.prefilter import form_of
@@ -9,29 +10,19 @@ from gridctl.diagnose.input.prefixes import NO_ORIGIN, Origin, origin_of
 _FORMS_MAX = 1 << 17
 
 
+@dataclass(slots=True, eq=False)
 class Source:
     """One input, and what the readers understood of it."""
 
-    __slots__ = (
-        "all_understood",
-        "cut",
-        "forms",
-        "joined",
-        "name",
-        "sampled_from",
-        "share",
-        "unchecked_from",
-    )
-
-    def __init__(self, name: str, share: float) -> None:
-        self.name = name
-        self.share = share  #: its part of the memory for all inputs
-        self.unchecked_from = 0  #: the line from which unknown errors were too many to keep; 0 if none
-        self.sampled_from = 0  #: the line from which only errors were kept; 0 if none
-        self.all_understood = False
-        self.cut: set[int] = set()  #: numbers of the lines that were too long to read
-        self.joined: dict[int, str] = {}  #: by number, the lines that were taken to continue another
-        self.forms: set[str] = set()  #: forms (see `prefilter`) of the lines that were understood
+    name: str
+    share: float  #: its part of the memory for all inputs
+    unchecked_from: int = 0  #: the line from which unknown errors were too many to keep; 0 if none
+    sampled_from: int = 0  #: the line from which only errors were kept; 0 if none
+    all_understood: bool = False
+    cut: set[int] = field(default_factory=set)  #: numbers of the lines that were too long to read
+    #: by number, the lines that were taken to continue another
+    joined: dict[int, str] = field(default_factory=dict)
+    forms: set[str] = field(default_factory=set)  #: forms (see `prefilter`) of the lines that were understood
 
     def add(self, text: str) -> None:
         """Record that a line was understood, and with it those that differ only in their numbers."""

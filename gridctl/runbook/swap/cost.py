@@ -1,4 +1,4 @@
-"""Estimate a plan's cost before it is confirmed. Pure."""
+"""Estimate a plan's cost before it is confirmed, and choose its transport. Pure."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -15,9 +15,9 @@ from gridctl.history.report.document import Document, Section, Table
 from gridctl.home import Home
 from gridctl.model.display.units import ASSUMED
 from gridctl.tui.views.history import chart, export
-from gridctl.tui.views.history.editor import completion
 from gridctl.tui.views.history.questions import total_cost
 from gridctl.tui.views.history.result import Result
+from gridctl.tui.views.history.sql import completion
 from gridctl.tui.views.history.typeset import typeset
 
 

@@ -14,8 +14,7 @@ from gridctl.home import Home
 from gridctl.model.cluster.kubernetes import KubernetesAccess
 from gridctl.model.fleet import Node
 from gridctl.ports.kubernetes import shapes
-from gridctl.ports.kubernetes.client import failure
-from gridctl.ports.kubernetes.connection import connect
+from gridctl.ports.kubernetes.client import connect, failure
 from gridctl.ports.kubernetes.errors import KubeRefused, KubeUnreachable
 
 NO_SERVER = """current-context: a

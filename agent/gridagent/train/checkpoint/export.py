@@ -18,9 +18,8 @@ from msgspec.structs import replace
 from torch import Tensor
 
 from gridagent.checkpoint.rpc import CheckpointError
-from gridagent.train.checkpoint.names import plain_name
 from gridagent.train.checkpoint.reader import ChunkReader, key_of
-from gridagent.train.checkpoint.shards import Piece, dtype_of, global_shape
+from gridagent.train.checkpoint.shards import Piece, dtype_of, global_shape, plain_name
 from gridagent.train.state.inventory import VARIABLES
 from gridagent.train.state.packing import memory_of, unpack_on_host
 from gridagent.wire import Item, Manifest

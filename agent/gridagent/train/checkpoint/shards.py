@@ -1,32 +1,72 @@
-"""Describe a rank's entries to DCP's planners: which are parts of a shared tensor, and who stores them."""
+"""Describe a rank's entries to DCP's planners: which are parts of a shared tensor, and who stores them.
+
+`state_dict()` itself is not called: its hooks may run collectives.
+"""
 
 import functools
 import hashlib
 import warnings
 import zlib
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import torch
 from msgspec.structs import replace
-from torch import Size, Tensor
+from torch import Size, Tensor, nn
 from torch.distributed.checkpoint.metadata import ChunkStorageMetadata, MetadataIndex, TensorProperties
 from torch.distributed.checkpoint.planner import TensorWriteData, WriteItem, WriteItemType
 from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
 
-from gridagent.train.checkpoint.names import recorded_names
 from gridagent.train.state.hashes import hash_of
 from gridagent.train.state.inventory import Entry, RankState, is_sharded
 from gridagent.train.state.modules import unwrap
 from gridagent.train.state.optimizers import indexed, partitioned
 from gridagent.wire import Hash, Item
 
+#: Where torch.compile, activation checkpointing and FSDP keep the user's module.
+_WRAPPERS = frozenset(("_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module"))
+
 CHUNK_BYTES = 8 << 20
 _Box = tuple[tuple[int, ...], tuple[int, ...], int, Sequence[int]]
 
 # Each rank plans by itself on purpose: a collective here could meet one of the training's, or a dead peer.
 warnings.filterwarnings("ignore", "torch.distributed is disabled, unavailable or uninitialized")
+
+
+def plain_name(path: str) -> str:
+    """Return a tensor's or module's path without wrappers."""
+    return ".".join(part for part in path.split(".") if part and part not in _WRAPPERS)
+
+
+def recorded_names(state: RankState) -> dict[str, dict[str, Any]]:
+    """Return the `keys` or `groups` of items, by the item's name."""
+    found: dict[str, dict[str, Any]] = {}
+    owners: dict[int, tuple[str, str]] = {}
+    for name, module in state.modules.items():
+        keys = defaultdict(list)
+        for key, tensor in _persistent(module, ""):
+            keys[id(tensor)].append(key)
+            owners.setdefault(id(tensor), (name, key))
+        for path, tensor in (*unwrap(module).named_parameters(), *unwrap(module).named_buffers()):
+            found[f"{name}/{path}"] = {"keys": keys[id(tensor)]}
+    for name, optimizer in state.optimizers.items():
+        groups = [[owners.get(id(p), ("", "")) for p in group["params"]] for group in optimizer.param_groups]
+        if "" not in (modules := {owner for group in groups for owner, _ in group}):
+            named = [[f"{owner}.{key}" if len(modules) > 1 else key for owner, key in g] for g in groups]
+            found[f"{name}#scalars"] = {"groups": named}
+    return found
+
+
+def _persistent(module: nn.Module, prefix: str) -> Iterator[tuple[str, Any]]:
+    module = unwrap(module)
+    for name, tensor in (*module._parameters.items(), *module._buffers.items()):
+        if tensor is not None and name not in module._non_persistent_buffers_set:
+            yield prefix + name, tensor
+    for name, child in module._modules.items():
+        if child is not None:
+            yield from _persistent(child, prefix if name in _WRAPPERS else f"{prefix}{name}.")
 
 
 @dataclass

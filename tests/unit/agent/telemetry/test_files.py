@@ -13,8 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gridagent.telemetry import Reading
-from gridagent.telemetry.host.ethernet import SLOW_S, Ethernet
-from gridagent.telemetry.host.ethtool import pauses, statistics
+from gridagent.telemetry.host.ethernet import SLOW_S, Ethernet, pauses, statistics
 from gridagent.telemetry.host.infiniband import COUNTERS_S, InfiniBand
 from gridagent.telemetry.host.polled import Probe
 from gridagent.telemetry.host.sysfs import UNREADABLE_MAX, Tree
