@@ -46,7 +46,7 @@ from gridagent.wire.loans import Seal
 from gridagent.wire.owner import uid_in
 from gridagent.wire.preemption import Preempt
 from gridagent.wire.proof import Prove
-from gridagent.wire.quorum import Rejoin
+from gridagent.wire.rejoin import Rejoin
 
 
 class _Abort(msgspec.Struct):

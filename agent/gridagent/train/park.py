@@ -41,7 +41,7 @@ from gridagent.train.output_guard import OUTPUTS, Protected
 from gridagent.train.quorum import membership
 from gridagent.train.quorum.mesh import Mesh
 from gridagent.train.step.process_age import process_age_s
-from gridagent.wire.quorum import Rejoin
+from gridagent.wire.rejoin import Rejoin
 from gridagent.wire.runner import MAX_RESTARTS, runner_of
 
 _SETTLE_S = 2.0

@@ -7,7 +7,6 @@ from typing import Annotated
 import msgspec
 
 from gridagent.wire.message import Message
-from gridagent.wire.session import LaunchSpec
 
 #: The variable that turns quorum steps on, and the prefix of their other settings.
 QUORUM = "GRIDAGENT_QUORUM"
@@ -113,12 +112,3 @@ class Ticket(Message):
     run: Annotated[str, msgspec.Meta(pattern=r"\A[0-9A-Za-z-]{1,64}\Z")]
     ranks_per_replica: int
     peers: list[Peer]  #: by rank, with the admitted processes
-
-
-class Rejoin(Message):
-    """Command `rejoin`, to a parked spare whose key was admitted. Returns {"step"} once it trains."""
-
-    handover: str
-    launch: LaunchSpec
-    ticket: Ticket
-    gpu_by_local_rank: bool = False  #: as in `Specialise`

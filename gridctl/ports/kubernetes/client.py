@@ -20,7 +20,8 @@ from gridctl.ports.kubernetes import shapes
 from gridctl.ports.kubernetes.errors import KubeForbidden, KubeRefused, KubeUnreachable
 from gridctl.ports.kubernetes.permissions import GROUPS, READ, Permission, describe, needed_by
 from gridctl.ports.kubernetes.shapes import Reply
-from gridctl.ports.kubernetes.watch import PAGE
+
+PAGE = 500
 
 if TYPE_CHECKING:
     import httpx2

@@ -10,13 +10,12 @@ from typing import Any
 import msgspec
 
 from gridctl.errors import GridctlError
-from gridctl.ports.kubernetes.client import Kube, failure
+from gridctl.ports.kubernetes.client import PAGE, Kube, failure
 from gridctl.ports.kubernetes.errors import KubeRefused
 from gridctl.ports.kubernetes.shapes import Reply
 
 #: The server ends each watch after this time. One that outlasts it is on a dead connection.
 WATCH_S = 20
-PAGE = 500
 _RETRY_MIN_S, _RETRY_MAX_S = 0.25, 8.0
 
 log = logging.getLogger("gridctl.control")
