@@ -84,7 +84,10 @@ def answer(rehearsal: Rehearsal) -> tuple[bool | None, list[tuple[str, str]]]:
     advice = [*rehearsal.settings, *(text for key, text in _ADVICE.items() if key in reasons)]
     if rehearsal.state == "passed":
         identical, text = True, "bit-identical: a swap and a kill changed no loss and no final state"
-        advice = ["launch each rank with `gridagent exec --auto` (docs/train/launchers.md)"]
+        advice = [
+            "launch each rank with `gridagent exec` (docs/train/launchers.md)",
+            "add --auto unless the script makes its own Session",
+        ]
     elif different:
         identical, text = False, f"NOT identical: {different.name}: {different.text}"
         advice = ["find the state that did not move (docs/train/own-loop.md)"]

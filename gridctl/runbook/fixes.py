@@ -129,6 +129,7 @@ def _stall(scene: Scene, name: str, observed: JobObservation) -> Stall | None:
         since_unix_s=round(stepped_unix_s or (trouble.since_unix_s if trouble else observed.now_unix_s)),
         exit_unix_s=round(exit_unix_s),
         exit_estimated=estimated,
+        auto_off=not scene.policy.auto and fix.action != FOLLOW,
     )
 
 

@@ -7,6 +7,7 @@ script in this process, against fake process groups, until it is warm. It then b
 
 import gc
 import importlib
+import io
 import os
 import queue
 import re
@@ -174,6 +175,8 @@ def run_as_rank(spec: wire.Specialise) -> int:
     launch = spec.launch
     CONTEXT.identity.take_over(launch.env)
     CONTEXT.startup.parked_s = process_age_s()
+    if isinstance(sys.stdout, io.TextIOWrapper):  # else the warm-up's losses come out later, as the rank's
+        sys.stdout.reconfigure(line_buffering=True)
     allocator.follow_environment()
     select_gpu(gpu := CONTEXT.identity.seat.gpu)
     become_rank_of(os.environ, launch, gpu.index if gpu and spec.gpu_by_local_rank else launch.local_rank)

@@ -45,6 +45,7 @@ from gridctl.model.fleet import (
     unmonitored,
     user_of,
 )
+from gridctl.model.recovery.protection import with_reasons
 from gridctl.model.runs import ENDS, Incident, Run
 
 _SKEWED_S = 1.0
@@ -403,7 +404,7 @@ def spares(
         return
     console = Console.of(context)
     fetch_and_present(
-        lambda: console.controller.view("spares", Spare),
+        lambda: with_reasons(console.controller.view("spares", Spare), protection_of(console.controller)),
         lambda found: listing(found, SPARES, "no spares: run `gridagent park` on an idle node", where),
         output,
         watch,

@@ -334,10 +334,7 @@ class Protector:
                 if why := protection.trouble(job, what):
                     missing[what] = f"they fail ({why}): remove the cause"
             elif protection.is_on(wanted.get(what)):
-                why = watch.efforts[what].obstacle if what in watch.efforts else ""
-                why = "a freeze holds them back" if self._is_frozen(job) else why
-                advice = _COMMANDS[what].format(job=job.name)
-                missing[what] = f"they are not on{f' ({why})' if why else ''}: run {advice}"
+                missing[what] = self._why_not_on(job, what, watch.efforts.get(what))
         reasons = []
         for _, why in self._spares(job, with_spares):
             if not why:
@@ -346,6 +343,13 @@ class Protector:
         if watch.had_spare and (watch.described or not with_spares):
             missing[SPARE] = reasons[0] if reasons else "none is parked any more: run `gridagent park`"
         return missing
+
+    def _why_not_on(self, job: Job, what: str, effort: _Effort | None) -> str:
+        why = "a freeze holds them back" if self._is_frozen(job) else effort.obstacle if effort else ""
+        if not (why or self._fleet.read_only or (effort and effort.reached)):
+            return "they are not on yet: wait, gridctl is about to turn them on"
+        advice = _COMMANDS[what].format(job=job.name)
+        return f"they are not on{f' ({why})' if why else ''}: run {advice}; either overrides the policy"
 
     def _report(
         self, job: Job, watch: _Watch, with_spares: dict[str, Node], passed_s: float, last: Incident | None

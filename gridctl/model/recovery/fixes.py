@@ -56,6 +56,7 @@ class Stall(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     since_unix_s: float = 0.0
     exit_unix_s: float = 0.0  #: when its first rank stops waiting and exits; 0: unknown
     exit_estimated: bool = False  #: an older agent does not report that time, so the default wait is assumed
+    auto_off: bool = False  #: the policy does not let gridctl carry out `fix` by itself
 
     def countdown(self, now_unix_s: float) -> str:
         """Return "exits in 9:41", or else for how long it has been stalled."""
@@ -66,8 +67,8 @@ class Stall(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return f"exits in {'about ' * self.exit_estimated}{_clock(self.exit_unix_s - now_unix_s)}"
 
     def headline(self, now_unix_s: float) -> str:
-        """Return the job, its countdown and the cause."""
-        return f"{self.job} {self.countdown(now_unix_s)}; {self.cause}"
+        """Return the job, its countdown, whether it waits for a person, and the cause."""
+        return f"{self.job} {self.countdown(now_unix_s)}{', auto is off' * self.auto_off}; {self.cause}"
 
 
 def _clock(span_s: float) -> str:

@@ -9,6 +9,7 @@ from gridagent.common import duration
 from gridagent.common.toml_hints import OR_LIST
 from gridagent.wire import Cadence, Schedule
 from gridctl.model.cluster.name_patterns import matches, split
+from gridctl.model.fleet import Spare
 from gridctl.model.recovery.proofs import Proved
 
 #: The kind of incident that is open while a job lacks some of its protection.
@@ -104,3 +105,17 @@ class JobProtection(msgspec.Struct, frozen=True, kw_only=True):
             found += [("not proved", self.proved.why_not)] * bool(self.proved.why_not)
         found += [("grace time", self.preemption)] * bool(self.preemption)
         return found + [(f"NO {what}", why) for what, why in self.missing.items()]
+
+
+def with_reasons(spares: Iterable[Spare], jobs: Iterable[JobProtection]) -> list[Spare]:
+    """Add to each parked spare why a job that has no usable spare cannot use it."""
+    whys = {
+        node: f"not for {job.job}: {why}"
+        for job in jobs
+        if not job.usable_spares  # the reasons are by node, so another spare there may be usable
+        for node, why in job.unusable_spares.items()
+    }
+    return [
+        msgspec.structs.replace(one, why=one.why or whys.get(one.node, "")) if one.state == "parked" else one
+        for one in spares
+    ]

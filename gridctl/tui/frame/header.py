@@ -73,7 +73,8 @@ def stall_line(picture: Picture, now_unix_s: float, width: int) -> Content | Non
     text = f" STALLED  {short(names[0], _NAME_CELLS)}"
     for stall in picture.stalls[:1]:
         more = f" (and {plural(len(names) - 1, 'more job')})" * (len(names) > 1)
-        text += f" {stall.countdown(now_unix_s)}{more}   :fix {short(stall.job, _NAME_CELLS)}   {stall.cause}"
+        fix = f":fix {short(stall.job, _NAME_CELLS)}{' (auto is off)' * stall.auto_off}"
+        text += f" {stall.countdown(now_unix_s)}{more}   {fix}   {stall.cause}"
     return Content.assemble((fitted(text, width), "bold reverse $bad"))
 
 

@@ -63,6 +63,7 @@ def test_spares_of_an_upgraded_agent_are_no_protection(crashing: CrashFleet, tmp
         ((state, text),) = spare_checks()
         assert state == "warn"
         assert "can use 0 spares, and not those on n5" in text
+        assert "different gridctl-agent code" in data(it.home.state, "spares")[0]["why"]
         it.park(4)
         wait_for("it closes by itself", lambda: losses(it, "closed"))
 

@@ -207,6 +207,8 @@ def test_the_header_and_a_notification_count_down():
     (stall,) = scene_of(dead(protection={"waits_until_unix_s": NOW + 61})).stalls.values()
     picture = Picture(stalls=[stall], nodes={"n1": NodeRow(name="n1", verdict="healthy")})
     assert stall_line(picture, NOW, 80).plain.startswith(" STALLED  lm exits in 1:01")
+    assert ":fix lm (auto is off)" in stall_line(picture, NOW, 80).plain
+    assert stall.headline(NOW).startswith("lm exits in 1:01, auto is off; ")
     assert "all healthy" not in [item.text for item in fleet_summary(picture)]
     labels = dict.fromkeys(("node", "rack", "job", "owner"), "") | {"incident": "i-1", "severity": "critical"}
     subject = Subject(
