@@ -22,6 +22,7 @@ import msgspec
 import torch
 
 from gridagent import wire
+from gridagent.common.notice import print_notice
 from gridagent.common.plural import plural
 from gridagent.common.script import script_args
 from gridagent.launcher.pod.reports import RUNNER_SOCKET
@@ -177,6 +178,7 @@ def run_as_rank(spec: wire.Specialise) -> int:
     CONTEXT.startup.parked_s = process_age_s()
     if isinstance(sys.stdout, io.TextIOWrapper):  # else the warm-up's losses come out later, as the rank's
         sys.stdout.reconfigure(line_buffering=True)
+    print_notice(f"spare for rank {launch.rank}: until it takes over, ignore the steps that it prints")
     allocator.follow_environment()
     select_gpu(gpu := CONTEXT.identity.seat.gpu)
     become_rank_of(os.environ, launch, gpu.index if gpu and spec.gpu_by_local_rank else launch.local_rank)
