@@ -138,24 +138,29 @@ def test_a_node_that_was_never_polled_is_not_out_of_service():
 
 
 def test_it_is_quiet_only_if_auto_is_armed_for_all_that_it_concerns():
-    def state(job="lm", unarmed="", damage="", runners=()):
+    def now(job="lm", unarmed="", damage="", runners=(), unattended=True):
         rollout = SimpleNamespace(why_not_armed=lambda _policy, job, nodes: unarmed in {job, *nodes})
         journal = SimpleNamespace(
             incidents=SimpleNamespace(handling=handling), rollout=rollout, damage=damage, freezes={}
         )
         fleet = SimpleNamespace(
-            policy=SimpleNamespace(unattended=True),
+            policy=SimpleNamespace(unattended=unattended),
             nodes={"n2": node(status("n2", runners=list(runners)))},
             files=SimpleNamespace(config_error=""),
             state=journal,
             read_only="",
         )
         incident = Incident(id="i", kind="job_failed", state="open", title="", node="n2", job=job)
-        return judge_now(fleet, incident, 1.0).state
+        return judge_now(fleet, incident, 1.0)
+
+    def state(**more):
+        return now(**more).state
 
     handling = Handling()
     runner = RunnerStatus(job="lm", world_size=1, state="running", rank=0)
     assert (state(), state(job="", runners=[runner]), state(job="")) == (EXPECTED, EXPECTED, PERSON)
-    assert state(unarmed="lm") == state(damage="record 3 was altered") == PERSON
+    assert state(unarmed="lm") == state(unattended=False) == state(damage="record 3 was altered") == PERSON
     handling.by_incident["i"].append(course(RUNNING, 0.0, node="n3", job="vit"))
     assert (state(), state(unarmed="n3"), state(unarmed="vit")) == (HANDLED, PERSON, PERSON)
+    handling.asked["i"] = Left(1.0, "a cap is reached")
+    assert now(unarmed="lm").why == "a cap is reached"
