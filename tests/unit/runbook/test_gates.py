@@ -7,7 +7,8 @@ from gridagent.wire import Blocker, Protection
 from gridagent.wire.runner import RunnerStatus
 from gridctl.errors import Refused
 from gridctl.model.fleet import spares
-from gridctl.model.plans import Gate
+from gridctl.model.plans import Cost, Gate, Plan, Request
+from gridctl.model.recovery.transfers import Transfer
 from gridctl.model.runs import Run
 from gridctl.runbook.engine import gates, preconditions
 from gridctl.runbook.engine.claims import Claims
@@ -137,3 +138,17 @@ def test_a_node_and_a_spare_serve_one_run():
     assert [bool(running.wanted(one, "x")) for one in (beside, replace(beside, node="n9"))] == [True, False]
     asked = ((chosen, "x"), (chosen, "lm"), (beside, "x"))
     assert [len(planned.notes([one], job)) for one, job in asked] == [1, 0, 0]
+
+
+def test_a_journaled_plan_keeps_its_digest_in_later_releases():
+    cost = Cost(
+        steps_lost=0,
+        pause_s=1.0,
+        preparation_s=2.0,
+        state_bytes=3,
+        transfer=Transfer(transport="tcp", bytes_per_s=4.0),
+    )
+    names = dict.fromkeys(("id", "runbook", "incident", "who", "node", "job"), "x")
+    times = {"created_unix_s": 1.0, "expires_unix_s": 2.0}
+    plan = Plan(devices=[], steps=[], relied_on={}, request=Request(), cost=cost, **names, **times)
+    assert gates.digest(plan)[:16] == "cf6cefcc6c763749"

@@ -209,3 +209,10 @@ def test_a_step_that_is_not_undone_keeps_no_earlier_one_from_it():
     run = Run(step(), step("b", stays_after="c"), waits, step("d"))
     run.gets(ok("a.0"), ok("b.0"), ok("c.0"), failed("d.0"), failed("d.undo1.0"))
     assert run.sent == ["a.undo1.0"]
+
+
+def test_an_interrupted_run_is_rolled_back_in_the_name_of_who_asked():
+    run = Run(step())
+    run.restart(BACK)
+    run.gets(ok("a.undo1.0"))
+    assert (run.shown, run.state.progress.text) == ("rolled-back aborted", "rolled back by bob")
