@@ -26,7 +26,8 @@ from support.services.unix_users import ALICE, BOB, ROOT, User, open_fleet
 #: A rank without torch, for `gridagent exec`. It ends with its stdin.
 RANK = """
 import os, socket, sys
-from gridagent import framing, wire
+from gridagent import wire
+from gridagent.local import framing
 link = socket.socket(socket.AF_UNIX)
 link.connect(os.environ["GRIDAGENT_SOCKET"])
 session = f"p{os.getpid()}-uid{os.getuid()}"
