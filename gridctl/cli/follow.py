@@ -14,7 +14,7 @@ from gridctl.cli.output import Column, Format, attribute_columns, display_width,
 from gridctl.cli.page import Page, local_time, present, to_full_builtins
 from gridctl.common.cells import flatten
 from gridctl.errors import NoResponse
-from gridctl.model.display.plan_text import evidence, verdict
+from gridctl.model.display.plan_text import evidence, first_of, verdict
 from gridctl.model.display.units import duration
 from gridctl.model.plans import DryCall, Plan
 from gridctl.model.runbooks import REJOIN
@@ -154,13 +154,9 @@ def _brief_page(run: Run) -> Page:
     facts = [
         ("run", f"{run.state}; its steps: gridctl run show {run.id}"),
         ("why", why * (run.state != "done")),
-        ("differs", _first_of(run.differs)),
+        ("differs", first_of(run.differs)),
     ]
     return Page(data=None, columns=(), items=(), verdict=facts)
-
-
-def _first_of(texts: list[str]) -> str:
-    return "".join(texts[:1]) + f" (and {len(texts) - 1} more)" * (len(texts) > 1)
 
 
 @contextmanager
@@ -227,7 +223,7 @@ def follow(
         present(page(run), form or Format.table)
     if run.state == "done":
         if run.targets and run.identity:
-            unverified = [_first_of(run.unverified)] if brief and run.unverified else run.unverified
+            unverified = [first_of(run.unverified)] if brief and run.unverified else run.unverified
             for line in (_result(run), *(f"Unverified: {text}" for text in unverified)):
                 print_notice(line)
         return run

@@ -18,6 +18,11 @@ def verdict(plan: Plan, now_unix_s: float, why_not: str = "") -> list[Fact]:
     return [("verdict", _standing(plan, now_unix_s, why_not)), *consequences(plan)]
 
 
+def first_of(texts: list[str]) -> str:
+    """Return the first text, and how many more there are; "" for none."""
+    return "".join(texts[:1]) + f" (and {len(texts) - 1} more)" * (len(texts) > 1)
+
+
 def consequences(plan: Plan) -> list[Fact]:
     """Return what the plan does, what it costs, and what confirming it accepts."""
     routes, stalled_s = routes_of(plan), plan.cost.stalled_s
@@ -109,8 +114,7 @@ def _identity(plan: Plan) -> str:
         return "unknown"
     about = "after a takeover: " * plan.traits.adds_standby
     if plan.unverified and (plan.identity == "unverified" or plan.traits.restarts):
-        more = f" (and {len(plan.unverified) - 1} more)" * (len(plan.unverified) > 1)
-        return f"{about}UNVERIFIED: {plan.unverified[0]}{more}"
+        return f"{about}UNVERIFIED: {first_of(plan.unverified)}"
     return about + plan.expectation
 
 
