@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+from gridctl.client.api import is_listening
 from gridctl.config.files import FleetNode, load_fleet
 from gridctl.home import Home
 from gridctl.trust import Authority
@@ -25,7 +26,7 @@ class Site:
         """Start the controller, by default at a new port."""
         listen, url = listen or f"127.0.0.1:{free_port()}", self.home.trust / "join.url"
         process = self._start("gridctl", ["watch", "--listen", listen], self.home.log)
-        wait_for("it listens", lambda: url.read_text().endswith(listen) and self.home.socket.exists())
+        wait_for("it listens", lambda: url.read_text().endswith(listen) and is_listening(self.home))
         return process
 
     def agent(self, folder: str, *words: str) -> Process:
