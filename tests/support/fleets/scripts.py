@@ -105,7 +105,8 @@ def end(run: Run, timeout_s: float = 15 * DEADLINE_S) -> None:
 def written(run: Run) -> dict[str, list[str]]:
     """The lines of each text file, and the names of all other files."""
     out = run.folder / "out"
-    files = [path for path in sorted(out.rglob("*")) if path.is_file()]
+    # TensorBoard, where it is installed, names its files after the time and the process.
+    files = [path for path in sorted(out.rglob("*")) if path.is_file() and ".tfevents." not in path.name]
     return {
         str(path.relative_to(out)): path.read_text().splitlines() if path.suffix in (".txt", ".csv") else []
         for path in files
