@@ -50,10 +50,10 @@ def fill(home: Path) -> int:
         folder.mkdir(mode=0o700, exist_ok=True)
         space = os.statvfs(folder)
         wanted = min(PIECES_MAX, int(space.f_blocks * space.f_frsize * _SHARE) // PIECE_BYTES)
-        for piece in {folder / str(number) for number in range(wanted)} - present:
+        for piece in set(map(str, range(wanted))) - present:
             if is_full(os.statvfs(folder), after_bytes=PIECE_BYTES):
                 break
-            _allocate(piece)
+            _allocate(folder / piece)
             present.add(piece)
     return len(present) * PIECE_BYTES
 
@@ -79,13 +79,13 @@ def _draw(home: Path) -> bool:
     """Delete one piece; return False if none is left."""
     for piece in _pieces(home):
         with contextlib.suppress(OSError):  # another process drew it first
-            piece.unlink()
+            (home / "reserve" / piece).unlink()
             return True
     return False
 
 
-def _pieces(home: Path) -> list[Path]:
+def _pieces(home: Path) -> list[str]:
     try:
-        return list((home / "reserve").iterdir())
+        return os.listdir(home / "reserve")
     except OSError:
         return []

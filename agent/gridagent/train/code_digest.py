@@ -69,10 +69,9 @@ def _source(name: str, module: ModuleType) -> str:
 
 def is_installed(file: str) -> bool:
     """Return whether a source file is Python's or an installed package's, also by `pip install --target`."""
-    path = Path(file)
-    if file.startswith("<") or {"site-packages", "dist-packages"} & set(path.parts):
+    if file.startswith("<") or {"site-packages", "dist-packages"} & set(file.split(os.sep)):
         return True
-    path = Path(os.path.abspath(path))
+    path = Path(os.path.abspath(file))
     searched = {Path(os.path.abspath(entry)) for entry in sys.path if isinstance(entry, str)}
     return path.is_relative_to(_STDLIB) or any(
         path.parts[len(folder.parts)] in _installed_in(folder) for folder in searched & set(path.parents)
