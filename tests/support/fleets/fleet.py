@@ -46,6 +46,9 @@ class Trace:
     digests: dict[int, dict[str, str]] = field(default_factory=dict)  #: rank -> category -> digest at the end
 
 
+_controls: dict[tuple[type, int, Job], Trace] = {}
+
+
 @dataclass
 class Holder:
     """A rank's or a spare's process, with its agent."""
@@ -163,7 +166,6 @@ class TrainingFleet(Fleet):
         self.runs: list[Run] = []
         self.fence = 0
         self._number = 0
-        self._controls: dict[Job, Trace] = {}
         made = [self.agent(f"n{number + 1}", config) for number in range(nodes)]
         list(self.pool.map(lambda agent: agent.start("--allow-damage", *options), made))
 
@@ -218,10 +220,10 @@ class TrainingFleet(Fleet):
         return spare
 
     def control(self, job: Job) -> Trace:
-        """The undisturbed run of the same job, without any agent. Done once a session."""
-        if job not in self._controls:
-            self._controls[job] = self.start_alone(job).finish()
-        return self._controls[job]
+        """The undisturbed run of the same job, without any agent. Done once for each kind of fleet."""
+        if (key := (type(self), self.per_node, job)) not in _controls:
+            _controls[key] = self.start_alone(job).finish()
+        return _controls[key]
 
     def start_alone(self, job: Job, stop: int | None = None) -> Run:
         """Starts a job that knows of no agent."""

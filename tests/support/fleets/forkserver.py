@@ -27,6 +27,7 @@ import subprocess
 import sys
 import threading
 import time
+import weakref
 from concurrent.futures import Future
 from pathlib import Path
 from tempfile import TemporaryFile
@@ -200,6 +201,8 @@ def main() -> int:
     gc.disable()  # collections would take a fifth of the time of the imports
     for name in sys.argv[1:]:
         importlib.import_module(name)
+    for finalizer in weakref.finalize._registry:  # else each fork unregisters torch's operators as it exits
+        finalizer.atexit = False
     gc.freeze()  # otherwise each fork's collector scans all objects, which copies their pages
     gc.enable()
 
