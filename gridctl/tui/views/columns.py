@@ -16,6 +16,7 @@ TONES = {
         "suspect",
         "cordoned",
         "quarantined",
+        "barred",
         "standing",
         "incomplete",
         "resuming",

@@ -11,6 +11,7 @@ from gridctl.cli.exits import Exit
 from gridctl.control import connect
 from gridctl.home import Home
 from support.fleets.command_line import OnTerminal, data, gridctl
+from support.fleets.console_person import Person, sit
 from support.fleets.swap_fleet import SwapFleet, swap_fleet
 
 RESTORED = "\x1b[?1049l"
@@ -48,6 +49,22 @@ def test_it_shows_the_fleet_and_its_keys_lead_to_a_node(fleet: SwapFleet) -> Non
     terminal.presses("q")
     assert terminal.ends() == 0
     assert RESTORED in terminal.screen
+
+
+def test_a_spare_that_no_plan_would_take_is_not_shown_as_ready(fleet: SwapFleet) -> None:
+    spare = fleet.peer(fleet.agents["n2"], role="spare")
+    fleet.home.policy_file.write_text("require_attestation = true")
+
+    async def play(person: Person) -> None:
+        await person.sees("why", lambda: any("attest" in s.why for s in person.app.picture.spares))
+        picture = person.app.picture
+        assert (picture.spares[0].state, picture.nodes["n2"].spare) == ("barred", "barred")
+
+    try:
+        sit(fleet, play)
+    finally:
+        spare.end()
+        fleet.home.policy_file.unlink()
 
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGHUP, 129), (signal.SIGTERM, 143)])
