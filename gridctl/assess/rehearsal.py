@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from gridagent.wire.rehearsal import Trace
 from gridctl.model.fleet import join_names
-from gridctl.model.recovery.rehearsals import TRIALS, Combination, Rehearsal, TrialResult
+from gridctl.model.recovery.rehearsals import NOT_DETERMINISTIC, TRIALS, Combination, Rehearsal, TrialResult
 
 #: Every process has these, seeded from the system, whether or not the script draws from them.
 _SEEDS = {"rng/python": "random.seed(N)", "rng/numpy": "numpy.random.seed(N)"}
@@ -115,7 +115,7 @@ def verdict(trials: Sequence[TrialResult], needed: Collection[str] = TRIALS) -> 
     for name in (name for name in TRIALS if name in needed and name != "baseline"):
         trial = by_name.get(name, TrialResult(name=name))
         if trial.identity == "no":
-            return "inconclusive", f"the job is not deterministic: {trial.text}"
+            return "inconclusive", f"{NOT_DETERMINISTIC}: {trial.text}"
         if trial.identity != "yes":
             return "inconclusive", f"{name}: {trial.text or 'it did not run'}"
     return "passed", "losses and final state are bit-identical in every trial"

@@ -14,7 +14,7 @@ from gridctl.client.api import Client
 from gridctl.demo import temporary_fleet
 from gridctl.demo.errors import DemoError
 from gridctl.demo.fleet import NODES, READY_S
-from gridctl.errors import Refused
+from gridctl.errors import Refused, UsageError
 from gridctl.runbook.rehearsal import memory_in_use
 
 
@@ -25,6 +25,12 @@ class Gpu(NamedTuple):
     model: str
     used_bytes: int
     total_bytes: int
+
+
+def require_script(words: Sequence[str]) -> None:
+    """Raise `UsageError` if Python's arguments name a script that does not exist."""
+    if words and words[0] != "-m" and not os.path.exists(words[0]):
+        raise UsageError(f"{words[0]} does not exist: give the script's path from this folder")
 
 
 def find_gpus() -> list[Gpu]:

@@ -10,9 +10,10 @@ from gridagent.common.script import is_python, script_args
 from gridagent.wire.rehearsal import NO_STEP, Program
 from gridctl.client import routes
 from gridctl.demo.progress import Progress
-from gridctl.demo.rehearsal import divide, find_gpus, local_controller
+from gridctl.demo.rehearsal import divide, find_gpus, local_controller, require_script
 from gridctl.errors import Refused, UsageError
 from gridctl.model.plans import Gate
+from gridctl.model.recovery import rehearsals
 from gridctl.model.recovery.rehearsals import STEPS_MIN, Rehearsal, RehearsalRequest
 
 _POLL_S = 0.3
@@ -30,11 +31,13 @@ _WITHOUT_SESSION = (
 )
 #: Words in the reason -> what to do about it.
 _ADVICE = {
-    "but ended after": "let it train longer, e.g. for more epochs",
-    "session.attempt()": "put each step into `with session.attempt(end_step=True):` (docs/train/own-loop.md)",
-    "raise --steps": "`gridctl rehearse --local --auto --steps N -- python SCRIPT` trains for longer",
+    rehearsals.ENDED_EARLY: "let it train longer, e.g. for more epochs",
+    rehearsals.NO_ATTEMPTS: "put each step into `with session.attempt(end_step=True):`"
+    " (docs/train/own-loop.md)",
+    rehearsals.OUT_OF_STEPS: "`gridctl rehearse --local --auto --steps N -- python SCRIPT` trains for longer",
     "ModuleNotFoundError": f"the script ran in {sys.executable}: install gridctl where the script trains",
-    "not deterministic": "if it resumes from checkpoints, keep them in this folder: each run gets a new copy",
+    rehearsals.NOT_DETERMINISTIC: "if it resumes from checkpoints, keep them in this folder:"
+    " each run gets a new copy",
 }
 
 
@@ -48,8 +51,7 @@ def program_for(command: list[str]) -> Program:
         words = []
     if not words:
         raise UsageError("after --, give one rank's command: `python SCRIPT ...` or `python -m MODULE ...`")
-    if words[0] != "-m" and not os.path.exists(words[0]):
-        raise UsageError(f"{words[0]} does not exist: give the script's path from this folder")
+    require_script(words)
     # A script with a Session of its own runs the same under --auto.
     return Program([os.path.abspath(python) if "/" in python else python, *words], os.getcwd(), auto=True)
 

@@ -204,13 +204,12 @@ def _confirm(change: Change, preview: Preview) -> Gate:
 
 def _run_locally(change: Change, request: RehearsalRequest) -> Rehearsal:
     from gridctl.demo.assumptions import check_assumptions
-    from gridctl.demo.rehearsal import divide, find_gpus, local_controller
+    from gridctl.demo.rehearsal import divide, find_gpus, local_controller, require_script
     from gridctl.runbook.rehearsal import outline
 
     nodes, machine = divide(gpus := find_gpus()), socket.gethostname()
     request = replace(request, nodes=list(nodes))
-    if (words := script_args(request.program.argv)) and words[0] != "-m" and not os.path.exists(words[0]):
-        raise UsageError(f"{words[0]} does not exist: give the script's path from this folder")
+    require_script(script_args(request.program.argv))
     gate = _confirm(change, Preview(replace(outline(request, min(map(len, nodes.values()))), local=machine)))
     results: list[AssumptionResult] = []
     for result in check_assumptions([gpu.name for gpu in gpus[:2]], request.program.env) if gpus else ():

@@ -12,7 +12,7 @@ from gridctl.control.fleet.state import FleetState
 from gridctl.errors import GridctlError, Refused
 from gridctl.model.fleet import Job, Node, Rank, jobs, spares
 from gridctl.model.plans import Call
-from gridctl.model.recovery.rehearsals import Rehearsal
+from gridctl.model.recovery.rehearsals import ENDED_EARLY, Rehearsal
 from gridctl.runbook.rehearsal import NO_QUORUM, call, start_orders
 from gridctl.runbook.swap.selection import status_of
 
@@ -128,7 +128,7 @@ class RehearsedJob:
                 if how.endswith(" 0"):
                     await self.read()
                     done = max((len(trace.steps) for _, trace in self.traces), default=0)
-                    short = f"the script must train {self._rehearsal.steps} steps, but ended after {done}"
+                    short = f"the script must train {self._rehearsal.steps} steps, {ENDED_EARLY} {done}"
                     how += f"; {short}" if done else f"; {NO_STEP}: the script needs one, or --auto"
                 raise Refused("step-failed", f"on {node.name}, {how}{newline}{output}")
 

@@ -17,7 +17,7 @@ from gridctl.control.runs.planner import Planner
 from gridctl.errors import Refused
 from gridctl.model.plans import Gate, Plan, Request
 from gridctl.model.recovery.checkpoints import CheckpointRequest
-from gridctl.model.recovery.rehearsals import Rehearsal, TrialResult
+from gridctl.model.recovery.rehearsals import NO_ATTEMPTS, OUT_OF_STEPS, Rehearsal, TrialResult
 from gridctl.model.runs import Run
 from gridctl.runbook.engine.calls import to_node
 from gridctl.runbook.swap.selection import status_of
@@ -93,7 +93,7 @@ class Trial:
         job, victims = self.job, [rank for rank in self.job.ranks if rank.node == self._source]
         victim = victims[0]
         if not victim.protection.attempts:
-            text = "the job would not survive: its steps do not run in session.attempt()"
+            text = f"the job would not survive: {NO_ATTEMPTS}"
             self.result = replace(self.result, state="skipped", text=text)
             return
         if victim.protection.sharded:
@@ -169,7 +169,7 @@ class Trial:
             await asyncio.sleep(POLL_S)
             await job.poll()
         if run.state != expected:
-            hint = "; the job may have run out of steps: raise --steps" * (job.wait_at == last)
+            hint = f"; {OUT_OF_STEPS}: raise --steps" * (job.wait_at == last)
             raise Refused("step-failed", f"run {name} is {run.state}: {run.text}{hint}")
         return run
 

@@ -28,6 +28,9 @@ TRIALS = {
 }
 #: Those of `gridctl demo -- COMMAND`. It repeats the undisturbed run only to explain a difference.
 DEMO_TRIALS = ("baseline", "swap", "kill", "repeat")
+#: Parts of a rehearsal's texts, by which the demo chooses its advice.
+ENDED_EARLY, NO_ATTEMPTS = "but ended after", "its steps do not run in session.attempt()"
+OUT_OF_STEPS, NOT_DETERMINISTIC = "the job may have run out of steps", "the job is not deterministic"
 
 
 class RehearsalRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

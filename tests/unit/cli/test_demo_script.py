@@ -10,7 +10,7 @@ from gridctl.cli.commands.demo import demo
 from gridctl.control.rehearsals import folder
 from gridctl.demo.script import answer, program_for
 from gridctl.errors import UsageError
-from gridctl.model.recovery.rehearsals import Rehearsal, TrialResult
+from gridctl.model.recovery.rehearsals import NO_ATTEMPTS, Rehearsal, TrialResult
 
 
 @pytest.fixture
@@ -76,7 +76,7 @@ def test_each_trial_gets_the_folder_as_it_was(project, tmp_path, monkeypatch):
         ({}, True, "bit-identical"),
         ({"swap": {"identity": "no"}}, False, "NOT identical: swap"),
         ({"swap": {}, "repeat": {"identity": "no"}}, None, "not deterministic"),
-        ({"kill": {"state": "skipped", "text": "not in session.attempt()"}}, None, "own-loop.md"),
+        ({"kill": {"state": "skipped", "text": NO_ATTEMPTS}}, None, "own-loop.md"),
         ({"kill": {"state": "failed", "text": "rank 0 ended\nKeyError"}}, None, "KeyError"),
         ({"baseline": {"state": "failed", "text": f"rank 0 ended\n{NO_STEP}"}}, None, "import Session"),
     ],
