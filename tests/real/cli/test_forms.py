@@ -134,6 +134,7 @@ def maintenance_commands(fleet: SwapFleet, all_forms: Callable[..., None]) -> No
 def test_every_command_prints_real_values_in_every_format(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    monkeypatch.setenv("OMP_STEP_S", "0.3")  # leaves the cores to the commands
     with swap_fleet() as fleet:
         fleet.nodes("n1", "n2", "n3", "n4", config='reboot = ["true"]')
         monkeypatch.setenv("GRIDCTL_HOME", str(fleet.root))

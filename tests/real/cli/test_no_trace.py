@@ -84,7 +84,9 @@ OBSERVATIONS = ("facts", "finding", "decision", "note", "exposure")
 def fleet() -> Iterator[SwapFleet]:
     with swap_fleet() as made:
         made.nodes("n1", "n2", "n3", "n4", config='reboot = ["true"]\n')
-        made.train("n1", "n2")
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("OMP_STEP_S", "0.5")  # leaves the cores to the commands
+            made.train("n1", "n2")
         made.park("n3")
         client = made.controller()
         training(client)

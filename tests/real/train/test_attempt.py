@@ -131,10 +131,8 @@ def wait_stalled(run: Run) -> None:
     ("moment", "world"),
     [
         ("start", 3),
-        ("vote", 3),
-        ("late", 4),
         ("tail", 4),
-        *in_full(("backward", 3), ("voted", 3), ("forward", 4), ("memory", 4)),
+        *in_full(("vote", 3), ("backward", 3), ("voted", 3), ("forward", 4), ("late", 4), ("memory", 4)),
     ],
 )
 def test_survivors_of_a_killed_rank_stall_and_exit_if_it_is_not_replaced(

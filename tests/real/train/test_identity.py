@@ -5,30 +5,15 @@ import pytest
 from support.fleets.fleet import Job, TrainingFleet, assert_same
 from support.marks import in_full
 
-KINDS = [
-    Job("ddp"),
-    Job("ddp", ("torchdata",)),
-    Job("fsdp"),
-    Job("ema"),
-    Job("accumulate"),
-    Job("scaler", ("bfloat16",)),
-    Job("optimizers", ("tensor_lr",)),
-    Job("buckets"),
-    Job("unused"),
-    Job("seldom", script="reducers.py"),
-    Job("compiled", script="reducers.py"),
-    Job("late_group", ("3",)),
-    Job("functional"),
-    Job("held"),
-]
-#: Variants of the kinds above, for `make matrix`.
+KINDS = [Job("ddp"), Job("ddp", ("torchdata",)), Job("fsdp"), Job("late_group", ("3",)), Job("held")]
+#: For `make matrix`.
 MORE_KINDS = [
-    *(Job("optimizers", (name,)) for name in ("sgd", "adam", "rmsprop", "fused")),
+    *(Job(kind) for kind in ("ema", "accumulate", "buckets", "unused", "functional")),
+    *(Job(kind) for kind in ("two_ddp", "static", "attributes")),
+    *(Job("optimizers", (name,)) for name in ("sgd", "adam", "rmsprop", "fused", "tensor_lr")),
+    *(Job("scaler", (dtype,)) for dtype in ("bfloat16", "float16")),
+    *(Job(kind, script="reducers.py") for kind in ("seldom", "compiled")),
     Job("ddp", ("wrapped",)),
-    Job("scaler", ("float16",)),
-    Job("two_ddp"),
-    Job("static"),
-    Job("attributes"),
 ]
 
 

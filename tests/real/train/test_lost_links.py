@@ -9,7 +9,7 @@ from support.marks import in_full
 
 _HAS_MPTCP = pytest.mark.skipif(not Path("/proc/sys/net/mptcp").exists(), reason="the kernel lacks MPTCP")
 either_mechanism = pytest.mark.parametrize("mechanism", [pytest.param("mptcp", marks=_HAS_MPTCP), "streams"])
-either_link = pytest.mark.parametrize("link", "01")
+either_link = pytest.mark.parametrize("link", ["0", *in_full("1")])
 
 
 @either_link

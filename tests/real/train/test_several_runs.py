@@ -21,7 +21,7 @@ def two_runs(kind, **more):
     return Script(JOBS / "two_runs.py", tuple(kind.split()), auto=True, **more)
 
 
-@pytest.mark.parametrize("kind", [KINDS[0], KINDS[-1], *in_full(*KINDS[1:-1])])
+@pytest.mark.parametrize("kind", [KINDS[0], *in_full(*KINDS[1:])])
 def test_ranks_move_in_the_first_run_and_in_the_second(fleet, kind):
     with script(fleet, two_runs(kind)) as it:
         it.recover(rank=2, phase=4, node=3)
@@ -31,7 +31,7 @@ def test_ranks_move_in_the_first_run_and_in_the_second(fleet, kind):
         it.assert_identical()
 
 
-@pytest.mark.parametrize("kind", [KINDS[1], *in_full(KINDS[0], *KINDS[2:])])
+@pytest.mark.parametrize("kind", [KINDS[-1], *in_full(*KINDS[:-1])])
 def test_a_restart_continues_in_the_second_run(fleet, kind):
     with script(fleet, two_runs(kind, options=RESTARTS, world=2), UNATTENDED) as it:
         it.restart()
