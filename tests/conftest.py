@@ -20,6 +20,7 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 # Parallel tests share the cores, and busy-waiting OpenMP threads would starve them.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 # An agent of a test reads the sources that its test gives it, never this machine's kernel log or devices.
 os.environ["GRIDAGENT_DISCOVER"] = "0"
 # Fork servers and agents outlive a test, and a plan compares the environments of their children.

@@ -76,7 +76,7 @@ class Training:
         run.limit(0)
         run.write("stop", str(last := run.steps(0) + 5))
         run.let_run()
-        wait_for("it ends", lambda: not self.cluster("squeue", "-h"))
+        wait_for("it ends", lambda: not self.squeue("%T"))  # a job of the pool stays, for the next rank
         assert run.trace() == self.site.fleet.start_alone(run.job, stop=last).finish()
 
 
