@@ -138,10 +138,10 @@ def runbooks(site, out):
     site.environment |= {"LD_LIBRARY_PATH": str(stub.root), "GPU_STUB": str(stub.root)}
     site.environment["CUDA_VISIBLE_DEVICES"] = "0"  # gives each rank a GPU to evacuate
     enrol(site, n1="nvml")
-    record_runbooks.run_all(site)
-    done = record_runbooks.done(site)
     listing = "from gridctl.model.runbooks import RUNBOOKS; print(*RUNBOOKS)"
     known = subprocess.check_output([sys.executable, "-c", listing], cwd=site.root, text=True).split()
+    record_runbooks.run_all(site, known)
+    done = record_runbooks.done(site)
     assert done >= set(known), f"add to record_runbooks.py: {set(known) - done}"
     site.end(site.processes[1:], signal.SIGTERM)
     answers = {query: site.data(*query.split()) for query in record_runbooks.QUERIES}

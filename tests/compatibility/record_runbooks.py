@@ -88,6 +88,16 @@ def keep_state(site):
     job.end()
 
 
+def restart(site):
+    job = Job(site, "restarted", 7514, "whole", "--max-restarts", 3, "--keep-warm", "no")
+    site.park()
+    job.do("prove", "restarted")
+    job.do("checkpoint", "now", "restarted")
+    job.steps(3)
+    job.recover("restart", "restarted")
+    job.end()
+
+
 def rejoin(site):
     flags = ("--quorum", "majority", "--quorum-record", site.root / "quorum-record")
     job = Job(site, "quorate", 7513, "whole", *flags, nodes=("n1", "n2", "n2"))
@@ -113,6 +123,6 @@ def service(site):
     site.run("gridctl", "maintain", "cancel", window["id"], *YES)
 
 
-def run_all(site):
-    for scene in (rejoin, keep_state, move_ranks, service):
+def run_all(site, runbooks):
+    for scene in (rejoin, keep_state, *[restart] * ("restart" in runbooks), move_ranks, service):
         scene(site)

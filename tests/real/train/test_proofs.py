@@ -25,10 +25,8 @@ from support.marks import in_full
 
 @pytest.fixture(scope="module")
 def fleet():
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("OPENBLAS_NUM_THREADS", "1")  # as in a forked rank: the agents park spares too
-        with closing(ScriptFleet(TRAINING)) as made:
-            yield made
+    with closing(ScriptFleet(TRAINING)) as made:
+        yield made
 
 
 @contextmanager
