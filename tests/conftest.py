@@ -64,6 +64,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--cuda", action="store_true", help="run the tests marked `device` on real GPUs")
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    # Linux divides the cores among sessions, and each rank has one: in a shared one, workers would starve.
+    if hasattr(config, "workerinput"):
+        os.setsid()
+
+
 def pytest_collection(session: pytest.Session) -> None:
     """Compile this worker's share of the test files: else each worker compiles all, at the same time."""
     config = session.config

@@ -13,7 +13,7 @@ import pytest
 from gridagent.journal import read
 from gridctl.cli.exits import Exit
 from gridctl.journal.state import POLICY
-from gridctl.model.fleet import Job
+from gridctl.model.fleet import Job, Spare
 from gridctl.model.runs import Incident, Run
 from support.fleets.agents import free_port
 from support.fleets.command_line import data, gridctl
@@ -60,8 +60,7 @@ class Site:
         self.client = self.fleet.controller()
         training(self.client)
         wait_for("all ranks report", lambda: len((job := self.job).ranks) == job.world_size)
-        if spares:
-            parked(self.client, spares)
+        wait_for("the spares wait", lambda: len(self.client.view("spares", Spare)) >= spares)  # maybe barred
 
     @property
     def job(self) -> Job:

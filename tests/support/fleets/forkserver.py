@@ -115,6 +115,7 @@ class ForkServer:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             env={**os.environ, "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1", **(env or {})},
+            start_new_session=True,  # for a share of the cores: see conftest.py
         )
         self._lock = threading.Lock()
         self._started: queue.SimpleQueue[Forked] = queue.SimpleQueue()
