@@ -38,11 +38,12 @@ def swap_then_standby_then_takeover(fleet: CrashFleet, job: Job, transport: str)
 
 
 def recovery_then_swap_through_a_standby(fleet: CrashFleet, job: Job, transport: str) -> None:
-    with drill(fleet, job, "late:1", spares=2, policy=POLICY) as it:
+    with drill(fleet, job, "late:1", policy=POLICY) as it:
+        it.park(4)  # on GPUs, two ranks that come to share a node sum in another order
         it.strike(1)
         it.wait_stalled()
         assert "stalled for longer" in it.plan(runbook="recover-rank").cost.transfer.why
-        for request in ({"runbook": "recover-rank"}, {"node": "n3", "shadow": True}):
+        for request in ({"runbook": "recover-rank", "to": "n5"}, {"node": "n3", "to": "n4", "shadow": True}):
             run = it.apply(it.plan(**request, transport=transport))
             assert run.state == "done", run.text
             assert run.transfer.transport == transport
