@@ -30,6 +30,13 @@ def test_digits_of_patterns_are_ascii():
     assert [path for path in python_files(*SHIPPED) if rb"\d" in path.read_bytes()] == []
 
 
+def test_a_program_runs_only_after_its_definitions():
+    """Tests that import the module would not notice a name that is defined too late."""
+    guard = '\nif __name__ == "__main__":'
+    ends = {path: path.read_text(encoding="utf-8").rpartition(guard) for path in python_files(*SHIPPED)}
+    assert [path for path, (_, found, end) in ends.items() if found and re.search(r"\n\S", end)] == []
+
+
 @pytest.mark.costly
 def test_no_function_is_tangled():
     from radon.visitors import ComplexityVisitor

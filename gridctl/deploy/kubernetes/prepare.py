@@ -144,13 +144,6 @@ def _update_access(home: Home, pod: Pod, settings: Settings) -> None:
     write_file(file, file.read_bytes().replace(settings.listen.encode(), pod.listen.encode()), 0o600)
 
 
-if __name__ == "__main__":
-    try:
-        prepare(Home.find(), msgspec.convert(dict(os.environ), Pod))
-    except (GridctlError, OSError, msgspec.ValidationError) as problem:
-        sys.exit(f"gridctl: {problem}")
-
-
 def merged(given: Home) -> dict[str, Any]:
     """Return the folder's fleet.toml, if any, with each value of its values.json that is set."""
     tables = tomllib.loads(toml_file.document(given.fleet_file).text) if given.fleet_file.exists() else {}
@@ -190,3 +183,10 @@ def _value(value: object) -> str:
     if isinstance(value, str | bool):  # JSON's escapes are TOML's, except for DEL
         return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
     return str(value)
+
+
+if __name__ == "__main__":
+    try:
+        prepare(Home.find(), msgspec.convert(dict(os.environ), Pod))
+    except (GridctlError, OSError, msgspec.ValidationError) as problem:
+        sys.exit(f"gridctl: {problem}")
