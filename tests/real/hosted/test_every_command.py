@@ -199,7 +199,10 @@ class Site:
         self._capture.readouterr()
         with pytest.raises(SystemExit) as ended:
             run(shlex.split(line.replace(" !", " --yes --reason test").format(**self.names)))
-        return Result(ended.value.code, *self._capture.readouterr())
+        out, err = self._capture.readouterr()
+        return Result(
+            ended.value.code, out, re.sub(r"(?m)^\w+: [0-9]+ %\n", "", err)
+        )  # a slow run's progress
 
     def succeed(self, line: str) -> None:
         command, _, name = line.partition(" > ")

@@ -72,14 +72,15 @@ class Training:
         recent = sum(line[2] > lines[-1][2] - 5 for line in lines)
         (self.out / "stop").write_text(str(lines[-1][0] + recent + 10))
 
-    def finish(self, lines_lost_max: int = 0) -> None:
+    def finish(self, lines_lost_max: int = 0, *, repeats: bool = False) -> None:
         """End training. The Job must complete, with each step once and the bits of an undisturbed run.
 
         A process that dies between a step's vote and its log line loses that line, though not the step.
+        `repeats`: the job may have rolled back to a snapshot.
         """
         self.stop()
         assert wait_for("the Job ends", self.outcome) == "Complete"
-        assert_as_undisturbed(self.out, self.ranks, self.cluster.enter, lines_lost_max)
+        assert_as_undisturbed(self.out, self.ranks, self.cluster.enter, lines_lost_max, repeats=repeats)
 
 
 def script(out: Path) -> list[str]:
@@ -92,7 +93,9 @@ def losses(out: Path, rank: int) -> list[list[Any]]:
     return [json.loads(line)[:2] for line in path.read_text().split("\n")[:-1]] if path.exists() else []
 
 
-def assert_as_undisturbed(out: Path, ranks: int, enter: list[str], lines_lost_max: int) -> None:
+def assert_as_undisturbed(
+    out: Path, ranks: int, enter: list[str], lines_lost_max: int, *, repeats: bool = False
+) -> None:
     (plain := out / "undisturbed").mkdir()
     (plain / "stop").write_text((out / "stop").read_text())
     shared = {"WORLD_SIZE": str(ranks), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "29500"}
@@ -102,6 +105,8 @@ def assert_as_undisturbed(out: Path, ranks: int, enter: list[str], lines_lost_ma
     assert [process.wait() for process in processes] == [0] * ranks
     for rank in range(ranks):
         found, expected = losses(out, rank), losses(plain, rank)
+        if repeats:
+            found = [list(line) for line in dict.fromkeys(map(tuple, found))]
         steps = {step for step, _ in found}
         assert found == [line for line in expected if line[0] in steps]
         assert len(expected) - len(found) <= lines_lost_max
