@@ -6,7 +6,7 @@ PYTHON ?= $(shell for p in python3 python3.13 python3.12 python3.11; do \
 	$$p -c 'import sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 13))' 2>/dev/null && echo $$p && break; done)
 BIN := .venv/bin
 # Test files that run in parallel on two cores. A test with real processes waits for more than half of its time.
-WORKERS ?= $(if $(WHOLE)$(filter matrix%,$(MAKECMDGOALS)),5,3)
+WORKERS ?= $(if $(WHOLE)$(filter matrix%,$(MAKECMDGOALS)),4,3)
 PYTEST := $(BIN)/python -m pytest -q -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 # A real Secret Service on a private bus, for the tests of the CA's key; compilers, for the simulated GPU and the stubs of NVML and AMD SMI;
 # Prometheus, which validates the agent's metrics; Alertmanager, for notifications; tmux and Chromium, for the console;

@@ -199,10 +199,8 @@ class Site:
         self._capture.readouterr()
         with pytest.raises(SystemExit) as ended:
             run(shlex.split(line.replace(" !", " --yes --reason test").format(**self.names)))
-        out, err = self._capture.readouterr()
-        return Result(
-            ended.value.code, out, re.sub(r"(?m)^\w+: [0-9]+ %\n", "", err)
-        )  # a slow run's progress
+        out, err = self._capture.readouterr()  # only a slow run reports its progress
+        return Result(ended.value.code, out, re.sub(r"(?m)^\w+: [0-9]+ %\n", "", err))
 
     def succeed(self, line: str) -> None:
         command, _, name = line.partition(" > ")
