@@ -155,6 +155,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         items[:] = [item for item in items if item.nodeid not in passed]
     if hasattr(config, "workerinput"):
         items[:] = mixed(items)
+    for item in items:
+        if item.get_closest_marker("matrix") and not item.get_closest_marker("timeout"):
+            item.add_marker(pytest.mark.timeout(1800))
     if os.environ.get("CI"):
         return
     for item in items:

@@ -169,6 +169,7 @@ def test_a_release_that_has_renamed_a_method_warns_and_is_restarted():
 
 
 @pytest.mark.matrix
+@pytest.mark.alone
 @pytest.mark.timeout(3600)
 def test_distilgpt2_loses_three_processes_and_no_step(monkeypatch):
     """About 1 GB of state, in processes that are started as a user starts them."""
