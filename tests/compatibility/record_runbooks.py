@@ -96,6 +96,9 @@ def restart(site):
     job.steps(3)
     job.recover("restart", "restarted")
     job.end()
+    for spare in (one for node in site.data("nodes") for one in node["status"]["spares"] if one["connected"]):
+        os.kill(spare["pid"], signal.SIGKILL)  # the agent has parked it after the proof
+    site.until(lambda: not site.parked())
 
 
 def rejoin(site):
