@@ -82,7 +82,7 @@ class Kmsg(LogProbe):
             return False
         self.tree.reading = DEVICE
         try:
-            self._fd = os.open(self.tree.root / DEVICE, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+            self._fd = os.open(self.tree.root / DEVICE, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY)
         except FileNotFoundError:
             self._problem = f"/{DEVICE} does not exist: give the agent's container that device"
             if errno.ENOENT not in self._reported_errnos:

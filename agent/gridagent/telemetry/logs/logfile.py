@@ -287,7 +287,7 @@ class LogFile(LogProbe):
     def _open(self, path: str) -> _OpenFile | None:
         self.tree.reading = path
         try:
-            descriptor = os.open(self.tree.root / path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+            descriptor = os.open(self.tree.root / path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY)
             if stat.S_ISREG(os.fstat(descriptor).st_mode):
                 return _OpenFile(descriptor, 0)
             os.close(descriptor)
