@@ -7,7 +7,8 @@ PYTHON ?= $(shell for p in python3 python3.13 python3.12 python3.11; do \
 BIN := .venv/bin
 # Test files that run in parallel on two cores. A test with real processes waits for more than half of its time.
 WORKERS ?= $(if $(WHOLE)$(filter matrix%,$(MAKECMDGOALS)),4,3)
-PYTEST := $(BIN)/python -m pytest -q -n $(WORKERS) --dist loadfile --no-loadscope-reorder
+# xdist can wait for ever after it has replaced a crashed worker.
+PYTEST := $(BIN)/python -m pytest -q -n $(WORKERS) --dist loadfile --no-loadscope-reorder --max-worker-restart=0
 # A real Secret Service on a private bus, for the tests of the CA's key; compilers, for the simulated GPU and the stubs of NVML and AMD SMI;
 # Prometheus, which validates the agent's metrics; Alertmanager, for notifications; tmux and Chromium, for the console;
 # iproute2, for network partitions; Slurm; PostgreSQL; etcd and OpenSSL, for Kubernetes; systemd, which verifies the units;
