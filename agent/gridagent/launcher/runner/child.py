@@ -5,6 +5,7 @@ import json
 import os
 import re
 import secrets
+import select
 import subprocess
 import threading
 import time
@@ -23,7 +24,7 @@ _SITE = Path(__file__).with_name("site")
 _TAIL_BYTES, _READ_BYTES = 32 << 10, 64 << 10
 #: Output that is older than this when the process ends says nothing about why.
 _TAIL_S = 60.0
-_DRAIN_S = 1.0
+_DRAIN_S, _LINE_S = 1.0, 0.5
 _KILLED = -9
 _ITERATION = re.compile(rb" iteration +([0-9]{1,12})/ *[0-9]+ \|([^\n]*)\n")
 _LOSS = re.compile(rb"\| (?:lm )?loss: (\S+) \|")
@@ -50,6 +51,7 @@ class Child:
         self._counts: dict[int, Collectives] = {}
         self._tail, self._tail_s, self._oom_kills = b"", 0.0, oom_kills()
         self._iteration: tuple[int, float | None] = (0, None)
+        self._lock = threading.Lock()
         self._relays = [
             threading.Thread(target=self._relay, args=(pipe, target), daemon=True)
             for target, pipe in enumerate(pipes, 1)
@@ -166,13 +168,27 @@ class Child:
         return self._tail.decode(errors="replace") if time.monotonic() - self._tail_s < _TAIL_S else ""
 
     def _relay(self, pipe: int, target: int) -> None:
-        with open(pipe, "rb", buffering=0) as source:
-            while data := source.read(_READ_BYTES):
-                self.output_bytes += len(data)
-                self._tail, self._tail_s = (self._tail + data)[-_TAIL_BYTES:], time.monotonic()
+        with open(pipe, "rb", buffering=0):
+            while data := read_lines(pipe):
+                with self._lock:
+                    self.output_bytes += len(data)
+                    self._tail, self._tail_s = (self._tail + data)[-_TAIL_BYTES:], time.monotonic()
                 with contextlib.suppress(OSError):  # the launcher is gone, or the log's disk is full
                     while data:
                         data = data[os.write(target, data) :]
+
+
+def read_lines(pipe: int, wait_s: float = _LINE_S) -> bytes:
+    """Read, and wait briefly for the end of a line, so that stdout and stderr do not mix within one."""
+    data, readable = os.read(pipe, _READ_BYTES), select.poll()
+    readable.register(pipe, select.POLLIN)
+    until_s = time.monotonic() + wait_s
+    while 0 < len(data) < _READ_BYTES and not data.endswith(b"\n"):
+        left_s = until_s - time.monotonic()
+        if left_s <= 0 or not readable.poll(1e3 * left_s) or not (more := os.read(pipe, _READ_BYTES)):
+            break
+        data += more
+    return data
 
 
 def last_iteration(output: bytes) -> tuple[int, float | None] | None:
