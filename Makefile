@@ -56,11 +56,11 @@ test: test-tools
 # Takes hours. ARGS=FOLDER runs only that folder's cases. RESUME=FOLDER notes there what has passed, and leaves that out.
 matrix: matrix-cases $(if $(ARGS),,matrix-examples matrix-torch matrix-slurm)
 # pytest exits with 5 if no test is left.
-resumable = $(if $(RESUME),mkdir -p $(RESUME) &&) { $(1) $(if $(RESUME),--resume=$(abspath $(RESUME))/$@) || [ $$? = 5 ]; }
+resumable = $(if $(RESUME),mkdir -p $(RESUME) && { $(1) --resume=$(abspath $(RESUME))/$@ || [ $$? = 5 ]; },$(1))
 
 matrix-cases: .venv/with-torchtitan test-tools .venv/public $(RELEASES:%=.venv/releases/%)
 	$(call resumable,$(PYTEST) -m "matrix and not alone" $(ARGS))
-	$(call resumable,$(PYTEST) -n0 -m alone $(ARGS))
+	$(call resumable,$(PYTEST) -n0 -m alone $(ARGS)) || [ $$? = 5 ]
 
 matrix-examples: test-tools
 	$(call resumable,$(PYTEST) --hypothesis-profile many $(or $(ARGS),tests/unit tests/tui))

@@ -60,7 +60,11 @@ class Site:
         self.client = self.fleet.controller()
         training(self.client)
         wait_for("all ranks report", lambda: len((job := self.job).ranks) == job.world_size)
-        wait_for("the spares wait", lambda: len(self.client.view("spares", Spare)) >= spares)  # maybe barred
+
+        def waiting() -> int:  # a policy may bar them
+            return sum(spare.state in ("parked", "barred") for spare in self.client.view("spares", Spare))
+
+        wait_for("the spares wait", lambda: waiting() >= spares)
 
     @property
     def job(self) -> Job:
