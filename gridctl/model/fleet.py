@@ -181,6 +181,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
 
 #: States of a waiting spare. In the last two it takes no rank until its node is back in service.
 WAITING = ("parked", "cordoned", "quarantined")
+WAITING_OR_BARRED = (*WAITING, "barred")
 
 
 class Spare(msgspec.Struct, frozen=True, kw_only=True):

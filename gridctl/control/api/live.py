@@ -12,7 +12,7 @@ from gridctl.control.runs.rollout import rollout_status
 from gridctl.detect.job.ended_jobs import listed_jobs
 from gridctl.model.display.live import Health, JobRow, NodeRow, Picture
 from gridctl.model.display.rows import incident_row, job_row, maintenance_rows, node_row
-from gridctl.model.fleet import WAITING, Node, Spare, state_of
+from gridctl.model.fleet import WAITING_OR_BARRED, Node, Spare, state_of
 from gridctl.model.health.findings import Finding
 
 if TYPE_CHECKING:
@@ -85,7 +85,7 @@ class PictureBuilder:
     def _rows(self, nodes: Sequence[Node], parked: Sequence[Spare], now_unix_s: float) -> dict[str, NodeRow]:
         """Return the node rows. Rebuild those whose `_RowKey` changed, and a rotating share of the rest."""
         monitor, devices = self._controller.monitor, self._controller.fleet.devices
-        waiting = {spare.node: spare.state for spare in parked if spare.state in (*WAITING, "barred")}
+        waiting = {spare.node: spare.state for spare in parked if spare.state in WAITING_OR_BARRED}
         open_incidents = {
             incident.node: incident.id for incident in self._controller.fleet.state.incidents.open()
         }

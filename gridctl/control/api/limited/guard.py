@@ -1,6 +1,7 @@
 """Apply a route's rule to callers who are limited to a tenant. A route without a rule is closed to them."""
 
 import asyncio
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -18,6 +19,7 @@ from gridctl.control.api.limited.call import Rule, TenantCall, beyond
 from gridctl.control.api.limited.tenant_view import NotTheirs, TenantView, limited_picture
 from gridctl.control.controller import Controller
 from gridctl.control.hosted.calls import CALLS
+from gridctl.control.runs.placement import judged_spares
 from gridctl.errors import ConfigError, Refused
 from gridctl.model.display.live import Picture
 from gridctl.model.security.masking import CONFIG_HIDDEN
@@ -73,9 +75,8 @@ class TenantGuard:
             return whole
         try:
             view, controller = await self._view(tenant), self._controller
-            return limited_picture(
-                whole, view, controller.monitor.findings, controller.scenes.now(view.owns_job)
-            )
+            scene, spares = controller.scenes.now(view.owns_job), partial(judged_spares, controller.fleet)
+            return limited_picture(whole, view, controller.monitor.findings, scene, spares)
         except Refused:
             raise ConnectionAbortedError from None  # the console connects again, and is told why
 

@@ -20,7 +20,7 @@ from gridctl.journal.incidents import Incidents
 from gridctl.journal.tenant_share import FLEET, TenantShare
 from gridctl.model.display.live import NodeRow, Picture
 from gridctl.model.display.rows import incident_row, job_row, node_why
-from gridctl.model.fleet import WAITING, Node, active_ranks, spares
+from gridctl.model.fleet import WAITING_OR_BARRED, Node, Spare, active_ranks
 from gridctl.model.health.findings import Finding
 from gridctl.model.recovery.rollout import RolloutStatus
 from gridctl.model.runs import Incident
@@ -145,7 +145,11 @@ class TenantView:
 
 
 def limited_picture(
-    whole: Picture, view: TenantView, findings: Callable[[str], list[Finding]], scene: Scene
+    whole: Picture,
+    view: TenantView,
+    findings: Callable[[str], list[Finding]],
+    scene: Scene,
+    spares: Callable[[list[Node]], list[Spare]],
 ) -> Picture:
     """Return the console's picture for one tenant. Only the machines' readings are taken from `whole`."""
     nodes, share = [node for node in view.nodes() if node.name in whole.nodes], view.share
@@ -170,7 +174,7 @@ def limited_picture(
     )
     whys = [node_why(node, view.findings(findings(node.name))) for node in nodes]
     shown, whys = view.masked((picture, whys))
-    waiting = {spare.node: spare.state for spare in picture.spares if spare.state in WAITING}
+    waiting = {spare.node: spare.state for spare in picture.spares if spare.state in WAITING_OR_BARRED}
     incidents = {incident.node: incident.id for incident in view.incidents.open()}
     rows: dict[str, NodeRow] = {}
     for node, why in zip(nodes, whys, strict=True):
