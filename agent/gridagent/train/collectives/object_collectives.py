@@ -48,12 +48,15 @@ def _hooked(function: Callable[..., Any], output: str) -> Callable[..., Any]:
     def call(*args: Any, **kwargs: Any) -> Any:
         arguments = signature.bind(*args, **kwargs).arguments
         group, objects = arguments.get("group") or dist.group.WORLD, arguments.get(output)
-        if (
-            not isinstance(group, ForwardingGroup)
-            or not objects
-            or getattr(group.registry.tape, "is_playing", False)
-        ):
+        if not isinstance(group, ForwardingGroup) or not objects:
             return function(*args, **kwargs)
+        if getattr(tape := group.registry.tape, "is_playing", False):
+            try:
+                return function(*args, **kwargs)
+            except Exception:
+                # If shadow steps have ended within the call, its tensors do not fit together: make it anew.
+                if tape.is_playing:
+                    raise
         # torch 2.14 can restrict what is unpickled; a replay must not be laxer than the call.
         codec = {"group": group, **({"weights_only": True} if arguments.get("weights_only") else {})}
         recording, site = group.registry.recording, site_of(group, function.__name__)
