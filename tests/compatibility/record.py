@@ -122,6 +122,9 @@ def homes(site, out):
     enrol(site, n2=f"log:{site.root}/job/kernel.log?as=kmsg")
     ids = lose_a_node(site)
     store_state(site)
+    for incident in site.data("incidents"):
+        if incident["job"] == "moved":  # while it is open its choice changes, and with that its keys
+            site.run("gridctl", "incident", "close", incident["id"], "--verdict", "unknown", *YES)
     facts = {"ids": ids, "digests": site.digests(), "json_keys": site.json_keys(QUERIES, **ids)}
     site.end(site.processes[4:])
     facts["journal"] = site.data(*JOURNAL)

@@ -82,7 +82,10 @@ def test_what_cannot_be_turned_on_is_reported_until_an_operator_does_without(cra
 @pytest.mark.matrix
 def test_a_recovery_does_not_wait_for_protection(crashing: CrashFleet) -> None:
     with drill(crashing, Job(), policy="auto = true\n") as it:
-        it.home.policy_file.write_text('auto = true\n[[protect]]\nsnapshots = 5\ncheckpoints = "1m"\n')
+        # Wherever the kill lands: after the rank's vote, `auto = true` would ask a person.
+        it.home.policy_file.write_text(
+            'auto = "unattended"\n[[protect]]\nsnapshots = 5\ncheckpoints = "1m"\n'
+        )
         next(record for record in it.client.events() if record.kind == "run")
         it.kill(1)
         it.wait_recovered()
