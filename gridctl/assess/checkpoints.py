@@ -79,9 +79,8 @@ def assemble(copies: Iterable[Copy], marks: Marks) -> list[Checkpoint]:
     for series in by_series(_checkpoint(name, group, marks) for name, group in named.items()):
         trusted = [c.copies[0].shard.order for c in series if c.state != "untrusted"]
         histories = [marks.rewinds.get(series[0].series, []), *(order.rewinds for order in trusted)]
-        rewinds = max(
-            histories, key=lambda history: history[-1][1] if history else -1
-        )  # the latest rewind wins
+        # The latest rewind wins.
+        rewinds = max(histories, key=lambda history: history[-1][1] if history else -1)
         marked = [
             replace(
                 c, abandoned=any(first <= c.epoch <= last and c.step > step for first, last, step in rewinds)

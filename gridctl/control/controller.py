@@ -88,7 +88,7 @@ class Controller:
         self.monitor.switches = partial(leaf_switches, fleet)
         self.assessor = Assessor(fleet, self.monitor)
         self.scenes = Scenes(fleet, self.monitor)
-        self.notifier = Notifier(fleet)
+        self.notifier = Notifier(fleet, fleet.tenancy)
         self.notifier.scene = self.scenes.now
         self.signer = JournalSigner(home, fleet.state)
         self.poll_timer = PollTimer(fleet.poll, self._nodes_changed)
@@ -116,9 +116,9 @@ class Controller:
         """Build the services that act. What they must remember is in the journal."""
         fleet = self.fleet
         self.checkpoint_manager = CheckpointManager(fleet)
-        self.exposure_watch = ExposureWatch(fleet)
+        self.exposure_watch = ExposureWatch(fleet, fleet.agents)
         self.node_reporter = NodeReporter(fleet, self.monitor)
-        self.job_deaths = JobDeaths(fleet, self.streams.seqs)
+        self.job_deaths = JobDeaths(fleet, fleet.catalogs, self.streams.seqs)
         self.monitor.is_undecided = self.job_deaths.is_undecided
 
         spares = partial(candidates, fleet, self.monitor, self.assessor)
@@ -133,7 +133,7 @@ class Controller:
         self.monitor.is_in_doubt = self.allocations.is_in_doubt
         self.monitor.is_vacated = partial(is_vacated, fleet)
         self.notices = Notices(fleet, self.allocations)
-        self.ladder = Ladder(fleet, self.monitor, self.runs, self.allocations)
+        self.ladder = Ladder(fleet, fleet.ops, self.monitor, self.runs, self.allocations)
         self.replica_keeper = ReplicaKeeper(fleet, self.monitor, planner, self.runs)
         self.scheduler = SlurmManager(fleet, self.schedulers, spares)
         self.drain_manager = DrainManager(fleet, self.runs, self.autopilot, self.schedulers, self.notices)
@@ -152,10 +152,10 @@ class Controller:
             self.streams,
         )
         self.maintenance_manager = MaintenanceManager(fleet, plans, quarantine, node_maintenance)
-        self.quarantine_manager = QuarantineManager(fleet, plans, quarantine)
+        self.quarantine_manager = QuarantineManager(fleet, fleet.ops, plans, quarantine)
         self.spare_pool = SparePool(fleet, self.monitor, plans, quarantine)
         self.loans = Loans(fleet)
-        self.prover = Prover(fleet, self.monitor, planner, self.runs)
+        self.prover = Prover(fleet, fleet.ops, self.monitor, planner, self.runs)
         self.protector = Protector(fleet, self.monitor, self.assessor, planner, self.runs, self.prover.proved)
 
     async def start(self) -> None:

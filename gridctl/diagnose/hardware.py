@@ -99,9 +99,8 @@ def node_of(inputs: Iterable[InputText]) -> str:
 
 def _first_host(input_text: InputText) -> str | None:
     read = normalised(input_text)
-    for piece in chain(
-        islice(pieces_of(read), 1), read.original.pieces()
-    ):  # normalising it all would be slow
+    # Normalising it all would be slow.
+    for piece in chain(islice(pieces_of(read), 1), read.original.pieces()):
         if (" kernel: " in piece or 'Hostname="' in piece) and (match := _HOST.search(piece)):
             return match["wrapper"] or match["label"]
     return None

@@ -67,9 +67,8 @@ class CostReport(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def inputs(self) -> dict[str, Figure]:
         """Each input once, and again for a study that used another value."""
-        found = {
-            name: one for name, one in self.spares.inputs.items() if name == SPARES.name
-        }  # the fleet's own
+        # The fleet's own.
+        found = {name: one for name, one in self.spares.inputs.items() if name == SPARES.name}
         for part in self.parts:
             for name, figure in getattr(self, part).inputs.items():
                 first = found.setdefault(name, figure)

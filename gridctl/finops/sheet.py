@@ -95,9 +95,8 @@ def _rows(path: Path, text: str, delimiter: str) -> Iterator[Row]:
     line = 1
     try:
         for written in reader:
-            cells = [
-                re.sub(r'^="(.*)"$|^\'(?=[0-9])', r"\1", cell.strip()) for cell in written
-            ]  # Excel's text
+            # Excel's text.
+            cells = [re.sub(r'^="(.*)"$|^\'(?=[0-9])', r"\1", cell.strip()) for cell in written]
             while cells and not cells[-1]:
                 cells.pop()
             if any(cell.strip("-:") for cell in cells) and not cells[0].startswith("# "):

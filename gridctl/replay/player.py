@@ -254,9 +254,8 @@ class SeekableReplay:
                 fleet=self.header.name or self._path.name, pid=0, version=__version__, mode="replay"
             ),
             nodes=rows,
-            jobs=[
-                msgspec.structs.replace(job_row(job), safeguards=None) for job in jobs(nodes)
-            ],  # unrecorded
+            # Safeguards are not recorded.
+            jobs=[msgspec.structs.replace(job_row(job), safeguards=None) for job in jobs(nodes)],
             spares=spares(nodes),
             incidents=incidents,
         )

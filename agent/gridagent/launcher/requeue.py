@@ -79,9 +79,8 @@ def _requeue(*, was_terminated: bool) -> bool:
     why = why_not_requeue(job, time.time(), resumes=resumes_by_itself(), was_terminated=was_terminated)
     if not why and job.preempted_unix_s:
         release = re.search(r"(?m)^SLURM_VERSION\s*= ([0-9]+)", _run("scontrol", "show", "config")[1])
-        if (
-            release and int(release[1]) >= 24
-        ):  # after a requeue of ours, it would do so again at the job's end
+        # After a requeue of ours, it would do so again at the job's end.
+        if release and int(release[1]) >= 24:
             return False
         mode = re.search(
             r"\bPreemptMode=(\S+)", _run("scontrol", "-o", "show", "partition", job.partition)[1]

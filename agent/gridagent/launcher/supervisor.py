@@ -165,9 +165,8 @@ class Supervisor:
         with contextlib.suppress(ProcessLookupError):
             if self._launcher == "torchrun":
                 os.killpg(self._child.pid, number)
-            elif (
-                number in _TERMINATING_SIGNALS or self._launcher != "srun"
-            ):  # Slurm signals each process of a step
+            # Slurm signals each process of a step.
+            elif number in _TERMINATING_SIGNALS or self._launcher != "srun":
                 os.kill(self._child.pid, number)
 
     def _log(self, text: str) -> None:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from gridctl.client import routes
 from gridctl.control.api.call import ADMISSION, Call, Handlers, read_body
-from gridctl.control.fleet.state import FleetState
+from gridctl.control.fleet.known import KnownFleet
 from gridctl.errors import Refused
 from gridctl.home import Home
 from gridctl.journal.state import JournalState
@@ -48,7 +48,7 @@ class _Subject(msgspec.Struct):
 handlers = Handlers()
 
 
-def team_status(fleet: FleetState, person: Caller) -> TeamStatus | None:
+def team_status(fleet: KnownFleet, person: Caller) -> TeamStatus | None:
     """Return what a console shows of the team; None on a single machine."""
     if not person.remote and not people.members(fleet.home.trust):
         return None
@@ -76,7 +76,7 @@ def _required(home: Home, person: Caller) -> bool:
     return len(acting | ({person.name.lower()} if person.may(OPERATOR) else set())) > 1
 
 
-def _use(fleet: FleetState, name: str, person: Caller, action: str, subject: str, value: str) -> str:
+def _use(fleet: KnownFleet, name: str, person: Caller, action: str, subject: str, value: str) -> str:
     approval = _find(fleet.state, name)
     asked = approval.request
     if approval.state != "approved":
@@ -141,7 +141,7 @@ async def _answer(call: Call[Gate]) -> Approval:
     return _record(call.fleet, verb, person, answered, reason)
 
 
-def _record(fleet: FleetState, what: str, person: Caller, approval: Approval, reason: str) -> Approval:
+def _record(fleet: KnownFleet, what: str, person: Caller, approval: Approval, reason: str) -> Approval:
     fleet.checks.may_act()
     text = f"{approval.id} for {approval.who} to {approval.request.text}: {reason}"
     fleet.state.write(Audit(what=what, who=person.name, text=text, approval=msgspec.to_builtins(approval)))

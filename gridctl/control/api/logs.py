@@ -13,7 +13,8 @@ from gridagent.wire.output import LINES_MAX, OutputQuery, OutputSegment
 from gridctl.common.visible import visible
 from gridctl.control.api.call import Call, shielded
 from gridctl.control.api.limited.tenant_view import BATCH, TENANT_VIEW, TenantView
-from gridctl.control.fleet.state import FleetState
+from gridctl.control.fleet.guarded_agents import GuardedAgents
+from gridctl.control.fleet.known import KnownFleet
 from gridctl.errors import Refused
 from gridctl.model.display.logs import LogLine, LogQuery, Logs
 from gridctl.model.fleet import JobIndex, join_names
@@ -69,8 +70,8 @@ def tenants_of(stays: Sequence[RankStay], started_unix_s: float, next_unix_s: fl
 class LogReader:
     """Serves `routes.LOGS`. It learns from the journal where each rank ran, starting at the first request."""
 
-    def __init__(self, fleet: FleetState) -> None:
-        self._fleet, self._stays, self._reading = fleet, RankStays(), asyncio.Lock()
+    def __init__(self, fleet: KnownFleet, agents: GuardedAgents) -> None:
+        self._fleet, self._agents, self._stays, self._reading = fleet, agents, RankStays(), asyncio.Lock()
         self._tail: Tail | None = None
 
     async def handle(self, call: Call[LogQuery]) -> Logs:
@@ -79,7 +80,7 @@ class LogReader:
         if query.cursor is None:
             await self._fleet.poll.survey(set())
         view = call.request.get(TENANT_VIEW)
-        return await _Stream(self._fleet, call.name, query, self._stays.by_job, view).gather()
+        return await _Stream(self._fleet, self._agents, call.name, query, self._stays.by_job, view).gather()
 
     async def _catch_up(self) -> None:
         async with self._reading:
@@ -96,13 +97,14 @@ class _Stream:
 
     def __init__(
         self,
-        fleet: FleetState,
+        fleet: KnownFleet,
+        agents: GuardedAgents,
         job: str,
         query: LogQuery,
         jobs: Mapping[str, dict[int, dict[str, list[RankStay]]]],
         view: TenantView | None,
     ) -> None:
-        self._fleet, self._job, self._query, self._view = fleet, job, query, view
+        self._fleet, self._agents, self._job, self._query, self._view = fleet, agents, job, query, view
         self._jobs, ranks = jobs, jobs.get(job, {})
         self._stays = ranks.get(query.rank, {})
         self._live = JobIndex(view.nodes() if view else fleet.nodes.values()).get(job)
@@ -178,7 +180,7 @@ class _Stream:
         asked = OutputQuery(job=self._job, rank=query.rank, tail=tail, after=self._cursor.get(name, {}))
         try:
             async with limit, asyncio.timeout(ANSWER_S):
-                segments = await self._fleet.agents.output(node.url, asked)
+                segments = await self._agents.output(node.url, asked)
         except (AgentError, TimeoutError) as error:
             why = "cannot be reached"
             if isinstance(error, AgentRefused):

@@ -55,7 +55,7 @@ class Service:
                 routes.HEALTH: self._health,
                 routes.LIVE: self._live,
                 routes.STOP: self._shutdown,
-                routes.LOGS: LogReader(controller.fleet).handle,
+                routes.LOGS: LogReader(controller.fleet, controller.fleet.agents).handle,
                 routes.METRICS: partial(metrics.metrics, self._since_unix_s),
                 routes.TARGETS: metrics.targets,
             }

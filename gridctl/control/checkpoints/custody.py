@@ -6,7 +6,8 @@ from collections.abc import Callable
 from gridagent.wire import DEFAULT_TENANT
 from gridctl.control.checkpoints.key_audit import audit_key_change
 from gridctl.control.checkpoints.rotation import existing_escrow
-from gridctl.control.fleet.state import FleetState
+from gridctl.control.fleet.known import KnownFleet
+from gridctl.control.fleet.tenants.tenancy import Tenancy
 from gridctl.errors import Refused
 from gridctl.model.security.keys import KeyRequest, KeyStatus, Split
 from gridctl.runbook.engine import gates
@@ -21,8 +22,8 @@ _REHEARSAL = "rehearsal"
 class Custody:
     """Lives as long as its controller leads. Its methods raise `Refused`."""
 
-    def __init__(self, fleet: FleetState, on_unlocked: Callable[[], None]) -> None:
-        self._fleet, self._on_unlocked = fleet, on_unlocked
+    def __init__(self, fleet: KnownFleet, tenancy: Tenancy, on_unlocked: Callable[[], None]) -> None:
+        self._fleet, self._tenancy, self._on_unlocked = fleet, tenancy, on_unlocked
         self._given: dict[tuple[str, str], float] = {}  #: (tenant, share) -> when it is forgotten
 
     def statuses(self) -> list[KeyStatus]:
@@ -56,7 +57,7 @@ class Custody:
         if split is None or tenant == _REHEARSAL:
             raise Refused("bad-request", "name the holders, and a tenant other than that of rehearsals")
         shares.check_terms(split.threshold, split.holders)
-        defined = tenant == DEFAULT_TENANT or tenant in fleet.tenancy.tenants.by_name
+        defined = tenant == DEFAULT_TENANT or tenant in self._tenancy.tenants.by_name
         escrow = Escrow(fleet.home.trust, tenant) if defined else existing_escrow(fleet, tenant)
         _refuse_locked(escrow)
         self._audit("split", request, f"proposed: {split}", split=split.public)

@@ -19,7 +19,7 @@ from gridctl.control.checkpoints.custody import Custody
 from gridctl.control.checkpoints.key_audit import audited_release
 from gridctl.control.checkpoints.rotation import Rotation
 from gridctl.control.checkpoints.starts import Starts
-from gridctl.control.fleet.checkpoint_catalog import catalog_of, journal_checkpoint
+from gridctl.control.fleet.checkpoint_catalog import journal_checkpoint
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import GridctlError, Refused
 from gridctl.journal.state import POLICY
@@ -65,15 +65,16 @@ class CheckpointManager:
         self._last_progress: dict[str, set[tuple[str, int]]] = {}
         self._waiting: dict[str, tuple[str, float]] = {}  #: job -> a session, and since when it has waited
         self._resuming: set[str] = set()  #: jobs with a rank that waits for a checkpoint
-        self._rotation, self._starts = Rotation(fleet), Starts(fleet)
-        self.custody = Custody(fleet, on_unlocked=self._last_progress.clear)  # a job may wait for the key
+        self._rotation, self._starts = Rotation(fleet, fleet.catalogs), Starts(fleet)
+        # A job may wait for the key.
+        self.custody = Custody(fleet, fleet.tenancy, on_unlocked=self._last_progress.clear)
 
     async def handle(self, verb: str, request: CheckpointRequest) -> Any:
         """Handle a verb of /v1/checkpoint."""
         match verb:
             case "ls":
                 await self._fleet.poll.survey(set())
-                found = await catalog_of(self._fleet, request.name)
+                found = await self._fleet.catalogs.of(request.name)
                 matching = [c for c in found.checkpoints if c.matches_name(request.name or c.job)]
                 return replace(found, checkpoints=[replace(c, copies=[]) for c in matching])
             case "show":
@@ -136,7 +137,7 @@ class CheckpointManager:
         try:
             async with self._locks[name]:
                 began_s = time.monotonic()
-                catalog = await catalog_of(fleet, name)
+                catalog = await fleet.catalogs.of(name)
                 took_s = time.monotonic() - began_s
                 await self._restore_if_armed(name, catalog)
                 ours = [c for c in catalog.checkpoints if c.series in fleet.state.marks.rewinds]
@@ -233,7 +234,7 @@ class CheckpointManager:
             state.write(Note(incident=incident, job=job, text=text, key=key))
 
     async def _find(self, name: str) -> Checkpoint:
-        found = named(await catalog_of(self._fleet, name), name)
+        found = named(await self._fleet.catalogs.of(name), name)
         return next((c for c in found if not reason_unusable(c, name)), found[0])
 
     async def _diff(self, old: Checkpoint, new: Checkpoint) -> list[Difference]:
@@ -285,7 +286,7 @@ class CheckpointManager:
     async def _gc(self, request: CheckpointRequest) -> list[Removal]:
         if "@" in request.name:
             raise Refused("bad-request", "gc takes a job, not a checkpoint: omit the @ and what follows it")
-        catalog = await catalog_of(self._fleet, request.name)
+        catalog = await self._fleet.catalogs.of(request.name)
         named(catalog, request.name)
         for checkpoint in catalog.checkpoints:
             self._check_owned(checkpoint)
@@ -322,7 +323,7 @@ class CheckpointManager:
 async def _export(fleet: FleetState, request: CheckpointRequest) -> Checkpoint | ExportGrant:
     """Return the checkpoint that is meant or, with a confirmation, its keys. Raises `Refused`."""
     await fleet.poll.survey(set())
-    checkpoint = to_export(await catalog_of(fleet, request.name), request.name, force=request.force)
+    checkpoint = to_export(await fleet.catalogs.of(request.name), request.name, force=request.force)
     if (gate := request.gate) is None:
         return checkpoint
     fleet.checks.may_act()

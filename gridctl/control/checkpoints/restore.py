@@ -22,7 +22,7 @@ from gridctl.assess.checkpoints import (
     schedule_of,
 )
 from gridctl.control.checkpoints.key_audit import audited_release
-from gridctl.control.fleet.checkpoint_catalog import catalog_of, journal_checkpoint
+from gridctl.control.fleet.checkpoint_catalog import journal_checkpoint
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs import admission
 from gridctl.errors import Refused
@@ -50,7 +50,7 @@ _TRIES_MAX = 8
 async def verify(fleet: FleetState, request: CheckpointRequest) -> list[Trial]:
     """Verify the named checkpoint, or the job's newest one that is or once was complete."""
     nodes = await fleet.poll.survey({request.other})
-    catalog, marks = await catalog_of(fleet, request.name), fleet.state.marks
+    catalog, marks = await fleet.catalogs.of(request.name), fleet.state.marks
     found = named(catalog, request.name)
     checkpoint = next(
         (c for c in found if (c.state != "incomplete" or c.id in marks.seen) and not c.abandoned), found[0]
@@ -101,7 +101,7 @@ def _choose_sandbox(checkpoint: Checkpoint, wanted: str, nodes: Mapping[str, Nod
 async def restore(fleet: FleetState, request: CheckpointRequest) -> list[Trial]:
     """Restore a job and return the checkpoints tried or skipped. The restored one, if any, is last."""
     nodes = await fleet.poll.survey(set())
-    catalog = await catalog_of(fleet, request.name)
+    catalog = await fleet.catalogs.of(request.name)
     found = named(catalog, request.name)
     if request.force and "@" not in request.name:
         raise Refused("bad-request", "--force needs a specific checkpoint: name it as JOB@STEP")
@@ -250,9 +250,8 @@ class _Restore:
 
     async def attempt(self, checkpoint: Checkpoint, *, force: bool) -> Trial:
         trial, vitals = await self._try(checkpoint, force=force)
-        if (
-            checkpoint.job == self._job.name
-        ):  # a result with another job's script is no verdict on the checkpoint
+        # A result with another job's script is no verdict on the checkpoint.
+        if checkpoint.job == self._job.name:
             _journal_trial(self._fleet, checkpoint, trial, vitals, self._names)
         if trial.outcome != "verified" and not (force and vitals):
             return trial

@@ -11,8 +11,8 @@ import msgspec
 
 from gridagent.common.plural import plural
 from gridctl.control.checkpoints.key_audit import audit_key_change
-from gridctl.control.fleet.checkpoint_catalog import catalog_of
-from gridctl.control.fleet.state import FleetState
+from gridctl.control.fleet.checkpoint_catalog import Catalogs
+from gridctl.control.fleet.known import KnownFleet
 from gridctl.errors import Refused
 from gridctl.model.fleet import ACTIVE_STATES, join_names, ranks_of
 from gridctl.model.recovery.checkpoints import Catalog, Checkpoint, CheckpointRequest
@@ -23,8 +23,8 @@ from gridctl.trust.escrow import Escrow
 class Rotation:
     """Its methods raise `Refused`."""
 
-    def __init__(self, fleet: FleetState) -> None:
-        self._fleet = fleet
+    def __init__(self, fleet: KnownFleet, catalogs: Catalogs) -> None:
+        self._fleet, self._catalogs = fleet, catalogs
         self._reading: list[str] = []
 
     @contextmanager
@@ -66,7 +66,7 @@ class Rotation:
                 f"an older key is still in use by {join_names(using)}; run `gridctl checkpoint start JOB`,"
                 " and turn its snapshots off and on again with `gridctl replicate JOB`",
             )
-        catalog = await catalog_of(fleet, "")
+        catalog = await self._catalogs.of("")
         self._check_no_action_needs(old)
         if old and not request.force and (losses := list(stranded(catalog, old))):
             more = f" (and {len(losses) - 3} more)" * (len(losses) > 3)
@@ -108,7 +108,7 @@ class Rotation:
                 raise Refused("busy", text)
 
 
-def existing_escrow(fleet: FleetState, tenant: str) -> Escrow:
+def existing_escrow(fleet: KnownFleet, tenant: str) -> Escrow:
     """Return the escrow of a tenant that has a key. Raises `Refused`."""
     escrow = Escrow(fleet.home.trust, tenant)
     if not escrow.generations:

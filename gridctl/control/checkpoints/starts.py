@@ -12,7 +12,6 @@ from gridagent.wire import plain
 from gridagent.wire.preemption import StartAnswer
 from gridctl.assess.checkpoints import how_to_start
 from gridctl.common.tasks import end_tasks
-from gridctl.control.fleet.checkpoint_catalog import catalog_of
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import GridctlError, Refused
 from gridctl.journal.state import POLICY
@@ -73,7 +72,7 @@ class Starts:
                     return StartAnswer(
                         [], "wait", f"rank {rank.rank} of a job of that name runs on {node.name}"
                     )
-        return how_to_start(job, await catalog_of(fleet, job), fleet.state.marks)
+        return how_to_start(job, await fleet.catalogs.of(job), fleet.state.marks)
 
     async def _tell(self, name: str, job: str, tokens: list[str], answer: StartAnswer) -> None:
         if new := [token for token in tokens if self._told.get(token) != answer.why]:

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from gridctl.control.drains.guard import Guard
 from gridctl.control.drains.situations import jobs_by_node
-from gridctl.control.fleet.state import FleetState
+from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.runs.autopilot import Autopilot
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.scheduler.manager import Schedulers
@@ -29,7 +29,7 @@ class Mover:
     """Serves the oldest drain first. A job has one run at a time, so its nodes take turns."""
 
     def __init__(
-        self, fleet: FleetState, runs: RunManager, autopilot: Autopilot, schedulers: Schedulers, guard: Guard
+        self, fleet: KnownFleet, runs: RunManager, autopilot: Autopilot, schedulers: Schedulers, guard: Guard
     ) -> None:
         self._fleet, self._runs, self._autopilot = fleet, runs, autopilot
         self._schedulers, self._guard = schedulers, guard

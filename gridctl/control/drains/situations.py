@@ -3,6 +3,7 @@
 from collections.abc import Collection
 
 from gridagent.wire.rehearsal import is_rehearsal
+from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.fleet.state import FleetState
 from gridctl.model.cluster.scheduler import KUBERNETES, SLURM
 from gridctl.model.fleet import Job, JobIndex, jobs, jobs_on
@@ -54,7 +55,7 @@ def batch_jobs(fleet: FleetState, name: str) -> list[Job]:
     return [job for job, home in hosted if home and home.id in homes]
 
 
-def jobs_by_node(fleet: FleetState, names: Collection[str]) -> dict[str, list[Job]]:
+def jobs_by_node(fleet: KnownFleet, names: Collection[str]) -> dict[str, list[Job]]:
     """Return the jobs that must take a rank off each of these nodes. A node without any may be left out."""
     nodes = [node for name in names if (node := fleet.nodes.get(name)) and jobs_on(node)]
     index = JobIndex(fleet.nodes.values() if nodes else ())

@@ -102,7 +102,7 @@ class FailoverController(Controller):
         self._leadership = Leadership(home, settings, read_only=read_only)
         super().__init__(home, read_only=read_only, role=self._leadership, journal=self._leadership.journal)
         self.notifier.receipts = SharedReceipts(self._leadership, self.fleet.state)
-        self._alarm = OutageAlarm(self.fleet, settings, self.notifier.current_config)
+        self._alarm = OutageAlarm(self.fleet, self.fleet.role, settings, self.notifier.current_config)
         self._leadership.is_cut_off = self._is_cut_off
         self._duties: list[asyncio.Task[None]] = []
 

@@ -11,7 +11,8 @@ import msgspec
 from msgspec.structs import replace
 
 from gridctl.config.ha_settings import Settings, ha_folder
-from gridctl.control.fleet.state import FleetState
+from gridctl.control.fleet.known import KnownFleet
+from gridctl.control.fleet.role import Role
 from gridctl.control.incidents.notifier import RETRY_S
 from gridctl.notify.config import LABELS, Config
 from gridctl.notify.messages import render
@@ -25,8 +26,10 @@ log = logging.getLogger("gridctl.control")
 class OutageAlarm:
     """Pages from every controller, under one key: without the database they cannot agree on a sender."""
 
-    def __init__(self, fleet: FleetState, settings: Settings, config: Callable[[], Config]) -> None:
-        self._fleet, self._settings, self._config = fleet, settings, config
+    def __init__(
+        self, fleet: KnownFleet, role: Role, settings: Settings, config: Callable[[], Config]
+    ) -> None:
+        self._fleet, self._role, self._settings, self._config = fleet, role, settings, config
         self._file = ha_folder(fleet.home) / "outage.json"  #: so that it closes the alert after a restart
         self._history = NoticeHistory()
         self._sent: list[tuple[Notice, float]] = []
@@ -39,7 +42,7 @@ class OutageAlarm:
 
     async def tick(self) -> None:
         """Send what is due, and wait for it."""
-        role = self._fleet.role
+        role = self._role
         if over := bool(role.leader and not role.problem):
             self._lost_s, self._led_unix_s = None, time.time()
             self._history.undelivered.clear()
@@ -55,7 +58,7 @@ class OutageAlarm:
         await asyncio.gather(*(self._deliver(notice, subject, config) for notice in notices))
 
     def _subject(self, *, over: bool) -> Subject:
-        name, role = self._fleet.config.fleet.name, self._fleet.role
+        name, role = self._fleet.config.fleet.name, self._role
         labels = {"incident": f"no-leader-{name}", "kind": "no_leader", "severity": "critical"}
         effect = "unless another controller leads, no fault is handled or reported; training goes on"
         return Subject(

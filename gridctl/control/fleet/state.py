@@ -5,10 +5,12 @@ from typing import Any
 
 from gridagent.journal import Writer
 from gridctl.assess.path_log import PathLog
-from gridctl.config.files import Fleet, holder_name, load_tenants
+from gridctl.config.files import holder_name, load_tenants
+from gridctl.control.fleet.checkpoint_catalog import Catalogs
 from gridctl.control.fleet.checks import Checks
 from gridctl.control.fleet.files import HomeFiles
 from gridctl.control.fleet.guarded_agents import GuardedAgents
+from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.fleet.lease import FleetLease
 from gridctl.control.fleet.operations import Operations
 from gridctl.control.fleet.polling.poller import Poll
@@ -20,7 +22,6 @@ from gridctl.control.fleet.trust.tls import TlsIdentity
 from gridctl.home import Home
 from gridctl.journal.state import JournalState
 from gridctl.model.cluster.scheduler import Allocation
-from gridctl.model.fleet import Node
 from gridctl.model.health.device_cache import DeviceLog
 from gridctl.model.policy import Policy
 from gridctl.ports.kubernetes.cluster import Cluster
@@ -31,7 +32,7 @@ from gridctl.runbook.slurm.drains import SlurmView
 _SILENT_NODE_S = 0.5
 
 
-class FleetState:
+class FleetState(KnownFleet):
     """Configuration, nodes, agents, journal and lease of one home. It knows none of the services.
 
     Args:
@@ -72,6 +73,7 @@ class FleetState:
         self.poll = Poll(self.agents, self.devices, self.kubernetes)
         self.poll.patience_s = self.lease.patience_s = self._patience_s
         self.ops = Operations(self.agents, self.lease, self.poll, self.role, self.checks)
+        self.catalogs = Catalogs(self.agents, self.poll, self.state)
         self.tenancy = Tenancy(self.poll, self.state.tenants, self.kubernetes, lambda: self.config.slurm)
         self.tenancy.define(tenants, self.policy)
         self.attestor = Attestor(
@@ -82,23 +84,6 @@ class FleetState:
         self.notices = SchedulerView()  #: the nodes that ranks must leave because they or their spares end
         self._joined: tuple[object, SchedulerView] | None = None
         self._on_policy = on_policy
-
-    @property
-    def config(self) -> Fleet:
-        return self.files.config
-
-    @property
-    def policy(self) -> Policy:
-        return self.files.policy
-
-    @property
-    def read_only(self) -> str:
-        return self.checks.read_only
-
-    @property
-    def nodes(self) -> dict[str, Node]:
-        """Every node of the fleet as the last poll found it."""
-        return self.poll.nodes
 
     @property
     def scheduling(self) -> SchedulerView:

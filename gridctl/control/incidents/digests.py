@@ -3,7 +3,7 @@
 import msgspec
 
 from gridagent.wire.rehearsal import is_rehearsal
-from gridctl.control.fleet.state import FleetState
+from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.incidents.job_notices import routine, severity_of
 from gridctl.control.incidents.unattended import TAKE_UP_S, judge_now, out_of_service
 from gridctl.detect.job.dead_jobs import JOB_DIED
@@ -19,7 +19,7 @@ from gridctl.notify.digest import summary
 
 
 def gather(
-    fleet: FleetState,
+    fleet: KnownFleet,
     since_unix_s: float,
     until_unix_s: float,
     now_unix_s: float,
@@ -73,7 +73,7 @@ def _why_out(node: Node, state: str) -> str:
     return node.status.cordon_reason if node.status and state != "unreachable" else node.error
 
 
-def _not_taken_up(fleet: FleetState, since_unix_s: float, now_unix_s: float) -> list[Course]:
+def _not_taken_up(fleet: KnownFleet, since_unix_s: float, now_unix_s: float) -> list[Course]:
     """Return the stalls and deaths of jobs for which no recovery was begun."""
     incidents = fleet.state.incidents
     return [
@@ -93,7 +93,7 @@ def _not_taken_up(fleet: FleetState, since_unix_s: float, now_unix_s: float) -> 
     ]
 
 
-def _outcome(fleet: FleetState, incident: Incident, now_unix_s: float) -> str:
+def _outcome(fleet: KnownFleet, incident: Incident, now_unix_s: float) -> str:
     if incident.state == "open":
         return RUNNING if judge_now(fleet, incident, now_unix_s).is_quiet else GAVE_UP
     return GAVE_UP if incident.kind in (JOB_DIED, ladder.SCRIPT_FAILED) else ENDED
@@ -111,7 +111,7 @@ def _is_covered(incidents: Incidents, incident: Incident) -> bool:
 
 
 def _waiting(
-    fleet: FleetState, incidents: list[Incident], now_unix_s: float, *, whole: bool
+    fleet: KnownFleet, incidents: list[Incident], now_unix_s: float, *, whole: bool
 ) -> list[Waiting]:
     """Return those that need a person. For the `whole` fleet, a shared cause stands for its members."""
     found: dict[str, Waiting] = {}

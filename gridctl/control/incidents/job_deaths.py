@@ -11,8 +11,8 @@ import msgspec
 from msgspec.structs import replace
 
 from gridctl.common.tasks import cancel_all
-from gridctl.control.fleet.checkpoint_catalog import catalog_of
-from gridctl.control.fleet.state import FleetState
+from gridctl.control.fleet.checkpoint_catalog import Catalogs
+from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.incidents.job_notices import last_death
 from gridctl.detect.fleet.grouping import SILENT_HANG
 from gridctl.detect.job import dead_jobs, death_report
@@ -47,8 +47,8 @@ log = logging.getLogger("gridctl.control")
 class JobDeaths:
     """One per controller. `followed`: node -> the last record read from its stream."""
 
-    def __init__(self, fleet: FleetState, followed: Mapping[str, int]) -> None:
-        self._fleet, self._state, self._followed = fleet, fleet.state, followed
+    def __init__(self, fleet: KnownFleet, catalogs: Catalogs, followed: Mapping[str, int]) -> None:
+        self._fleet, self._catalogs, self._state, self._followed = fleet, catalogs, fleet.state, followed
         self._noticed_s: dict[str, float] = {}  #: job -> since when its end has been awaiting a verdict
         self._tasks: dict[str, asyncio.Task[None]] = {}
 
@@ -202,7 +202,7 @@ class JobDeaths:
 
     async def _catalog(self, job: str) -> Catalog:
         try:
-            return await asyncio.wait_for(catalog_of(self._fleet, job), LOOKUP_S)
+            return await asyncio.wait_for(self._catalogs.of(job), LOOKUP_S)
         except (GridctlError, TimeoutError) as error:
             return Catalog([], blind=[str(error) or f"no list within {LOOKUP_S:.0f} s"])
 

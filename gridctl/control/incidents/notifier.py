@@ -17,7 +17,8 @@ import msgspec
 from msgspec.structs import replace
 
 from gridctl.common.tasks import cancel_all
-from gridctl.control.fleet.state import FleetState
+from gridctl.control.fleet.known import KnownFleet
+from gridctl.control.fleet.tenants.tenancy import Tenancy
 from gridctl.control.incidents.digests import gather
 from gridctl.control.incidents.job_notices import (
     first_exit,
@@ -105,8 +106,8 @@ class Receipts:
 class Notifier:
     """One per controller. A read-only controller sends nothing, since another one may be sending."""
 
-    def __init__(self, fleet: FleetState) -> None:
-        self._fleet = fleet
+    def __init__(self, fleet: KnownFleet, tenancy: Tenancy) -> None:
+        self._fleet, self._tenancy = fleet, tenancy
         self.receipts = Receipts()
         self.retries: dict[tuple[str, ...], Retry] = {}  #: notice's key -> why it is late
         self.config_error = ""  #: the error in notify.toml, if any; the previous config stays in force
@@ -159,7 +160,7 @@ class Notifier:
 
     def _send_digests(self, now_unix_s: float) -> None:
         fleet = self._fleet
-        at, tenants = fleet.policy.digest.at, list(fleet.tenancy.tenants.by_name)
+        at, tenants = fleet.policy.digest.at, list(self._tenancy.tenants.by_name)
         found = list(digest.due_digests(now_unix_s, at, self._config, tenants, self.history))
         keys = {notice.key for notice, *_ in found}
         self._empty_digests &= keys
@@ -444,9 +445,7 @@ class Notifier:
         )
         tenant = self._config.limit_of(subject.labels)
         # An exception's text is the job's own, and the job may be a guest on the tenant's node.
-        if (how := first_exit(incident)) and (
-            not tenant or self._fleet.tenancy.of_job(incident.job) == tenant
-        ):
+        if (how := first_exit(incident)) and (not tenant or self._tenancy.of_job(incident.job) == tenant):
             subject = _with_exit(subject, how)
         if incident.state == "open":
             try:
@@ -458,7 +457,7 @@ class Notifier:
     def _with_fix(self, subject: Subject, incident: Incident, tenant: str) -> Subject:
         if self.scene is None:
             return subject
-        scene = self.scene((lambda job: self._fleet.tenancy.of_job(job) == tenant) if tenant else None)
+        scene = self.scene((lambda job: self._tenancy.of_job(job) == tenant) if tenant else None)
         fix = scene.fix_of(incident)
         stall = next((stall for stall in scene.stalls.values() if stall.fix is fix), None)
         news = subject.news

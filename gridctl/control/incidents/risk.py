@@ -20,7 +20,7 @@ from gridctl.assess.handover_limits import DAY_S, HandoverRecord, exceeded_limit
 from gridctl.assess.outlook import NodeRisk, outlook
 from gridctl.assess.rates import Base, base_of
 from gridctl.assess.risk import Known, indices, weights
-from gridctl.control.fleet.state import FleetState
+from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.detect.job import dead_ranks
 from gridctl.errors import Refused
@@ -43,7 +43,7 @@ OURS = "gridctl"
 class Assessor:
     """Computes everything from the controller's current state; caches nothing."""
 
-    def __init__(self, fleet: FleetState, monitor: IncidentMonitor) -> None:
+    def __init__(self, fleet: KnownFleet, monitor: IncidentMonitor) -> None:
         self._monitor = monitor
         self._fleet = fleet
         self._weights = weights()
@@ -122,7 +122,7 @@ class Assessor:
 class _FleetView:
     """A view of the fleet at one moment, which computes the values common to all nodes once."""
 
-    def __init__(self, fleet: FleetState, monitor: IncidentMonitor, now_unix_s: float) -> None:
+    def __init__(self, fleet: KnownFleet, monitor: IncidentMonitor, now_unix_s: float) -> None:
         self._monitor = monitor
         self.now_unix_s = now_unix_s
         self._fleet = fleet

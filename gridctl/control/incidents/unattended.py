@@ -4,7 +4,7 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from gridctl.control.fleet.freezes import frozen_scopes
-from gridctl.control.fleet.state import FleetState
+from gridctl.control.fleet.known import KnownFleet
 from gridctl.detect.fleet.grouping import SILENT_HANG
 from gridctl.detect.job.dead_jobs import JOB_DIED
 from gridctl.detect.job.dead_ranks import KINDS as STALLS
@@ -41,7 +41,7 @@ class Judgement(NamedTuple):
         return self.state != PERSON
 
 
-def judge_now(fleet: FleetState, incident: Incident, now_unix_s: float) -> Judgement:
+def judge_now(fleet: KnownFleet, incident: Incident, now_unix_s: float) -> Judgement:
     """Judge an open or closed incident under the policy, the freezes and the nodes as they are now."""
     if not fleet.policy.unattended:
         return Judgement()
@@ -220,7 +220,7 @@ def _jobs_of(node: Node | None) -> set[str]:
     return (jobs_on(node) if node else set()) | {runner.job for runner in runners if runner.rank >= 0}
 
 
-def _is_held_back(fleet: FleetState, job: str, nodes: set[str]) -> bool:
+def _is_held_back(fleet: KnownFleet, job: str, nodes: set[str]) -> bool:
     state = fleet.state
     return bool(
         fleet.read_only

@@ -8,7 +8,8 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from gridagent.wire.preemption import Preempt
-from gridctl.control.fleet.state import FleetState
+from gridctl.control.fleet.known import KnownFleet
+from gridctl.control.fleet.operations import Operations
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.ladder.endings import end_job
 from gridctl.control.ladder.observer import JobObserver
@@ -38,13 +39,14 @@ class Cancel:
 
     def __init__(
         self,
-        fleet: FleetState,
+        fleet: KnownFleet,
+        ops: Operations,
         monitor: IncidentMonitor,
         runs: RunManager,
         observer: JobObserver,
         allocations: Allocations,
     ) -> None:
-        self._fleet, self._state, self._monitor = fleet, fleet.state, monitor
+        self._fleet, self._ops, self._state, self._monitor = fleet, ops, fleet.state, monitor
         self._runs, self._observer, self._allocations = runs, observer, allocations
         self._ordered_s: dict[str, float] = {}  #: session -> when it was told to stop
         self._broken_s = 0.0  #: since when not all ranks train
@@ -86,7 +88,7 @@ class Cancel:
     async def _stop(self, job: Job, end: End) -> None:
         if new := [rank for rank in lifetimes.live(job) if rank.session not in self._ordered_s]:
             self._ordered_s |= dict.fromkeys((rank.session for rank in new), time.monotonic())
-            await self._fleet.ops.preempt(new, Preempt("stop", end.why))
+            await self._ops.preempt(new, Preempt("stop", end.why))
 
     def _is_overdue(self, job: Job) -> bool:
         """Return whether no rank that is left will write a checkpoint any more."""
@@ -114,7 +116,7 @@ class Cancel:
         observed = self._observer.of(name)
         runners = observed.launch.answering if observed.launch else []
         if runners and all(runner.of.borrowed for runner in runners):
-            await end_job(self._fleet.ops, name, observed, EXIT_CANCELLED, end.why)
+            await end_job(self._ops, name, observed, EXIT_CANCELLED, end.why)
         await self._fleet.poll.poll_now(self._observer.nodes_of(name, with_spares=True))
         calls = []
         for node in self._fleet.nodes.values():
@@ -142,5 +144,5 @@ class Cancel:
 
     async def _send(self, calls: list[Call]) -> None:
         """A process may have ended by itself meanwhile."""
-        sent = (self._fleet.ops.run_leased(call, POLICY) for call in calls)
+        sent = (self._ops.run_leased(call, POLICY) for call in calls)
         await asyncio.gather(*sent, return_exceptions=True)

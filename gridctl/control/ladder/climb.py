@@ -8,7 +8,8 @@ from collections.abc import Awaitable, Callable
 from msgspec.structs import replace
 
 from gridagent.wire.exits import EXIT_REQUEUE
-from gridctl.control.fleet.state import FleetState
+from gridctl.control.fleet.known import KnownFleet
+from gridctl.control.fleet.operations import Operations
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.ladder import records
 from gridctl.control.ladder.endings import end_job
@@ -55,7 +56,7 @@ _HELD_BACK = (
 _Rung = Callable[[Trouble], Awaitable[Plan]]
 
 
-def is_armed(fleet: FleetState, job: str, observed: JobObservation, nodes: set[str]) -> bool:
+def is_armed(fleet: KnownFleet, job: str, observed: JobObservation, nodes: set[str]) -> bool:
     """Return whether the ladder may act. `auto = true` arms only the restart of a job that cannot wait."""
     waits = bool(observed.job and observed.job.attempts) and any(
         r.state in ACTIVE_STATES for r in observed.ranks
@@ -69,14 +70,15 @@ class Climb:
 
     def __init__(
         self,
-        fleet: FleetState,
+        fleet: KnownFleet,
+        ops: Operations,
         monitor: IncidentMonitor,
         runs: RunManager,
         observer: JobObserver,
         allocations: Allocations,
         job: str,
     ) -> None:
-        self._fleet, self._state, self._monitor = fleet, fleet.state, monitor
+        self._fleet, self._ops, self._state, self._monitor = fleet, ops, fleet.state, monitor
         self._runs, self._observer, self._allocations, self._job = runs, observer, allocations, job
         self._refused_s: dict[str, float] = {}  #: way -> since when it is refused
         self._stuck_s = 0.0  #: since when all are
@@ -245,7 +247,7 @@ class Climb:
             self._fleet.checks.may_start(self._job)
         records.give_up(self._state, self._job, lines, by_script=bool(verdict))
         if ends:
-            await end_job(self._fleet.ops, self._job, observed, first.status or 1, f"{why}: {first.text}")
+            await end_job(self._ops, self._job, observed, first.status or 1, f"{why}: {first.text}")
         return True
 
     async def _propose(self, recovery: Recovery, observed: JobObservation) -> None:
@@ -284,7 +286,7 @@ class Climb:
             return True
         rungs = Rungs(
             self._fleet.poll,
-            self._fleet.ops,
+            self._ops,
             self._runs,
             self._observer,
             self._job,
@@ -369,7 +371,7 @@ class Climb:
         ]
         records.give_up(self._state, self._job, lines)
         with contextlib.suppress(GridctlError):  # they then give up by themselves
-            await end_job(self._fleet.ops, self._job, observed, EXIT_REQUEUE, f"no rung is left: {lines[0]}")
+            await end_job(self._ops, self._job, observed, EXIT_REQUEUE, f"no rung is left: {lines[0]}")
 
 
 def _way_of(rung: str) -> str:

@@ -10,7 +10,8 @@ from typing import Any
 from gridagent.wire import StreamRecord, plain
 from gridagent.wire.runner import Roster
 from gridctl.common.tasks import cancel_all
-from gridctl.control.fleet.state import FleetState
+from gridctl.control.fleet.known import KnownFleet
+from gridctl.control.fleet.operations import Operations
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.ladder import records
 from gridctl.control.ladder.cancels import EXIT_CANCELLED, Cancel
@@ -38,10 +39,16 @@ class Ladder:
     """One per controller."""
 
     def __init__(
-        self, fleet: FleetState, monitor: IncidentMonitor, runs: RunManager, allocations: Allocations
+        self,
+        fleet: KnownFleet,
+        ops: Operations,
+        monitor: IncidentMonitor,
+        runs: RunManager,
+        allocations: Allocations,
     ) -> None:
-        self._fleet, self._monitor, self._runs, self._allocations = fleet, monitor, runs, allocations
-        self._observer = JobObserver(fleet, monitor)
+        self._fleet, self._ops, self._monitor, self._runs = fleet, ops, monitor, runs
+        self._observer, self._allocations = JobObserver(fleet, monitor), allocations
+        self._parts = fleet, ops, monitor, runs, self._observer, allocations
         self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}  #: by job and purpose
         self._errors: dict[tuple[str, str], str] = {}
         self._sending = asyncio.Semaphore(_ROSTERS_AT_ONCE)
@@ -55,8 +62,7 @@ class Ladder:
         in_runs = {state.run(run).job for run in state.unfinished_runs()}
         for known in self._monitor.jobs:
             if (known.name in observations or known.name in in_runs) and self._allocations.end_of(known):
-                cancel = Cancel(self._fleet, self._monitor, self._runs, self._observer, self._allocations)
-                self._spawn(known.name, "cancel", partial(cancel.run, known.name))
+                self._spawn(known.name, "cancel", partial(Cancel(*self._parts).run, known.name))
         for job, observed in observations.items():
             self._keep_up(job, observed)
             if observed.is_stalled or troubles.find(observed, self._fleet.policy.hangs):
@@ -102,25 +108,24 @@ class Ladder:
             records.begin(self._fleet.state, job, trouble)
 
     def _climb(self, job: str) -> None:
-        parts = (self._fleet, self._monitor, self._runs, self._observer, self._allocations)
-        self._spawn(job, "recovery", lambda: Climb(*parts, job).run())
+        self._spawn(job, "recovery", lambda: Climb(*self._parts, job).run())
 
     async def _look(self, job: str) -> None:
         await self._observer.refresh(job)
         self._keep_up(job, self._observer.of(job))
 
     def _keep_up(self, job: str, observed: JobObservation) -> None:
-        launch, fleet = observed.launch, self._fleet
+        launch = observed.launch
         if launch is None or not launch.id or not launch.answering:
             return
         absent = observed.job.absent if observed.job and observed.ranks else []
         states = [runner.of.state for runner in observed.holders.values()]
         is_saving = (job, "cancel") in self._tasks
         if states.count("finished") + len(absent) == launch.world_size:
-            self._spawn(job, "end", lambda: end_job(fleet.ops, job, observed, 0, "all ranks have finished"))
+            self._spawn(job, "end", lambda: end_job(self._ops, job, observed, 0, "all ranks have finished"))
         elif troubles.is_cancelled(observed) and not is_saving:
             why = "its launcher or scheduler has ended the job"
-            self._spawn(job, "end", lambda: end_job(fleet.ops, job, observed, EXIT_CANCELLED, why))
+            self._spawn(job, "end", lambda: end_job(self._ops, job, observed, EXIT_CANCELLED, why))
         elif changes := list(rosters.updates(launch, absent)):
             self._spawn(job, "rosters", lambda: self._send_rosters(job, changes))
 
@@ -129,7 +134,7 @@ class Ladder:
             call = to_node(runner.node, "runner.roster", job, {**plain(roster), "session": runner.of.id}, 5.0)
             async with self._sending:
                 with contextlib.suppress(Refused):  # its status has moved on; the next tick looks again
-                    await self._fleet.ops.run(call, POLICY)
+                    await self._ops.run(call, POLICY)
 
         await asyncio.gather(*(send(runner, roster) for runner, roster in changes))
         await self._fleet.poll.poll_now({runner.node.name for runner, _ in changes})

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from gridagent.signals.values import number
 from gridctl.control.fleet.freezes import frozen_scopes
-from gridctl.control.fleet.state import FleetState
+from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.detect.job.troubles import JobObservation
 from gridctl.model.fleet import Job, JobIndex, jobs_on
@@ -26,7 +26,7 @@ _WORKING_POWER_SHARE = 0.4
 class JobObserver:
     """Builds a `JobObservation` from the latest polls, findings and GPU samples."""
 
-    def __init__(self, fleet: FleetState, monitor: IncidentMonitor) -> None:
+    def __init__(self, fleet: KnownFleet, monitor: IncidentMonitor) -> None:
         self._fleet, self._monitor = fleet, monitor
 
     def all(self) -> Iterator[tuple[str, JobObservation]]:
@@ -89,7 +89,7 @@ class JobObserver:
 class Scenes:
     """One per controller."""
 
-    def __init__(self, fleet: FleetState, monitor: IncidentMonitor) -> None:
+    def __init__(self, fleet: KnownFleet, monitor: IncidentMonitor) -> None:
         self._fleet, self._monitor, self._observer = fleet, monitor, JobObserver(fleet, monitor)
         self._last: Scene | None = None
         self._due_s = 0.0

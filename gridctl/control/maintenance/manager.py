@@ -9,7 +9,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from gridctl.common.tasks import cancel_all
-from gridctl.control.fleet.state import FleetState
+from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.maintenance.node import NodeMaintenance
 from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecords, is_automatic
 from gridctl.errors import GridctlError, Refused
@@ -82,7 +82,7 @@ class MaintenanceManager:
 
     def __init__(
         self,
-        fleet: FleetState,
+        fleet: KnownFleet,
         plans: MaintenancePlans,
         quarantine: QuarantineRecords,
         new_worker: Callable[[str, str], NodeMaintenance],

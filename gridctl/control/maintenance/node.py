@@ -230,7 +230,7 @@ class NodeMaintenance:
     async def _purge(self, serial: str) -> str:
         """Purge the node, or flag it with a ticket. Returns a note to append."""
         try:
-            await purge(self._fleet, self._id, self._name, serial, self._gate.who)
+            await purge(self._fleet, self._fleet.ops, self._id, self._name, serial, self._gate.who)
         except Refused as error:
             if error.code not in ("step-failed", "unknown-op", "disk-full"):
                 raise

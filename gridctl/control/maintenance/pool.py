@@ -64,7 +64,7 @@ class SparePool:
     ) -> None:
         self._fleet, self._monitor, self._plans, self._quarantine = fleet, monitor, plans, quarantine
         self._records = fleet.state.maintenance
-        self._returns = Returns(fleet, monitor, plans, quarantine)
+        self._returns = Returns(fleet, fleet.ops, monitor, plans, quarantine)
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._why: dict[str, str] = {}  #: node -> what it waits for
 

@@ -8,7 +8,8 @@ from msgspec.structs import replace
 
 from gridagent.wire.exposure import Gone, PurgeReport
 from gridctl.common.tasks import cancel_all
-from gridctl.control.fleet.state import FleetState
+from gridctl.control.fleet.known import KnownFleet
+from gridctl.control.fleet.operations import Operations
 from gridctl.control.fleet.trust.exposures import close_exposures
 from gridctl.errors import GridctlError, Refused
 from gridctl.journal.state import POLICY
@@ -22,7 +23,7 @@ _PURGE_S = 120.0
 _FAILURES_MAX = 3
 
 
-async def purge(fleet: FleetState, run: str, name: str, serial: str, who: str) -> None:
+async def purge(fleet: KnownFleet, ops: Operations, run: str, name: str, serial: str, who: str) -> None:
     """Purge the machine with this serial, once for `run`. Raises `Refused` unless it is clean afterwards."""
     departure = Exposure(run=run, node=name, holder=serial, holds=STORED, role="repair")
     exposures, node = fleet.state.exposures, fleet.nodes.get(name)
@@ -40,9 +41,7 @@ async def purge(fleet: FleetState, run: str, name: str, serial: str, who: str) -
         raise Refused("step-failed", f"{name} is another machine now")
     if why := _still_needed(fleet, name, node.status.series):
         raise Refused("not-now", why)
-    report = msgspec.convert(
-        await fleet.ops.run(to_node(node, "node.purge", "", {}, _PURGE_S), who), PurgeReport
-    )
+    report = msgspec.convert(await ops.run(to_node(node, "node.purge", "", {}, _PURGE_S), who), PurgeReport)
     if report.left:
         raise Refused("step-failed", f"{name} still has {join_names(report.left)}")
     if exposures.departures[run, name] != node.status.boot_id:
@@ -53,8 +52,8 @@ async def purge(fleet: FleetState, run: str, name: str, serial: str, who: str) -
 class QuarantinePurges:
     """Purges each quarantined node once it answers and is idle, unless its repair is already over."""
 
-    def __init__(self, fleet: FleetState) -> None:
-        self._fleet = fleet
+    def __init__(self, fleet: KnownFleet, ops: Operations) -> None:
+        self._fleet, self._ops = fleet, ops
         self._task: asyncio.Task[None] | None = None
         self._why: dict[str, str] = {}  #: by ticket
         self._failures: Counter[str] = Counter()
@@ -79,13 +78,15 @@ class QuarantinePurges:
             if case.attempts or self._failures[ticket] >= _FAILURES_MAX:
                 continue
             try:
-                await purge(self._fleet, ticket, case.node, case.hardware.get("chassis", ""), POLICY)
+                await purge(
+                    self._fleet, self._ops, ticket, case.node, case.hardware.get("chassis", ""), POLICY
+                )
             except GridctlError as error:
                 self._why[ticket] = str(error)
                 self._failures[ticket] += isinstance(error, Refused) and error.code == "step-failed"
 
 
-def _still_needed(fleet: FleetState, name: str, series: list[str]) -> str:
+def _still_needed(fleet: KnownFleet, name: str, series: list[str]) -> str:
     """Return why a recovery may need the node's snapshots, or ""."""
     for node in fleet.nodes.values() if series else ():
         for rank in active_ranks(node):

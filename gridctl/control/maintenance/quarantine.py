@@ -10,7 +10,8 @@ from msgspec.structs import replace
 from gridagent.common.plural import plural
 from gridctl.assess.handover_limits import DAY_S
 from gridctl.common.tasks import cancel_all
-from gridctl.control.fleet.state import FleetState
+from gridctl.control.fleet.known import KnownFleet
+from gridctl.control.fleet.operations import Operations
 from gridctl.control.maintenance.purge import QuarantinePurges
 from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecords
 from gridctl.errors import GridctlError, Refused
@@ -21,7 +22,7 @@ from gridctl.runbook.engine import gates
 from gridctl.runbook.engine.calls import to_node
 
 
-def why_repeat_offender(fleet: FleetState, name: str) -> str:
+def why_repeat_offender(fleet: KnownFleet, name: str) -> str:
     """Return why a node's record calls for a quarantine, or "". Only new trouble undoes a release."""
     state = fleet.state
     released_unix_s = state.maintenance.released_unix_s.get(name, 0.0)
@@ -36,10 +37,12 @@ def why_repeat_offender(fleet: FleetState, name: str) -> str:
 class QuarantineManager:
     """One per controller. Its methods raise `Refused`."""
 
-    def __init__(self, fleet: FleetState, plans: MaintenancePlans, records: QuarantineRecords) -> None:
-        self._fleet, self._state = fleet, fleet.state.maintenance
+    def __init__(
+        self, fleet: KnownFleet, ops: Operations, plans: MaintenancePlans, records: QuarantineRecords
+    ) -> None:
+        self._fleet, self._ops, self._state = fleet, ops, fleet.state.maintenance
         self._plans, self._records = plans, records
-        self._purges = QuarantinePurges(fleet)
+        self._purges = QuarantinePurges(fleet, ops)
         self._marking: asyncio.Task[None] | None = None
 
     async def handle(self, verb: str, request: MaintenanceRequest) -> Any:
@@ -134,5 +137,5 @@ class QuarantineManager:
             with contextlib.suppress(GridctlError):
                 self._fleet.checks.may_start("fleet")
                 args = {"reason": reason, "quarantine": quarantine}
-                await self._fleet.ops.run_leased(to_node(node, "node.cordon", "", args), POLICY)
+                await self._ops.run_leased(to_node(node, "node.cordon", "", args), POLICY)
                 await self._fleet.poll.poll_now({name})

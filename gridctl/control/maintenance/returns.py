@@ -13,8 +13,9 @@ from functools import partial
 from typing import Any
 
 from gridagent.wire import NodeStatus
+from gridctl.control.fleet.known import KnownFleet
+from gridctl.control.fleet.operations import Operations
 from gridctl.control.fleet.polling.inventory import awaits_test
-from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.maintenance.quarantine import why_repeat_offender
 from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecords
@@ -50,12 +51,14 @@ class Returns:
 
     def __init__(
         self,
-        fleet: FleetState,
+        fleet: KnownFleet,
+        ops: Operations,
         monitor: IncidentMonitor,
         plans: MaintenancePlans,
         quarantine: QuarantineRecords,
     ) -> None:
-        self._fleet, self._monitor, self._plans, self._quarantine = fleet, monitor, plans, quarantine
+        self._fleet, self._ops, self._monitor = fleet, ops, monitor
+        self._plans, self._quarantine = plans, quarantine
         self._boots: dict[str, tuple[str, float]] = {}  #: node -> its boot, and when that was first seen
         self._waiting_s: dict[str, float] = {}  #: by node: since when its test is held up
 
@@ -143,12 +146,14 @@ class Returns:
                 close_incident(state, incident.id, f"{name} is back")
 
     async def _cordon(self, name: str) -> None:
-        await cordon(self._fleet, name, _GATE)
+        await cordon(self._fleet, self._ops, name, _GATE)
 
     async def _keep_in_service(self, name: str, *, cordoned: bool) -> None:
         why = "it holds ranks again, so it is not tested"
         if cordoned:
-            await uncordon(self._fleet, name, Gate(who=POLICY, reason=why, yes=True), repaired=False)
+            await uncordon(
+                self._fleet, self._ops, name, Gate(who=POLICY, reason=why, yes=True), repaired=False
+            )
         record(self._fleet.state, name, "back", why)
 
     async def _give_up(self, name: str, why: str) -> None:

@@ -8,7 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from gridctl.assess.handover_limits import HOUR_S
-from gridctl.control.fleet.state import FleetState
+from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.scheduler.manager import Schedulers
 from gridctl.errors import Refused
 from gridctl.journal.maintenance import quarantine_record
@@ -31,7 +31,7 @@ def is_automatic(current: Maintenance) -> bool:
 class MaintenancePlans:
     """Plan, confirm and journal maintenances. Raises `Refused`."""
 
-    def __init__(self, fleet: FleetState, schedulers: Schedulers) -> None:
+    def __init__(self, fleet: KnownFleet, schedulers: Schedulers) -> None:
         self._fleet, self._schedulers, self._all = fleet, schedulers, fleet.state.maintenance.maintenances
 
     async def scene(self, about: str = "") -> FleetView:
@@ -105,7 +105,7 @@ class MaintenancePlans:
 class QuarantineRecords:
     """Put nodes into quarantine and release them. Raises `Refused`."""
 
-    def __init__(self, fleet: FleetState) -> None:
+    def __init__(self, fleet: KnownFleet) -> None:
         self._fleet, self._state = fleet, fleet.state.maintenance
 
     def hardware(self, name: str) -> Hardware:

@@ -8,7 +8,8 @@ import msgspec
 
 from gridagent.wire.quorum import QUORUM_STEPS
 from gridagent.wire.rehearsal import NO_STEP, Order, Pace, Trace
-from gridctl.control.fleet.state import FleetState
+from gridctl.control.fleet.known import KnownFleet
+from gridctl.control.fleet.operations import Operations
 from gridctl.errors import GridctlError, Refused
 from gridctl.model.fleet import Job, Node, Rank, jobs, spares
 from gridctl.model.plans import Call
@@ -26,8 +27,8 @@ class Stopped(GridctlError):
 class RehearsedJob:
     """Its methods raise `Stopped`, or `Refused` if the trial fails. The caller sets the deadline."""
 
-    def __init__(self, fleet: FleetState, rehearsal: Rehearsal, trial: str) -> None:
-        self._fleet, self._rehearsal, self._trial = fleet, rehearsal, trial
+    def __init__(self, fleet: KnownFleet, ops: Operations, rehearsal: Rehearsal, trial: str) -> None:
+        self._fleet, self._ops, self._rehearsal, self._trial = fleet, ops, rehearsal, trial
         self.name = f"{rehearsal.id}.{trial}"
         self.traces: list[tuple[str, Trace]] = []  #: each with its node
         self.may_exit: set[tuple[str, int]] = set()  #: (node, pid) of the processes that the trial ends
@@ -134,9 +135,9 @@ class RehearsedJob:
 
     async def operate(self, calls: list[Call]) -> None:
         """Make calls under the lease. It is not kept: another controller may have a real job to recover."""
-        async with self._fleet.ops.leased(self.name, (call.node for call in calls)):
-            await self._fleet.ops.run_all(calls, self._rehearsal.who, self._rehearsal.id)
+        async with self._ops.leased(self.name, (call.node for call in calls)):
+            await self._ops.run_all(calls, self._rehearsal.who, self._rehearsal.id)
 
     async def _on_nodes(self, verb: str, order: Order, names: Iterable[str] = ()) -> list[Any]:
         calls = [call(self._fleet.nodes[name], verb, order) for name in names or self._rehearsal.nodes]
-        return await self._fleet.ops.run_all(calls, self._rehearsal.who, self._rehearsal.id)
+        return await self._ops.run_all(calls, self._rehearsal.who, self._rehearsal.id)

@@ -186,7 +186,7 @@ class RehearsalManager:
 
     async def _run_trials(self, name: str, request: RehearsalRequest) -> None:
         rehearsal, program = self._known[name], request.program
-        job = RehearsedJob(self._fleet, rehearsal, "begin")
+        job = RehearsedJob(self._fleet, self._fleet.ops, rehearsal, "begin")
         if copy := FolderCopy(Path(program.cwd), Path(os.environ[_DEMO_ROOT])) if request.demo else None:
             notes = await asyncio.to_thread(copy.renew)
             program, rehearsal = copy.relocate(program), replace(rehearsal, notes=[*rehearsal.notes, *notes])

@@ -40,7 +40,7 @@ class Trial:
         self._fleet, self._planner, self._runs, self._rehearsal = fleet, planner, runs, rehearsal
         self._gate = Gate(who=rehearsal.who, reason=f"{rehearsal.id}: {rehearsal.reason}", yes=True)
         self._source, self._spare = rehearsal.nodes[-2:]
-        self.job = RehearsedJob(fleet, rehearsal, name)
+        self.job = RehearsedJob(fleet, fleet.ops, rehearsal, name)
         self.result = TrialResult(name=name, state="done")
         self.notes: list[str] = []
 

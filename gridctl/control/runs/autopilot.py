@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from gridagent.wire.rehearsal import is_rehearsal
 from gridctl.control.fleet.freezes import frozen_scopes
-from gridctl.control.fleet.state import FleetState
+from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.incidents.risk import Assessor
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.rollout import journal_rollout
@@ -39,13 +39,12 @@ INHERIT_S = 3600.0
 class Autopilot:
     """One per controller. `apply` ensures that at most one run starts per plan."""
 
-    def __init__(self, fleet: FleetState, assessor: Assessor, runs: RunManager) -> None:
+    def __init__(self, fleet: KnownFleet, assessor: Assessor, runs: RunManager) -> None:
         self._fleet, self._assessor, self._runs = fleet, assessor, runs
         self._applying = asyncio.Lock()
         self._unplanned: dict[str, str] = {}  #: incident -> last journaled refusal code
-        self._interrupted = set(
-            fleet.state.unfinished_runs()
-        )  #: runs have no driver when a controller starts
+        #: runs have no driver when a controller starts
+        self._interrupted = set(fleet.state.unfinished_runs())
         self._inherited: set[str] = set()
 
     # ----------------------------------------------------------------------------------------------

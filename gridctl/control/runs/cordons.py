@@ -4,7 +4,8 @@ import secrets
 
 from msgspec.structs import replace
 
-from gridctl.control.fleet.state import FleetState
+from gridctl.control.fleet.known import KnownFleet
+from gridctl.control.fleet.operations import Operations
 from gridctl.errors import Refused
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Gate
@@ -15,17 +16,19 @@ from gridctl.runbook.engine.calls import to_node
 DEADLINE_S = 15.0
 
 
-async def cordon(fleet: FleetState, name: str, gate: Gate) -> Node:
+async def cordon(fleet: KnownFleet, ops: Operations, name: str, gate: Gate) -> Node:
     """Cordon a node and return its new state. Raises `Refused`; an existing cordon is never replaced."""
     gates.check_confirmed(name, gate)
     node = await _reachable(fleet, name)
     if node.status and node.status.cordoned:
         raise Refused("not-now", f"{name} is already cordoned: {node.status.cordon_reason}")
     gates.check_no_other_run(name, "", fleet.state.all_runs())  # its undo would lift this cordon
-    return await _change(fleet, node, gate, Audit(what="cordon"), {"reason": f"{gate.reason} ({gate.who})"})
+    return await _change(
+        fleet, ops, node, gate, Audit(what="cordon"), {"reason": f"{gate.reason} ({gate.who})"}
+    )
 
 
-async def uncordon(fleet: FleetState, name: str, gate: Gate, *, repaired: bool) -> Node:
+async def uncordon(fleet: KnownFleet, ops: Operations, name: str, gate: Gate, *, repaired: bool) -> Node:
     """Uncordon a node and return its new state. Raises `Refused`, e.g. while it is in quarantine.
 
     Only gridctl's own cordon is lifted; the agent refuses any other with `not-owner`.
@@ -41,23 +44,24 @@ async def uncordon(fleet: FleetState, name: str, gate: Gate, *, repaired: bool) 
         raise Refused("not-now", f"{name} is not cordoned: there is nothing to lift")
     gates.check_no_other_run(name, "", fleet.state.all_runs())
     op = node.status.running_op if node.status else ""
-    if (
-        op.partition(".")[0] in fleet.state.maintenance.maintenances
-    ):  # like `check_no_other_run`, for maintenances
+    # Like `check_no_other_run`, for maintenances.
+    if op.partition(".")[0] in fleet.state.maintenance.maintenances:
         raise Refused("busy", f"{op} is running on {name}; wait until it finishes")
     repaired = repaired and fleet.state.record.unrepaired(name)
-    return await _change(fleet, node, gate, Audit(what="uncordon", rest={"repaired": repaired}), {})
+    return await _change(fleet, ops, node, gate, Audit(what="uncordon", rest={"repaired": repaired}), {})
 
 
-async def _change(fleet: FleetState, node: Node, gate: Gate, audit: Audit, args: dict[str, str]) -> Node:
+async def _change(
+    fleet: KnownFleet, ops: Operations, node: Node, gate: Gate, audit: Audit, args: dict[str, str]
+) -> Node:
     name, user = node.name, f"u-{secrets.token_hex(4)}"
-    async with fleet.ops.leased(user, [name]):
+    async with ops.leased(user, [name]):
         fleet.state.write(replace(audit, node=name, who=gate.who, reason=gate.reason))
-        await fleet.ops.run(to_node(node, f"node.{audit.what}", "", args, DEADLINE_S), gate.who, user)
+        await ops.run(to_node(node, f"node.{audit.what}", "", args, DEADLINE_S), gate.who, user)
     return (await fleet.poll.poll_now({name}))[name]
 
 
-async def _reachable(fleet: FleetState, name: str) -> Node:
+async def _reachable(fleet: KnownFleet, name: str) -> Node:
     node = (await fleet.poll.poll_now({name})).get(name)
     if node is None:
         raise Refused("unknown-node", f"the fleet has no node {name!r}; `gridctl nodes` lists them")

@@ -24,25 +24,7 @@ from gridctl.model.runbooks import ALL_RUNBOOKS
 from gridctl.model.security.attestation import ATTEST
 from gridctl.model.security.exposure import of_step, opening
 from gridctl.ports.agents import AgentError, AgentRefused, AgentUnreachable
-from gridctl.runbook.engine.events import (
-    Arm,
-    Deadline,
-    Drop,
-    Effect,
-    Event,
-    Halted,
-    Observe,
-    Observed,
-    OpAdvanced,
-    OpEnded,
-    Postpone,
-    Record,
-    Send,
-    Stop,
-    Watch,
-    Watched,
-    WatchPending,
-)
+from gridctl.runbook.engine import events
 from gridctl.runbook.engine.machine import Checks, RunState, advance
 from gridctl.runbook.engine.references import launch_digest, launches_in, member_lists, resolve
 from gridctl.runbook.engine.watch import RankReport, describe_pending
@@ -75,22 +57,22 @@ class Driver:
         _, progress = fleet.state.runs.get(run, ("", None))
         state = RunState(checks=CHECKS, run=run, plan=plan)
         self.state = state if progress is None else msgspec.structs.replace(state, progress=progress)
-        self.halted: Halted | None = None  #: why this driver abandoned an unfinished run
+        self.halted: events.Halted | None = None  #: why this driver abandoned an unfinished run
         self._fleet = fleet
         self._who = who
         self._member_lists = member_lists(plan)
         self._urls = {member.node: member.url for member in plan.members}
         self._urls |= {move.origin: move.origin_url for move in plan.moves}
-        self._events: asyncio.Queue[Event] = asyncio.Queue()
+        self._events: asyncio.Queue[events.Event] = asyncio.Queue()
         self._tasks: set[asyncio.Task[None]] = set()
         self._calls: set[asyncio.Task[None]] = set()
         self._timer: asyncio.TimerHandle | None = None
 
-    def post(self, event: Event) -> None:
+    def post(self, event: events.Event) -> None:
         """Queue an event, e.g. an operator's request or a lost lease."""
         self._events.put_nowait(event)
 
-    async def drive(self, first: Event) -> None:
+    async def drive(self, first: events.Event) -> None:
         """Run the engine until it emits `Stop`, then cancel all remaining tasks."""
         event = first
         try:
@@ -102,45 +84,45 @@ class Driver:
                 self._timer.cancel()
             await cancel_all(*self._tasks)
 
-    def _handle(self, event: Event) -> bool:
+    def _handle(self, event: events.Event) -> bool:
         """Advance the engine by one event and start its effects. Returns whether to stop."""
-        if isinstance(event, Halted):
+        if isinstance(event, events.Halted):
             self.halted = event
         self.state, effects = advance(self.state, event)
         for effect in effects:
-            if isinstance(effect, Stop):
+            if isinstance(effect, events.Stop):
                 return True
             try:
                 self._start(effect)
             except Refused as refused:  # journal error: no later effect may run
-                return self._handle(Halted(refused.code, refused.text))
+                return self._handle(events.Halted(refused.code, refused.text))
         return False
 
-    def _start(self, effect: Effect) -> None:
+    def _start(self, effect: events.Effect) -> None:
         match effect:
-            case Record(StepRecord(state="started", step=step) as data):
+            case events.Record(StepRecord(state="started", step=step) as data):
                 exposed = of_step(self.state.run, self.state.plan, step, self._fleet.nodes)
                 self._fleet.state.write(msgspec.structs.replace(data, **opening(exposed)))
-            case Record(data):
+            case events.Record(data):
                 self._fleet.state.write(data)
-            case Arm(token, after_s):
-                self._arm(Deadline(token), after_s)
-            case Postpone(token, after_s):
+            case events.Arm(token, after_s):
+                self._arm(events.Deadline(token), after_s)
+            case events.Postpone(token, after_s):
                 if self._timer and asyncio.get_running_loop().time() + after_s > self._timer.when():
-                    self._arm(Deadline(token), after_s)
-            case Send(op, call):
+                    self._arm(events.Deadline(token), after_s)
+            case events.Send(op, call):
                 task = self._spawn(self._send_unless_lost(op, call))
                 self._calls.add(task)
                 task.add_done_callback(self._calls.discard)
-            case Drop():
+            case events.Drop():
                 for task in self._calls:
                     task.cancel()
-            case Observe(after_s):
+            case events.Observe(after_s):
                 self._spawn(self._observe(after_s))
-            case Watch(steps):
+            case events.Watch(steps):
                 self._spawn(self._watch(steps))
 
-    def _arm(self, deadline: Deadline, after_s: float) -> None:
+    def _arm(self, deadline: events.Deadline, after_s: float) -> None:
         """Schedule the deadline event. If the process was suspended, postpone it to read pending replies."""
         loop = asyncio.get_running_loop()
         due_s = loop.time() + after_s
@@ -155,7 +137,7 @@ class Driver:
             self._timer.cancel()
         self._timer = loop.call_at(due_s, on_timeout)
 
-    def _spawn(self, work: Awaitable[Event]) -> asyncio.Task[None]:
+    def _spawn(self, work: Awaitable[events.Event]) -> asyncio.Task[None]:
         async def report() -> None:
             self.post(await work)
 
@@ -167,18 +149,20 @@ class Driver:
     def _done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()):
-            self.post(Halted("internal", f"the controller failed in this run: {error!r}"))
+            self.post(events.Halted("internal", f"the controller failed in this run: {error!r}"))
 
-    async def _observe(self, after_s: float) -> Event:
+    async def _observe(self, after_s: float) -> events.Event:
         await asyncio.sleep(after_s)
         plan, fleet = self.state.plan, self._fleet
         nodes = await fleet.poll.poll_now(plan.nodes if plan.assume_dead else {plan.node, *plan.nodes})
-        return Observed(nodes, fleet.devices.samples_for(plan.node), fleet.state.incidents.get(plan.incident))
+        return events.Observed(
+            nodes, fleet.devices.samples_for(plan.node), fleet.state.incidents.get(plan.incident)
+        )
 
     # ----------------------------------------------------------------------------------------------
     # Calls
 
-    async def _send_unless_lost(self, op: str, call: Call) -> Event:
+    async def _send_unless_lost(self, op: str, call: Call) -> events.Event:
         """A stalled job with a rung left must not wait out the deadline of a call to a dead node."""
         if not (self.state.plan.standing and self._fleet.policy.unattended):
             return await self._send(op, call)
@@ -188,12 +172,12 @@ class Driver:
                 node = self._fleet.nodes.get(call.node)
                 if node and not node.reachable and time.time() - node.seen_unix_s > SILENT_S:
                     text = f"{call.kind} on {call.node}: it has not answered for {SILENT_S:.0f} s"
-                    return OpEnded(op, False, code="node-unreachable", text=text)
+                    return events.OpEnded(op, False, code="node-unreachable", text=text)
             return sending.result()
         finally:
             sending.cancel()
 
-    async def _send(self, op: str, call: Call) -> Event:
+    async def _send(self, op: str, call: Call) -> events.Event:
         """Retry the call until it is answered or times out. The operation id makes retries safe."""
         if call.kind == "evidence.collect":
             return await self._collect(op)
@@ -207,18 +191,18 @@ class Driver:
             status = await self._call_with_retries(op, call, args, until_s)
         except AgentRefused as error:
             if error.code == "fenced":  # another controller holds the lease: neither continue nor roll back
-                return Halted("fenced", f"{call.node}: {error.text}")
-            return OpEnded(op, False, code=error.code, text=f"{call.node}: {error.text}", began=False)
+                return events.Halted("fenced", f"{call.node}: {error.text}")
+            return events.OpEnded(op, False, code=error.code, text=f"{call.node}: {error.text}", began=False)
         except AgentUnreachable as error:
             text = f"{call.kind} on {call.node}: {error}. The node's state is unknown, not failed"
-            return OpEnded(op, False, code="node-unreachable", text=text)
+            return events.OpEnded(op, False, code="node-unreachable", text=text)
         if status.state == "done":
-            return OpEnded(op, True, value=status.value)
+            return events.OpEnded(op, True, value=status.value)
         code = "interrupted" if status.state == "interrupted" else "op-failed"
         text = status.error or f"it is {status.state}"
-        return OpEnded(op, False, code=code, text=f"{call.kind} on {call.node}: {text}")
+        return events.OpEnded(op, False, code=code, text=f"{call.kind} on {call.node}: {text}")
 
-    async def _attest(self, op: str, call: Call) -> Event:
+    async def _attest(self, op: str, call: Call) -> events.Event:
         async def send(part: Call) -> OpStatus:
             until_s = time.monotonic() + part.deadline_s
             return await self._call_with_retries(f"{op}-{secrets.token_hex(4)}", part, part.args, until_s)
@@ -227,10 +211,10 @@ class Driver:
         try:
             quoted = await admission.admit(self._fleet, call, send, about)
         except Refused as error:
-            return OpEnded(op, False, code=error.code, text=error.text)
-        return OpEnded(op, True, value=msgspec.to_builtins(quoted, str_keys=True))
+            return events.OpEnded(op, False, code=error.code, text=error.text)
+        return events.OpEnded(op, True, value=msgspec.to_builtins(quoted, str_keys=True))
 
-    async def _unlock(self, op: str, call: Call, until_s: float) -> Event:
+    async def _unlock(self, op: str, call: Call, until_s: float) -> events.Event:
         """Release a snapshot's key. Each try has new operation ids, as an offer serves only once."""
 
         async def send(part: Call) -> Any:
@@ -242,10 +226,12 @@ class Driver:
         try:
             await snapshot_keys.unlock(self._fleet, call, send, self._who, self.state.run)
         except Refused as error:
-            return OpEnded(op, False, code=error.code, text=f"{call.kind} on {call.node}: {error.text}")
-        return OpEnded(op, True, value={})
+            return events.OpEnded(
+                op, False, code=error.code, text=f"{call.kind} on {call.node}: {error.text}"
+            )
+        return events.OpEnded(op, True, value={})
 
-    async def _collect(self, op: str) -> Event:
+    async def _collect(self, op: str) -> events.Event:
         """Collect, fetch and journal the evidence of the plan's incident, as `gridctl collect` does."""
         plan, folder = self.state.plan, self._fleet.home.evidence
         wanted = EvidenceRequest(target=plan.incident, folder=str(folder), who=self._who)
@@ -253,8 +239,8 @@ class Driver:
             found = await collect(self._fleet, wanted)
         except Refused as error:
             text = f"cannot collect evidence, so nothing was reset: {error.text}. To skip it: `{plan.command}"
-            return OpEnded(op, False, code=error.code, text=f"{text} --without-evidence WHY`")
-        return OpEnded(op, True, value={"id": found.id, "file": found.file, "sha256": found.sha256})
+            return events.OpEnded(op, False, code=error.code, text=f"{text} --without-evidence WHY`")
+        return events.OpEnded(op, True, value={"id": found.id, "file": found.file, "sha256": found.sha256})
 
     async def _call_with_retries(self, op: str, call: Call, args: dict[str, Any], until_s: float) -> OpStatus:
         cap_at_s = time.monotonic() + cap_s(call.deadline_s)
@@ -278,7 +264,7 @@ class Driver:
                 if status.progress:
                     left_s = min(status.left_s, cap_at_s - time.monotonic())
                     until_s = max(until_s, time.monotonic() + left_s + SLACK_S)
-                    self.post(OpAdvanced(op, left_s))
+                    self.post(events.OpAdvanced(op, left_s))
                     self._fleet.state.advancing[self.state.run] = (
                         self.state.step,
                         f"{call.node}: {status.progress}",
@@ -319,7 +305,7 @@ class Driver:
 
     # ----------------------------------------------------------------------------------------------
 
-    async def _watch(self, steps: int) -> Event:
+    async def _watch(self, steps: int) -> events.Event:
         """Wait for `steps` steps of all ranks in the new generation, the job's end, or a rank's death."""
         plan, log, policy = self.state.plan, self._fleet.steps, self._fleet.policy
         ranks = sorted({member.rank for member in plan.members})
@@ -337,10 +323,10 @@ class Driver:
             over = {rank.state for rank in reports.values()} == {"finished"}
             lost = sorted(number for number, rank in reports.items() if rank.state == "lost")
             received = {rank: len(after[rank]) for rank in ranks}
-            self.post(WatchPending(describe_pending(plan.members, steps, received, reports)))
+            self.post(events.WatchPending(describe_pending(plan.members, steps, received, reports)))
             await asyncio.sleep(WATCH_PAUSE_S * len(ranks))
         before = log.before(plan.job, ranks, plan.epoch_to, policy.band_steps)
-        return Watched(before, {rank: after[rank][:steps] for rank in ranks}, [] if complete else lost)
+        return events.Watched(before, {rank: after[rank][:steps] for rank in ranks}, [] if complete else lost)
 
     async def _rank_reports(self, plan: Plan) -> dict[int, RankReport]:
         """Return the state of the new generation's ranks, from the agents that answer.

@@ -259,14 +259,14 @@ class RunManager:
         self._fleet.checks.may_act()
         self._fleet.checks.config_and_journal()
         async with self._applying:
-            return await cordon(self._fleet, node, gate)
+            return await cordon(self._fleet, self._fleet.ops, node, gate)
 
     async def uncordon(self, node: str, gate: Gate, *, repaired: bool = True) -> Node:
         """Uncordon a repaired node. Raises `Refused`."""
         self._fleet.checks.may_act()
         self._fleet.checks.config_and_journal()
         async with self._applying:
-            return await uncordon(self._fleet, node, gate, repaired=repaired)
+            return await uncordon(self._fleet, self._fleet.ops, node, gate, repaired=repaired)
 
     def halt(self, code: str, text: str, run: str = "") -> None:
         """Stop driving this run, or else every run: the lease is lost."""

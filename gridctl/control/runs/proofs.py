@@ -14,7 +14,8 @@ from msgspec.structs import replace
 from gridagent.wire.proof import IDENTICAL
 from gridagent.wire.rehearsal import is_rehearsal
 from gridctl.common.tasks import cancel_all
-from gridctl.control.fleet.state import FleetState
+from gridctl.control.fleet.known import KnownFleet
+from gridctl.control.fleet.operations import Operations
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.planner import Planner
@@ -64,9 +65,9 @@ class Prover:
     """One per controller. It runs one proof at a time, so that the pool lacks at most two spares."""
 
     def __init__(
-        self, fleet: FleetState, monitor: IncidentMonitor, planner: Planner, runs: RunManager
+        self, fleet: KnownFleet, ops: Operations, monitor: IncidentMonitor, planner: Planner, runs: RunManager
     ) -> None:
-        self._fleet, self._monitor, self._planner, self._runs = fleet, monitor, planner, runs
+        self._fleet, self._ops, self._monitor, self._planner, self._runs = fleet, ops, monitor, planner, runs
         self._watches: dict[str, _Watch] = {}
         self._task: asyncio.Task[None] | None = None
         self._starting = asyncio.Lock()  #: held from a proof's plan, which may borrow spares, until its run
@@ -275,14 +276,14 @@ class Prover:
     async def _replace(self, retire: Call, parks: list[Call]) -> None:
         """End a spare and park a new one, once. Raises `Refused`."""
         try:
-            await self._fleet.ops.run_leased(retire, POLICY)
+            await self._ops.run_leased(retire, POLICY)
         except Refused as error:
             if error.code not in ("step-failed", "not-found"):  # else it has exited
                 await asyncio.sleep(_BUSY_S)
                 raise
         self._returned.add(retire.args["session"])
         for park in parks:
-            await self._fleet.ops.run_leased(park, POLICY, f"c-park-{retire.args['session']}")
+            await self._ops.run_leased(park, POLICY, f"c-park-{retire.args['session']}")
 
 
 def _checkpoint_advice(suspicion: Suspicion) -> str:

@@ -12,7 +12,7 @@ from gridagent.common.plural import plural
 from gridagent.wire.quorum import QUORUM_STEPS
 from gridctl.assess.handover_limits import HOUR_S
 from gridctl.common.tasks import cancel_all
-from gridctl.control.fleet.state import FleetState
+from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.planner import Planner
@@ -36,7 +36,7 @@ class ReplicaKeeper:
     """One per controller. Incidents and the count of tries are in the journal, and survive a restart."""
 
     def __init__(
-        self, fleet: FleetState, monitor: IncidentMonitor, planner: Planner, runs: RunManager
+        self, fleet: KnownFleet, monitor: IncidentMonitor, planner: Planner, runs: RunManager
     ) -> None:
         self._fleet, self._monitor, self._planner, self._runs = fleet, monitor, planner, runs
         self._since_s: dict[tuple[str, str], float] = {}  #: by `Absence.key`

@@ -6,7 +6,6 @@ import time
 from msgspec.structs import replace
 
 from gridagent.wire import LaunchSpec, Protection
-from gridctl.control.fleet.checkpoint_catalog import catalog_of
 from gridctl.control.fleet.polling.inventory import awaits_test
 from gridctl.control.runs.loans import check_lent
 from gridctl.control.runs.plan_inputs import Builder, Inputs, new_id
@@ -68,7 +67,7 @@ async def plan_restart(inputs: Inputs, request: Request) -> Plan:
     check_lent(launch.job, placement.spares.values(), preview=inputs.preview)
     saved = fleet.state.saved.get(launch.job)
     may_have_ours = saved or (job and not job.sessionless) or any(r.of.resumes for r in launch.runners)
-    catalog = await catalog_of(fleet, launch.job) if may_have_ours else Catalog([])
+    catalog = await fleet.catalogs.of(launch.job) if may_have_ours else Catalog([])
     resume = resume_of(launch, job, catalog, saved, now_unix_s, waits=not (stalled or request.at_once))
     spec = await _spec(fleet.agents, launch) if placement.spares else None
     recovery = fleet.state.recoveries.open.get(launch.job)

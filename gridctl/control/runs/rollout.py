@@ -5,7 +5,7 @@ import secrets
 from msgspec.structs import asdict, replace
 
 from gridctl.assess.rollout import in_share
-from gridctl.control.fleet.state import FleetState
+from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.incidents.actions import REASON_BYTES_MAX
 from gridctl.errors import Refused
 from gridctl.journal.state import POLICY, close_incident, open_incident
@@ -16,7 +16,7 @@ from gridctl.model.recovery.rollout import AUTO_DISARMED, RolloutStatus
 from gridctl.runbook.engine.gates import check_confirmed
 
 
-def rollout_status(fleet: FleetState) -> RolloutStatus:
+def rollout_status(fleet: KnownFleet) -> RolloutStatus:
     """Return the status of this controller's rollout."""
     status = fleet.state.rollout.status(fleet.policy)
     if error := fleet.files.config_error:
@@ -29,7 +29,7 @@ def rollout_status(fleet: FleetState) -> RolloutStatus:
     return status
 
 
-def status_with_nodes(fleet: FleetState) -> RolloutStatus:
+def status_with_nodes(fleet: KnownFleet) -> RolloutStatus:
     """Return the status under the files as they are now, with the nodes of the share."""
     fleet.refresh()
     status, rollout = rollout_status(fleet), fleet.policy.rollout
@@ -38,7 +38,7 @@ def status_with_nodes(fleet: FleetState) -> RolloutStatus:
     return replace(status, nodes=compress({node for node in fleet.nodes if in_share(node, rollout.share)}))
 
 
-def journal_rollout(fleet: FleetState) -> None:
+def journal_rollout(fleet: KnownFleet) -> None:
     """Write the records that are due, also those that a crash has left out. Raises `Refused`."""
     if fleet.read_only:
         return
@@ -58,7 +58,7 @@ def journal_rollout(fleet: FleetState) -> None:
         open_incident(state, records.incident, AUTO_DISARMED, "", "", title)
 
 
-def rearm(fleet: FleetState, gate: Gate) -> RolloutStatus:
+def rearm(fleet: KnownFleet, gate: Gate) -> RolloutStatus:
     """End a disarming, close its incident and count from zero. Raises `Refused` or `ConfigError`."""
     fleet.refresh()
     fleet.checks.may_act()

@@ -65,9 +65,8 @@ def normalised(
         return Normalised(
             input_text.name, lambda: _pieces(input_text, source, stands_alone), source, input_text
         )
-    first = list(
-        islice(_pieces(input_text, source, stands_alone), 1)
-    )  # most layers look only at the beginning
+    # Most layers look only at the beginning.
+    first = list(islice(_pieces(input_text, source, stands_alone), 1))
 
     def pieces() -> Iterator[Piece]:
         yield from first

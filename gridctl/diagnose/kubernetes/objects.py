@@ -60,9 +60,8 @@ class Cluster(msgspec.Struct):
 
     def add_state(self, symptom: Symptom) -> None:
         """Record the state of a pod or container."""
-        if (
-            symptom.reason and symptom.reason not in _ORDINARY and not symptom.reason[5:6].isdecimal()
-        ):  # Init:0/2
+        # A reason such as Init:0/2 only tells the progress.
+        if symptom.reason and symptom.reason not in _ORDINARY and not symptom.reason[5:6].isdecimal():
             self.symptoms.append(symptom)
 
 

@@ -163,9 +163,8 @@ def _log_records(source: Source, node: str, mapped_by_unix_s: float) -> list[Str
         source_node = place[0]
         lines = _lines(data, data.get("pci") or pcis.get(place) or "")
         for line in lines:
-            if (
-                line == lines[-1] or (source_node, line) not in seen
-            ):  # earlier lines may repeat a previous finding's
+            # Earlier lines may repeat a previous finding's.
+            if line == lines[-1] or (source_node, line) not in seen:
                 made.setdefault((t, line), _record(t, source_node, "log", {"source": "kmsg", "line": line}))
                 seen.add((source_node, line))
         if not lines:

@@ -174,9 +174,8 @@ class Commands:
         return [{name: value for name, value in row if value != "(null)"} for row in rows]
 
     async def _run(self, *words: str, cwd: str | None = None) -> bytes:
-        environment = self._environment | (
-            {} if words[0] == "sbatch" else squeue.TIMES
-        )  # a job would inherit them
+        # A job would inherit them.
+        environment = self._environment | ({} if words[0] == "sbatch" else squeue.TIMES)
         try:
             child = await asyncio.create_subprocess_exec(
                 *words, stdin=DEVNULL, stdout=PIPE, stderr=PIPE, env=environment, cwd=cwd

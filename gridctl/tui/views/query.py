@@ -33,13 +33,8 @@ class Answer(Generic[T]):
     ) -> None:
         """Query the first time and when `urgent_key` changes; on a new `lazy_key`, only after `REQUERY_S`."""
         if about != self.about:
-            self.value, self.about, self.refused, self._last_triggers, self._pending = (
-                None,
-                about,
-                "",
-                None,
-                None,
-            )
+            self.value, self.about, self.refused = None, about, ""
+            self._last_triggers = self._pending = None
         now_unix_s = self._view.picture.t_unix_s
         if self._pending is not None or self._view.console.lost or not now_unix_s:
             return

@@ -7,6 +7,7 @@ import ssl
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 from aiohttp import web
@@ -34,7 +35,8 @@ class NotifierHarness:
         self.read_only = self.config_error = ""
         self.files = self
         self.policy = Policy()
-        self.notifier = Notifier(self)
+        self.tenancy = SimpleNamespace()
+        self.notifier = Notifier(self, self.tenancy)
 
     def incident(self, state: str = "open", title: str = "ecc on n1", **more: Any) -> None:
         about = {"incident": "i-1", "kind": "ecc", "node": "n1", "job": "llm"}

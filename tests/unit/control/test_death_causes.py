@@ -11,6 +11,7 @@ import pytest
 
 from gridagent.wire import Holdings, StreamRecord
 from gridagent.wire.exits import RankExit
+from gridctl.control.fleet.checkpoint_catalog import Catalogs
 from gridctl.control.fleet.polling.step_cache import StepLog
 from gridctl.control.incidents.actions import apply_action
 from gridctl.control.incidents.job_deaths import JobDeaths
@@ -35,9 +36,9 @@ class Site(NotifierHarness):
     def __init__(self, home: Path, runner: asyncio.Runner, web: Web, text: str = "") -> None:
         super().__init__(home, text or config(f'kind = "webhook"\nurl = "{web.url}"'))
         self._home, self._runner, self.web = home, runner, web
-        self.config, self.agents = SimpleNamespace(slurm=None), self
+        self.config = SimpleNamespace(slurm=None)
         self.monitor = IncidentMonitor(self.state, StepLog(), self._propose)
-        self.deaths = JobDeaths(self, {})
+        self.deaths = JobDeaths(self, Catalogs(self, self, self.state), {})
         self.monitor.is_undecided = self.deaths.is_undecided
 
     async def holdings(self, *_: str) -> Holdings:

@@ -16,6 +16,7 @@ from gridagent.wire import DiskStatus, Holdings, RankStatus, SourceStatus, Strea
 from gridagent.wire.exits import RankExit
 from gridagent.wire.runner import RunnerStatus
 from gridctl.cli.commands.fleet import ENDED, JOBS
+from gridctl.control.fleet.checkpoint_catalog import Catalogs
 from gridctl.control.fleet.polling.step_cache import StepLog
 from gridctl.control.incidents import job_deaths, job_notices
 from gridctl.control.incidents.job_deaths import JobDeaths
@@ -161,9 +162,9 @@ class Site(NotifierHarness):
     def __init__(self, home: Path, loop: asyncio.AbstractEventLoop, url: str) -> None:
         super().__init__(home, config(f'kind = "webhook"\nurl = "{url}"'))
         self._home, self._loop, self._url = home, loop, url
-        self.config, self.agents = SimpleNamespace(slurm=None), self
+        self.config = SimpleNamespace(slurm=None)
         self.monitor = IncidentMonitor(self.state, StepLog(), self._propose)
-        self.deaths = JobDeaths(self, {})
+        self.deaths = JobDeaths(self, Catalogs(self, self, self.state), {})
         self.monitor.is_undecided = self.deaths.is_undecided
 
     async def holdings(self, *_: str) -> Holdings:

@@ -220,6 +220,7 @@ def test_no_checkpoint_is_restored_while_disarmed(
     tripped.nodes = fleet(
         **{f"n{n + 1}": {"ranks": [rank(n, protection=Protection(resuming=True))]} for n in range(3)}
     )
+    tripped.catalogs = tripped.tenancy = None
     manager, seq = checkpoints.CheckpointManager(tripped), tripped.state.seq
     for _ in range(2):
         asyncio.run(manager._restore_if_armed("lm", SimpleNamespace(checkpoints=[stored])))
@@ -233,6 +234,7 @@ def test_a_missing_checkpoint_is_an_error_unless_a_node_may_hide_it(tripped: Any
     tripped.nodes = fleet(
         **{f"n{n + 1}": {"ranks": [rank(n, protection=Protection(resuming=True))]} for n in range(3)}
     )
+    tripped.catalogs = tripped.tenancy = None
     manager, seq = checkpoints.CheckpointManager(tripped), tripped.state.seq
     asyncio.run(manager._restore_if_armed("lm", Catalog([], [], ["n4 does not answer"])))
     assert tripped.state.seq == seq + 1, "one note says why"

@@ -93,7 +93,7 @@ def prover_of(site, pool):
     found = jobs(fleet(n1={"ranks": [provable]}, n2={"ranks": []}, n3={"ranks": []}).values())
     monitor = SimpleNamespace(jobs=found, rank_spikes=SimpleNamespace(take=lambda _: []))
     runs = RunManager(site, pool, monitor)
-    return Prover(site, monitor, pool, runs), runs
+    return Prover(site, site.ops, monitor, pool, runs), runs
 
 
 def test_a_plan_gets_the_spare_that_is_being_started_for_a_proof(tmp_path):

@@ -321,13 +321,13 @@ def test_they_cordon_only_their_own_node(site):
         ("gc", "both", "", "forbidden"),
     ],
 )
-def test_they_touch_only_checkpoints_that_are_theirs_alone(site, monkeypatch, verb, name, other, answer):
+def test_they_touch_only_checkpoints_that_are_theirs_alone(site, verb, name, other, answer):
     owners = {"llm": ["acme"], "old": ["acme"], "vit": ["zeta"], "both": ["acme", "zeta"], "": ["acme"]}
 
-    async def catalog_of(_fleet, job):
+    async def of(job):
         return Catalog([checkpoint(job, tenant) for tenant in owners[job]])
 
-    monkeypatch.setattr(acting, "catalog_of", catalog_of)
+    site.fleet.catalogs = SimpleNamespace(of=of)
     assert site.acts(routes.CHECKPOINT_TRIAL, {"name": name, "other": other}, verb=verb) == answer
 
 

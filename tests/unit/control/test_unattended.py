@@ -40,7 +40,7 @@ class Site:
 
     def _start(self) -> None:
         self.fleet = NotifierHarness(self.home, self.config)
-        self.fleet.tenancy = SimpleNamespace(tenants=SimpleNamespace(by_name={"acme": None, "zeta": None}))
+        self.fleet.tenancy.tenants = SimpleNamespace(by_name={"acme": None, "zeta": None})
         self.fleet.nodes = {"n2": Node(name="n2", url="")}
         self.night = Night(self.fleet.state)
 

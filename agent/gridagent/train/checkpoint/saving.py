@@ -271,9 +271,8 @@ class Saver:
         if error := done.exception():
             cause = getattr(error, "failures", {0: [error]})[0][0]  # DCP wraps what a writer raises
             self._overlap &= not isinstance(cause, TornCopyError)
-            if (
-                self._connection and self._connection.broken
-            ):  # an abandoned server may still be reading that memory
+            # An abandoned server may still be reading that memory.
+            if self._connection and self._connection.broken:
                 self._buffer = None
             self._missed(shard.step, cause)
         else:

@@ -85,9 +85,8 @@ class FakeGroup:
         return _done(outputs)
 
     def all_gather_single(self, output: Tensor, own: Tensor, *_: Any, **__: Any) -> Any:
-        output.view(self._size, -1).copy_(
-            own.reshape(1, -1).clone()
-        )  # FSDP2 gathers in place: own lies in output
+        # FSDP2 gathers in place: own lies in output.
+        output.view(self._size, -1).copy_(own.reshape(1, -1).clone())
         return _done([output])
 
     _allgather_base = all_gather_single
@@ -248,9 +247,8 @@ class FakeStore(Store):
 
 def install_rendezvous(world_size: int, rank: int) -> None:
     """Make `init_process_group` in this process use a fake store instead of MASTER_ADDR."""
-    rendezvous: Any = importlib.import_module(
-        "torch.distributed.rendezvous"
-    )  # the package has a function of that name
+    # The package has a function of that name.
+    rendezvous: Any = importlib.import_module("torch.distributed.rendezvous")
 
     def handler(_url: str, timeout: timedelta | None = None, **_: Any) -> Any:
         yield FakeStore(world_size), rank, world_size

@@ -10,7 +10,6 @@ from gridctl.client.routes import Route
 from gridctl.control.api.call import read_body
 from gridctl.control.api.limited.call import Rule, TenantCall, beyond
 from gridctl.control.api.limited.reading import own_plan, plan_of_run
-from gridctl.control.fleet.checkpoint_catalog import catalog_of
 from gridctl.errors import Refused
 from gridctl.journal.tenant_share import AFFECTED, FLEET, OWN
 from gridctl.model.display.notices import Silence, SilenceRequest
@@ -133,7 +132,7 @@ async def _checkpoint(call: TenantCall) -> object:
     request = await read_body(call.request, CheckpointRequest)
     for name in (request.name, request.other) if verb == "diff" else (request.name,):
         job = name.partition("@")[0]
-        found = (await catalog_of(call.fleet, job)).checkpoints if job else []
+        found = (await call.fleet.catalogs.of(job)).checkpoints if job else []
         if view.tenant not in (tenants := {checkpoint.tenant for checkpoint in found}):
             raise view.unknown("checkpoint", name, "checkpoint ls")
         if len(tenants) > 1:  # a restore falls back to older ones, and gc removes them

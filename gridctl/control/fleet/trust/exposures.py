@@ -7,7 +7,8 @@ from collections.abc import Sequence
 
 from gridagent.wire.exposure import Gone, Inquiry
 from gridctl.common.tasks import cancel_all
-from gridctl.control.fleet.state import FleetState
+from gridctl.control.fleet.guarded_agents import GuardedAgents
+from gridctl.control.fleet.known import KnownFleet
 from gridctl.errors import GridctlError
 from gridctl.journal.state import JournalState
 from gridctl.model.fleet import Node
@@ -36,8 +37,8 @@ def close_exposures(state: JournalState, exposures: Sequence[Exposure], found: S
 class ExposureWatch:
     """One per controller."""
 
-    def __init__(self, fleet: FleetState) -> None:
-        self._fleet = fleet
+    def __init__(self, fleet: KnownFleet, agents: GuardedAgents) -> None:
+        self._fleet, self._agents = fleet, agents
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._asked: dict[str, tuple[list[Exposure], float, float]] = {}  #: node -> what, since, next
 
@@ -74,5 +75,5 @@ class ExposureWatch:
     async def _ask(self, node: Node, wanted: list[Exposure]) -> None:
         sessions, offers = ([one.holder for one in wanted if one.holds == kind] for kind in (PLAINTEXT, KEY))
         with contextlib.suppress(AgentError, GridctlError):  # they stay open, also if the agent is older
-            found = await self._fleet.agents.gone(node.url, Inquiry(sessions, offers))
+            found = await self._agents.gone(node.url, Inquiry(sessions, offers))
             close_exposures(self._fleet.state, wanted, found)

@@ -84,11 +84,8 @@ class PlannerView(View):
             Horizontal(self._labels[field.name], self._inputs[field.name], self._meanings[field.name])
             for field in form.FIELDS
         )
-        self._form, self._chosen, self._guide = (
-            Panel("", *rows, id="form"),
-            Panel("", self._table),
-            Guide(self),
-        )
+        self._form, self._chosen = Panel("", *rows, id="form"), Panel("", self._table)
+        self._guide = Guide(self)
         self._about: str | None = None
         self._terms, self._field = form.DEFAULTS, "nodes"
         self._replaces = self._refusal = ""

@@ -1,0 +1,47 @@
+"""What the controller knows of its fleet. A service that also acts is passed the part with which it does."""
+
+from typing import Protocol
+
+from gridctl.config.files import Fleet
+from gridctl.control.fleet.checks import Checks
+from gridctl.control.fleet.files import HomeFiles
+from gridctl.control.fleet.polling.poller import Poll
+from gridctl.home import Home
+from gridctl.journal.state import JournalState
+from gridctl.model.fleet import Node
+from gridctl.model.health.device_cache import DeviceLog
+from gridctl.model.policy import Policy
+from gridctl.runbook.scheduling import SchedulerView
+
+
+class KnownFleet(Protocol):
+    """The home's files, the journal and the last poll. Nothing here changes a node or a scheduler."""
+
+    home: Home
+    files: HomeFiles
+    state: JournalState
+    checks: Checks
+    poll: Poll
+    devices: DeviceLog
+
+    @property
+    def config(self) -> Fleet:
+        return self.files.config
+
+    @property
+    def policy(self) -> Policy:
+        return self.files.policy
+
+    @property
+    def read_only(self) -> str:
+        return self.checks.read_only
+
+    @property
+    def nodes(self) -> dict[str, Node]:
+        """Every node of the fleet as the last poll found it."""
+        return self.poll.nodes
+
+    @property
+    def scheduling(self) -> SchedulerView: ...
+
+    def refresh(self) -> None: ...
