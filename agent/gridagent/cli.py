@@ -5,6 +5,7 @@ import gc
 import json
 import os
 import re
+import signal
 import sys
 from collections.abc import Callable, Sequence
 from importlib.util import find_spec
@@ -153,7 +154,7 @@ def _resumes(arguments: argparse.Namespace, home: Home, job: str) -> bool:
     """Return whether this rank begins from a checkpoint. With --auto-resume, wait until that is known."""
     from gridagent.exits.starts import announce_start
     from gridagent.launcher.requeue import requeue_if_due
-    from gridagent.launcher.resuming import NoAnswer, Terminated, has_checkpoint
+    from gridagent.launcher.resuming import NoAnswer, has_checkpoint
     from gridagent.launcher.spec import LaunchError, place_in_job, session_environment
     from gridagent.local.environment import resumes_by_itself
 
@@ -164,8 +165,7 @@ def _resumes(arguments: argparse.Namespace, home: Home, job: str) -> bool:
         return has_checkpoint(home, job, rank)
     except NoAnswer as error:
         print(f"gridagent: {error}", file=sys.stderr)
-        signals = int(isinstance(error, Terminated))
-        requeue_if_due(EXIT_REQUEUE, lambda: signals)
+        requeue_if_due(EXIT_REQUEUE, lambda: 0)
         sys.exit(EXIT_REQUEUE)
     except LaunchError as error:
         if REPORT_TO not in os.environ:  # so that somebody is told
@@ -186,8 +186,12 @@ def _exec(arguments: argparse.Namespace) -> int:
     from gridagent.users.names import job_of
 
     restarts = _apply_options(arguments)
-    if resumes_by_itself() and arguments.job is None and "SLURM_JOB_ID" not in os.environ:
-        raise LaunchError("--auto-resume finds checkpoints by the job's name: give it one with --job")
+    if resumes_by_itself():
+        from gridagent.launcher.resuming import stop_before_start
+
+        signal.signal(signal.SIGTERM, stop_before_start)
+        if arguments.job is None and "SLURM_JOB_ID" not in os.environ:
+            raise LaunchError("--auto-resume finds checkpoints by the job's name: give it one with --job")
     home = home_of_caller(arguments.home)
     config = _config(home)
     argv: list[str] = arguments.argv

@@ -75,7 +75,7 @@ def worker_command(argv: list[str]) -> list[str]:
     """Return what the launcher in `argv` would run for each rank."""
     options = launcher_options(argv)
     python = [argv[0] if _program(argv)[0] else os.environ.get("PYTHON_EXEC", sys.executable), "-u"]
-    before = [] if options.no_python else [*python, *["-m"] * options.module]
+    before = [] if options.no_python else [*python, *["-m"] * bool(options.module)]
     return [*before, options.training_script, *options.training_script_args]
 
 

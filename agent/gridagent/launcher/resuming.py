@@ -9,8 +9,9 @@ import msgspec
 
 from gridagent.errors import AgentError
 from gridagent.home import Home
+from gridagent.launcher.requeue import requeue_if_due
 from gridagent.launcher.spec import LaunchError
-from gridagent.local.environment import hold_s
+from gridagent.local.environment import EXIT_REQUEUE, hold_s
 from gridagent.local.framing import WireError
 from gridagent.users.guest_home import ask_agent
 from gridagent.wire.preemption import StartAnswer
@@ -22,24 +23,16 @@ class NoAnswer(LaunchError):
     """Nobody has said whether the job has a checkpoint. A later start may have more luck."""
 
 
-class Terminated(NoAnswer):
-    """The scheduler has ended this start."""
+def stop_before_start(*_: object) -> None:
+    """Handle SIGTERM until the rank's parent does: a job that is preempted while it starts is requeued."""
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    _log("it has received SIGTERM before it could start")
+    requeue_if_due(EXIT_REQUEUE, lambda: 1)
+    sys.exit(EXIT_REQUEUE)
 
 
 def has_checkpoint(home: Home, job: str, rank: int) -> bool:
     """Wait until that is certain. Raises `NoAnswer`, or `LaunchError` if the controller cannot tell."""
-    before = signal.signal(signal.SIGTERM, _give_up)
-    try:
-        return _ask(home, job, rank)
-    finally:
-        signal.signal(signal.SIGTERM, before)
-
-
-def _give_up(*_: object) -> None:
-    raise Terminated("it has received SIGTERM before it could start")
-
-
-def _ask(home: Home, job: str, rank: int) -> bool:
     token, began_s = secrets.token_hex(8), time.monotonic()
     remind_s = began_s + _QUIET_S
     while True:
@@ -47,8 +40,6 @@ def _ask(home: Home, job: str, rank: int) -> bool:
         try:
             said = ask_agent(home.socket, "start", {"job": job, "token": token})
             answer = msgspec.convert(said, StartAnswer | None)
-        except Terminated:
-            raise
         except (OSError, WireError, AgentError) as error:
             why = f"no current agent runs in {home.root} ({error})"
         if answer and answer.how != "wait":

@@ -263,6 +263,8 @@ def become(order: dict[str, Any]) -> int:
 def run_here(_program: str, argv: list[str], environment: dict[str, str]) -> None:
     """In the place of exec: `python SCRIPT ARGS` or `python -m MODULE ARGS` in this process."""
     os.environ.update(environment)
+    if callable(signal.getsignal(signal.SIGTERM)):  # no handler outlasts an exec
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
     if os.environ.pop("FORKSERVER_NO_AGENT", ""):  # the undisturbed run knows of no agent
         del os.environ["GRIDAGENT_SOCKET"]
     words = [*itertools.dropwhile(("-u", "-B", "-q").__contains__, argv[1:])]

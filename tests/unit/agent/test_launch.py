@@ -44,6 +44,8 @@ def test_auto_wraps_a_python_command_and_reports_any_other(given, run, monkeypat
         ("/v/torchrun -m lm.train -- a", "/v/torchrun -m EXEC PYTHON -u -m lm.train a"),
         ("torchrun --no-python -- ./go a", "torchrun --no-python PYTHON -m EXEC ./go a"),
         ("python3 -m torch.distributed.run t.py", "python3 -m torch.distributed.run -m EXEC python3 -u t.py"),
+        ("accelerate launch --cpu t.py a", "accelerate launch --cpu -m EXEC PYTHON -u t.py a"),
+        ("accelerate launch -m lm.train", "accelerate launch -m EXEC PYTHON -u -m lm.train"),
         ("python torchrun", ""),
         ("python -m accelerate.test_utils", ""),
     ],
