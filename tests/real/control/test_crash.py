@@ -156,6 +156,7 @@ def test_the_death_of_the_spare_rolls_the_run_back_and_the_next_plan_works(fleet
     fleet.finish_job()
 
 
+@pytest.mark.matrix
 def test_a_rank_that_never_acknowledges_ends_in_an_abort(fleet: SwapFleet) -> None:
     client = fleet.controller()
     survivor = fleet.agents["n3"].client().status().ranks[0]

@@ -241,6 +241,7 @@ def test_the_prolog_keeps_jobs_off_a_cordoned_node_and_not_off_a_silent_agent(
             cluster.hook(name, "true")
 
 
+@pytest.mark.matrix
 def test_a_job_under_srun_is_bit_identical_after_a_swap(
     cluster: Cluster, home: Home, crashing: CrashFleet
 ) -> None:

@@ -84,6 +84,7 @@ def parked(site: Site) -> list[str]:
     return sorted(item["node"] for item in site.data("spares") if item["state"] == "parked")
 
 
+@pytest.mark.matrix
 def test_every_node_is_serviced_and_the_job_never_stops(cluster: Cluster, site: Site) -> None:
     """In the middle slurmctld is killed and restarted, and slurmrestd stays down."""
     job = Training(cluster, site, 4, "--spares 1")

@@ -13,7 +13,8 @@ pytestmark = pytest.mark.device
 both = pytest.mark.parametrize("transport", ["backend", *in_full("tcp")])
 
 
-@pytest.mark.parametrize(("transport", "env"), [("tcp", {}), ("backend", {}), *in_full(*BROKEN)])
+@pytest.mark.matrix
+@pytest.mark.parametrize(("transport", "env"), [("tcp", {}), ("backend", {}), *BROKEN])
 def test_a_transfer_waits_for_the_stream_but_not_for_a_dead_peer(gpus, tmp_path, transport, env):
     if env:
         gpus.need_simulation()
@@ -21,6 +22,7 @@ def test_a_transfer_waits_for_the_stream_but_not_for_a_dead_peer(gpus, tmp_path,
     assert not any(status for status, _ in results), "\n".join(output for _, output in results)
 
 
+@pytest.mark.matrix
 @both
 def test_a_swap_a_standby_and_its_takeover(fleet, transport):
     transports.swap_then_standby_then_takeover(fleet, WIDE, transport)

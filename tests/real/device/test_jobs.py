@@ -22,7 +22,7 @@ DDP, FSDP, HSDP, HOOKED = on_gpus("ddp"), on_gpus("fsdp"), on_gpus("hsdp", 4), o
 OTHERS = [on_gpus(kind) for kind in ("mixed", "buckets", "unused", "held", "functional")]
 
 
-@pytest.mark.parametrize("job", [DDP, on_gpus("ring"), *in_full(HSDP, *OTHERS)], ids=named)
+@pytest.mark.parametrize("job", [DDP, *in_full(on_gpus("ring"), HSDP, *OTHERS)], ids=named)
 def test_a_rank_moves_to_a_spare_that_sees_one_gpu_and_another_is_killed(fleet, job):
     with drill(fleet, job, "forward:2") as it:
         plan = it.do(node="n2")

@@ -8,7 +8,6 @@ import pytest
 from support.fleets.forkserver import JOBS
 from support.fleets.gpu_fleet import GpuScriptFleet
 from support.fleets.scripts import Script, script
-from support.marks import in_full
 
 pytestmark = pytest.mark.device
 DDP, FSDP = (Script(JOBS / "gpu_loop.py", (kind,)) for kind in ("ddp", "fsdp"))
@@ -21,7 +20,8 @@ def fleet(gpus):
         yield made
 
 
-@pytest.mark.parametrize("which", [LIGHTNING, *in_full(DDP)], ids=str)
+@pytest.mark.matrix
+@pytest.mark.parametrize("which", [LIGHTNING, DDP], ids=str)
 def test_rank_0_leaves_and_another_is_killed_while_the_job_evaluates(fleet, which):
     with script(fleet, which) as it:
         it.swap(rank=0, phase=3)
@@ -37,7 +37,8 @@ def test_a_standby_takes_over(fleet, which):
         it.assert_identical()
 
 
-@pytest.mark.parametrize("which", [FSDP, *in_full(DDP, LIGHTNING)], ids=str)
+@pytest.mark.matrix
+@pytest.mark.parametrize("which", [FSDP, DDP, LIGHTNING], ids=str)
 def test_the_job_resumes_from_a_checkpoint(fleet, which):
     with script(fleet, which) as it:
         it.restore()

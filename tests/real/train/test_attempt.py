@@ -201,6 +201,7 @@ def test_a_wrong_argument_raises_and_is_not_taken_for_a_dead_peer(trained, where
     assert "is blocked" not in run.logs()
 
 
+@pytest.mark.matrix
 def test_a_swap_of_a_script_that_makes_attempts(trained: TrainingFleet) -> None:
     """The spare warms up in the same script; afterwards its steps are attempts like all others'."""
     job = Job("mixed", steps=36)

@@ -29,7 +29,8 @@ def fleet():
 @pytest.mark.parametrize(
     "which",
     [
-        *(changing(name, *kinds) for name, kinds in KINDS.items()),
+        changing("loop", *KINDS["loop"]),
+        *in_full(*(changing(name, *KINDS[name]) for name in ("trainer", "lightning"))),
         *in_full(*(changing(name, kind) for name, kinds in KINDS.items() for kind in kinds)),
     ],
     ids=str,
@@ -43,6 +44,7 @@ def test_rank_0_is_swapped_and_another_is_killed(fleet, which):
         assert len({path.relative_to(it.run.folder).parts[1] for path in saved}) == ("dated" in which.args)
 
 
+@pytest.mark.matrix
 def test_a_spare_has_the_jobs_pythonpath(tmp_path):
     (tmp_path / "only_on_the_path.py").write_text("SCALE = 3.0")
     which = Script(JOBS / "changing_loop.py", ("imported",), world=2, env=(("PYTHONPATH", str(tmp_path)),))

@@ -209,7 +209,8 @@ def dying(rank: Rank, fatal: int) -> Iterator[None]:
             yield
 
 
-@pytest.mark.parametrize("stride", [7, *in_full(1)])
+@pytest.mark.matrix
+@pytest.mark.parametrize("stride", [7, 1])
 def test_kill_9_at_every_write_of_two_saves_and_a_removal(rank: Rank, stride: int) -> None:
     rank.save()
     for fatal in itertools.count(0, stride):

@@ -69,6 +69,7 @@ def test_a_checkpoint_is_verified_and_resumes_bit_identically_after_a_disk_is_lo
         await_windows(it.home, held)
 
 
+@pytest.mark.matrix
 def test_a_job_without_blake3_has_another_hash_whose_digests_are_not_compared(fleet: CheckpointFleet) -> None:
     with drill(fleet, Job(env=(("RECORD_WITHOUT", "blake3"),)), spares=0) as it:
         do(it, "start", "--every", "10", *YES)
@@ -101,6 +102,7 @@ def test_with_auto_a_requeued_job_resumes_by_itself(fleet: CheckpointFleet, job:
         is_identical(it, checkpoint.step)
 
 
+@pytest.mark.matrix
 def test_an_automatic_restore_that_could_not_begin_does_so_once_it_can(fleet: CheckpointFleet) -> None:
     def count(words):
         return sum(words in record.data.get("text", "") for record in read(it.home.journal))
@@ -168,6 +170,7 @@ def test_restore_falls_back_to_the_last_good_checkpoint(fleet: CheckpointFleet, 
         is_identical(it, damaged.step - 10)
 
 
+@pytest.mark.matrix
 def test_timed_checkpoints_continue_after_a_swap_and_a_killed_server(fleet: CheckpointFleet) -> None:
     with drill(fleet, Job()) as it:
         do(it, "start", "--every", "0.5s", "--keep", "2", *YES)
@@ -239,6 +242,7 @@ def test_no_key_goes_to_another_tenant_or_an_unattested_node_or_from_a_retired_e
         assert it.job_view().state == "resuming"
 
 
+@pytest.mark.matrix
 def test_the_last_restore_decides_what_is_abandoned_and_keeps_the_schedule(fleet: CheckpointFleet) -> None:
     with drill(fleet, Job("forgetful", world=2, script="spoilt.py"), spares=0) as it:
         do(it, "start", "--every", "10", "--keep", "50", *YES)

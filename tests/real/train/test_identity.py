@@ -44,9 +44,8 @@ def test_rank_0_leaves_and_a_group_is_made_afterwards(trained: TrainingFleet) ->
     assert_same(run, run.finish(), trained.control(run.job))
 
 
-@pytest.mark.parametrize(
-    "job", [Job("hsdp", world=4), *in_full(Job("ddp", world=4))], ids=lambda job: job.kind
-)
+@pytest.mark.matrix
+@pytest.mark.parametrize("job", [Job("hsdp", world=4), Job("ddp", world=4)], ids=lambda job: job.kind)
 def test_two_of_four_ranks_leave_at_one_boundary(trained: TrainingFleet, job: Job) -> None:
     run = trained.start(job)
     report = trained.handover(run, [0, 3]).swap()

@@ -68,6 +68,7 @@ def fleet() -> Iterator[CheckpointFleet]:
         yield made
 
 
+@pytest.mark.matrix
 @kinds("zero")
 def test_swap(crashing: CrashFleet, kind: str, cell: Record) -> None:
     cell("swap")
@@ -90,6 +91,7 @@ def test_kill(crashing: CrashFleet, kind: str, cell: Record) -> None:
         assert it.finish() == plan.cost.steps_lost <= EVERY
 
 
+@pytest.mark.matrix
 def test_a_rank_of_fsdp_dies_in_the_step_after_an_evaluation(crashing: CrashFleet) -> None:
     with drill(crashing, Job("fsdp-eval", script="parallel.py"), "late:0") as it:
         it.do(runbook="standby-add", rank=0)

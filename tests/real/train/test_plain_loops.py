@@ -22,6 +22,7 @@ def fleet():
     made.close()
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("kind", ["stateful", pytest.param("accelerate", marks=matrix)])
 def test_a_stateful_loader_resumes_in_the_ranks_epoch(fleet, kind):
     with script(fleet, loop(kind)) as it:
@@ -49,6 +50,7 @@ def test_a_killed_rank_comes_back(fleet, which, moment, phase):
         it.assert_identical()
 
 
+@pytest.mark.matrix
 def test_the_plan_uses_a_snapshot_if_no_donor_replica_fits(fleet):
     with script(fleet, loop("ema")) as it:
         it.spare()

@@ -58,7 +58,7 @@ def open_incidents(it: Drill) -> list[str]:
         Job("ddp", ("torchdata", "workers"), world=2, options=RESUMES),
         *in_full(Job("fsdp", options=RESUMES)),
         *in_full(Job("handled", ("exits",), world=2, options=RESUMES)),
-        Job("handled", ("stays",), world=2, options=RESUMES),
+        *in_full(Job("handled", ("stays",), world=2, options=RESUMES)),
     ],
     ids=["workers", "fsdp", "handler-exits", "handler-stays"],
 )

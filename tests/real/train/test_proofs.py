@@ -124,6 +124,7 @@ def begin_a_long_proof(it):
     return name
 
 
+@pytest.mark.matrix
 def test_a_proof_gives_its_spare_to_a_swap(fleet):
     with job(fleet, policy="[proofs]\nsteps = 100\nbefore_moves = false") as it:
         proof = begin_a_long_proof(it)
@@ -133,7 +134,8 @@ def test_a_proof_gives_its_spare_to_a_swap(fleet):
         assert ended(it.client, name).state == "done"
 
 
-@pytest.mark.parametrize("rank", [0, *in_full(1)])
+@pytest.mark.matrix
+@pytest.mark.parametrize("rank", [0, 1])
 def test_a_job_is_recovered_when_a_rank_dies_during_its_proof(fleet, rank):
     with job(
         fleet,

@@ -45,6 +45,7 @@ def test_policy_protects_a_job_and_an_operators_word_outlasts_a_restore(crashing
         assert not it.job_view().checkpointing.schedule.every_steps, "the restore brought the old schedule"
 
 
+@pytest.mark.matrix
 def test_spares_of_an_upgraded_agent_are_no_protection(crashing: CrashFleet, tmp_path: Path) -> None:
     def spare_checks() -> list[tuple[str, str]]:
         return [(c["state"], c["text"]) for c in data(it.home.state, "doctor") if c["what"] == "spares"]

@@ -88,6 +88,7 @@ def test_without_a_state_source_the_job_exits_to_be_requeued(crashing: CrashFlee
         assert data(it.home.state, "run", "list") == []
 
 
+@pytest.mark.matrix
 def test_a_rank_and_its_buddy_die_and_a_copy_is_damaged(crashing: CrashFleet) -> None:
     """Both nodes have lost their memory. The damaged copy on disk is detected, and the remote one is used."""
     with drill(crashing, Job("ddp", ("wrapped",), world=4), spares=2) as it:
@@ -128,8 +129,9 @@ def test_a_rank_and_its_buddy_die_and_a_copy_is_damaged(crashing: CrashFleet) ->
         assert [act["node"] for act in releases] == ["n5"] * 4, "survivors and buddies get no key"
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
-    "job", [Job("mixed"), *in_full(Job("fsdp"), Job("ddp", ("torchdata",)), Job("held"))], ids=named
+    "job", [Job("mixed"), Job("fsdp"), Job("ddp", ("torchdata",)), Job("held")], ids=named
 )
 def test_a_job_that_trains_is_rolled_back_and_keeps_its_processes(crashing: CrashFleet, job: Job) -> None:
     with drill(crashing, job, spares=0) as it:

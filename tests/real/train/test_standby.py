@@ -35,8 +35,8 @@ def test_a_swap_to_a_hot_standby_moves_no_state_in_the_pause(crashing: CrashFlee
         assert it.finish() == 0
 
 
-SAMPLE = [(Job("mixed", world=4), "tail"), (Job("fsdp"), "tail")]
-ALL = [
+SAMPLE = [(Job("fsdp"), "tail")]
+ALL = [(Job("mixed", world=4), "tail")] + [
     (job, moment) for job in (Job("ddp", world=4), Job("fsdp"), Job("hsdp", world=4)) for moment in MOMENTS
 ]
 
@@ -53,6 +53,7 @@ def test_a_standby_takes_over_by_itself(crashing: CrashFleet, job: Job, moment: 
         assert (plan.cost.steps_lost, it.finish()) == (0, 0)
 
 
+@pytest.mark.matrix
 def test_the_nodes_of_a_takeover_are_connected_in_advance(crashing: CrashFleet) -> None:
     agents = crashing.agents
     with drill(crashing, Job("ddp"), "late:1") as it:
@@ -66,6 +67,7 @@ def test_the_nodes_of_a_takeover_are_connected_in_advance(crashing: CrashFleet) 
         assert it.finish() == 0
 
 
+@pytest.mark.matrix
 def test_a_standby_survives_another_swap_and_replaces_a_lost_node(crashing: CrashFleet) -> None:
     with drill(crashing, Job("fsdp"), spares=2) as it:
         it.do(runbook="standby-add", rank=1)
@@ -137,8 +139,9 @@ def test_an_unresponsive_agent_of_a_survivor_only_delays_the_takeover(crashing: 
         assert it.finish() == 0
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
-    "job", [Job("seldom", script="reducers.py"), *in_full(Job("compiled", script="reducers.py"))], ids=named
+    "job", [Job("seldom", script="reducers.py"), Job("compiled", script="reducers.py")], ids=named
 )
 def test_a_standby_also_tracks_state_outside_any_state_dict(crashing: CrashFleet, job: Job) -> None:
     with drill(crashing, job, "late:1") as it:
@@ -184,7 +187,8 @@ def test_a_death_while_another_standby_is_added_is_not_held_up_by_it(crashing: C
         assert it.finish() == 0
 
 
-@pytest.mark.parametrize("job", [Job("ddp", world=4), *in_full(Job("fsdp", world=4))], ids=named)
+@pytest.mark.matrix
+@pytest.mark.parametrize("job", [Job("ddp", world=4), Job("fsdp", world=4)], ids=named)
 def test_a_second_death_before_the_cutover_keeps_the_first_standby_usable(
     crashing: CrashFleet, job: Job
 ) -> None:

@@ -34,13 +34,14 @@ def test_any_rank_is_killed_at_any_point_of_a_step(crashing: CrashFleet, seed: i
         assert (plan.cost.steps_lost, it.finish()) == (0, 0)
 
 
-@pytest.mark.parametrize("how", ["wait", "future"])
+@pytest.mark.parametrize("how", ["wait", *in_full("future")])
 def test_a_death_in_the_middle_of_a_message_does_not_hang_the_peer(how: str) -> None:
     script = JOBS.parent / "fleets/half_sent.py"
     done = subprocess.run([sys.executable, script, how], capture_output=True, text=True, timeout=DEADLINE_S)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.matrix
 def test_two_die_at_once_and_then_the_host_of_the_new_store(crashing: CrashFleet) -> None:
     with drill(crashing, FOUR, "start:0", "start:2", spares=3) as it:
         it.strike(0, 2)
@@ -55,11 +56,15 @@ def test_two_die_at_once_and_then_the_host_of_the_new_store(crashing: CrashFleet
         assert it.finish() == 0
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     "party",
     [
         "survivor:3@PREPARED",
-        *in_full("target:1@PREPARED", "target:1@COMMITTED", "survivor:3@ARMED", "survivor:3@COMMITTED"),
+        "target:1@PREPARED",
+        "target:1@COMMITTED",
+        "survivor:3@ARMED",
+        "survivor:3@COMMITTED",
     ],
 )
 def test_a_death_during_the_recovery_costs_another_try(crashing: CrashFleet, party: str) -> None:
