@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import msgspec
 
 from gridctl.demo.errors import DemoError
-from gridctl.demo.fleet import NODES, DemoFleet
+from gridctl.demo.fleet import NODES, START_S, DemoFleet
 from gridctl.demo.progress import Progress
 from gridctl.model.plans import Plan, Request
 from gridctl.model.runs import ENDS, Incident, Run
@@ -93,7 +93,7 @@ def _run(options: Options, carry_out: ApplyPlan, fleet: Any, progress: Progress)
     )
     client = ensure_running(fleet.home)
     progress.at(12, "the controller is up; the job is compiling its first steps")
-    fleet.wait(lambda: fleet.step("demo") >= STEPS_BEFORE, "the job's first steps")
+    fleet.wait(lambda: fleet.step("demo") >= STEPS_BEFORE, "the job's first steps", START_S)
     progress.at(25, "training; the memory of n2 begins to fail")
     fleet.trigger_fault()
     plan = _proposed_plan(client, options, fleet)

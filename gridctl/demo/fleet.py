@@ -21,6 +21,7 @@ FLEET = "demo"
 NODES = ("n1", "n2", "n3", "n4")
 SPARE = "n4"
 READY_S = 90.0
+START_S = 240.0  #: until the first steps: four processes may import a framework on two busy cores
 POLL_S = 0.1
 PORT_ATTEMPTS = 5
 RANK_0_GRACE_S = 10.0

@@ -11,7 +11,7 @@ import msgspec
 from gridctl.client.api import Client
 from gridctl.demo import STEPS_AFTER, STEPS_BEFORE, temporary_fleet
 from gridctl.demo.errors import DemoError
-from gridctl.demo.fleet import DemoFleet, read_log
+from gridctl.demo.fleet import START_S, DemoFleet, read_log
 from gridctl.demo.progress import Progress
 from gridctl.model.fleet import Spare
 from gridctl.model.runs import ENDS, Run
@@ -34,7 +34,7 @@ def run(after_kill: Callable[[], object]) -> dict[str, Any]:
         fleet.start_spares(1)
         fleet.start_job("demo", fsdp=False, options=["--quorum=majority", f"--quorum-record={record}"])
         client = fleet.start_controller()
-        fleet.wait(lambda: fleet.step("demo") >= STEPS_BEFORE, "the job's first steps", job="demo")
+        fleet.wait(lambda: fleet.step("demo") >= STEPS_BEFORE, "the job's first steps", START_S, job="demo")
         fleet.wait(lambda: bool(client.view("spares", Spare)), "the spare", job="spare")
         progress.at(30, f"killing replica {VICTIM}; the others train on, and a spare replaces it")
         fleet.kill_rank("demo", VICTIM)

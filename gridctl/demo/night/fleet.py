@@ -12,7 +12,7 @@ from pathlib import Path
 
 from gridctl.client.api import Client, is_listening
 from gridctl.demo.errors import DemoError
-from gridctl.demo.fleet import POLL_S, READY_S, DemoFleet, read_log
+from gridctl.demo.fleet import POLL_S, READY_S, START_S, DemoFleet, read_log
 from gridctl.errors import GridctlError
 from gridctl.model.fleet import Job, Spare
 
@@ -63,7 +63,7 @@ class NightFleet(DemoFleet):
         """Start the script with these options of `gridagent exec`, and wait for its first steps."""
         framework, own = SCRIPTS[self.script]
         self.start_job(job, fsdp=self.script == "fsdp", framework=framework, options=[*own, *options])
-        self.wait(lambda: self.step(job) >= 5, "the job's first steps", 240.0, job)
+        self.wait(lambda: self.step(job) >= 5, "the job's first steps", START_S, job)
 
     def launch_by_torchrun(self) -> None:
         """Start the plain script without gridctl, as a peer to compare with."""
@@ -72,7 +72,7 @@ class NightFleet(DemoFleet):
         argv += ["--max-restarts=1000", "-m", "gridctl.demo.train_plain", str(folder), str(folder / "stop")]
         # With one store for all attempts, new gloo workers read the addresses of dead ones.
         self._spawn("torchrun", argv, NODES[0], {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"})
-        self.wait(lambda: self.step(JOB) >= 5, "the job's first steps", 240.0, "torchrun")
+        self.wait(lambda: self.step(JOB) >= 5, "the job's first steps", START_S, "torchrun")
 
     def until(self, ready: Callable[[], object], what: str, timeout_s: float = READY_S) -> None:
         """Like `wait`, but processes may die meanwhile, and so may the controller. Raises `DemoError`."""
