@@ -76,6 +76,11 @@ def test_a_job_that_is_deleted_while_it_moves_leaves_nothing_behind(cluster, mem
         runs = [run for run in client.view("runs", Run) if run.targets and not run.gives_way]
         return any(step.name == "specialise" and step.started_unix_s for run in runs for step in run.steps)
 
+    def open_kinds():
+        return {incident.kind for incident in client.view("open-incidents", Incident)}
+
+    # If the ranks exit within seconds of a kill, before the deletion is seen, that counts as a death.
+    allowed = {"job_died"} if fault == "kill" else set()
     with node_agents(cluster, memory, POLICY) as client:
         with Training(cluster, tmp_path, f"gone-{fault}", resumes=True) as job:
             is_protected(client, job)
@@ -87,9 +92,7 @@ def test_a_job_that_is_deleted_while_it_moves_leaves_nothing_behind(cluster, mem
                 subprocess.run([*cluster.on(rank.node), "kill", "-9", str(rank.pid)], check=True)
             wait_for("a spare warms up", is_moving)
         try:
-            wait_for(
-                "nothing is left", lambda: is_quiet(client) and not client.view("open-incidents", Incident)
-            )
+            wait_for("nothing is left", lambda: is_quiet(client) and not open_kinds() - allowed)
         finally:
             print(client.view("runs", Run), client.view("incidents", Incident))
         assert set(map(state_of, client.view("nodes", Node))) == {"ready"}

@@ -85,7 +85,7 @@ def test_a_recovery_does_not_wait_for_protection(crashing: CrashFleet) -> None:
     with drill(crashing, Job(), policy="auto = true\n") as it:
         # Wherever the kill lands: after the rank's vote, `auto = true` would ask a person.
         it.home.policy_file.write_text(
-            'auto = "unattended"\n[[protect]]\nsnapshots = 5\ncheckpoints = "1m"\n'
+            'auto = "unattended"\n[pool]\nenabled = false\n[[protect]]\nsnapshots = 5\ncheckpoints = "1m"\n'
         )
         next(record for record in it.client.events() if record.kind == "run")
         it.kill(1)
