@@ -189,7 +189,8 @@ def _exec(arguments: argparse.Namespace) -> int:
     if resumes_by_itself():
         from gridagent.launcher.resuming import stop_before_start
 
-        signal.signal(signal.SIGTERM, stop_before_start)
+        name = arguments.job or default_job(os.environ, arguments.argv)
+        signal.signal(signal.SIGTERM, lambda *_: stop_before_start(name))
         if arguments.job is None and "SLURM_JOB_ID" not in os.environ:
             raise LaunchError("--auto-resume finds checkpoints by the job's name: give it one with --job")
     home = home_of_caller(arguments.home)

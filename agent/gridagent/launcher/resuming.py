@@ -1,5 +1,6 @@
 """`--auto-resume`: learn from the controller, before the script starts, whether the job has a checkpoint."""
 
+import platform
 import secrets
 import signal
 import sys
@@ -23,10 +24,10 @@ class NoAnswer(LaunchError):
     """Nobody has said whether the job has a checkpoint. A later start may have more luck."""
 
 
-def stop_before_start(*_: object) -> None:
+def stop_before_start(job: str) -> None:
     """Handle SIGTERM until the rank's parent does: a job that is preempted while it starts is requeued."""
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    _log("it has received SIGTERM before it could start")
+    _log(f"{job} has received SIGTERM on {platform.node()} before it could start")
     requeue_if_due(EXIT_REQUEUE, lambda: 1)
     sys.exit(EXIT_REQUEUE)
 

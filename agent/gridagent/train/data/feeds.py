@@ -39,6 +39,7 @@ class Feed:
         self._iterator: Iterator[Any] = iter(loader)
         self._fetched: list[Any] = []  #: the next batch, if it was prefetched
         self.draws_late = False  #: opening the loader draws random numbers only at the first fetch
+        self.left_at: int | None = None  #: the step in which its loader was opened again, if unread since
 
     def next(self) -> Any:
         """Return the next batch. Raises `StopIteration`."""
@@ -64,7 +65,7 @@ class Feeds:
         self.unregistered_type = ""  #: type name of an unregistered loader that was read
         #: (code, text, fatal): what a rehearsal has found.
         self.rehearsal_blockers: list[tuple[str, str, bool]] = []
-        self.known_to_differ: dict[str, None] = {}  #: differences that spares found in this rank's loaders
+        self.known_to_differ: dict[str, None] = {}  #: how this rank's loaders would, if reopened
         self.sampling = False  #: record each step's first batches in `fetched`
         self.fetched: dict[str, Fetched] = {}
         self.probes: dict[str, Probe] = {}
@@ -81,9 +82,16 @@ class Feeds:
             loader = self._state.loaders[name]
         else:
             self.unregistered_type = type(loader).__name__
-        feed = Feed(loader)
-        self._open.append(feed)
-        return feed
+        for older in self._open:
+            if older.loader is loader and older.left_at is None:
+                older.left_at = self._step
+        self._open.append(Feed(loader))
+        return self._open[-1]
+
+    def _live(self) -> list[Feed]:
+        """Leave out passes that `break` has ended: they stay open while saved variables hold them."""
+        newest = {id(feed.loader): feed for feed in self._open}
+        return [feed for feed in self._open if feed.left_at is None or feed is newest[id(feed.loader)]]
 
     def all_read(self) -> bool:
         """Return whether the script has read every registered loader through the session."""
@@ -97,6 +105,10 @@ class Feeds:
 
     def next(self, feed: Feed) -> Any:
         """Return the feed's next batch. Raises `StopIteration`."""
+        if feed.left_at is not None and (name := self._name(feed.loader)) in self._stateful():
+            if self._step - feed.left_at > 1:  # not `zip` of two passes, but one inside the other
+                self.known_to_differ[f"{name} is read by nested loops, but has one position"] = None
+            feed.left_at = None
         name, calls = self._unread.pop(feed, ""), self._registry.calls
         before = Rng.read(self._state.generators) if name else None
         batch = feed.next()
@@ -153,7 +165,7 @@ class Feeds:
             if name in positions:
                 loader.load_state_dict(positions[name].value())
         found = self.findings()
-        for feed in self._open:
+        for feed in self._live():
             if (name := self._name(feed.loader)) not in self._stateful():
                 continue
             if name not in probes:
@@ -197,7 +209,7 @@ class Feeds:
 
     def reopen(self) -> None:
         """Reopen all feeds. Call it before restoring the random states, since it may draw from them."""
-        for feed in self._open:
+        for feed in self._live():
             feed.reopen()
 
     def blockers(self) -> list[tuple[str, str, bool]]:
@@ -237,7 +249,7 @@ class Feeds:
         """
         self.rehearsal_blockers = []
         conclusive = True
-        for feed in list(self._open):
+        for feed in self._live():
             if (name := self._name(feed.loader)) in self._stateful():
                 try:
                     conclusive &= self._rehearse(name, feed)

@@ -1,5 +1,6 @@
 """A spare checks that a reopened loader continues identically, however the loader is implemented."""
 
+import copy
 import random
 import re
 from collections.abc import Iterator
@@ -248,3 +249,33 @@ def test_a_loader_within_a_generator_draws_late() -> None:
     feeds, _ = read(Wrapped())
     assert feeds.rehearse()
     assert feeds._open[0].draws_late
+
+
+def stock() -> Any:
+    return DataLoader(list(torch.arange(40.0)), batch_size=4)
+
+
+@pytest.mark.parametrize("make", [stateful, stock, Plain])
+def test_a_pass_that_break_has_left_open_does_not_take_the_restored_position(make: Any) -> None:
+    feeds, state = read(make())
+    loader = state.loaders["loader"]
+    feed = feeds.open(loader)
+    feeds.next(feed)
+    position = copy.deepcopy(loader.state_dict())
+    expected = feeds.next(feed)
+    assert feeds.rehearse()
+    loader.load_state_dict(position)
+    feeds.reopen()
+    assert torch.equal(feeds.next(feed), expected)
+    assert not feeds.blockers()
+
+
+@pytest.mark.parametrize(("inner_steps", "codes"), [(0, []), (1, []), (2, ["next-batch"])])
+def test_training_in_a_nested_loop_over_one_loader_is_reported(inner_steps: int, codes: list[str]) -> None:
+    feeds, state = read(stateful())
+    (outer,) = feeds._open
+    inner = feeds.open(state.loaders["loader"])
+    feeds.step_ended(inner_steps)
+    feeds.close(inner)
+    feeds.next(outer)
+    assert [code for code, _, _ in feeds.blockers()] == codes
