@@ -6,7 +6,6 @@ import errno
 import math
 import socket
 import struct
-import sys
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from typing import Any, Protocol, TypeVar
@@ -18,6 +17,7 @@ from aiohttp.typedefs import Handler
 from gridagent import identity
 from gridagent.checkpoint.stores import FILE_BYTES_MAX
 from gridagent.common.nesting import shallow
+from gridagent.common.notice import print_notice
 from gridagent.errors import OpFailed, Refused
 from gridagent.fabric.prober import Prober
 from gridagent.fabric.setup import HostSetup
@@ -400,7 +400,7 @@ async def _error_middleware(request: web.Request, handler: Handler) -> web.Strea
             return _refusal("disk-full", text, 507)
         return _refusal("internal", f"the agent cannot use its home: {error}", 500)
     except Exception as error:
-        print(f"gridagent: {request.method} {request.path!r} failed: {error!r}", file=sys.stderr, flush=True)
+        print_notice(f"{request.method} {request.path!r} failed: {error!r}")
         return _refusal("internal", f"the agent failed: {error!r}; please report it", 500)
 
 

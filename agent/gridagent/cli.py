@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from importlib.util import find_spec
 
 from gridagent import __version__
+from gridagent.common.notice import print_notice
 from gridagent.errors import AgentError
 from gridagent.home import DEFAULT_HOME, AgentConfig, Home
 from gridagent.launcher import quorum_options
@@ -36,10 +37,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         return command(arguments)
     except AgentError as error:
-        print(f"gridagent: {error}", file=sys.stderr)
+        print_notice(str(error))
         return EXIT_FAILED
     except OSError as error:
-        print(f"gridagent: {error.strerror or error}: {error.filename or arguments.home}", file=sys.stderr)
+        print_notice(f"{error.strerror or error}: {error.filename or arguments.home}")
         return EXIT_FAILED
     except KeyboardInterrupt:
         return EXIT_INTERRUPTED
@@ -164,7 +165,7 @@ def _resumes(arguments: argparse.Namespace, home: Home, job: str) -> bool:
     try:
         return has_checkpoint(home, job, rank)
     except NoAnswer as error:
-        print(f"gridagent: {error}", file=sys.stderr)
+        print_notice(str(error))
         requeue_if_due(EXIT_REQUEUE, lambda: 0)
         sys.exit(EXIT_REQUEUE)
     except LaunchError as error:
@@ -225,10 +226,7 @@ def _exec(arguments: argparse.Namespace) -> int:
     if has_node_pid and not supervised:
         announce_start(environment, os.getpid())
     if not _agent_is_listening(home):
-        print(
-            f"gridagent: no agent is running in {home.root}: ranks here cannot move until one starts",
-            file=sys.stderr,
-        )
+        print_notice(f"no agent is running in {home.root}: ranks here cannot move until one starts")
     try:
         return _run(command, environment, home if supervised else None)
     except LaunchError as error:
@@ -259,7 +257,7 @@ def _run_with_restarts(
     is_rank = leave_out_spares(arguments.spares) if arguments.spares else not arguments.as_spare
     rank, world_size, local_rank = place_in_job()
     if not _agent_is_listening(home):
-        print(f"gridagent: no agent is running in {home.root}: no restart until one starts", file=sys.stderr)
+        print_notice(f"no agent is running in {home.root}: no restart until one starts")
     resumes = _resumes(arguments, home, job) if is_rank else arguments.resume
     status = RunnerStatus(job, world_size, "idle", local_rank=local_rank, resumes=resumes)
     capture(home.socket)
@@ -337,7 +335,7 @@ def _park(arguments: argparse.Namespace) -> int:
         else f"waiting for `gridagent serve --home {home.root}`"
     )
     place = "in pod" if REPORT_TO in os.environ else "on node"
-    print(f"gridagent: spare {place} {config.node}, {activity}", file=sys.stderr, flush=True)
+    print_notice(f"spare {place} {config.node}, {activity}")
     os.environ["GRIDAGENT_ROLE"] = "spare"
     gc.disable()  # until `park.main` has imported all: collections would take a fifth of that time
     from gridagent.train import park
@@ -404,7 +402,7 @@ def _hook(arguments: argparse.Namespace) -> int:
     try:
         status = query_agent(Home(arguments.home), *request)
     except AgentError as error:
-        print(f"gridagent: {error}", file=sys.stderr)
+        print_notice(str(error))
         return 0
     if status.get("cordoned") and moment != "epilog":
         raise AgentError(f"{status['node']} is cordoned: {status.get('cordon_reason', '')!a}")

@@ -8,7 +8,6 @@ import pwd
 import signal
 import socket
 import ssl
-import sys
 import time
 from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
@@ -21,6 +20,7 @@ from gridagent import __version__, identity
 from gridagent.api import BODY_BYTES_MAX, Service
 from gridagent.checkpoint.orders import Orders
 from gridagent.common.http_log import server_log
+from gridagent.common.notice import print_notice
 from gridagent.errors import AgentError, ConfigError, OpFailed
 from gridagent.exits.holders import Holders
 from gridagent.fabric.prober import Prober
@@ -320,10 +320,8 @@ class Daemon:
         gc.freeze()  # keep imported objects out of collections that may run while a job is stalled
         with contextlib.suppress(OSError):  # the log may be on a full disk
             for warning in address_warnings(self._config.addresses):
-                print(f"gridagent: warning: {warning}", file=sys.stderr)
-            print(
-                f"gridagent: node {self._config.node} listening on {self._url}", file=sys.stderr, flush=True
-            )
+                print_notice(f"warning: {warning}")
+            print_notice(f"node {self._config.node} listening on {self._url}")
         await self._until_one_ends(stop, tasks)
         await self.dispatcher.stop(SHUTDOWN_WAIT_S)
         await self._service.stop()

@@ -250,7 +250,7 @@ def new_request(
 
 
 def key_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
-    """Return a key as unencrypted PKCS#8."""
+    """Return a key as unencrypted PKCS#8, for files of mode 0600 and for the keyring."""
     return key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )

@@ -3,13 +3,13 @@
 import contextlib
 import fcntl
 import os
-import sys
 from pathlib import Path
 from typing import Annotated
 
 import msgspec
 
 from gridagent.common import toml_file
+from gridagent.common.notice import print_notice
 from gridagent.common.toml_hints import usable
 from gridagent.errors import ConfigError
 from gridagent.network.paths import spelled, why_unusable
@@ -115,7 +115,7 @@ class Home:
             ) from None
         for warning in warnings:
             if warning not in self.config_warnings:
-                print(f"gridagent: warning: {warning}", file=sys.stderr)
+                print_notice(f"warning: {warning}")
         self.config_warnings = warnings
         host, _, port = config.listen.rpartition(":")
         if not host or not port.isdecimal() or int(port) > 65535:

@@ -11,6 +11,7 @@ from gridagent.wire import CHECKPOINT_TIERS, MEMORY_KEPT, PARTS, Copy, Item, Sch
 from gridagent.wire.preemption import StartAnswer
 from gridctl.errors import Refused
 from gridctl.model.fleet import Node, join_names
+from gridctl.model.records import Audit, CheckpointRecord, FindingRecord, PlanRecord, RecordData, given
 from gridctl.model.recovery.checkpoints import GOOD, Catalog, Checkpoint, Difference, Removal
 from gridctl.model.runbooks import CHECKPOINT_NOW
 
@@ -37,35 +38,37 @@ class Marks:
         self.jobs: set[str] = set()  #: those that were ever given checkpoint settings
         self.restore_sessions: set[str] = set()  #: sessions for which a restore was started
 
-    def take(self, kind: str, data: Mapping[str, Any]) -> None:
+    def take(self, record: RecordData) -> None:
         """Apply one journal record."""
-        if kind == "checkpoint":
-            self._state(data["path"], data.get("state", ""), data)
-        elif kind == "finding" and data.get("rule") in _SUSPICIOUS and data.get("why"):
-            job = data["why"][0].removeprefix("the loss of ").partition(" ")[0]
-            self.suspicions[job].append(data["t_unix_s"])
-        elif kind == "audit" and data.get("what") in ("checkpoint-pin", "checkpoint-unpin"):
-            (self.pinned.add if data["what"] == "checkpoint-pin" else self.pinned.discard)(data["id"])
-        elif kind == "audit" and data.get("what") == "checkpoint-restore":
-            self.restore_sessions.add(data["session"])
-            self.rewinds.update(data.get("rewinds", {}))
-        elif kind == "audit" and data.get("what") == "key-retired":
-            self.retired.update(data["keys"])
-        elif kind == "plan" and data["plan"]["runbook"] in ("checkpoint", CHECKPOINT_NOW):
-            self.jobs.add(data["plan"]["job"])
-            for step in data["plan"]["steps"]:
-                for call in step.get("calls", [])[:1] if step["name"] == "checkpoint" else ():
-                    self.rewinds.setdefault(call["args"]["series"], [])
+        match record:
+            case CheckpointRecord():
+                self._take_state(record)
+            case FindingRecord(rule=rule, why=[first, *_]) if rule in _SUSPICIOUS:
+                job = first.removeprefix("the loss of ").partition(" ")[0]
+                self.suspicions[job].append(given(record.t_unix_s))
+            case Audit(what="checkpoint-pin" | "checkpoint-unpin" as what, id=str(name)):
+                (self.pinned.add if what == "checkpoint-pin" else self.pinned.discard)(name)
+            case Audit(what="checkpoint-restore", rest=details):
+                self.restore_sessions.add(details["session"])
+                self.rewinds.update(details.get("rewinds", {}))
+            case Audit(what="key-retired", rest=details):
+                self.retired.update(details["keys"])
+            case PlanRecord(plan=plan) if plan["runbook"] in ("checkpoint", CHECKPOINT_NOW):
+                self.jobs.add(plan["job"])
+                for step in plan["steps"]:
+                    for call in step.get("calls", [])[:1] if step["name"] == "checkpoint" else ():
+                        self.rewinds.setdefault(call["args"]["series"], [])
 
-    def _state(self, name: str, state: str, data: Mapping[str, Any]) -> None:
+    def _take_state(self, record: CheckpointRecord) -> None:
+        name, state = record.path, record.state
         if state == "written":
-            self.seen[name] = data["sha256"]
+            self.seen[name] = given(record.sha256)
         elif state in ("verified", "rejected", "failed"):
-            self.tried[name] = (state, data["why"])
+            self.tried[name] = (state, given(record.why))
         if state == "verified":
-            self.verified[name] = data["magnitude"]
+            self.verified[name] = record.magnitude or 0.0
         elif state == "rejected":
-            self.suspicions[data["job"]].append(data["taken_unix_s"])
+            self.suspicions[given(record.job)].append(given(record.taken_unix_s))
         elif state == "removed":
             self.seen.pop(name, None)
 

@@ -17,6 +17,7 @@ from gridctl.assess.checkpoints import Marks, assemble, to_export
 from gridctl.backup.contents import unpack
 from gridctl.errors import Refused, UsageError
 from gridctl.home import Home
+from gridctl.model.records import parse
 from gridctl.model.recovery.checkpoints import Catalog, Checkpoint, CheckpointRequest, ExportGrant
 from gridctl.trust import shares
 from gridctl.trust.escrow import Escrow, grant_export
@@ -34,7 +35,7 @@ class OfflineSource:
         self._urls: dict[str, str] = {}  #: holder -> its store
         self._marks = Marks()
         for record in journal.read(home.journal, damaged=True):
-            self._marks.take(record.kind, record.data)
+            self._marks.take(parse(record.kind, record.data))
 
     def find(self, request: CheckpointRequest) -> Checkpoint:
         job, flaws = request.name.partition("@")[0], list[str]()

@@ -18,16 +18,21 @@ from gridctl.model.display.plan_text import evidence, first_of, verdict
 from gridctl.model.display.units import duration
 from gridctl.model.plans import DryCall, Plan
 from gridctl.model.runbooks import REJOIN
-from gridctl.model.runs import ENDS, Run, StepRun
+from gridctl.model.runs import ENDS, Run
 
 #: A step's progress is printed once in this time.
 _PROGRESS_S = 10.0
 POLL_S = 0.2
 
+TOOK = Column(
+    "took_s",
+    lambda one: one.ended_unix_s - one.started_unix_s if one.ended_unix_s else None,
+    lambda took_s: "-" if took_s is None else duration(took_s),
+)
 STEPS = (
     Column("step", lambda s: s.name),
     Column("state", lambda s: s.state),
-    Column("took_s", lambda s: _took_s(s), lambda s: "-" if s is None else duration(s)),
+    TOOK,
     Column("code", lambda s: s.code),
     Column("text", lambda s: s.error or s.text, wraps=True),
 )
@@ -94,10 +99,6 @@ def calls_page(calls: Sequence[DryCall]) -> Page:
     return Page(
         data=[to_full_builtins(call) for call in calls], columns=CALLS, items=calls, shown=CALLS_SHOWN
     )
-
-
-def _took_s(step: StepRun) -> float | None:
-    return step.ended_unix_s - step.started_unix_s if step.ended_unix_s else None
 
 
 def run_page(run: Run) -> Page:

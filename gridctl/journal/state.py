@@ -319,13 +319,13 @@ class JournalState:
         data, t_unix_s = parse(record.kind, record.data), record.t_unix_s
         if record.kind != "decision":  # suppressed ones are most of a journal, and only slow these folds down
             self._take_by_kind(data, record)
-            self.notifications.apply(record.kind, record.data, t_unix_s)
+            self.notifications.take(data, t_unix_s)
             self.rollout.take(data, t_unix_s)
             self.continuity.take(data, t_unix_s)
             self.waiting_drains.take(data, t_unix_s)
             self.tenants.take(data)
             self.exposures.take(data)
-            self.marks.take(record.kind, record.data)
+            self.marks.take(data)
         if data.key:
             self.journaled_keys.add(tuple(data.key))
         self.job_ends.take(data, t_unix_s)

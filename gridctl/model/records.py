@@ -129,6 +129,7 @@ class Detection(RecordData, kw_only=True):
     why: list[str]
     device: str | None = None
     pci: str | None = None
+    rule: str | None = None
     severity: str | None = None
     action: str | None = None
     decision: str | None = None
@@ -222,6 +223,9 @@ class CheckpointRecord(RecordData, kw_only=True):
     step: int
     sha256: str | None = None
     bytes: int | None = None
+    why: str | None = None  #: of a trial's outcome
+    magnitude: float | None = None  #: of its parameters, once verified
+    taken_unix_s: float | None = None  #: once rejected
 
 
 class ExposureRecord(RecordData, kw_only=True):

@@ -15,11 +15,11 @@ An incident that gridctl handles itself has a thread on `Route.for_notices`, and
 
 from collections.abc import Iterator, Mapping
 from math import inf
-from typing import Any
 
 import msgspec
 
 from gridctl.model.display.notices import Silence
+from gridctl.model.records import Audit, IncidentRecord, Note, NoticeRecord, RecordData
 from gridctl.notify.config import NOTICES, Config, Labels, Route, matches
 
 #: The event of a morning digest. It has no incidents; its `thread` ends in the Unix time of its period's end.
@@ -97,26 +97,29 @@ class NoticeHistory:
         self.noticed: dict[str, set[str]] = {}  #: incident -> all who were ever told that it is handled
         self.digests: dict[tuple[str, str], float] = {}  #: (route, receiver) -> the end of its last period
 
-    def apply(self, kind: str, data: Mapping[str, Any], t_unix_s: float) -> None:
+    def take(self, record: RecordData, t_unix_s: float) -> None:
         """Apply one journal record; unrelated kinds are ignored."""
-        if kind == "note" and "sending" in data:
-            notice = msgspec.convert(data["sending"], Notice)
-            self.begun[notice.key] = notice
-        elif kind == "notice" and self.begun:
-            self.begun.pop(msgspec.convert(data, Notice).key, None)
-        if kind == "notice" and data.get("state") in ("sent", "given-up"):
-            self._sent(msgspec.convert(data, Notice), t_unix_s)
-        elif kind == "notice" and data.get("state") == "failed" and data.get("event") == "opened":
-            notice = msgspec.convert(data, Notice)
-            for name in () if notice.route.endswith(NOTICES) else notice.incidents:
+        match record:
+            case Note(sending=dict() as sending):
+                notice = msgspec.convert(sending, Notice)
+                self.begun[notice.key] = notice
+            case NoticeRecord():
+                self.take_attempt(msgspec.convert(record.stored(), Notice), record.state, t_unix_s)
+            case IncidentRecord(state="closed", incident=str(name)):
+                self.undelivered.pop(name, None)
+            case Audit(what="silence", id=str(name)):
+                self.silences[name] = msgspec.convert(record.stored(), Silence)
+            case Audit(what="unsilence", id=str(name)):
+                self.silences.pop(name, None)
+
+    def take_attempt(self, notice: Notice, state: str | None, t_unix_s: float) -> None:
+        """Note that a notice was sent, has failed, or was given up."""
+        self.begun.pop(notice.key, None)
+        if state in ("sent", "given-up"):
+            self._sent(notice, t_unix_s)
+        elif state == "failed" and notice.event == "opened" and not notice.route.endswith(NOTICES):
+            for name in notice.incidents:
                 self.undelivered.setdefault(name, t_unix_s)
-        elif kind == "incident" and data.get("state") == "closed":
-            self.undelivered.pop(str(data.get("incident")), None)
-        elif kind == "audit" and data.get("what") == "silence":
-            silence = msgspec.convert(data, Silence)
-            self.silences[silence.id] = silence
-        elif kind == "audit" and data.get("what") == "unsilence":
-            self.silences.pop(str(data.get("id")), None)
 
     def _sent(self, notice: Notice, t_unix_s: float) -> None:
         if notice.event == DIGEST:

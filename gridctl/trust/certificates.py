@@ -14,6 +14,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from gridagent.enrolment import key_pem as key_pem
+
 Key = ec.EllipticCurvePrivateKey
 PublicKey = ec.EllipticCurvePublicKey
 
@@ -32,13 +34,6 @@ _UNUSED = dict.fromkeys(
 def new_key() -> Key:
     """Generate a P-256 private key."""
     return ec.generate_private_key(ec.SECP256R1())
-
-
-def key_pem(key: Key) -> bytes:
-    """Return the key as unencrypted PKCS#8, for files of mode 0600 and for the keyring."""
-    return key.private_bytes(
-        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-    )
 
 
 def pem(thing: x509.Certificate | x509.CertificateRevocationList) -> bytes:

@@ -16,6 +16,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 
 from gridagent import enrolment, identity
+from gridagent.common.notice import print_notice
 from gridagent.enrolment import JoinToken, NotNow
 from gridagent.home import Home
 from gridagent.identity import IdentityError, Peer
@@ -46,7 +47,7 @@ def join_command(arguments: argparse.Namespace) -> int:
         token = read_token(sys.stdin) if arguments.token == "-" else JoinToken.decode(arguments.token)
         peer = join_with_token(token, home, wish, WAIT_S if wait_s is None else wait_s)
         if peer != before and home.socket.exists():
-            _report("restart the agent, so that it uses the new certificate")
+            print_notice("restart the agent, so that it uses the new certificate")
     print(f"{'already enrolled' if peer == before else 'joined'} as {peer}", file=sys.stderr)
     return 0
 
@@ -127,7 +128,7 @@ def join_as_pod(folder: Path, home: Home, wish: Wish, wait_s: float = POD_WAIT_S
         except IdentityError as error:
             if own is None:
                 raise
-            _report(f"keeping the present certificate: {error}")
+            print_notice(f"keeping the present certificate: {error}")
             configure(home, own.name, listen)
             return own
 
@@ -174,7 +175,7 @@ def _is_revoked(own: Peer, urls: str, ca: x509.Certificate) -> bool:
     try:
         return enrolment.at_any(urls, ask)
     except IdentityError as error:
-        _report(f"cannot tell whether the certificate was revoked: {error}")
+        print_notice(f"cannot tell whether the certificate was revoked: {error}")
         return False
 
 
@@ -187,10 +188,6 @@ def _patiently(attempt: Callable[[], Peer], wait_s: float) -> Peer:
             if time.monotonic() >= deadline_s:
                 raise
             if str(error) != said:
-                _report(f"waiting: {(said := str(error))}")
+                print_notice(f"waiting: {(said := str(error))}")
         time.sleep(random.uniform(pause_s / 2, pause_s))  # a whole fleet must not retry in step
         pause_s = min(2 * pause_s, _PAUSE_MAX_S)
-
-
-def _report(text: str) -> None:
-    print(f"gridagent: {text}", file=sys.stderr, flush=True)

@@ -8,6 +8,7 @@ import time
 
 import msgspec
 
+from gridagent.common.notice import print_notice
 from gridagent.errors import AgentError
 from gridagent.home import Home
 from gridagent.launcher.requeue import requeue_if_due
@@ -27,7 +28,7 @@ class NoAnswer(LaunchError):
 def stop_before_start(job: str) -> None:
     """Handle SIGTERM until the rank's parent does: a job that is preempted while it starts is requeued."""
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    _log(f"{job} has received SIGTERM on {platform.node()} before it could start")
+    print_notice(f"{job} has received SIGTERM on {platform.node()} before it could start")
     requeue_if_due(EXIT_REQUEUE, lambda: 1)
     sys.exit(EXIT_REQUEUE)
 
@@ -45,16 +46,12 @@ def has_checkpoint(home: Home, job: str, rank: int) -> bool:
             why = f"no current agent runs in {home.root} ({error})"
         if answer and answer.how != "wait":
             if rank == 0:
-                _log(f"{job} {'resumes' if answer.how == 'resume' else 'starts fresh'}: {answer.why}")
+                print_notice(f"{job} {'resumes' if answer.how == 'resume' else 'starts fresh'}: {answer.why}")
             return answer.how == "resume"
         text = f"it is unknown where {job} must resume: {answer.why if answer else why}"
         if time.monotonic() - began_s > hold_s():
             raise (LaunchError if answer else NoAnswer)(f"gave up after {hold_s():g} s: {text}")
         if time.monotonic() > remind_s:
             remind_s = time.monotonic() + _REMIND_S
-            _log(f"rank {rank} waits, since {text}")
+            print_notice(f"rank {rank} waits, since {text}")
         time.sleep(_POLL_S)
-
-
-def _log(text: str) -> None:
-    print(f"gridagent: {text}", file=sys.stderr, flush=True)

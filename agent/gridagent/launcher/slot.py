@@ -20,6 +20,7 @@ import time
 from pathlib import Path
 from typing import Any
 
+from gridagent.common.notice import print_notice
 from gridagent.common.plural import plural
 from gridagent.errors import AgentError
 from gridagent.exits import notes
@@ -51,7 +52,7 @@ def leave_out_spares(spares: int) -> bool:
     os.environ["WORLD_SIZE"] = str(tasks - spares)
     if spares and not rank:
         text = f"the world size is {tasks - spares}: --spares {spares} is taken off {tasks} processes"
-        print(f"gridagent: {text}", file=sys.stderr, flush=True)
+        print_notice(text)
     if spares and os.environ.get("SLURM_NTASKS") == str(tasks):  # Lightning takes the world size from Slurm
         os.environ["SLURM_NTASKS"] = str(tasks - spares)
         nodes = int(os.environ.get("SLURM_NNODES", "1"))
@@ -152,10 +153,7 @@ class Slot:
             if self._heartbeat.has_ended():
                 if self._heartbeat.status is not None:
                     return self._heartbeat.status
-                print(
-                    f"gridagent: no more heartbeats in {self._heartbeat.path}: training has ended",
-                    file=sys.stderr,
-                )
+                print_notice(f"no more heartbeats in {self._heartbeat.path}: training has ended")
                 return self._failed
             node = self._status()
             if node and not (node.get("cordoned") or self._signals) and failures < FAILURES_MAX:

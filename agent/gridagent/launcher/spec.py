@@ -7,6 +7,7 @@ from pathlib import Path
 
 import msgspec
 
+from gridagent.common.notice import print_notice
 from gridagent.common.redact import is_secret
 from gridagent.common.script import with_auto
 from gridagent.errors import AgentError
@@ -146,10 +147,9 @@ def command_to_run(argv: list[str]) -> list[str]:
     if os.environ.get("GRIDAGENT_AUTO") == "1":
         if command := with_auto(argv):
             return command
-        print(
-            "gridagent: --auto supports only `python SCRIPT` and `python -m MODULE` (also with -u, -B, -q):"
-            f" this {argv[0]} command runs unchanged",
-            file=sys.stderr,
+        print_notice(
+            "--auto supports only `python SCRIPT` and `python -m MODULE` (also with -u, -B, -q):"
+            f" this {argv[0]} command runs unchanged"
         )
     os.environ.pop("GRIDAGENT_AUTO", None)
     return argv
@@ -168,10 +168,9 @@ def register(home: Home, config: AgentConfig, job: str, argv: list[str]) -> dict
     for option in argv:
         name = option.lstrip("-").partition("=")[0]
         if option.startswith("-") and is_secret(name):
-            print(
-                f"gridagent: the option --{name} looks like a secret. Arguments are stored unredacted,"
-                " here and on a spare's node, in files only this user can read: pass secrets in a file",
-                file=sys.stderr,
+            print_notice(
+                f"the option --{name} looks like a secret. Arguments are stored unredacted,"
+                " here and on a spare's node, in files only this user can read: pass secrets in a file"
             )
     spec = LaunchSpec(
         job=job,

@@ -8,11 +8,10 @@ from gridctl.actions import runs as run_actions
 from gridctl.actions.verb import Verb
 from gridctl.cli import complete
 from gridctl.cli.context import Console, DryRun
-from gridctl.cli.follow import calls_page, follow, run_page
+from gridctl.cli.follow import TOOK, calls_page, follow, run_page
 from gridctl.cli.output import Column, Format, attribute_columns
 from gridctl.cli.page import Output, Watch, age, fetch_and_present, listing, where_option
 from gridctl.cli.runner import Change, changes
-from gridctl.model.display.units import duration
 from gridctl.model.runs import Run
 
 app = typer.Typer(no_args_is_help=True, help="List, follow, abort, roll back or resume runs.")
@@ -21,16 +20,12 @@ RUNS = (
     *attribute_columns("id", "state", "node", "job"),
     Column("step", lambda r: next((s.name for s in reversed(r.steps) if s.started_unix_s), "")),
     Column("started_unix_s", lambda r: r.started_unix_s, lambda t: f"{age(t)} ago"),
-    Column("took_s", lambda r: _took(r), lambda s: "-" if s is None else duration(s)),
+    TOOK,
     Column("who", lambda r: r.who),
     Column("why", lambda r: r.text),
 )
 
 RunId = Annotated[str, typer.Argument(help="Specify the run's ID.", autocompletion=complete.runs)]
-
-
-def _took(run: Run) -> float | None:
-    return run.ended_unix_s - run.started_unix_s if run.ended_unix_s else None
 
 
 @app.command("list")

@@ -38,7 +38,7 @@ class OutageAlarm:
         with suppress(OSError, msgspec.MsgspecError):
             self._sent = msgspec.json.decode(self._file.read_bytes(), type=list[tuple[Notice, float]])
         for notice, t_unix_s in self._sent:
-            self._apply(notice, "sent", t_unix_s)
+            self._history.take_attempt(notice, "sent", t_unix_s)
 
     async def tick(self) -> None:
         """Send what is due, and wait for it."""
@@ -79,13 +79,10 @@ class OutageAlarm:
                 await send(receiver, replace(message, lines=[*lines, "details: gridctl ha status"]))
         except DeliveryError as error:
             log.warning("cannot notify %s, retrying: %s", notice.receiver, error)
-            self._apply(notice, "failed", time.time())
+            self._history.take_attempt(notice, "failed", time.time())
             await asyncio.sleep(RETRY_S)
             return
-        self._apply(notice, "sent", time.time())
+        self._history.take_attempt(notice, "sent", time.time())
         self._sent = [*self._sent, (notice, time.time())] if self._history.threads else []
         with suppress(OSError, TrustError):  # a full disk may be the very problem
             write_file(self._file, msgspec.json.encode(self._sent), 0o600)
-
-    def _apply(self, notice: Notice, state: str, t_unix_s: float) -> None:
-        self._history.apply("notice", {**msgspec.to_builtins(notice), "state": state}, t_unix_s)

@@ -28,6 +28,7 @@ from gridctl.assess.checkpoints import (
 )
 from gridctl.errors import Refused
 from gridctl.model.fleet import Node
+from gridctl.model.records import parse
 from gridctl.model.recovery.checkpoints import Catalog
 from gridctl.runbook.checkpointing import node_settings
 
@@ -59,9 +60,9 @@ def test_retention_keeps_exactly_the_protected_checkpoints(kinds: list[str], kee
     for step, kind in enumerate(kinds):
         name = copies(step)[0].shard.checkpoint
         if kind == "verified":
-            marks.take("checkpoint", {"path": name, "state": kind, "why": "", "magnitude": 1.0})
+            marks.take(parse("checkpoint", {"path": name, "state": kind, "why": "", "magnitude": 1.0}))
         elif kind == "pinned":
-            marks.take("audit", {"what": "checkpoint-pin", "id": name})
+            marks.take(parse("audit", {"what": "checkpoint-pin", "id": name}))
 
     def steps(*wanted: str) -> list[int]:
         return [step for step, kind in enumerate(kinds) if kind in wanted]
@@ -79,7 +80,10 @@ def test_the_last_before_a_finding_stays_however_many_follow() -> None:
         found = left(found + copies(step), marks, 2)
         if step == 500:
             marks.take(
-                "finding", {"rule": "progress.loss-spike", "why": ["the loss of j is 9"], "t_unix_s": 505.0}
+                parse(
+                    "finding",
+                    {"rule": "progress.loss-spike", "why": ["the loss of j is 9"], "t_unix_s": 505.0},
+                )
             )
     assert sorted({copy.shard.step for copy in found}) == [400, 500, 1800, 1900]
 
@@ -93,7 +97,7 @@ def test_retention_is_per_tier_and_removes_nothing_while_a_node_is_unreachable()
 
 def test_a_revoked_nodes_shard_is_trusted_only_if_seen_before_the_revocation() -> None:
     marks, (item,) = Marks(), assemble(copies(1), Marks())
-    marks.take("checkpoint", {"path": item.id, "state": "written", "sha256": item.sha256})
+    marks.take(parse("checkpoint", {"path": item.id, "state": "written", "sha256": item.sha256}))
     revoked = [replace(copy, revoked=copy.holder == "n1") for copy in (*copies(1), *copies(2))]
     assert [one.state for one in assemble(revoked, marks)] == ["written", "untrusted"]
     forged = replace(revoked[1], sha256="other")
@@ -191,7 +195,7 @@ def test_what_is_written_after_the_boundary_is_in_no_checkpoint(written: str) ->
 def test_a_plan_that_only_keeps_checkpoints_off_starts_no_series() -> None:
     marks = Marks()
     steps = [{"name": "remember", "calls": []}]
-    marks.take("plan", {"plan": {"runbook": "checkpoint", "job": "j", "steps": steps}})
+    marks.take(parse("plan", {"plan": {"runbook": "checkpoint", "job": "j", "steps": steps}}))
     assert marks.rewinds == {}
 
 
@@ -204,5 +208,7 @@ def test_a_job_starts_fresh_only_if_it_surely_has_no_checkpoint() -> None:
     assert how([]) == how([], "n9 does not answer") == how(copies(1, "half")) == "fresh"
     assert how(copies(1) + copies(2, "half")) == how(copies(1), "n9 does not answer") == "resume"
     assert how(copies(1, "half"), "n1 does not answer") == "wait"
-    marks.take("checkpoint", {"path": copies(1)[0].shard.checkpoint, "state": "written", "sha256": "0"})
+    marks.take(
+        parse("checkpoint", {"path": copies(1)[0].shard.checkpoint, "state": "written", "sha256": "0"})
+    )
     assert how([]) == how(copies(1, "half")) == "wait"

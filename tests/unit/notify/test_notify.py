@@ -10,6 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gridctl.errors import ConfigError
+from gridctl.model.records import parse
 from gridctl.notify import messages
 from gridctl.notify.config import Config, load
 from gridctl.notify.schedule import Notice, NoticeHistory, Subject, due
@@ -65,7 +66,7 @@ class Simulation:
 
     def silence(self, until_s: float, **match: str) -> None:
         about = {"what": "silence", "id": "s1", "match": match, "until_unix_s": until_s}
-        self.past.apply("audit", {**about, "who": "ann", "reason": "work"}, self.now_s)
+        self.past.take(parse("audit", {**about, "who": "ann", "reason": "work"}), self.now_s)
 
     def run(self, seconds: float = 1.0) -> list[str]:
         """Advance the clock and return the notices sent meanwhile."""
@@ -74,11 +75,13 @@ class Simulation:
             self.now_s += 1.0
             for notice in due(self.now_s, self.subjects, CONFIG, self.past):
                 if notice.receiver in self.down:
-                    self.past.apply("notice", {**msgspec.to_builtins(notice), "state": "failed"}, self.now_s)
+                    self.past.take(
+                        parse("notice", {**msgspec.to_builtins(notice), "state": "failed"}), self.now_s
+                    )
                     continue
                 level = f"+{notice.escalation}" if notice.escalation else ""
                 self.sent.append(f"{notice.receiver}: {notice.event}{level} {' '.join(notice.incidents)}")
-                self.past.apply("notice", {**msgspec.to_builtins(notice), "state": "sent"}, self.now_s)
+                self.past.take(parse("notice", {**msgspec.to_builtins(notice), "state": "sent"}), self.now_s)
         return self.sent[before:]
 
 
@@ -135,7 +138,7 @@ def test_escalation_happens_even_if_the_first_notice_was_never_delivered() -> No
     sim.opens("i2")
     sim.run(100)
     sim.change("i2", closed=True)
-    sim.past.apply("incident", {"incident": "i2", "state": "closed"}, sim.now_s)
+    sim.past.take(parse("incident", {"incident": "i2", "state": "closed"}), sim.now_s)
     assert sim.past.undelivered == {}
 
 

@@ -5,6 +5,7 @@ from email.utils import parsedate_to_datetime
 import msgspec
 import pytest
 
+from gridctl.model.records import parse
 from gridctl.notify import messages
 from gridctl.notify.config import Config, Receiver, Route
 from gridctl.notify.schedule import Notice, NoticeHistory, Subject, due
@@ -48,7 +49,7 @@ class Service:
                     self.alerts[key] = "acknowledged"
                 elif action == "resolve":
                     self.alerts.pop(key, None)
-            self.history.apply("notice", {**msgspec.to_builtins(notice), "state": "sent"}, 1.0)
+            self.history.take(parse("notice", {**msgspec.to_builtins(notice), "state": "sent"}), 1.0)
 
 
 @pytest.mark.parametrize("news", [[subject("i-1")], [subject("i-1", acked_by="ann"), subject("i-2")]])

@@ -3,6 +3,7 @@
 import msgspec
 from msgspec.structs import replace
 
+from gridctl.model.records import parse
 from gridctl.notify.config import NOTICES, Config, Level, Receiver, Route
 from gridctl.notify.schedule import DIGEST, Notice, NoticeHistory, Subject, due
 
@@ -22,11 +23,11 @@ class Past(NoticeHistory):
         self.config = Config(receiver=receivers, route=[replace(ROUTE, **route)])
 
     def record(self, notice, state="sent", t_unix_s=0.0, kind="notice"):
-        self.apply(kind, msgspec.to_builtins(notice) | {"state": state}, t_unix_s)
+        self.take(parse(kind, msgspec.to_builtins(notice) | {"state": state}), t_unix_s)
 
     def silence(self, name):
         about = {"id": "s", "match": {"incident": name}, "until_unix_s": 500, "who": "", "reason": ""}
-        self.apply("audit", {"what": "silence", **about}, 0)
+        self.take(parse("audit", {"what": "silence", **about}), 0)
 
     def send(self, now_unix_s, *subjects):
         self.last = due(now_unix_s, {one.id: one for one in subjects}, self.config, self)
@@ -37,8 +38,8 @@ class Past(NoticeHistory):
 
 def test_a_notice_that_was_begun_is_repeated_as_it_was_until_its_end_is_known():
     past = Past(receivers=["a"])
-    past.apply("note", {"sending": msgspec.to_builtins(OPENED)}, 0)
-    past.apply("note", {"text": "another record"}, 0)
+    past.take(parse("note", {"sending": msgspec.to_builtins(OPENED)}), 0)
+    past.take(parse("note", {"text": "another record"}), 0)
     assert past.send(10, subject("i1"), subject("i2")) == ["a opened i1"]
     assert not past.begun
 
@@ -67,7 +68,7 @@ def test_only_a_failed_first_page_counts_as_undelivered_and_only_until_the_incid
         ("run", "closed", 5.0),
         ("incident", "closed", None),
     ):
-        past.apply(kind, {"incident": "i1", "state": state}, 9.0)
+        past.take(parse(kind, {"incident": "i1", "state": state}), 9.0)
         assert past.undelivered.get("i1") == left
 
 
@@ -83,14 +84,14 @@ def test_a_digest_and_a_late_close_open_no_thread_and_a_notice_is_no_page():
 def test_a_silence_holds_back_only_what_it_matches_and_only_while_it_lasts():
     past, first, second = Past(receivers=["a"]), subject("i1"), subject("i2", "r2")
     past.silence("i1")
-    past.apply("audit", {"what": "ack", "id": "s"}, 0)
-    past.apply("note", {"what": "unsilence", "id": "s"}, 0)
+    past.take(parse("audit", {"what": "ack", "id": "s"}), 0)
+    past.take(parse("note", {"what": "unsilence", "id": "s"}), 0)
     assert past.send(499, first, second) == ["a opened i2"]
     assert past.send(500, first, second) == ["a opened i1"]
     past.config = replace(past.config, route=[ROUTE])
     news = replace(first, news={"i9": []})
     assert past.send(499, news) == []
-    past.apply("audit", {"what": "unsilence", "id": "s"}, 0)
+    past.take(parse("audit", {"what": "unsilence", "id": "s"}), 0)
     assert past.send(499, news) == ["a updated i1 i9", "b opened i1 i9"]
     assert past.send(499, replace(news, closed=True)) == ["a closed i1", "b closed i1"]
 

@@ -6,7 +6,6 @@ DDP the rebuilt buckets that the job had, and so bit-identical gradient sums.
 
 import contextlib
 import queue
-import sys
 import threading
 import time
 from collections.abc import Callable
@@ -17,6 +16,7 @@ from msgspec.structs import replace
 
 from gridagent import wire
 from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
+from gridagent.common.notice import print_notice
 from gridagent.local.environment import hold_s, resumes_by_itself
 from gridagent.train import runs
 from gridagent.train.checkpoint.saving import RUN_KEY, Saver, provenance
@@ -61,10 +61,7 @@ class Resuming:
             self._feeds.rehearse_now()
             bind_bucket_views(self._runtime.state)
             if self._runtime.rank == 0 and self._runtime.has_agent and not resumes_by_itself():
-                print(
-                    f"gridagent: waiting for `gridctl checkpoint restore {self._runtime.job}`",
-                    file=sys.stderr,
-                )
+                print_notice(f"waiting for `gridctl checkpoint restore {self._runtime.job}`")
         if self._warmup_left <= 0:
             self._wait("" if loss is None else repr(loss))
 
