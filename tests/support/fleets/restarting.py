@@ -8,12 +8,11 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from gridagent.journal import read
-from gridagent.network.paths import free_port
 from gridagent.wire import NodeStatus
 from gridagent.wire.runner import RunnerStatus
 from gridctl.client.queries import fetch_digest
 from gridctl.demo import in_temporary_folder
-from gridctl.demo.fleet import address
+from gridctl.demo.fleet import address, free_port
 from gridctl.demo.night.fleet import JOB, NODES, POLICY, NightFleet
 from gridctl.model.display.digest import Digest
 from gridctl.model.fleet import Node
