@@ -201,7 +201,6 @@ def test_unattended_proves_a_job_once_and_a_spike_on_one_rank_tests_its_gpu(flee
 
 
 @pytest.mark.matrix
-@pytest.mark.timeout(3600)
 @pytest.mark.alone
 @pytest.mark.timeout(3600)  # each proof starts a new spare
 def test_a_patrol_of_200_proofs_accuses_nobody(fleet):
