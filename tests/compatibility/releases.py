@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-RELEASES = ("9a4530d", "dbd376b4")
+RELEASES = ("9a4530d", "dbd376b4", "02966ab5")
 HERE = Path(__file__).parent
 
 
