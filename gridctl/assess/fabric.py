@@ -111,7 +111,8 @@ def _each_path(source: str, target: str, paths: Sequence[FabricPath]) -> tuple[l
     states, rates = [], []
     for number in sorted(there.keys() & (here or there).keys()):
         both = (there[number].state, here.get(number, there[number]).state)
-        states.append(measured[number].state if number in measured else min(both, key=STATES.index))
+        inferred = "unknown" if both == ("unknown", "degraded") else min(both, key=STATES.index)
+        states.append(measured[number].state if number in measured else inferred)
         if states[-1] != "down":
             out, into = (_rate(end, number) for end in ends)
             forward = _rate((path for path in direct if path.node == source), number)

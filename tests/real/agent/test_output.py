@@ -50,9 +50,15 @@ def test_a_terminal_stays_one(tmp_path):
 
 
 def test_a_flood_passes_whole_and_its_end_is_kept(tmp_path):
-    done = run(tmp_path, "for _ in range(300): print(('x' * 99 + '\\n') * 1000, end='')\nprint('last')")
-    assert len(done.stdout) == 30_000_005
-    assert kept(tmp_path)[-1] == "last"
+    flood = "for _ in range(300): print(('x' * 99 + '\\n') * 1000, end='')\nprint('last', flush=True)\n"
+    argv = [sys.executable, "-c", START + flood + "sys.stdin.read()", tmp_path]
+    # It lives until then: after its end the recorder has two seconds, which a loaded machine may not give it.
+    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdout.read(30_000_005).endswith(b"x\nlast\n")
+        wait_for(
+            "its end",
+            lambda: [text for one in read(tmp_path, tail=1) for _, text, _ in one.lines] == ["last"],
+        )
     assert len(os.listdir(tmp_path / "output")) <= recorder.PARTS_MAX
 
 

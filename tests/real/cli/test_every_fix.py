@@ -249,7 +249,7 @@ def carry_out(site, kind, action):
     assert code == (3 if fix["action"] == "person" else 0), out + err
     if fix["action"] == "reset":
         assert (node.resets, node._status().cordoned) == (fix["devices"] or ["reboot"], True)
-        assert site.state.incident(name).state == "closed"
+        wait_for("the incident's end, after its run's", lambda: site.state.incident(name).state == "closed")
         done = node.resets[0]
     else:
         assert fix["action"] in ("person", "nothing"), f"say in MOVING what is planned for {kind}"

@@ -3,7 +3,7 @@
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
@@ -88,6 +88,7 @@ PATHS = st.builds(
 
 
 @given(st.lists(PATHS, max_size=8))
+@example([path("ab", 1, "unknown", None), path("ac", 1, "degraded", None)])
 def test_no_more_is_claimed_than_was_measured(paths: list[FabricPath]) -> None:
     own = [one for one in paths if "b" in (one.node, one.peer)]
     proven, way = {one.number for one in own if one.works}, reach("a", "b", paths)
