@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-RELEASES = ("9a4530d", "dbd376b4", "02966ab5")
+RELEASES = ("9a4530d", "dbd376b4", "20c8c06a")
 HERE = Path(__file__).parent
 
 
