@@ -65,7 +65,7 @@ class Feeds:
         self.unregistered_type = ""  #: type name of an unregistered loader that was read
         #: (code, text, fatal): what a rehearsal has found.
         self.rehearsal_blockers: list[tuple[str, str, bool]] = []
-        self.known_to_differ: dict[str, None] = {}  #: how this rank's loaders would, if reopened
+        self.known_to_differ: dict[str, None] = {}  #: why a new process would read other batches
         self.sampling = False  #: record each step's first batches in `fetched`
         self.fetched: dict[str, Fetched] = {}
         self.probes: dict[str, Probe] = {}
@@ -107,7 +107,8 @@ class Feeds:
         """Return the feed's next batch. Raises `StopIteration`."""
         if feed.left_at is not None and (name := self._name(feed.loader)) in self._stateful():
             if self._step - feed.left_at > 1:  # not `zip` of two passes, but one inside the other
-                self.known_to_differ[f"{name} is read by nested loops, but has one position"] = None
+                text = f"{name} is read by nested loops, and only one can resume: give each its own loader"
+                self.known_to_differ[text] = None
             feed.left_at = None
         name, calls = self._unread.pop(feed, ""), self._registry.calls
         before = Rng.read(self._state.generators) if name else None
