@@ -187,10 +187,10 @@ def _exec(arguments: argparse.Namespace) -> int:
     from gridagent.users.names import job_of
 
     restarts = _apply_options(arguments)
+    name = default_job(os.environ, arguments.argv) if arguments.job is None else arguments.job
     if resumes_by_itself():
         from gridagent.launcher.resuming import stop_before_start
 
-        name = arguments.job or default_job(os.environ, arguments.argv)
         signal.signal(signal.SIGTERM, lambda *_: stop_before_start(name))
         if arguments.job is None and "SLURM_JOB_ID" not in os.environ:
             raise LaunchError("--auto-resume finds checkpoints by the job's name: give it one with --job")
@@ -203,8 +203,7 @@ def _exec(arguments: argparse.Namespace) -> int:
     exec_args += [] if arguments.job is None else [f"--job={arguments.job}"]
     if starts_launcher(argv):
         return _run_launcher(argv, exec_args, arguments.spares)
-    job = default_job(os.environ, argv) if arguments.job is None else arguments.job
-    job = job_of(guest_of(home), check_job(job))
+    job = job_of(guest_of(home), check_job(name))
     if restarts:
         return _run_with_restarts(home, config, job, restarts, arguments)
     if arguments.spares is not None:

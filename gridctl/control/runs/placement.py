@@ -90,9 +90,8 @@ def _time_limits(fleet: FleetState, node: Node) -> dict[str, float]:
     }
 
 
-def judged_spares(fleet: FleetState, nodes: Iterable[Node]) -> list[Spare]:
+def judged_spares(fleet: FleetState, nodes: Collection[Node]) -> list[Spare]:
     """Return the spares of these nodes, with the state barred for those that no plan would take."""
-    found = spares(nodes := list(nodes))  # all nodes: only its rank knows that a frozen standby is dropped
     by_name = {node.name: node for node in nodes if node.status and node.status.spares}
     barred = {place.node: place.barred for place in node_places(fleet, by_name)} if by_name else {}
 
@@ -107,7 +106,7 @@ def judged_spares(fleet: FleetState, nodes: Iterable[Node]) -> list[Spare]:
         is_doubted = node.attestation_problem and fleet.policy.attestation_mode != "off"
         return replace(spare, why=f"not attested: {node.attestation_problem}") if is_doubted else spare
 
-    return list(map(judged, found))
+    return list(map(judged, spares(nodes)))  # of all nodes: only its rank knows that a standby is dropped
 
 
 async def latencies(fleet: FleetState) -> list[Latency]:
