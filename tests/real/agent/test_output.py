@@ -54,11 +54,14 @@ def test_a_flood_passes_whole_and_its_end_is_kept(tmp_path):
     argv = [sys.executable, "-c", START + flood + "sys.stdin.read()", tmp_path]
     # It lives until then: after its end the recorder has two seconds, which a loaded machine may not give it.
     with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
-        assert process.stdout.read(30_000_005).endswith(b"x\nlast\n")
+        assert len(process.stdout.read(30_000_005)) == 30_000_005
         wait_for(
             "its end",
             lambda: [text for one in read(tmp_path, tail=1) for _, text, _ in one.lines] == ["last"],
         )
+        process.stdin.close()
+        assert (process.stdout.read(), process.wait(120)) == (b"", 0)
+    assert kept(tmp_path)[-1] == "last"
     assert len(os.listdir(tmp_path / "output")) <= recorder.PARTS_MAX
 
 

@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from hypothesis import assume, given, settings
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gridctl.diagnose import diagnose
@@ -29,9 +29,12 @@ def brief(text: str) -> list[tuple[str, str]]:
     st.permutations(list(ROWS[0])), st.sampled_from(["|", ",", ";", "\t", "   ", " | ", ":"]), st.booleans()
 )
 def test_any_separator_and_order_with_or_without_header(head: list[str], bar: str, header: bool) -> None:
-    assume((head[0], bar) != ("CPUS", ":"))  # `96:` passes for the label of `srun -l`: reported as unread
     lines = [bar.join(head)] * header + [bar.join(row[name] for name in head) for row in ROWS]
-    lost, states = of("\n".join(lines) + "\n")
+    found = of("\n".join(lines) + "\n")
+    if (head[0], bar) == ("CPUS", ":") and len(found) == 1:  # `96:` passes for the label of `srun -l`
+        assert (found[0].kind, found[0].action) == ("missing_data", "manual_review")
+        return
+    lost, states = found
     assert (lost.action, [event["node"] for event in lost.events]) == ("drain_and_diagnose", ["n03"])
     assert [event["node"] for event in states.events if event["available"]] == ["n01", "n02", "n05"]
 
