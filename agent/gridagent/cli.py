@@ -188,6 +188,7 @@ def _resumes(arguments: argparse.Namespace, home: Home, job: str) -> bool:
 def _exec(arguments: argparse.Namespace) -> int:
     from gridagent.launcher.command import default_job, starts_launcher
     from gridagent.launcher.containers import why_place_is_lost
+    from gridagent.launcher.relay import why_sigterm_is_lost
     from gridagent.launcher.spec import LaunchError, check_job
     from gridagent.local.environment import resumes_by_itself
     from gridagent.users.guest_home import guest_of, home_of_caller
@@ -198,6 +199,9 @@ def _exec(arguments: argparse.Namespace) -> int:
         raise LaunchError(why)
     if LAUNCHED not in os.environ:  # a requeue may need the agent
         os.environ["GRIDAGENT_HOME"] = os.path.abspath(arguments.home)
+    is_nested = any(name in os.environ for name in (LAUNCHED, "GRIDAGENT_SLOT", "GROUP_RANK"))
+    if os.environ.get("SLURM_PROCID") == "0" and not is_nested and (why := why_sigterm_is_lost()):
+        print_notice(why)
     name = default_job(os.environ, arguments.argv) if arguments.job is None else arguments.job
     if resumes_by_itself():
         from gridagent.launcher.resuming import stop_before_start

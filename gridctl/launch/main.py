@@ -12,6 +12,7 @@ from pathlib import Path
 from gridagent.errors import AgentError
 from gridagent.launcher import requeue
 from gridagent.launcher.containers import why_place_is_lost
+from gridagent.launcher.relay import why_sigterm_is_lost
 from gridagent.launcher.runner import options as restart_options
 from gridagent.local.names import job_name_error
 from gridagent.wire.exits import EXIT_REQUEUE
@@ -125,6 +126,8 @@ def _resolve(options: Options) -> Launch:
             f"{', '.join(options.ignored)}: ignored here. All output is printed, and `gridctl logs` keeps it"
         )
         place = replace(place, notes=(*place.notes, note))
+    if why := why_sigterm_is_lost():
+        place = replace(place, notes=(*place.notes, why))
     top = options.folder.expanduser().absolute()
     if not top.parent.is_dir():
         raise UsageError(f"--folder: {top.parent} does not exist on {socket.gethostname()}: is it mounted?")

@@ -22,6 +22,11 @@ def is_python(program: str) -> bool:
     return bool(_PYTHON.fullmatch(program.rpartition("/")[2]))
 
 
+def is_shell(program: str) -> bool:
+    """Return whether `program` has the name of a shell."""
+    return program.rpartition("/")[2] in ("sh", "bash", "dash", "zsh", "ksh", "tcsh", "fish", "busybox")
+
+
 def is_direct(argv: Sequence[str]) -> bool:
     """Return whether a command is `python SCRIPT ...` or `python -m MODULE ...`."""
     return bool(script_args(argv)) and is_python(argv[0])

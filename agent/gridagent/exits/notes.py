@@ -7,13 +7,13 @@ it must never disturb training.
 import contextlib
 import faulthandler
 import os
-import re
 import signal
 import time
 from pathlib import Path
 
 import msgspec
 
+from gridagent.exits.process import catches
 from gridagent.users.claims import SECONDS_MAX
 from gridagent.users.untrusted import read_start
 
@@ -124,9 +124,7 @@ def _create(path: Path) -> int:
 
 def has_native_handler(number: int) -> bool:
     """Return whether a handler that Python does not know of, perhaps `faulthandler`'s own, is installed."""
-    caught = re.search(rb"SigCgt:\s*([0-9a-f]+)", read_file(Path("/proc/self/status")))
-    is_caught = caught is not None and bool(int(caught[1], 16) >> (number - 1) & 1)
-    return is_caught and not callable(signal.getsignal(number))
+    return catches("self", number) and not callable(signal.getsignal(number))
 
 
 def _mute_in_children(descriptor: int) -> None:

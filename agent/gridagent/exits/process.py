@@ -4,6 +4,7 @@ import contextlib
 import fcntl
 import functools
 import os
+import re
 import struct
 from pathlib import Path
 
@@ -56,6 +57,31 @@ def lineage(pid: int) -> list[int]:
     while len(pids) <= _ANCESTORS_MAX and (fields := stat_fields(pids[-1])) and int(fields[_PARENT]) > 1:
         pids.append(int(fields[_PARENT]))
     return pids
+
+
+def executable(pid: int) -> str:
+    """Return the path of the program that a process runs; "" if it is gone or another user's."""
+    try:
+        return os.readlink(f"/proc/{pid}/exe")
+    except OSError:
+        return ""
+
+
+def variables(pid: int | str) -> dict[str, str]:
+    """Return the environment with which a process has started. Raises `OSError`."""
+    items = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
+    pairs = (os.fsdecode(item).partition("=") for item in items if b"=" in item)
+    return {name: value for name, _, value in pairs}
+
+
+def catches(pid: int | str, number: int, *, or_ignores: bool = False) -> bool:
+    """Return whether a process has a handler for a signal; False if it is gone."""
+    try:
+        status = Path(f"/proc/{pid}/status").read_bytes()
+    except OSError:
+        return False
+    masks = re.findall(rb"Sig(?:Cgt%s):\s*([0-9a-f]+)" % (b"|Ign" * or_ignores), status)
+    return any(int(mask, 16) >> (number - 1) & 1 for mask in masks)
 
 
 def open_pidfd(pid: int) -> int | None:

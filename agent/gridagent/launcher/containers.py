@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from gridagent.common.notice import print_notice
 from gridagent.common.script import is_python
+from gridagent.exits import process
 from gridagent.launcher.hook import SITE, lent_folders
 from gridagent.launcher.runner.tree import Tree
 from gridagent.launcher.site.gridagent_hook import HOOK
@@ -81,8 +82,7 @@ def what_is_lacking(pid: int, folders: Sequence[Path]) -> Iterator[str]:
     """Yield what keeps a Python in a container from gridagent, with the remedy. Raises `OSError`."""
     root = f"/proc/{pid}/root"
     runtime = runtime_at(root) or _OTHER
-    entries = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
-    variables = {name: value for name, _, value in (os.fsdecode(entry).partition("=") for entry in entries)}
+    variables = process.variables(pid)
     if HOOK not in variables:
         yield f"the rank's variables ({runtime.keep_variables})"
     elif str(SITE) not in variables.get("PYTHONPATH", ""):
@@ -100,21 +100,20 @@ def watch_for_container(tree: Tree, agent_folder: Path) -> None:
 
     def is_checked(pid: int) -> bool:
         with contextlib.suppress(OSError):
-            if is_python(os.readlink(f"/proc/{pid}/exe")) and not os.path.samefile(f"/proc/{pid}/root", "/"):
-                # A process that is just starting or ending shows no variables.
-                if lacking := list(what_is_lacking(pid, folders)):
-                    if not Path(f"/proc/{pid}/environ").read_bytes():
-                        return False
-                    print_notice(
-                        f"ranks cannot move live, since the container lacks {'; and '.join(lacking)}"
-                    )
-                return True
+            if not is_python(process.executable(pid)) or os.path.samefile(f"/proc/{pid}/root", "/"):
+                return False
+            lacking = "; and ".join(what_is_lacking(pid, folders))
+            if not process.variables(pid):  # it is just starting or ending
+                return False
+            if lacking:
+                print_notice(f"ranks cannot move live, since the container lacks {lacking}")
+            return True
         return False
 
     def watch() -> None:
         began_s = time.monotonic()
-        while (waited_s := time.monotonic() - began_s) < _WATCH_S and (processes := tree.processes()):
-            if any(is_checked(process.pid) for process in processes):
+        while (waited_s := time.monotonic() - began_s) < _WATCH_S and (members := tree.processes()):
+            if any(is_checked(member.pid) for member in members):
                 return
             time.sleep(max(_POLL_S_MIN, waited_s / 20))  # an image may have to be fetched first
 

@@ -7,7 +7,7 @@ import signal
 import subprocess
 import time
 
-from gridagent.common.script import is_python
+from gridagent.common.script import is_python, is_shell
 from gridagent.exits import process
 from gridagent.launcher.runner.tree import Tree
 
@@ -83,8 +83,9 @@ class Relay:
                 _signal(self._pid, number)
             return
         if self._tree:
-            below = (found.pid for found in self._tree.processes() if _is_python(found.pid))
-            self._pythons = {pid: process.identity(pid) for pid in below}
+            below = [found.pid for found in self._tree.processes()]
+            pythons = [pid for pid in below if is_python(process.executable(pid))]
+            self._pythons = {pid: process.identity(pid) for pid in pythons}
             self._owed = 0 if self._to_group else number
             self._until_s = time.monotonic() + _SAVE_S
         _signal(-self._pid if self._to_group else self._pid, number)
@@ -98,12 +99,21 @@ class Relay:
         return bool(alive) and time.monotonic() < self._until_s
 
 
+def why_sigterm_is_lost() -> str:
+    """Return what to do if srun's task is a shell that SIGTERM kills: Slurm then ends the step at once."""
+    if not (step := os.environ.get("SLURM_STEP_ID", "")).isdecimal():
+        return ""
+    for pid in process.lineage(os.getpid())[1:]:
+        with contextlib.suppress(OSError):
+            is_of_step = process.variables(pid).get("SLURM_STEP_ID") == step
+            would_die = not process.catches(pid, signal.SIGTERM, or_ignores=True)
+            if is_of_step and would_die and is_shell(process.executable(pid)):
+                is_fakeroot = "FAKEROOTKEY" in os.environ
+                remedy = "add --ignore-fakeroot-command" if is_fakeroot else "put `exec` before our command"
+                return f"a preemption would leave no time to save, since it ends the shell above: {remedy}"
+    return ""
+
+
 def _signal(pid: int, number: int) -> None:
     with contextlib.suppress(OSError):
         os.kill(pid, number)
-
-
-def _is_python(pid: int) -> bool:
-    with contextlib.suppress(OSError):
-        return is_python(os.readlink(f"/proc/{pid}/exe"))
-    return False

@@ -10,10 +10,10 @@ import os
 import re
 from collections.abc import Iterable, Mapping, MutableMapping
 from fnmatch import fnmatchcase, translate
-from pathlib import Path
 
 from gridagent.common.log_lines import AGENT_LOG_LEVEL
 from gridagent.common.redact import is_secret, redacted_text
+from gridagent.exits import process
 from gridagent.launcher.detect import SUPERVISED, describe_launcher
 from gridagent.launcher.notices import CONTACT
 from gridagent.launcher.runner.options import VARIABLES as RESTART_VARIABLES
@@ -341,11 +341,9 @@ def hold_s(startup_s: float = 0.0) -> float:
 def initial_environment() -> dict[str, str] | None:
     """Return this process's initial environment, without the script's changes; None if unreadable."""
     try:
-        items = Path("/proc/self/environ").read_bytes().split(b"\0")
+        return process.variables("self")
     except OSError:
         return None
-    pairs = (os.fsdecode(item).partition("=") for item in items if b"=" in item)
-    return {name: value for name, _, value in pairs}
 
 
 def _is_compared(name: str) -> bool:

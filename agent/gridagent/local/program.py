@@ -1,13 +1,15 @@
 """What a training process knows of the command that has led to it. See `launcher/hook.py`."""
 
+import contextlib
 import os
+import signal
 import sys
 from pathlib import Path
 
 import msgspec
 
-from gridagent.common.script import script_args
-from gridagent.exits import notes
+from gridagent.common.script import is_python, is_shell, script_args
+from gridagent.exits import notes, process
 from gridagent.launcher import hook
 from gridagent.launcher.site.gridagent_hook import program_key
 from gridagent.local.environment import EXIT_LEFT, TASK, carried_variables, initial_environment
@@ -44,15 +46,30 @@ def own_program() -> Program | None:
         return None
 
 
-def note_leaving() -> None:
-    """Tell the task above a wrapper that this process exits without a rank: a wrapper may hide the status."""
-    if (task := os.environ.get(TASK)) and hook.read_settings(os.environ).wrapper:
-        notes.write_child(notes.folder_of(os.environ["GRIDAGENT_SOCKET"]), task, EXIT_LEFT, None)
+def end_wrapper(status: int = EXIT_LEFT) -> None:
+    """Call it when this process is about to exit without a rank, while the training goes on elsewhere.
+
+    A script above it would go on to the lines that follow the training, such as an upload or a clean-up. So
+    that script is killed, and a note tells the task the `status` that it would have passed on.
+    """
+    task = os.environ.get(TASK)
+    if not (task and hook.read_settings(os.environ).wrapper):
+        return
+    notes.write_child(notes.folder_of(os.environ["GRIDAGENT_SOCKET"]), task, status, None)
+    for pid in reversed(process.lineage(os.getpid())[1:]):  # from the top, so that none sees its child die
+        with contextlib.suppress(OSError):
+            if process.variables(pid).get(TASK) == task and _runs_scripts(process.executable(pid)):
+                os.kill(pid, signal.SIGKILL)
+
+
+def _runs_scripts(program: str) -> bool:
+    """Other wrappers, such as a container's runtime, only clean up after their child."""
+    return is_python(program) or is_shell(program)
 
 
 def status_of_task(socket: Path, task: str, status: int) -> int:
     """Return the status of a task's command, which has exited with `status`."""
     folder = notes.folder_of(socket)
-    has_left = bool(notes.read(folder, task))
+    noted = [note.status for note in notes.read(folder, task) if note.status is not None]
     notes.remove(folder, task)
-    return EXIT_LEFT if has_left else status
+    return noted[-1] if noted else status

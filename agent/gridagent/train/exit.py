@@ -16,7 +16,7 @@ from gridagent.common.redact import redacted_text
 from gridagent.exits import notes
 from gridagent.launcher.pod.reports import report_now
 from gridagent.local.environment import EXIT_REQUEUE, release_exit_status
-from gridagent.local.program import note_leaving
+from gridagent.local.program import end_wrapper
 from gridagent.network.bundle import finish_sending
 from gridagent.train import trace
 from gridagent.train.context import CONTEXT
@@ -47,7 +47,7 @@ def end_process(runtime: Runtime, reason: str, status: int, why: str = "") -> No
         trace.debug("skipped flushing the output or reporting the exit", exc_info=True)
     finish_sending()
     if not status:
-        note_leaving()
+        end_wrapper()
     os._exit(status or release_exit_status())
 
 

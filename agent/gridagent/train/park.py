@@ -5,6 +5,7 @@ script in this process, against fake process groups, until it is warm. It then b
 `end_step` until it takes the rank over or exits.
 """
 
+import atexit
 import gc
 import importlib
 import io
@@ -32,7 +33,7 @@ from gridagent.launcher.site.gridagent_hook import HOOK
 from gridagent.local import command_progress
 from gridagent.local.agent_link import LinkError
 from gridagent.local.environment import become_rank_of, release_exit_status
-from gridagent.local.program import note_leaving
+from gridagent.local.program import end_wrapper
 from gridagent.local.surroundings import describe_pool
 from gridagent.train import CONTEXT, allocator, gpu_choice
 from gridagent.train.auto import run_script
@@ -91,8 +92,7 @@ def main(wanted_gpu: str = "") -> int:
     def retire(args: dict[str, Any]) -> Any:
         check_spare_handover(CONTEXT.spare, args)
         OUTPUTS.remove_own()
-        note_leaving()
-        threading.Timer(0.2, os._exit, args=(release_exit_status(),)).start()
+        threading.Timer(0.2, _exit_unneeded).start()
         return {}
 
     def enlist(args: dict[str, Any]) -> Any:
@@ -118,6 +118,11 @@ def main(wanted_gpu: str = "") -> int:
         return run_as_rank(request)
     finally:
         link.wait_for_commands(_SETTLE_S)  # let the pending reply report why the script ended
+
+
+def _exit_unneeded() -> None:
+    end_wrapper()
+    os._exit(release_exit_status())
 
 
 def _await_warm_up() -> bool:
@@ -205,20 +210,24 @@ def run_as_rank(spec: wire.Specialise) -> int:
         OUTPUTS.hold(Protected.EXISTING)
         _run(launch)
     except SystemExit as error:
-        CONTEXT.startup.failed = f"it exited with {error.code}"
-        CONTEXT.startup.warm.set()
+        _note_script_end(f"it exited with {error.code}", int(bool(error.code)))
         raise
     except BaseException as error:
-        CONTEXT.startup.failed = f"{type(error).__name__}: {error}"
-        CONTEXT.startup.warm.set()
+        _note_script_end(f"{type(error).__name__}: {error}", 1)
         if not isinstance(error, Exception):
             raise
         sys.excepthook(*sys.exc_info())  # the script's failure, not one of gridagent
         return 1
     if not CONTEXT.startup.warm.is_set():
-        CONTEXT.startup.failed = f"it finished within {plural(spec.warmup_steps, 'step')} of step {spec.step}"
-        CONTEXT.startup.warm.set()
+        _note_script_end(f"it finished within {plural(spec.warmup_steps, 'step')} of step {spec.step}", 0)
     return 0
+
+
+def _note_script_end(why: str, status: int) -> None:
+    if not CONTEXT.startup.warm.is_set():  # so it has never had the rank
+        atexit.register(end_wrapper, status)
+    CONTEXT.startup.failed = why
+    CONTEXT.startup.warm.set()
 
 
 def _run(launch: wire.LaunchSpec) -> None:

@@ -2,17 +2,17 @@
 
 import os
 import re
+import shutil
 import signal
-import sys
 from pathlib import Path
 
 import pytest
 
 from support.fleets.agents import wait_for
-from support.fleets.batch_job import AGREED, BatchJob, InstalledFleet
+from support.fleets.batch_job import AGREED, MASTER, BatchJob, InstalledFleet
 from support.fleets.one_line import COUNTER, SESSION
 from support.marks import in_full
-from support.services.images import Image, tool
+from support.services.images import MOUNTED, Image, tool
 from support.services.slurm_nodes import missing, site_cluster
 from support.services.unix_users import ALICE, ROOT
 
@@ -25,8 +25,6 @@ needs_apptainer = pytest.mark.skipif(
 )
 
 DOCS = Path(__file__).parents[3] / "docs"
-MOUNTED = Path(sys.executable).parent
-MASTER = "export MASTER_ADDR=$(scontrol show hostnames | head -1) MASTER_PORT=29500\n"
 ARGUMENTS = ("train.py", "out", "stop")
 #: Each notice appends a line.
 COUNTS_NOTICES = """import os, signal
@@ -136,7 +134,8 @@ def test_a_lent_spare_runs_in_the_pools_cgroup_or_not_at_all(is_confined) -> Non
         fleet.spare_job.write_text("#!/bin/sh\ngridagent park\n")
         cluster.idle()
         fleet.hold("n3")
-        pool = Path(f"/proc/{cluster.host_pid('n3', fleet.data('spares')[0]['pid'])}/cgroup").read_text()
+        parked = [pid for pid, line in cluster.processes("n3", ROOT) if "gridagent park" in line]
+        pool = Path(f"/proc/{parked[-1]}/cgroup").read_text()
         assert "/job_" in pool
         with BatchJob(cluster, SESSION, line, fleet=fleet, nodes=2) as job:
             job.is_protected()
@@ -178,10 +177,15 @@ def test_a_missing_mount_or_variable_is_reported_with_its_flag() -> None:
             f"{image.pyxis()} {MOUNTED}/gridagent exec -- true": "add --container-mounts=/var/lib/gridagent:",
             f"{contained} {MOUNTED}/gridagent exec --max-restarts 1 -- true": "--contain --ipc --pid for",
             f"{contained} {MOUNTED}/gridctl launch -- true": "--contain --ipc --pid for",
+            f'sh -c "gridctl launch -- {wait}; exit"': "put `exec` before our command",
+            f"{image.apptainer('--fakeroot --no-mount=home')} {MOUNTED}/gridagent exec -- true": (
+                "--ignore-fakeroot-command" if shutil.which("fakeroot") else "add --bind"
+            ),
             f"gridctl launch -- {contained} {wait}": "lacks the rank's variables (omit --cleanenv",
             f"gridctl launch -- {image.apptainer('--no-mount=tmp')} {wait}": "(add --bind /tmp/gridctl-node-",
         }
         for line, text in said.items():
             done = cluster.run("sh", "-c", f"srun --nodes=2 {line}")
             assert text in done.stderr, line
+            assert ("shell above" in done.stderr) == text.startswith(("put", "--ignore")), line
             assert bool(done.returncode) == (wait not in line), done.stderr

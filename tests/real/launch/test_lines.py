@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from support.fleets.agents import wait_for
-from support.fleets.batch_job import BatchJob, InstalledFleet
+from support.fleets.batch_job import MASTER, BatchJob, InstalledFleet
 from support.fleets.one_line import PACE, SESSION, TRAINER
-from support.services.images import Image, has_image, make_environment, tool
+from support.services.images import MOUNTED, Image, has_image, make_environment, tool
 from support.services.slurm_nodes import SiteCluster, missing, site_cluster
 from support.services.unix_users import ALICE
 
@@ -21,12 +21,9 @@ pytestmark = [
     pytest.mark.timeout(1200),
 ]
 
-#: gridctl's own environment, which images see as a mounted folder.
-MOUNTED = Path(sys.executable).parent
 SRUN = "srun --no-kill --wait=0"
 LAUNCH = "gridctl launch --spares 1 --"
 EXEC = "gridagent exec --auto-resume --max-restarts 9"
-MASTER = "export MASTER_ADDR=$(scontrol show hostnames | head -1) MASTER_PORT=29500\n"
 TRAIN = "python train.py out stop"
 AGENT = "/var/lib/gridagent"
 ACTIVATES = f"""#!/bin/bash
@@ -90,7 +87,7 @@ LINES = {
         fleet="pool",
     ),
     "exec-inside-fakeroot": Line(
-        "`apptainer exec --fakeroot IMAGE gridagent exec`",
+        "`apptainer exec --fakeroot --ignore-fakeroot-command IMAGE gridagent exec`",
         f"{SRUN} {{fakeroot}} {MOUNTED}/{EXEC} --spares 1 -- {TRAIN}",
         fleet="own",
     ),
@@ -109,7 +106,7 @@ LINES = {
     "own-pythonpath": Line(
         "a shell script that sets `PYTHONPATH`, and changes the folder",
         f"{SRUN} {LAUNCH} sh train.sh",
-        files={"train.sh": "cd out; PYTHONPATH=$PWD python ../train.py . ../stop; echo done\n"},
+        files={"train.sh": "cd out; PYTHONPATH=$PWD python ../train.py . ../stop; echo $? >>after\n"},
     ),
     "console-script": Line(
         "a console script", f"{SRUN} {LAUNCH} ./trainer out stop", TRAINER, {"trainer": CONSOLE_SCRIPT}
@@ -128,7 +125,9 @@ LINES = {
         files={"pyproject.toml": '[project]\nname = "lm"\nversion = "1"\nrequires-python = ">=3.11"\n'},
     ),
     "conda": Line(
-        "`conda run`", f"{SRUN} {LAUNCH} {{conda}} run --no-capture-output -p ../environment {TRAIN}"
+        "`conda run`",
+        # conda leaves its script there whenever it is killed, as a spare's is.
+        f"{SRUN} {LAUNCH} env TMPDIR=$PWD {{conda}} run --no-capture-output -p ../environment {TRAIN}",
     ),
 }
 IN_CI = ("around-apptainer",)
@@ -143,7 +142,7 @@ def filled_in(cluster: SiteCluster, line: Line) -> str:
     home = f"--bind={AGENT}" * bool(line.fleet)
     fields: dict[str, Callable[[], str]] = {
         "apptainer": lambda: image.apptainer(home),
-        "fakeroot": lambda: image.apptainer(f"{home} --fakeroot --no-mount=home"),
+        "fakeroot": lambda: image.apptainer(f"{home} --fakeroot --ignore-fakeroot-command --no-mount=home"),
         "contained": lambda: image.apptainer(
             f"{home} --contain --ipc --pid --pwd={cluster.home(ALICE)}/project"
         ),
@@ -182,6 +181,7 @@ def test_a_swap_a_preemption_and_a_restart_change_no_loss(name, tmp_path, record
             job.is_protected()
             job.swap_live(1)
             assert has_image(job.process_of(1)) == in_image
+            assert not (job.folder / "out/after").exists(), "the lines after the training have run"
 
             job.loses_no_step_to(lambda: cluster.preempt("n1"))
 

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.matrix
 
 
 @pytest.mark.skipif(
-    not shutil.which("podman") or os.geteuid(), reason="needs root, and apt-get install podman"
+    not shutil.which("podman") or os.geteuid(), reason="needs root, and apt-get install podman runc"
 )
 def test_in_podman_a_restart_and_sigterm_change_no_loss(tmp_path, record_property) -> None:
     for column in ("restart", "preemption"):

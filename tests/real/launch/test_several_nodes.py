@@ -6,10 +6,17 @@ from collections.abc import Iterator
 import pytest
 
 from support.fleets.agents import wait_for
-from support.fleets.one_line import COUNTER, PLAIN, SESSION, TRAINER, Training, Workstation, workstation
+from support.fleets.one_line import (
+    AGREED,
+    COUNTER,
+    PLAIN,
+    SESSION,
+    TRAINER,
+    Training,
+    Workstation,
+    workstation,
+)
 from support.marks import in_full
-
-AGREED = ("--yes", "--reason", "a test")
 
 
 @pytest.fixture

@@ -6,9 +6,8 @@ import shutil
 from collections.abc import Mapping
 from pathlib import Path
 
-from gridctl.cli.exits import Exit
 from support.fleets.agents import wait_for
-from support.fleets.one_line import PACE, Training
+from support.fleets.one_line import AGREED, PACE, Training, swap_live
 from support.services.slurm_nodes import LOGIN, SiteCluster
 from support.services.unix_users import ALICE, ROOT
 
@@ -17,7 +16,7 @@ HEAD = """#!/bin/bash
 #SBATCH --no-kill --requeue --open-mode=append --output=log
 """
 LAUNCH = "gridctl launch --nproc-per-node 1 --spares 1 --hang-timeout 30s -- python train.py out stop"
-AGREED = ("--yes", "--reason", "a test")
+MASTER = "export MASTER_ADDR=$(scontrol show hostnames | head -1) MASTER_PORT=29500\n"
 UNATTENDED = 'auto = "unattended"\n[caps]\nnode_day = 9\nrack_hour = 9\n'
 #: What torch, torchrun and uv leave in /tmp, also without gridctl.
 _OTHERS_FILES = ("torchinductor_", "torchelastic_", "uv-")
@@ -167,18 +166,7 @@ class BatchJob:
         """Move a rank to a spare that a plan promises to be bit-identical, without a restart."""
         before = self.ranks()
         node = before[rank]["node"]
-
-        def is_swapped() -> bool:
-            """The job's routine proof may take the spare at any moment, and a plan is then refused."""
-            if not (plan := self.data("swap", "plan", node)) or plan.get("runbook") != "hot-swap":
-                return False
-            assert plan["bit_identical"], plan["blockers"]
-            done = self.gridctl("swap", "apply", plan["id"], *AGREED)
-            assert done.returncode in (0, Exit.REFUSED), done.stderr
-            return not done.returncode
-
-        wait_for("a spare is parked", lambda: [s for s in self.data("spares") if s["state"] == "parked"])
-        wait_for("it is swapped", is_swapped)
+        swap_live(self, node)
         self.training.advances()
         stayed = [old["session"] == new["session"] for old, new in zip(before, self.ranks(), strict=True)]
         assert stayed == [old["node"] != node for old in before]

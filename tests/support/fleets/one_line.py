@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import gridctl.demo
+from gridctl.cli.exits import Exit
 from gridctl.common.job_folder import JobFolder
 from support.fleets.agents import DEADLINE_S, wait_for
 
@@ -22,6 +23,7 @@ PLAIN, SESSION, TRAINER = _DEMO / "train_plain.py", _DEMO / "train.py", _DEMO / 
 COUNTER = Path(__file__).parents[1] / "jobs" / "counter.py"
 #: A tiny model whose steps mostly wait.
 PACE = {"GRIDCTL_DEMO_STEP_S": "0.1", "GRIDCTL_DEMO_SAVE_STEPS": "10", "OMP_NUM_THREADS": "1"}
+AGREED = ("--yes", "--reason", "a test")
 COMMAND = ("python", "train.py", "out", "stop")
 #: A rank may be this many steps ahead of what the test has last read.
 _AHEAD_STEPS = 30
@@ -197,6 +199,24 @@ class Workstation:
 
     def data(self, *words: str):
         return json.loads(self.gridctl(*words, "-o", "json").stdout or "null")
+
+
+def swap_live(user, node: str) -> None:
+    """Move a node's ranks to a spare, by a plan that promises bit identity. `user` types the commands."""
+
+    def is_swapped() -> bool:
+        """The job's routine proof may take the spare at any moment, and a plan is then refused."""
+        if not (plan := user.data("swap", "plan", node)) or plan.get("runbook") != "hot-swap":
+            return False
+        assert plan["bit_identical"], plan["blockers"]
+        done = user.gridctl("swap", "apply", plan["id"], *AGREED)
+        assert done.returncode in (0, Exit.REFUSED), done.stderr
+        return not done.returncode
+
+    wait_for(
+        "a spare is parked", lambda: [spare for spare in user.data("spares") if spare["state"] == "parked"]
+    )
+    wait_for("it is swapped", is_swapped)
 
 
 @contextlib.contextmanager

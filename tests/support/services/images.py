@@ -16,6 +16,8 @@ from pathlib import Path
 CHECKOUT = Path(__file__).parents[3]
 #: Where the image has its environment. No node has this folder.
 IN_IMAGE = Path("/opt/image")
+#: gridctl's own environment, which images see as a mounted folder.
+MOUNTED = Path(sys.executable).parent
 #: What only gridctl needs. The hook must lend the agent's share of it.
 _NOT_INSTALLED = (
     "gridctl",
@@ -88,15 +90,9 @@ class Image:
         """Return `podman run IMAGE`. Podman keeps its state beside the image."""
         state = self.root.parent
         words = ["podman", f"--root={state}/storage", "--storage-driver=vfs", "--events-backend=none"]
-        words += [
-            "--cgroup-manager=cgroupfs",
-            "run",
-            "--rm",
-            "--cgroups=disabled",
-            "--network=host",
-            "--ipc=host",
-        ]
-        words += ["--ulimit=host"]  # or Podman raises the limits, which a sandbox may forbid
+        words += ["--runtime=runc", "--cgroup-manager=cgroupfs"]  # crun refuses a mix of cgroup versions
+        words += ["run", "--rm", "--network=host", "--ipc=host"]
+        words += ["--ulimit=nofile=4096", "--ulimit=nproc=4096"]  # a sandbox may forbid Podman's higher ones
         words += [f"--volume={path}:{path}" for path in self._mounts]
         words += [f"--env={name}={value}" for name, value in {**variables, "PATH": self._path}.items()]
         return [*words, f"--workdir={folder}", "--rootfs", str(self.root)]

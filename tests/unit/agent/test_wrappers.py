@@ -16,6 +16,8 @@ from gridagent.launcher.relay import Relay
 from gridagent.launcher.runner.tree import Tree
 from gridagent.launcher.site.gridagent_hook import program_key
 from gridagent.launcher.spec import place_in_job
+from gridagent.local.environment import EXIT_LEFT, TASK
+from gridagent.local.program import status_of_task
 from gridagent.sessions.slurm_commands import is_allowed
 from gridagent.sessions.state import Session, SessionTable
 from gridagent.users.start_as import cgroup_folder
@@ -149,3 +151,15 @@ def test_a_runner_has_the_gpu_that_the_driver_lists_below_it():
             session.writer = object()
         table.locate_gpus(lambda *_: None, {0: [1], 5: [rank.pid]})
     assert {runner.id: runner.gpus for runner in table.runners()} == {"own": [5], "other": [0]}
+
+
+@pytest.mark.parametrize("leaves", [True, False])
+def test_the_lines_after_python_do_not_run_when_its_rank_has_left(tmp_path, leaves):
+    socket, task = tmp_path / "agent.sock", "0badc0de"
+    environ = hook.with_hook({**os.environ, **PLACE}, hook.wrapper_of(["sh"], []))
+    environ |= {TASK: task, "GRIDAGENT_SOCKET": str(socket)}
+    code = f"from gridagent.local.program import end_wrapper; {leaves} and end_wrapper()"
+    inner = ["bash", "-c", '"$@"; echo uploads', "bash", sys.executable, "-c", code]
+    done = subprocess.run(["sh", "-c", '"$@"; echo cleans', "sh", *inner], env=environ, capture_output=True)
+    assert (done.stdout, done.stderr) == (b"" if leaves else b"uploads\ncleans\n", b"")
+    assert status_of_task(socket, task, done.returncode) == (EXIT_LEFT if leaves else 0)

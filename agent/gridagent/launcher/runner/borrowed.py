@@ -17,6 +17,7 @@ from gridagent.launcher.containers import runtime_at
 from gridagent.launcher.hook import read_settings
 from gridagent.launcher.pod.reports import RUNNER_SOCKET, Inbox
 from gridagent.local.environment import ATTEMPT, LENT_BY, become_rank_of
+from gridagent.local.program import end_wrapper
 from gridagent.wire import LaunchSpec
 from gridagent.wire.runner import RunnerStatus
 
@@ -96,6 +97,7 @@ def _main() -> None:
         os.chdir(parked_in)
         park = [sys.executable, "-m", "gridagent", "park", f"--gpu={loan.gpu}"]
         os.execve(sys.executable, park, parked_with)
+    end_wrapper(0)
 
 
 if __name__ == "__main__":

@@ -20,6 +20,7 @@ from gridagent.launcher.relay import Relay
 from gridagent.launcher.runner.place import is_read_late
 from gridagent.launcher.runner.tree import Tree, oom_kills, read_process
 from gridagent.launcher.supervisor import die_with
+from gridagent.local.environment import TASK
 from gridagent.output.capture import open_channels
 from gridagent.output.recorder import copy_size, unread_bytes
 
@@ -53,6 +54,7 @@ class Child:
         self.pid, self.tree, self._inbox = pid, Tree(pid, others), inbox
         self.relay = Relay(pid, None, to_group=True)
         self.report = RankReport()  #: from its `Session`, if it has one
+        self.task = ""  #: its `Seat.task`, if this runner has started it
         self.output_bytes = 0
         self.environment: dict[str, str] = {}
         self._process: subprocess.Popen[bytes] | None = None
@@ -82,11 +84,11 @@ class Child:
     ) -> "Child":
         """Start a command. Only from the main thread, with which it dies. Raises `OSError`."""
         name, parent = f"gridagent-{secrets.token_hex(16)}", os.getpid()
-        inbox, pipes = Inbox(name), open_channels()
+        inbox, pipes, task = Inbox(name), open_channels(), secrets.token_hex(8)
         try:
             process = subprocess.Popen(
                 command,
-                env={"PYTHONUNBUFFERED": "1", **environ, RUNNER_SOCKET: name},
+                env={"PYTHONUNBUFFERED": "1", **environ, RUNNER_SOCKET: name, TASK: task},
                 cwd=folder,
                 stdout=pipes[0][1],
                 stderr=pipes[-1][1],
@@ -103,7 +105,7 @@ class Child:
             for _, writer in pipes:
                 os.close(writer)
         child = cls(process.pid, inbox, [reader for reader, _ in pipes], others)
-        child._process, child.environment = process, dict(environ)
+        child._process, child.environment, child.task = process, dict(environ), task
         if not is_direct(command):
             child.relay = Relay(process.pid, child.tree, to_group=True)
         return child

@@ -47,6 +47,7 @@ from gridagent.launcher.slot import FAILURES_MAX
 from gridagent.launcher.spec import LaunchError, command_to_run, own_gpus, register, session_environment
 from gridagent.local.agent_link import Link, LinkError
 from gridagent.local.environment import ATTEMPT, EXIT_LEFT, EXIT_REQUEUE, hold_s, seat_from_environment
+from gridagent.local.program import status_of_task
 from gridagent.output.capture import drain, label
 from gridagent.users.names import own_uid, session_of
 from gridagent.wire.runner import (
@@ -296,6 +297,8 @@ class Runner:
         self._monitor.child = child if has_rank and not self._status.suspended else None
         self._monitor.looks = self._status.rank == 0
         if status is not None:
+            if self._wrapper and child.task:
+                status = status_of_task(self._home.socket, child.task, status)
             self._child_exited(child, status, has_rank=has_rank)
 
     def _child_exited(self, child: Child, status: int, *, has_rank: bool) -> None:

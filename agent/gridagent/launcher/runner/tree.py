@@ -9,7 +9,7 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import NamedTuple
 
-from gridagent.exits.process import read_proc, stat_fields
+from gridagent.exits.process import catches, read_proc, stat_fields
 
 _KILL_POLL_S = 0.01
 
@@ -73,7 +73,7 @@ class Tree:
         for process in self.processes():
             if process.parent in below:
                 below.add(process.pid)
-            elif _catches(process.pid, number):
+            elif catches(process.pid, number):
                 below.add(process.pid)
                 with contextlib.suppress(OSError):
                     os.kill(process.pid, number)
@@ -87,13 +87,6 @@ class Tree:
                 return False
             time.sleep(_KILL_POLL_S)
         return True
-
-
-def _catches(pid: int, number: int) -> bool:
-    with contextlib.suppress(OSError):
-        caught = re.search(rb"SigCgt:\s*([0-9a-f]+)", Path(f"/proc/{pid}/status").read_bytes())
-        return caught is not None and bool(int(caught[1], 16) >> (number - 1) & 1)
-    return False
 
 
 def storage_bytes(pid: int) -> tuple[int, int]:

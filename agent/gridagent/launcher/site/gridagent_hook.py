@@ -29,6 +29,8 @@ HOOK = "GRIDAGENT_HOOK"
 _LENT = ("gridagent", "msgspec", "cryptography", "cffi", "_cffi_backend", "pycparser", "blake3")
 #: The packages with the trainers that have an adapter.
 _FRAMEWORKS = ("transformers", "lightning", "pytorch_lightning", "torchtitan")
+#: Launchers that would join the job themselves if they saw a rank's variables, and then start the rank.
+_EAGER_LAUNCHERS = ("trl.cli",)
 
 started_in = ""  #: the working directory at Python's start
 
@@ -48,16 +50,19 @@ def start(on_distributed: Callable[[], None]) -> None:
     settings = json.loads(os.environ.get(HOOK) or "{}")
     with contextlib.suppress(OSError):
         started_in = os.getcwd()
+    if hidden := _forget("hidden"):
+        os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], {**os.environ, **hidden})
     if settings.get("park") and settings["program"] == program_key(getattr(sys, "orig_argv", ())):
         _forget("park")
         os.execv(sys.executable, [sys.executable, "-P", "-m", "gridagent", *settings["park"]])
     if settings.get("python_tag") == sys.implementation.cache_tag:  # the compiled packages fit no other
         sys.meta_path.append(_Lender(settings["folders"]))
-    imports = _Imports()
+    imports = ImportWatch()
     imports.before["torch.distributed"] = on_distributed
     if place := settings.get("place"):
         imports.after["torch.distributed.launcher.api"] = functools.partial(_replace_torchrun, place)
         imports.after["torch.distributed.distributed_c10d"] = _notice_joining
+        imports.before.update(dict.fromkeys(_EAGER_LAUNCHERS, functools.partial(_hide_place, place)))
         is_the_rank = os.environ.get("WORLD_SIZE", "1") == place["WORLD_SIZE"] and not settings.get("park")
         if is_the_rank and os.environ.get("GRIDAGENT_AUTO") == "1":
             imports.before.update(dict.fromkeys(_FRAMEWORKS, _enable_adapters))
@@ -77,6 +82,12 @@ def _forget(key: str) -> Any:
     return value
 
 
+def _hide_place(place: dict[str, str]) -> None:
+    """Keep the rank's variables from this process. The next Python below it gets them back."""
+    hidden = {name: os.environ.pop(name) for name in place if name in os.environ}
+    os.environ[HOOK] = json.dumps({**json.loads(os.environ[HOOK]), "hidden": hidden})
+
+
 class _Lender:
     """Comes last among the finders, so that it hides no package of this Python's own."""
 
@@ -87,23 +98,33 @@ class _Lender:
         return importlib.machinery.PathFinder.find_spec(name, self._folders) if name in _LENT else None
 
 
-class _Imports:
+class ImportWatch:
     """Calls a function before or after the first import of a module."""
 
     def __init__(self) -> None:
         self.before: dict[str, Callable[[], None]] = {}
         self.after: dict[str, Callable[[ModuleType], None]] = {}
+        self._finding: set[str] = set()
 
-    def find_spec(self, name: str, path: Any = None, target: object = None) -> ModuleSpec | None:
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         if name in self.before:
             self.before.pop(name)()
-        spec = importlib.machinery.PathFinder.find_spec(name, path) if name in self.after else None
+        if name not in self.after or name in self._finding:
+            return None
+        from importlib.util import find_spec  # which asks all finders, also that of an editable install
+
+        self._finding.add(name)
+        try:
+            spec = find_spec(name)
+        finally:
+            self._finding.remove(name)
         if spec and spec.loader:
             execute, then = spec.loader.exec_module, self.after[name]
 
             def execute_and_call(module: ModuleType) -> None:
                 execute(module)
-                then(module)
+                if module.__name__ == name:  # a loader may serve several modules
+                    then(module)
 
             vars(spec.loader)["exec_module"] = execute_and_call
         return spec

@@ -4,17 +4,14 @@ To add a framework: write a module with `install(module)`, built on `run.Run`, a
 """
 
 import importlib
-import importlib.abc
-import importlib.util
 import os
 import sys
-from collections.abc import Sequence
-from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from gridagent.launcher.site.gridagent_hook import ImportWatch
 from gridagent.train.context import CONTEXT
 from gridagent.train.support import NOTICES
 
@@ -25,6 +22,8 @@ _ADAPTERS = {
     "pytorch_lightning": "lightning",
     "torchtitan": "torchtitan",
 }
+#: Importing a framework takes seconds, so its adapter is installed only once the script has done that.
+_IMPORTS = ImportWatch()
 
 
 def enable() -> None:
@@ -32,12 +31,13 @@ def enable() -> None:
 
     Call it before the process group is made. Without an agent it changes nothing.
     """
-    if any(isinstance(finder, _AfterImport) for finder in sys.meta_path):
+    if _IMPORTS in sys.meta_path:
         return
     if not (os.environ.get("GRIDAGENT_SOCKET") or CONTEXT.registry.fake_group_factory):
         NOTICES.warn_no_handover("there is no agent here (start the script with `gridagent exec`)")
         return
-    sys.meta_path.insert(0, _AfterImport())
+    _IMPORTS.after.update(dict.fromkeys(_ADAPTERS, _install))
+    sys.meta_path.insert(0, _IMPORTS)
     for name in _ADAPTERS.keys() & sys.modules.keys():
         _install(sys.modules[name])
 
@@ -53,30 +53,3 @@ def enable() -> None:
 
 def _install(module: ModuleType) -> None:
     importlib.import_module(f"{__name__}.{_ADAPTERS[module.__name__]}").install(module)
-
-
-class _AfterImport(importlib.abc.MetaPathFinder):
-    """Installs an adapter once the script has imported its framework: importing one takes seconds."""
-
-    def __init__(self) -> None:
-        self._finding: set[str] = set()
-
-    def find_spec(self, name: str, _path: Sequence[str] | None, _target: Any = None) -> ModuleSpec | None:
-        if name not in _ADAPTERS or name in self._finding:
-            return None
-        self._finding.add(name)
-        try:
-            spec = importlib.util.find_spec(name)
-        finally:
-            self._finding.remove(name)
-        if spec is None or spec.loader is None:
-            return None
-        execute = spec.loader.exec_module
-
-        def execute_and_install(module: ModuleType) -> None:
-            execute(module)
-            if module.__name__ == name:
-                _install(module)
-
-        vars(spec.loader)["exec_module"] = execute_and_install
-        return spec
