@@ -16,7 +16,7 @@ from gridctl.common.job_folder import BEAT_S, Ending, JobFolder, Term
 from gridctl.launch import banner, settings, verdicts
 from gridctl.launch.election import Silence
 from gridctl.launch.gathering import Launch
-from gridctl.launch.notices import folder_problem, say
+from gridctl.launch.notices import any_problem, say
 from gridctl.launch.own_controller import OwnController
 from gridctl.launch.records import JobRecord, Member, Seat, Start, Stop, members_folder
 from gridctl.launch.space import SpaceCheck
@@ -100,7 +100,7 @@ class Leader:
                 self._tick()
                 self._problem = ""
             except Exception as error:  # the training must go on whatever happens here
-                problem = folder_problem(self._job.top, error) if isinstance(error, OSError) else repr(error)
+                problem = any_problem(self._job.top, error)
                 if problem != self._problem:
                     say(f"the leader on {self._seat.node} has a problem, and tries again: {problem}")
                     log.debug("the leader's traceback", exc_info=True)

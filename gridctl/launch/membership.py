@@ -14,7 +14,7 @@ from gridctl.common import shared_files
 from gridctl.common.job_folder import BEAT_S, Ending, JobFolder
 from gridctl.launch.election import Election, turn_of
 from gridctl.launch.leader import Leader
-from gridctl.launch.notices import folder_problem, say
+from gridctl.launch.notices import any_problem, say
 from gridctl.launch.records import Member, Seat, Start, Stop, members_folder
 
 _EAGER_PAUSE_S = 0.1
@@ -89,8 +89,7 @@ class Membership:
                 self._note_problem("")
             except Exception as error:  # the training must go on whatever happens here
                 log.debug("the heartbeat's traceback", exc_info=True)
-                problem = folder_problem(self._job.top, error) if isinstance(error, OSError) else repr(error)
-                self._note_problem(problem)
+                self._note_problem(any_problem(self._job.top, error))
             if not is_last:
                 self._wake.wait(_EAGER_PAUSE_S if self._own.is_done and self.is_job_ending else BEAT_S)
         if self._leader:

@@ -42,3 +42,8 @@ def folder_problem(folder: Path, error: OSError) -> str:
         f"cannot use the folder {folder} ({error.strerror or error}): name one with --folder that all nodes"
         " share and that you can write to"
     )
+
+
+def any_problem(top: Path, error: Exception) -> str:
+    """Describe an error of a thread that must go on, whether it is the folder's or our own."""
+    return folder_problem(top, error) if isinstance(error, OSError) else repr(error)

@@ -25,7 +25,7 @@ class OwnController:
 
     def __init__(self, part: Controller) -> None:
         self._part = part
-        self._answered_s = time.monotonic()
+        self._answered_s = self._reached_s = time.monotonic()
         self._is_closed = False
         self.url = ""
         self.reachable: int | None = None  #: how many nodes it reaches; None: unknown
@@ -49,7 +49,13 @@ class OwnController:
             part.stop(wait_s=0.0)
         if part.problem:
             return f"its controller fails ({part.problem}); see {home.log}"
-        return f"its controller does not answer; see {home.log}" if silent_s > _STARTING_S else ""
+        if silent_s > _STARTING_S:
+            return f"its controller does not answer; see {home.log}"
+        if self.reachable != 0:
+            self._reached_s = time.monotonic()
+        if time.monotonic() - self._reached_s > _STARTING_S:
+            return f"its controller reaches no node; see {home.log}"
+        return ""
 
     def close(self, wait_s: float = 15.0) -> None:
         self._is_closed = True

@@ -22,8 +22,8 @@ class HomeFiles:
     def __init__(self, home: Home, *, has_nodes: bool = True) -> None:
         self.home = home
         self._has_nodes = has_nodes
+        self._stamps = _stamps(home)  # first, or a change during the load would never be read
         self._load()
-        self._stamps = _mtimes(home)
         self._checked = ""  #: the home's `config_stamp` at the last check
         self.config_error = ""  #: the error from the last reload of the files, if any
 
@@ -47,7 +47,7 @@ class HomeFiles:
 
     def reread(self, apply: Callable[[], None]) -> None:
         """Reload the files if one changed, and call `apply`. Retry while any is unreadable."""
-        stamps = _mtimes(self.home)
+        stamps = _stamps(self.home)
         if stamps == self._stamps:
             return
         before, self.config_error = self.config_error, ""
@@ -63,7 +63,8 @@ class HomeFiles:
             log.warning("%s; keeping the previous configuration", self.config_error)
 
 
-def _mtimes(home: Home) -> list[int]:
+def _stamps(home: Home) -> list[tuple[int, int]]:
+    """A file that is replaced within one tick of the clock keeps its time, and has another inode."""
     files = (
         home.fleet_file,
         home.policy_file,
@@ -71,4 +72,5 @@ def _mtimes(home: Home) -> list[int]:
         home.tenants_file,
         home.trust / "operator.crt",
     )
-    return [path.stat().st_mtime_ns if path.exists() else 0 for path in files]
+    found = (path.stat() if path.exists() else None for path in files)
+    return [(stat.st_mtime_ns, stat.st_ino) if stat else (0, 0) for stat in found]
