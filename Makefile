@@ -30,13 +30,16 @@ LAUNCHERS := submitit hydra-submitit-launcher hydra-core omegaconf antlr4-python
 # The extras of the frameworks that the demo and the tests run. torchtitan is 1 GB, and only for `make matrix`.
 FRAMEWORKS := trainer lightning accelerate
 # Other releases for `make matrix`, each with what it needs in place of the installed packages.
-RELEASES := transformers-4.57 transformers-5.0 lightning-2.2 lightning-2.5 accelerate-1.0 megatron
+RELEASES := transformers-4.57 transformers-5.0 lightning-2.2 lightning-2.5 accelerate-1.0 megatron llamafactory
 transformers-4.57 := transformers==4.57.6 huggingface_hub==0.36.2 tokenizers==0.22.2
 transformers-5.0 := transformers==5.0.0 huggingface_hub==1.3.7 tokenizers==0.22.2 typer-slim==0.24.0
 lightning-2.2 := lightning==2.2.5 setuptools==79.0.1
 lightning-2.5 := lightning==2.5.6
 accelerate-1.0 := accelerate==1.0.1
 megatron := megatron-core==0.16.1
+llamafactory := llamafactory==0.9.5 transformers==5.6.0 huggingface_hub==1.17.0 tokenizers==0.22.2 accelerate==1.11.0 peft==0.18.1 trl==0.24.0 \
+	datasets==4.0.0 fsspec==2025.3.0 dill==0.3.8 multiprocess==0.70.16 omegaconf antlr4-python3-runtime==4.9.3 einops fire termcolor sentencepiece \
+	tiktoken torchdata av
 # The framework that ARGS names, as `--framework NAME` or `--framework=NAME`.
 NAMED := $(patsubst --framework=%,%,$(filter --framework=%,$(subst --framework ,--framework=,$(strip $(ARGS)))))
 FRAMEWORK := $(filter $(FRAMEWORKS),$(NAMED))
@@ -76,10 +79,10 @@ matrix-slurm: test-tools
 	PYTHON=$(BIN)/python bash .ci/newer-slurm
 
 # The tables of docs/reference/frameworks.md.
-support: .venv/with-torchtitan test-tools .venv/launchers .venv/conda $(RELEASES:%=.venv/releases/%)
+support: .venv/with-torchtitan test-tools .venv/public .venv/launchers .venv/conda $(RELEASES:%=.venv/releases/%)
 	-$(BIN)/python -m pytest -q -o junit_family=xunit1 --junitxml=.venv/support.xml \
 		tests/real/train/test_frameworks.py tests/real/train/test_torchtitan.py tests/real/train/test_releases.py tests/real/train/test_parallelisms.py \
-		tests/real/launch/test_lines.py tests/real/launch/test_on_a_workstation.py
+		tests/real/launch/test_lines.py tests/real/launch/test_programs.py tests/real/launch/test_on_a_workstation.py
 	$(BIN)/python docs/support_table.py .venv/support.xml
 
 # Decisions that no unit test checks. ARGS names the area: engine, fencing, tenants or paging.

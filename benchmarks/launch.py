@@ -1,12 +1,13 @@
-"""What `gridctl launch` costs beside torchrun: the time to the first step, and memory and CPU on a node.
+"""What `gridctl launch` costs beside torchrun: the time to start and to exit, and memory and CPU on a node.
 
   start      from the command to the first step of all ranks, in alternating runs of the demo's scripts
+  end        from the last step of all ranks to the command's exit, likewise
   footprint  all processes of the busiest node but the ranks, while the job trains
 
 A node is one launcher with a loopback address of its own. Memory is the sum of the processes' proportional
 set sizes, so a page that they share counts once. `footprint` runs ranks that only sleep, unless --session.
 
-usage: python benchmarks/launch.py [start|footprint] [--ranks 8] [--nodes 1 10] [--runs 5] [--session]
+usage: python benchmarks/launch.py [start|end|footprint] [--ranks 8] [--nodes 1 10] [--runs 5] [--session]
 """
 
 import argparse
@@ -75,16 +76,28 @@ def first_step_s(launcher: str, script: str, ranks: int) -> float:
         return max(float(str(read_log(folder, rank)[0][2])) for rank in range(ranks)) - began_unix_s
 
 
-def start(scripts: Sequence[str], ranks: int, runs: int) -> None:
+def exit_s(launcher: str, script: str, ranks: int) -> float:
+    with job(launcher, (DEMO / f"{script}.py").read_text(), 1, ranks) as (folder, (pid,)):
+        (folder / "stop").write_text("5")
+        os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+        return time.time() - max(float(str(read_log(folder, rank)[-1][2])) for rank in range(ranks))
+
+
+#: Part -> what it waits for, and how.
+TIMED = {"start": ("first step", first_step_s), "end": ("exit", exit_s)}
+
+
+def compare(part: str, scripts: Sequence[str], ranks: int, runs: int) -> None:
+    event, measure_s = TIMED[part]
     for script in scripts:
         times = defaultdict(list)
         for _ in range(runs):
             for launcher in LAUNCHERS:
-                times[launcher].append(first_step_s(launcher, script, ranks))
+                times[launcher].append(measure_s(launcher, script, ranks))
         peer_s, own_s = (statistics.median(times[launcher]) for launcher in LAUNCHERS)
         each = " ".join(f"{own - peer:+.1f}" for peer, own in zip(*times.values(), strict=True))
         print(
-            f"{script}, {ranks} ranks: first step after {own_s:.1f} s, torchrun's after {peer_s:.1f} s:"
+            f"{script}, {ranks} ranks: {event} after {own_s:.1f} s, torchrun's after {peer_s:.1f} s:"
             f" {own_s - peer_s:+.1f} s, {own_s / peer_s:.2f} x ({each})",
             flush=True,
         )
@@ -146,7 +159,7 @@ def is_below(pid: int, ancestor: int) -> bool:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("part", nargs="?", choices=("start", "footprint"))
+    parser.add_argument("part", nargs="?", choices=(*TIMED, "footprint"))
     parser.add_argument("--ranks", type=int, nargs="+", default=[2, 8], help="on each node")
     parser.add_argument("--nodes", type=int, nargs="+", default=[1, 10])
     parser.add_argument("--scripts", nargs="+", default=["train_plain", "train_trainer"])
@@ -154,9 +167,10 @@ def main() -> None:
     parser.add_argument("--session", action="store_true", help="with snapshots and checkpoints")
     options = parser.parse_args()
     for ranks in options.ranks:
-        if options.part != "footprint":
-            start(options.scripts, ranks, options.runs)
-        for nodes in options.nodes if options.part != "start" else ():
+        for part in TIMED:
+            if options.part in (None, part):
+                compare(part, options.scripts, ranks, options.runs)
+        for nodes in options.nodes if options.part in (None, "footprint") else ():
             footprint((DEMO / "train.py").read_text() if options.session else SLEEPER, nodes, ranks)
 
 

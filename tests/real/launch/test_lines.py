@@ -37,12 +37,7 @@ CONSOLE_SCRIPT = f"""#!{sys.executable}
 import runpy, sys
 runpy.run_path("train.py", run_name="__main__")
 """
-#: As llamafactory-cli does it.
-STARTS_TORCHRUN = f"""#!{sys.executable}
-import subprocess, sys
-subprocess.run(["torchrun", "--nnodes=2", "--master-port=1", "train.py", *sys.argv[1:]], check=True)
-"""
-#: As `tune run` and `trl` do it.
+#: As `tune run` does it.
 CALLS_TORCHRUN = f"""#!{sys.executable}
 import sys, torch.distributed.run
 torch.distributed.run.main(["--nnodes=2", "--master-port=1", "train.py", *sys.argv[1:]])
@@ -114,9 +109,8 @@ LINES = {
     **{
         name: Line(row, f"{SRUN} {LAUNCH} ./trainer out stop", files={"trainer": text}, note="imitated")
         for name, row, text in (
-            ("starts-torchrun", "`llamafactory-cli`", STARTS_TORCHRUN),
-            ("calls-torchrun", "`tune run`, `trl`", CALLS_TORCHRUN),
-            ("becomes-accelerate", "`axolotl`", BECOMES_ACCELERATE),
+            ("calls-torchrun", "`tune run`, for a recipe with a `Session`", CALLS_TORCHRUN),
+            ("becomes-accelerate", "`axolotl train`", BECOMES_ACCELERATE),
         )
     },
     "uv": Line(
