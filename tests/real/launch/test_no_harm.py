@@ -26,8 +26,8 @@ WAYS = {
     "launch": ["gridctl", "launch", "--keep-warm", "--"],
     "exec": ["gridagent", "exec", "--home=../agent", "--job=lm", "--max-restarts=1", "--"],
 }
-#: Ours, and the one line with which a `Session` says that it has no agent.
-OWN_LINE = re.compile(r"^(gridctl: |gridagent: |no gridagent found).*\n", re.MULTILINE)
+#: Ours, and the one with which a `Session` says that it has no agent. They may follow a progress bar.
+OWN_LINE = re.compile(r"(gridctl: |gridagent: |no gridagent found).*\n")
 #: Times, process ids and the like, in names and messages.
 CHANCE = re.compile(r"[0-9a-f]{32}|[0-9]{8}_[0-9]{6}|[0-9]{10}\S*|[0-9/-]{10} [0-9:]{8}|/bare\b|/protected\b")
 
