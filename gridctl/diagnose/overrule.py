@@ -55,6 +55,9 @@ _EXPLAINED_BY: dict[str, Callable[[Diagnosis], bool]] = {
     "cuda.memory": lambda one: one.kind.startswith("ecc_") and _lost_data(one),
     "cuda.address": _broken_gpu,
     "cuda.program": _broken_gpu,
+    # The program's own faults have an Xid too.
+    "cuda.launch": lambda one: _lost_data(one) or bool(one.xid and one.fault == "app"),
+    "job.device-number": _no_gpu,
     "cuda.no-device": _no_gpu,
     "cuda.no-context": _no_gpu,
     "job.gpu-silent": _no_gpu,
@@ -64,6 +67,14 @@ _EXPLAINED_BY: dict[str, Callable[[Diagnosis], bool]] = {
     "job.bus-error": lambda one: one.kind in ("ecc_uncorrectable_dram", "storage_lost") and _is_severe(one),
     "job.files": lambda one: one.kind == "storage_lost" and _is_severe(one),
 }
+#: What a device shows before it fails -> the kinds of that failure.
+_FORERUNNERS = {
+    "pcie_corrected": ("gpu_lost", "pcie_uncorrected", "nic_firmware_dead"),
+    "dram_corrected": ("ecc_uncorrectable_dram",),
+    "ecc_corrected_rate": ("ecc_uncorrectable_dram", "ecc_uncontained", "row_remap_failure"),
+    "thermal_throttle": ("gpu_lost",),
+}
+_KEEPS_RUNNING = ("observe", "none")
 
 
 def with_hosts(one: Diagnosis) -> Diagnosis:
@@ -104,6 +115,8 @@ def overruled(found: Sequence[Diagnosis]) -> list[Diagnosis]:
 
 def _test_for(one: Diagnosis, found: Sequence[Diagnosis]) -> Callable[[Diagnosis], bool] | None:
     rule, text = one.why.rule, one.why.evidence[0]
+    if one.action in _KEEPS_RUNNING and (failures := _FORERUNNERS.get(one.kind)):
+        return lambda other: other.kind in failures and _is_severe(other) and _short(one) <= _short(other)
     if rule == "cuda.program" and "ssert" in text:  # no hardware fault makes a program assert
         return None
     if rule == "job.exception" and origin_of_exception(text) == "device":

@@ -214,7 +214,7 @@ class Handling:
             if event.event == GAVE_UP:
                 lines = incident.findings[-1].get("why", ()) if incident.findings else ()
                 self.gave_up[incident.id] = Left(t_unix_s, str(record.text or ""), lines)
-        elif event.event != "refused":
+        elif event.event not in ("refused", "doubts"):
             course.outcome, course.tried_unix_s, self._recovering[job] = RUNNING, t_unix_s, course
             course.advance(t_unix_s, event.event, event.rung)
 

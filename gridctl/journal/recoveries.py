@@ -13,7 +13,7 @@ from gridctl.model.recovery.ladder import LadderEvent, Trouble
 
 #: A home that replaces a lost one still reports the deaths of this long before its first record.
 RECENT_S = 86400.0
-_EARLIER_MAX = 32
+_EARLIER_MAX = 64
 
 
 @dataclass
@@ -27,6 +27,8 @@ class Recovery:
     tried: list[tuple[str, str]] = field(default_factory=list)  #: rung and run
     refused: dict[str, str] = field(default_factory=dict)  #: rung -> why, the last time
     refusal_codes: dict[str, str] = field(default_factory=dict)  #: rung -> the code of that refusal
+    doubted: str = ""  #: the node without which the job is to be tried
+    has_waited: bool = False
     gave_up: bool = False
 
 
@@ -55,6 +57,10 @@ class Recoveries:
         elif event.event == "refused":
             recovery.refused[event.rung] = given(note.text)
             recovery.refusal_codes[event.rung] = topics.refusal_code_of(note)
+        elif event.event == "waits":
+            recovery.has_waited = True
+        elif event.event == "doubts":
+            recovery.doubted = event.node
         elif event.event == "gave-up":
             recovery.gave_up = True
         else:
@@ -63,6 +69,8 @@ class Recoveries:
                 self.restarted_unix_s[job] = recovery.trouble.since_unix_s + event.stalled_s
             if event.event == "ended" and recovery.gave_up:  # whoever starts it again may have fixed it
                 del self._troubles[job]
+            elif event.event == "ended" and recovery.trouble.kind == "hang" and not recovery.tried:
+                self._troubles[job].pop()  # it was only a pause
 
 
 class JobEnds:

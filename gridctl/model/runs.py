@@ -8,6 +8,7 @@ from gridagent.common.plural import plural
 from gridagent.wire.proof import IDENTICAL
 from gridctl.model.health.actions import RECOVER
 from gridctl.model.recovery.fixes import Fix
+from gridctl.model.recovery.ladder import STACKS_RULE
 from gridctl.model.recovery.proofs import RankProof
 from gridctl.model.recovery.transfers import Outcome
 
@@ -125,6 +126,12 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
     tenant: str = ""  #: when it was opened: its job's, or without a job its node's
     lacks: list[str] = []  #: of a lost protection: what the job lacks
     fix: Fix | None = None  #: its recommended action while it is open; never journaled
+
+    @property
+    def stacks(self) -> list[str]:
+        """Where the processes of a hung job were, the odd ones first."""
+        taken = (found for found in self.findings if found.get("rule") == STACKS_RULE)
+        return [str(line) for found in taken for line in found.get("why", [])]
 
     @property
     def is_of_stall(self) -> bool:

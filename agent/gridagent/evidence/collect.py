@@ -21,6 +21,7 @@ import msgspec
 from gridagent.common.log_level import trace_log
 from gridagent.common.redact import redacted, redacted_argv, redacted_text
 from gridagent.evidence import Order, Outcome, RankProcess, files, tools
+from gridagent.exits.stacks import stacks_of
 from gridagent.users.rights import guest_uid
 from gridagent.users.untrusted import runs_as
 from gridagent.wire import EvidenceItem
@@ -234,6 +235,8 @@ def dump_process(pid: int, folder: str, bytes_max: int, seconds: float) -> tuple
     argv = process.joinpath("cmdline").read_bytes().decode(errors="replace").rstrip("\0").split("\0")
     parts = [f"process {pid}: {' '.join(redacted_argv(argv))}\n", _read_proc(process / "status")]
     python, missing = _python_frames(pid, folder, bytes_max // 2, min(PY_SPY_S, seconds))
+    if not python and (own := stacks_of(pid)):
+        python, missing = redacted_text(own), ""
     parts += ["\n== Python\n", python or f"none: {missing}\n", "\n== threads (kernel view)\n"]
     threads = sorted(os.listdir(process / "task"), key=int)
     for thread in threads[:THREADS_MAX]:

@@ -29,7 +29,14 @@ ENDED_RUNS_MAX = 256
 ENDS_RUN = frozenset({"handover.release", "handover.retire", "handover.abort", "run.end"})
 #: Allowed without a lease, during another run, and while frozen.
 READ_ONLY = frozenset(
-    {"job.describe", "evidence.collect", "snapshot.list", "rehearsal.check", "rehearsal.read"}
+    {
+        "job.describe",
+        "runner.stacks",
+        "evidence.collect",
+        "snapshot.list",
+        "rehearsal.check",
+        "rehearsal.read",
+    }
 )
 #: These touch no rank and must not delay a recovery: allowed without a lease and during another run.
 LEASE_FREE = READ_ONLY | {"checkpoint.offer", "checkpoint.verify", "checkpoint.drop"}

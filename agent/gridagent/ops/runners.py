@@ -12,12 +12,13 @@ from gridagent.ops.cordon import Cordons
 from gridagent.ops.handover import check_may_take, target_session
 from gridagent.sessions.server import Sessions
 from gridagent.wire import LaunchSpec, OpRequest
-from gridagent.wire.runner import AwaitCheckpoint, End, Park, Roster, Start, Stop, runner_of
+from gridagent.wire.runner import AwaitCheckpoint, End, Park, Roster, Start, Stop, TakeStacks, runner_of
 
 KINDS: dict[str, type[msgspec.Struct]] = {
     "runner.roster": Roster,
     "runner.park": Park,
     "runner.checkpoint": AwaitCheckpoint,
+    "runner.stacks": TakeStacks,
     "runner.stop": Stop,
     "runner.start": Start,
     "runner.end": End,

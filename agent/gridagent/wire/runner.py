@@ -41,14 +41,18 @@ class Failure(Message):
     status: int  #: negative: a signal's number
     t_unix_s: float
     where: str = ""  #: the innermost frame of the exception
+    #: the error, its next lines, and the errors that it was raised from. Since 0.3 these decide, not `kind`
+    lines: list[str] = []
+    storage: str = ""  #: what was wrong with the job's folders just after it
 
 
 class Activity(Message):
     """What can be seen of a rank from outside. Times are the node's; 0: never."""
 
-    progress_unix_s: float = 0.0  #: it last printed, wrote a file or completed a collective
+    progress_unix_s: float = 0.0  #: it last began a collective, or its training thread printed or wrote
     busy_unix_s: float = 0.0  #: it last used a CPU or read data
-    longest_quiet_s: float = 0.0  #: the longest gap in its progress that has ended, in any attempt
+    longest_quiet_s: float = 0.0  #: the longest gap in its progress since its start-up, in any attempt
+    rhythm_s: float = 0.0  #: the usual gap between its collectives, at least a second; 0: not known yet
     stopped_unix_s: float = 0.0  #: since when one of its processes is stopped by a signal
     traced: bool = False  #: a debugger holds one of its processes
     collectives: int = -1  #: how many it has begun, by torch's flight recorder; -1: unknown
@@ -84,6 +88,7 @@ class RunnerStatus(Message):
     suspended: bool = False  #: it has stopped its rank, because it cannot tell that it is still the rank
     failure: Failure | None = None
     activity: Activity = Activity()
+    is_stuck: bool = False  #: a process of its last rank cannot be killed, so no rank may start here
     process: str = ""  #: the session of its child, a rank or a spare; "": it has none
     parking: bool = False  #: its child is a spare, or about to be one
     resumes: bool = False  #: it was launched with --resume
@@ -121,6 +126,19 @@ class AwaitCheckpoint(Message):
     next: bool = False
     wait_s: Annotated[float, msgspec.Meta(ge=0, le=3600)] = 0.0
     signal: bool = False  #: first ask for one
+
+
+class TakeStacks(Message):
+    """runner.stacks: where the rank's Python processes are. The reply is a list of `Stack`."""
+
+
+class Stack(Message):
+    """The main thread of one process."""
+
+    pid: int
+    frames: list[str]  #: innermost first, such as "/home/ann/train.py:41 in load"; []: it did not answer
+    state: str = ""  #: the kernel's letter
+    is_rank: bool = False  #: unlike a loader's worker, or another child
 
 
 class Stop(Message):

@@ -108,8 +108,8 @@ def _evidence(incident: Incident) -> str:
     ]
     if incident.members:
         return "; ".join(collected) or "collected for each member: gridctl collect MEMBER"
-    if collected:
-        return "; ".join(collected)
+    if collected or incident.stacks:
+        return "; ".join(collected) or "the stacks above"
     actions = [str(found.get("action")) for found in (incident.decision, *incident.findings)]
     warning = next((problem.text for action in actions if (problem := missing(incident, action))), "")
     return warning or f"none collected: gridctl collect {incident.id}"
@@ -138,6 +138,7 @@ def _page(incident: Incident, stalls: Sequence[Stall] = ()) -> Page:
         *(("links" if not index else "", link["value"]) for index, link in enumerate(incident.links)),
         ("plans", " ".join(incident.plans)),
         ("runs", " ".join(incident.runs)),
+        *(("" if index else "stacks", line) for index, line in enumerate(incident.stacks)),
         ("evidence", _evidence(incident)),
     ]
     choice = {} if incident.is_of_stall else incident.choice

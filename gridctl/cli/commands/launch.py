@@ -89,7 +89,8 @@ def launch(
         int, _torchrun("--max-restarts", "Restart all ranks at most this often.", "N", min=0, max=10**6)
     ] = 100,
     hang_timeout: Annotated[
-        str, typer.Option(metavar="TIME", help="Take this long without progress for a hang. Default: 5m.")
+        str,
+        typer.Option(metavar="TIME", help="Take this long without progress for a hang. Default: learned."),
     ] = "",
     checkpoint_signal: Annotated[
         str, typer.Option(metavar="SIGNAL", help="Make the script save with this, before a planned restart.")

@@ -13,6 +13,7 @@ from gridctl.control.fleet.operations import Operations
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.ladder import records
 from gridctl.control.ladder.endings import end_job
+from gridctl.control.ladder.hung import locate
 from gridctl.control.ladder.observer import JobObserver
 from gridctl.control.ladder.rungs import Rungs, rung_of
 from gridctl.control.runs.manager import RunManager
@@ -26,7 +27,7 @@ from gridctl.errors import GridctlError, Refused
 from gridctl.journal.recoveries import Recovery
 from gridctl.journal.state import POLICY, close_incident
 from gridctl.model import topics
-from gridctl.model.fleet import ACTIVE_STATES
+from gridctl.model.fleet import ACTIVE_STATES, spares
 from gridctl.model.plans import PROPOSER, Gate, Plan, Request
 from gridctl.model.records import Note
 from gridctl.model.recovery.ladder import Trouble
@@ -85,6 +86,7 @@ class Climb:
         self._stuck_s = 0.0  #: since when all are
         self._troubled_s = 0.0  #: since when a trouble is seen beside a run that does not address it
         self._evicted: set[str] = set()
+        self._is_located = False  #: the open recovery needs no more stacks
         self._noted: set[tuple[str, str, str]] = set()  #: incident, way and code of the refusals so far
 
     async def run(self) -> None:
@@ -100,10 +102,10 @@ class Climb:
             return True
         await self._observer.refresh(self._job)
         observed = self._observer.of(self._job)
-        recovery, trouble = (
-            self._state.recoveries.open.get(self._job),
-            troubles.find(observed, self._fleet.policy.hangs),
-        )
+        recovery, hangs = self._state.recoveries.open.get(self._job), self._fleet.policy.hangs
+        # Where a person would be paged for it, a hang must have lasted as long as for a restart.
+        is_early = is_armed(self._fleet, self._job, observed, set())
+        trouble = troubles.find(observed, hangs, early=is_early)
         if trouble is None:
             is_open = observed.is_stalled and not troubles.is_ending(observed)
             if recovery and not is_open:
@@ -116,20 +118,65 @@ class Climb:
             self._close(recovery, observed)
         elif recovery and recovery.gave_up and not self._holds_node(trouble):
             return False
+        if not (self._job in self._state.recoveries.open or armed or _is_unreported(observed, trouble)):
+            return False
+        recovery = await self._begin(trouble, observed)
+        if trouble.kind == "hang" and not troubles.find(observed, hangs):
+            text = f"unless it goes on by itself, it is restarted in {trouble.due_unix_s - time.time():.0f} s"
+            self._note_wait(recovery, text)
+            return False
+        return await self._decide(recovery, trouble, observed, armed=armed)
+
+    async def _begin(self, trouble: Trouble, observed: JobObservation) -> Recovery:
+        """Return the job's recovery, which has its stacks if it is of a hang."""
+        known = self._state.recoveries.open.get(self._job)
+        if known and (known.tried or known.has_waited or self._is_located):
+            return known
+        lines: list[str] = []
+        self._is_located = True
+        if trouble.kind in ("hang", "stopped") and not (
+            known and self._state.incident(known.incident).stacks
+        ):
+            trouble, lines = await locate(self._ops, self._job, observed, trouble)
         if self._job not in self._state.recoveries.open:
-            if not (armed or _is_unreported(observed, trouble)):
-                return False
             records.begin(self._state, self._job, trouble)
-        recovery = self._state.recoveries.open[self._job]
-        verdict = self._script_failure(recovery, observed)
-        if verdict and 0 <= time.time() - recovery.began_unix_s < _LAST_CHECKPOINT_S:
+        if lines:
+            records.add_stacks(self._state, self._job, lines)
+        return self._state.recoveries.open[self._job]
+
+    async def _decide(
+        self, recovery: Recovery, trouble: Trouble, observed: JobObservation, *, armed: bool
+    ) -> bool:
+        """End the job, wait, or take the next rung. Returns whether there may be more to do."""
+        first = self._as_known_now(recovery, trouble, observed)
+        waited_s = time.time() - recovery.began_unix_s
+        is_faulty = bool(first.node) and self._monitor.verdict(first.node) == "faulty"
+        verdict = None if is_faulty or recovery.doubted else repeats.script_failure(first, recovery.earlier)
+        if verdict and 0 <= waited_s < _LAST_CHECKPOINT_S:
             return True
-        if await self._ended_by_script(recovery, observed, verdict, armed=armed):
+        node = repeats.node_to_doubt(first, recovery.earlier, verdict[1]) if verdict and armed else ""
+        if verdict and node and _has_room_without(node, observed):
+            text = f"{verdict[0]}, but only on {node}: the next attempt runs without that node"
+            records.note(self._state, self._job, "doubts", text, node=node)
+            return True
+        if await self._ended_by_script(recovery, first, observed, verdict, armed=armed):
             return False
         if not armed:
             await self._propose(recovery, observed)
             return False
-        return await self._next_rung(recovery, trouble, observed)
+        if repeats.has_outlasted(first, recovery.earlier):
+            await self._requeue(recovery, observed, f"it has failed for {repeats.OUTAGE_S / 60:.0f} minutes")
+            return False
+        pause_s = 0.0 if is_faulty or recovery.tried else repeats.pause_s(first, recovery.earlier)
+        if 0 <= waited_s < pause_s:
+            self._note_wait(recovery, f"it has failed again without progress, so it waits {pause_s:.0f} s")
+            await asyncio.sleep(min(_RETRY_S, pause_s - waited_s))
+            return True
+        return await self._next_rung(recovery, replace(trouble, is_shared=first.is_shared), observed)
+
+    def _note_wait(self, recovery: Recovery, text: str) -> None:
+        if not recovery.has_waited:
+            records.note(self._state, self._job, "waits", text)
 
     async def _is_over(self, observed: JobObservation) -> bool:
         """Return whether the launcher or scheduler has ended the job, or may have. A tick looks again."""
@@ -219,30 +266,39 @@ class Climb:
 
     # ------------------------------------------------------------------------------------------ rungs
 
-    def _script_failure(self, recovery: Recovery, observed: JobObservation) -> tuple[str, Trouble] | None:
-        trouble = recovery.trouble
-        if trouble.node and self._monitor.verdict(trouble.node) == "faulty":
-            return None
-        saved_unix_s = max(
-            trouble.checkpoint_unix_s, observed.launch.checkpoint_unix_s if observed.launch else 0.0
+    def _as_known_now(self, recovery: Recovery, trouble: Trouble, observed: JobObservation) -> Trouble:
+        """Return the recovery's trouble, with the checkpoints and the failures that were reported since."""
+        first = recovery.trouble
+        saved_unix_s = observed.launch.checkpoint_unix_s if observed.launch else 0.0
+        return replace(
+            first,
+            checkpoint_unix_s=max(first.checkpoint_unix_s, saved_unix_s),
+            is_shared=first.is_shared or (trouble.kind == first.kind and trouble.is_shared),
         )
-        return repeats.script_failure(replace(trouble, checkpoint_unix_s=saved_unix_s), recovery.earlier)
 
     async def _ended_by_script(
         self,
         recovery: Recovery,
+        trouble: Trouble,
         observed: JobObservation,
         verdict: tuple[str, Trouble] | None,
         *,
         armed: bool,
     ) -> bool:
         """End a job that would only fail again, and return whether it is one."""
-        trouble, launch = recovery.trouble, observed.launch
-        is_spent = launch and launch.restarts >= launch.restarts_max and not troubles.may_go_on_live(observed)
-        if not (verdict or is_spent):
+        launch, first = observed.launch, verdict[1] if verdict else trouble
+        is_spent = launch and launch.restarts >= launch.restarts_max and not trouble.is_outage
+        is_spent = is_spent and not troubles.may_go_on_live(observed)
+        if verdict:
+            why = verdict[0]
+        elif is_spent:
+            why = f"it has used all {launch and launch.restarts_max} of its restarts"
+        elif repeats.is_unknown(trouble, recovery.earlier):
+            why = (
+                f"it is unknown whether the script or {trouble.node} is at fault: no other node could try it"
+            )
+        else:
             return False
-        first = verdict[1] if verdict else trouble
-        why = verdict[0] if verdict else f"it has used all {launch and launch.restarts_max} of its restarts"
         is_first = first.since_unix_s == trouble.since_unix_s
         lines = [first.text, why, *[f"the last failure: {trouble.text}"] * (not is_first)]
         ends = armed or is_spent
@@ -297,9 +353,9 @@ class Climb:
             self._observer,
             self._job,
             recovery.incident,
-            self._bad_node(recovery, observed),
+            self._bad_node(recovery, trouble, observed),
         )
-        for way, rung in self._ways(rungs, trouble, observed):
+        for way, rung in self._ways(rungs, recovery, trouble, observed):
             tried = [self._state.run(run) for name, run in recovery.tried if _way_of(name) == way]
             if len(tried) >= _TRIES_MAX[way] or sum(run.code == "not-possible" for run in tried) > 1:
                 continue  # it may have been the spare once, but twice it is the script
@@ -319,10 +375,12 @@ class Climb:
         if time.monotonic() - self._stuck_s < _LAST_CHANCE_S:
             await asyncio.sleep(_RETRY_S)
             return True
-        await self._requeue(recovery, observed)
+        await self._requeue(recovery, observed, "no rung is left")
         return False
 
-    def _ways(self, rungs: Rungs, trouble: Trouble, observed: JobObservation) -> list[tuple[str, _Rung]]:
+    def _ways(
+        self, rungs: Rungs, recovery: Recovery, trouble: Trouble, observed: JobObservation
+    ) -> list[tuple[str, _Rung]]:
         named: dict[str, tuple[str, _Rung]] = {
             "fence": ("fence", rungs.fence),
             "live": ("live", rungs.live),
@@ -330,22 +388,32 @@ class Climb:
             "differing": ("live", rungs.live_with_differences),
             "shrink": ("shrink", rungs.shrink),
         }
-        unattended = self._fleet.policy.unattended
-        return [
-            named[way]
-            for way in troubles.ways(trouble, observed, is_fenced=self._is_fenced(), may_be_live=unattended)
-        ]
+        may_be_live = self._fleet.policy.unattended and not recovery.doubted
+        ways = troubles.ways(trouble, observed, is_fenced=self._is_fenced(), may_be_live=may_be_live)
+        return [named[way] for way in ways]
 
     def _is_fenced(self) -> bool:
         return any(rung == FENCE for rung, _ in self._state.recoveries.open[self._job].tried)
 
-    def _bad_node(self, recovery: Recovery, observed: JobObservation) -> str:
-        trouble = recovery.trouble
+    def _bad_node(self, recovery: Recovery, now: Trouble, observed: JobObservation) -> str:
+        if stuck := next((r.node.name for r in observed.holders.values() if r.answers and r.of.is_stuck), ""):
+            records.blame(
+                self._state, self._job, stuck, f"a process of {self._job} cannot be killed on {stuck}"
+            )
+            return stuck
+        trouble = replace(recovery.trouble, is_shared=now.is_shared)
         if not trouble.node or trouble.kind == "lost" or not self._fleet.nodes[trouble.node].reachable:
             return ""
         nodes = len({rank.node for rank in (observed.job.ranks if observed.job else ())})
-        if crashes := repeats.crashes_in_a_row(trouble, recovery.earlier, nodes):
-            records.blame(self._state, self._job, trouble.node, crashes)
+        crashes = repeats.crashes_in_a_row(trouble, recovery.earlier, nodes)
+        if crashes and trouble.signature:  # it may yet follow the script, so the node is left and not blamed
+            if not recovery.doubted:
+                text = f"it came twice on {trouble.node}: the next attempt leaves that node if it can"
+                records.note(self._state, self._job, "doubts", text, node=trouble.node)
+            crashes = 0
+        if crashes:
+            why = f"the last {crashes} crashes of {self._job} were all on {trouble.node}"
+            records.blame(self._state, self._job, trouble.node, why)
         return trouble.node if crashes or self._monitor.verdict(trouble.node) == "faulty" else ""
 
     async def _apply(self, plan: Plan, trouble: Trouble) -> None:
@@ -368,16 +436,26 @@ class Climb:
             text = f"no {'live recovery' if way == 'live' else way}: {error.text} ({error.code})"
             records.note(self._state, self._job, "refused", text, rung=rung, code=error.code)
 
-    async def _requeue(self, recovery: Recovery, observed: JobObservation) -> None:
+    async def _requeue(self, recovery: Recovery, observed: JobObservation, why: str) -> None:
         failed = [self._state.run(run) for _, run in recovery.tried]
-        lines = [recovery.trouble.text, "no rung is left, so its ranks exit with status 75 to be requeued"]
+        lines = [recovery.trouble.text, f"{why}, so its ranks exit with status 75 to be requeued"]
         lines += [
             *recovery.refused.values(),
             *(f"run {r.id} is {r.state}: {r.text}" for r in failed if r.text),
         ]
         records.give_up(self._state, self._job, lines)
         with contextlib.suppress(GridctlError):  # they then give up by themselves
-            await end_job(self._ops, self._job, observed, EXIT_REQUEUE, f"no rung is left: {lines[0]}")
+            await end_job(self._ops, self._job, observed, EXIT_REQUEUE, f"{why}: {lines[0]}")
+
+
+def _has_room_without(node: str, observed: JobObservation) -> bool:
+    """Return whether idle runners and parked spares might take the ranks of a node."""
+    if observed.launch is None or observed.launch.restarts >= observed.launch.restarts_max:
+        return False
+    idle = sum(r.of.rank < 0 and r.node.name != node for r in observed.launch.answering)
+    pool = (s for s in spares(observed.nodes.values()) if s.node != node and not s.seat.slot_of)
+    needed = sum(runner.node.name == node for runner in observed.holders.values())
+    return idle + sum(spare.state == "parked" for spare in pool) >= needed
 
 
 def _way_of(rung: str) -> str:

@@ -65,7 +65,7 @@ class Ladder:
                 self._spawn(known.name, "cancel", partial(Cancel(*self._parts).run, known.name))
         for job, observed in observations.items():
             self._keep_up(job, observed)
-            if observed.is_stalled or troubles.find(observed, self._fleet.policy.hangs):
+            if observed.is_stalled or troubles.find(observed, self._fleet.policy.hangs, early=True):
                 self._climb(job)
         for job in self._fleet.state.recoveries.open:
             self._climb(job)

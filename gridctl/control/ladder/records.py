@@ -36,6 +36,12 @@ def begin(state: JournalState, job: str, trouble: Trouble) -> None:
     _note(state, incident, job, trouble.node, trouble.text, LadderEvent(event="trouble", trouble=trouble))
 
 
+def add_stacks(state: JournalState, job: str, lines: list[str]) -> None:
+    """Add where each process is to the findings of the job's open recovery."""
+    incident = state.incident(state.recoveries.open[job].incident)
+    _find(state, incident.id, ladder.JOB_HUNG, incident.node, job, lines, ladder.STACKS_RULE)
+
+
 def note(state: JournalState, job: str, event: str, text: str, **more: Any) -> None:
     """Add to the job's open recovery."""
     recovery = state.recoveries.open[job]
@@ -58,7 +64,7 @@ def give_up(state: JournalState, job: str, why: list[str], *, by_script: bool = 
     note(state, job, "gave-up", why[1])
 
 
-def blame(state: JournalState, job: str, node: str, crashes: int) -> None:
+def blame(state: JournalState, job: str, node: str, why: str) -> None:
     """Journal that a node is at fault, which counts towards its quarantine."""
     key = ["crashes", job, node, state.recoveries.open[job].trouble.since_unix_s]
     if tuple(key) not in state.journaled_keys:
@@ -70,14 +76,16 @@ def blame(state: JournalState, job: str, node: str, crashes: int) -> None:
             severity="critical",
             action="drain_and_diagnose",
             when="now",
-            why=[f"the last {crashes} crashes of {job} were all on {node}"],
+            why=[why],
             rule=_RULE,
             decision="quarantine",
         )
         state.write(DecisionRecord.of(decision, incident=state.recoveries.open[job].incident, key=key))
 
 
-def _find(state: JournalState, incident: str, kind: str, node: str, job: str, why: list[str]) -> None:
+def _find(
+    state: JournalState, incident: str, kind: str, node: str, job: str, why: list[str], rule: str = _RULE
+) -> None:
     found = Finding(
         t_unix_s=time.time(),
         node=node,
@@ -86,7 +94,7 @@ def _find(state: JournalState, incident: str, kind: str, node: str, job: str, wh
         severity="critical",
         action=RECOVER,
         why=why,
-        rule=_RULE,
+        rule=rule,
         layer="progress",
         fault="app" if kind == ladder.SCRIPT_FAILED else "unknown",
         job=job,

@@ -84,15 +84,15 @@ class Rungs:
         moved = [
             move for move in plan.moves if move.target.node != move.origin and not move.source.state_from
         ]
-        if moved and trouble.is_of_script:
-            raise Refused("no-spare", "an error of the script gets no spare on another node")
+        if moved and (trouble.is_of_script or trouble.is_outage):
+            raise Refused("no-spare", "an error of the script, or an outage, gets no spare on another node")
         return plan
 
-    async def restart(self, _trouble: Trouble) -> Plan:
+    async def restart(self, trouble: Trouble) -> Plan:
         """Start all ranks again."""
         if (launch := self._observer.of(self._job).launch) is None:
             raise Refused("not-possible", f"{self._job} was started without --max-restarts")
-        if launch.restarts >= launch.restarts_max:
+        if launch.restarts >= launch.restarts_max and not trouble.is_outage:
             raise Refused("restarts-used", f"all {launch.restarts_max} restarts of --max-restarts are used")
         plan = None
         if self._bad_node:

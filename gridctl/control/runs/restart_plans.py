@@ -52,6 +52,8 @@ async def plan_restart(inputs: Inputs, request: Request) -> Plan:
     shunned = {
         name for name in used if inputs.monitor.verdict(name) == "faulty" or awaits_test(fleet.state, name)
     }
+    recovery = fleet.state.recoveries.open.get(launch.job)
+    shunned |= {recovery.doubted} if recovery and recovery.doubted else set()
     placement = place(
         request,
         launch,
@@ -70,10 +72,10 @@ async def plan_restart(inputs: Inputs, request: Request) -> Plan:
     catalog = await fleet.catalogs.of(launch.job) if may_have_ours else Catalog([])
     resume = resume_of(launch, job, catalog, saved, now_unix_s, waits=not (stalled or request.at_once))
     spec = await _spec(fleet.agents, launch) if placement.spares else None
-    recovery = fleet.state.recoveries.open.get(launch.job)
     known = fleet.state.incidents.open_for(request.node, launch.job) if request.node else None
     incident = request.incident or (recovery.incident if recovery else known.id if known else new_id("i"))
-    restart = Restart(request, launch, job, placement, resume, nodes, stalled=stalled)
+    counts = stalled and not (recovery and recovery.trouble.is_outage)
+    restart = Restart(request, launch, job, placement, resume, nodes, stalled=stalled, counts=counts)
     plan = restart.plan(spec, fleet.policy, (new_id("p"), incident), now_unix_s)
     return gates.with_digest(adapt_to_drain(plan, fleet.state.incidents.get(incident)))
 

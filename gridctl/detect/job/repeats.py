@@ -1,4 +1,4 @@
-"""Tell from a job's earlier troubles whether its script is at fault, or one of its nodes. Pure."""
+"""Tell from a job's earlier troubles whether its script is at fault, a node, or an outage. Pure."""
 
 from collections.abc import Sequence
 
@@ -10,7 +10,13 @@ from gridctl.model.recovery.ladder import Trouble
 _PASSING_S = 3600.0
 _FAILURES_WITHOUT_PROGRESS = 3
 #: These say nothing about the script.
-_OUTSIDE = ("lost", "stopped", "interrupted", "device")
+_OUTSIDE = ("lost", "stopped", "interrupted", "device", "storage", "network")
+#: The pause before an attempt doubles with each failure that has brought no progress.
+_PAUSE_S_MIN, _PAUSE_S_MAX = 2.0, 45.0
+#: After this long without progress, the scheduler gets the job back, and may find it other nodes.
+OUTAGE_S = 900.0
+#: An error of a device that the script may cause too is tried this often, in a job that has never trained.
+_UNKNOWN_FAILURES_MAX = 4
 _CRASHES = ("signal", "device", "stopped")
 #: A node is blamed once its run of crashes would be this unlikely among equal nodes.
 _CHANCE, _CRASHES_MIN, _CRASHES_S = 0.005, 3, 86_400.0
@@ -18,6 +24,8 @@ _CHANCE, _CRASHES_MIN, _CRASHES_S = 0.005, 3, 86_400.0
 
 def script_failure(trouble: Trouble, earlier: Sequence[Trouble]) -> tuple[str, Trouble] | None:
     """Return why trying again will not help, and the first such failure. `earlier`: oldest first."""
+    if trouble.kind == "device":
+        return _follows_script(trouble, earlier)
     if trouble.kind in _OUTSIDE:
         return None
     own = [found for found in earlier if found.kind not in _OUTSIDE]
@@ -40,6 +48,60 @@ def script_failure(trouble: Trouble, earlier: Sequence[Trouble]) -> tuple[str, T
     return None
 
 
+def _follows_script(trouble: Trouble, earlier: Sequence[Trouble]) -> tuple[str, Trouble] | None:
+    """A device's error that a bug can cause too is the script's once it has come on several nodes."""
+    same = [one for one in in_a_row(trouble, earlier) if one.signature and one.signature == trouble.signature]
+    nodes = list(dict.fromkeys(one.node for one in same))
+    if len(nodes) > 1 and not trouble.is_shared:
+        return f"the same error has followed it from {nodes[0]} to {nodes[-1]}", same[0]
+    if len(same) > 1 and trouble.is_shared and not any(one.has_trained for one in (*earlier, trouble)):
+        return "the same error came twice on several nodes, before it ever trained", same[0]
+    return None
+
+
+def in_a_row(trouble: Trouble, earlier: Sequence[Trouble]) -> list[Trouble]:
+    """Return the trouble, after those since which the job has made no progress."""
+    row = [trouble]
+    for before in reversed(earlier):
+        if row[0].has_progressed(before):
+            break
+        row.insert(0, before)
+    return row
+
+
+def pause_s(trouble: Trouble, earlier: Sequence[Trouble]) -> float:
+    """Return how long to wait before the next attempt. One that can leave a bad node need not wait."""
+    failures = len(in_a_row(trouble, earlier))
+    if failures < 2 or trouble.kind in ("lost", "stopped", "interrupted", "hang"):
+        return 0.0
+    return min(_PAUSE_S_MAX, _PAUSE_S_MIN * 2.0 ** min(failures - 2, 10))
+
+
+def is_unknown(trouble: Trouble, earlier: Sequence[Trouble]) -> bool:
+    """Return whether to stop trying an error for which no other node could tell script from device."""
+    row = in_a_row(trouble, earlier)
+    is_ambiguous = trouble.kind == "device" and bool(trouble.signature)
+    has_trained = any(one.has_trained for one in (*earlier, trouble))
+    return is_ambiguous and len(row) >= _UNKNOWN_FAILURES_MAX and not has_trained
+
+
+def has_outlasted(trouble: Trouble, earlier: Sequence[Trouble]) -> bool:
+    """Return whether a fault outside the script has kept the job from progress for `OUTAGE_S`."""
+    own = [one for one in in_a_row(trouble, earlier) if one.is_outage or one.kind == "device"]
+    return trouble in own and trouble.since_unix_s - own[0].since_unix_s > OUTAGE_S
+
+
+def node_to_doubt(trouble: Trouble, earlier: Sequence[Trouble], first: Trouble) -> str:
+    """Return the node without which to try once more before the script is blamed; "" for none.
+
+    `first` is the first of the failures that would be blamed on it.
+    """
+    since = [one for one in (*earlier, trouble) if one.since_unix_s >= first.since_unix_s]
+    was_due = bool(earlier) and script_failure(earlier[-1], earlier[:-1]) is not None
+    is_of_one_node = {one.node for one in since} == {trouble.node} and not trouble.is_shared
+    return trouble.node if is_of_one_node and not was_due and trouble.kind != "out_of_memory" else ""
+
+
 def _has_passed(trouble: Trouble, before: Trouble | None) -> bool:
     if before is None:
         return trouble.ran_s > _PASSING_S and (trouble.step > 0 or trouble.checkpoint_unix_s > 0)
@@ -60,7 +122,7 @@ def crashes_in_a_row(trouble: Trouble, earlier: Sequence[Trouble], nodes: int) -
         next((at + 1 for at in reversed(range(len(recent))) if recent[at].node != trouble.node), 0) :
     ]
     travels = len({t.rank for t in recent[-len(row) - 1 :]}) == 1 and len(recent) > len(row)
-    if trouble.kind not in _CRASHES or travels:
+    if trouble.kind not in _CRASHES or travels or trouble.is_shared:
         return 0
     if sum(found.kind == "device" for found in row) > 1:
         return len(row)

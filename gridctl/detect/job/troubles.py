@@ -3,18 +3,24 @@
 A node's silence alone is no trouble. It is once the job has stalled, or the other ranks miss the node too.
 """
 
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping
+from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec.structs import replace
 
 from gridagent.wire import RankExit
-from gridagent.wire.runner import FENCE_S
+from gridagent.wire.runner import FENCE_S, Failure
 from gridctl.detect.job.death_report import describe
+from gridctl.detect.job.silence import Silence
 from gridctl.model.fleet import ACTIVE_STATES, GIVEN_UP, Job, Node, Rank, join_names
 from gridctl.model.policy import Hangs
 from gridctl.model.recovery.ladder import Trouble
 from gridctl.model.recovery.launches import Launch, Runner
+
+if TYPE_CHECKING:
+    from gridctl.diagnose.job.live import Cause
 
 #: A stalled job waits this long for a silent node, whose agent may be restarting.
 SILENT_S = 6.0
@@ -24,8 +30,8 @@ MISSED_S = FENCE_S + 5.0
 STOPPED_S = 8.0
 #: A rank that has only lost a peer waits this long for the peer's own report; so does a pod that is ended.
 SETTLE_S = 3.0
-#: A job that has paused before hangs only after a pause this many times as long.
-_PAUSE_FACTOR = 3.0
+#: Any other rank's failure causes these too.
+_CONSEQUENCES = ("connection", "network")
 
 
 class JobObservation(msgspec.Struct, frozen=True, kw_only=True):
@@ -70,8 +76,11 @@ class JobObservation(msgspec.Struct, frozen=True, kw_only=True):
         return bool(states & {"failed", "stopped"}) or any(rank.state == "standing" for rank in self.ranks)
 
 
-def find(observed: JobObservation, hangs: Hangs) -> Trouble | None:
-    """Return the first cause; None if all is well, or it is too early to say (see `is_stalled`)."""
+def find(observed: JobObservation, hangs: Hangs, *, early: bool = False) -> Trouble | None:
+    """Return the first cause; None if all is well, or it is too early to say (see `is_stalled`).
+
+    With `early`, that may be a hang whose restart is not due yet.
+    """
     launch, job = observed.launch, observed.job
     if (launch and not launch.id) or (job and job.quorum) or is_ending(observed):
         return None
@@ -80,7 +89,7 @@ def find(observed: JobObservation, hangs: Hangs) -> Trouble | None:
         _failed(observed),
         _stopped(observed),
         _consequences(observed),
-        _hung(observed, hangs),
+        _hung(observed, hangs, early=early),
     )
     if (found := next((trouble for cause in causes for trouble in cause), None)) is None:
         return None
@@ -192,7 +201,15 @@ def _failures(observed: JobObservation) -> list[Trouble]:
             rank for rank in observed.ranks if rank.state in GIVEN_UP and rank.rank not in observed.holders
         )
         found += [_of_session(observed, rank) for rank in dead]
-    return sorted(filter(None, found), key=lambda trouble: trouble.since_unix_s)
+    failures = sorted(filter(None, found), key=lambda trouble: trouble.since_unix_s)
+    nodes: dict[tuple[str, str, str], set[str]] = defaultdict(set)
+    for one in failures:
+        nodes[one.kind, one.rule, one.signature].add(one.node)
+    has_error = (one.rule or one.signature for one in failures)
+    return [
+        replace(one, is_shared=bool(is_error) and len(nodes[one.kind, one.rule, one.signature]) > 1)
+        for one, is_error in zip(failures, has_error, strict=True)
+    ]
 
 
 def _of_runner(observed: JobObservation, rank: int, runner: Runner) -> Trouble | None:
@@ -201,16 +218,38 @@ def _of_runner(observed: JobObservation, rank: int, runner: Runner) -> Trouble |
         kind="signal", text="", since_unix_s=runner.local(status.changed_unix_s), node=name, rank=rank
     )
     if status.state == "failed" and (how := status.failure):
-        signature = f"{how.text.partition(':')[0]} at {how.where}" if how.kind == "exception" else ""
+        cause = _cause_of(how)
         text = f"rank {rank} on {name}: {how.text}" + f" (at {how.where})" * bool(how.where)
+        text += f"; {how.storage}" * bool(how.storage)
         text += "".join(f": {ended.detail}" for ended in _requeued(runner, rank)[-1:])
-        return replace(about, kind=how.kind, text=text, status=how.status, signature=signature)
+        signature = _signature(cause, f"{how.text.partition(':')[0]} at {how.where}")
+        return replace(
+            about, kind=cause.kind, text=text, status=how.status, signature=signature, rule=cause.rule
+        )
     if status.gone and status.state != "finished":
         what = "was told to end" if status.state == "cancelled" else "has exited"
         return replace(
             about, text=f"rank {rank} on {name}: its runner {what}", since_unix_s=observed.now_unix_s
         )
     return None
+
+
+def _cause_of(how: Failure) -> "Cause":
+    from gridctl.diagnose.job.live import Cause, cause_of  # 40 ms to import, and most jobs do not fail
+
+    cause = cause_of(tuple(how.lines or [how.text]))
+    # Without a traceback, the last line may be anything.
+    has_raised = bool(how.lines) and how.kind not in ("status", "signal")
+    if not (has_raised or (cause.rule and cause.kind not in ("exception", *_CONSEQUENCES))):
+        cause = Cause(how.kind)
+    is_unexplained = cause.kind in ("exception", "status", "signal")
+    return Cause("storage") if how.storage and is_unexplained else cause
+
+
+def _signature(cause: "Cause", raised: str) -> str:
+    if cause.may_be_script:
+        return cause.rule or raised
+    return raised if cause.kind == "exception" else ""
 
 
 def _requeued(runner: Runner, rank: int) -> list[RankExit]:
@@ -228,14 +267,15 @@ def _of_session(observed: JobObservation, rank: Rank) -> Trouble:
     exits: list[RankExit] = [e for e in (status.exits if status else ()) if e.session == rank.session]
     text = f"rank {rank.rank} on {rank.node}: {describe(exits[-1]) if exits else 'its process has exited'}"
     detail = exits[-1].detail if exits and exits[-1].how == "failed" else ""
-    raised = detail.partition(":")[0]
+    cause = _cause_of(Failure("exception" if detail else "signal", detail, 1, 0.0, lines=[detail]))
     return Trouble(
-        kind="out_of_memory" if "MemoryError" in raised else "exception" if raised else "signal",
+        kind=cause.kind,
         text=f"{text}: {detail}" if detail else text,
         since_unix_s=exits[-1].t_unix_s - observed.nodes[rank.node].skew_s if exits else observed.now_unix_s,
         node=rank.node,
         rank=rank.rank,
-        signature=raised,
+        signature=_signature(cause, detail.partition(":")[0]),
+        rule=cause.rule,
     )
 
 
@@ -243,7 +283,7 @@ def _failed(observed: JobObservation) -> Iterator[Trouble]:
     """A rank may fail in any way when its peer's node is lost, so the script is not blamed too early."""
     for trouble in _failures(observed):
         is_early = _waits_for_node(observed) and observed.now_unix_s - trouble.since_unix_s < MISSED_S
-        if trouble.kind != "connection" and not is_early:
+        if trouble.kind not in _CONSEQUENCES and not is_early:
             yield trouble
 
 
@@ -271,7 +311,14 @@ def _consequences(observed: JobObservation) -> Iterator[Trouble]:
         r.of.activity.stopped_unix_s for r in observed.holders.values() if r.of.state == "running"
     ):
         wait_s = max(wait_s, STOPPED_S + SETTLE_S)
-    yield from (found for found in _failures(observed) if observed.now_unix_s - found.since_unix_s > wait_s)
+    finished = [rank for rank, runner in observed.holders.items() if runner.of.state == "finished"]
+    for found in _failures(observed):
+        if observed.now_unix_s - found.since_unix_s <= wait_s:
+            continue
+        if finished:  # so the network is not why the others have lost it
+            early = f"rank {join_names(map(str, finished))} had exited with status 0"
+            found = replace(found, kind="connection", text=f"{found.text}; {early}")
+        yield found
     for runner in observed.holders.values():
         is_left = runner.answers and runner.of.state == "stopped"
         if is_left and _age_s(observed, runner, runner.of.changed_unix_s) > SETTLE_S:
@@ -285,56 +332,16 @@ def _consequences(observed: JobObservation) -> Iterator[Trouble]:
             )
 
 
-def _can_judge(runners: Collection[Runner]) -> bool:
-    """Return whether silence means anything: each rank has made progress before, and is free to make more."""
-    seen = [runner.of.activity for runner in runners]
-    return (
-        all(runner.answers and not runner.of.suspended for runner in runners)
-        and all(activity.progress_unix_s and not activity.traced for activity in seen)
-        and any(not activity.stopped_unix_s for activity in seen)
-    )
-
-
-def _idle_limit_s(runners: Collection[Runner], hangs: Hangs) -> float:
-    paused_s = _PAUSE_FACTOR * min(runner.of.activity.longest_quiet_s for runner in runners)
-    return max(max(runner.of.hang_s for runner in runners) or hangs.idle_s, paused_s)
-
-
-def _hung(observed: JobObservation, hangs: Hangs) -> Iterator[Trouble]:
-    """Any sign of life of any rank keeps the job alive: one evaluates or saves while the others wait."""
-    runners = {rank: r for rank, r in observed.holders.items() if r.of.state == "running"}
+def _hung(observed: JobObservation, hangs: Hangs, *, early: bool) -> Iterator[Trouble]:
     # A job that resumes waits for gridctl, and gives up by itself.
-    if (observed.job and observed.job.state == "resuming") or not _can_judge(runners.values()):
+    if observed.job and observed.job.state == "resuming":
         return
-    marks = (r.local(max(r.of.activity.progress_unix_s, r.of.started_unix_s)) for r in runners.values())
-    since_unix_s = max(observed.stepped_unix_s, *marks)
-    # By the oldest report, so that a controller that lags does not take that for the job's silence.
-    quiet_s = min(runner.node.seen_unix_s for runner in runners.values()) - since_unix_s
-    idle_s = _idle_limit_s(runners.values(), hangs)
-    if quiet_s <= idle_s:
-        return
-    # A rank that waits for NCCL keeps a CPU and its GPU busy.
-    awake = [r for r in runners.values() if not (r.of.activity.in_collective and r.gpus)]
-    if any(observed.gpu_state(runner) == "working" for runner in awake):
-        return
-    busy = [
-        r for r in awake if observed.gpu_state(r) or _age_s(observed, r, r.of.activity.busy_unix_s) < idle_s
-    ]
-    if not busy or quiet_s > hangs.busy_s:
-        yield _hang(runners, busy, since_unix_s, quiet_s)
-
-
-def _hang(runners: Mapping[int, Runner], busy: list[Runner], since_unix_s: float, quiet_s: float) -> Trouble:
-    """Describe a hang, and blame a rank if it alone is behind in the collectives."""
-    counts = {rank: runner.of.activity.collectives for rank, runner in runners.items()}
-    behind = [rank for rank, count in counts.items() if 0 <= count < max(counts.values())]
-    text = f"no rank has printed, written or finished a collective for {quiet_s:.0f} s"
-    text += (
-        f", though rank {join_names(str(r.of.rank) for r in busy)} is busy" if busy else ", and none computes"
+    silence = Silence(
+        runners={rank: r for rank, r in observed.holders.items() if r.of.state == "running"},
+        ranks=observed.ranks,
+        stepped_unix_s=observed.stepped_unix_s,
+        now_unix_s=observed.now_unix_s,
+        gpu_state=observed.gpu_state,
     )
-    if behind:
-        text += f"; the others wait for rank {join_names(map(str, behind))}"
-    hang = Trouble(kind="hang", text=text, since_unix_s=since_unix_s)
-    if len(behind) != 1:
-        return hang
-    return replace(hang, node=runners[behind[0]].node.name, rank=runners[behind[0]].of.rank)
+    if hang := silence.hang(hangs, early=early):
+        yield hang

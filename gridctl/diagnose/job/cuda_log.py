@@ -32,7 +32,8 @@ _RULE_BY_TEXT = (
     ("device-side assert", "cuda.program"),
     ("misaligned address", "cuda.program"),
     ("illegal instruction", "cuda.program"),
-    ("unspecified launch failure", "cuda.program"),
+    ("unspecified launch failure", "cuda.launch"),
+    ("launch timed out and was terminated", "cuda.launch"),
 )
 #: What the GPU's runtime prints by itself. A failed NaN check is an assertion too, but means something else.
 _RULE_BY_LINE = (
@@ -59,6 +60,9 @@ _RULE_BY_RAISED_TEXT = (
     ("CUDA driver initialization failed", "cuda.no-context"),
     ("CUDA unknown error - this may be", "cuda.no-context"),
     ("are busy or unavailable", "cuda.no-context"),
+    ("CUDA_ERROR_LAUNCH_FAILED", "cuda.launch"),
+    ("CUDA_ERROR_NO_DEVICE", "cuda.no-device"),
+    ("CUDA_ERROR_NVLINK_UNCORRECTABLE", "cuda.nvlink"),
 )
 _RAISED = re.compile(
     r"\w(?:Error|Exception): |what\(\): |CUDA initialization: |CUDA_ERROR_|nvml\w+\(\) failed"
@@ -81,13 +85,16 @@ def cuda_log(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
 
 def cuda_errors(input_text: InputText) -> Iterator[tuple[str, Line]]:
     """Yield the lines with a known error, each with its rule."""
-    for line in log_lines(input_text, *_WORDS):
-        match = _ERROR.search(line[:2000])
-        rule = next((rule for words, rule in _RULE_BY_TEXT if match and words in match["what"]), "")
-        if rule := rule or next((rule for form, rule in _RULE_BY_LINE if form.search(line, 0, 2000)), ""):
-            yield rule, line
-        elif raised := _RAISED.search(line, 0, 2000):
-            text = line[raised.start() :]
-            rule = next((rule for words, rule in _RULE_BY_RAISED_TEXT if words in text), "")
-            if rule and not _QUOTED.match(line) and ("what():" in line or not SOURCE_CODE.match(line)):
-                yield rule, line
+    return ((rule, line) for line in log_lines(input_text, *_WORDS) if (rule := cuda_error_in(line)))
+
+
+def cuda_error_in(line: str) -> str:
+    """Return the rule for a line; "" if it has no known error."""
+    match = _ERROR.search(line[:2000])
+    rule = next((rule for words, rule in _RULE_BY_TEXT if match and words in match["what"]), "")
+    if rule := rule or next((rule for form, rule in _RULE_BY_LINE if form.search(line, 0, 2000)), ""):
+        return rule
+    raised = _RAISED.search(line, 0, 2000)
+    if not raised or _QUOTED.match(line) or ("what():" not in line and SOURCE_CODE.match(line)):
+        return ""
+    return next((rule for words, rule in _RULE_BY_RAISED_TEXT if words in line[raised.start() :]), "")

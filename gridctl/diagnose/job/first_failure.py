@@ -36,15 +36,18 @@ _HARDWARE = {_BROKEN, "cuda.memory", "cuda.nvlink", "cuda.fabric", "job.gpu-lost
 _VICTIMS = {_VICTIM, "job.timeout", "job.connection-lost", "job.rendezvous", "job.no-route"}
 #: Failures that no peer can cause, so they count wherever they stand in a log.
 _INDEPENDENT = {_OOM_KILL, "job.gpu-memory", "job.host-memory", "job.shared-memory", "job.disk-full"}
-_INDEPENDENT |= {"job.no-number", "job.setup", "cuda.versions"}
+_INDEPENDENT |= {"job.no-number", "job.setup", "job.device-number", "cuda.versions"}
 _STOPS = {"job.time-limit", "job.preempted", "job.cancelled"}
 #: Endings that any failure may bring about, so they are reported only if nothing came before them.
 _LAST_WORDS = _STOPS | {"job.killed", "job.crashed", "job.bus-error", "job.signalled", "job.exited"}
+#: An error that ends a kernel which has given up waiting, and also a broken one.
+_ABORTED = "cuda.launch"
 _REPORTS = {"job.exited", "job.signalled", "job.nccl-failed", _OF_PEER}
 _NOT_OWN = _HARDWARE | {
     _OF_PEER,
     "job.nccl-failed",
     "job.node-dead",
+    "job.task-silent",
     "job.gpu-silent",
     "job.gpu-hang",
     "job.nvlink-setup",
@@ -93,6 +96,7 @@ _VAGUE = (
     *(_OF_PEER, "job.nccl-failed", "job.exited"),
 )
 _TIMEOUT = re.compile(r"Timeout\(ms\)=([0-9]{1,12})")
+_CLOSED_BY = re.compile(r"Connection closed by (?:remote )?peer (?P<peer>[\w.-]{1,100})")
 _CAUSES_MAX = 256
 _OF_JOB = ("job.", "cuda.", "nccl.", "torch.", "slurm.node-", "slurm.job-")
 
@@ -177,6 +181,8 @@ def _bearer(found: Sequence[Diagnosis], sign: Sign, first: FirstFailure) -> int 
 def _without_consequences(found: Sequence[Diagnosis], causes: "_Causes") -> list[Diagnosis]:
     following = [one for one in found if _follows(one)]
     kept = [one for one in found if one.why.rule not in _LAST_WORDS or causes.leads(one.why.rule)]
+    if not causes.leads(_ABORTED):
+        kept = [one for one in kept if one.why.rule != _ABORTED]
     if not kept and not any(map(causes.leads, (_EXCEPTION, _OF_DEVICE, _OF_PEER))):
         kept = list(found)
     kept = _most_exact(kept)
@@ -352,8 +358,9 @@ class _Causes:
             elif other_episode.survived and elsewhere:
                 continue
             elif self._is_own(one) and (certain or rule != "job.exited"):
-                vague = rule in (_OF_DEVICE, "job.files", "cuda.no-context")
-                own.append((one, (certain or elsewhere) and not vague))
+                vague = rule in (_OF_DEVICE, _ABORTED, "job.files", "job.service", "cuda.no-context")
+                closes = rule in _INDEPENDENT and _is_on_closing_host(one.sign, victim.sign)
+                own.append((one, (certain or elsewhere or closes) and not vague))
         own = [pair for pair in own if all(self._surely_before(pair[0], other) for other in hardware)]
         return max(own, key=lambda pair: pair[1], default=(None, False))
 
@@ -362,6 +369,21 @@ class _Causes:
             return one.before(other, self._skew_s)
         lines = one.sign.line, other.sign.line
         return lines[0].source is lines[1].source and lines[0].number < lines[1].number
+
+
+def _is_on_closing_host(failure: Sign, victim: Sign) -> bool:
+    """Return whether the victim says that the failure's host has closed a connection.
+
+    Only a process that exits does that, and the lines of several processes are in no order.
+    """
+    closed = _CLOSED_BY.search(victim.line)
+    host = failure.place.host.partition(".")[0]
+    if not (closed and host):
+        return False
+    peer = closed["peer"]
+    return bool(re.match(rf"{re.escape(host)}(?:$|[.-])", peer)) or (
+        host == victim.place.host.partition(".")[0] and peer.replace(".", "").isdecimal()
+    )
 
 
 def _rank(one: Failure) -> tuple[int, int]:

@@ -141,9 +141,9 @@ _MESSAGES: dict[str, tuple[tuple[str, str], ...]] = {
         ("Error: host not found: ", ""),
         ("ss1.ss_family == ss2.ss_family", ""),
         ("Unable to find address for", "gloo"),
-        ("invalid device ordinal", "CUDA|Cuda|HIP"),
         ("no kernel image is available", ""),
     ),
+    "job.device-number": (("invalid device ordinal", "CUDA|Cuda|HIP"),),
     "job.disk-full": (
         ("No space left on device", r"\[Errno 28\]|\(os error 28\)|\w(?:Error|Exception): (?!.*OFI)"),
         ("Disk quota exceeded", r"\[Errno 122\]|\(os error 122\)|\w(?:Error|Exception): "),
@@ -164,6 +164,10 @@ _MESSAGES: dict[str, tuple[tuple[str, str], ...]] = {
         ("Timed out waiting ", r"ms for (?:recv|send) operation"),
         ("failed to pass monitoredBarrier", ""),
         ("DeepEP error: ", "timeout"),
+        # Kernels that wait for a peer print these, and then abort.
+        ("DeepEP ", r"DeepEP (?:\w{1,20} ){0,4}timeout"),
+        ("Warning: DeepEP timeout for ", ""),
+        ("[FATAL] CUDASymmetricMemory::", r"microseconds"),
         ("RPC call to ", r"Error: RPC call to \w+ timed out"),
     ),
     "job.connection-lost": (
@@ -201,7 +205,7 @@ _MESSAGES: dict[str, tuple[tuple[str, str], ...]] = {
     ),
     "job.nvlink-setup": (
         ("is available but not supported on this system", "MNNVL"),
-        ("nvls.cc:", r"NCCL WARN Cuda failure (?:1|401|800|801) "),
+        ("nvls.cc:", r"NCCL WARN Cuda failure"),
         ("Failed to bind NVLink SHARP", ""),
         ("is available but not working on this system", "MNNVL"),
         ("P2P is disabled between NVLINK connected", r"^(?!.*NCCL INFO)"),
@@ -212,6 +216,14 @@ _MESSAGES: dict[str, tuple[tuple[str, str], ...]] = {
         ("has been marked dead because", r"^(?:.*?(?:ip|address): (?P<host>[\w.:-]{1,64}))?"),
         ("mistakenly been marked", "node manager"),
         ("dead because its node has died", ""),
+    ),
+    "job.task-silent": (
+        (
+            "heartbeat timeout",
+            r"Task /job:\w{1,40}/replica:[0-9]+/task:(?P<rank>[0-9]{1,7}) heartbeat timeout",
+        ),
+        ("stopped sending heartbeats", r"tasks are unhealthy(?:.{0,80}?/task:(?P<rank>[0-9]{1,7}))?"),
+        ("Heartbeat timeout", r"(?i:coordination|task|UNAVAILABLE)"),
     ),
     "job.sizes-differ": (
         ("message truncated", r"NET/Socket ?: .{0,120}message truncated"),
@@ -262,6 +274,20 @@ _MESSAGES: dict[str, tuple[tuple[str, str], ...]] = {
         ("ransport endpoint is not connected", rf"^(?!.*(?i:socket|gloo|nccl|c10d)){_OF_FILE}"),
         ("Communication error on send", _OF_FILE),
         ("Device or resource busy", rf"{_RAISED}.*\.nfs[0-9a-f]{{8}}"),
+    ),
+    "job.service": (
+        ("Temporary failure in name resolution", _RAISED),
+        ("Max retries exceeded with url", _RAISED),
+        ("Could not connect to the endpoint URL", _RAISED),
+        ("timeout on endpoint URL", _RAISED),
+        ("Read timed out", rf"{_RAISED}.*HTTPS?ConnectionPool"),
+        (" Server Error", rf"{_RAISED}.*\b50[0234] Server Error"),
+        ("429 Client Error", _RAISED),
+        ("HTTP Error ", rf"{_RAISED}.*HTTP Error (?:429|50[0234])\b"),
+        (
+            "An error occurred (",
+            rf"{_RAISED}.*\((?:50[03]|SlowDown|ServiceUnavailable|InternalError|RequestTimeout)\)",
+        ),
     ),
     "job.kernel-cache": (
         ("No such file or directory", _OF_CACHE),

@@ -97,7 +97,7 @@ _TAKING_DOWN = re.compile(
 #: Exceptions that the death of a peer causes, and those that a broken device may.
 _BY_PEER = re.compile(
     r"NCCL|nccl[A-Z]|[Gg]loo|c10d|torch\.distributed\.Dist|Rendezvous|ConnectionReset"
-    r"|Broken ?[Pp]ipe|^EOFError"
+    r"|Broken ?[Pp]ipe|^EOFError|Connection (?:closed|reset) by peer|TCPStore|CollectiveError"
     r"|Actor(?:Died|Unavail)|RayActor|NodeDied|Horovod|UNAVAILABLE|DEADLINE_EXCEEDED|Watchdog"
 )
 #: Exceptions with which a supervisor reports that another process failed.

@@ -11,6 +11,8 @@ JOB_HUNG = "job_hung"
 NODE_LOST = "node_lost"
 SCRIPT_FAILED = "script_failed"
 KINDS = (JOB_FAILED, JOB_HUNG, NODE_LOST, SCRIPT_FAILED)
+#: The rule of the finding that lists a hung job's stacks.
+STACKS_RULE = "job.stacks"
 #: Where neither steps nor checkpoints can be seen, an attempt that lasts this long counts as progress.
 _BLIND_PROGRESS_S = 60.0
 
@@ -18,15 +20,19 @@ _BLIND_PROGRESS_S = 60.0
 class Trouble(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Why a job makes no progress."""
 
-    #: exception, out_of_memory, signal, status, connection (see `gridagent.wire.runner.Failure`); stopped (by
-    #: a signal); hang; lost (its node); interrupted (a restart stopped it and did not finish)
+    #: exception, out_of_memory, signal, status; device; storage; network or connection (a rank lost a peer,
+    #: or timed out, and none has a cause of its own); stopped (by a signal); hang; lost (its node);
+    #: interrupted (a restart stopped it and did not finish)
     kind: str
     text: str  #: such as "rank 3 on n2: killed by SIGKILL"
     since_unix_s: float
     node: str = ""  #: "": no node stands out
     rank: int = -1
     status: int = 0  #: the rank's exit status; negative: a signal's number
-    signature: str = ""  #: equal for two exceptions that are the same
+    signature: str = ""  #: equal for two errors that are the same; "": the script cannot be its cause
+    rule: str = ""  #: of `gridctl diagnose`, if one knows the error
+    is_shared: bool = False  #: a rank on another node has failed in the same way
+    due_unix_s: float = 0.0  #: of a hang: when to restart, unless the job has gone on by then
     launch: str = ""  #: "": the job has no runners
     attempt: int = 0
     epoch: int = 0
@@ -38,6 +44,17 @@ class Trouble(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def is_of_script(self) -> bool:
         """Whether the script has ended itself, unlike a process that was killed."""
         return self.kind in ("exception", "out_of_memory", "status")
+
+    @property
+    def is_outage(self) -> bool:
+        """Whether something that the nodes share has failed, and may come back by itself."""
+        is_of_fabric = self.kind == "device" and self.is_shared and not self.signature
+        return self.kind in ("storage", "network") or is_of_fabric
+
+    @property
+    def has_trained(self) -> bool:
+        """Whether the job had ever got beyond its start."""
+        return self.step > 0 or self.checkpoint_unix_s > 0 or self.ran_s > _BLIND_PROGRESS_S
 
     def has_progressed(self, before: "Trouble") -> bool:
         """Return whether the job got further between an earlier trouble and this one."""
@@ -52,13 +69,14 @@ class Trouble(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 class LadderEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The value of `ladder` in a journal note, which also has `incident`, `job`, `node` and `text`.
 
-    A recovery is one "trouble", any number of "refused" and "tried", and then "recovered", "gave-up" (a
-    person is needed) or "ended" (the job was cancelled, or went on by itself).
+    A recovery is one "trouble", any number of "refused", "waits", "doubts" and "tried", and then
+    "recovered", "gave-up" (a person is needed) or "ended" (the job was cancelled, or went on by itself).
     """
 
     event: str
     rung: str = ""  #: one of `RUNGS`, or "fence"
     run: str = ""
     trouble: Trouble | None = None  #: of "trouble"
+    node: str = ""  #: of "doubts": the next attempt runs without it, to tell the node from the script
     code: str = ""  #: of "refused": that of the refusal
     stalled_s: float = 0.0  #: of "recovered": from the fault until the run ended

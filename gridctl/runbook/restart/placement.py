@@ -53,7 +53,10 @@ def place(request: Request, launch: Launch, fleet: Fleet) -> Placement:
 def _place(request: Request, launch: Launch, fleet: Fleet, closed: set[str], left: set[str]) -> Placement:
     def must_leave(runner: Runner) -> bool:
         gpus = {f"gpu:{gpu}" for gpu in runner.gpus}
-        return runner.node.name == request.node and (not request.devices or bool(gpus & {*request.devices}))
+        is_named = runner.node.name == request.node and (
+            not request.devices or bool(gpus & {*request.devices})
+        )
+        return is_named or runner.of.is_stuck
 
     stay = {
         rank: runner

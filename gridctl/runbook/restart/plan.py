@@ -31,7 +31,7 @@ _SAVE_S = 1800.0
 
 
 class Restart:
-    """One plan's parts. `stalled`: the job has failed, and the restart counts against --max-restarts."""
+    """One plan's parts. `stalled`: the job has failed. `counts`: it is one of --max-restarts."""
 
     def __init__(
         self,
@@ -43,9 +43,10 @@ class Restart:
         nodes: Mapping[str, Node],
         *,
         stalled: bool,
+        counts: bool,
     ) -> None:
         self._request, self._launch, self._placement, self._resume = request, launch, placement, resume
-        self._nodes, self._stalled = nodes, stalled
+        self._nodes, self._stalled, self._counts = nodes, stalled, counts
         self._runners = {
             runner.of.id: self._member("survivor", runner.of.rank, runner) for runner in launch.answering
         }
@@ -221,9 +222,7 @@ class Restart:
         calls = []
         for member in self._everyone:
             peers = ring.peers_of(member.node, member.session)
-            roster = Roster(
-                launch.id, member.node, launch.attempt + 1, launch.restarts + self._stalled, peers
-            )
+            roster = Roster(launch.id, member.node, launch.attempt + 1, launch.restarts + self._counts, peers)
             order = {"roster": plain(roster), "rank": rank_of.get(member.session, -1)}
             order |= {"rendezvous": result_reference("stop"), "resume": self._resume.ours}
             if member.session in rank_of or member.session in self._runners:
@@ -244,7 +243,7 @@ class Restart:
 
     def _notes(self, spec: tuple[str, LaunchSpec] | None) -> Iterator[str]:
         launch = self._launch
-        if self._stalled:
+        if self._counts:
             yield f"restart {launch.restarts + 1} of the {launch.restarts_max} that --max-restarts allows"
         yield "the job pauses for as long as its script takes to start and to load its checkpoint"
         yield from self._placement.notes

@@ -342,7 +342,8 @@ def evidence_lines(incident: Incident) -> Iterator[str]:
     if incident.members:
         yield "  collected for each member: gridctl collect MEMBER"
         return
-    if any(found.get("state") == "collected" for found in incident.evidence):
+    yield from (f"  {short(line, 2 * SENTENCE)}" for line in incident.stacks)
+    if incident.stacks or any(found.get("state") == "collected" for found in incident.evidence):
         return
     actions = [str(found.get("action")) for found in (incident.decision, *incident.findings)]
     lacking = next((problem.text for action in actions if (problem := missing(incident, action))), "")

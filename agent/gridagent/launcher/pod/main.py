@@ -57,7 +57,7 @@ class Worker:
     def poll(self) -> int | None:
         """Update `report`. Return the status as a shell would, after which the worker is not to be used."""
         status = self._process.poll()
-        for data in self._reports.receive():
+        for _, data in self._reports.receive():
             with contextlib.suppress(msgspec.MsgspecError):
                 self.report = msgspec.json.decode(data, type=RankReport)
         if status is None:

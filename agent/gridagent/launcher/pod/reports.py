@@ -43,13 +43,14 @@ class Inbox:
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
         self._socket.bind(f"\0{name}")
 
-    def receive(self) -> Iterator[bytes]:
-        """Yield what this user's processes have sent."""
+    def receive(self) -> Iterator[tuple[int, bytes]]:
+        """Yield what this user's processes have sent, each after its sender's pid as it is seen from here."""
         with contextlib.suppress(BlockingIOError):
             while True:
                 data, sender, *_ = self._socket.recvmsg(_REPORT_BYTES_MAX, socket.CMSG_SPACE(_SENDER.size))
-                if _SENDER.unpack(sender[0][2])[1] == os.getuid():
-                    yield data
+                pid, uid, _ = _SENDER.unpack(sender[0][2])
+                if uid == os.getuid():
+                    yield pid, data
 
     def fileno(self) -> int:
         return self._socket.fileno()

@@ -10,11 +10,10 @@ from msgspec.structs import replace
 from gridagent.launcher.runner import tree
 from gridagent.launcher.runner.checkpoints import CheckpointWatch
 from gridagent.launcher.runner.child import Child
+from gridagent.launcher.runner.progress import Progress, Sample
 from gridagent.wire.runner import Activity, AwaitCheckpoint
 
 SAMPLE_S = 1.0
-#: The threads of a process that only waits use less of a core.
-_BUSY_SHARE = 0.1
 #: Workers of a data loader come later, and write no checkpoints.
 _WRITERS_MAX = 4
 #: Looking for checkpoints takes at most this share of the time, unless a restart waits for one.
@@ -23,6 +22,7 @@ _LOOK_SHARE = 0.002
 #: time, at any moment after the longer time at which no file is open.
 _SAVED_S, _SAVED_S_MAX = 3.0, 10.0
 _POLL_S = 0.05
+_Files = dict[str, tuple[int, int]]
 
 
 class Monitor:
@@ -35,9 +35,8 @@ class Monitor:
         self._urgent = False
         self._ended = threading.Event()
         self._checkpoints, self._look_s = checkpoints, 0.0
-        self._is_usual_pause = False
-        self._marks: tuple[object, ...] = ()
-        self._usage: dict[int, tuple[float, int]] = {}  #: pid -> CPU time used or waited for, bytes read
+        self._progress = Progress()
+        self._usage: dict[int, tuple[float, int]] = {}  #: pid -> CPU time used or waited for, bytes moved
         threading.Thread(target=self._run, daemon=True).start()
 
     def activity_of(self, child: Child | None) -> Activity:
@@ -95,32 +94,30 @@ class Monitor:
         """Return how much the rank has written, other than its output; None if that is unknown."""
         if (child := self.child) is None:
             return None if self._ended.is_set() else 0
-        total = sum(tree.written_bytes(process.pid) for process in child.tree.processes())
+        total = sum(tree.traffic(process.pid).written for process in child.tree.processes())
         is_known = tree.read_process(child.pid) and os.access(f"/proc/{child.pid}/io", os.R_OK)
         return total - child.output_bytes if is_known else None
 
     def _sample(self, child: Child | None, now_unix_s: float) -> Activity:
         before, is_new = self.activity, child is not self._latest[0]
+        if is_new:
+            self._progress = Progress(before.longest_quiet_s)
         processes = child.tree.processes() if child else []
         files = _written_files(processes)
-        saved = list(filter(self._checkpoints.holds, files))
+        saved = {path: mark for path, mark in files.items() if self._checkpoints.holds(path)}
         self._checkpoints.learn(saved)
-        storage = {process.pid: tree.storage_bytes(process.pid) for process in processes}
-        collectives, in_collective = child.collectives if child else (-1, False)
-        marks = (child and child.output_bytes, files, sum(n for _, n in storage.values()), collectives)
-        progressed, self._marks = is_new or child is None or marks != self._marks, marks
         states = {process.state for process in processes}
-        busy = self._has_worked(processes, storage) or progressed or "D" in states
-        # A pause in which the job was stopped or stalled does not count as one of its usual pauses.
-        self._is_usual_pause &= "T" not in states and not (child and child.report.stalled)
-        quiet_s = (
-            now_unix_s - before.progress_unix_s if progressed and self._is_usual_pause and not is_new else 0.0
-        )
-        self._is_usual_pause |= progressed
+        collectives, in_collective = child.collectives if child else (-1, False)
+        progress = self._progress
+        if child:
+            progress.take(self._observe(child, processes, files, saved, collectives))
+        progressed = child is None or progress.has_progressed
+        busy = progressed or progress.has_worked or "D" in states
         return Activity(
             progress_unix_s=now_unix_s if progressed else before.progress_unix_s,
             busy_unix_s=now_unix_s if busy else before.busy_unix_s,
-            longest_quiet_s=max(before.longest_quiet_s, round(quiet_s)),
+            longest_quiet_s=progress.longest_quiet_s,
+            rhythm_s=progress.rhythm_s,
             stopped_unix_s=((not is_new and before.stopped_unix_s) or now_unix_s) if "T" in states else 0.0,
             traced="t" in states or bool(child and child.is_debugged),
             collectives=collectives,
@@ -130,17 +127,31 @@ class Monitor:
             checkpoint_every_s=self._checkpoints.every_s,
         )
 
-    def _has_worked(self, processes: list[tree.Process], storage: dict[int, tuple[int, int]]) -> bool:
-        """Return whether they have computed or read since the last call."""
+    def _observe(
+        self, child: Child, processes: list[tree.Process], files: _Files, saved: _Files, collectives: int
+    ) -> Sample:
+        trainers = child.trainers(processes)
+        traffic = {process.pid: tree.traffic(process.pid) for process in processes}
         # On an overloaded node, or under a CPU limit, a process that computes gets little CPU time.
-        usage = {p.pid: (p.cpu_s + tree.queued_s(p.pid), storage[p.pid][0]) for p in processes}
+        usage = {p.pid: (p.cpu_s + tree.queued_s(p.pid), sum(traffic[p.pid])) for p in processes}
         last, self._usage = self._usage, usage
-        cpu_s = sum(usage[pid][0] - last[pid][0] for pid in usage.keys() & last.keys())
-        reads = any(usage[pid][1] != last.get(pid, (0, 0))[1] for pid in usage)
-        return reads or cpu_s > _BUSY_SHARE * SAMPLE_S
+        cpu_s = {pid: usage[pid][0] - last[pid][0] for pid in usage.keys() & last.keys()}
+        own_cpu_s = sum(cpu_s.get(pid, 0.0) for pid in trainers)
+        own = [tree.traffic(pid, of_main_thread=True) for pid in trainers]
+        return Sample(
+            t_s=time.monotonic(),
+            collectives=collectives,
+            own_marks=([counts.written for counts in own], saved) if any(map(any, own)) else None,
+            all_marks=(child.output_bytes, files, sum(counts.stored for counts in traffic.values())),
+            own_cpu_s=own_cpu_s,
+            other_cpu_s=sum(cpu_s.values()) - own_cpu_s,
+            moved_bytes=sum(usage[pid][1] - last[pid][1] for pid in cpu_s),
+            waits_for_child=collectives < 0 and any(map(tree.waits_for_child, trainers)),
+            is_held=child.report.stalled or any(process.state == "T" for process in processes),
+        )
 
 
-def _written_files(processes: list[tree.Process]) -> dict[str, tuple[int, int]]:
+def _written_files(processes: list[tree.Process]) -> _Files:
     """Return the files that are open for writing, except the agent's notes, which are no progress."""
     files = {k: v for p in processes[:_WRITERS_MAX] for k, v in tree.written_files(p.pid).items()}
     own = os.path.dirname(os.environ.get("GRIDAGENT_SOCKET", "/-/"))

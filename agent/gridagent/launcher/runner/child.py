@@ -14,15 +14,17 @@ from collections.abc import Collection, Mapping, Sequence
 import msgspec
 
 from gridagent.common.script import is_direct, script_args
+from gridagent.exits.stacks import main_thread, stacks_of
 from gridagent.launcher.hook import SITE
 from gridagent.launcher.pod.reports import RUNNER_SOCKET, Inbox, RankReport
 from gridagent.launcher.relay import Relay
 from gridagent.launcher.runner.place import is_read_late
-from gridagent.launcher.runner.tree import Tree, oom_kills, read_process
+from gridagent.launcher.runner.tree import Process, Tree, oom_kills, read_process
 from gridagent.launcher.supervisor import die_with
 from gridagent.local.environment import TASK
 from gridagent.output.capture import open_channels
 from gridagent.output.recorder import copy_size, unread_bytes
+from gridagent.wire.runner import Stack
 
 _TAIL_BYTES, _READ_BYTES = 32 << 10, 64 << 10
 #: Output that is older than this when the process ends says nothing about why.
@@ -31,6 +33,7 @@ _TAIL_S = 60.0
 _DRAIN_S, _BACKLOG_S = 1.0, 20.0
 #: To wait for the end of a line. On a terminal, a progress bar or a prompt must show at once.
 _LINE_S, _TERMINAL_LINE_S = 0.5, 0.01
+_STACKS_MAX, _FRAMES_MAX = 64, 60
 _KILLED = -9
 _STDERR = 2
 _TRACEBACK = b"Traceback (most recent call last)"
@@ -41,7 +44,6 @@ _LOSS = re.compile(rb"\| (?:lm )?loss: (\S+) \|")
 class Collectives(msgspec.Struct, tag=True):
     """Sent by site/gridagent_collectives.py."""
 
-    pid: int
     begun: int
     pending: int
     debugged: int = 0
@@ -152,11 +154,11 @@ class Child:
                 status = None
         else:  # a spare that started this runner, and says how it ends unless it is killed
             status = None if read_process(self.pid) else _KILLED
-        for data in self._inbox.receive():
+        for sender, data in self._inbox.receive():
             with contextlib.suppress(msgspec.MsgspecError):
                 if b'"Collectives"' in data:
                     counts = msgspec.json.decode(data, type=Collectives)
-                    self._counts[counts.pid] = counts
+                    self._counts[sender] = counts
                 else:
                     self.report = msgspec.json.decode(data, type=RankReport)
         said = self.report.status
@@ -172,6 +174,25 @@ class Child:
         """How many it has begun (-1: unknown), and whether one is incomplete."""
         known = [counts for counts in list(self._counts.values()) if counts.begun >= 0]
         return sum(c.begun for c in known) if known else -1, any(c.pending for c in known)
+
+    def trainers(self, processes: Sequence[Process]) -> list[int]:
+        """Return which of its processes train: those with collectives, or else the first Python with torch.
+
+        Before any has imported torch, that is the command itself.
+        """
+        counts = dict(self._counts)
+        with_torch = [process.pid for process in processes if process.pid in counts]
+        return [pid for pid in with_torch if counts[pid].begun >= 0] or with_torch[:1] or [self.pid]
+
+    def stacks(self) -> list[Stack]:
+        """Return where its Python processes are. It takes up to a second for each that does not answer."""
+        processes = self.tree.processes()[:_STACKS_MAX]
+        trainers = self.trainers(processes)
+        return [
+            Stack(process.pid, main_thread(stacks)[:_FRAMES_MAX], process.state, process.pid in trainers)
+            for process in processes
+            if (stacks := stacks_of(process.pid)) is not None
+        ]
 
     @property
     def is_debugged(self) -> bool:

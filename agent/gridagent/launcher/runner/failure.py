@@ -1,5 +1,10 @@
-"""Tell from a process's status and its last output how it failed. Pure."""
+"""Find the error in a failed process's last output. Pure.
 
+The controller classifies its lines. The patterns here only pick them, and give a first guess, on which a
+controller of release 0.2 relies.
+"""
+
+import itertools
 import re
 import signal
 
@@ -8,7 +13,7 @@ from gridagent.common.redact import redacted_text
 from gridagent.local.environment import EXIT_REQUEUE
 from gridagent.wire.runner import Failure
 
-_TEXT_CHARS_MAX = 300
+_TEXT_CHARS_MAX, _NEXT_LINES_MAX, _CAUSES_MAX = 300, 4, 3
 #: What torch, torchrun and mpirun put before each line of a rank, and terminal colours.
 _PREFIX = re.compile(r"^(\[(rank|default)?[0-9,]+\](<std\w+>)?: ?)+|\x1b\[[0-9;]*[A-Za-z]", re.MULTILINE)
 _TRACEBACK = re.compile(
@@ -33,6 +38,7 @@ _DEVICE = re.compile(
 )
 #: Any other error of a kernel, such as an assertion, is this rank's own, even if NCCL's watchdog reports it.
 _KERNEL = re.compile(r"(CUDA|HIP) error: (?!Invalid access of peer).*")
+_LOGGED = re.compile(r"\[|[IWEF][0-9]{4} |[0-9]{4}-|wandb: |Exception ignored")
 #: NCCL's message gives its cause some lines further down.
 _NCCL_CAUSE = re.compile(r"^Last error:\n(.*)", re.MULTILINE)
 
@@ -57,14 +63,38 @@ def describe(status: int, output: str, t_unix_s: float, *, oom_killed: bool = Fa
         cause = _NCCL_CAUSE.search(output, tracebacks[-1].end()) if "NCCL error" in error else None
         if cause and _kind(cause[1]) in ("out_of_memory", "device"):
             error = f"NCCL error: {cause[1]}"
-        return Failure(_kind(error) or "exception", _short(error), status, t_unix_s, where)
+        lines = _lines(output, tracebacks)
+        return Failure(_kind(error) or "exception", _short(error), status, t_unix_s, where, lines)
     # C++ aborts without a traceback, as NCCL's watchdog does.
-    if by_signal and (said := [line for line in output.splitlines() if _kind(line) or _KERNEL.search(line)]):
+    if by_signal and (said := list(filter(_is_last_word, output.splitlines()))):
         line = kernel[0] if (kernel := _KERNEL.search(said[-1])) else said[-1]
-        return Failure(_kind(line) or "exception", f"{how}: {_short(line)}", status, t_unix_s)
+        text, lines = f"{how}: {_short(line)}", [_short(said[-1])]
+        return Failure(_kind(line) or "exception", text, status, t_unix_s, lines=lines)
     last = "" if by_signal else output.strip().rpartition("\n")[2]
     text = f"{how}; its last output: {_short(last)}" if last else how
-    return Failure("signal" if by_signal else "status", text, status, t_unix_s)
+    lines = [_short(last)] if last else []
+    return Failure("signal" if by_signal else "status", text, status, t_unix_s, lines=lines)
+
+
+def _is_last_word(line: str) -> bool:
+    return bool(_kind(line) or _KERNEL.search(line)) or "what():" in line
+
+
+def _lines(output: str, tracebacks: list[re.Match[str]]) -> list[str]:
+    """Return `Failure.lines`."""
+    last = tracebacks[-1]
+    following = output[last.end() :].splitlines()[1 : 1 + _NEXT_LINES_MAX]
+    lines = [last["error"], *itertools.takewhile(_continues, following)]
+    for cause, raised in reversed(list(itertools.pairwise(tracebacks))[-_CAUSES_MAX:]):
+        if "above exception" not in output[cause.end() : raised.start()]:
+            break
+        lines.append(cause["error"])
+    return list(map(_short, lines))
+
+
+def _continues(line: str) -> bool:
+    """What a process prints while it exits, such as a tracker's complaint, is not its error."""
+    return bool(line) and not _LOGGED.match(line)
 
 
 def _kind(line: str) -> str:

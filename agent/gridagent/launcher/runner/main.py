@@ -43,6 +43,7 @@ from gridagent.launcher.runner.children import KILL_S, Children
 from gridagent.launcher.runner.options import Options
 from gridagent.launcher.runner.peers import Peers, View
 from gridagent.launcher.runner.state_pipe import StatePipe
+from gridagent.launcher.runner.storage import StorageTest
 from gridagent.launcher.slot import FAILURES_MAX
 from gridagent.launcher.spec import LaunchError, command_to_run, own_gpus, register, session_environment
 from gridagent.local.agent_link import Link, LinkError
@@ -136,7 +137,9 @@ class Runner:
         #: The first rank 0 may have an address on a faster network than its agent's.
         self._master = os.environ.get("MASTER_ADDR", "") if os.environ["RANK"] == "0" and not name else ""
         self._monitor = Monitor(CheckpointWatch(options.checkpoint_folder, argv))
+        self._storage = StorageTest(argv)
         self._child: Child | None = None
+        self._stuck: Child | None = None  #: a former child with a process that could not be killed
         self._witness = Witness(own_session=True)
         self._children = Children(folder, self._witness.pids)
         self._reserved: socket.socket | None = None
@@ -161,6 +164,7 @@ class Runner:
             "stop": lambda args: self._stop(msgspec.convert(args, Stop)),
             "start": lambda args: self._in_loop(self._start, msgspec.convert(args, Start)),
             "end": lambda args: self._in_loop(self._finish, msgspec.convert(args, End)),
+            "stacks": lambda _: wire.plain(child.stacks() if (child := self._child) else []),
             "seal": self._seal,
             "describe": lambda _: wire.plain(self._describe()),
         }
@@ -245,6 +249,8 @@ class Runner:
 
     def _run_rank(self, rank: int, *, resume: bool) -> None:
         """Raises `LaunchError`."""
+        if self._stuck:
+            raise LaunchError("a process of the last attempt cannot be killed, and may hold the GPU")
         self._become_rank(rank)
         argv = place.with_local_rank(self._argv, os.environ["LOCAL_RANK"])
         environment = register(self._home, self._config, self._status.job, argv)
@@ -267,8 +273,16 @@ class Runner:
         """Return whether no process of the rank or spare is left."""
         if (child := self._child) is None:
             return True
-        is_gone = child.tree.kill(KILL_S)
+        is_gone = self._kill_tree(child)
         self._forget(child)
+        return is_gone
+
+    def _kill_tree(self, child: Child) -> bool:
+        """A process that waits in a driver or a file system outlives SIGKILL, and keeps its GPU's memory."""
+        if not (is_gone := child.tree.kill(KILL_S)):
+            self._stuck = child
+            self._change(is_stuck=True)
+            self._publish()
         return is_gone
 
     def _forget(self, child: Child) -> str:
@@ -279,6 +293,9 @@ class Runner:
 
     def _check_child(self) -> None:
         self._children.reap_orphans()
+        if self._stuck and self._stuck.tree.kill(0.0):
+            self._stuck = None
+            self._change(is_stuck=False)
         if (child := self._child) is None:
             return
         status, report = child.poll(), child.report
@@ -305,7 +322,7 @@ class Runner:
         report = child.report
         ended_unix_s, oom_killed = time.time(), status in (-9, 137) and child.was_oom_killed
         if status:
-            child.tree.kill(KILL_S)  # its children may hold the GPU
+            self._kill_tree(child)  # its children may hold the GPU
         output = self._forget(child)
         if has_rank and report.session:
             notes.write_child(notes.folder_of(self._home.socket), report.session, status, self._stop_note)
@@ -322,7 +339,12 @@ class Runner:
         elif status == 0:
             self._enter("finished")
         else:
-            self._fail(failure.describe(status, output, ended_unix_s, oom_killed=oom_killed))
+            how = failure.describe(status, output, ended_unix_s, oom_killed=oom_killed)
+            is_killed = status in (
+                -signal.SIGKILL,
+                EXIT_REQUEUE,
+            )  # a recovery must not wait for the test then
+            self._fail(how if is_killed else replace(how, storage=self._storage.problem()))
 
     def _fail(self, how: Failure) -> None:
         self._failures, self._park_s = 0, time.monotonic() + _PARK_AFTER_S
@@ -338,7 +360,7 @@ class Runner:
     def _keep_ready(self) -> None:
         """Keep a spare on a GPU that has no rank, and a warm Python beside one that has."""
         state = self._status.state
-        if self._signal or self._failures >= FAILURES_MAX:
+        if self._signal or self._stuck or self._failures >= FAILURES_MAX:
             return
         if state in ("idle", "failed") and self._parks and not self._child:
             self._park()

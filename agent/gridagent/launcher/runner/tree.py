@@ -89,12 +89,6 @@ class Tree:
         return True
 
 
-def storage_bytes(pid: int) -> tuple[int, int]:
-    """Return how much a process has read from and written to storage; zeros if the kernel does not say."""
-    counts = _io_counts(pid)
-    return counts.get("read_bytes", 0), counts.get("write_bytes", 0)
-
-
 def queued_s(pid: int) -> float:
     """Return how long a process's main thread has waited for a CPU; 0 if the kernel does not say."""
     with contextlib.suppress(OSError, IndexError):
@@ -102,16 +96,29 @@ def queued_s(pid: int) -> float:
     return 0.0
 
 
-def written_bytes(pid: int) -> int:
-    """Return how much a process has written to any file, pipe or socket; 0 if the kernel does not say."""
-    return _io_counts(pid).get("wchar", 0)
+class Traffic(NamedTuple):
+    """Bytes so far, by /proc/PID/io. All are 0 if the kernel does not say."""
+
+    read: int = 0  #: from any file or pipe
+    written: int = 0
+    fetched: int = 0  #: from storage
+    stored: int = 0
 
 
-def _io_counts(pid: int) -> dict[str, int]:
+def traffic(pid: int, *, of_main_thread: bool = False) -> Traffic:
+    """Return the counts of a process, which include those of the children that it has waited for."""
+    with contextlib.suppress(OSError, KeyError):
+        lines = read_proc(pid, f"task/{pid}/io" if of_main_thread else "io").splitlines()
+        counts = dict(line.split(": ") for line in lines)
+        return Traffic(*(int(counts[name]) for name in ("rchar", "wchar", "read_bytes", "write_bytes")))
+    return Traffic()
+
+
+def waits_for_child(pid: int) -> bool:
+    """Return whether a process's main thread waits for a child to exit, as a shell does."""
     with contextlib.suppress(OSError):
-        lines = read_proc(pid, "io").splitlines()
-        return {name: int(count) for name, count in (line.split(": ") for line in lines)}
-    return {}
+        return read_proc(pid, "wchan") in ("do_wait", "kernel_wait4", "__do_sys_waitid")
+    return False
 
 
 def written_files(pid: int) -> dict[str, tuple[int, int]]:

@@ -11,7 +11,7 @@ import os
 import sys
 
 _REPORT_S = 1.0
-_MESSAGE = b'{"type":"Collectives","pid":%d,"begun":%d,"pending":%d,"debugged":%d}'
+_MESSAGE = b'{"type":"Collectives","begun":%d,"pending":%d,"debugged":%d}'
 #: torch lists an aborted group for good. One is taken for that once others went on in so many reports.
 _OVERTAKEN_MAX = 10
 _seen: dict[str, tuple[int, int, int]] = {}  #: by group: begun, completed, times overtaken since
@@ -64,7 +64,7 @@ def start_reporting() -> None:
             with contextlib.suppress(Exception):  # another release of torch; the script must not notice
                 debugged = _is_at_prompt()
                 begun, pending = _counts()
-            message = _MESSAGE % (pid, begun, pending, debugged)
+            message = _MESSAGE % (begun, pending, debugged)
             try:
                 with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as runner:
                     runner.sendto(message, f"\0{os.environ.get('GRIDAGENT_RUNNER_SOCKET')}")

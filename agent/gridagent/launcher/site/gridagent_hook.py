@@ -8,6 +8,7 @@ torchrun, and turns the training process into a spare.
 from __future__ import annotations
 
 import contextlib
+import faulthandler
 import functools
 import importlib
 import importlib.machinery
@@ -25,6 +26,8 @@ if TYPE_CHECKING:
 
 #: The variable with the settings, as JSON.
 HOOK = "GRIDAGENT_HOOK"
+#: See `exits/stacks.py`. The signal is SIGRTMAX-3, which no common library uses.
+STACKS_FILE, STACKS_SIGNAL = "gridagent-stacks", 61
 #: gridagent, and what it needs in a training process besides torch.
 _LENT = ("gridagent", "msgspec", "cryptography", "cffi", "_cffi_backend", "pycparser", "blake3")
 #: The packages with the trainers that have an adapter.
@@ -57,6 +60,9 @@ def start(on_distributed: Callable[[], None]) -> None:
         os.execv(sys.executable, [sys.executable, "-P", "-m", "gridagent", *settings["park"]])
     if settings.get("python_tag") == sys.implementation.cache_tag:  # the compiled packages fit no other
         sys.meta_path.append(_Lender(settings["folders"]))
+    if settings:
+        with contextlib.suppress(OSError, AttributeError, ValueError):  # a sandbox may lack either call
+            faulthandler.register(STACKS_SIGNAL, os.memfd_create(STACKS_FILE))
     imports = ImportWatch()
     imports.before["torch.distributed"] = on_distributed
     if place := settings.get("place"):

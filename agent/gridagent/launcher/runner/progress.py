@@ -1,0 +1,93 @@
+"""Tell from samples of a rank's processes whether it makes progress, and learn its rhythm. Pure.
+
+Beside a rank run trackers and other children that write whatever it does. So once the training is under way,
+only its collectives, its checkpoints, and what its training thread itself prints or writes are progress.
+"""
+
+import statistics
+from collections import deque
+from typing import NamedTuple
+
+#: So many samples with progress end the start-up, and so many with new collectives show the rhythm.
+_START_UP_SAMPLES, _RHYTHM_SAMPLES = 4, 8
+#: The threads of a process that only waits use less of a core.
+_BUSY_SHARE = 0.1
+#: A download, an upload or a copy moves more than a tracker.
+_BULK_BYTES_PER_S = 200e3
+#: A tracker works in bursts, so work is judged over so many samples.
+_WINDOW_SAMPLES = 10
+
+
+class Sample(NamedTuple):
+    """What is seen of a rank at one moment."""
+
+    t_s: float
+    collectives: int = -1  #: how many it has begun; -1: unknown
+    own_marks: object = None  #: changes when its training thread writes, or a checkpoint grows; None: unknown
+    all_marks: object = None  #: changes when any of its processes prints or writes
+    #: since the last sample: CPU time used or waited for by the training processes, and by the others
+    own_cpu_s: float = 0.0
+    other_cpu_s: float = 0.0
+    moved_bytes: int = 0  #: read and written by all of them, likewise
+    waits_for_child: bool = False
+    is_held: bool = False  #: it is stopped, or stalled by another rank
+
+
+class Progress:
+    """For one process of a rank. `longest_quiet_s` is that of earlier ones."""
+
+    def __init__(self, longest_quiet_s: float = 0.0) -> None:
+        self.longest_quiet_s = longest_quiet_s
+        self.has_progressed = self.has_worked = False  #: since the sample before the last
+        self._samples: deque[Sample] = deque(maxlen=_WINDOW_SAMPLES + 1)
+        self._progressed_s: float | None = None  #: None: the present pause is not one of its own
+        self._own_changes = self._collective_changes = 0
+        self._collective_s = 0.0
+        self._gaps_s: deque[float] = deque(maxlen=4 * _RHYTHM_SAMPLES)
+
+    @property
+    def rhythm_s(self) -> float:
+        """The usual time between samples with new collectives; 0 if that is not known yet."""
+        return round(statistics.median(self._gaps_s), 1) if len(self._gaps_s) >= _RHYTHM_SAMPLES else 0.0
+
+    def take(self, now: Sample) -> None:
+        last = self._samples[-1] if self._samples else None
+        self._samples.append(now)
+        if last is None:
+            self.has_progressed = self.has_worked = True
+            return
+        has_collective = now.collectives != last.collectives
+        has_written = now.own_marks != last.own_marks
+        is_bulk = self._exceeds("moved_bytes", _BULK_BYTES_PER_S)
+        others_work = self._exceeds("other_cpu_s", _BUSY_SHARE)
+        is_under_way = self._is_under_way(now)
+        # Without collectives, the command may only be a driver, whose child does the training.
+        is_driver = self._collective_changes < _START_UP_SAMPLES and (others_work or now.waits_for_child)
+        counts_all = not is_under_way or now.own_marks is None or is_bulk or is_driver
+        self.has_progressed = (
+            has_collective or has_written or (counts_all and now.all_marks != last.all_marks)
+        )
+        self.has_worked = is_bulk or others_work or self._exceeds("own_cpu_s", _BUSY_SHARE)
+        if now.is_held:
+            self._progressed_s = None
+        elif self.has_progressed:
+            if is_under_way and self._progressed_s is not None:
+                self.longest_quiet_s = max(self.longest_quiet_s, round(now.t_s - self._progressed_s))
+            self._progressed_s = now.t_s
+        self._own_changes += has_written or has_collective
+        if has_collective:
+            if self._collective_changes >= _START_UP_SAMPLES // 2:
+                self._gaps_s.append(now.t_s - self._collective_s)
+            self._collective_changes, self._collective_s = self._collective_changes + 1, now.t_s
+
+    def _is_under_way(self, now: Sample) -> bool:
+        changes = self._collective_changes if now.collectives > 0 else 0
+        return changes >= _START_UP_SAMPLES or self._own_changes >= 2 * _START_UP_SAMPLES
+
+    def _exceeds(self, field: str, per_s: float) -> bool:
+        """Return whether a rate is above a limit, both in the last sample and over the window."""
+        samples = list(self._samples)
+        return all(
+            sum(getattr(sample, field) for sample in some[1:]) > per_s * (some[-1].t_s - some[0].t_s)
+            for some in (samples[-2:], samples)
+        )
