@@ -15,6 +15,7 @@ from pathlib import Path
 
 import msgspec
 
+from gridagent.wire.exits import EXIT_REQUEUE
 from gridctl.common import shared_files
 
 DEFAULT_FOLDER = ".gridctl"
@@ -47,6 +48,13 @@ class Ending(msgspec.Struct, frozen=True, kw_only=True):
     why: str = ""
     digest: list[str] = []
     speaker: str = ""  #: the node that prints this where all nodes share one log
+
+    @property
+    def verdict(self) -> str:
+        """What follows the job's name in a sentence."""
+        if self.status == EXIT_REQUEUE:
+            return "has stopped with status 75, and the same line continues it"
+        return f"has ended with status {self.status}" if self.status else "has finished"
 
 
 @dataclass(frozen=True)

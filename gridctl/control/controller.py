@@ -49,6 +49,7 @@ from gridctl.control.runs.proofs import Prover
 from gridctl.control.runs.protection import Protector
 from gridctl.control.runs.replicas import ReplicaKeeper
 from gridctl.control.runs.rollout import journal_rollout
+from gridctl.control.runs.slow_jobs import SlowJobs
 from gridctl.control.scheduler.allocations import Allocations
 from gridctl.control.scheduler.manager import Schedulers
 from gridctl.control.services import Service, Stage, close_all, periodic, run_forever
@@ -134,6 +135,7 @@ class Controller:
         self.monitor.is_vacated = partial(is_vacated, fleet)
         self.notices = Notices(fleet, self.allocations)
         self.ladder = Ladder(fleet, fleet.ops, self.monitor, self.runs, self.allocations)
+        self.slow_jobs = SlowJobs(fleet, self.monitor, self.runs, self.autopilot)
         self.replica_keeper = ReplicaKeeper(fleet, self.monitor, planner, self.runs)
         self.scheduler = SlurmManager(fleet, self.schedulers, spares)
         self.drain_manager = DrainManager(fleet, self.runs, self.autopilot, self.schedulers, self.notices)
@@ -214,6 +216,7 @@ class Controller:
             periodic("managing quarantines", self.quarantine_manager, actors),
             periodic("refilling the pool of spares", self.spare_pool, actors),
             periodic("taking lent spares back", self.loans, actors),
+            periodic("finding slow ranks", self.slow_jobs, actors),
             periodic("protecting jobs", self.protector, actors),
             periodic("proving jobs", self.prover, actors),
             periodic("confirming the ends of exposures", self.exposure_watch, helpers),

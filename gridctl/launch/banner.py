@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from gridagent.common.plural import plural
-from gridagent.wire.exits import EXIT_LEFT, EXIT_REQUEUE
+from gridagent.wire.exits import EXIT_LEFT
 from gridctl.common.job_folder import Ending
 from gridctl.launch.gathering import Launch
 from gridctl.launch.records import Start
@@ -70,6 +70,11 @@ def _advice(launch: Launch, start: Start, *, notifies: bool) -> Iterator[str]:
             "with Trainer, Lightning or five lines (docs/train/own-loop.md), a crash loses no step, and"
             " gridctl takes the checkpoints"
         )
+    if scripts := [word for word in launch.script.command if word.endswith(".sh")]:
+        yield (
+            f"{scripts[0]} runs again for each restart and spare: append to logs (`tee -a`), and do rank 0's"
+            " own work in Python"
+        )
     if missing := launch.place.total - len(start.nodes):
         yield f"still missing: {plural(missing, 'spare node')}. Run the same line there, and it joins"
     if not launch.place.spares and (launch.place.nodes > 1 or launch.place.scheduler):
@@ -82,13 +87,7 @@ def last_lines(job: str, ending: Ending) -> list[str]:
     """Return how the job has ended, and its digest."""
     if ending.status == EXIT_LEFT and not ending.digest:
         return [ending.why]
-    if ending.status == 0:
-        verdict = "has finished"
-    elif ending.status == EXIT_REQUEUE:
-        verdict = "has stopped with status 75, and the same line continues it"
-    else:
-        verdict = f"has ended with status {ending.status}"
-    lines = [f"job {job} {verdict}" + (f": {ending.why}" if ending.why else "")]
+    lines = [f"job {job} {ending.verdict}" + (f": {ending.why}" if ending.why else "")]
     if ending.digest:
         lines += [f"digest: {ending.digest[0]}", *ending.digest[1:]]
     return lines

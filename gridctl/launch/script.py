@@ -96,7 +96,8 @@ def inspect(command: list[str], environ: Mapping[str, str]) -> Script:
         name = words[1].rpartition(".")[2]
     else:
         entries = [Path(word) for word in command if word.endswith(".py")]
-        name = (entries[0] if entries else Path(words[0] if words else command[0])).stem
+        scripts = [*entries, *(Path(word) for word in command if word.endswith(".sh"))]
+        name = (scripts[0] if scripts else Path(words[0] if words else command[0])).stem
         if not entries and words:
             entries = [Path(words[0])]
     sources = _own_sources(entries, words[1] if is_module else "", environ)

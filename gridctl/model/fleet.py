@@ -18,6 +18,7 @@ from gridagent.wire import (
     Seat,
     SpareStatus,
 )
+from gridagent.wire.runner import Split
 from gridctl.model.recovery.quorum import Quorum, Voice, job_state, quorum_of
 from gridctl.model.security.tenants import UNKNOWN
 
@@ -80,6 +81,7 @@ class Rank(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     seat: Seat = Seat()
     owner: Owner | None = None  #: None: its agent is too old to say
     stopped_unix_s: float = 0.0  #: by its node's clock: since when its process is stopped by a signal
+    split: Split | None = None  #: None: it is alone, or its Python is out of the hook's reach
 
 
 ACTIVE_STATES = ("training", "standing")
@@ -397,6 +399,7 @@ def _rank(node: Node, rank: RankStatus) -> Rank:
         seat=rank.seat,
         owner=rank.owner,
         stopped_unix_s=rank.stopped_unix_s,
+        split=rank.split,
     )
 
 

@@ -33,6 +33,7 @@ WORDS = {
     "ib_port_down": "a network port is down",
     "kill_task_failed": "a process cannot be killed",
     "link_flap": "a network link went down and up",
+    "job_slow": "slower steps on all ranks",
     "loss_spike": "a spike of the loss",
     "missing_data": "monitoring data is missing from {}",
     "mmu_fault": "an illegal memory access",

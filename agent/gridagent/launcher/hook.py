@@ -124,16 +124,23 @@ def without_site(environ: Mapping[str, str]) -> dict[str, str]:
 
 
 def spare_line(
-    argv: Sequence[str], environ: Mapping[str, str], wrapper: Wrapper | None, program: str, park: list[str]
+    argv: Sequence[str],
+    environ: Mapping[str, str],
+    wrapper: Wrapper | None,
+    program: str,
+    park: list[str],
+    *,
+    replaces: bool = False,
 ) -> tuple[list[str], dict[str, str]]:
     """Return the command and environment of a spare for ranks that run `argv`.
 
     `park` are the arguments of `gridagent` that park it. A wrapper needs the ranks' `program`.
+    `replaces`: the rank of `environ` has died, so that its wrapper starts as in a restart.
     """
     if wrapper is None:
         return [argv[0], "-m", "gridagent", *park], with_hook(environ, None)
     # A wrapper may do something for rank 0 alone, such as clearing a folder. A spare's number is no rank's.
     beyond = int(environ["WORLD_SIZE"]) + (local_rank := int(environ.get("LOCAL_RANK", "0")))
-    if int(environ["RANK"]) < int(environ["WORLD_SIZE"]):
+    if int(environ["RANK"]) < int(environ["WORLD_SIZE"]) and not replaces:
         environ = {**environ, **rank_variables(environ, beyond, local_rank)}
     return list(argv), with_hook(environ, wrapper, program=program, park=park)

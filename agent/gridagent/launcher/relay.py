@@ -100,17 +100,23 @@ class Relay:
 
 
 def why_sigterm_is_lost() -> str:
-    """Return what to do if srun's task is a shell that SIGTERM kills: Slurm then ends the step at once."""
-    if not (step := os.environ.get("SLURM_STEP_ID", "")).isdecimal():
+    """Return what to do if SIGTERM kills a process between srun and this one: Slurm then ends the step."""
+    above = process.lineage(os.getpid())[1:]
+    task = os.environ.get("SLURM_TASK_PID", "") if os.environ.get("SLURM_STEP_ID", "").isdecimal() else ""
+    if not task.isdecimal() or int(task) not in above:
         return ""
-    for pid in process.lineage(os.getpid())[1:]:
+    lost = "a preemption would leave no time to save, since it ends the"
+    for pid in reversed(above[: above.index(int(task)) + 1]):
         with contextlib.suppress(OSError):
-            is_of_step = process.variables(pid).get("SLURM_STEP_ID") == step
-            would_die = not process.catches(pid, signal.SIGTERM, or_ignores=True)
-            if is_of_step and would_die and is_shell(process.executable(pid)):
-                is_fakeroot = "FAKEROOTKEY" in os.environ
-                remedy = "add --ignore-fakeroot-command" if is_fakeroot else "put `exec` before our command"
-                return f"a preemption would leave no time to save, since it ends the shell above: {remedy}"
+            name = process.read_proc(pid, "comm").strip()
+            # Apptainer stays as a parent only for --fakeroot, if /etc/subuid lacks the user.
+            if name in ("apptainer", "singularity", "fakeroot"):
+                return (
+                    f"{lost} {name} above: write `unshare -r apptainer exec` for `apptainer exec --fakeroot`"
+                )
+            is_script = is_shell(name) or is_shell(process.executable(pid))
+            if is_script and not process.catches(pid, signal.SIGTERM, or_ignores=True):
+                return f"{lost} shell above: put `exec` before our command"
     return ""
 
 

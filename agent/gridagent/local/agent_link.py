@@ -9,6 +9,7 @@ import logging
 import os
 import select
 import socket
+import sys
 import threading
 import time
 import weakref
@@ -23,6 +24,7 @@ from gridagent.errors import GridagentError
 from gridagent.local import command_progress, framing
 from gridagent.users.allowance import STEPS_MAX
 from gridagent.users.names import own_uid
+from gridagent.wire.runner import Split
 from gridagent.wire.session import DESCRIPTOR
 
 _log = logging.getLogger("gridagent.train")
@@ -111,7 +113,7 @@ class Link:
             while steps:
                 epoch = steps[0][0]
                 entries = [entry for entry_epoch, entry in steps if entry_epoch == epoch]
-                if not self.send(wire.Progress(job=hello.job, rank=hello.rank, epoch=epoch, entries=entries)):
+                if not self.send(wire.Progress(hello.job, hello.rank, epoch, entries, _own_split())):
                     self._steps.extendleft(reversed(steps))
                     return
                 steps = steps[len(entries) :]
@@ -251,3 +253,9 @@ def _with_file(message: Any, files: deque[FileIO]) -> Any:
             id=message.id, ok=False, error="the agent's file did not arrive: check `ulimit -n`"
         )
     return wire.Answer(id=message.id, ok=True, value=files.popleft())
+
+
+def _own_split() -> Split | None:
+    """Return what the hook's sampler has counted, if this Python has run the hook."""
+    phases = sys.modules.get("gridagent_phases")
+    return Split(*counted) if phases and (counted := phases.split()) else None

@@ -4,13 +4,16 @@ import contextlib
 import os
 import signal
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
 
+from gridagent.common.notice import print_notice
 from gridagent.common.script import is_python, is_shell, script_args
 from gridagent.exits import notes, process
 from gridagent.launcher import hook
+from gridagent.launcher.site import gridagent_status
 from gridagent.launcher.site.gridagent_hook import program_key
 from gridagent.local.environment import EXIT_LEFT, TASK, carried_variables, initial_environment
 from gridagent.wire.session import Program
@@ -56,10 +59,18 @@ def end_wrapper(status: int = EXIT_LEFT) -> None:
     if not (task and hook.read_settings(os.environ).wrapper):
         return
     notes.write_child(notes.folder_of(os.environ["GRIDAGENT_SOCKET"]), task, status, None)
-    for pid in reversed(process.lineage(os.getpid())[1:]):  # from the top, so that none sees its child die
-        with contextlib.suppress(OSError):
-            if process.variables(pid).get(TASK) == task and _runs_scripts(process.executable(pid)):
+    for pid in list(_wrappers()):  # from the top, so that none sees its child die
+        if _runs_scripts(process.executable(pid)):
+            with contextlib.suppress(OSError):
                 os.kill(pid, signal.SIGKILL)
+
+
+def _wrappers() -> Iterator[int]:
+    """Yield the ancestors that belong to this process's command, the topmost first."""
+    for pid in reversed(process.lineage(os.getpid())[1:]):
+        with contextlib.suppress(OSError):
+            if process.variables(pid).get(TASK) == os.environ.get(TASK, ""):
+                yield pid
 
 
 def _runs_scripts(program: str) -> bool:
@@ -68,8 +79,31 @@ def _runs_scripts(program: str) -> bool:
 
 
 def status_of_task(socket: Path, task: str, status: int) -> int:
-    """Return the status of a task's command, which has exited with `status`."""
+    """Return the status of a task's training process, whose command has exited with `status`."""
     folder = notes.folder_of(socket)
     noted = [note.status for note in notes.read(folder, task) if note.status is not None]
     notes.remove(folder, task)
-    return noted[-1] if noted else status
+    hidden = hidden_status_of(socket, task)
+    with contextlib.suppress(OSError):
+        os.unlink(gridagent_status.file_of(str(socket), task))
+    if hidden and not (status or noted):
+        how = f"exited with status {hidden}" if hidden > 0 else "was killed"
+        print_notice(f"the training process {how}, though its command has exited with 0")
+    return noted[-1] if noted else status or hidden
+
+
+def hidden_status_of(socket: Path, task: str) -> int:
+    """Return how a wrapper's training process has ended, if it has; 0 if that was well, or is unknown."""
+    written = notes.read_file(Path(gridagent_status.file_of(str(socket), task)))
+    return gridagent_status.hidden_status(written.decode(errors="replace").split())
+
+
+def warn_of_foreign_rank() -> None:
+    """Call it when a former spare has finished the training. Its shell's `RANK` cannot be changed."""
+    place = hook.read_settings(initial_environment() or {}).place
+    is_foreign = os.environ.get("RANK") == "0" != place.get("RANK", "0")
+    if is_foreign and any(is_shell(process.executable(pid)) for pid in _wrappers()):
+        print_notice(
+            f"rank 0 has moved, so the lines after Python run with RANK={place['RANK']}."
+            " If some are for rank 0 alone, run them yourself"
+        )

@@ -405,6 +405,7 @@ class Sessions(SessionTable):
         session.job, session.rank = message.job, message.rank
         session.epoch = max(session.epoch, message.epoch)  # an older generation's steps may follow a hello
         session.advance(message.entries)
+        session.split = message.split
         if moved:
             self._register_launch(session)
         for entry in message.entries:

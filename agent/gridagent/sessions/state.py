@@ -17,7 +17,7 @@ from gridagent.users.accounts import Accounts
 from gridagent.users.rights import guest_uid
 from gridagent.wire import Gpu, Hello, Owner, Progress, Protection, RankStatus, SpareStatus, StepEntry
 from gridagent.wire.protection import Restarts
-from gridagent.wire.runner import RunnerStatus
+from gridagent.wire.runner import RunnerStatus, Split
 
 MEDIAN_STEPS = 50
 #: How long the status shows a runner that has exited.
@@ -37,6 +37,7 @@ class Session:
         self.steps_s: deque[float] = deque(maxlen=MEDIAN_STEPS)
         self.t_step_unix_s = 0.0
         self.loss: float | None = None
+        self.split: Split | None = None
         self.gpus: list[int] = []
         self.digests: dict[str, str] = {}
         self.state = "parked"
@@ -93,6 +94,7 @@ class Session:
             seat=self.seat,
             owner=self.owner,
             stopped_unix_s=self.stopped_unix_s,
+            split=self.split,
         )
 
     def as_runner(self) -> RunnerStatus:
@@ -262,4 +264,5 @@ def sessionless_rank(runner: RunnerStatus) -> RankStatus | None:
         protection=Protection(sessionless=True, restarts=_restarts_of(runner)),
         seat=runner.seat,
         owner=runner.owner,
+        split=runner.activity.split,
     )

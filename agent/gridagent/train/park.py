@@ -33,7 +33,7 @@ from gridagent.launcher.site.gridagent_hook import HOOK
 from gridagent.local import command_progress
 from gridagent.local.agent_link import LinkError
 from gridagent.local.environment import become_rank_of, release_exit_status
-from gridagent.local.program import end_wrapper
+from gridagent.local.program import end_wrapper, warn_of_foreign_rank
 from gridagent.local.surroundings import describe_pool
 from gridagent.train import CONTEXT, allocator, gpu_choice
 from gridagent.train.auto import run_script
@@ -218,14 +218,17 @@ def run_as_rank(spec: wire.Specialise) -> int:
             raise
         sys.excepthook(*sys.exc_info())  # the script's failure, not one of gridagent
         return 1
-    if not CONTEXT.startup.warm.is_set():
-        _note_script_end(f"it finished within {plural(spec.warmup_steps, 'step')} of step {spec.step}", 0)
+    _note_script_end(f"it finished within {plural(spec.warmup_steps, 'step')} of step {spec.step}", 0)
     return 0
 
 
 def _note_script_end(why: str, status: int) -> None:
+    """`why` is for the plan, if the script has ended before the spare was warm."""
     if not CONTEXT.startup.warm.is_set():  # so it has never had the rank
         atexit.register(end_wrapper, status)
+    elif not status:
+        warn_of_foreign_rank()
+        return
     CONTEXT.startup.failed = why
     CONTEXT.startup.warm.set()
 

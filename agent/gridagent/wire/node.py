@@ -10,7 +10,7 @@ from gridagent.wire.owner import Owner
 from gridagent.wire.preemption import Preemption
 from gridagent.wire.protection import Following, Protection
 from gridagent.wire.rehearsal import RehearsalStatus
-from gridagent.wire.runner import RunnerStatus
+from gridagent.wire.runner import RunnerStatus, Split
 from gridagent.wire.session import MeetRequest
 
 # ---- HTTPS: controller -> agent
@@ -43,6 +43,7 @@ class RankStatus(Message):
     stopped_unix_s: float = 0.0  #: since when its process is stopped by a signal
     #: What a null `loss` stands for, as JSON has no NaN: nan, inf, -inf, or none (not reported); "": unknown
     no_loss: str = ""
+    split: Split | None = None
 
 
 class SpareStatus(Message):

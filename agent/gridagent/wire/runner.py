@@ -46,6 +46,25 @@ class Failure(Message):
     storage: str = ""  #: what was wrong with the job's folders just after it
 
 
+class Split(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Where a rank's main thread has spent its time, by samples. What is not data or waiting is compute."""
+
+    total_s: float  #: since its process has joined the job
+    data_s: float
+    waiting_s: float  #: for other ranks, or for its device
+    queued_s: float  #: for a CPU; also counted in the phase in which that happened
+    waits: int  #: how often it has begun to wait
+    data_share: float  #: of about the last ten seconds
+    waiting_share: float
+    is_pipeline: bool = False  #: it sends to single ranks, so that their work may differ by design
+
+    @property
+    def text(self) -> str:
+        """Data, compute and waiting, in percent."""
+        data, waiting = round(100 * self.data_share), round(100 * self.waiting_share)
+        return f"{data}/{max(0, 100 - data - waiting)}/{waiting} %"
+
+
 class Activity(Message):
     """What can be seen of a rank from outside. Times are the node's; 0: never."""
 
@@ -62,6 +81,7 @@ class Activity(Message):
     checkpoint_every_s: float = 0.0  #: the time between its last two
     step: int = 0  #: by its output, if that is Megatron-LM's
     loss: float | None = None
+    split: Split | None = None
 
 
 class RunnerStatus(Message):

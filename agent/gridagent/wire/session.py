@@ -10,7 +10,7 @@ from gridagent.wire.maintenance import Seat
 from gridagent.wire.message import WIRE_VERSION, Message
 from gridagent.wire.owner import Owner
 from gridagent.wire.protection import Following, Protection, Snapshot
-from gridagent.wire.runner import RunnerStatus
+from gridagent.wire.runner import RunnerStatus, Split
 
 # ---- Unix socket: training process (or parked spare) -> agent
 
@@ -70,6 +70,7 @@ class Progress(Message, tag="progress"):
     rank: int
     epoch: int
     entries: list[StepEntry]
+    split: Split | None = None
 
 
 class Phase(Message, tag="phase"):

@@ -1,5 +1,6 @@
 """Commands that show live state: fleet, nodes, jobs, spares."""
 
+import contextlib
 import dataclasses
 from collections.abc import Iterable, Iterator, Sequence
 from operator import itemgetter
@@ -26,6 +27,7 @@ from gridctl.cli.page import (
 )
 from gridctl.cli.stalls import risk_facts, stall_facts
 from gridctl.client.queries import protection_of, stalls_of
+from gridctl.common.job_folder import JobFolder
 from gridctl.errors import Refused
 from gridctl.model.display.lag import lag_warning
 from gridctl.model.display.live import shown_state
@@ -161,6 +163,7 @@ RANKS = (
     Column("loss", lambda r: r.loss, cell=lambda r: loss_text(r.loss, r.no_loss, ".4f")),
     *attribute_columns("pid", "session"),
 )
+SPLIT = Column("split", lambda r: r.split.text if r.split else "", label="data/compute/wait")
 
 JOBS = (
     Column("name", lambda j: j.name),
@@ -293,6 +296,16 @@ def nodes(
     fetch_and_present(lambda: (fetch(), console.controller.health().get("lag_s", 0.0)), page, output, watch)
 
 
+def _last_end(job: JobFolder) -> str:
+    """Return how the last start of a job of `gridctl launch` has ended; "" if it has not."""
+    with contextlib.suppress(OSError):
+        term = job.newest_term()[1]
+        if ending := term and job.ending(term.start):
+            history = "`gridctl logs`, `incidents --all` and `sql` show its history"
+            return f"job {job.name} {ending.verdict}; {history}"
+    return ""
+
+
 def jobs(
     context: typer.Context,
     name: Annotated[str, typer.Argument(help="List this job's ranks.", autocompletion=complete.jobs)] = "",
@@ -302,17 +315,18 @@ def jobs(
 ) -> None:
     """List training jobs, or the ranks of one job."""
     console = Console.of(context)
+    ended = _last_end(console.home.job) if console.home.job else ""
 
     def page(found: list[Job], stalled: set[str]) -> Page:
         state = dataclasses.replace(JOBS[1], cell=lambda job: shown_state(job, stalled))
         if not name:
-            empty = "no jobs: `gridagent exec --job NAME -- ...` starts a rank"
+            empty = ended or "no jobs: `gridagent exec --job NAME -- ...` starts a rank"
             is_wanted = output is Format.table and any(job.ended_why for job in found)
             return listing(found, (JOBS[0], state, *JOBS[2:], *[ENDED] * is_wanted), empty, where)
         by_name = {job.name: job for job in found}
         job = by_name.get(job_names.full_name(name, by_name))
         if job is None:
-            raise Refused("unknown-job", f"no running job {name!r}; `gridctl jobs` lists them")
+            raise Refused("unknown-job", ended or f"no running job {name!r}; `gridctl jobs` lists them")
         facts: list[tuple[str, Any]] = [("job", job.name), ("state", shown_state(job, stalled))]
         facts += [("first exit", job.ended_why)] * bool(job.ended_why)
         facts += [("generation", job.epoch), ("step", job.step)]
@@ -322,7 +336,9 @@ def jobs(
         facts += [("restarts", job.restarts_text)] * bool(job.restarts_text)
         facts += [fact for found in protection_of(console.controller, job.name) for fact in found.facts()]
         job = msgspec.structs.replace(job, ranks=filter_items(job.ranks, RANKS, where))
-        return Page(data=to_full_builtins(job), columns=RANKS, items=job.ranks, facts=facts)
+        has_split = output is Format.table and any(rank.split for rank in job.ranks)
+        columns = (*RANKS[:-2], *[SPLIT] * has_split, *RANKS[-2:])
+        return Page(data=to_full_builtins(job), columns=columns, items=job.ranks, facts=facts)
 
     def with_stalls(found: list[Job]) -> Page:
         full_name = job_names.full_name(name, [job.name for job in found]) if name else ""

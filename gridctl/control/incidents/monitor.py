@@ -15,6 +15,7 @@ from gridctl.common.skipping import skip_if_refused
 from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.polling.step_cache import StepLog
 from gridctl.detect.fleet.grouping import Grouper, Relation, new_incident, opens_incident, title
+from gridctl.detect.hardware.gpu import Cleared
 from gridctl.detect.ingest import Ingest
 from gridctl.detect.job.dead_ranks import EXIT, KINDS, OUTCOME_TOPICS, RANK_DIED, RANK_SILENT, StalledJobs
 from gridctl.detect.job.death_report import describe
@@ -274,6 +275,11 @@ class IncidentMonitor:
     def report(self, found: Finding) -> None:
         """Judge a node by a finding that is in none of its records. Raises `Refused` on a journal error."""
         for output in self._watch.apply_finding(found.node, found, found.t_unix_s):
+            self._handle_output(output)
+
+    def clear(self, node: str, cleared: Cleared) -> None:
+        """End a finding of `report`. Raises `Refused` on a journal error."""
+        for output in self._watch.apply_finding(node, cleared, time.time()):
             self._handle_output(output)
 
     def standing(self, node: str) -> Standing:

@@ -16,6 +16,7 @@ from gridctl.detect.hardware.gpu import Cleared
 from gridctl.model.health.findings import Finding
 from gridctl.rules.tables import LossSpike, Straggler
 
+STRAGGLER = "straggler"
 _JOBS_MAX = 1024
 _RANKS_MAX = 1 << 17
 #: Steps that may be open at once; missing reports for an older step count as unknown.
@@ -114,7 +115,7 @@ class Steps:
     def _begin(self, job: _Job, step: float) -> Iterator[NodeFinding]:
         """Reset a job that restarts, possibly on other nodes and from an earlier step."""
         for node in sorted({rank.node for rank in job.ranks.values() if rank.reported}):
-            yield node, _cleared("straggler")
+            yield node, _cleared(STRAGGLER)
         job.ranks.clear()
         job.open.clear()
         job.closed, job.steady = float("-inf"), 0
@@ -181,13 +182,13 @@ class Steps:
                     last = f"its last step took {took[rank]:.3g} s, the median is {middle_s:.3g} s"
                     often = f"{limits.samples} of {limits.of} steps"
                     why = f"rank {rank} of {name} lags behind the others in {often}: {last}"
-                    yield member.node, _straggler_finding(t_s, member.node, why)
+                    yield member.node, straggler_finding(t_s, member.node, why)
             elif member.reported and not member.history:
                 member.reported = False
                 ended.add(member.node)
         still = {member.node for member in job.ranks.values() if member.reported}
         for node in sorted(ended - still):
-            yield node, _cleared("straggler")
+            yield node, _cleared(STRAGGLER)
 
     def _loss(self, t_s: float, name: str, job: _Job, step: float, loss: float) -> Iterator[NodeFinding]:
         limits = self._spike
@@ -213,12 +214,13 @@ def _cleared(kind: str) -> Cleared:
     return Cleared(kind, "node", "progress")
 
 
-def _straggler_finding(t_s: float, node: str, why: str) -> Finding:
+def straggler_finding(t_s: float, node: str, why: str) -> Finding:
+    """Return the finding about a node whose rank holds a job back."""
     return Finding(
         t_unix_s=t_s,
         node=node,
         device="node",
-        kind="straggler",
+        kind=STRAGGLER,
         severity="warning",
         action="isolate_suspect_rank",
         when="after_job",

@@ -42,6 +42,7 @@ RANKS_MAX = 256
 GAP_S = 5.0
 _CHARTS = {"loss": "Loss", "step_s": "Step time (s)"}
 _CHARTS_LINES = 20  #: a lower terminal has no room for charts
+_SPLIT, _SPLIT_CELLS = "DATA/COMPUTE/WAIT", 19
 _NODE_CELLS = 16
 
 
@@ -251,21 +252,23 @@ def _ranks(job: Job | None, now_unix_s: float) -> Iterator[str]:
         yield "  no agent reports them"
         return
     head = f"{'RANK':>5} {'NODE':<{_NODE_CELLS}} {'STATE':<9}{'STEP':>9}{'STEP TIME':>10}{'LOSS':>10}"
-    yield f"  {head}  LAST STEP"
+    has_split = any(rank.split for rank in job.ranks)
+    yield f"  {head}{f'{_SPLIT:>{_SPLIT_CELLS}}' * has_split}  LAST STEP"
     ordered = sorted(job.ranks, key=lambda rank: (rank.state == "training", rank.rank))
     for rank in ordered[:RANKS_MAX]:
-        yield _rank(rank, now_unix_s)
+        yield _rank(rank, now_unix_s, has_split=has_split)
     if len(ordered) > RANKS_MAX:
         yield f"  and {len(ordered) - RANKS_MAX} more"
 
 
-def _rank(rank: Rank, now_unix_s: float) -> str:
+def _rank(rank: Rank, now_unix_s: float, *, has_split: bool) -> str:
     state = rank.state if rank.state in ("training", "finished") else rank.state.upper()
     step_s = units.step_time(rank.step_s_median)
     loss = loss_text(rank.loss, rank.no_loss, ".5g")
     ago = f"{units.elapsed(now_unix_s - rank.t_step_unix_s)} ago" if rank.t_step_unix_s else "-"
     node = fitted(rank.node, _NODE_CELLS)
-    return f"  {rank.rank:>5} {node} {fitted(state, 9)}{rank.step:>9}{step_s:>10}{loss:>10}  {ago}"
+    split = f"{rank.split.text if rank.split else '-':>{_SPLIT_CELLS}}" * has_split
+    return f"  {rank.rank:>5} {node} {fitted(state, 9)}{rank.step:>9}{step_s:>10}{loss:>10}{split}  {ago}"
 
 
 def _events(row: JobRow, points: JobPoints) -> Iterator[str]:

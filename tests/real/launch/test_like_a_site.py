@@ -2,7 +2,6 @@
 
 import os
 import re
-import shutil
 import signal
 from pathlib import Path
 
@@ -172,20 +171,19 @@ def test_a_missing_mount_or_variable_is_reported_with_its_flag() -> None:
     with site_cluster(nodes=2) as cluster:
         image, wait = Image(cluster.root, cluster.shared), "python -c 'import time; time.sleep(3)'"
         contained = image.apptainer(f"--containall --pwd={cluster.home()}")
+        fakeroot = image.apptainer("--fakeroot --no-mount=home")
         said = {
             f"{image.apptainer()} {MOUNTED}/gridagent exec -- true": "add --bind /var/lib/gridagent",
             f"{image.pyxis()} {MOUNTED}/gridagent exec -- true": "add --container-mounts=/var/lib/gridagent:",
             f"{contained} {MOUNTED}/gridagent exec --max-restarts 1 -- true": "--contain --ipc --pid for",
             f"{contained} {MOUNTED}/gridctl launch -- true": "--contain --ipc --pid for",
             f'sh -c "gridctl launch -- {wait}; exit"': "put `exec` before our command",
-            f"{image.apptainer('--fakeroot --no-mount=home')} {MOUNTED}/gridagent exec -- true": (
-                "--ignore-fakeroot-command" if shutil.which("fakeroot") else "add --bind"
-            ),
+            f"{fakeroot} {MOUNTED}/gridagent exec -- true": "write `unshare -r",
             f"gridctl launch -- {contained} {wait}": "lacks the rank's variables (omit --cleanenv",
             f"gridctl launch -- {image.apptainer('--no-mount=tmp')} {wait}": "(add --bind /tmp/gridctl-node-",
         }
         for line, text in said.items():
             done = cluster.run("sh", "-c", f"srun --nodes=2 {line}")
             assert text in done.stderr, line
-            assert ("shell above" in done.stderr) == text.startswith(("put", "--ignore")), line
+            assert ("no time to save" in done.stderr) == text.startswith(("put", "write")), line
             assert bool(done.returncode) == (wait not in line), done.stderr

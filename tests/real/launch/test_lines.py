@@ -82,7 +82,7 @@ LINES = {
         fleet="pool",
     ),
     "exec-inside-fakeroot": Line(
-        "`apptainer exec --fakeroot --ignore-fakeroot-command IMAGE gridagent exec`",
+        "`unshare -r apptainer exec IMAGE gridagent exec`",
         f"{SRUN} {{fakeroot}} {MOUNTED}/{EXEC} --spares 1 -- {TRAIN}",
         fleet="own",
     ),
@@ -136,7 +136,7 @@ def filled_in(cluster: SiteCluster, line: Line) -> str:
     home = f"--bind={AGENT}" * bool(line.fleet)
     fields: dict[str, Callable[[], str]] = {
         "apptainer": lambda: image.apptainer(home),
-        "fakeroot": lambda: image.apptainer(f"{home} --fakeroot --ignore-fakeroot-command --no-mount=home"),
+        "fakeroot": lambda: "unshare -r " + image.apptainer(f"{home} --no-mount=home"),
         "contained": lambda: image.apptainer(
             f"{home} --contain --ipc --pid --pwd={cluster.home(ALICE)}/project"
         ),

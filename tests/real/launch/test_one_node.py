@@ -60,6 +60,23 @@ def test_a_killed_rank_is_restarted_and_the_history_outlives_the_job(machine) ->
     assert (machine.folder / ".gridctl").stat().st_mode & 0o777 == 0o700
 
 
+@pytest.mark.parametrize("script", [*in_full(PLAIN), SESSION], ids=["plain", "session"])
+def test_a_crash_behind_tee_is_recovered_and_rank_0s_last_line_runs(machine, tmp_path, script) -> None:
+    training = Training(machine.folder, script, 2)
+    last_line = '[ "$RANK" != 0 ] || ls out/digests-0.json >>uploaded'
+    (machine.folder / "run.sh").write_text(f"{' '.join(COMMAND)} 2>&1 | tee -a log\n{last_line}\nexit 0\n")
+    launcher = machine.launch(TWO, command=("bash", "run.sh"))
+    training.advances(30)
+    os.kill(training.pid(0), signal.SIGKILL)
+    training.advances()
+    training.stop_soon()
+    assert launcher.status() == 0
+    assert "digest: 1 fault in 1 job, recovered without a person" in launcher.log
+    assert (machine.folder / "uploaded").read_text() == "out/digests-0.json\n"
+    assert "job run has finished" in machine.do("jobs") + machine.gridctl("jobs").stderr
+    training.check_against_torchrun(tmp_path / "reference")
+
+
 @pytest.mark.parametrize("script", in_full(PLAIN, SESSION, TRAINER), ids=["plain", "session", "trainer"])
 def test_a_kill_a_hang_and_a_preemption_change_no_loss(machine, tmp_path, script) -> None:
     training = Training(machine.folder, script, 2)

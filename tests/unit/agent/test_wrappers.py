@@ -163,3 +163,31 @@ def test_the_lines_after_python_do_not_run_when_its_rank_has_left(tmp_path, leav
     done = subprocess.run(["sh", "-c", '"$@"; echo cleans', "sh", *inner], env=environ, capture_output=True)
     assert (done.stdout, done.stderr) == (b"" if leaves else b"uploads\ncleans\n", b"")
     assert status_of_task(socket, task, done.returncode) == (EXIT_LEFT if leaves else 0)
+
+
+@pytest.mark.parametrize(
+    ("scripts", "status"),
+    [
+        (["pass"], 0),
+        (["1 / 0"], 1),
+        (["sys.exit(75)"], 75),
+        (["sys.exit('why')"], 1),
+        (["os._exit(3)"], 3),
+        (["os._exit(0)"], 0),
+        (["os.execvp('true', ['true'])"], 0),
+        (["os.kill(os.getpid(), 9)"], -9),
+        (["def main():\n try: sys.exit(2)\n except SystemExit: pass\nmain()"], 0),
+        (["import threading; threading.Thread(target=sys.exit, args=[2]).start()"], 0),
+        (["os.fork() or os._exit(4); os.wait()"], 0),
+        (["pass", "1 / 0"], 0),  # as with `python evaluate.py || true`
+        (["1 / 0", "pass"], 0),
+    ],
+)
+def test_a_wrapper_cannot_hide_how_the_training_has_ended(tmp_path, scripts, status):
+    socket, task = tmp_path / "agent.sock", "0badc0de"
+    environ = hook.with_hook({**os.environ, **PLACE}, hook.wrapper_of(["sh"], []))
+    environ |= {TASK: task, "GRIDAGENT_SOCKET": str(socket)}
+    for script in scripts:
+        code = f"import os, sys, gridagent_status; gridagent_status.watch_exit()\n{script}"
+        subprocess.run([sys.executable, "-c", code], env=environ, check=False)
+    assert status_of_task(socket, task, 0) == status

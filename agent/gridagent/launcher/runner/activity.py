@@ -46,7 +46,7 @@ class Monitor:
         if seen is not child:
             return Activity(**{name: getattr(activity, name) for name in kept})
         step, loss = child.iteration if child else (0, None)
-        return replace(activity, step=step, loss=loss)
+        return replace(activity, step=step, loss=loss, split=child.split if child else None)
 
     @property
     def activity(self) -> Activity:

@@ -24,7 +24,7 @@ from gridagent.launcher.supervisor import die_with
 from gridagent.local.environment import TASK
 from gridagent.output.capture import open_channels
 from gridagent.output.recorder import copy_size, unread_bytes
-from gridagent.wire.runner import Stack
+from gridagent.wire.runner import Split, Stack
 
 _TAIL_BYTES, _READ_BYTES = 32 << 10, 64 << 10
 #: Output that is older than this when the process ends says nothing about why.
@@ -45,8 +45,9 @@ class Collectives(msgspec.Struct, tag=True):
     """Sent by site/gridagent_collectives.py."""
 
     begun: int
-    pending: int
-    debugged: int = 0
+    pending: bool
+    debugged: bool = False
+    split: Split | None = None
 
 
 class Child:
@@ -57,6 +58,7 @@ class Child:
         self.relay = Relay(pid, None, to_group=True)
         self.report = RankReport()  #: from its `Session`, if it has one
         self.task = ""  #: its `Seat.task`, if this runner has started it
+        self._reporter = 0  #: the pid of that session
         self.output_bytes = 0
         self.environment: dict[str, str] = {}
         self._process: subprocess.Popen[bytes] | None = None
@@ -160,7 +162,7 @@ class Child:
                     counts = msgspec.json.decode(data, type=Collectives)
                     self._counts[sender] = counts
                 else:
-                    self.report = msgspec.json.decode(data, type=RankReport)
+                    self.report, self._reporter = msgspec.json.decode(data, type=RankReport), sender
         said = self.report.status
         return said if status is not None and said is not None and not self._process else status
 
@@ -174,6 +176,16 @@ class Child:
         """How many it has begun (-1: unknown), and whether one is incomplete."""
         known = [counts for counts in list(self._counts.values()) if counts.begun >= 0]
         return sum(c.begun for c in known) if known else -1, any(c.pending for c in known)
+
+    @property
+    def split(self) -> Split | None:
+        """That of its process that has joined the job last."""
+        return next((c.split for c in reversed(list(self._counts.values())) if c.split), None)
+
+    @property
+    def has_lost_session(self) -> bool:
+        """Whether the process that has reported for it has exited."""
+        return bool(self._reporter) and read_process(self._reporter) is None
 
     def trainers(self, processes: Sequence[Process]) -> list[int]:
         """Return which of its processes train: those with collectives, or else the first Python with torch.

@@ -48,7 +48,7 @@ from gridagent.launcher.slot import FAILURES_MAX
 from gridagent.launcher.spec import LaunchError, command_to_run, own_gpus, register, session_environment
 from gridagent.local.agent_link import Link, LinkError
 from gridagent.local.environment import ATTEMPT, EXIT_LEFT, EXIT_REQUEUE, hold_s, seat_from_environment
-from gridagent.local.program import status_of_task
+from gridagent.local.program import hidden_status_of, status_of_task
 from gridagent.output.capture import drain, label
 from gridagent.users.names import own_uid, session_of
 from gridagent.wire.runner import (
@@ -164,7 +164,7 @@ class Runner:
             "stop": lambda args: self._stop(msgspec.convert(args, Stop)),
             "start": lambda args: self._in_loop(self._start, msgspec.convert(args, Start)),
             "end": lambda args: self._in_loop(self._finish, msgspec.convert(args, End)),
-            "stacks": lambda _: wire.plain(child.stacks() if (child := self._child) else []),
+            "stacks": self._stacks,
             "seal": self._seal,
             "describe": lambda _: wire.plain(self._describe()),
         }
@@ -313,6 +313,9 @@ class Runner:
         has_rank = self._status.rank >= 0 and not self._status.parking
         self._monitor.child = child if has_rank and not self._status.suspended else None
         self._monitor.looks = self._status.rank == 0
+        is_orphaned = status is None and has_rank and self._wrapper and child.has_lost_session
+        if is_orphaned and (hidden := hidden_status_of(self._home.socket, child.task)):
+            status = hidden  # the other ranks must not wait for the wrapper's remaining lines
         if status is not None:
             if self._wrapper and child.task:
                 status = status_of_task(self._home.socket, child.task, status)
@@ -374,7 +377,14 @@ class Runner:
         with contextlib.suppress(LaunchError, LinkError):
             if not self._link.request("node", {}, 1.0)["cordoned"]:
                 park = ["park", f"--home={self._home.root.absolute()}"]
-                line = hook.spare_line(self._spare_argv, os.environ, self._wrapper, self._program, park)
+                line = hook.spare_line(
+                    self._spare_argv,
+                    os.environ,
+                    self._wrapper,
+                    self._program,
+                    park,
+                    replaces=self._status.state == "failed",
+                )
                 self._child = self._children.start(*line)
                 self._change(parking=True)
 
@@ -547,6 +557,10 @@ class Runner:
             for node_rank in set(range(launchers)).difference(order.node_ranks):
                 with contextlib.suppress(RuntimeError, ImportError):  # without its store no launcher waits
                     check_in((self._store.host, self._store.port), node_rank, launchers)
+
+    def _stacks(self, _args: object) -> Any:
+        child = self._child
+        return msgspec.to_builtins(child.stacks() if child else [])
 
     def _seal(self, args: dict[str, Any]) -> str:
         from gridagent.local.surroundings import seal

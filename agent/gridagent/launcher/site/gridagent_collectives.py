@@ -1,4 +1,4 @@
-"""Tell the runner what torch's flight recorder has counted, and whether a debugger waits for its user.
+"""Tell the runner what torch's flight recorder and the sampler have counted, and whether a debugger waits.
 
 The process ends if the runner is gone: below a shell, nothing else would end it.
 """
@@ -9,9 +9,13 @@ import atexit
 import contextlib
 import os
 import sys
+import time
+
+TYPE_CHECKING = False  # importing typing would slow the start of every Python
+if TYPE_CHECKING:
+    from typing import Any
 
 _REPORT_S = 1.0
-_MESSAGE = b'{"type":"Collectives","begun":%d,"pending":%d,"debugged":%d}'
 #: torch lists an aborted group for good. One is taken for that once others went on in so many reports.
 _OVERTAKEN_MAX = 10
 _seen: dict[str, tuple[int, int, int]] = {}  #: by group: begun, completed, times overtaken since
@@ -48,38 +52,53 @@ def _is_at_prompt() -> bool:
     return any(frame.f_code is prompt for stack in stacks for frame, _ in stack)
 
 
-def start_reporting() -> None:
-    """Report from a thread. Does nothing without a runner."""
+def _report(split: list[float] | None) -> bool:
+    """Return whether the runner has it. Raises `ConnectionRefusedError` if there is no runner."""
+    import json
     import socket
+
+    message: dict[str, object] = {"type": "Collectives", "begun": -1, "pending": False, "split": split}
+    with contextlib.suppress(Exception):  # another release of torch; the script must not notice
+        message["debugged"] = _is_at_prompt()
+        message["begun"], message["pending"] = _counts()
+    try:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as runner:
+            runner.sendto(json.dumps(message).encode(), f"\0{os.environ['GRIDAGENT_RUNNER_SOCKET']}")
+    except ConnectionRefusedError:
+        raise
+    except OSError:
+        return False
+    return True
+
+
+def start_reporting(phases: Any) -> None:
+    """Sample and report from a thread. `phases` is the module gridagent_phases."""
     import threading
 
-    if "GRIDAGENT_RUNNER_SOCKET" not in os.environ:
+    if "GRIDAGENT_HOOK" not in os.environ:
         return
     ending, pid = threading.Event(), os.getpid()
 
-    def report() -> None:
-        was_heard = False
-        while not ending.wait(_REPORT_S):
-            begun, pending, debugged = -1, False, False
-            with contextlib.suppress(Exception):  # another release of torch; the script must not notice
-                debugged = _is_at_prompt()
-                begun, pending = _counts()
-            message = _MESSAGE % (begun, pending, debugged)
+    def run() -> None:
+        was_heard, pause_s, due_s = False, _REPORT_S, 0.0
+        while not ending.wait(pause_s):
+            pause_s = _REPORT_S
+            with contextlib.suppress(Exception):
+                pause_s = phases.sample()
+            if time.monotonic() < due_s or "GRIDAGENT_RUNNER_SOCKET" not in os.environ:
+                continue
+            due_s = time.monotonic() + _REPORT_S - phases.SAMPLE_S
             try:
-                with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as runner:
-                    runner.sendto(message, f"\0{os.environ.get('GRIDAGENT_RUNNER_SOCKET')}")
-                was_heard = True
+                was_heard = _report(phases.split()) or was_heard
             except ConnectionRefusedError:
                 if was_heard:
                     os.kill(pid, 9)
-            except OSError:
-                pass
 
     def stop() -> None:  # a thread that is inside torch as Python ends aborts the process
         if os.getpid() == pid:
             ending.set()
             thread.join(_REPORT_S)
 
-    thread = threading.Thread(target=report, name="gridagent-runner", daemon=True)
+    thread = threading.Thread(target=run, name="gridagent-runner", daemon=True)
     thread.start()
     atexit.register(stop)

@@ -47,8 +47,13 @@ def program_key(argv: Sequence[str]) -> str:
     return f"{zlib.crc32(os.fsencode(name)):08x}"
 
 
-def start(on_distributed: Callable[[], None]) -> None:
-    """Set this Python up. `on_distributed` is called when it imports torch.distributed."""
+def start(on_distributed: Callable[[], None], on_training: Callable[[], None]) -> None:
+    """Set this Python up.
+
+    Args:
+        on_distributed: is called when it imports torch.distributed.
+        on_training: is called when it turns out to be a wrapper's training process.
+    """
     global started_in
     settings = json.loads(os.environ.get(HOOK) or "{}")
     with contextlib.suppress(OSError):
@@ -67,7 +72,9 @@ def start(on_distributed: Callable[[], None]) -> None:
     imports.before["torch.distributed"] = on_distributed
     if place := settings.get("place"):
         imports.after["torch.distributed.launcher.api"] = functools.partial(_replace_torchrun, place)
-        imports.after["torch.distributed.distributed_c10d"] = _notice_joining
+        imports.after["torch.distributed.distributed_c10d"] = functools.partial(_notice_joining, on_training)
+        if place["WORLD_SIZE"] == "1" and not settings.get("is_watched"):  # it may never join a group
+            imports.before["torch.optim"] = functools.partial(_notice_alone, on_training)
         imports.before.update(dict.fromkeys(_EAGER_LAUNCHERS, functools.partial(_hide_place, place)))
         is_the_rank = os.environ.get("WORLD_SIZE", "1") == place["WORLD_SIZE"] and not settings.get("park")
         if is_the_rank and os.environ.get("GRIDAGENT_AUTO") == "1":
@@ -88,10 +95,14 @@ def _forget(key: str) -> Any:
     return value
 
 
+def _remember(key: str, value: object) -> None:
+    """Give a setting to the processes that this one starts."""
+    os.environ[HOOK] = json.dumps({**json.loads(os.environ.get(HOOK) or "{}"), key: value})
+
+
 def _hide_place(place: dict[str, str]) -> None:
     """Keep the rank's variables from this process. The next Python below it gets them back."""
-    hidden = {name: os.environ.pop(name) for name in place if name in os.environ}
-    os.environ[HOOK] = json.dumps({**json.loads(os.environ[HOOK]), "hidden": hidden})
+    _remember("hidden", {name: os.environ.pop(name) for name in place if name in os.environ})
 
 
 class _Lender:
@@ -146,7 +157,13 @@ def _enable_adapters() -> None:
         )
 
 
-def _notice_joining(c10d: Any) -> None:
+def _notice_alone(on_training: Callable[[], None]) -> None:
+    """Its loader's workers import torch too."""
+    _remember("is_watched", True)
+    on_training()
+
+
+def _notice_joining(on_training: Callable[[], None], c10d: Any) -> None:
     """The process that joins the job is its rank. A torchrun that it starts is none of our business."""
     join = c10d.init_process_group
 
@@ -155,6 +172,7 @@ def _notice_joining(c10d: Any) -> None:
         if _forget("park"):
             sys.exit("gridagent: this spare's command runs another script than the ranks', so it ends")
         _forget("place")
+        on_training()
         return join(*args, **kwargs)
 
     c10d.init_process_group = init_process_group

@@ -7,10 +7,12 @@ import sys
 if __name__ == "sitecustomize":
     _hook = importlib.import_module("gridagent_hook")
     _collectives = importlib.import_module("gridagent_collectives")
+    _phases = importlib.import_module("gridagent_phases")
+    _status = importlib.import_module("gridagent_status")
     # An installed gridagent may have added a folder like this one.
     _suffix = os.path.join("gridagent", "launcher", "site")
     sys.path[:] = [entry for entry in sys.path if not entry.endswith(_suffix)]
-    _hook.start(_collectives.start_reporting)
+    _hook.start(lambda: _collectives.start_reporting(_phases), _status.watch_exit)
     _this = sys.modules.pop(__name__)
     try:
         importlib.import_module(__name__)

@@ -204,6 +204,12 @@ class Dashboard(View):
         self._panels[figure].label(gpus.FIGURES[figure][0], "STALE" * bool(self.console.lost))
         return self._drawable(gpus.histogram(self.picture.nodes.values(), figure, width))
 
+    def _why_empty(self, panel: str) -> str:
+        if (health := self.picture.health) is None:
+            return "No data yet."
+        is_history = health.why_read_only and not self.picture.nodes and panel in ("jobs", "fleet")
+        return f"{health.why_read_only}." if is_history else PANELS[panel]
+
     def _draw(
         self, panel: str, found: items.Items, width: int, height: int, columns: int = 1, top: int = 0
     ) -> list[Line]:
@@ -213,10 +219,7 @@ class Dashboard(View):
         self._panels[panel].label(title, f"{at + 1} of {len(found)}" * bool(found))
         self._places[panel] = []
         if not found:
-            return [
-                [(text, "dim")]
-                for text in wrap(PANELS[panel] if self.picture.health else "No data yet.", width)
-            ]
+            return [[(text, "dim")] for text in wrap(self._why_empty(panel), width)]
         blocks = list(found.items())
         tall, cells = len(blocks[at][1]), width // columns
         page = max(1, height // tall) * columns

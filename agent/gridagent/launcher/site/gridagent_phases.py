@@ -1,0 +1,150 @@
+"""Split a rank's time into data, compute and waiting, by samples of its main thread.
+
+Synchronous training makes all ranks' steps equally long. The slow rank is the one that waits least. Samples
+need no change of the script and never wait for the device; so time on a GPU counts as waiting.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+import time
+
+TYPE_CHECKING = False  # importing typing would slow the start of every Python
+if TYPE_CHECKING:
+    from types import CodeType, FrameType
+
+SAMPLE_S = 0.04
+#: A longer gap means that the process was stopped.
+_GAP_S_MAX = 2.0
+_RECENT_S = 10.0
+_CACHED_MAX = 1 << 14
+COMPUTE, DATA, WAITING, _LIBRARY = range(4)
+#: Patterns. This module loads in every Python, so it imports what it needs only in a rank.
+_OF_DATA = (
+    r"/(?:torch/utils/data|torchdata|datasets|webdataset|streaming|litdata)/|/accelerate/data_loader"
+    r"|:(?:__next__|__getitem__|_?(?:get|next|load|fetch|read)_?(?:batch|data)\w*)$"
+)
+_OF_LIBRARY = r"/(?:torch|gridagent|deepspeed|megatron|accelerate)/"
+_OF_PIPELINE = r"/pipelining/|/pipeline_parallel/|/runtime/pipe/|distributed_c10d.py:i?(?:send|recv)$"
+_WAITS = r"\.(?:wait|synchronize|item|tolist|cpu)\("
+
+
+class Sampler:
+    """For one thread that samples, and any that read `split`."""
+
+    def __init__(self) -> None:
+        import threading
+
+        self._main = threading.main_thread()
+        self._seconds = [0.0, 0.0, 0.0]  #: by phase
+        self._recent = [0.0, 0.0, 0.0]
+        self._phase, self._waits, self._is_pipeline = COMPUTE, 0, False
+        self._sampled_s = 0.0
+        self._is_data: dict[CodeType, bool] = {}
+        self._places: dict[tuple[CodeType, int], int] = {}
+        self._folder = f"/proc/self/task/{self._main.native_id}"
+        self._queued_before_s = self._queued_s()
+
+    def sample(self) -> None:
+        now_s, last_s = time.monotonic(), self._sampled_s
+        self._sampled_s, passed_s = now_s, now_s - last_s
+        frame = sys._current_frames().get(self._main.ident or 0)
+        if frame is None or passed_s > _GAP_S_MAX:
+            return
+        phase = self.phase_of(frame)
+        del frame  # or its variables would outlive their function
+        if phase == _LIBRARY:  # DDP, for one, waits inside backward()
+            phase = WAITING if self._is_blocked() else COMPUTE
+        self._waits += phase == WAITING != self._phase
+        self._phase = phase
+        self._seconds[phase] += passed_s
+        self._recent = [seconds * (1 - passed_s / _RECENT_S) for seconds in self._recent]
+        self._recent[phase] += passed_s
+
+    def split(self) -> list[float] | None:
+        """Return the fields of a `wire.Split`; None before the first sample."""
+        if not (recent_s := sum(recent := self._recent)):
+            return None
+        seconds = [sum(self._seconds), *self._seconds[1:], self._queued_s() - self._queued_before_s]
+        shares = [round(recent[phase] / recent_s, 2) for phase in (DATA, WAITING)]
+        return [*(round(value, 3) for value in seconds), self._waits, *shares, self._is_pipeline]
+
+    def phase_of(self, top: FrameType) -> int:
+        if len(self._places) + len(self._is_data) > _CACHED_MAX:  # generated code
+            self._places, self._is_data = {}, {}
+        key = top.f_code, top.f_lasti
+        if (phase := self._places.get(key)) is None:
+            phase = self._places[key] = _phase_at(top)
+        if "distributed_c10d" in top.f_code.co_filename:  # a loader may broadcast its batches
+            if top.f_code not in self._is_data:
+                self._note(top.f_code)
+            return phase
+        frame: FrameType | None = top
+        while frame is not None:
+            is_data = self._is_data.get(frame.f_code)
+            if self._note(frame.f_code) if is_data is None else is_data:
+                return DATA
+            frame = frame.f_back
+        return phase
+
+    def _note(self, code: CodeType) -> bool:
+        """Return whether a function fetches data."""
+        name = f"{code.co_filename}:{code.co_name}"
+        self._is_pipeline = self._is_pipeline or _has(_OF_PIPELINE, name)
+        self._is_data[code] = _has(_OF_DATA, name) and "/torch/nn/" not in name
+        return self._is_data[code]
+
+    def _is_blocked(self) -> bool:
+        return self._read("stat").rpartition(b")")[2][1:2] == b"S"
+
+    def _queued_s(self) -> float:
+        """Return how long the main thread has waited for a CPU."""
+        fields = self._read("schedstat").split()
+        return int(fields[1]) / 1e9 if len(fields) > 1 else 0.0
+
+    def _read(self, name: str) -> bytes:
+        with contextlib.suppress(OSError):
+            descriptor = os.open(f"{self._folder}/{name}", os.O_RDONLY)
+            try:
+                return os.read(descriptor, 128)
+            finally:
+                os.close(descriptor)
+        return b""
+
+
+def _has(pattern: str, text: str) -> bool:
+    import re
+
+    return re.search(pattern, text) is not None
+
+
+def _phase_at(frame: FrameType) -> int:
+    import linecache
+
+    file = frame.f_code.co_filename
+    if _has(_WAITS, linecache.getline(file, frame.f_lineno or 0)):
+        return WAITING
+    return _LIBRARY if _has(_OF_LIBRARY, file) else COMPUTE
+
+
+sampler: Sampler | None = None  #: once this process has joined a job of several ranks
+
+
+def sample() -> float:
+    """Take a sample if this process is a rank among others, and return the time until the next."""
+    global sampler
+    if sampler is None:
+        world = getattr(sys.modules.get("torch.distributed.distributed_c10d"), "_world", None)
+        if getattr(world, "default_pg", None) is None or os.environ.get("WORLD_SIZE") == "1":
+            return 1.0
+        sampler = Sampler()
+    sampler.sample()
+    # At a fixed rate, the samples could keep meeting the same part of each step.
+    return SAMPLE_S * (0.75 + time.monotonic_ns() // 1000 % 97 / 194)
+
+
+def split() -> list[float] | None:
+    """Return `Sampler.split` of this process."""
+    return sampler.split() if sampler else None

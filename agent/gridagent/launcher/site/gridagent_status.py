@@ -1,0 +1,95 @@
+"""Note how a training process below a wrapper exits: `python train.py | tee log` would hide a crash.
+
+The process appends `BEGUN` to its task's file, and later its exit status. One that is killed adds nothing.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import functools
+import os
+import sys
+
+TYPE_CHECKING = False  # importing typing would slow the start of every Python
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from types import TracebackType
+    from typing import Any, NoReturn
+
+BEGUN = "begun"
+_KILLED = -9
+
+
+def file_of(agent_socket: str, task: str) -> str:
+    """Return the path of a task's file, beside the notes on exits."""
+    return os.path.join(os.path.dirname(agent_socket), "exits", f"{task}.python")
+
+
+def hidden_status(lines: list[str]) -> int:
+    """Return the status of a command that has exited with 0 itself.
+
+    If one training process has ended well, the script may have meant to ignore another's error.
+    """
+    if lines[-1:] == [BEGUN]:
+        return _KILLED
+    return int(lines[-1]) % 256 if lines and lines[-1].isdecimal() and "0" not in lines else 0
+
+
+@functools.cache
+def watch_exit() -> None:
+    """Call it in the process that trains. Does nothing without a task."""
+    if not (os.environ.get("GRIDAGENT_SOCKET") and os.environ.get("GRIDAGENT_TASK")):
+        return
+    path, pid = file_of(os.environ["GRIDAGENT_SOCKET"], os.environ["GRIDAGENT_TASK"]), os.getpid()
+    asked, exit_python = SystemExit(0), sys.exit
+
+    def note(line: object) -> None:
+        if os.getpid() == pid:
+            _append(path, f"{line}\n")
+
+    def exit_and_remember(status: Any = None) -> NoReturn:
+        nonlocal asked
+        try:
+            exit_python(status)
+        except SystemExit as error:
+            asked = error
+            raise
+
+    def note_at_exit() -> None:
+        if _has_ended_python(getattr(sys, "last_traceback", None)):
+            note(1)
+        elif _has_ended_python(asked.__traceback__):
+            note(asked.code % 256 if isinstance(asked.code, int) else int(asked.code is not None))
+        else:
+            note(0)
+
+    def noting(leave: Callable[..., Any], status_of: Callable[[Any], int]) -> Callable[..., Any]:
+        def note_and_leave(first: Any, *more: Any, **named: Any) -> Any:
+            note(status_of(first))
+            return leave(first, *more, **named)
+
+        return functools.wraps(leave)(note_and_leave)
+
+    note(BEGUN)
+    atexit.register(note_at_exit)
+    sys.exit = exit_and_remember
+    vars(os)["_exit"] = noting(os._exit, lambda status: status % 256)
+    for name in ("execv", "execve"):  # the next program speaks for itself
+        vars(os)[name] = noting(vars(os)[name], lambda _: 0)
+
+
+def _has_ended_python(traceback: TracebackType | None) -> bool:
+    """Return whether an exception has reached the outermost frame of the main thread."""
+    frame = traceback.tb_frame if traceback else None
+    return frame is not None and frame.f_back is None and frame.f_code.co_name != "_bootstrap"
+
+
+def _append(path: str, text: str) -> None:
+    try:
+        os.makedirs(os.path.dirname(path), 0o700, exist_ok=True)
+        with open(path, "a") as file:
+            file.write(text)
+    except OSError:  # on a full disk, a good end must not look like a kill
+        with contextlib.suppress(OSError):
+            os.unlink(path)

@@ -1,0 +1,197 @@
+"""Report slow ranks and jobs. Unattended, try a slow rank on another node, and say whether that helped."""
+
+import asyncio
+import time
+from dataclasses import dataclass, field
+
+from gridctl.common.skipping import skip_if_refused
+from gridctl.common.tasks import cancel_all
+from gridctl.control.fleet.known import KnownFleet
+from gridctl.control.incidents.monitor import IncidentMonitor
+from gridctl.control.runs.autopilot import Autopilot
+from gridctl.control.runs.manager import RunManager
+from gridctl.detect.hardware.gpu import Cleared
+from gridctl.detect.job.slow_ranks import JobPace, Slow
+from gridctl.detect.job.stragglers import STRAGGLER, straggler_finding
+from gridctl.errors import Refused
+from gridctl.journal.state import POLICY, close_incident
+from gridctl.model.fleet import Job
+from gridctl.model.health.findings import Finding
+from gridctl.model.plans import PROPOSER, Gate, Plan, Request
+from gridctl.model.records import Note
+from gridctl.model.runs import ENDS
+from gridctl.runbook.engine.gates import reasons_against_auto
+
+JOB_SLOW = "job_slow"
+#: Many slow spells end by themselves, and a spare may be missing only for now.
+_LASTING_S, _RETRY_S = 15.0, 60.0
+#: A swap pays if it costs less than the slow rank would within this time. A restart costs a start-up too.
+_HORIZON_S, _START_UP_S = 3600.0, 300.0
+_RESULT_WINDOWS, _RESULT_S_MAX, _POLL_S = 10, 3600.0, 0.5
+
+
+@dataclass
+class _Watched:
+    pace: JobPace = field(default_factory=JobPace)
+    reported: dict[str, float] = field(default_factory=dict)  #: slow node -> when to try a swap next
+    is_slowed: bool = False
+    trial: asyncio.Task[None] | None = None
+
+
+class SlowJobs:
+    """One per controller. A new one judges afresh, and knows from the journal which swaps were in vain."""
+
+    def __init__(
+        self, fleet: KnownFleet, monitor: IncidentMonitor, runs: RunManager, autopilot: Autopilot
+    ) -> None:
+        self._fleet, self._state, self._monitor = fleet, fleet.state, monitor
+        self._runs, self._autopilot = runs, autopilot
+        self._watched: dict[str, _Watched] = {}
+
+    async def tick(self) -> None:
+        """Raises `Refused` on a journal error."""
+        if self._fleet.read_only:
+            return
+        # The replicas of a quorum job do not wait for each other.
+        jobs = {job.name: job for job in self._monitor.jobs if job.ranks[0].split and not job.quorum}
+        for name in [name for name in self._watched if name not in jobs]:
+            if not ((trial := self._watched[name].trial) and not trial.done()):
+                self._report(name, self._watched.pop(name), JobPace())
+        for name, job in jobs.items():
+            watched = self._watched.setdefault(name, _Watched())
+            if job.state == "training" and not self._state.run_holding(name):
+                watched.pace.take(job.ranks)
+            else:
+                watched.pace.interrupt()
+            self._report(name, watched, watched.pace if job.state != "finished" else JobPace())
+            self._try_if_due(job, watched)
+
+    async def close(self) -> None:
+        await cancel_all(*(watched.trial for watched in self._watched.values()))
+
+    def _report(self, job: str, watched: _Watched, pace: JobPace) -> None:
+        slow_on = {slow.node: slow for slow in sorted(pace.slow.values(), key=lambda slow: slow.share)}
+        for node in slow_on.keys() - watched.reported.keys():
+            watched.reported[node] = time.monotonic() + _LASTING_S
+            self._monitor.report(straggler_finding(time.time(), node, f"{job}: {slow_on[node].text}"))
+        for node in watched.reported.keys() - slow_on.keys():
+            del watched.reported[node]
+            self._monitor.clear(node, Cleared(STRAGGLER, "node", "progress"))
+            self._close(STRAGGLER, node, "", f"{job} no longer waits for {node}")
+        slowed = pace.slowed
+        if slowed and not watched.is_slowed:
+            self._monitor.report(_slowed_finding(job, *slowed))
+        elif watched.is_slowed and not slowed:
+            self._close(JOB_SLOW, "", job, f"{job} is no longer slow as a whole")
+        watched.is_slowed = bool(slowed)
+
+    def _close(self, kind: str, node: str, job: str, why: str) -> None:
+        for incident in self._state.incidents.index.open_on(node, job):
+            kinds = {found.get("kind") for found in incident.findings if found.get("type") == "finding"}
+            is_in_run = not set(incident.runs).isdisjoint(self._state.unfinished_runs())
+            if kinds == {kind} and not (incident.reopened_by or is_in_run):
+                close_incident(self._state, incident.id, why)
+
+    # ------------------------------------------------------------------------------------------ the trial
+
+    def _try_if_due(self, job: Job, watched: _Watched) -> None:
+        if not self._fleet.policy.unattended or (watched.trial and not watched.trial.done()):
+            return
+        slow = max(watched.pace.slow.values(), key=lambda slow: slow.share, default=None)
+        if slow is None or time.monotonic() < watched.reported[slow.node] or job.state != "training":
+            return
+        watched.reported[slow.node] = time.monotonic() + _RETRY_S
+        if self._key("tried", job.name, slow.rank) not in self._state.journaled_keys:
+            watched.trial = asyncio.create_task(self._try_elsewhere(job.name, slow, watched.pace))
+
+    def _key(self, what: str, job: str, rank: int) -> tuple[str, str, str, int, int]:
+        """A rank is tried elsewhere again only if that has helped each time."""
+        cures = 0
+        while ("slow", "cured", job, rank, cures) in self._state.journaled_keys:
+            cures += 1
+        return "slow", what, job, rank, cures
+
+    async def _try_elsewhere(self, job: str, slow: Slow, pace: JobPace) -> None:
+        incident = next(
+            (i for i in self._state.incidents.index.open_on(slow.node) if i.kind == STRAGGLER), None
+        )
+        if incident is None:  # a person has closed it, or it is part of another fault
+            return
+
+        def note(text: str, *key: object) -> None:
+            self._state.write_once(
+                Note(incident=incident.id, job=job, node=slow.node, text=text, key=list(key))
+            )
+
+        async def before_start() -> None:
+            note(f"rank {slow.rank} is tried on another node", *self._key("tried", job, slow.rank))
+
+        with skip_if_refused(f"trying rank {slow.rank} of {job} on another node"):
+            try:
+                plan = await self._runs.plan(
+                    Request(node=slow.node, job=job, incident=incident.id, who=PROPOSER)
+                )
+                _check_pays(plan, slow)
+            except Refused as error:
+                note(f"{slow.node} is not swapped: {error.text}", "slow", incident.id, error.code)
+                return
+            await self._autopilot.apply_if_armed(plan, slow.text, [], before_start)
+            if not await self._has_moved(plan, pace):
+                return
+            if (share := pace.share_of(slow.rank)) < slow.share / 2:
+                text = f"the speed of {job} has come back without {slow.node}, which stays cordoned"
+                note(text, *self._key("cured", job, slow.rank))
+                return
+            text = f"rank {slow.rank} still costs {job} {100 * share:.0f} % of its time on another node"
+            note(
+                f"{text}: {slow.node} is cleared, and no further spare is spent",
+                *self._key("vain", job, slow.rank),
+            )
+            await self._clear(plan, text)
+
+    async def _has_moved(self, plan: Plan, pace: JobPace) -> bool:
+        """Wait for the plan's run, and then until the job's new pace is known."""
+        run = next((run for run, (applied, _) in self._state.runs.items() if applied == plan.id), "")
+        until_s, windows = time.monotonic() + _RESULT_S_MAX, pace.windows
+        while run and time.monotonic() < until_s:
+            await asyncio.sleep(_POLL_S)
+            if (state := self._state.run(run).state) in ENDS and state != "done":
+                return False
+            windows = min(windows, pace.windows)
+            is_gone = all(slow.node != plan.node for slow in pace.slow.values())
+            if state == "done" and is_gone and pace.windows >= windows + _RESULT_WINDOWS:
+                return True
+        return False
+
+    async def _clear(self, plan: Plan, why: str) -> None:
+        """Lift the plan's own cordon, and no other."""
+        reasons = [c.args.get("reason") for s in plan.steps for c in s.calls if c.kind == "node.cordon"]
+        status = self._fleet.nodes[plan.node].status
+        if status and status.cordoned and status.cordon_reason in reasons:
+            await self._runs.uncordon(plan.node, Gate(who=POLICY, reason=why, yes=True), repaired=False)
+
+
+def _check_pays(plan: Plan, slow: Slow) -> None:
+    """Raises `Refused` unless the plan can run by itself, and costs less than it is expected to gain."""
+    if reasons := reasons_against_auto(plan, 0, may_restart=True):
+        raise Refused("not-possible", "; ".join(reasons))
+    cost_s = (plan.cost.pause_s if plan.cost else 0.0) + _START_UP_S * plan.traits.restarts
+    if cost_s > slow.share * _HORIZON_S:
+        raise Refused("not-now", f"it would cost {cost_s:.0f} s, which takes more than an hour to gain back")
+
+
+def _slowed_finding(job: str, usual_s: float, now_s: float) -> Finding:
+    why = f"steps of {job} take {now_s:.3g} s, up from {usual_s:.3g} s, and no rank stands out"
+    return Finding(
+        t_unix_s=time.time(),
+        node="",
+        device="node",
+        job=job,
+        kind=JOB_SLOW,
+        severity="warning",
+        action="observe",
+        why=[f"{why}: look at what all ranks share, such as storage, the network or the batch size"],
+        rule="progress.job-slow",
+        layer="progress",
+        fault="unknown",
+    )

@@ -1,0 +1,215 @@
+"""Find the rank that the others wait for, from how each rank's time splits into data, compute and waiting.
+
+Time is cut into windows of at least a second and two waits, so that an evaluation or a save is one window
+however long it takes. A rank is slow if its own share of many windows exceeds that of the others by more than
+the job's own scatter explains. Pure, and deterministic.
+"""
+
+import math
+from collections import deque
+from collections.abc import Mapping, Sequence
+from itertools import pairwise
+from statistics import fmean, median
+from typing import NamedTuple
+
+from gridagent.wire.runner import Split
+from gridctl.model.fleet import Rank
+
+_WINDOW_S_MIN, _WINDOW_WAITS_MIN = 0.9, 2
+#: If no rank waits for more of its time, no long pause is under way.
+_NOBODY_WAITS_SHARE = 0.05
+#: Compilation, caches and allocators take the first windows; the next ones show what is usual.
+_SETTLING_WINDOWS, _USUAL_WINDOWS = 1, 4
+_SPANS_WINDOWS, _KEPT_WINDOWS = (4, 6, 9, 14, 22, 40), 60
+#: So many windows show that a slow rank has recovered.
+_UNSURE_WINDOWS = 9
+#: Half of what a rank that takes a fifth longer shows.
+_SHARE_MIN = 0.08
+#: On loaded cores the scheduler is unfair for many seconds, so lack of a CPU must be gross and lasting.
+_QUEUED_SHARE_MIN, _QUEUED_WINDOWS = 0.3, 40
+#: In standard errors: one false alarm in millions of tests. Sampling alone scatters by the second figure.
+_Z, _SCATTER_MIN = 5.0, 0.03
+_STEADY_SHARE = 0.75
+#: The variance of a median, in those of a mean.
+_MEDIAN_VARIANCE = 1.5
+#: The standard deviation of a normal distribution, in medians of the distance between two of its values.
+_PER_DISTANCE = 1.048
+#: A job as a whole is slow once its steps have taken that much longer in so many windows.
+_SLOWED_FACTOR, _SLOWED_WINDOWS = 1.3, 20
+DATA, COMPUTE, CPU = "data", "compute", "cpu"
+
+
+class _Shares(NamedTuple):
+    """Of one window, or by how much they exceed those of the other ranks."""
+
+    own: float  #: data and compute, without the time in which it had no CPU
+    data: float
+    queued: float
+
+
+_NONE = _Shares(0.0, 0.0, 0.0)
+
+
+class Slow(NamedTuple):
+    """A rank that holds its job back."""
+
+    rank: int
+    node: str
+    phase: str  #: `DATA`, `COMPUTE` or `CPU`
+    share: float  #: of the job's time
+    step_s: float  #: 0: the job reports no steps
+
+    @property
+    def text(self) -> str:
+        lost = f"{100 * self.share:.0f} % of the time"
+        if self.step_s:
+            lost = f"{self.share * self.step_s:.2g} s of each step"
+        how = {DATA: "waits {} for data", COMPUTE: "computes alone for {}", CPU: "waits {} for a CPU"}
+        speed = f"the job runs at {100 * (1 - self.share):.0f} % of its speed"
+        return f"rank {self.rank} on {self.node} {how[self.phase].format(lost)}; {speed}"
+
+
+class JobPace:
+    """For one job. Call `take` whenever its ranks may have reported."""
+
+    def __init__(self) -> None:
+        self.slow: dict[int, Slow] = {}
+        self.windows = 0  #: since its processes last changed
+        self._sessions: list[str] = []
+        self._began: dict[int, Split] = {}  #: the present window
+        self._excess: dict[int, deque[_Shares]] = {}
+        #: Of pipeline stages and rank 0, which have work of their own. It outlasts a move, to judge that.
+        self._usual: dict[int, list[_Shares]] = {}
+        self._steps_s: deque[float] = deque(maxlen=_SLOWED_WINDOWS)
+        self._usual_step_s = 0.0
+
+    @property
+    def slowed(self) -> tuple[float, float] | None:
+        """The usual and the present time of a step, if the job is slow and no rank stands out."""
+        is_known = self._usual_step_s and len(self._steps_s) == _SLOWED_WINDOWS and not self.slow
+        if is_known and min(self._steps_s) > _SLOWED_FACTOR * self._usual_step_s:
+            return self._usual_step_s, median(self._steps_s)
+        return None
+
+    def share_of(self, rank: int) -> float:
+        """Return the share of the job's time that a rank has lately cost it."""
+        recent = _medians(list(self._excess.get(rank, ()))[-_UNSURE_WINDOWS:])
+        usual = _medians(self._usual.get(rank, ()))
+        return recent.own + recent.queued - usual.own - usual.queued
+
+    def interrupt(self) -> None:
+        """Drop the present window: gridctl itself holds the job up, or a rank is missing."""
+        self._began = {}
+
+    def take(self, ranks: Sequence[Rank]) -> None:
+        splits = {rank.rank: rank.split for rank in ranks if rank.split and rank.state == "training"}
+        if len(splits) < max(2, len(ranks)):
+            self.interrupt()
+            return
+        sessions = [rank.session for rank in ranks]
+        has_restarted = any(
+            splits[rank].total_s < was.total_s for rank, was in self._began.items() if rank in splits
+        )
+        if sessions != self._sessions or has_restarted:
+            self._usual = self._usual if len(sessions) == len(self._sessions) else {}
+            self._sessions, self._began, self._excess, self.slow, self.windows = sessions, {}, {}, {}, 0
+            self._steps_s.clear()
+        if not self._began:
+            self._began = splits
+        elif shares := _window(self._began, splits):
+            self._began = splits
+            self.windows += 1
+            if self.windows > _SETTLING_WINDOWS:
+                self._add(ranks, shares, is_pipeline=any(split.is_pipeline for split in splits.values()))
+
+    def _add(self, ranks: Sequence[Rank], shares: Mapping[int, _Shares], *, is_pipeline: bool) -> None:
+        columns = [sorted(column) for column in zip(*shares.values(), strict=True)]
+        for rank, own in shares.items():
+            others = (_median_without(column, value) for column, value in zip(columns, own, strict=True))
+            excess = _Shares(*(value - other for value, other in zip(own, others, strict=True)))
+            self._excess.setdefault(rank, deque(maxlen=_KEPT_WINDOWS)).append(excess)
+        step_s = median(rank.step_s_median for rank in ranks)
+        self._steps_s.append(step_s)
+        if len(self._steps_s) == 2 * _USUAL_WINDOWS and not self._usual_step_s:
+            self._usual_step_s = median(self._steps_s)
+        scatter = self._scatter()
+        found = (
+            self._judge(rank, scatter, step_s, has_own_work=is_pipeline or not rank.rank) for rank in ranks
+        )
+        self.slow = {slow.rank: slow for slow in found if slow}
+
+    def _scatter(self) -> float:
+        """Return by how much a rank's excess varies from one window to the next, by chance."""
+        some = list(self._excess.values())[:16]
+        distances = [abs(b.own - a.own) for seen in some for a, b in pairwise(seen)]
+        return max(_SCATTER_MIN, _PER_DISTANCE * median(distances)) if distances else 1.0
+
+    def _judge(self, rank: Rank, scatter: float, step_s: float, *, has_own_work: bool) -> Slow | None:
+        seen = list(self._excess[rank.rank])
+        usual, doubt = _NONE, 0.0
+        if has_own_work:
+            known = self._learn(rank.rank, seen)
+            if len(known) < _USUAL_WINDOWS:
+                return None
+            usual, doubt = _medians(known), _MEDIAN_VARIANCE / len(known)
+        excess = [_Shares(*(a - b for a, b in zip(one, usual, strict=True))) for one in seen]
+        if span := _slow_span([one.own for one in excess], scatter, doubt, was_slow=rank.rank in self.slow):
+            lost = _medians(excess[-span:])
+            phase = DATA if lost.data > lost.own / 2 else COMPUTE
+            return Slow(rank.rank, rank.node, phase, min(lost.own, 0.99), step_s)
+        queued = [one.queued for one in excess[-_QUEUED_WINDOWS:]]
+        if len(queued) == _QUEUED_WINDOWS and _exceeds(queued, _QUEUED_SHARE_MIN):
+            return Slow(rank.rank, rank.node, CPU, median(queued), step_s)
+        return None
+
+    def _learn(self, rank: int, seen: Sequence[_Shares]) -> list[_Shares]:
+        """Return a rank's early windows. Later ones join them only once they are too old to be judged."""
+        known = self._usual.setdefault(rank, [])
+        if len(known) < _USUAL_WINDOWS:
+            known.append(seen[-1])
+        elif len(known) < _KEPT_WINDOWS and len(seen) > _USUAL_WINDOWS + _UNSURE_WINDOWS and not self.slow:
+            known.append(seen[-1 - _UNSURE_WINDOWS])
+        return known
+
+
+def _medians(windows: Sequence[_Shares]) -> _Shares:
+    return _Shares(*map(median, zip(*windows, strict=True))) if windows else _NONE
+
+
+def _slow_span(excess: Sequence[float], scatter: float, doubt: float, *, was_slow: bool) -> int:
+    """Return over how many of its last windows a rank is slow; 0 if it is not. It stays so more easily."""
+    if was_slow:
+        return _UNSURE_WINDOWS * (median(excess[-_UNSURE_WINDOWS:]) > _SHARE_MIN / 2)
+    for span in _SPANS_WINDOWS:
+        limit = max(_SHARE_MIN, _Z * scatter * math.sqrt(1 / span + doubt))
+        if len(excess) >= span and _exceeds(excess[-span:], limit):
+            return span
+    return 0
+
+
+def _window(began: Mapping[int, Split], now: Mapping[int, Split]) -> dict[int, _Shares]:
+    """Return each rank's shares since `began`; nothing if the window is not complete."""
+    shares, waits, waiting = {}, 0, 0.0
+    for rank, split in now.items():
+        was = began[rank]
+        if (total_s := split.total_s - was.total_s) < _WINDOW_S_MIN:
+            return {}
+        waited, queued = (
+            (split.waiting_s - was.waiting_s) / total_s,
+            (split.queued_s - was.queued_s) / total_s,
+        )
+        shares[rank] = _Shares(1 - waited - queued, (split.data_s - was.data_s) / total_s, queued)
+        waits, waiting = max(waits, split.waits - was.waits), max(waiting, waited)
+    return shares if waits >= _WINDOW_WAITS_MIN or waiting < _NOBODY_WAITS_SHARE else {}
+
+
+def _median_without(ordered: Sequence[float], value: float) -> float:
+    """Return the median of the other values. Half of the ranks may be slow, as on one of two nodes."""
+    middle = (len(ordered) - 2) // 2
+    return ordered[middle + 1] if value <= ordered[middle] else ordered[middle]
+
+
+def _exceeds(values: Sequence[float], limit: float) -> bool:
+    """Return whether the values do so on the whole, and not through a few of them, and still do."""
+    above = [value > limit / 2 for value in values]
+    return min(fmean(values), median(values)) > limit and fmean(above) >= _STEADY_SHARE and any(above[-2:])
