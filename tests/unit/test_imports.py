@@ -113,6 +113,7 @@ def test_the_training_side_brings_only_torch_msgspec_and_cryptography() -> None:
         " checkpoint.snapshot_file checkpoint.rpc launcher.detect launcher.notices launcher.exit_barrier"
         " launcher.pod.reports launcher.runner.options launcher.runner.borrowed common.log_level"
         " common.log_lines launcher.hook launcher.site.gridagent_hook launcher.containers"
+        " launcher.site.gridagent_status"
         " launcher.runner.place launcher.runner.tree"
     ).split()
     unexpected = {

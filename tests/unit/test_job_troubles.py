@@ -6,8 +6,8 @@ from hypothesis import strategies as st
 from msgspec.structs import fields, replace
 
 from gridagent.wire import NodeStatus
-from gridagent.wire.runner import Activity, Failure, Peer, RunnerStatus
-from gridctl.detect.job import repeats, troubles
+from gridagent.wire.runner import Activity, Failure, Peer, RunnerStatus, Stack
+from gridctl.detect.job import repeats, stacks, troubles
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Request
 from gridctl.model.policy import Hangs, Policy
@@ -152,3 +152,111 @@ def test_only_the_lost_rank_moves_and_the_jobs_own_spare_goes_first():
     seen = observation(runner(0), runner(1), runner(2), *idle, silent=[1])
     found = place(Request(job="lm"), seen.launch, Fleet(nodes=seen.nodes, policy=Policy(), tenant=""))
     assert {rank: held.of.id for rank, held in found.runners.items()} == {0: "r0", 1: "own", 2: "r2"}
+
+
+def raised(rank, *lines, storage=""):
+    how = Failure("exception", lines[0], 1, NOW - 9, "train.py:7", list(lines), storage)
+    return runner(rank, state="failed", changed_unix_s=NOW - 9, failure=how)
+
+
+@pytest.mark.parametrize(
+    ("lines", "kind", "may_be_script"),
+    [
+        (["ValueError: NCCL_DEBUG must be set"], "exception", True),
+        (["RuntimeError: CUDA error: device-side assert triggered"], "exception", True),
+        (["RuntimeError: CUDA error: unspecified launch failure"], "device", True),
+        (["RuntimeError: CUDA error: invalid device ordinal"], "device", True),
+        (["RuntimeError: CUDA driver initialization failed, you might not have a CUDA gpu."], "device", True),
+        (["RuntimeError: from cudaGetDeviceCount(). Error 802: system not yet initialized"], "device", False),
+        (["RuntimeError: CUDA error: Invalid access of peer GPU memory over nvlink or a"], "device", False),
+        (["OSError: [Errno 116] Stale file handle"], "storage", False),
+        (["DatasetGenerationError: it failed", "OSError: [Errno 5] Input/output error"], "storage", False),
+        (["EndpointConnectionError: Could not connect to the endpoint URL: x"], "storage", False),
+        (["DistBackendError: NCCL error in: a.cpp:9", "ncclSystemError: System call"], "network", False),
+        (["DistBackendError: NCCL error in: a.cpp:9, invalid usage"], "connection", False),
+        (
+            ["DistBackendError: NCCL error in: a.cpp:9", "Cuda failure 2 'out of memory'"],
+            "out_of_memory",
+            False,
+        ),
+    ],
+)
+def test_an_error_is_classified_by_the_tables_of_diagnose(lines, kind, may_be_script):
+    found = troubles.find(observation(runner(0), raised(1, *lines), runner(2)), Hangs())
+    assert (found.kind, bool(found.signature)) == (kind, may_be_script)
+
+
+def test_any_error_is_the_storages_if_the_test_of_the_jobs_folders_fails():
+    failing = raised(1, "KeyError: 'x'", storage="/data does not answer")
+    assert cause(runner(0), failing, runner(2)) == ("storage", "n1")
+
+
+def test_a_peer_that_has_exited_early_is_no_outage_of_the_network():
+    lost = raised(1, "RuntimeError: [gloo/transport/tcp/pair.cc:5] Connection closed by peer")
+    assert cause(runner(0), lost, runner(2)) == ("network", "n1")
+    assert cause(runner(0, state="finished"), lost, runner(2)) == ("connection", "n1")
+
+
+def test_pauses_grow_and_an_outage_is_never_the_scripts_but_has_an_end():
+    row, at_s = [], 0.0
+    while not repeats.has_outlasted(last := trouble("storage", at_s, 5), row):
+        assert repeats.script_failure(last, row) is None
+        at_s += 1 + repeats.pause_s(last, row)
+        row.append(last)
+    assert [repeats.pause_s(one, row[:at]) for at, one in enumerate(row[:7])] == [0, 2, 4, 8, 16, 32, 45]
+    assert repeats.OUTAGE_S < at_s < repeats.OUTAGE_S + 50
+    assert repeats.pause_s(trouble("storage", at_s, 6), row) == 0
+
+
+def test_an_ambiguous_error_stays_unknown_on_one_node_and_is_the_scripts_on_two():
+    *earlier, last = (trouble("device", at, -1, node="n1", signature="cuda.launch") for at in range(4))
+    assert (repeats.script_failure(last, earlier), repeats.is_unknown(last, earlier)) == (None, True)
+    assert "from n1 to n4" in repeats.script_failure(replace(last, node="n4"), earlier)[0]
+    assert repeats.script_failure(replace(last, node="n4", signature=""), earlier) is None
+
+
+@pytest.mark.parametrize(
+    ("rhythm_s", "paused_s", "given_s", "limits_s"),
+    [
+        (0, 0, 0, (300, 300)),
+        (1, 1, 0, (20, 90)),
+        (10, 10, 0, (80, 240)),
+        (1, 400, 0, (1200, 1200)),
+        (1, 400, 30, (30, 30)),
+        (1, 1, 900, (20, 900)),
+    ],
+)
+def test_a_hang_is_located_and_restarted_by_the_jobs_rhythm(rhythm_s, paused_s, given_s, limits_s):
+    def is_hung(quiet_s, early):
+        activity = Activity(NOW - quiet_s, NOW - quiet_s, paused_s, rhythm_s)
+        seen = observation(*(runner(rank, activity=activity, hang_s=given_s) for rank in range(3)))
+        return troubles.find(seen, Hangs(), early=early) is not None
+
+    for limit_s, early in zip(limits_s, (True, False), strict=True):
+        assert (is_hung(limit_s - 1, early), is_hung(limit_s + 1, early)) == (False, True)
+
+
+def test_equal_stacks_are_grouped_and_the_odd_one_comes_first():
+    waits = [
+        "/v/site-packages/torch/distributed/distributed_c10d.py:9 in all_reduce",
+        "/a/train.py:50 in main",
+    ]
+    places = {
+        rank: ["/a/train.py:41 in load", "/a/train.py:48 in main"] if rank == 2 else waits
+        for rank in range(4)
+    }
+    taken = (stacks.Taken(r, f"n{r}", Activity(), [Stack(1, at, "S", True)]) for r, at in places.items())
+    groups = stacks.groups_of(taken)
+    assert (stacks.headline(groups), stacks.odd_rank(groups).rank) == (
+        "rank 2 on n2 is at train.py:41 in load",
+        2,
+    )
+    assert stacks.lines(groups)[1].endswith(
+        "wait at torch/distributed/distributed_c10d.py:9 in all_reduce, from train.py:50 in main"
+    )
+
+
+def test_no_rank_starts_where_a_process_cannot_be_killed():
+    seen = observation(runner(0), runner(1, is_stuck=True), runner(2), runner(-1, state="idle", id="own"))
+    found = place(Request(job="lm"), seen.launch, Fleet(nodes=seen.nodes, policy=Policy(), tenant=""))
+    assert found.runners[1].of.id == "own"

@@ -23,7 +23,7 @@ def stacks_of(pid: int) -> str | None:
     """Return the stacks of all threads; "" if it does not answer; None if it cannot be asked."""
     with _asking, contextlib.suppress(OSError):
         # Without the handler the signal would kill it; without the file it could write to the script's own.
-        if process.catches(pid, STACKS_SIGNAL) and (path := _file_of(pid)):
+        if process.catches(pid, STACKS_SIGNAL) and (path := file_of(pid)):
             return "" if process.state(pid) in "TtD" else _ask(pid, path)
     return None
 
@@ -34,8 +34,9 @@ def main_thread(stacks: str) -> list[str]:
     return [f"{file}:{line} in {function}" for file, line, function in _FRAME.findall(last)]
 
 
-def _file_of(pid: int) -> str:
-    with os.scandir(f"/proc/{pid}/fd") as entries:
+def file_of(pid: int) -> str:
+    """Return the path at which a process's file for stacks can be opened; "" if it has none."""
+    with contextlib.suppress(OSError), os.scandir(f"/proc/{pid}/fd") as entries:
         for entry in entries:
             with contextlib.suppress(OSError):
                 if os.readlink(entry.path).startswith(f"/memfd:{STACKS_FILE} "):

@@ -29,7 +29,7 @@ _SHARE_MIN = 0.08
 _QUEUED_SHARE_MIN, _QUEUED_WINDOWS = 0.3, 40
 #: In standard errors: one false alarm in millions of tests. Sampling alone scatters by the second figure.
 _Z, _SCATTER_MIN = 5.0, 0.03
-_STEADY_SHARE = 0.75
+_STEADY_SHARE, _DOUBT = 0.75, 3.0
 #: The variance of a median, in those of a mean.
 _MEDIAN_VARIANCE = 1.5
 #: The standard deviation of a normal distribution, in medians of the distance between two of its values.
@@ -142,7 +142,11 @@ class JobPace:
         """Return by how much a rank's excess varies from one window to the next, by chance."""
         some = list(self._excess.values())[:16]
         distances = [abs(b.own - a.own) for seen in some for a, b in pairwise(seen)]
-        return max(_SCATTER_MIN, _PER_DISTANCE * median(distances)) if distances else 1.0
+        if not distances:
+            return 1.0
+        # Few windows may be calm by chance, and one rank's excess follows from the others'.
+        doubt = _DOUBT / math.sqrt(len(distances) * (len(some) - 1) / len(some))
+        return max(_SCATTER_MIN, _PER_DISTANCE * median(distances) * (1 + doubt))
 
     def _judge(self, rank: Rank, scatter: float, step_s: float, *, has_own_work: bool) -> Slow | None:
         seen = list(self._excess[rank.rank])

@@ -51,7 +51,7 @@ def test_a_slow_rank_is_named_with_its_phase_and_cleared_again(machine, words, p
     page = " ".join(incident(machine, "straggler").split())
     assert "train: rank 2 on" in page
     assert said in page
-    waiting = [rank["split"][6] for rank in machine.data("jobs", "train")["ranks"]]
+    waiting = [rank["split"]["waiting_share"] for rank in machine.data("jobs", "train")["ranks"]]
     assert waiting[2] == min(waiting)
     assert "DATA/COMPUTE/WAIT" in machine.do("jobs", "train")
     order(machine, f"{phase}-2", "")

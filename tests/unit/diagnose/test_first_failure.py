@@ -192,3 +192,36 @@ def test_the_last_error_of_nccl_explains_its_exception() -> None:
     assert [one.why.rule for one in of(failed)] == ["job.nccl-failed"]
     found = of(f"{failed}\nLast error:\nCuda failure 2 'out of memory'\n{silent()}")
     assert [one.kind for one in found] == ["gpu_oom"]
+
+
+LAUNCH_FAILURE = "[rank3]: RuntimeError: CUDA error: unspecified launch failure"
+CLOSED = "n3:61:69 [0] misc/socket.cc:49 NCCL WARN socketProgress: Connection closed by remote peer {}<4021>"
+NO_MEMORY = "n3:64:65 [3] include/alloc.h:178 NCCL WARN Cuda failure 'out of memory'"
+CORRECTED = (
+    "{}: [ 81.1] nvidia 0000:3b:00.0: PCIe Bus Error: severity=Corrected, type=Physical Layer, (Receiver ID)"
+)
+LOST = "n4: [ 85.2] NVRM: Xid (PCI:0000:3b:00): 79, pid=41, GPU has fallen off the bus."
+
+
+@pytest.mark.parametrize(
+    ("lines", "rules"),
+    [
+        ([LAUNCH_FAILURE], ["cuda.launch"]),
+        (["DeepEP dispatch NVL receiver timeout, channel: 1, RDMA: 0", LAUNCH_FAILURE], ["job.timeout"]),
+        ([CLOSED.format("n3-ib.example"), NO_MEMORY], ["job.gpu-memory"]),
+        ([CLOSED.format("n30"), NO_MEMORY], ["nccl.peer-closed", "job.gpu-memory"]),
+        ([CORRECTED.format("n4"), LOST], ["xid.79"]),
+        ([CORRECTED.format("n5"), LOST], ["xid.79", "pcie.corrected"]),
+        (
+            ["n7:5:5 [1] transport/nvls.cc:22 NCCL WARN Cuda failure 999 'unknown error'"],
+            ["job.nvlink-setup"],
+        ),
+        (
+            ["E0402 UNAVAILABLE: Task /job:jax_worker/replica:0/task:5 heartbeat timeout."],
+            ["job.task-silent"],
+        ),
+    ],
+)
+def test_one_failure_has_one_verdict_and_an_ambiguous_one_stays_so(lines, rules) -> None:
+    found = diagnose([InputText(name="log", text="\n".join(lines))])
+    assert [one.why.rule for one in found] == rules

@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
+from gridagent.exits import stacks
 from gridagent.launcher.runner import tree
 from gridagent.launcher.runner.checkpoints import CheckpointWatch
 from gridagent.launcher.runner.child import Child
@@ -36,6 +37,7 @@ class Monitor:
         self._ended = threading.Event()
         self._checkpoints, self._look_s = checkpoints, 0.0
         self._progress = Progress()
+        self._stacks_files: dict[int, str] = {}  #: by pid
         self._usage: dict[int, tuple[float, int]] = {}  #: pid -> CPU time used or waited for, bytes moved
         threading.Thread(target=self._run, daemon=True).start()
 
@@ -101,7 +103,7 @@ class Monitor:
     def _sample(self, child: Child | None, now_unix_s: float) -> Activity:
         before, is_new = self.activity, child is not self._latest[0]
         if is_new:
-            self._progress = Progress(before.longest_quiet_s)
+            self._progress, self._stacks_files = Progress(before.longest_quiet_s), {}
         processes = child.tree.processes() if child else []
         files = _written_files(processes)
         saved = {path: mark for path, mark in files.items() if self._checkpoints.holds(path)}
@@ -143,12 +145,20 @@ class Monitor:
             collectives=collectives,
             own_marks=([counts.written for counts in own], saved) if any(map(any, own)) else None,
             all_marks=(child.output_bytes, files, sum(counts.stored for counts in traffic.values())),
+            stacks_bytes=sum(map(self._stacks_bytes, trainers)),
             own_cpu_s=own_cpu_s,
             other_cpu_s=sum(cpu_s.values()) - own_cpu_s,
             moved_bytes=sum(usage[pid][1] - last[pid][1] for pid in cpu_s),
             waits_for_child=collectives < 0 and any(map(tree.waits_for_child, trainers)),
             is_held=child.report.stalled or any(process.state == "T" for process in processes),
         )
+
+    def _stacks_bytes(self, pid: int) -> int:
+        self._stacks_files[pid] = self._stacks_files.get(pid) or stacks.file_of(pid)
+        try:
+            return os.stat(self._stacks_files[pid]).st_size
+        except OSError:
+            return 0
 
 
 def _written_files(processes: list[tree.Process]) -> _Files:

@@ -66,18 +66,16 @@ def describe(status: int, output: str, t_unix_s: float, *, oom_killed: bool = Fa
         lines = _lines(output, tracebacks)
         return Failure(_kind(error) or "exception", _short(error), status, t_unix_s, where, lines)
     # C++ aborts without a traceback, as NCCL's watchdog does.
-    if by_signal and (said := list(filter(_is_last_word, output.splitlines()))):
+    said = [line for line in output.splitlines() if _kind(line) or _KERNEL.search(line)]
+    thrown = [line for line in output.splitlines() if "what():" in line]
+    if by_signal and (said := said or thrown):
         line = kernel[0] if (kernel := _KERNEL.search(said[-1])) else said[-1]
-        text, lines = f"{how}: {_short(line)}", [_short(said[-1])]
+        text, lines = f"{how}: {_short(line)}", [_short((thrown or said)[-1])]
         return Failure(_kind(line) or "exception", text, status, t_unix_s, lines=lines)
     last = "" if by_signal else output.strip().rpartition("\n")[2]
     text = f"{how}; its last output: {_short(last)}" if last else how
     lines = [_short(last)] if last else []
     return Failure("signal" if by_signal else "status", text, status, t_unix_s, lines=lines)
-
-
-def _is_last_word(line: str) -> bool:
-    return bool(_kind(line) or _KERNEL.search(line)) or "what():" in line
 
 
 def _lines(output: str, tracebacks: list[re.Match[str]]) -> list[str]:

@@ -25,6 +25,7 @@ class Sample(NamedTuple):
     collectives: int = -1  #: how many it has begun; -1: unknown
     own_marks: object = None  #: changes when its training thread writes, or a checkpoint grows; None: unknown
     all_marks: object = None  #: changes when any of its processes prints or writes
+    stacks_bytes: int = 0  #: of the stacks that it was asked for, which its training thread writes too
     #: since the last sample: CPU time used or waited for by the training processes, and by the others
     own_cpu_s: float = 0.0
     other_cpu_s: float = 0.0
@@ -57,7 +58,8 @@ class Progress:
             self.has_progressed = self.has_worked = True
             return
         has_collective = now.collectives != last.collectives
-        has_written = now.own_marks != last.own_marks
+        was_asked = len({sample.stacks_bytes for sample in list(self._samples)[-3:]}) > 1
+        has_written = now.own_marks != last.own_marks and not was_asked
         is_bulk = self._exceeds("moved_bytes", _BULK_BYTES_PER_S)
         others_work = self._exceeds("other_cpu_s", _BUSY_SHARE)
         is_under_way = self._is_under_way(now)

@@ -14,7 +14,7 @@ import sys
 TYPE_CHECKING = False  # importing typing would slow the start of every Python
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from types import TracebackType
+    from types import FrameType
     from typing import Any, NoReturn
 
 BEGUN = "begun"
@@ -42,7 +42,8 @@ def watch_exit() -> None:
     if not (os.environ.get("GRIDAGENT_SOCKET") and os.environ.get("GRIDAGENT_TASK")):
         return
     path, pid = file_of(os.environ["GRIDAGENT_SOCKET"], os.environ["GRIDAGENT_TASK"]), os.getpid()
-    asked, exit_python = SystemExit(0), sys.exit
+    asked: Any = None  #: by the last call of sys.exit
+    exit_python, outermost = sys.exit, _outermost_frame()
 
     def note(line: object) -> None:
         if os.getpid() == pid:
@@ -50,19 +51,17 @@ def watch_exit() -> None:
 
     def exit_and_remember(status: Any = None) -> NoReturn:
         nonlocal asked
-        try:
-            exit_python(status)
-        except SystemExit as error:
-            asked = error
-            raise
+        asked = status
+        exit_python(status)
 
     def note_at_exit() -> None:
-        if _has_ended_python(getattr(sys, "last_traceback", None)):
-            note(1)
-        elif _has_ended_python(asked.__traceback__):
-            note(asked.code % 256 if isinstance(asked.code, int) else int(asked.code is not None))
-        else:
+        """atexit is not told the status."""
+        if _has_returned(outermost):
             note(0)
+        elif (raised := getattr(sys, "last_traceback", None)) and raised.tb_frame is outermost:
+            note(1)
+        else:
+            note(asked % 256 if isinstance(asked, int) else int(asked is not None))
 
     def noting(leave: Callable[..., Any], status_of: Callable[[Any], int]) -> Callable[..., Any]:
         def note_and_leave(first: Any, *more: Any, **named: Any) -> Any:
@@ -79,10 +78,20 @@ def watch_exit() -> None:
         vars(os)[name] = noting(vars(os)[name], lambda _: 0)
 
 
-def _has_ended_python(traceback: TracebackType | None) -> bool:
-    """Return whether an exception has reached the outermost frame of the main thread."""
-    frame = traceback.tb_frame if traceback else None
-    return frame is not None and frame.f_back is None and frame.f_code.co_name != "_bootstrap"
+def _outermost_frame() -> FrameType:
+    import threading
+
+    frame = sys._current_frames()[threading.main_thread().ident or 0]
+    while frame.f_back is not None:
+        frame = frame.f_back
+    return frame
+
+
+def _has_returned(frame: FrameType) -> bool:
+    """Return whether a frame that has ended has done so without an exception."""
+    import opcode
+
+    return opcode.opname[frame.f_code.co_code[frame.f_lasti]].startswith("RETURN")
 
 
 def _append(path: str, text: str) -> None:
