@@ -90,4 +90,5 @@ nav:
       - reference/sql-views.md
       - reference/limits.md
       - reference/frameworks.md
+      - reference/troubles.md
       - reference/crash-matrix.md

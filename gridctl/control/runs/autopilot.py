@@ -73,7 +73,7 @@ class Autopilot:
             if by_standbys(plan) and (taken := await self._take_over(incident, decision)) is not None:
                 return taken
             choice = self._assessor.choice_for(fleet.state.incident(incident.id))
-            plan = await self._or_restart(plan)
+            plan = await self.or_restart(plan)
             operator_reasons = self._reasons_against_auto(plan, fleet.policy.auto_steps_lost_max)
             run = None
             async with self._applying:  # a criterion may trip while a plan waits for its turn
@@ -112,7 +112,7 @@ class Autopilot:
     def _reasons_against_auto(self, plan: Plan, steps_lost_max: int = 0) -> list[str]:
         return reasons_against_auto(plan, steps_lost_max, may_restart=self._fleet.policy.unattended)
 
-    async def _or_restart(self, plan: Plan) -> Plan:
+    async def or_restart(self, plan: Plan) -> Plan:
         """Return a restart in place of a live swap that would wait for a person, if there can be one."""
         if (
             self._fleet.policy.unattended

@@ -14,12 +14,12 @@ from gridctl.detect.hardware.gpu import Cleared
 from gridctl.detect.job.slow_ranks import JobPace, Slow
 from gridctl.detect.job.stragglers import STRAGGLER, straggler_finding
 from gridctl.errors import Refused
-from gridctl.journal.state import POLICY, close_incident
+from gridctl.journal.state import POLICY, close_incident, open_incident
 from gridctl.model.fleet import Job
 from gridctl.model.health.findings import Finding
 from gridctl.model.plans import PROPOSER, Gate, Plan, Request
 from gridctl.model.records import Note
-from gridctl.model.runs import ENDS
+from gridctl.model.runs import ENDS, Incident
 from gridctl.runbook.engine.gates import reasons_against_auto
 
 JOB_SLOW = "job_slow"
@@ -73,7 +73,10 @@ class SlowJobs:
         slow_on = {slow.node: slow for slow in sorted(pace.slow.values(), key=lambda slow: slow.share)}
         for node in slow_on.keys() - watched.reported.keys():
             watched.reported[node] = time.monotonic() + _LASTING_S
-            self._monitor.report(straggler_finding(time.time(), node, f"{job}: {slow_on[node].text}"))
+            text = f"{job}: {slow_on[node].text}"
+            self._monitor.report(straggler_finding(time.time(), node, text))
+            if incident := self._incident_on(node):
+                open_incident(self._state, incident.id, STRAGGLER, node, incident.job, text)
         for node in watched.reported.keys() - slow_on.keys():
             del watched.reported[node]
             self._monitor.clear(node, Cleared(STRAGGLER, "node", "progress"))
@@ -84,6 +87,9 @@ class SlowJobs:
         elif watched.is_slowed and not slowed:
             self._close(JOB_SLOW, "", job, f"{job} is no longer slow as a whole")
         watched.is_slowed = bool(slowed)
+
+    def _incident_on(self, node: str) -> Incident | None:
+        return next((i for i in self._state.incidents.index.open_on(node) if i.kind == STRAGGLER), None)
 
     def _close(self, kind: str, node: str, job: str, why: str) -> None:
         for incident in self._state.incidents.index.open_on(node, job):
@@ -101,8 +107,7 @@ class SlowJobs:
         if slow is None or time.monotonic() < watched.reported[slow.node] or job.state != "training":
             return
         watched.reported[slow.node] = time.monotonic() + _RETRY_S
-        if self._key("tried", job.name, slow.rank) not in self._state.journaled_keys:
-            watched.trial = asyncio.create_task(self._try_elsewhere(job.name, slow, watched.pace))
+        watched.trial = asyncio.create_task(self._try_elsewhere(job.name, slow, watched.pace))
 
     def _key(self, what: str, job: str, rank: int) -> tuple[str, str, str, int, int]:
         """A rank is tried elsewhere again only if that has helped each time."""
@@ -112,9 +117,7 @@ class SlowJobs:
         return "slow", what, job, rank, cures
 
     async def _try_elsewhere(self, job: str, slow: Slow, pace: JobPace) -> None:
-        incident = next(
-            (i for i in self._state.incidents.index.open_on(slow.node) if i.kind == STRAGGLER), None
-        )
+        incident = self._incident_on(slow.node)
         if incident is None:  # a person has closed it, or it is part of another fault
             return
 
@@ -128,9 +131,12 @@ class SlowJobs:
 
         with skip_if_refused(f"trying rank {slow.rank} of {job} on another node"):
             try:
+                if self._key("tried", job, slow.rank) in self._state.journaled_keys:
+                    raise Refused("not-possible", f"rank {slow.rank} has been tried on another node before")
                 plan = await self._runs.plan(
                     Request(node=slow.node, job=job, incident=incident.id, who=PROPOSER)
                 )
+                plan = await self._autopilot.or_restart(plan)
                 _check_pays(plan, slow)
             except Refused as error:
                 note(f"{slow.node} is not swapped: {error.text}", "slow", incident.id, error.code)

@@ -18,6 +18,7 @@ from gridctl.model.fleet import Rank
 _WINDOW_S_MIN, _WINDOW_WAITS_MIN = 0.9, 2
 #: If no rank waits for more of its time, no long pause is under way.
 _NOBODY_WAITS_SHARE = 0.05
+_START_UP_WAITS, _START_UP_STEPS, _START_UP_S_MAX = 16, 5, 300.0
 #: Compilation, caches and allocators take the first windows; the next ones show what is usual.
 _SETTLING_WINDOWS, _USUAL_WINDOWS = 1, 4
 _SPANS_WINDOWS, _KEPT_WINDOWS = (4, 6, 9, 14, 22, 40), 60
@@ -30,8 +31,8 @@ _QUEUED_SHARE_MIN, _QUEUED_WINDOWS = 0.3, 40
 #: In standard errors: one false alarm in millions of tests. Sampling alone scatters by the second figure.
 _Z, _SCATTER_MIN = 5.0, 0.03
 _STEADY_SHARE, _DOUBT = 0.75, 3.0
-#: The variance of a median, in those of a mean.
-_MEDIAN_VARIANCE = 1.5
+#: The variance of a median, in those of a mean; rounded up from 1.57.
+_MEDIAN_VARIANCE = 2.0
 #: The standard deviation of a normal distribution, in medians of the distance between two of its values.
 _PER_DISTANCE = 1.048
 #: A job as a whole is slow once its steps have taken that much longer in so many windows.
@@ -114,7 +115,7 @@ class JobPace:
             self._usual = self._usual if len(sessions) == len(self._sessions) else {}
             self._sessions, self._began, self._excess, self.slow, self.windows = sessions, {}, {}, {}, 0
             self._steps_s.clear()
-        if not self._began:
+        if not (self._began and _has_started(ranks, splits)):
             self._began = splits
         elif shares := _window(self._began, splits):
             self._began = splits
@@ -158,7 +159,7 @@ class JobPace:
             usual, doubt = _medians(known), _MEDIAN_VARIANCE / len(known)
         excess = [_Shares(*(a - b for a, b in zip(one, usual, strict=True))) for one in seen]
         if span := _slow_span([one.own for one in excess], scatter, doubt, was_slow=rank.rank in self.slow):
-            lost = _medians(excess[-span:])
+            lost = _medians(excess[-max(2, span // 2) :])  # the first ones may be from before it began
             phase = DATA if lost.data > lost.own / 2 else COMPUTE
             return Slow(rank.rank, rank.node, phase, min(lost.own, 0.99), step_s)
         queued = [one.queued for one in excess[-_QUEUED_WINDOWS:]]
@@ -174,6 +175,12 @@ class JobPace:
         elif len(known) < _KEPT_WINDOWS and len(seen) > _USUAL_WINDOWS + _UNSURE_WINDOWS and not self.slow:
             known.append(seen[-1 - _UNSURE_WINDOWS])
         return known
+
+
+def _has_started(ranks: Sequence[Rank], splits: Mapping[int, Split]) -> bool:
+    """Ranks that import, build and load wait for each other only a few times."""
+    has_waited = any(s.waits >= _START_UP_WAITS or s.total_s > _START_UP_S_MAX for s in splits.values())
+    return has_waited or all(rank.step >= _START_UP_STEPS and rank.step_s_median for rank in ranks)
 
 
 def _medians(windows: Sequence[_Shares]) -> _Shares:

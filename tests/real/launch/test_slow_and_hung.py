@@ -1,11 +1,13 @@
 """Slow and hung ranks of real torch jobs are found, and healthy jobs accuse nobody."""
 
+import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from gridagent.exits import process
 from support.fleets.agents import wait_for
 from support.fleets.forkserver import JOBS
 from support.fleets.one_line import COMMAND, Training, Workstation, workstation
@@ -62,17 +64,17 @@ def test_a_slow_rank_is_named_with_its_phase_and_cleared_again(machine, words, p
 @pytest.mark.parametrize("is_the_node", [True, False])
 def test_a_slow_node_is_swapped_and_cleared_if_that_did_not_help(machine, is_the_node) -> None:
     training = Training(machine.folder, JOBS / "troubled.py", 2)
-    size = ("--nnodes=2", "--spares=1")
     for node in range(3):
-        machine.environ["ON_NODE"] = str(node)
-        machine.node(node, *size, command=(*COMMAND, "ddp", "session"))
+        machine.node(node, "--nnodes=2", "--spares=1", command=(*COMMAND, "ddp", "session"))
     training.advances(40)
     first = machine.data("jobs", "train")["ranks"][1]["node"]
-    order(machine, "compute-1", f"if {not is_the_node} or os.environ['ON_NODE'] == '1': {SLEEPS.format(1)}")
-    incident(machine, "straggler")
+    agent = process.variables(training.pid(1))["GRIDAGENT_SOCKET"]
+    is_here = f"os.environ['GRIDAGENT_SOCKET'] == {agent!r}" if is_the_node else "True"
+    order(machine, "compute-1", f"if {is_here}: {SLEEPS.format(1)}")
+    name = re.search(r"i-\w+", incident(machine, "straggler"))[0]
     wait_for("it has moved", lambda: machine.data("jobs", "train")["ranks"][1]["node"] != first)
     result = "has come back" if is_the_node else "no further spare is spent"
-    wait_for(result, lambda: result in " ".join(incident(machine, "straggler").split()))
+    wait_for(result, lambda: result in " ".join(machine.do("incident", "show", name).split()))
 
     def cordoned() -> list[str]:
         return [node["name"] for node in machine.data("nodes") if node["status"]["cordoned"]]

@@ -1,4 +1,4 @@
-"""A torch job into which a test puts trouble. usage: troubled.py OUT STOP ddp|fsdp|pipeline [WORD ...]
+"""An endless torch job, for a test's troubles. usage: troubled.py OUT ANY ddp|fsdp|pipeline [WORD ...]
 
 In each step a rank runs the Python in OUT/PHASE-RANK, for the phases `data` and `compute`. With the word
 `workers`, a loader's worker fetches the data. Further words: `session`, `wandb`, and `uneven` for batches of
@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-out, stop, parallelism, *words = Path(sys.argv[1]), Path(sys.argv[2]), *sys.argv[3:]
+out, parallelism, *words = Path(sys.argv[1]), *sys.argv[3:]
 STEP_S = float(os.environ.get("STEP_S", "0.2"))
 if "session" in words:
     from gridagent.train import Session
@@ -70,7 +70,7 @@ elif parallelism == "fsdp":
 else:
     from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
 
-    calls = 8 + 4 * (rank > 0)  # the first stage has more to do
+    calls, STEP_S = 8, STEP_S * (1.25 if rank == 1 else 1)  # one stage has more to do
     stage = PipelineStage(model, rank, world, torch.device("cpu"))
     schedule = ScheduleGPipe(stage, 8, loss_fn=nn.functional.mse_loss)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
@@ -78,12 +78,11 @@ if "wandb" in words:
     import wandb
 
     wandb.init(mode="offline", dir=out, settings=wandb.Settings(x_stats_sampling_interval=2))
-batches = iter(torch.utils.data.DataLoader(Batches(), None, num_workers="workers" in words))
-session = Session(model=model, optimizer=optimizer) if "session" in words else None
+loader = torch.utils.data.DataLoader(Batches(), 1, num_workers=int("workers" in words), collate_fn=torch.cat)
+session = Session(model=model, optimizer=optimizer, loader=loader) if "session" in words else None
 step = 0
 with (out / f"rank-{rank}.jsonl").open("a", buffering=1) as log:
-    while not (stop.exists() and step >= int(stop.read_text())):
-        batch = next(batches)
+    for batch in session.batches(loader) if session else loader:
         if parallelism == "pipeline":
             schedule.step(*[batch] * (rank == 0), **{"target": batch} if rank == world - 1 else {})
         else:

@@ -78,6 +78,7 @@ def start_reporting(phases: Any) -> None:
     if "GRIDAGENT_HOOK" not in os.environ:
         return
     ending, pid = threading.Event(), os.getpid()
+    is_runners_child = "GRIDAGENT_RUNNER_SOCKET" in os.environ  # a spare of the pool starts its runner later
 
     def run() -> None:
         was_heard, pause_s, due_s = False, _REPORT_S, 0.0
@@ -91,7 +92,7 @@ def start_reporting(phases: Any) -> None:
             try:
                 was_heard = _report(phases.split()) or was_heard
             except ConnectionRefusedError:
-                if was_heard:
+                if was_heard and is_runners_child:
                     os.kill(pid, 9)
 
     def stop() -> None:  # a thread that is inside torch as Python ends aborts the process
