@@ -3,6 +3,8 @@
 import atexit
 import contextlib
 import functools
+import gc
+import io
 import os
 import signal
 import sys
@@ -51,6 +53,14 @@ def end_process(runtime: Runtime, reason: str, status: int, why: str = "") -> No
     os._exit(status or release_exit_status())
 
 
+def flush_files() -> None:
+    """Flush every file that the script has left open."""
+    for found in gc.get_objects():
+        if type(found) in (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom):
+            with contextlib.suppress(OSError, ValueError, RuntimeError):
+                found.flush()
+
+
 def close_at_exit() -> None:
     """Close the session when the script ends without an error, and note the error or the signal if not."""
     if CONTEXT.link is None:
@@ -79,6 +89,8 @@ def _watch_exit() -> None:
     def close_if_clean() -> None:
         if os.getpid() != pid:
             return
+        # Our threads keep the script's objects alive, so Python would never close these.
+        flush_files()
         if not any(failures):
             if CONTEXT.session and CONTEXT.session.is_owner:
                 CONTEXT.session.close()

@@ -476,6 +476,7 @@ class Session:
             )
         self.attempts.buddy_exchange.close()
         self.attempts.stop()
+        self.state.variables.release()
         CONTEXT.session, self._final_digests = None, final_digests
         return final_digests
 

@@ -20,6 +20,7 @@ from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.maintenance.quarantine import why_repeat_offender
 from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecords
 from gridctl.control.runs.cordons import cordon, uncordon
+from gridctl.detect.job.stragglers import STRAGGLER
 from gridctl.errors import Refused
 from gridctl.journal.state import POLICY, JournalState, close_incident
 from gridctl.model.cluster.drains import NODE_DRAINED
@@ -116,8 +117,11 @@ class Returns:
         for run, (plan_id, _) in reversed(state.runs.items()):
             if state.reasons.get(run) == status.cordon_reason and (plan := state.plans[plan_id]).node == name:
                 incident, found = state.incidents.get(plan.incident), state.run(run)
-                asked_for = run in state.operator_runs or (incident and incident.kind == NODE_DRAINED)
-                return found.started_unix_s if found.who == POLICY and not asked_for else 0.0
+                # The test does not measure speed, so a slow node is left to its own trial.
+                is_kept = run in state.operator_runs or (
+                    incident and incident.kind in (NODE_DRAINED, STRAGGLER)
+                )
+                return found.started_unix_s if found.who == POLICY and not is_kept else 0.0
         return 0.0
 
     def _why_not_well(self, name: str, status: NodeStatus) -> str:

@@ -24,7 +24,7 @@ from gridctl.runbook.engine.gates import reasons_against_auto
 
 JOB_SLOW = "job_slow"
 #: Many slow spells end by themselves, and a spare may be missing only for now.
-_LASTING_S, _RETRY_S = 15.0, 60.0
+_LASTING_S, _RETRY_S = 15.0, 30.0
 #: A swap pays if it costs less than the slow rank would within this time. A restart costs a start-up too.
 _HORIZON_S, _START_UP_S = 3600.0, 300.0
 _RESULT_WINDOWS, _RESULT_S_MAX, _POLL_S = 10, 3600.0, 0.5
@@ -155,9 +155,12 @@ class SlowJobs:
             )
             await self._clear(plan, text)
 
+    def _run_of(self, plan: Plan) -> str:
+        return next((run for run, (applied, _) in self._state.runs.items() if applied == plan.id), "")
+
     async def _has_moved(self, plan: Plan, pace: JobPace) -> bool:
         """Wait for the plan's run, and then until the job's new pace is known."""
-        run = next((run for run, (applied, _) in self._state.runs.items() if applied == plan.id), "")
+        run = self._run_of(plan)
         until_s, windows = time.monotonic() + _RESULT_S_MAX, pace.windows
         while run and time.monotonic() < until_s:
             await asyncio.sleep(_POLL_S)
@@ -171,9 +174,8 @@ class SlowJobs:
 
     async def _clear(self, plan: Plan, why: str) -> None:
         """Lift the plan's own cordon, and no other."""
-        reasons = [c.args.get("reason") for s in plan.steps for c in s.calls if c.kind == "node.cordon"]
         status = self._fleet.nodes[plan.node].status
-        if status and status.cordoned and status.cordon_reason in reasons:
+        if status and status.cordoned and status.cordon_reason == self._state.reasons.get(self._run_of(plan)):
             await self._runs.uncordon(plan.node, Gate(who=POLICY, reason=why, yes=True), repaired=False)
 
 

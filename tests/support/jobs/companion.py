@@ -10,6 +10,7 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader, TensorDataset
 
 STEPS = 60
+unclosed = []
 
 
 def start(companion: str):
@@ -73,6 +74,8 @@ def main(companion: str, has_session: bool) -> None:
     loader = DataLoader(TensorDataset(torch.randn(STEPS, 4)), **workers)
     session = Session(model=model, optimizer=optimizer) if has_session else None
     report = start(companion)
+    unclosed.append(open(f"losses-{rank}.unclosed", "w"))  # noqa: SIM115
+    unclosed[0].write("Python flushes this as it exits")
     with open(f"losses-{rank}.txt", "w") as losses:
         for step, (batch,) in enumerate(loader):
             loss = model(batch).square().mean()

@@ -5,10 +5,7 @@ checkpoint and the signal takes its course. A rank that stays alone with it can 
 """
 
 import atexit
-import contextlib
 import functools
-import gc
-import io
 import os
 import signal
 import threading
@@ -23,7 +20,7 @@ from gridagent.common.notice import print_notice
 from gridagent.launcher.runner.options import read_options
 from gridagent.local.environment import hold_s, resumes_by_itself
 from gridagent.train.checkpoint.saving import Saver
-from gridagent.train.exit import note_end, requeue
+from gridagent.train.exit import flush_files, note_end, requeue
 from gridagent.train.preemption.boundary import CommonCheckpoint
 from gridagent.train.preemption.signals import HeldSignals
 from gridagent.train.runtime import Runtime
@@ -216,7 +213,7 @@ class Preemptions:
 
     def _exit_if_leaving(self) -> None:
         if self._runtime.leaving and os.getpid() == self._pid:
-            _flush_files()
+            flush_files()  # no later run repeats the steps whose lines are still in their buffers
             requeue(self._runtime, self._runtime.leaving)
 
 
@@ -232,11 +229,3 @@ def _held_despite_handler() -> set[int]:
         options = read_options(os.environ)
         numbers |= {signal.SIGUSR1, signal.SIGUSR2} - {options and options.checkpoint_signal}
     return numbers
-
-
-def _flush_files() -> None:
-    """No later run repeats the steps whose lines are still in the buffers of the script's logs."""
-    for found in gc.get_objects():
-        if type(found) in (io.TextIOWrapper, io.BufferedWriter):
-            with contextlib.suppress(OSError, ValueError, RuntimeError):
-                found.flush()

@@ -102,6 +102,11 @@ class Variables:
         if self._baseline is not None:
             self._baseline.send_parameters()
 
+    def release(self) -> None:
+        """Let go of the script's frames and objects, so that Python finalizes them as it would without us."""
+        self._baseline, self._hooks, self._follows_script = None, {}, False
+        self._around, self._root = Surroundings(), _Roots(self.roots)
+
     def step_ended(self) -> bool:
         """Take the baseline after the first step, and a close look now and then. Return whether it looked."""
         self._steps += 1
