@@ -10,6 +10,7 @@ from gridctl.control.fleet.polling.inventory import awaits_test
 from gridctl.control.runs.loans import check_lent
 from gridctl.control.runs.plan_inputs import Builder, Inputs, new_id
 from gridctl.errors import Refused
+from gridctl.journal.recoveries import Recovery
 from gridctl.model.fleet import Job, JobIndex, join_names
 from gridctl.model.plans import Plan, Request
 from gridctl.model.recovery.checkpoints import Catalog
@@ -49,11 +50,7 @@ async def plan_restart(inputs: Inputs, request: Request) -> Plan:
     stalled = _is_stalled(launch, job) or request.job in fleet.state.recoveries.open
     has_spares = {name for name, node in nodes.items() if node.status and node.status.spares}
     used = has_spares | {runner.node.name for runner in launch.runners}
-    shunned = {
-        name for name in used if inputs.monitor.verdict(name) == "faulty" or awaits_test(fleet.state, name)
-    }
     recovery = fleet.state.recoveries.open.get(launch.job)
-    shunned |= {recovery.doubted} if recovery and recovery.doubted else set()
     placement = place(
         request,
         launch,
@@ -63,7 +60,7 @@ async def plan_restart(inputs: Inputs, request: Request) -> Plan:
             tenant=job.tenant if job else Protection().tenant,
             claims=fleet.state.claims(now_unix_s),
             known=inputs.candidates(used),
-            shunned=shunned | fleet.scheduling.drained_by_others().keys(),
+            shunned=_shunned(inputs, used, recovery),
         ),
     )
     check_lent(launch.job, placement.spares.values(), preview=inputs.preview)
@@ -78,6 +75,16 @@ async def plan_restart(inputs: Inputs, request: Request) -> Plan:
     restart = Restart(request, launch, job, placement, resume, nodes, stalled=stalled, counts=counts)
     plan = restart.plan(spec, fleet.policy, (new_id("p"), incident), now_unix_s)
     return gates.with_digest(adapt_to_drain(plan, fleet.state.incidents.get(incident)))
+
+
+def _shunned(inputs: Inputs, used: set[str], recovery: Recovery | None) -> set[str]:
+    """Return the nodes that ranks leave if there is room."""
+    fleet = inputs.fleet
+    bad = {
+        name for name in used if inputs.monitor.verdict(name) == "faulty" or awaits_test(fleet.state, name)
+    }
+    doubted = {recovery.doubted} if recovery and recovery.doubted else set()
+    return bad | doubted | fleet.scheduling.drained_by_others().keys()
 
 
 def _launch(inputs: Inputs, request: Request) -> Launch:

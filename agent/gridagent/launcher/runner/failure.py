@@ -56,26 +56,35 @@ def describe(status: int, output: str, t_unix_s: float, *, oom_killed: bool = Fa
         return Failure("signal", how, status, t_unix_s)
     if status == EXIT_REQUEUE:  # it has given up waiting for a peer
         return Failure("connection", how, status, t_unix_s)
-    tracebacks = [found for found in _TRACEBACK.finditer(output) if not found["ignored"]]
-    if tracebacks:
-        error, frames = tracebacks[-1]["error"], _FRAME.findall(tracebacks[-1]["frames"])
-        where = _short(":".join(frames[-1])) if frames else ""
-        cause = _NCCL_CAUSE.search(output, tracebacks[-1].end()) if "NCCL error" in error else None
-        if cause and _kind(cause[1]) in ("out_of_memory", "device"):
-            error = f"NCCL error: {cause[1]}"
-        lines = _lines(output, tracebacks)
-        return Failure(_kind(error) or "exception", _short(error), status, t_unix_s, where, lines)
-    # C++ aborts without a traceback, as NCCL's watchdog does.
-    said = [line for line in output.splitlines() if _kind(line) or _KERNEL.search(line)]
-    thrown = [line for line in output.splitlines() if "what():" in line]
-    if by_signal and (said := said or thrown):
-        line = kernel[0] if (kernel := _KERNEL.search(said[-1])) else said[-1]
-        text, lines = f"{how}: {_short(line)}", [_short((thrown or said)[-1])]
-        return Failure(_kind(line) or "exception", text, status, t_unix_s, lines=lines)
+    if tracebacks := [found for found in _TRACEBACK.finditer(output) if not found["ignored"]]:
+        return _raised(output, tracebacks, status, t_unix_s)
+    if by_signal and (aborted := _aborted(output, how, status, t_unix_s)):
+        return aborted
     last = "" if by_signal else output.strip().rpartition("\n")[2]
     text = f"{how}; its last output: {_short(last)}" if last else how
     lines = [_short(last)] if last else []
     return Failure("signal" if by_signal else "status", text, status, t_unix_s, lines=lines)
+
+
+def _raised(output: str, tracebacks: list[re.Match[str]], status: int, t_unix_s: float) -> Failure:
+    error, frames = tracebacks[-1]["error"], _FRAME.findall(tracebacks[-1]["frames"])
+    where = _short(":".join(frames[-1])) if frames else ""
+    cause = _NCCL_CAUSE.search(output, tracebacks[-1].end()) if "NCCL error" in error else None
+    if cause and _kind(cause[1]) in ("out_of_memory", "device"):
+        error = f"NCCL error: {cause[1]}"
+    return Failure(
+        _kind(error) or "exception", _short(error), status, t_unix_s, where, _lines(output, tracebacks)
+    )
+
+
+def _aborted(output: str, how: str, status: int, t_unix_s: float) -> Failure | None:
+    """C++ aborts without a traceback, as NCCL's watchdog does."""
+    thrown = [line for line in output.splitlines() if "what():" in line]
+    if not (said := [line for line in output.splitlines() if _kind(line) or _KERNEL.search(line)] or thrown):
+        return None
+    line = kernel[0] if (kernel := _KERNEL.search(said[-1])) else said[-1]
+    text, lines = f"{how}: {_short(line)}", [_short((thrown or said)[-1])]
+    return Failure(_kind(line) or "exception", text, status, t_unix_s, lines=lines)
 
 
 def _lines(output: str, tracebacks: list[re.Match[str]]) -> list[str]:
