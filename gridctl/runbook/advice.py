@@ -21,7 +21,7 @@ BY_KIND: dict[str, Advice] = {
     SCRIPT_FAILED: READ_LOG,
     DISK_FULL: ("free space on the agent's disk of {node}", "gridctl nodes {node}"),
     "missing_data": CHECK_NODE,
-    "straggler": ("see whether the slow rank is faster on another node", "gridctl swap {node}"),
+    "straggler": ("swap {node} to see whether its rank is faster elsewhere", "gridctl nodes {node}"),
     "job_slow": ("look at what all ranks of {job} share: storage, network, batch size", "gridctl jobs {job}"),
     "quarantine": ("repair {node}, then have it tested", "gridctl quarantine return {node}"),
     "quarantine_overdue": (
