@@ -258,7 +258,9 @@ class Restart:
 
 
 def _started(context: Context) -> Problem | None:
-    calls = [call for call, value in zip(context.step.calls, context.values, strict=True) if value is None]
+    """A runner that gets no rank may be gone: a proof's spare leaves once the job has failed."""
+    answers = zip(context.step.calls, context.values, strict=True)
+    calls = [call for call, value in answers if value is None and call.args["rank"] >= 0]
     if not calls:
         return None
     return Problem(
