@@ -137,7 +137,11 @@ class JobPace:
         found = (
             self._judge(rank, scatter, step_s, has_own_work=is_pipeline or not rank.rank) for rank in ranks
         )
-        self.slow = {slow.rank: slow for slow in found if slow}
+        before, self.slow = self.slow, {slow.rank: slow for slow in found if slow}
+        if before and not self.slow:  # or the windows of the past would accuse it again
+            for seen in self._excess.values():
+                while len(seen) > _UNSURE_WINDOWS // 3:
+                    seen.popleft()
 
     def _scatter(self) -> float:
         """Return by how much a rank's excess varies from one window to the next, by chance."""

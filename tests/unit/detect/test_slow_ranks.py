@@ -48,8 +48,8 @@ def test_a_rank_that_takes_a_fifth_longer_is_named_within_50_steps_and_cleared(s
     job, slow = Lockstep(seed, ranks, uneven=0.05), data.draw(st.integers(0, ranks - 1))
     assert not job.run(60)
     assert job.run(50, compute={slow: 0.2}) == {slow}
-    job.run(30)
-    assert not job.pace.slow
+    assert any(not job.run(1) for _ in range(30))
+    assert not job.run(60)
 
 
 def test_the_phase_and_the_cost_are_named():
