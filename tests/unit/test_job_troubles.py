@@ -260,3 +260,16 @@ def test_no_rank_starts_where_a_process_cannot_be_killed():
     seen = observation(runner(0), runner(1, is_stuck=True), runner(2), runner(-1, state="idle", id="own"))
     found = place(Request(job="lm"), seen.launch, Fleet(nodes=seen.nodes, policy=Policy(), tenant=""))
     assert found.runners[1].of.id == "own"
+
+
+def test_a_ranks_last_work_is_not_judged_by_the_rhythm_of_the_steps():
+    waits = runner(0, activity=Activity(NOW - 200, NOW - 200, 1, 1))
+    assert cause(waits, runner(1, state="finished"), runner(2, state="finished")) is None
+
+
+def test_a_mismatch_goes_before_the_connections_that_it_has_closed():
+    lost = raised(0, "RuntimeError: [gloo/transport/tcp/pair.cc:5] Connection closed by peer")
+    mismatch = raised(
+        1, "what(): [enforce fail at gloo/transport/tcp/pair.cc:4] op.preamble.length <= op.nbytes"
+    )
+    assert cause(lost, mismatch, runner(2)) == ("connection", "n1")

@@ -30,6 +30,7 @@ class Silence(msgspec.Struct, frozen=True, kw_only=True):
     stepped_unix_s: float
     now_unix_s: float
     gpu_state: Callable[[Runner], str]
+    is_finishing: bool  #: a rank has exited well, so the others' last work has no rhythm
 
     def hang(self, hangs: Hangs, *, early: bool) -> Trouble | None:
         """Any sign of life of any rank keeps the job alive: one evaluates or saves while the others wait."""
@@ -70,7 +71,8 @@ class Silence(msgspec.Struct, frozen=True, kw_only=True):
         paused_s = _PAUSE_FACTOR * min(status.activity.longest_quiet_s for status in statuses)
         steps_s = (rank.step_s_median for rank in self.ranks if rank.step >= _STEPS_KNOWN)
         rhythm_s = max((*steps_s, *(status.activity.rhythm_s for status in statuses)))
-        locate_s = max(_LOCATE_S_MIN if rhythm_s else _IDLE_S, _LOCATE_STEPS * rhythm_s, paused_s)
+        has_rhythm = rhythm_s and not self.is_finishing
+        locate_s = max(_LOCATE_S_MIN if has_rhythm else _IDLE_S, _LOCATE_STEPS * rhythm_s, paused_s)
         learned_s = max(locate_s, min(_IDLE_S, max(_RESTART_S_MIN, _PAUSE_FACTOR * locate_s)))
         of_site_s = hangs.idle_s and max(hangs.idle_s, paused_s)
         restart_s = max(status.hang_s for status in statuses) or of_site_s or learned_s

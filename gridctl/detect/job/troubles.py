@@ -312,7 +312,8 @@ def _consequences(observed: JobObservation) -> Iterator[Trouble]:
     ):
         wait_s = max(wait_s, STOPPED_S + SETTLE_S)
     finished = [rank for rank, runner in observed.holders.items() if runner.of.state == "finished"]
-    for found in _failures(observed):
+    # A closed connection says least: any other error of these may be why its peer has exited.
+    for found in sorted(_failures(observed), key=lambda one: one.rule == "job.connection-lost"):
         if observed.now_unix_s - found.since_unix_s <= wait_s:
             continue
         if finished:  # so the network is not why the others have lost it
@@ -342,6 +343,7 @@ def _hung(observed: JobObservation, hangs: Hangs, *, early: bool) -> Iterator[Tr
         stepped_unix_s=observed.stepped_unix_s,
         now_unix_s=observed.now_unix_s,
         gpu_state=observed.gpu_state,
+        is_finishing=any(runner.of.state == "finished" for runner in observed.holders.values()),
     )
     if hang := silence.hang(hangs, early=early):
         yield hang
