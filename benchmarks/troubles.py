@@ -10,13 +10,14 @@ usage: python benchmarks/troubles.py slow|hang|cost [--trials 20] [--step-s 0.25
 """
 
 import argparse
+import contextlib
 import random
 import statistics
 import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -57,34 +58,36 @@ def slow_trial(training: Training, rank: int) -> tuple[float, list[str]]:
 
 
 def hang_trial(training: Training, rank: int) -> tuple[float, list[str]]:
-    """Return the seconds until an incident opened, and the titles then. It waits for the restart."""
-    before, began_s = training.pid(rank), time.monotonic()
-    (training.folder / "out" / f"data-{rank}").write_text(f"(out / 'data-{rank}').unlink(); time.sleep(1e6)")
+    """Return the seconds until an incident opened, and the titles then."""
+    began_s = time.monotonic()
+    (training.folder / "out" / f"data-{rank}").write_text("time.sleep(1e6)")
     wait_until(lambda: open_titles(training))
-    found = time.monotonic() - began_s, open_titles(training)
-    wait_until(lambda: training.pid(rank) != before and training.rows(rank)[-1][0] > SETTLE_STEPS)
-    return found
+    return time.monotonic() - began_s, open_titles(training)
+
+
+@contextlib.contextmanager
+def running(job: str, step_s: float) -> Iterator[Training]:
+    with tempfile.TemporaryDirectory() as name, workstation(Path(name, "project")) as machine:
+        training = Training(machine.folder, JOBS / "troubled.py", RANKS)
+        machine.launch(f"--nproc-per-node={RANKS}", command=(*COMMAND, *job.split()), STEP_S=str(step_s))
+        wait_until(lambda: training.step() > SETTLE_STEPS)
+        yield training
+        machine.launchers.pop().lose()  # or its log would be printed
 
 
 def trials(part: str, job: str, count: int, step_s: float) -> None:
+    """The slow trials share one job. Each hang has its own."""
     trial, unit, limit = (slow_trial, "steps", 50) if part == "slow" else (hang_trial, "s", 30)
-    with tempfile.TemporaryDirectory() as name, workstation(Path(name, "project")) as machine:
-        training = Training(machine.folder, JOBS / "troubled.py", RANKS)
-        flags = (f"--nproc-per-node={RANKS}", "--hang-timeout=35s")
-        machine.launch(*flags, command=(*COMMAND, *job.split()), STEP_S=str(step_s))
-        wait_until(lambda: training.step() > SETTLE_STEPS)
-        right, wrong = [], 0
-        for seed in range(count):
-            rank = random.Random(seed).randrange(RANKS)
-            after, titles = trial(training, rank)
-            is_right = any(f"rank {rank} on" in title for title in titles)
-            right += [after] * is_right
-            wrong += bool(titles) and not is_right
-            print(
-                f"seed {seed}, rank {rank}: {after:.0f} {unit}: {'; '.join(titles)}",
-                file=sys.stderr,
-                flush=True,
-            )
+    right, wrong = [], 0
+    for seeds in [range(count)] if part == "slow" else [[seed] for seed in range(count)]:
+        with running(job, step_s) as training:
+            for seed in seeds:
+                rank = random.Random(seed).randrange(RANKS)
+                after, titles = trial(training, rank)
+                is_right = any(f"rank {rank} on" in title for title in titles)
+                right += [after] * is_right
+                wrong += bool(titles) and not is_right
+                print(f"seed {seed}, rank {rank}: {after:.0f} {unit}: {titles}", file=sys.stderr, flush=True)
     usual = f"median {statistics.median(right):.0f} {unit}, at most {max(right):.0f}" if right else "never"
     in_time = sum(after <= limit for after in right)
     print(f"{job}: {in_time} of {count} within {limit} {unit}, {len(right)} at all ({usual}), {wrong} wrong")

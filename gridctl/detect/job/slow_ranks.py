@@ -8,7 +8,6 @@ the job's own scatter explains. Pure, and deterministic.
 import math
 from collections import deque
 from collections.abc import Mapping, Sequence
-from itertools import pairwise
 from statistics import fmean, median
 from typing import NamedTuple
 
@@ -22,6 +21,7 @@ _START_UP_WAITS, _START_UP_STEPS, _START_UP_S_MAX = 16, 5, 300.0
 #: Compilation, caches and allocators take the first windows; the next ones show what is usual.
 _SETTLING_WINDOWS, _USUAL_WINDOWS = 1, 4
 _SPANS_WINDOWS, _KEPT_WINDOWS = (4, 6, 9, 14, 22, 40), 60
+_SCATTER_RANKS_MAX = 16
 #: So many windows show that a slow rank has recovered.
 _UNSURE_WINDOWS = 9
 #: Half of what a rank that takes a fifth longer shows.
@@ -83,6 +83,7 @@ class JobPace:
         self._usual: dict[int, list[_Shares]] = {}
         self._steps_s: deque[float] = deque(maxlen=_SLOWED_WINDOWS)
         self._usual_step_s = 0.0
+        self._distances: deque[float] = deque(maxlen=_KEPT_WINDOWS * _SCATTER_RANKS_MAX)
 
     @property
     def slowed(self) -> tuple[float, float] | None:
@@ -144,9 +145,10 @@ class JobPace:
                     seen.popleft()
 
     def _scatter(self) -> float:
-        """Return by how much a rank's excess varies from one window to the next, by chance."""
-        some = list(self._excess.values())[:16]
-        distances = [abs(b.own - a.own) for seen in some for a, b in pairwise(seen)]
+        """Take the newest window in, and return by how much an excess varies between two, by chance."""
+        some = list(self._excess.values())[:_SCATTER_RANKS_MAX]
+        self._distances.extend(abs(seen[-1].own - seen[-2].own) for seen in some if len(seen) > 1)
+        distances = list(self._distances)[-_KEPT_WINDOWS * len(some) :]
         if not distances:
             return 1.0
         # Few windows may be calm by chance, and one rank's excess follows from the others'.
@@ -157,7 +159,7 @@ class JobPace:
         seen = list(self._excess[rank.rank])
         usual, doubt = _NONE, 0.0
         if has_own_work:
-            known = self._learn(rank.rank, seen)
+            known = self._learn(rank.rank, seen, scatter)
             if len(known) < _USUAL_WINDOWS:
                 return None
             usual, doubt = _medians(known), _MEDIAN_VARIANCE / len(known)
@@ -171,13 +173,16 @@ class JobPace:
             return Slow(rank.rank, rank.node, CPU, median(queued), step_s)
         return None
 
-    def _learn(self, rank: int, seen: Sequence[_Shares]) -> list[_Shares]:
+    def _learn(self, rank: int, seen: Sequence[_Shares], scatter: float) -> list[_Shares]:
         """Return a rank's early windows. Later ones join them only once they are too old to be judged."""
         known = self._usual.setdefault(rank, [])
         if len(known) < _USUAL_WINDOWS:
             known.append(seen[-1])
         elif len(known) < _KEPT_WINDOWS and len(seen) > _USUAL_WINDOWS + _UNSURE_WINDOWS and not self.slow:
-            known.append(seen[-1 - _UNSURE_WINDOWS])
+            # A slowness that is yet to be proven must not become usual.
+            rise = _medians(seen[-_UNSURE_WINDOWS:]).own - _medians(known).own
+            if rise < max(_SHARE_MIN, scatter) or len(known) < 2 * _USUAL_WINDOWS:
+                known.append(seen[-1 - _UNSURE_WINDOWS])
         return known
 
 
@@ -194,7 +199,8 @@ def _medians(windows: Sequence[_Shares]) -> _Shares:
 def _slow_span(excess: Sequence[float], scatter: float, doubt: float, *, was_slow: bool) -> int:
     """Return over how many of its last windows a rank is slow; 0 if it is not. It stays so more easily."""
     if was_slow:
-        return _UNSURE_WINDOWS * (median(excess[-_UNSURE_WINDOWS:]) > _SHARE_MIN / 2)
+        spans = (_UNSURE_WINDOWS, _SPANS_WINDOWS[0])
+        return next((span for span in spans if median(excess[-span:]) > _SHARE_MIN / 2), 0)
     for span in _SPANS_WINDOWS:
         limit = max(_SHARE_MIN, _Z * scatter * math.sqrt(1 / span + doubt))
         if len(excess) >= span and _exceeds(excess[-span:], limit):

@@ -52,6 +52,13 @@ def test_a_rank_that_takes_a_fifth_longer_is_named_within_50_steps_and_cleared(s
     assert not job.run(60)
 
 
+def test_a_rank_that_is_named_early_stays_named():
+    job = Lockstep(1)
+    job.run(40)
+    named = [bool(job.run(1, compute={2: 0.5})) for _ in range(40)]
+    assert named == sorted(named) != [False] * 40
+
+
 def test_the_phase_and_the_cost_are_named():
     job = Lockstep(1)
     job.run(30, step_s=0.25, data={2: 0.8})
