@@ -21,7 +21,7 @@ _START_UP_WAITS, _START_UP_STEPS, _START_UP_S_MAX = 16, 5, 300.0
 #: Compilation, caches and allocators take the first windows; the next ones show what is usual.
 _SETTLING_WINDOWS, _USUAL_WINDOWS = 1, 4
 _SPANS_WINDOWS, _KEPT_WINDOWS = (4, 6, 9, 14, 22, 40), 60
-_SCATTER_RANKS_MAX = 16
+_SCATTER_RANKS_MAX, _DISTANCES_MIN, _DISTANCES_FOR_MEDIAN = 16, 7, 24
 #: So many windows show that a slow rank has recovered.
 _UNSURE_WINDOWS = 9
 #: Half of what a rank that takes a fifth longer shows.
@@ -149,11 +149,12 @@ class JobPace:
         some = list(self._excess.values())[:_SCATTER_RANKS_MAX]
         self._distances.extend(abs(seen[-1].own - seen[-2].own) for seen in some if len(seen) > 1)
         distances = list(self._distances)[-_KEPT_WINDOWS * len(some) :]
-        if not distances:
+        count = len(distances) * (len(some) - 1) / len(some)  # one rank's excess follows from the others'
+        if count < _DISTANCES_MIN:
             return 1.0
-        # Few windows may be calm by chance, and one rank's excess follows from the others'.
-        doubt = _DOUBT / math.sqrt(len(distances) * (len(some) - 1) / len(some))
-        return max(_SCATTER_MIN, _PER_DISTANCE * median(distances) * (1 + doubt))
+        # Few windows may be calm by chance, and their median says less than their mean.
+        usual = max(median(distances), fmean(distances) * (count < _DISTANCES_FOR_MEDIAN))
+        return max(_SCATTER_MIN, _PER_DISTANCE * usual * (1 + _DOUBT / math.sqrt(count)))
 
     def _judge(self, rank: Rank, scatter: float, step_s: float, *, has_own_work: bool) -> Slow | None:
         seen = list(self._excess[rank.rank])
