@@ -117,10 +117,10 @@ class StandbyMonitor(IncidentMonitor):
             with skip_if_refused("closing resolved incidents", repeats=True):
                 super()._close_resolved()
 
-    def _close_condition(self, node: str, rule: str, why: str) -> None:
+    def close_condition(self, node: str, rule: str, why: str, job: str = "") -> None:
         if self._leads:
             with skip_if_refused("closing a condition", repeats=True):
-                super()._close_condition(node, rule, why)
+                super().close_condition(node, rule, why, job)
 
 
 def unjournaled(outputs: Sequence[Output], keys: Iterable[tuple[Any, ...]]) -> list[Output]:

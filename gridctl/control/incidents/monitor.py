@@ -232,13 +232,13 @@ class IncidentMonitor:
             self._handle_output(change)
         # An incident that stayed open would swallow the page for the next time.
         if status.disk and not status.disk.warning:
-            self._close_condition(name, DISK_RULE, "the agent's disk has room again")
+            self.close_condition(name, DISK_RULE, "the agent's disk has room again")
         if not status.unmonitored:
-            self._close_condition(name, DRIVER_RULE, "the GPUs' driver works again")
+            self.close_condition(name, DRIVER_RULE, "the GPUs' driver works again")
 
-    def _close_condition(self, node: str, rule: str, why: str) -> None:
-        """Close the node's incidents that are about this rule alone."""
-        for incident in self._state.incidents.index.open_on(node):
+    def close_condition(self, node: str, rule: str, why: str, job: str = "") -> None:
+        """Close the incidents that are about this rule alone: a node's, or without a node a job's."""
+        for incident in self._state.incidents.index.open_on(node, job):
             rules = {found.get("rule") for found in incident.findings if found.get("type") == "finding"}
             if rules != {rule} or incident.reopened_by:
                 continue

@@ -104,13 +104,13 @@ class Climb:
         observed = self._observer.of(self._job)
         recovery, hangs = self._state.recoveries.open.get(self._job), self._fleet.policy.hangs
         # Where a person would be paged for it, a hang must have lasted as long as for a restart.
-        is_early = is_armed(self._fleet, self._job, observed, set())
-        trouble = troubles.find(observed, hangs, early=is_early)
+        is_job_armed = is_armed(self._fleet, self._job, observed, set())
+        trouble = troubles.find(observed, hangs, early=is_job_armed)
         if trouble is None:
             is_open = observed.is_stalled and not troubles.is_ending(observed)
             if recovery and not is_open:
                 self._close(recovery, observed)
-            return is_open and is_armed(self._fleet, self._job, observed, set())
+            return is_open and is_job_armed
         if await self._is_over(observed):
             return False
         armed = is_armed(self._fleet, self._job, observed, {trouble.node})
@@ -408,7 +408,7 @@ class Climb:
         crashes = repeats.crashes_in_a_row(trouble, recovery.earlier, nodes)
         if crashes and trouble.signature:  # it may yet follow the script, so the node is left and not blamed
             if not recovery.doubted:
-                text = f"it came twice on {trouble.node}: the next attempt leaves that node if it can"
+                text = f"the same error came twice on {trouble.node}: the next attempt avoids it if it can"
                 records.note(self._state, self._job, "doubts", text, node=trouble.node)
             crashes = 0
         if crashes:

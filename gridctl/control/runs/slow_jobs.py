@@ -10,11 +10,16 @@ from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.runs.autopilot import Autopilot
 from gridctl.control.runs.manager import RunManager
-from gridctl.detect.hardware.gpu import Cleared
 from gridctl.detect.job.slow_ranks import JobPace, Slow
-from gridctl.detect.job.stragglers import STRAGGLER, straggler_finding
+from gridctl.detect.job.stragglers import (
+    STRAGGLER,
+    STRAGGLER_CLEARED,
+    STRAGGLER_RULE,
+    job_warning,
+    straggler_finding,
+)
 from gridctl.errors import Refused
-from gridctl.journal.state import POLICY, close_incident, open_incident
+from gridctl.journal.state import POLICY, open_incident
 from gridctl.model.fleet import Job
 from gridctl.model.health.findings import Finding
 from gridctl.model.plans import PROPOSER, Gate, Plan, Request
@@ -22,7 +27,7 @@ from gridctl.model.records import Note
 from gridctl.model.runs import ENDS, Incident
 from gridctl.runbook.engine.gates import reasons_against_auto
 
-JOB_SLOW = "job_slow"
+JOB_SLOW, _JOB_SLOW_RULE = "job_slow", "progress.job-slow"
 #: Many slow spells end by themselves, and a spare may be missing only for now.
 _LASTING_S, _RETRY_S = 15.0, 30.0
 #: A swap pays if it costs less than the slow rank would within this time. A restart costs a start-up too.
@@ -79,24 +84,17 @@ class SlowJobs:
                 open_incident(self._state, incident.id, STRAGGLER, node, incident.job, text)
         for node in watched.reported.keys() - slow_on.keys():
             del watched.reported[node]
-            self._monitor.clear(node, Cleared(STRAGGLER, "node", "progress"))
-            self._close(STRAGGLER, node, "", f"{job} no longer waits for {node}")
+            self._monitor.clear(node, STRAGGLER_CLEARED)
+            self._monitor.close_condition(node, STRAGGLER_RULE, f"{job} no longer waits for {node}")
         slowed = pace.slowed
         if slowed and not watched.is_slowed:
             self._monitor.report(_slowed_finding(job, *slowed))
         elif watched.is_slowed and not slowed:
-            self._close(JOB_SLOW, "", job, f"{job} is no longer slow as a whole")
+            self._monitor.close_condition("", _JOB_SLOW_RULE, f"{job} is no longer slow as a whole", job)
         watched.is_slowed = bool(slowed)
 
     def _incident_on(self, node: str) -> Incident | None:
         return next((i for i in self._state.incidents.index.open_on(node) if i.kind == STRAGGLER), None)
-
-    def _close(self, kind: str, node: str, job: str, why: str) -> None:
-        for incident in self._state.incidents.index.open_on(node, job):
-            kinds = {found.get("kind") for found in incident.findings if found.get("type") == "finding"}
-            is_in_run = not set(incident.runs).isdisjoint(self._state.unfinished_runs())
-            if kinds == {kind} and not (incident.reopened_by or is_in_run):
-                close_incident(self._state, incident.id, why)
 
     # ------------------------------------------------------------------------------------------ the trial
 
@@ -190,16 +188,5 @@ def _check_pays(plan: Plan, slow: Slow) -> None:
 
 def _slowed_finding(job: str, usual_s: float, now_s: float) -> Finding:
     why = f"steps of {job} take {now_s:.3g} s, up from {usual_s:.3g} s, and no rank stands out"
-    return Finding(
-        t_unix_s=time.time(),
-        node="",
-        device="node",
-        job=job,
-        kind=JOB_SLOW,
-        severity="warning",
-        action="observe",
-        why=[f"{why}: look at what all ranks share, such as storage, the network or the batch size"],
-        rule="progress.job-slow",
-        layer="progress",
-        fault="unknown",
-    )
+    advice = "look at what all ranks share, such as storage, the network or the batch size"
+    return job_warning(time.time(), job, f"{why}: {advice}", kind=JOB_SLOW, rule=_JOB_SLOW_RULE)

@@ -70,7 +70,7 @@ def in_a_row(trouble: Trouble, earlier: Sequence[Trouble]) -> list[Trouble]:
 
 
 def pause_s(trouble: Trouble, earlier: Sequence[Trouble]) -> float:
-    """Return how long to wait before the next attempt. One that can leave a bad node need not wait."""
+    """Return how long to wait before the next attempt."""
     failures = len(in_a_row(trouble, earlier))
     if failures < 2 or trouble.kind in ("lost", "stopped", "interrupted", "hang"):
         return 0.0

@@ -28,7 +28,7 @@ _UNSURE_WINDOWS = 9
 _SHARE_MIN = 0.08
 #: On loaded cores the scheduler is unfair for many seconds, so lack of a CPU must be gross and lasting.
 _QUEUED_SHARE_MIN, _QUEUED_WINDOWS = 0.3, 40
-#: In standard errors: one false alarm in millions of tests. Sampling alone scatters by the second figure.
+#: An excess counts from this many standard errors. Sampling alone scatters by the second figure.
 _Z, _SCATTER_MIN = 5.0, 0.03
 _STEADY_SHARE, _DOUBT = 0.75, 3.0
 #: The variance of a median, in those of a mean; rounded up from 1.57.

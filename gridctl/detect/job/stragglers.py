@@ -16,7 +16,8 @@ from gridctl.detect.hardware.gpu import Cleared
 from gridctl.model.health.findings import Finding
 from gridctl.rules.tables import LossSpike, Straggler
 
-STRAGGLER = "straggler"
+STRAGGLER, STRAGGLER_RULE = "straggler", "progress.straggler"
+STRAGGLER_CLEARED = Cleared(STRAGGLER, "node", "progress")
 _JOBS_MAX = 1024
 _RANKS_MAX = 1 << 17
 #: Steps that may be open at once; missing reports for an older step count as unknown.
@@ -115,7 +116,7 @@ class Steps:
     def _begin(self, job: _Job, step: float) -> Iterator[NodeFinding]:
         """Reset a job that restarts, possibly on other nodes and from an earlier step."""
         for node in sorted({rank.node for rank in job.ranks.values() if rank.reported}):
-            yield node, _cleared(STRAGGLER)
+            yield node, STRAGGLER_CLEARED
         job.ranks.clear()
         job.open.clear()
         job.closed, job.steady = float("-inf"), 0
@@ -188,7 +189,7 @@ class Steps:
                 ended.add(member.node)
         still = {member.node for member in job.ranks.values() if member.reported}
         for node in sorted(ended - still):
-            yield node, _cleared(STRAGGLER)
+            yield node, STRAGGLER_CLEARED
 
     def _loss(self, t_s: float, name: str, job: _Job, step: float, loss: float) -> Iterator[NodeFinding]:
         limits = self._spike
@@ -205,13 +206,10 @@ class Steps:
         if high and not job.spike and recent.bit_count() >= limits.samples:
             job.spike = True
             why = f"the loss of {name} is {loss:.4g} at step {step:.0f}, up from {middle:.4g}"
-            yield "", _spike_finding(t_s, name, why, limits)
+            why += f": above its usual range in {limits.samples} of {limits.of} steps"
+            yield "", job_warning(t_s, name, why, kind="loss_spike", rule="progress.loss-spike")
         elif job.spike and not recent:
             job.spike = False
-
-
-def _cleared(kind: str) -> Cleared:
-    return Cleared(kind, "node", "progress")
 
 
 def straggler_finding(t_s: float, node: str, why: str) -> Finding:
@@ -225,23 +223,24 @@ def straggler_finding(t_s: float, node: str, why: str) -> Finding:
         action="isolate_suspect_rank",
         when="after_job",
         why=[why],
-        rule="progress.straggler",
+        rule=STRAGGLER_RULE,
         layer="progress",
         fault="unknown",
     )
 
 
-def _spike_finding(t_s: float, job: str, why: str, limits: LossSpike) -> Finding:
+def job_warning(t_s: float, job: str, why: str, *, kind: str, rule: str) -> Finding:
+    """Return a finding about a job's progress that blames no node, and only warns."""
     return Finding(
         t_unix_s=t_s,
         node="",
         device="node",
         job=job,
-        kind="loss_spike",
+        kind=kind,
         severity="warning",
         action="observe",
-        why=[f"{why}: above its usual range in {limits.samples} of {limits.of} steps"],
-        rule="progress.loss-spike",
+        why=[why],
+        rule=rule,
         layer="progress",
         fault="unknown",
     )
