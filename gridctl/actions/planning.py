@@ -48,6 +48,22 @@ def of_job(runbook: str) -> Callable[..., Request]:
     return lambda _, name, gate, **values: Request(runbook=runbook, job=name, who=gate.who, **values)
 
 
+def step_list(text: str) -> list[int]:
+    """Parse "31", "31,40" or "none". Raises `ValueError`."""
+    if text.strip() == "none":
+        return []
+    try:
+        return sorted({whole(0, 10**12)(word.strip()) for word in text.split(",")})
+    except ValueError:
+        raise ValueError('expected steps such as 31 or 31,40, or "none"') from None
+
+
+_BEFORE = Param(
+    "before_step", "go back to before this step", "--before", required=False, parse=whole(0, 10**12)
+)
+_SKIP = Param("skips", "skip these steps", "--skip", required=False, parse=step_list)
+
+
 def _of_node(runbook: str) -> Callable[..., Request]:
     return lambda _, name, gate, **values: Request(runbook=runbook, node=name, who=gate.who, **values)
 
@@ -197,6 +213,8 @@ RESTART = planned(
     Param("node", "without this node", "--without", required=False),
     _TO,
     Param.flag("at_once", "do not wait for its next checkpoint", "--now"),
+    _BEFORE,
+    _SKIP,
 )
 REGROW = planned(
     "grow",
@@ -218,6 +236,8 @@ REWIND = planned(
     optional("step", "step, if not the newest", whole(0, 10**12)),
     _FROM,
     _TO,
+    _BEFORE,
+    _SKIP,
 )
 PROOF = planned(
     "prove",

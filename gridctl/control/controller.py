@@ -40,6 +40,7 @@ from gridctl.control.maintenance.quarantine import QuarantineManager
 from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecords
 from gridctl.control.rehearsals.manager import RehearsalManager
 from gridctl.control.runs.autopilot import Autopilot
+from gridctl.control.runs.diverged_jobs import DivergedJobs
 from gridctl.control.runs.loans import Loans
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.path_probes import PathProbes
@@ -159,6 +160,7 @@ class Controller:
         self.loans = Loans(fleet)
         self.prover = Prover(fleet, fleet.ops, self.monitor, planner, self.runs)
         self.protector = Protector(fleet, self.monitor, self.assessor, planner, self.runs, self.prover.proved)
+        self.diverged_jobs = DivergedJobs(fleet, self.monitor, self.runs, self.prover.test_rank)
 
     async def start(self) -> None:
         """Start polling the nodes, wait for the first answers, then start the periodic services."""
@@ -217,6 +219,7 @@ class Controller:
             periodic("refilling the pool of spares", self.spare_pool, actors),
             periodic("taking lent spares back", self.loans, actors),
             periodic("finding slow ranks", self.slow_jobs, actors),
+            periodic("rolling back diverged jobs", self.diverged_jobs, actors),
             periodic("protecting jobs", self.protector, actors),
             periodic("proving jobs", self.prover, actors),
             periodic("confirming the ends of exposures", self.exposure_watch, helpers),

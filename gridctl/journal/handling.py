@@ -68,6 +68,7 @@ class _Plan(NamedTuple):
     steps_lost: int | None
     origins: set[str]
     assume_dead: bool
+    repeats_steps: bool
 
 
 class Handling:
@@ -108,6 +109,9 @@ class Handling:
             self._take_gate(record, t_unix_s, incident)
         elif isinstance(record, Note) and record.ladder is not None:
             self._take_ladder(record, t_unix_s, incident)
+        elif isinstance(record, Note) and (record.divergence or {}).get("event") == "found":
+            for course in self.by_incident.get(name, [])[-1:]:
+                course.has_failed_again = course.outcome == RECOVERED
         elif topics.topic_of(record) == topics.OPERATOR_NEEDED or (
             isinstance(record, DrainWaitAudit) and record.state == "expired"
         ):
@@ -130,6 +134,7 @@ class Handling:
                 (lost or None) if traits.restarts else lost,  # a restart's plan has 0 for unknown
                 {move.get("origin", "") for move in plan.get("moves", ())},
                 plan.get("assume_dead", False),
+                (plan.get("request") or {}).get("before_step", -1) >= 0,
             )
 
     def _take_gate(self, record: GateRecord, t_unix_s: float, incident: Incident) -> None:
@@ -138,11 +143,12 @@ class Handling:
         person = "" if record.who == _POLICY else given(record.who)
         course = self._recovering.get(plan.job) or self._given_up(incident.id, plan.job)
         if course is None:
-            if person and not plan.standing:
+            is_fault = plan.standing or plan.repeats_steps
+            if person and not is_fault:
                 return
             course = self._begin(incident, plan.job, plan.node, plan.tenant, t_unix_s)
-            course.is_swap = not plan.standing
-            course.t_unix_s = t_unix_s if course.is_swap else incident.opened_unix_s
+            course.is_swap = not is_fault
+            course.t_unix_s = incident.opened_unix_s if plan.standing else t_unix_s
         if not course.by_ladder or person:
             course.rung = plan.runbook
         if not course.is_swap:

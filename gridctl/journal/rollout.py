@@ -119,6 +119,8 @@ class RolloutRecords:
             self._count(run, "bad_loss" if code == "out-of-band" else "failure", record.text or code or state)
         if isinstance(record, RunRecord) or not any(s.commits and s.name == record.step for s in plan.steps):
             return
+        if plan.repeats_steps:  # a spike that comes again is not the rollback's fault
+            return
         if state == "started":  # a quick job's next steps can be journaled before the commit is
             self._cutovers[plan.job] = run, t_unix_s
         elif state == "failed":

@@ -27,6 +27,7 @@ from gridctl.assess.rates import tables
 from gridctl.detect.job.dead_ranks import Death
 from gridctl.errors import GridctlError, Refused
 from gridctl.home import Home
+from gridctl.journal.divergences import Divergences
 from gridctl.journal.drains import MirroredDrains, WaitingDrains
 from gridctl.journal.incidents import Incidents, incident_record
 from gridctl.journal.maintenance import MaintenanceRecords
@@ -157,6 +158,7 @@ class JournalState:
         self.deaths: dict[str, Death] = {}  #: job -> the last death of one of its ranks
         self.job_ends = JobEnds()
         self.recoveries = Recoveries()
+        self.divergences = Divergences()
         self.saved: dict[str, Saved] = {}  #: job -> its newest checkpoint
         self.proofs = ProofRecords(self.saved)
         self.reasons: dict[str, str] = {}  #: run -> why it was confirmed, and by whom
@@ -352,6 +354,7 @@ class JournalState:
             case Note():
                 self.proofs.take_note(data)
                 self.recoveries.take(data, record.t_unix_s)
+                self.divergences.take(data, record.t_unix_s)
             case FactsRecord():
                 self.facts[data.node] = data
             case CheckpointRecord():

@@ -161,6 +161,23 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
         return found.pop() if len(found) == 1 else UNKNOWN
 
     @property
+    def skips(self) -> list[int]:
+        """Return the steps whose update the job has dropped, or will."""
+        ranks = sorted(self.ranks, key=lambda rank: rank.state not in ACTIVE_STATES)
+        return next((rank.protection.skips for rank in ranks if rank.protection.skips is not None), [])
+
+    @property
+    def restart_facts(self) -> list[tuple[str, str]]:
+        """Return labels and texts about the job's restarts and skipped steps."""
+        facts = []
+        if self.restarts_text:
+            facts.append(("restarts", self.restarts_text))
+        if self.skips:
+            steps = ", ".join(map(str, self.skips))
+            facts.append(("skipped steps", f"{steps}; NOT bit-identical to a run that skips none"))
+        return facts
+
+    @property
     def restarts_text(self) -> str:
         """Say how many of its restarts it has used; "" if it was started without `--max-restarts`."""
         known = filter(None, (rank.protection.restarts for rank in self.ranks))

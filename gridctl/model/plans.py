@@ -45,6 +45,8 @@ class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     transport: Literal["", "tcp", "backend"] = ""  #: "": the faster one that the policy allows
     at_once: bool = False  #: a planned restart does not wait for the job's next checkpoint
     tests_node: bool = False  #: a proof takes a second spare, which decides who is wrong if the steps differ
+    before_step: int = -1  #: go back to the newest snapshot or checkpoint from before this step ran
+    skips: list[int] | None = None  #: drop these steps' updates, once the job has gone back; None: as it does
 
     @property
     def traits(self) -> Runbook:
@@ -214,6 +216,11 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     def moves_job(self) -> bool:
         """Return whether the plan gives ranks new processes, live or by a restart."""
         return self.traits.cutover or self.traits.restarts
+
+    @property
+    def repeats_steps(self) -> bool:
+        """Return whether the job goes back to before a step, to see whether its loss goes wrong again."""
+        return self.request is not None and self.request.before_step >= 0
 
     @property
     def identity(self) -> str:

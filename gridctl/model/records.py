@@ -264,6 +264,7 @@ class Note(RecordData, kw_only=True):
 
     KIND = "note"
     ladder: _Object | None = None  #: a `LadderEvent` of `job`
+    divergence: _Object | None = None  #: a `DivergenceEvent` of `job`
     sending: _Object | None = None  #: a `Notice` that is about to be sent
     withdrawn_plan: str | None = None
     unarmed_plan: str | None = None  #: the rollout leaves it to an operator

@@ -22,6 +22,7 @@ from gridctl.model.health.actions import strength
 from gridctl.model.maintenance import TICKETS
 from gridctl.model.policy import Policy
 from gridctl.model.recovery import ladder
+from gridctl.model.recovery.divergence import DIVERGED, Case
 from gridctl.model.recovery.fixes import FOLLOW, NOTHING, OVERDUE_S, PARK, PERSON, WAIT, Fix, Stall
 from gridctl.model.recovery.ladder import Trouble
 from gridctl.model.recovery.quorum import LEFT_OUT, QUORUM_LOST
@@ -35,13 +36,13 @@ from gridctl.model.runbooks import (
     RESTART,
 )
 from gridctl.model.runs import Incident, Run
-from gridctl.runbook import advice, reset
+from gridctl.runbook import advice, divergence, reset
 from gridctl.runbook.swap import shrinking
 from gridctl.runbook.swap.spares import choose
 
 #: What a rank waits for if its agent does not say: the default of GRIDAGENT_HOLD_S.
 _HOLD_S = 600.0
-_HANG, _DIVERGED = "silent_hang", ("loss_spike", "numerical_corruption")
+_HANG = "silent_hang"
 _OF_STALLS = (*dead_ranks.KINDS, ladder.JOB_FAILED, ladder.JOB_HUNG, ladder.NODE_LOST, QUORUM_LOST, _HANG)
 
 
@@ -58,6 +59,7 @@ class Scene:
     frozen: Callable[[str], Collection[str]] = lambda _: ()  #: the frozen scopes that cover a job
     doubts: Callable[[str], list[str]] = lambda _: []  #: why a stalled job should not simply be recovered
     failures: Callable[[Incident], int] = lambda _: 0  #: how many of its live recoveries have failed
+    divergences: Mapping[str, Case] = field(default_factory=dict)  #: by job
     owns: Callable[[str], bool] | None = None  #: whether a job is the asking tenant's; None: no limit
     _fixes: dict[str, tuple[Incident, Fix]] = field(default_factory=dict, init=False)
 
@@ -351,7 +353,7 @@ def _of_node(scene: Scene, incident: Incident) -> Fix:
         return Fix(action=PERSON, text=str(next(iter(choice.get("why", ())), "ask whoever holds the node")))
     if wanted in LEAVING and (fix := _move(scene, incident)):
         return fix
-    if incident.kind in _DIVERGED:
+    if incident.kind in DIVERGED:
         return _of_divergence(scene, incident)
     return _repair(scene, incident, node)
 
@@ -381,7 +383,7 @@ def _move(scene: Scene, incident: Incident) -> Fix | None:
 
 
 def _of_divergence(scene: Scene, incident: Incident) -> Fix:
-    """Only a person can tell the last good step: the newest snapshot may hold the bad values."""
+    """Unless the ranks have told the last good step, only a person can."""
     node = scene.nodes.get(incident.node)
     names = [incident.job] if incident.job else [rank.job for rank in active_ranks(node)] if node else []
     if (job := next(filter(None, map(scene.jobs.get, filter(scene.may_see, names))), None)) is None:
@@ -390,6 +392,9 @@ def _of_divergence(scene: Scene, incident: Incident) -> Fix:
             text="start the job again from before its loss went wrong; if it never was finite,"
             " fix the script or its data",
         )
+    if case := scene.divergences.get(job.name):
+        observed = scene.observations.get(job.name)
+        return divergence.fix_of(case, job, can_restart=bool(observed and observed.launch))
     text = f"unless the loss of {job.name} comes back, return to a"
     if job.replication:
         command = f"gridctl recover rollback {quote(job.name)} --step STEP"

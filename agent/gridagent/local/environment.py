@@ -19,7 +19,7 @@ from gridagent.launcher.notices import CONTACT
 from gridagent.launcher.runner.options import VARIABLES as RESTART_VARIABLES
 from gridagent.wire import LaunchSpec, PodRef, Seat, exits
 from gridagent.wire.preemption import AUTO_RESUME
-from gridagent.wire.runner import LAUNCHED
+from gridagent.wire.runner import LAUNCHED, SKIP_STEPS
 
 EXIT_REQUEUE, EXIT_LEFT = exits.EXIT_REQUEUE, exits.EXIT_LEFT
 _HOLD_S = 600.0
@@ -49,6 +49,7 @@ JOB_VARIABLES = (
     *("GRIDAGENT_RECOVERY", AUTO_RESUME),
     *RESTART_VARIABLES,
     ATTEMPT,
+    SKIP_STEPS,
     "GRIDAGENT_QUORUM",
     *(
         f"GRIDAGENT_QUORUM_{name}"
@@ -256,6 +257,11 @@ def become_rank_of(environ: MutableMapping[str, str], launch: LaunchSpec, local_
         environ["SLURM_LOCALID"] = str(local_rank)
     place = {"RANK": launch.rank, "WORLD_SIZE": launch.world_size, "LOCAL_RANK": local_rank}
     environ.update({name: str(value) for name, value in place.items()}, GRIDAGENT_JOB=launch.job)
+
+
+def skipped_steps(environ: Mapping[str, str]) -> list[int]:
+    """Return the steps that this process was started to skip."""
+    return sorted(int(word) for word in environ.get(SKIP_STEPS, "").split(",") if word.isdecimal())
 
 
 def count_withheld(environ: Mapping[str, str]) -> int:

@@ -191,6 +191,8 @@ def build_hello(parts: Parts, portion: int) -> wire.Hello:
             preemption=runtime.preemption,
             auto_resume=resumes_by_itself(),
             waits_until_unix_s=runtime.waits_until_unix_s if runtime.aborted else 0.0,
+            bad_loss=parts.losses.bad_loss,
+            skips=runtime.skips,
         ),
         seat=runtime.identity.seat,
         gpus=runtime.identity.gpus(),

@@ -11,6 +11,7 @@ import torch.distributed as dist
 
 from gridagent import wire
 from gridagent.local.agent_link import Link
+from gridagent.local.environment import skipped_steps
 from gridagent.train import trace
 from gridagent.train.errors import SessionError
 from gridagent.train.process import Context
@@ -53,6 +54,9 @@ class Runtime:
         self.epoch = spare.epoch if spare else self.first_epoch
         self.step: int = spare.step if spare else earlier.step if earlier else 0
         self.micro = 0
+        self.skips: list[int] = (
+            earlier.skips if earlier else skipped_steps(os.environ)
+        )  #: see `step/skips.py`
         self.is_owner = not (spare or self.resuming)
         self.takeovers = 0
         self.repeats_effects = False  #: the dead process had already run the code after the last step

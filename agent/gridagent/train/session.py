@@ -51,13 +51,14 @@ from gridagent.train.handover import startup_transfer
 from gridagent.train.handover.parts import Parts
 from gridagent.train.handover.requests import Handovers
 from gridagent.train.handover.standby import Standbys
+from gridagent.train.losses import LossWatch
 from gridagent.train.output_guard import OUTPUTS, Protected
 from gridagent.train.preemption.stopping import Preemptions
 from gridagent.train.proof.proving import Proofs
 from gridagent.train.quorum.eligibility import refuse
 from gridagent.train.quorum.session import QuorumSession
 from gridagent.train.rehearsal.tracer import tracer_for
-from gridagent.train.replication.snapshots import Snapshots
+from gridagent.train.replication.snapshots import Snapshots, diverged_entry
 from gridagent.train.report import build_hello, describe, structure_of
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import RankState, StateError, digests
@@ -66,6 +67,7 @@ from gridagent.train.step.ddp import bind_bucket_views
 from gridagent.train.step.process_age import process_age_s
 from gridagent.train.step.rebalance import Rebalancer
 from gridagent.train.step.shrink import Shares
+from gridagent.train.step.skips import Skips
 from gridagent.train.supervisors import REPORTER
 from gridagent.train.support import untested
 from gridagent.wire.quorum import is_wanted
@@ -131,6 +133,21 @@ class Session:
         self._final_digests: dict[str, str] | None = None
         self._batches_taken = 0  #: batches since the last step ended
         self.step_times_s: deque[float] = deque(maxlen=64)
+        self._make_parts()
+        self._tracer = tracer_for(runtime)
+        CONTEXT.registry.begin_session()
+        CONTEXT.read_script()
+        CONTEXT.session = self  # from here on the link's thread calls into the session
+        CONTEXT.is_catching_up = False
+        self._connect(unsupported_reason)
+        if resumes_by_itself():
+            self._preemptions.watch()
+        close_at_exit()
+        if not self.runtime.is_owner:
+            OUTPUTS.hold(Protected.ALL)
+
+    def _make_parts(self) -> None:
+        runtime = self.runtime
         self.feeds = Feeds(self.state, runtime.registry)  #: what the script reads through `batches`
         self.loops = Loops()
         self.state.own_objects.append(self)
@@ -148,6 +165,8 @@ class Session:
         self._is_unsaved_run = bool(self.saver.status and self.saver.status.order.schedule.every_steps)
         self._resuming = Resuming(runtime, self.feeds, self.saver, lambda: CONTEXT.session)
         self._preemptions = Preemptions(runtime, self.saver)
+        self._losses = LossWatch(self._has_bad_weights, self.feeds.position)
+        self._skips = Skips(runtime, self.proofs.interrupt)
         self._parts = Parts(
             runtime,
             self.feeds,
@@ -157,19 +176,9 @@ class Session:
             self.saver,
             self.sharing,
             self.proofs,
+            self._losses,
         )
         self.handovers = Handovers(self._parts)
-        self._tracer = tracer_for(runtime)
-        CONTEXT.registry.begin_session()
-        CONTEXT.read_script()
-        CONTEXT.session = self  # from here on the link's thread calls into the session
-        CONTEXT.is_catching_up = False
-        self._connect(unsupported_reason)
-        if resumes_by_itself():
-            self._preemptions.watch()
-        close_at_exit()
-        if not self.runtime.is_owner:
-            OUTPUTS.hold(Protected.ALL)
 
     def _unsupported_reason(self) -> str:
         """Return why the script must train without handover even if there is an agent, else ""."""
@@ -227,6 +236,7 @@ class Session:
     @step.setter
     def step(self, step: int) -> None:
         self.runtime.step = step
+        self._skips.prepare()
 
     @property
     def micro(self) -> int:
@@ -361,6 +371,9 @@ class Session:
         `loss` and `grad_norm` (floats or tensors of one element) are reported to the console; a CUDA
         tensor costs a synchronisation, so pass None on most steps if that matters.
         """
+        if self._skips.is_skipping:
+            self._skips.step_ending()
+            loss = grad_norm = None
         loss, grad_norm = self._prefetched(loss), self._prefetched(grad_norm)
         if self.attempts.used:
             self.attempts.end_step(self._check_variables)
@@ -378,11 +391,8 @@ class Session:
         if self.state.gradients.steps_left:
             self.state.gradients.step_ended(self.state.modules.values())
         if self.runtime.link is not None:
-            loss, startup = _number(loss), self.runtime.startup
-            startup.took_s = startup.took_s or max(step_s, process_age_s() - startup.parked_s)
-            self.step_times_s.append(step_s)
-            if self.runtime.is_owner:
-                self.runtime.link.step(self.runtime.epoch, self._entry(step_s, loss, _number(grad_norm)))
+            loss = _number(loss)
+            self._report_step(step_s, loss, grad_norm)
         self._protect(loss, step_s)
         if self._tracer is not None:
             self._tracer.step_ended(_number(loss))
@@ -398,7 +408,28 @@ class Session:
         if self.runtime.takeovers != takeovers:
             self.loops.resume(self.runtime.step, restored=True)
         self._preemptions.watch()
+        self._skips.prepare()
         self.attempts.between_steps()
+
+    def _report_step(self, step_s: float, loss: float | None, grad_norm: Any) -> None:
+        startup = self.runtime.startup
+        startup.took_s = startup.took_s or max(step_s, process_age_s() - startup.parked_s)
+        self.step_times_s.append(step_s)
+        if not self.runtime.is_owner:
+            return
+        self.runtime.agent.step(self.runtime.epoch, self._entry(step_s, loss, _number(grad_norm)))
+        if loss is None:
+            return
+        before = self._losses.bad_loss
+        self._losses.take(self.runtime.step - 1, loss, time.time())
+        if self._losses.bad_loss != before:
+            self.runtime.send_hello()
+
+    def _has_bad_weights(self) -> bool:
+        try:
+            return bool(diverged_entry(self.state.inventory(loaders=False)))
+        except Exception:  # from a registered object's own code
+            return False
 
     def _prefetched(self, value: Any) -> Any:
         is_needed = self.runtime.link is not None and type(value) is torch.Tensor and not value.is_cpu
@@ -426,7 +457,8 @@ class Session:
         """Pass the state at this boundary on to a standby, a snapshot and a checkpoint, where one is due."""
         if self.standbys.leader is not None:
             self.standbys.step_ended()
-        if self.snapshots.replication is not None:
+        # Only two snapshots are kept, and a job whose loss has gone wrong needs those from before.
+        if self.snapshots.replication is not None and self._losses.bad_loss is None:
             self.snapshots.step_ended()
         if self._is_unsaved_run:  # a script that skips finished runs could not load an earlier one's
             self._is_unsaved_run = False
@@ -456,6 +488,7 @@ class Session:
             self.resuming.closing()
         self.handovers.refuse("training has finished")
         self._preemptions.close()
+        self._skips.close()
         self.standbys.close()
         self.proofs.close()
         self.snapshots.wait_for_copy()
@@ -550,6 +583,7 @@ class Session:
         return CONTEXT.spare is None or self.buckets() == CONTEXT.spare.buckets
 
     def _on_restore(self) -> None:
+        self._losses.go_back(self.runtime.step)
         OUTPUTS.follow(self.state.variables.renamed)
         for engine in self.state.engines:
             engine.restored()
@@ -578,6 +612,7 @@ class Session:
                     self._run_callback(callback)
         elif not self.attempts.is_aborted:  # otherwise the hello is sent on leaving the aborted step
             self.runtime.send_hello()
+        self._skips.prepare()
 
     def _run_callback(self, callback: Callable[[], None]) -> None:
         """Run a script's callback. This process owns the rank by now, so an error must not end the job."""

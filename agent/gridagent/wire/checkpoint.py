@@ -225,3 +225,4 @@ class Resume(Message):
     checkpoint: str
     epoch: Count
     order: Checkpointing
+    skips: list[int] = []  #: as in `Protection`, unless the rank was started with others

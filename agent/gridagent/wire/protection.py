@@ -11,6 +11,8 @@ from gridagent.wire.quorum import QuorumStatus
 
 #: Where a snapshot can be stored, nearest first.
 TIERS = ("memory", "disk", "remote")
+#: A rank knows its usual loss after the first of these, and a spike has lasted after the second.
+BASELINE_STEPS, SPIKE_STEPS = 20, 20
 
 
 class Cadence(Message):
@@ -83,6 +85,20 @@ class Restarts(Message):
     attempt: int  #: counts planned restarts too
 
 
+class BadLoss(Message):
+    """A rank's loss is not finite, or far above its usual level."""
+
+    step: int  #: the first with such a loss
+    good_step: int  #: the last before it that was certainly good: losses may be missing, or rise slowly
+    since_unix_s: float
+    limit: float | None = None  #: the most that counted as usual; None: too few losses were known
+    position: str = ""  #: of the rank's loader after `step`
+    is_slow: bool = False  #: it has risen over many steps, so `step` is only where it passed `limit`
+    is_nan: bool = False  #: or infinite, at any step since
+    has_bad_weights: bool = False  #: they are not finite either, so the job cannot get over it
+    is_lasting: bool = False  #: by `has_bad_weights`, or for `SPIKE_STEPS`
+
+
 class Protection(Message):
     """What can be done for a job when this rank, or another one, dies."""
 
@@ -118,6 +134,8 @@ class Protection(Message):
     preemption: Preemption | None = None
     auto_resume: bool = False  #: the job's next start restores its newest checkpoint by itself
     waits_until_unix_s: float = 0.0  #: while it is blocked in an aborted step: when it gives up and exits
+    bad_loss: BadLoss | None = None
+    skips: list[int] | None = None  #: steps whose update it drops; None: it or its agent is too old to
 
 
 class Following(Message):

@@ -17,6 +17,8 @@ FENCE_S = 10.0
 MAX_RESTARTS = "GRIDAGENT_MAX_RESTARTS"
 #: `gridctl launch` sets these: the first to 1, the second to the descriptor on which it reads states.
 LAUNCHED, STATE_PIPE = "GRIDAGENT_LAUNCHED", "GRIDAGENT_STATE_PIPE"
+#: The steps that a restarted rank skips, separated by commas.
+SKIP_STEPS = "GRIDAGENT_SKIP_STEPS"
 #: Its `Launcher.name`.
 OWN_LAUNCHER = "gridctl launch"
 _Port = Annotated[int, msgspec.Meta(ge=0, le=65535)]
@@ -183,6 +185,7 @@ class Start(Message):
     rank: int
     rendezvous: Rendezvous
     resume: bool = False  #: wait for one of gridctl's checkpoints
+    skips: list[int] | None = None  #: as in `Protection`; None: the command gets no `SKIP_STEPS`
 
 
 def runner_of(spare: str) -> str:

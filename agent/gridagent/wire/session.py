@@ -389,6 +389,7 @@ class HandoverJoin(Message):
     damage: str = ""  #: corrupts the transfer on purpose; agents refuse it unless started to allow it
     transport: str = "tcp"  #: see `Transferred`
     join_deadline_s: float = 60.0  #: of this command; building groups and connecting NCCL get shares of it
+    skips: list[int] | None = None  #: `Protection.skips` of the new generation; None: as before
 
 
 class Joined(Message):

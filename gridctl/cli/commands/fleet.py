@@ -333,7 +333,7 @@ def jobs(
         facts += [("tenant", job.tenant)] * bool(job.ranks[0].protection.tenant_by)
         facts += [("user", user_of(rank)) for rank in job.ranks[:1] if rank.owner and rank.owner.guest]
         facts += _protection(job)
-        facts += [("restarts", job.restarts_text)] * bool(job.restarts_text)
+        facts += job.restart_facts
         facts += [fact for found in protection_of(console.controller, job.name) for fact in found.facts()]
         job = msgspec.structs.replace(job, ranks=filter_items(job.ranks, RANKS, where))
         has_split = output is Format.table and any(rank.split for rank in job.ranks)

@@ -1,7 +1,7 @@
 """`gridctl recover` and `gridctl grow`: recover a job that lost a rank, hangs or has diverged."""
 
 from enum import StrEnum
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -10,6 +10,7 @@ from gridctl.cli import complete
 from gridctl.cli.commands import swap
 from gridctl.cli.commands.swap import AssumeDead, JobOption, To, TransportOption
 from gridctl.cli.runner import Change, PlanOnly, add_missing_commands, changes, proposes
+from gridctl.errors import UsageError
 from gridctl.model.plans import Plan
 
 app = typer.Typer(
@@ -34,6 +35,25 @@ From = Annotated[
     Source | None, typer.Option("--from", help="Take the state from this source (default: least loss).")
 ]
 Shrink = Annotated[bool, typer.Option("--shrink", help="Use no spare; other ranks take over the batches.")]
+Before = Annotated[
+    int | None, typer.Option(min=0, metavar="STEP", help="Go back to the newest state from before this step.")
+]
+Skip = Annotated[
+    str,
+    typer.Option(
+        metavar="STEPS",
+        help='Drop the updates of these steps, such as 31,40, or of "none". Earlier skips stay in the state.',
+    ),
+]
+
+
+def _going_back(before: int | None, skip: str) -> dict[str, Any]:
+    """Return the fields of a request for these options. Raises `UsageError`."""
+    try:
+        skips = planning.step_list(skip) if skip else None
+    except ValueError as error:
+        raise UsageError(f"--skip: {error}") from None
+    return {"before_step": -1 if before is None else before, "skips": skips}
 
 
 @app.command()
@@ -94,12 +114,17 @@ def rollback(
     ] = None,
     source: From = None,
     to: To = "",
+    before: Before = None,
+    skip: Skip = "",
 ) -> None:
     """Plan a rollback of all ranks to a snapshot.
 
     The ranks keep their processes. Snapshots come from `gridctl replicate`.
     """
-    change.propose(planning.REWIND, job, to=to, source=source or "", step=-1 if step is None else step)
+    back = _going_back(before, skip)
+    change.propose(
+        planning.REWIND, job, to=to, source=source or "", step=-1 if step is None else step, **back
+    )
 
 
 @app.command()
@@ -112,13 +137,15 @@ def restart(
     ] = "",
     to: To = "",
     now: Annotated[bool, typer.Option("--now", help="Do not wait for the job's next checkpoint.")] = False,
+    before: Before = None,
+    skip: Skip = "",
 ) -> None:
     """Plan to start all ranks of a job again, inside its allocation.
 
     The job must run under `gridagent exec --max-restarts N`. Spares replace nodes that are lost. The script
     resumes from its own checkpoint, or from gridctl's; the plan says how much work is lost.
     """
-    change.propose(planning.RESTART, job, node=without, to=to, at_once=now)
+    change.propose(planning.RESTART, job, node=without, to=to, at_once=now, **_going_back(before, skip))
 
 
 @app.command()

@@ -162,7 +162,11 @@ class CheckpointManager:
             return
         if self._was_restarted(name):  # its plan has named the loss, and was confirmed
             usable = [c for c in named(catalog, name) if not reason_unusable(c, name)]
-            await self._begin_restore(name, session, usable[0].id if usable and catalog.blind else name)
+            before_step = self._restarted_before(name)
+            if before_step >= 0:
+                usable = [checkpoint for checkpoint in usable if checkpoint.step <= before_step]
+            is_chosen = usable and (catalog.blind or before_step >= 0)
+            await self._begin_restore(name, session, usable[0].id if is_chosen else name)
             return
         if resumes_by_itself(job):  # its launch line is the confirmation
             await self._auto_resume(name, session, catalog)
@@ -204,6 +208,13 @@ class CheckpointManager:
     def _was_restarted(self, job: str) -> bool:
         launch = launches(self._fleet.nodes.values()).get(job)
         return launch is not None and launch.attempt > 0
+
+    def _restarted_before(self, job: str) -> int:
+        """Return the step before which the job's last restart was to resume; -1 for the newest."""
+        state = self._fleet.state
+        plans = (state.plans[plan] for plan, _ in reversed(state.runs.values()))
+        last = next((plan for plan in plans if plan.job == job and plan.traits.restarts), None)
+        return last.request.before_step if last and last.request else -1
 
     async def _begin_restore(self, job: str, session: str, checkpoint: str) -> None:
         gate = Gate(who=POLICY, reason="auto", yes=True)

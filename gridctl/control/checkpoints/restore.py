@@ -321,12 +321,13 @@ class _Restore:
         with skip_if_refused("preparing the nodes for the next checkpoints"):
             await self._operate_all(checkpointing.expect_calls(job, orders, self._nodes, Schedule()))
         self.audit("committed", checkpoint.id, rewinds={wanted.series: wanted.rewinds})
+        skips = self._fleet.state.divergences.skips(checkpoint.job)
         resumes = [
             to_session(
                 m,
                 "job.resume",
                 job,
-                plain(Resume(checkpoint.id, self._epoch, orders[m.node])),
+                plain(Resume(checkpoint.id, self._epoch, orders[m.node], skips)),
                 restoring.read_s(checkpoint),
             )
             for m in self._members

@@ -3,6 +3,7 @@
 from collections.abc import Collection
 from typing import NamedTuple
 
+from gridagent.wire.protection import SPIKE_STEPS
 from gridctl.control.fleet.freezes import frozen_scopes
 from gridctl.control.fleet.known import KnownFleet
 from gridctl.detect.fleet.grouping import SILENT_HANG
@@ -11,9 +12,10 @@ from gridctl.detect.job.dead_ranks import KINDS as STALLS
 from gridctl.journal.handling import Course, Handling, Left
 from gridctl.model.cluster.drains import NODE_DRAINED
 from gridctl.model.display.digest import GAVE_UP, RECOVERED, RUNNING
-from gridctl.model.fleet import Node, jobs_on
+from gridctl.model.fleet import JobIndex, Node, Rank, jobs_on
 from gridctl.model.recovery import ladder
 from gridctl.model.runs import Incident
+from gridctl.runbook.divergence import is_only_divergence, may_roll_back
 
 #: How long gridctl may take to begin. A stalled job's ranks wait for only ten minutes.
 TAKE_UP_S = 60.0
@@ -25,6 +27,9 @@ _OF_JOB |= {"collective_timeout", "watchdog_stuck"}  # what the other ranks log 
 _OF_LOST_NODE = {"peer_unreachable", "missing_data"}
 #: Of a job's or a node's courses, only so many of the newest can matter.
 _COURSES_MAX = 50
+#: Ranks report a bad loss within this time of the steps by which detection finds it.
+_RANKS_REPORT_S = 10.0
+_BACK = "the loss is as usual again"
 
 HANDLED, EXPECTED, PERSON = "handled", "expected", "person"
 
@@ -47,6 +52,8 @@ def judge_now(fleet: KnownFleet, incident: Incident, now_unix_s: float) -> Judge
         return Judgement()
     node, handling = fleet.nodes.get(incident.node), fleet.state.incidents.handling
     jobs = {incident.job} if incident.job else _jobs_of(node)
+    if is_only_divergence(incident):
+        return _of_divergence(fleet, incident, jobs, now_unix_s)
     found = judge(incident, handling, jobs, now_unix_s, is_out=bool(node and out_of_service(node)))
     if not found.is_quiet:
         return found
@@ -56,6 +63,36 @@ def judge_now(fleet: KnownFleet, incident: Incident, now_unix_s: float) -> Judge
         if _is_held_back(fleet, job, nodes):
             return Judgement()
     return found
+
+
+def _of_divergence(fleet: KnownFleet, incident: Incident, jobs: set[str], now_unix_s: float) -> Judgement:
+    """A loss that has gone wrong is gridctl's until the repeated steps show that it needs a person."""
+    divergences = fleet.state.divergences
+    if incident.state == "closed":
+        return Judgement(HANDLED, _BACK) if incident.id in divergences.over else Judgement()
+    for name in sorted(jobs):
+        job = JobIndex(fleet.nodes.values()).get(name)
+        if job is None or not may_roll_back(fleet.policy, name) or _is_held_back(fleet, name, set()):
+            continue
+        case = divergences.open.get(name)
+        if case and case.left:  # its own incident pages, and a node's about the same loss need not
+            is_own = case.incident == incident.id
+            return (
+                Judgement(PERSON, case.left, case.changed_unix_s) if is_own else Judgement(HANDLED, case.left)
+            )
+        if case:
+            return Judgement(HANDLED, "gridctl goes back and repeats the steps; nobody is needed")
+        is_watched = any(rank.protection.skips is not None for rank in job.ranks)
+        is_new = now_unix_s - incident.opened_unix_s < _RANKS_REPORT_S
+        if (is_watched and is_new) or any(map(_is_young, job.ranks)):
+            return Judgement(EXPECTED)
+    return Judgement()
+
+
+def _is_young(rank: Rank) -> bool:
+    """Return whether it is too early to say that the rank's loss stays bad."""
+    bad = rank.protection.bad_loss
+    return bad is not None and rank.step < bad.step + 2 * SPIKE_STEPS
 
 
 class _Symptoms:

@@ -120,6 +120,7 @@ class Scenes:
             frozen=lambda job: frozen_scopes(state, job, fleet.nodes.values()),
             doubts=monitor.warnings,
             failures=self._failures,
+            divergences=dict(state.divergences.open),
         )
 
     def _failures(self, incident: Incident) -> int:

@@ -17,6 +17,7 @@ from gridctl.control.incidents.evidence import collect
 from gridctl.control.runs import admission, snapshot_keys
 from gridctl.detect.job.troubles import SILENT_S
 from gridctl.errors import Refused
+from gridctl.model.fleet import JobIndex
 from gridctl.model.health.evidence import EvidenceRequest
 from gridctl.model.plans import Call, Plan
 from gridctl.model.records import StepRecord
@@ -326,7 +327,10 @@ class Driver:
             self.post(events.WatchPending(describe_pending(plan.members, steps, received, reports)))
             await asyncio.sleep(WATCH_PAUSE_S * len(ranks))
         before = log.before(plan.job, ranks, plan.epoch_to, policy.band_steps)
-        return events.Watched(before, {rank: after[rank][:steps] for rank in ranks}, [] if complete else lost)
+        job = JobIndex(self._fleet.nodes.values()).get(plan.job)
+        skips = job.skips if job else []  # they have no loss
+        watched = {rank: [one for one in after[rank] if one.step not in skips][:steps] for rank in ranks}
+        return events.Watched(before, watched, [] if complete else lost)
 
     async def _rank_reports(self, plan: Plan) -> dict[int, RankReport]:
         """Return the state of the new generation's ranks, from the agents that answer.

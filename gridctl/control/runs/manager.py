@@ -336,6 +336,8 @@ class RunManager:
             return False
         if found.kind == "manual":
             return run_state in ENDS
+        if plan.repeats_steps:  # only the repeated steps show whether it has helped
+            return False
         # After a fence the job is still stalled, and a proof repairs nothing.
         return run_state == "done" and not (plan.traits.fences or plan.traits.borrows)
 

@@ -18,7 +18,7 @@ from gridctl.model.plans import Plan, Request
 from gridctl.model.records import Audit, PlanRecord
 from gridctl.model.runbooks import RUNBOOKS, traits_of
 from gridctl.ports.agents import AgentRefused, AgentUnreachable
-from gridctl.runbook import attestation
+from gridctl.runbook import attestation, skipping
 from gridctl.runbook.engine import gates
 from gridctl.runbook.quorum import selection as rejoin
 
@@ -105,6 +105,7 @@ class Planner:
         if request.runbook not in RUNBOOKS:
             has = f"this version has {', '.join(RUNBOOKS)} and reset"
             raise Refused("bad-request", f"there is no runbook {request.runbook}: {has}")
+        request = skipping.checked(request)
         if request.incident:
             self._fleet.state.incident(request.incident)
         polled = await (

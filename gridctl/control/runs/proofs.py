@@ -109,6 +109,11 @@ class Prover:
     async def close(self) -> None:
         await cancel_all(self._task)
 
+    def test_rank(self, job: str, rank: int, why: str) -> None:
+        """Test a rank's GPU as soon as the job trains and a spare is free."""
+        watch = self._watches.setdefault(job, _Watch(time.monotonic()))
+        watch.spike, watch.next_s = (rank, why), 0.0
+
     def proved(self, job: Job) -> Proved | None:
         """Return what is proved for a job, or why the controller could not try."""
         found, watch = self._fleet.state.proofs.proved(job), self._watches.get(job.name)

@@ -19,7 +19,7 @@ from gridctl.model.runbooks import RESTART
 from gridctl.ports.agents import AgentRefused, Agents
 from gridctl.runbook.drains.proposals import adapt_to_drain
 from gridctl.runbook.engine import gates
-from gridctl.runbook.restart.lost_work import resume_of
+from gridctl.runbook.restart.lost_work import resume_before, resume_of
 from gridctl.runbook.restart.placement import Fleet, place
 from gridctl.runbook.restart.plan import Restart
 
@@ -67,12 +67,16 @@ async def plan_restart(inputs: Inputs, request: Request) -> Plan:
     saved = fleet.state.saved.get(launch.job)
     may_have_ours = saved or (job and not job.sessionless) or any(r.of.resumes for r in launch.runners)
     catalog = await fleet.catalogs.of(launch.job) if may_have_ours else Catalog([])
-    resume = resume_of(launch, job, catalog, saved, now_unix_s, waits=not (stalled or request.at_once))
+    if request.before_step >= 0:
+        resume = resume_before(request.before_step, launch, job, catalog, now_unix_s)
+    else:
+        resume = resume_of(launch, job, catalog, saved, now_unix_s, waits=not (stalled or request.at_once))
+    skips = (job and job.skips) or fleet.state.divergences.skips(launch.job, launch.launched_unix_s)
     spec = await _spec(fleet.agents, launch) if placement.spares else None
     known = fleet.state.incidents.open_for(request.node, launch.job) if request.node else None
     incident = request.incident or (recovery.incident if recovery else known.id if known else new_id("i"))
     counts = stalled and not (recovery and recovery.trouble.is_outage)
-    restart = Restart(request, launch, job, placement, resume, nodes, stalled=stalled, counts=counts)
+    restart = Restart(request, launch, job, placement, resume, nodes, skips, stalled=stalled, counts=counts)
     plan = restart.plan(spec, fleet.policy, (new_id("p"), incident), now_unix_s)
     return gates.with_digest(adapt_to_drain(plan, fleet.state.incidents.get(incident)))
 

@@ -27,6 +27,8 @@ class Fix(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     assume_dead: bool = False
     shrink: bool = False
     at_once: bool = False
+    before_step: int = -1
+    skips: list[int] | None = None
     run: str = ""
     otherwise: "Fix | None" = None  #: the next rung, if the planner refuses this one
 
@@ -42,7 +44,17 @@ class Fix(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     def request(self, who: str = "") -> Request:
         """Return the request for its plan."""
-        same = ("incident", "job", "node", "rank", "devices", "assume_dead", "shrink", "at_once")
+        same: tuple[str, ...] = (
+            "incident",
+            "job",
+            "node",
+            "rank",
+            "devices",
+            "assume_dead",
+            "shrink",
+            "at_once",
+        )
+        same += ("before_step", "skips")
         return Request(runbook=self.action, who=who, **{name: getattr(self, name) for name in same})
 
 

@@ -54,6 +54,9 @@ class Protect(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     checkpoints: bool | int | str = ""  #: the same, for checkpoints
     #: how long a job may train without some of its protection before an incident opens
     grace_s: Annotated[float, msgspec.Meta(gt=0, le=30 * 86400)] = 120.0
+    #: when the loss goes wrong again after a rollback: "page", or "skip" the batch; "off": never roll back
+    divergence: Literal["page", "skip", "off"] = "page"
+    skips_max: Annotated[int, msgspec.Meta(ge=1, le=1000)] = 8  #: how many steps a job may skip in all
 
     def __post_init__(self) -> None:
         if not split(self.jobs):

@@ -36,6 +36,10 @@ def digest(plan: Plan) -> str:
     for name in ("transport", "at_once", "tests_node") if plan.request else ():
         if not fields["request"][name]:
             del fields["request"][name]
+    if plan.request and not plan.repeats_steps:
+        del fields["request"]["before_step"]
+    if plan.request and plan.request.skips is None:
+        del fields["request"]["skips"]
     return hashlib.sha256(msgspec.json.encode(fields)).hexdigest()
 
 

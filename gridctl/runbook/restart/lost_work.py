@@ -4,6 +4,7 @@ import msgspec
 
 from gridagent.common.plural import plural
 from gridctl.assess.checkpoints import reason_unusable
+from gridctl.errors import Refused
 from gridctl.model.display.live import Saved
 from gridctl.model.display.units import elapsed
 from gridctl.model.fleet import Job, join_names
@@ -21,6 +22,7 @@ class Resume(msgspec.Struct, frozen=True, kw_only=True):
 
     text: str
     ours: bool = False  #: the ranks wait for one of gridctl's checkpoints
+    step: int = -1  #: of that checkpoint
     steps_lost: int = 0  #: 0: none, or unknown
     wait_s: float = 0.0  #: for the script's next checkpoint, before the ranks are stopped
     doubt: str = ""  #: why a person should decide
@@ -31,8 +33,7 @@ def resume_of(
 ) -> Resume:
     """`saved`: the newest checkpoint in the journal. `waits`: the job still trains, and is in no hurry."""
     step = job.step + 1 if job and not job.sessionless else None
-    # One of an earlier submission counts only if this one was started from it.
-    since_unix_s = 0.0 if any(r.of.resumes for r in launch.runners) else launch.launched_unix_s
+    since_unix_s = _lineage_unix_s(launch)
     saved = saved if saved and saved.t_unix_s >= since_unix_s else None
     told = saved if saved and saved.state == "told" else None
     newest = _newest_usable(catalog, launch.job, since_unix_s)
@@ -51,6 +52,21 @@ def resume_of(
         lost = max(0, step - told.step) if step is not None and told else 0
         return Resume(text=since, steps_lost=lost)
     return _after_waiting(launch, since, never_saved=not own_unix_s and ran_s > _YOUNG_S)
+
+
+def resume_before(step: int, launch: Launch, job: Job | None, catalog: Catalog, now_unix_s: float) -> Resume:
+    """Resume from before a step ran. Raises `Refused`: a script's own choice of checkpoint is not ours."""
+    earlier = [checkpoint for checkpoint in catalog.checkpoints if checkpoint.step <= step]
+    found = _newest_usable(Catalog(earlier), launch.job, _lineage_unix_s(launch))
+    if found is None:
+        text = f"gridctl has no checkpoint of {launch.job} from before step {step}"
+        raise Refused("state-lost", f"{text}: start the job again from one of the script's own")
+    return _from_ours(found, job.step + 1 if job and not job.sessionless else None, now_unix_s)
+
+
+def _lineage_unix_s(launch: Launch) -> float:
+    """A checkpoint of an earlier submission counts only if this one was started from it."""
+    return 0.0 if any(r.of.resumes for r in launch.runners) else launch.launched_unix_s
 
 
 def _after_waiting(launch: Launch, since: str, *, never_saved: bool) -> Resume:
@@ -74,4 +90,4 @@ def _from_ours(checkpoint: Checkpoint, step: int | None, now_unix_s: float) -> R
     lost = 0 if step is None else max(0, step - checkpoint.step)
     steps = "the steps" if step is None else plural(lost, "step")
     text = f"{steps} since checkpoint {checkpoint.id}, {elapsed(now_unix_s - checkpoint.t_unix_s)} old"
-    return Resume(text=text, ours=True, steps_lost=lost)
+    return Resume(text=text, ours=True, step=checkpoint.step, steps_lost=lost)

@@ -11,6 +11,7 @@ from gridctl.model.plans import Call, Cost, Move, Plan, Request, Step
 from gridctl.model.policy import Policy
 from gridctl.model.recovery.launches import Launch, Runner
 from gridctl.model.runbooks import RESTART
+from gridctl.runbook import skipping
 from gridctl.runbook.engine import preconditions
 from gridctl.runbook.engine.calls import GONE, LEFT, to_node, to_session, with_fan_out
 from gridctl.runbook.engine.checks import Check, Context, Problem
@@ -31,7 +32,10 @@ _SAVE_S = 1800.0
 
 
 class Restart:
-    """One plan's parts. `stalled`: the job has failed. `counts`: it is one of --max-restarts."""
+    """One plan's parts. `stalled`: the job has failed. `counts`: it is one of --max-restarts.
+
+    `skips` are the steps that the job skips so far.
+    """
 
     def __init__(
         self,
@@ -41,12 +45,14 @@ class Restart:
         placement: Placement,
         resume: Resume,
         nodes: Mapping[str, Node],
+        skips: list[int],
         *,
         stalled: bool,
         counts: bool,
     ) -> None:
         self._request, self._launch, self._placement, self._resume = request, launch, placement, resume
         self._nodes, self._stalled, self._counts = nodes, stalled, counts
+        self._job, self._skips = job, skips
         self._runners = {
             runner.of.id: self._member("survivor", runner.of.rank, runner) for runner in launch.answering
         }
@@ -225,6 +231,8 @@ class Restart:
             roster = Roster(launch.id, member.node, launch.attempt + 1, launch.restarts + self._counts, peers)
             order = {"roster": plain(roster), "rank": rank_of.get(member.session, -1)}
             order |= {"rendezvous": result_reference("stop"), "resume": self._resume.ours}
+            if self._skips or self._request.skips is not None:
+                order["skips"] = skipping.skips_after(self._request, self._skips, self._resume.step)
             if member.session in rank_of or member.session in self._runners:
                 calls.append(self._call(member, "runner.start", order, 15.0, LEFT))
         text = (
@@ -233,6 +241,7 @@ class Restart:
         return Step(name="start", text=text, calls=calls, verify="started", deadline_s=30.0)
 
     def _blockers(self) -> Iterator[Blocker]:
+        yield from skipping.blockers(self._request, self._job, self._resume.step)
         if doubt := self._resume.doubt:
             yield Blocker("no-checkpoint", doubt, fatal=False)
         if unfenced := {r.node.name for r in self._silent if r.of.peers and not is_fenced(r, self._runners)}:

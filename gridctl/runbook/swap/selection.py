@@ -13,7 +13,7 @@ from gridctl.model.fleet import GIVEN_UP, Job, JobIndex, Node, Rank, Spare, jobs
 from gridctl.model.plans import Move, Request
 from gridctl.model.policy import Policy
 from gridctl.model.runbooks import EVACUATE_DEVICE, RECOVER_NODE, Runbook, traits_of
-from gridctl.runbook import tenant_domain
+from gridctl.runbook import skipping, tenant_domain
 from gridctl.runbook.engine.claims import Claims
 from gridctl.runbook.swap import preflight, shrinking
 from gridctl.runbook.swap.launchers import launcher_blockers, launcher_notes
@@ -159,6 +159,8 @@ def select(
     )
     moves = [_move(rank, job, spare_by_rank[rank.rank], way, nodes) for rank in leaving if spare_by_rank]
     survivors = [member_of("survivor", rank.rank, rank, nodes) for rank in staying]
+    if way.back:
+        blockers += skipping.blockers(request, job, way.snapshot.step)
     if request.shrink:
         survivors = shrinking.with_shares(job, survivors, staying)
         blockers.append(shrinking.consequences(job, survivors, policy))
@@ -185,6 +187,7 @@ def select(
         notes=[
             *claims.notes(chosen.spares, job.name),
             *launcher_notes(job, status_of(source)),
+            *skipping.notes(request, job),
             *tenant_domain.spare_notes(job.tenant, chosen.spares, nodes),
         ],
         way=way,

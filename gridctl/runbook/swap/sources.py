@@ -99,7 +99,9 @@ def choose_snapshot(
         for tier in TIERS
     }
     offered = [] if request.source in LIVE else by_tier.get(request.source, _complete_sets(copies, job))
-    if job.state != "standing" and not request.source and request.step < 0:
+    if request.before_step >= 0:
+        offered = _before(request.before_step, offered, job)
+    elif job.state != "standing" and not request.source and request.step < 0:
         offered = by_tier["disk"] or by_tier["remote"] or offered
     back = next((copy_set for copy_set in offered if request.step in (-1, _step(copy_set))), None)
     if back is None:
@@ -111,6 +113,16 @@ def choose_snapshot(
         text = f"has steps {_steps(sets)}" if sets else "has no step that covers all ranks"
         sources.append(Source(tier, tier in used, _lost(job, best) if best else None, text))
     return StateSources(back=back, steps_lost=_lost(job, back), sources=sources)
+
+
+def _before(step: int, offered: list[dict[int, Copy]], job: Job) -> list[dict[int, Copy]]:
+    """Return the snapshots from before a step ran. Raises `Refused` if there are only later ones."""
+    earlier = [copy_set for copy_set in offered if _step(copy_set) <= step]
+    if offered and not earlier:
+        text = f"{job.name} has no snapshot from before step {step}, only of steps {_steps(offered)}"
+        remedy = f"`gridctl recover restart {job.name} --before {step}` goes back to a checkpoint"
+        raise Refused("state-lost", f"{text}: {remedy}")
+    return earlier
 
 
 def _is_in_history(snapshot: Snapshot, job: Job) -> bool:

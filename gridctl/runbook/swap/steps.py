@@ -24,7 +24,7 @@ from gridctl.model.cluster.hostlist import compress
 from gridctl.model.fleet import Node
 from gridctl.model.plans import NOT_TAKEN, Call, Cost, Move, Step
 from gridctl.model.policy import Policy
-from gridctl.runbook import attestation, checkpointing, replication
+from gridctl.runbook import attestation, checkpointing, replication, skipping
 from gridctl.runbook.engine.calls import ENDING, LEFT, to_node, to_session, with_fan_out
 from gridctl.runbook.engine.proofs import PROVE_STEP
 from gridctl.runbook.engine.references import (
@@ -388,6 +388,7 @@ class Steps:
                     cut_deadline_s=self.cutover.cut_deadline_s,
                     resume_deadline_s=self.cutover.resume_deadline_s,
                     join_deadline_s=self.deadlines.join_s,
+                    skips=self._skips(),
                 )
             )
             order["members"] = members_reference(short=member.session in short)
@@ -421,7 +422,16 @@ class Steps:
             commits=True,
         )
 
-    def _watch(self) -> Step:
+    def _skips(self) -> list[int] | None:
+        selection = self.selection
+        if selection.way.back and selection.request.skips is not None:
+            return skipping.skips_after(selection.request, selection.job.skips, selection.way.snapshot.step)
+        return selection.job.skips or None
+
+    def _watch(self) -> Step | None:
+        """Return None if the loss is expected to go wrong again, which must not hold the run."""
+        if self.selection.request.before_step >= 0:
+            return None
         steps = self.policy.watch_steps
         return Step(
             name="watch",

@@ -180,7 +180,7 @@ def _call(name: str) -> Callable[["Client"], JobDetails]:
     def call(client: "Client") -> JobDetails:
         found = next((job for job in client.view("jobs", Job) if job.name == name), None)
         facts = [fact for one in protection_of(client, name) for fact in one.facts()]
-        facts += [("restarts", found.restarts_text)] if found and found.restarts_text else []
+        facts += found.restart_facts if found else []
         return JobDetails(found, client.get("steps", name, list[StepEntry]), facts)
 
     return call

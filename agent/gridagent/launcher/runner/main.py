@@ -54,6 +54,7 @@ from gridagent.users.names import own_uid, session_of
 from gridagent.wire.runner import (
     FENCE_S,
     LAUNCHED,
+    SKIP_STEPS,
     AwaitCheckpoint,
     End,
     Failure,
@@ -539,6 +540,8 @@ class Runner:
             self._enter("idle", rank=-1, failure=None)
             return
         os.environ.update(place.rendezvous_variables(os.environ, order.rendezvous, order.roster.attempt))
+        if order.skips is not None:
+            os.environ[SKIP_STEPS] = ",".join(map(str, order.skips))
         try:
             self._run_rank(order.rank, resume=order.resume)
         except LaunchError as error:

@@ -5,6 +5,7 @@ DDP the rebuilt buckets that the job had, and so bit-identical gradient sums.
 """
 
 import contextlib
+import os
 import queue
 import threading
 import time
@@ -27,6 +28,7 @@ from gridagent.train.runtime import Runtime
 from gridagent.train.step.ddp import bind_bucket_views
 from gridagent.train.variables.restoring import BUILT_DIFFERENTLY
 from gridagent.train.variables.variables import describe
+from gridagent.wire.runner import SKIP_STEPS
 
 if TYPE_CHECKING:
     from gridagent.train.checkpoint.loading import LoadedState
@@ -147,6 +149,8 @@ class Resuming:
             runtime.resuming, runtime.first_epoch = False, request.epoch
             self._saver.taken = [(loaded.shard.step, request.checkpoint)]
             self._saver.status = wire.Saving(request.order)
+            if SKIP_STEPS not in os.environ:
+                runtime.skips = request.skips
             runtime.enter_generation(request.epoch)
             runtime.jobs.put(None)
 

@@ -214,6 +214,8 @@ class Saver:
         self._wait()
         self.taken = [taken for taken in self.taken if taken[0] < runtime.step][-_PARENTS_MAX:]
         caveats = runtime.state.caveats()[:_CAVEATS_MAX]
+        if skipped := [str(step) for step in runtime.skips if step < runtime.step]:
+            caveats.append(f"the job has skipped step {', '.join(skipped)}")
         return wire.Shard(
             *(runtime.job, order, runtime.epoch, runtime.step, runtime.rank, runtime.world_size, time.time()),
             parent=self.taken[-1][1] if self.taken else "",

@@ -14,7 +14,7 @@ from typing import Any
 from gridagent import wire
 from gridagent.train.collectives.group import GroupRegistry
 from gridagent.train.data.batch import Opaque, Sample, contents
-from gridagent.train.data.loaders import ReplayedLoader, unwrapped
+from gridagent.train.data.loaders import ReplayedLoader, describe_position, unwrapped
 from gridagent.train.state.inventory import (
     Entry,
     RankState,
@@ -144,6 +144,16 @@ class Feeds:
         self._wanted = dict.fromkeys(self._name(feed.loader) for feed in self._open)
         self._wanted = {name: None for name in self._wanted if name in self._stateful()}
         self.step_ended(step)
+
+    def position(self) -> str:
+        """Return in words where the loaders are that the script reads. It never raises."""
+        rng = Rng.read(self._state.generators)
+        found = []
+        for name in sorted(self._read):
+            with contextlib.suppress(Exception):  # from the loader's own code
+                found.append(describe_position(name, self._state.loaders[name]))
+        rng.put_back()
+        return "; ".join(filter(None, found))
 
     def replayed(self) -> dict[str, ReplayedLoader]:
         """Return the registered loaders that are resumed by skipping batches."""

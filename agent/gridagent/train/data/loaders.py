@@ -23,6 +23,7 @@ EPOCH_NAMES = ("epoch", "_epoch", "iteration")
 #: Fabric's loader counts its passes, and gives its sampler that as the epoch.
 _PASSES = "_num_iter_calls"
 _DEPTH_MAX = 6
+_COUNTERS_MAX = 4
 #: Up to this many batches are read rather than jumped over.
 _NEAR_BATCHES = 16
 #: Workers' random states depend on every sample that they loaded, so their batches are read while that
@@ -89,6 +90,20 @@ def _set_epochs(roots: Iterable[Any], epochs: dict[str, int]) -> None:
             vars(part)[_PASSES] = epochs[path]
         elif path in epochs:
             part.set_epoch(epochs[path])
+
+
+def describe_position(name: str, loader: Any) -> str:
+    """Return how far an adapted loader has been read, for a person who looks for a batch."""
+    state = loader.state_dict()
+    if isinstance(loader, ReplayedLoader):
+        if state["batches"] < 0:
+            return f"{name} had given the last batch of a pass"
+        epochs = [f"epoch {epoch}" for epoch in state["now"].get("epochs", {}).values()]
+        batches = state["batches"] + state.get("left_out", 0)
+        return f"{name} had given {batches} batches of {next(iter(epochs), 'its pass')}"
+    own = state["loader"] if isinstance(loader, LoaderWithEpochs) else state
+    counters = [f"{key}={value}" for key, value in own.items() if type(value) is int]
+    return f"{name} was at {', '.join(counters[:_COUNTERS_MAX])}"[:200] if counters else ""
 
 
 def copy_epochs(source: Any, loader: Any) -> None:

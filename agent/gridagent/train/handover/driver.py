@@ -122,6 +122,7 @@ class Driver:
         self._next = NextGeneration(parts.runtime.registry)
         self._records: RecordFile | None = None
         self._groups_made = -1
+        self._skips: list[int] | None = None
         self._damage = Damage("")
         self._frozen_s = 0.0
         self._me = ""
@@ -164,6 +165,7 @@ class Driver:
         trace.info("handover %s: joining as %s, for generation %s", self.handover, me.id, order.epoch_to)
         self._frozen_s, self._sends_timings = order.frozen_s, order.store.takes_timings
         self._may_extend = order.store.extends
+        self._skips = order.skips
         registry, link = self._runtime.registry, self._runtime.agent
         self._damage = Damage(order.damage or damage_from_environment(link))
         self._member = Member(plan, me)
@@ -549,6 +551,8 @@ class Driver:
         self._runtime.stores = self._next.enter()
         self._parts.sharing.enter(self.members)
         self._state_source.roll_back()
+        if self._skips is not None:
+            self._runtime.skips = self._skips
         self._runtime.enter_generation(epoch)
 
     def _return(self, epoch: int) -> None:

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from gridagent.train.checkpoint.saving import Saver
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.handover.standby import Standbys
+from gridagent.train.losses import LossWatch
 from gridagent.train.proof.proving import Proofs
 from gridagent.train.replication.snapshots import Snapshots
 from gridagent.train.runtime import Runtime
@@ -24,3 +25,4 @@ class Parts:
     saver: Saver
     sharing: Shares
     proofs: Proofs
+    losses: LossWatch

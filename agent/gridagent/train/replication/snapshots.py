@@ -9,7 +9,7 @@ import errno
 import logging
 import os
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from io import FileIO
 from pathlib import Path
 from typing import Any, BinaryIO, Literal
@@ -180,10 +180,17 @@ def read(
         raise StateError(f"the file holds a different snapshot: {head.about[:80]!r}")
     if found != head.digests:
         raise StateError("its digests differ from those recorded when it was written")
-    for entry in filter(partial.is_trained, entries.values()):
-        if isinstance(entry.data, Tensor) and _diverged(entry.data):
-            raise StateError(f"{entry.name} holds NaN or infinity: choose an earlier step")
+    if name := diverged_entry(entries.values()):
+        raise StateError(f"{name} holds NaN or infinity: choose an earlier step")
     return head, entries
+
+
+def diverged_entry(entries: Iterable[Entry]) -> str:
+    """Return the name of a parameter, or of its optimizer state, that is not finite; "" if all are."""
+    for entry in filter(partial.is_trained, entries):
+        if isinstance(entry.data, Tensor) and _diverged(entry.data):
+            return entry.name
+    return ""
 
 
 def _diverged(tensor: Tensor) -> bool:
