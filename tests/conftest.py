@@ -23,6 +23,8 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 # An agent of a test reads the sources that its test gives it, never this machine's kernel log or devices.
 os.environ["GRIDAGENT_DISCOVER"] = "0"
+# Each node test imports torch on two nodes. Its own tests turn it on, and so does the value 1.
+os.environ.setdefault("GRIDAGENT_NODE_TEST", "0")
 # Fork servers and agents outlive a test, and a plan compares the environments of their children.
 runner._update_current_test_var = lambda *_: None
 # A shell starts `make test &` with Ctrl-C ignored, which every process of the tests would inherit.

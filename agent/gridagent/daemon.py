@@ -36,6 +36,7 @@ from gridagent.ops import (
     checkpoints,
     loans,
     maintenance,
+    node_test,
     rehearsal,
     runners,
     snapshot_keys,
@@ -144,6 +145,7 @@ class Daemon:
         self._maintenance = maintenance.NodeMaintenance(
             home, config, self._reset, self._cordons, self.samples, self.spool, self._coverage
         )
+        self._node_test = node_test.NodeTest(config, self.sessions)
         self._caps = PowerCaps(home.caps_file, self._boot)
         self.prober = Prober(config, home.trust)
         self.host_setup = HostSetup(home.root / "fabric.json", config, self._boot)
@@ -199,6 +201,7 @@ class Daemon:
             "node.reset": self._reset,
             **dict.fromkeys(maintenance.KINDS, self._maintenance),
             **dict.fromkeys(rehearsal.KINDS, self._rehearsal),
+            **dict.fromkeys(node_test.KINDS, self._node_test),
             "node.purge": Purge(
                 self.remains, self.snapshots.snapshot_store, self.sessions, self._cordons, self.output
             ),
@@ -328,6 +331,7 @@ class Daemon:
                 print_notice(f"warning: {warning}")
             print_notice(f"node {self._config.node} listening on {self._url}")
         await self._until_one_ends(stop, tasks)
+        self._node_test.close()
         await self.dispatcher.stop(SHUTDOWN_WAIT_S)
         await self._service.stop()
         await runner.cleanup()

@@ -43,6 +43,7 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     reboot: list[str] = []  #: the command that reboots the node, e.g. ["systemctl", "reboot"]
     renew: list[str] = []  #: the maintenance command, e.g. ["/usr/local/sbin/update-firmware"]
     load: list[str] = []  #: the load of an acceptance test, e.g. ["gpu_burn", "{seconds}"]; []: built-in
+    check: list[str] = []  #: the site's part of a node test, e.g. ["dcgmi", "diag", "-r", "1"]; 0 passes
     rehearsal_folders: list[str] = []  #: `gridctl rehearse` may run scripts below these; []: only its own job
     pool_user: str = ""  #: besides root, whose `gridagent park --pool` holds GPUs for all users
     snapshot_memory: str = "/dev/shm"  #: a tmpfs, for snapshots, and for checkpoints of other nodes

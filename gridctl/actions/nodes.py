@@ -11,6 +11,7 @@ from gridctl.model.cluster.hostlist import expand
 from gridctl.model.display.live import Picture
 from gridctl.model.fleet import Node
 from gridctl.model.health.evidence import CollectedEvidence, EvidenceRequest
+from gridctl.model.health.node_tests import NodeResult, NodeTestRequest
 from gridctl.model.plans import Gate
 from gridctl.model.recovery.rehearsals import CONFIRMATION, Rehearsal, RehearsalRequest
 
@@ -106,6 +107,18 @@ REHEARSE: Verb[Rehearsal] = Verb(
     together=True,
     confirms=lambda *_: CONFIRMATION,
 )
+TEST: Verb[list[NodeResult]] = Verb(
+    "test",
+    "t",
+    "node",
+    "test idle nodes in pairs; one that fails is quarantined",
+    DISRUPTIVE,
+    "prove --node {name}",
+    lambda client, name, gate: client.request(routes.TEST_NODES, NodeTestRequest(nodes=name, gate=gate)),
+    lambda _, results: "\n".join(result.text for result in results),
+    unknown_node,
+    together=True,
+)
 STOP: Verb[Rehearsal] = Verb(
     "stop",
     "s",
@@ -117,4 +130,4 @@ STOP: Verb[Rehearsal] = Verb(
     lambda name, stopped: f"{name}: {stopped.state}",
 )
 
-VERBS = (COLLECT, CORDON, UNCORDON, REHEARSE, STOP)
+VERBS = (COLLECT, CORDON, UNCORDON, REHEARSE, TEST, STOP)

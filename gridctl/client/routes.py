@@ -28,6 +28,7 @@ from gridctl.model.fleet import Job, Node, Spare
 from gridctl.model.health.devices import NodeDevices
 from gridctl.model.health.evidence import CollectedEvidence, EvidenceRequest
 from gridctl.model.health.findings import Finding
+from gridctl.model.health.node_tests import NodeResult, NodeTestRequest
 from gridctl.model.maintenance import Maintenance, MaintenanceRequest, QuarantineCase
 from gridctl.model.plans import Gate, Plan, Request
 from gridctl.model.recovery.checkpoints import (
@@ -275,6 +276,9 @@ UNSILENCE = _post("/v1/silence/ID/end", OPERATOR, Gate, Silence, "End a silence.
 # Nodes
 CORDON = _post("/v1/node/NODE/cordon", OPERATOR, Gate, Node, "Cordon a node.", PLAN_S)
 UNCORDON = _post("/v1/node/NODE/uncordon", OPERATOR, Gate, Node, "Uncordon a repaired node.", PLAN_S)
+TEST_NODES = _post(
+    "/v1/test-nodes", OPERATOR, NodeTestRequest, list[NodeResult], "Test idle nodes in pairs.", EVIDENCE_S
+)
 MAINTENANCES = _maintain("list", VIEWER, list[Maintenance], "All maintenances, oldest first.")
 SHOW_MAINTENANCE = _maintain("{show,preview}", VIEWER, Maintenance, "A maintenance, or an unstored plan.")
 MAINTAIN = _maintain(

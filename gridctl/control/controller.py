@@ -35,6 +35,7 @@ from gridctl.control.ladder.manager import Ladder
 from gridctl.control.ladder.observer import Scenes
 from gridctl.control.maintenance.manager import MaintenanceManager
 from gridctl.control.maintenance.node import NodeMaintenance
+from gridctl.control.maintenance.node_tests import NodeTests
 from gridctl.control.maintenance.pool import SparePool
 from gridctl.control.maintenance.quarantine import QuarantineManager
 from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecords
@@ -135,14 +136,16 @@ class Controller:
         self.monitor.is_in_doubt = self.allocations.is_in_doubt
         self.monitor.is_vacated = partial(is_vacated, fleet)
         self.notices = Notices(fleet, self.allocations)
-        self.ladder = Ladder(fleet, fleet.ops, self.monitor, self.runs, self.allocations)
+        quarantine = QuarantineRecords(fleet)
+        self.node_tests = NodeTests(fleet, fleet.ops, quarantine)
+        self.ladder = Ladder(fleet, fleet.ops, self.monitor, self.runs, self.allocations, self.node_tests)
         self.slow_jobs = SlowJobs(fleet, self.monitor, self.runs, self.autopilot)
         self.replica_keeper = ReplicaKeeper(fleet, self.monitor, planner, self.runs)
         self.scheduler = SlurmManager(fleet, self.schedulers, spares)
         self.drain_manager = DrainManager(fleet, self.runs, self.autopilot, self.schedulers, self.notices)
         self.rehearsals = RehearsalManager(fleet, planner, self.runs, self.schedulers)
 
-        plans, quarantine = MaintenancePlans(fleet, self.schedulers), QuarantineRecords(fleet)
+        plans = MaintenancePlans(fleet, self.schedulers)
         node_maintenance = partial(
             NodeMaintenance,
             fleet,
@@ -153,6 +156,7 @@ class Controller:
             self.scheduler,
             self.monitor,
             self.streams,
+            self.node_tests,
         )
         self.maintenance_manager = MaintenanceManager(fleet, plans, quarantine, node_maintenance)
         self.quarantine_manager = QuarantineManager(fleet, fleet.ops, plans, quarantine)
@@ -217,6 +221,7 @@ class Controller:
             periodic("running maintenances", self.maintenance_manager, actors),
             periodic("managing quarantines", self.quarantine_manager, actors),
             periodic("refilling the pool of spares", self.spare_pool, actors),
+            periodic("testing the nodes of spares", self.node_tests, actors),
             periodic("taking lent spares back", self.loans, actors),
             periodic("finding slow ranks", self.slow_jobs, actors),
             periodic("rolling back diverged jobs", self.diverged_jobs, actors),

@@ -3,6 +3,7 @@
 import msgspec
 from msgspec.structs import replace
 
+from gridctl.model.health.node_tests import FAILED, SLOW, NodeResult
 from gridctl.model.maintenance import Maintenance, MaintenanceEntry, QuarantineCase
 from gridctl.model.plans import Gate
 from gridctl.model.records import Audit, MaintenanceAudit, NodePhaseAudit, PoolAudit, QuarantineAudit
@@ -26,9 +27,29 @@ class MaintenanceRecords:
         self.pool_since_unix_s = 0.0  #: since when the pool is refilled; 0: it is not
         self.pool_slots: dict[str, list[Slot]] = {}  #: by node
         self.pool_tests: dict[str, tuple[float, str]] = {}  #: by node: when its last test began, and its id
+        self.tests: dict[str, NodeResult] = {}  #: by node: its last node test
+
+    def tested(self, node: str) -> str:
+        """Return the verdict of a node's last test, and why; "" if it has had none."""
+        result = self.tests.get(node)
+        return f"{result.verdict}: {result.why}" if result else ""
+
+    def failed_since(self, t_unix_s: float) -> set[str]:
+        """Return the nodes that have failed a node test since then, and have not been released."""
+        failed = (
+            result for result in self.tests.values() if result.verdict == FAILED and not result.is_shared
+        )
+        return {r.node for r in failed if r.t_unix_s > max(t_unix_s, self.released_unix_s.get(r.node, 0.0))}
+
+    def slow_since(self, t_unix_s: float) -> set[str]:
+        """Return the nodes that a node test has found slow since then."""
+        return {r.node for r in self.tests.values() if r.verdict == SLOW and r.t_unix_s > t_unix_s}
 
     def take(self, audit: Audit, t_unix_s: float) -> None:
         """Fold in one audit record."""
+        if audit.tested:
+            result = msgspec.convert(audit.tested, NodeResult)
+            self.tests[result.node] = result
         match audit:
             case MaintenanceAudit() if audit.maintenance is not None:
                 self.maintenances[audit.id] = msgspec.convert(audit.maintenance, Maintenance)

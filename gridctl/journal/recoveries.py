@@ -29,6 +29,7 @@ class Recovery:
     refusal_codes: dict[str, str] = field(default_factory=dict)  #: rung -> the code of that refusal
     doubted: str = ""  #: the node without which the job is to be tried
     has_waited: bool = False
+    is_tested: bool = False  #: the job's nodes are, or were
     gave_up: bool = False
 
 
@@ -59,18 +60,23 @@ class Recoveries:
             recovery.refusal_codes[event.rung] = topics.refusal_code_of(note)
         elif event.event == "waits":
             recovery.has_waited = True
+        elif event.event == "tests":
+            recovery.is_tested = True
         elif event.event == "doubts":
             recovery.doubted = event.node
         elif event.event == "gave-up":
             recovery.gave_up = True
-        else:
-            del self.open[job]
-            if event.event == "recovered" and event.rung == "restart":
-                self.restarted_unix_s[job] = recovery.trouble.since_unix_s + event.stalled_s
-            if event.event == "ended" and recovery.gave_up:  # whoever starts it again may have fixed it
-                del self._troubles[job]
-            elif event.event == "ended" and recovery.trouble.kind == "hang" and not recovery.tried:
-                self._troubles[job].pop()  # it was only a pause
+        elif event.event in ("recovered", "ended"):
+            self._end(job, event)
+
+    def _end(self, job: str, event: LadderEvent) -> None:
+        recovery = self.open.pop(job)
+        if event.event == "recovered" and event.rung == "restart":
+            self.restarted_unix_s[job] = recovery.trouble.since_unix_s + event.stalled_s
+        if event.event == "ended" and recovery.gave_up:  # whoever starts it again may have fixed it
+            del self._troubles[job]
+        elif event.event == "ended" and recovery.trouble.kind == "hang" and not recovery.tried:
+            self._troubles[job].pop()  # it was only a pause
 
 
 class JobEnds:

@@ -42,6 +42,7 @@ class Launch:
     master_addr: str  #: as given; "": rank 0's own address
     master_port: int  #: as given; 0: any
     notify: str
+    node_check: str = ""  #: a shell command
 
     @property
     def world_size(self) -> int:

@@ -44,6 +44,7 @@ class Options:
     local_addr: str = ""
     role: str = "default"
     notify: str = ""
+    node_check: str = ""
     framework: bool | None = None  #: None: by the script's imports
     restarts: Mapping[str, str] = field(default_factory=dict)  #: options of `gridagent exec` -> their values
     ignored: tuple[str, ...] = ()  #: torchrun's flags that were given and have no effect
@@ -140,6 +141,7 @@ def _resolve(options: Options) -> Launch:
         master_addr=flags.master_addr,
         master_port=flags.master_port,
         notify=options.notify,
+        node_check=options.node_check,
     )
 
 

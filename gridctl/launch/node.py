@@ -63,7 +63,8 @@ class Node:
         self._agent: parts.Agent | None = None
         if not start.in_site_fleet:
             self._scratch = Scratch()
-            self._agent = parts.Agent(job, self._scratch, seat.node, address)
+            keys = {"check": ["/bin/sh", "-c", launch.node_check]} if launch.node_check else {}
+            self._agent = parts.Agent(job, self._scratch, seat.node, address, keys)
             program = [*program, f"--home={self._agent.home}"]
         self._runners = Runners(program, launch.script.command, environ, seat.position)
         self._kill_s: float | None = None  #: when runners that were told to end are killed

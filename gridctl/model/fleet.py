@@ -40,6 +40,7 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
     verdict: str = ""  #: from detection; like `risk`, set only in the view `judged-nodes`
     risk: int | None = None  #: index, 0 to 100
     findings: list[str] = []  #: the kinds behind a verdict of suspect or faulty, each with its device
+    tested: str = ""  #: the verdict of its last node test, and why; set like `verdict`
     attestation_problem: str = ""  #: why its last attestation failed
     tenant: str = ""  #: "": shared
     guests_barred: str = ""  #: of a tenant's node: why the policy keeps the state of other tenants off it

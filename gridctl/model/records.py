@@ -291,6 +291,7 @@ class Audit(RecordData, kw_only=True):
     id: str | None = None  #: of what it acts on
     value: str | None = None  #: such as a link's address, or an assignee
     approval: _Object | None = None  #: an `Approval` as it stands
+    tested: _Object | None = None  #: the `NodeResult` of a node test
 
 
 class EvidenceAudit(Audit, kw_only=True):

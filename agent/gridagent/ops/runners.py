@@ -12,10 +12,21 @@ from gridagent.ops.cordon import Cordons
 from gridagent.ops.handover import check_may_take, target_session
 from gridagent.sessions.server import Sessions
 from gridagent.wire import LaunchSpec, OpRequest
-from gridagent.wire.runner import AwaitCheckpoint, End, Park, Roster, Start, Stop, TakeStacks, runner_of
+from gridagent.wire.runner import (
+    AwaitCheckpoint,
+    Begin,
+    End,
+    Park,
+    Roster,
+    Start,
+    Stop,
+    TakeStacks,
+    runner_of,
+)
 
 KINDS: dict[str, type[msgspec.Struct]] = {
     "runner.roster": Roster,
+    "runner.begin": Begin,
     "runner.park": Park,
     "runner.checkpoint": AwaitCheckpoint,
     "runner.stacks": TakeStacks,

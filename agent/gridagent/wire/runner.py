@@ -110,6 +110,7 @@ class RunnerStatus(Message):
     suspended: bool = False  #: it has stopped its rank, because it cannot tell that it is still the rank
     failure: Failure | None = None
     activity: Activity = Activity()
+    awaits_test: bool = False  #: it counts as running, but starts its first rank only at `Begin`
     is_stuck: bool = False  #: a process of its last rank cannot be killed, so no rank may start here
     process: str = ""  #: the session of its child, a rank or a spare; "": it has none
     parking: bool = False  #: its child is a spare, or about to be one
@@ -136,6 +137,13 @@ class Roster(Message):
     attempt: Count = 0
     restarts: Count = 0
     peers: list[Peer] = []
+
+
+class Begin(Message):
+    """runner.begin: the node's test is over."""
+
+    result: str
+    is_fault: bool = False  #: fail the rank without starting it
 
 
 class Park(Message):

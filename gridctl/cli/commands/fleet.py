@@ -291,6 +291,7 @@ def nodes(
     def page(fetched: tuple[list[NodeRanks], float]) -> Page:
         found, lag_s = fetched
         facts = [("warning", lag_warning(lag_s))] if lag_s else []
+        facts += [("last test", entry.node.tested) for entry in found if name and entry.node.tested]
         return dataclasses.replace(nodes_page(found, where), facts=facts)
 
     fetch_and_present(lambda: (fetch(), console.controller.health().get("lag_s", 0.0)), page, output, watch)

@@ -103,6 +103,12 @@ def launch(
         bool,
         typer.Option("--keep-warm", help="Recover sooner, for the memory of a second Python for each rank."),
     ] = False,
+    test_nodes: Annotated[
+        bool, typer.Option("--test-nodes", help="Test the nodes first, and start on those that pass.")
+    ] = False,
+    node_check: Annotated[
+        str, typer.Option(metavar="COMMAND", help="Also run this shell command in each test of a node.")
+    ] = "",
     node_rank: Annotated[
         int | None,
         _torchrun("--node-rank", "This node's number. Default: from Slurm or the pod, else any.", "N", min=0),
@@ -164,6 +170,7 @@ def launch(
         "--hang-timeout": hang_timeout,
         "--checkpoint-signal": checkpoint_signal,
         "--checkpoint-dir": checkpoint_dir,
+        "--test-nodes": "yes" if test_nodes else "",
     }
     options = main.Options(
         command=script.rank_command(command or [], is_module=module, no_python=no_python),
@@ -174,6 +181,7 @@ def launch(
         local_addr=local_addr,
         role=role,
         notify=notify,
+        node_check=node_check,
         framework=framework,
         restarts={option: value for option, value in restarts.items() if value},
         ignored=tuple(context.meta["ignored"]),

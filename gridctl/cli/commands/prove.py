@@ -5,16 +5,19 @@ from typing import Annotated
 import typer
 from msgspec.structs import replace
 
+from gridctl.actions.nodes import TEST
 from gridctl.actions.planning import PROOF
 from gridctl.actions.runs import APPLY
 from gridctl.cli import complete
-from gridctl.cli.commands.recover import Job
 from gridctl.cli.commands.swap import To
 from gridctl.cli.context import Console
 from gridctl.cli.exits import Exit
-from gridctl.cli.output import print_notice
+from gridctl.cli.output import Column, attribute_columns, print_notice
+from gridctl.cli.page import listing
 from gridctl.cli.runner import Change, PlanOnly, changes
+from gridctl.errors import UsageError
 from gridctl.model import fleet
+from gridctl.model.health.node_tests import FAILED, PASSED, SLOW
 from gridctl.model.plans import Request
 from gridctl.model.runs import Run
 
@@ -23,17 +26,21 @@ _SOURCES = {
     "replica": "another rank",
     "snapshot": "a snapshot if they are on",
 }
+_RESULTS = (*attribute_columns("node", "verdict"), Column("why", lambda result: result.why, wraps=True))
 _WINDOW = "A kill between the optimizer's step and end_step needs a snapshot to be bit-identical."
 
 
 @changes("prove a job", dry_run=PlanOnly)
 def prove(
     change: Change,
-    job: Job,
+    job: Annotated[
+        str, typer.Argument(help="Specify the job. Omit it to test idle nodes.", autocompletion=complete.jobs)
+    ] = "",
     node: Annotated[
         str,
         typer.Option(
-            help="Test this node's GPUs for silent corruption, one rank after the other, with two spares.",
+            help="Test this node's GPUs for silent corruption, one rank after the other, with two spares."
+            " Without a job: these idle nodes, as a hostlist.",
             autocompletion=complete.nodes,
         ),
     ] = "",
@@ -45,7 +52,17 @@ def prove(
     Borrows a spare, which takes a rank's state and computes its next steps while the job trains on. Nothing
     moves, and the spare is parked again. Exits with 7 unless both are proved; with --node, unless the steps
     agree.
+
+    Without a job, it tests idle nodes: a matrix product, collectives in pairs, and the site's check. A node
+    that fails is quarantined. Exits with 7 if one fails or is slow, and with 5 if a result is unknown.
     """
+    if not job:
+        if not node or to or rank is not None or change.dry_run:
+            raise UsageError(
+                "name a job; or, to test idle nodes, give --node without --rank, --to or --dry-run"
+            )
+        _test_nodes(change, node)
+        return
     values = {"node": node, "to": to, "rank": -1 if rank is None else rank}
     if change.dry_run:
         change.propose(PROOF, job, **values)
@@ -63,6 +80,14 @@ def prove(
         print_notice(text)
         if not is_proved:
             raise typer.Exit(Exit.NOT_VERIFIED)
+
+
+def _test_nodes(change: Change, nodes: str) -> None:
+    results = change.run(TEST, nodes)
+    change.show(listing(results, _RESULTS, ""))
+    verdicts = {result.verdict for result in results}
+    if verdicts != {PASSED}:
+        raise typer.Exit(Exit.NOT_VERIFIED if verdicts & {FAILED, SLOW} else Exit.UNKNOWN)
 
 
 def _ranks_on(console: Console, request: Request) -> list[int]:

@@ -20,6 +20,7 @@ from gridctl.model.cluster.slurm import SlurmRequest
 from gridctl.model.display.notices import Silence, SilenceRequest
 from gridctl.model.fleet import Node
 from gridctl.model.health.evidence import CollectedEvidence, EvidenceRequest
+from gridctl.model.health.node_tests import NodeResult, NodeTestRequest
 from gridctl.model.maintenance import MaintenanceRequest
 from gridctl.model.plans import Gate, Plan, Request
 from gridctl.model.records import given
@@ -108,6 +109,13 @@ async def _unsilence(call: Call[Gate]) -> Silence:
 async def _cordon(call: Call[Gate]) -> Node:
     gate, runs = await call.body(), call.controller.runs
     return await shielded((runs.cordon if call.route is routes.CORDON else runs.uncordon)(call.name, gate))
+
+
+@handlers.add(routes.TEST_NODES)
+async def _test_nodes(call: Call[NodeTestRequest]) -> list[NodeResult]:
+    body = await call.body()
+    call.fleet.refresh()
+    return await shielded(call.controller.node_tests.handle(body))
 
 
 @handlers.add(routes.MAINTENANCES, routes.SHOW_MAINTENANCE, routes.MAINTAIN)

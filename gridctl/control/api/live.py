@@ -108,6 +108,7 @@ class PictureBuilder:
                 incident=basis.incident,
                 spare=basis.spare,
                 risk=self._risk.get(node.name),
+                tested=self._controller.fleet.state.maintenance.tested(node.name),
                 now_unix_s=now_unix_s,
             )
             if node.name in due

@@ -61,9 +61,14 @@ class Assessor:
     def with_verdicts(self, nodes: list[Node]) -> list[Node]:
         """Return the nodes with their verdict and risk index filled in."""
         by_node, verdict = self.summaries(node.name for node in nodes), self._monitor.verdict
+        tested = self._fleet.state.maintenance.tested
         return [
             msgspec.structs.replace(
-                n, verdict=verdict(n.name), risk=by_node[n.name][0], findings=self._monitor.grounds(n.name)
+                n,
+                verdict=verdict(n.name),
+                risk=by_node[n.name][0],
+                findings=self._monitor.grounds(n.name),
+                tested=tested(n.name),
             )
             for n in nodes
         ]

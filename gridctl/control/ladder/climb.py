@@ -12,6 +12,7 @@ from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.fleet.operations import Operations
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.ladder import records
+from gridctl.control.ladder.blame import Blame
 from gridctl.control.ladder.endings import end_job
 from gridctl.control.ladder.hung import locate
 from gridctl.control.ladder.observer import JobObserver
@@ -27,7 +28,7 @@ from gridctl.errors import GridctlError, Refused
 from gridctl.journal.recoveries import Recovery
 from gridctl.journal.state import POLICY, close_incident
 from gridctl.model import topics
-from gridctl.model.fleet import ACTIVE_STATES, spares
+from gridctl.model.fleet import ACTIVE_STATES
 from gridctl.model.plans import PROPOSER, Gate, Plan, Request
 from gridctl.model.records import Note
 from gridctl.model.recovery.ladder import Trouble
@@ -78,10 +79,12 @@ class Climb:
         runs: RunManager,
         observer: JobObserver,
         allocations: Allocations,
+        blame: Blame,
         job: str,
     ) -> None:
         self._fleet, self._ops, self._state, self._monitor = fleet, ops, fleet.state, monitor
         self._runs, self._observer, self._allocations, self._job = runs, observer, allocations, job
+        self._blame = blame
         self._refused_s: dict[str, float] = {}  #: way -> since when it is refused
         self._stuck_s = 0.0  #: since when all are
         self._troubled_s = 0.0  #: since when a trouble is seen beside a run that does not address it
@@ -151,13 +154,13 @@ class Climb:
         first = self._as_known_now(recovery, trouble, observed)
         waited_s = time.time() - recovery.began_unix_s
         is_faulty = bool(first.node) and self._monitor.verdict(first.node) == "faulty"
+        if armed and not is_faulty and await self._blame.test_if_due(recovery, first, observed):
+            return True
+        is_faulty = is_faulty or bool(self._blame.failed_nodes(observed))
         verdict = None if is_faulty or recovery.doubted else repeats.script_failure(first, recovery.earlier)
         if verdict and 0 <= waited_s < _LAST_CHECKPOINT_S:
             return True
-        node = repeats.node_to_doubt(first, recovery.earlier, verdict[1]) if verdict and armed else ""
-        if verdict and node and _has_room_without(node, observed):
-            text = f"{verdict[0]}, but only on {node}: the next attempt runs without that node"
-            records.note(self._state, self._job, "doubts", text, node=node)
+        if armed and not is_faulty and self._blame.doubts_node(recovery, first, observed, verdict):
             return True
         if await self._ended_by_script(recovery, first, observed, verdict, armed=armed):
             return False
@@ -293,7 +296,7 @@ class Climb:
             why = verdict[0]
         elif is_spent:
             why = f"it has used all {launch and launch.restarts_max} of its restarts"
-        elif repeats.is_unknown(trouble, recovery.earlier):
+        elif repeats.is_unknown(trouble, recovery.earlier) and not self._blame.failed_nodes(observed):
             why = (
                 f"it is unknown whether the script or {trouble.node} is at fault: no other node could try it"
             )
@@ -303,7 +306,7 @@ class Climb:
         lines = [first.text, why, *[f"the last failure: {trouble.text}"] * (not is_first)]
         ends = armed or is_spent
         then = "its ranks are ended" if ends else "its ranks wait for a while, then exit"
-        lines.append(f"{then}; no node is blamed. See the job's log, and start it again")
+        lines.append(f"{then}; {self._blame.soundness(observed)}. See the job's log, and start it again")
         if ends:
             self._fleet.checks.may_start(self._job)
         records.give_up(self._state, self._job, lines, by_script=bool(verdict))
@@ -353,7 +356,7 @@ class Climb:
             self._observer,
             self._job,
             recovery.incident,
-            self._bad_node(recovery, trouble, observed),
+            self._blame.bad_node(recovery, trouble, observed),
         )
         for way, rung in self._ways(rungs, recovery, trouble, observed):
             tried = [self._state.run(run) for name, run in recovery.tried if _way_of(name) == way]
@@ -388,33 +391,14 @@ class Climb:
             "differing": ("live", rungs.live_with_differences),
             "shrink": ("shrink", rungs.shrink),
         }
-        may_be_live = self._fleet.policy.unattended and not recovery.doubted
+        may_be_live = self._fleet.policy.unattended and not (
+            recovery.doubted or self._blame.failed_nodes(observed)
+        )
         ways = troubles.ways(trouble, observed, is_fenced=self._is_fenced(), may_be_live=may_be_live)
         return [named[way] for way in ways]
 
     def _is_fenced(self) -> bool:
         return any(rung == FENCE for rung, _ in self._state.recoveries.open[self._job].tried)
-
-    def _bad_node(self, recovery: Recovery, now: Trouble, observed: JobObservation) -> str:
-        if stuck := next((r.node.name for r in observed.holders.values() if r.answers and r.of.is_stuck), ""):
-            records.blame(
-                self._state, self._job, stuck, f"a process of {self._job} cannot be killed on {stuck}"
-            )
-            return stuck
-        trouble = replace(recovery.trouble, is_shared=now.is_shared)
-        if not trouble.node or trouble.kind == "lost" or not self._fleet.nodes[trouble.node].reachable:
-            return ""
-        nodes = len({rank.node for rank in (observed.job.ranks if observed.job else ())})
-        crashes = repeats.crashes_in_a_row(trouble, recovery.earlier, nodes)
-        if crashes and trouble.signature:  # it may yet follow the script, so the node is left and not blamed
-            if not recovery.doubted:
-                text = f"the same error came twice on {trouble.node}: the next attempt avoids it if it can"
-                records.note(self._state, self._job, "doubts", text, node=trouble.node)
-            crashes = 0
-        if crashes:
-            why = f"the last {crashes} crashes of {self._job} were all on {trouble.node}"
-            records.blame(self._state, self._job, trouble.node, why)
-        return trouble.node if crashes or self._monitor.verdict(trouble.node) == "faulty" else ""
 
     async def _apply(self, plan: Plan, trouble: Trouble) -> None:
         journal_rollout(self._fleet)
@@ -446,16 +430,6 @@ class Climb:
         records.give_up(self._state, self._job, lines)
         with contextlib.suppress(GridctlError):  # they then give up by themselves
             await end_job(self._ops, self._job, observed, EXIT_REQUEUE, f"{why}: {lines[0]}")
-
-
-def _has_room_without(node: str, observed: JobObservation) -> bool:
-    """Return whether idle runners and parked spares might take the ranks of a node."""
-    if observed.launch is None or observed.launch.restarts >= observed.launch.restarts_max:
-        return False
-    idle = sum(r.of.rank < 0 and r.node.name != node for r in observed.launch.answering)
-    pool = (s for s in spares(observed.nodes.values()) if s.node != node and not s.seat.slot_of)
-    needed = sum(runner.node.name == node for runner in observed.holders.values())
-    return idle + sum(spare.state == "parked" for spare in pool) >= needed
 
 
 def _way_of(rung: str) -> str:

@@ -13,11 +13,13 @@ from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.fleet.operations import Operations
 from gridctl.control.incidents.monitor import IncidentMonitor
-from gridctl.control.ladder import records
+from gridctl.control.ladder import records, starts
+from gridctl.control.ladder.blame import Blame
 from gridctl.control.ladder.cancels import EXIT_CANCELLED, Cancel
 from gridctl.control.ladder.climb import Climb, is_armed
 from gridctl.control.ladder.endings import end_job
 from gridctl.control.ladder.observer import JobObserver
+from gridctl.control.maintenance.node_tests import NodeTests
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.scheduler.allocations import Allocations
 from gridctl.detect.job import troubles
@@ -45,7 +47,9 @@ class Ladder:
         monitor: IncidentMonitor,
         runs: RunManager,
         allocations: Allocations,
+        tests: NodeTests,
     ) -> None:
+        self._tests = tests
         self._fleet, self._ops, self._monitor, self._runs = fleet, ops, monitor, runs
         self._observer, self._allocations = JobObserver(fleet, monitor), allocations
         self._parts = fleet, ops, monitor, runs, self._observer, allocations
@@ -108,7 +112,8 @@ class Ladder:
             records.begin(self._fleet.state, job, trouble)
 
     def _climb(self, job: str) -> None:
-        self._spawn(job, "recovery", lambda: Climb(*self._parts, job).run())
+        blame = Blame(self._fleet, self._monitor, self._tests, job)
+        self._spawn(job, "recovery", lambda: Climb(*self._parts, blame, job).run())
 
     async def _look(self, job: str) -> None:
         await self._observer.refresh(job)
@@ -128,6 +133,12 @@ class Ladder:
             self._spawn(job, "end", lambda: end_job(self._ops, job, observed, EXIT_CANCELLED, why))
         elif changes := list(rosters.updates(launch, absent, self._electors(launch))):
             self._spawn(job, "rosters", lambda: self._send_rosters(job, changes))
+        elif starts.awaits_test(observed):
+            self._spawn(job, "test", lambda: self._test_and_begin(job, observed))
+
+    async def _test_and_begin(self, job: str, observed: JobObservation) -> None:
+        await starts.test_and_begin(self._ops, self._tests, job, observed)
+        await self._observer.refresh(job)  # or the next tick would test them again
 
     def _electors(self, launch: Launch) -> list[Node]:
         """Return the nodes that elect a job's own controller, if that matters now."""

@@ -25,6 +25,7 @@ from gridctl.control.fleet.polling.streams import NodeStreams
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents import actions
 from gridctl.control.incidents.monitor import IncidentMonitor
+from gridctl.control.maintenance.node_tests import NodeTests
 from gridctl.control.maintenance.purge import purge
 from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecords, is_automatic
 from gridctl.control.runs.manager import RunManager
@@ -35,6 +36,7 @@ from gridctl.journal.state import close_incident
 from gridctl.model.cluster.scheduler import KUBERNETES, SLURM
 from gridctl.model.cluster.slurm import SlurmRequest
 from gridctl.model.fleet import active_ranks, jobs
+from gridctl.model.health.node_tests import FAILED, PASSED, SLOW
 from gridctl.model.maintenance import Maintenance, MaintenanceEntry
 from gridctl.model.plans import Gate, Request
 from gridctl.model.records import IncidentRecord, NodePhaseAudit
@@ -91,13 +93,14 @@ class NodeMaintenance:
         slurm: SlurmManager,
         monitor: IncidentMonitor,
         streams: NodeStreams,
+        tests: NodeTests,
         maintenance: str,
         node: str,
     ) -> None:
         self._fleet, self._id, self._name = fleet, maintenance, node
         self._plans, self._quarantine, self._manager = plans, quarantine, runs
         self._schedulers, self._slurm_manager = schedulers, slurm
-        self._monitor, self._streams = monitor, streams
+        self._monitor, self._streams, self._tests = monitor, streams, tests
         self.why, self.tries, self.retry_at_s, self._stuck_s = "", 0, 0.0, 0.0
         self._obstacle = ""  #: why the last attempt failed
 
@@ -270,6 +273,12 @@ class NodeMaintenance:
             result = await self._operate("node.load", {"seconds": seconds}, tier, seconds + _LOAD_OVERHEAD_S)
             if faults := list(acceptance.faults(report := msgspec.convert(result, LoadReport), status.gpus)):
                 return "quarantined", f"it failed its test ({tier}): {'; '.join(faults[:8])}"
+        self.why = "the node test"
+        (tested,) = await self._tests.test(
+            {self._name: list(range(status.gpus))}, self._id, who=self._gate.who
+        )
+        if tested.verdict in (FAILED, SLOW):
+            return "quarantined", f"it failed its test: {tested.why}"
         seq, until_s = (await self._status()).stream_seq, time.monotonic() + _RETRY_S_MAX
         while self._streams.seqs.get(self._name, 0) < seq:
             if time.monotonic() > until_s:
@@ -278,10 +287,9 @@ class NodeMaintenance:
         if (verdict := self._monitor.verdict(self._name)) in ("suspect", "faulty"):
             found = [line for finding in self._monitor.findings(self._name) for line in finding.why[:1]]
             return "quarantined", f"the watchdog rated it {verdict} during its test: {'; '.join(found[:8])}"
-        return (
-            "returning",
-            f"passed: {soak_s:g} s of load, {plural(acceptance.counters(report), 'error counter')} compared",
-        )
+        compared = f"{plural(acceptance.counters(report), 'error counter')} compared"
+        rest = f", {tested.why}" if tested.verdict == PASSED else f"; {tested.why}"
+        return "returning", f"passed: {soak_s:g} s of load, {compared}{rest}"
 
     async def _return(self) -> Next:
         fleet, entry = self._fleet, self._entry

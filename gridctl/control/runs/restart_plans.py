@@ -51,6 +51,7 @@ async def plan_restart(inputs: Inputs, request: Request) -> Plan:
     has_spares = {name for name, node in nodes.items() if node.status and node.status.spares}
     used = has_spares | {runner.node.name for runner in launch.runners}
     recovery = fleet.state.recoveries.open.get(launch.job)
+    tested = fleet.state.maintenance
     placement = place(
         request,
         launch,
@@ -60,7 +61,8 @@ async def plan_restart(inputs: Inputs, request: Request) -> Plan:
             tenant=job.tenant if job else Protection().tenant,
             claims=fleet.state.claims(now_unix_s),
             known=inputs.candidates(used),
-            shunned=_shunned(inputs, used, recovery),
+            shunned=_shunned(inputs, used, recovery) | tested.slow_since(launch.launched_unix_s),
+            failed=tested.failed_since(launch.launched_unix_s),
         ),
     )
     check_lent(launch.job, placement.spares.values(), preview=inputs.preview)

@@ -77,6 +77,17 @@ def pause_s(trouble: Trouble, earlier: Sequence[Trouble]) -> float:
     return min(_PAUSE_S_MAX, _PAUSE_S_MIN * 2.0 ** min(failures - 2, 10))
 
 
+def failing_since_unix_s(trouble: Trouble, earlier: Sequence[Trouble]) -> float | None:
+    """Return since when the job has kept failing in a way that a node may cause; None if it has not."""
+    if trouble.kind in ("lost", "stopped", "interrupted", "storage", "out_of_memory"):
+        return None
+    if verdict := script_failure(trouble, earlier):
+        return verdict[1].since_unix_s
+    row = in_a_row(trouble, earlier)
+    # Two kills in a row are most often somebody's, and a live recovery should not wait for a test then.
+    return row[0].since_unix_s if len(row) >= (3 if trouble.kind == "signal" else 2) else None
+
+
 def is_unknown(trouble: Trouble, earlier: Sequence[Trouble]) -> bool:
     """Return whether to stop trying an error for which no other node could tell script from device."""
     row = in_a_row(trouble, earlier)

@@ -153,6 +153,14 @@ def is_cancelled(observed: JobObservation) -> bool:
     return bool(by_person or (cancelled and not any(runner.answers for runner in own)))
 
 
+def only_node_without_storage(observed: JobObservation) -> str:
+    """Return the node on which the job's folders have failed their test, if they have passed it elsewhere."""
+    failed = [(runner.node.name, runner.of.failure) for runner in observed.holders.values()]
+    broken = {node for node, how in failed if how and how.storage}
+    working = {node for node, how in failed if how and how.status > 0 and not how.storage}
+    return broken.pop() if len(broken) == 1 and working - broken else ""
+
+
 def _age_s(observed: JobObservation, runner: Runner, t_unix_s: float) -> float:
     return observed.now_unix_s - runner.local(t_unix_s)
 

@@ -52,6 +52,7 @@ class NodeRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
     gpu_model: str = ""
     sources: list[str] = []  #: the sources that work
     failed_sources: list[str] = []  #: for each that does not, why
+    tested: str = ""  #: the verdict of its last node test, and why
     pacing: str = ""  #: what has slowed or promoted the copies of its checkpoints
 
 

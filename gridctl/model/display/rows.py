@@ -48,6 +48,7 @@ def node_row(
     spare: str,
     risk: tuple[int, float | None, str] | None,
     now_unix_s: float,
+    tested: str = "",
 ) -> NodeRow:
     """Return a node's row.
 
@@ -89,6 +90,7 @@ def node_row(
         unmonitored=status.unmonitored if node.reachable else "",
         gpu_model=status.gpu_model,
         sources=[source.name for source in status.sources or () if source.state == "working"],
+        tested=tested[:_WHY_CHARS_MAX],
         pacing=str(status.pacing or ""),
         failed_sources=[source.why for source in status.sources or () if source.state == "failed"],
     )

@@ -69,8 +69,8 @@ class Trouble(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 class LadderEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The value of `ladder` in a journal note, which also has `incident`, `job`, `node` and `text`.
 
-    A recovery is one "trouble", any number of "refused", "waits", "doubts" and "tried", and then
-    "recovered", "gave-up" (a person is needed) or "ended" (the job was cancelled, or went on by itself).
+    A recovery is one "trouble", any number of "refused", "waits", "tests", "doubts" and "tried", and
+    then "recovered", "gave-up" (a person is needed) or "ended" (the job was cancelled, or went on by itself).
     """
 
     event: str

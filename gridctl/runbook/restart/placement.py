@@ -25,9 +25,9 @@ class Fleet(msgspec.Struct, frozen=True, kw_only=True):
     tenant: str
     claims: Claims = Claims()
     known: Mapping[str, Candidate] = {}
-    shunned: Collection[
-        str
-    ] = ()  #: faulty or drained: ranks leave these if there is room, and none goes there
+    #: Faulty, slow or drained: ranks leave these if there is room, and none goes there.
+    shunned: Collection[str] = ()
+    failed: Collection[str] = ()  #: these have failed a node test, so no rank runs there in any case
 
 
 class Placement(msgspec.Struct, frozen=True):
@@ -40,7 +40,10 @@ class Placement(msgspec.Struct, frozen=True):
 
 def place(request: Request, launch: Launch, fleet: Fleet) -> Placement:
     """Raises `Refused` unless every rank has a place."""
-    shunned = {r.node.name for r in launch.answering if state_of(r.node) != "ready"} | set(fleet.shunned)
+    shunned = {r.node.name for r in launch.answering if state_of(r.node) != "ready"} | {
+        *fleet.shunned,
+        *fleet.failed,
+    }
     if held := shunned & {r.node.name for r in launch.holders.values() if r.answers} - {request.node}:
         try:
             return _place(request, launch, fleet, shunned, shunned)
@@ -56,7 +59,7 @@ def _place(request: Request, launch: Launch, fleet: Fleet, closed: set[str], lef
         is_named = runner.node.name == request.node and (
             not request.devices or bool(gpus & {*request.devices})
         )
-        return is_named or runner.of.is_stuck
+        return is_named or runner.of.is_stuck or runner.node.name in fleet.failed
 
     stay = {
         rank: runner

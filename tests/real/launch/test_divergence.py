@@ -46,7 +46,11 @@ def story(machine: Workstation) -> str:
 
     def closed() -> list[dict]:
         rows = machine.data("incidents", "--all") or []
-        return [row for row in rows if row["job"] and row["kind"] != "manual"] if all(row["state"] == "closed" for row in rows) else []
+        return (
+            [row for row in rows if row["job"] and row["kind"] != "manual"]
+            if all(row["state"] == "closed" for row in rows)
+            else []
+        )
 
     (row,) = wait_for("the incident is closed", closed)
     return " ".join(machine.do("incident", "show", row["id"]).split())

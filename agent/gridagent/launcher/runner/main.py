@@ -56,6 +56,7 @@ from gridagent.wire.runner import (
     LAUNCHED,
     SKIP_STEPS,
     AwaitCheckpoint,
+    Begin,
     End,
     Failure,
     Park,
@@ -78,6 +79,8 @@ _PARK_AFTER_S = 5.0
 _WARM_AFTER_S = 3.0
 #: A borrowed runner waits this long for its restart.
 _UNUSED_S = 120.0
+#: A rank that waits for its node's test then starts without, before it would count as hung.
+_TEST_S = 280.0
 _PR_SET_CHILD_SUBREAPER = 36
 _TERMINATING_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 _NO_SESSION = wire.Blocker("not-possible", "its script has no Session, or none yet", fatal=True)
@@ -160,6 +163,7 @@ class Runner:
         self._link = Link(str(home.socket), self._hello, has_steps=False)
         self._link.handlers |= {
             "roster": lambda args: self._in_loop(self._set_roster, msgspec.convert(args, Roster)),
+            "begin": lambda args: self._in_loop(self._begin, msgspec.convert(args, Begin)),
             "park": lambda _: self._in_loop(self._park_now, Park()),
             "checkpoint": lambda args: self._await_checkpoint(msgspec.convert(args, AwaitCheckpoint)),
             "stop": lambda args: self._stop(msgspec.convert(args, Stop)),
@@ -199,7 +203,10 @@ class Runner:
         if rank >= 0:
             if has_node_pid:
                 announce_start(os.environ, os.getpid())
-            self._run_rank(rank, resume=self._status.resumes)
+            if self._options.tests_nodes:
+                self._enter("running", rank=rank, awaits_test=True, started_unix_s=time.time())
+            else:
+                self._run_rank(rank, resume=self._status.resumes)
         else:
             self._state_pipe.tell(self._status.state, 0)
         self._link.start()
@@ -229,6 +236,8 @@ class Runner:
             if self._signal and self._status.state in ("running", "failed", "stopped", "idle"):
                 self._suspend(False)
                 self._enter("cancelled")
+            if self._status.awaits_test and self._in_state_s > _TEST_S:
+                self._begin(Begin(f"gridctl has not tested its node within {_TEST_S:.0f} s"))
             self._check_child()
             self._check_peers(passed_s)
             if (status := self._final_status()) is not None:
@@ -364,7 +373,7 @@ class Runner:
     def _keep_ready(self) -> None:
         """Keep a spare on a GPU that has no rank, and a warm Python beside one that has."""
         state = self._status.state
-        if self._signal or self._stuck or self._failures >= FAILURES_MAX:
+        if self._signal or self._stuck or self._status.awaits_test or self._failures >= FAILURES_MAX:
             return
         if state in ("idle", "failed") and self._parks and not self._child:
             self._park()
@@ -491,6 +500,18 @@ class Runner:
         self._peers.set(roster.node, roster.peers, afresh=afresh)
         self._change(launch=roster.launch, attempt=roster.attempt, restarts=roster.restarts)
 
+    def _begin(self, order: Begin) -> None:
+        if not self._status.awaits_test:
+            return
+        try:
+            if order.is_fault:
+                raise LaunchError(order.result)
+            if self._status.local_rank <= 0:
+                print_notice(order.result)
+            self._run_rank(self._status.rank, resume=self._status.resumes)
+        except LaunchError as error:
+            self._fail(Failure("device" if order.is_fault else "status", str(error), 1, time.time()))
+
     def _park_now(self, _order: Park) -> None:
         self._park_s = 0.0
         self._keep_ready()
@@ -592,7 +613,7 @@ class Runner:
 
     def _enter(self, state: str, **changes: Any) -> None:
         self._in_state_s = self._suspended_s = 0.0
-        self._change(state=state, changed_unix_s=time.time(), **changes)
+        self._change(state=state, changed_unix_s=time.time(), **{"awaits_test": False, **changes})
         failed = self._status.failure
         self._state_pipe.tell(state, shell_status(failed.status) if failed else 0)
 

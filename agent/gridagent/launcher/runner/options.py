@@ -12,6 +12,7 @@ from gridagent.wire.runner import MAX_RESTARTS
 
 _HANG, _SIGNAL = "GRIDAGENT_HANG_TIMEOUT", "GRIDAGENT_CHECKPOINT_SIGNAL"
 _FOLDER, _WARM = "GRIDAGENT_CHECKPOINT_DIR", "GRIDAGENT_KEEP_WARM"
+_TEST = "GRIDAGENT_TEST_NODES"
 #: Option -> its variable, value and help.
 _OPTIONS = {
     "--max-restarts": (MAX_RESTARTS, "N", "after a failure, start all ranks again, up to N times"),
@@ -19,6 +20,7 @@ _OPTIONS = {
     "--checkpoint-signal": (_SIGNAL, "SIGNAL", "makes the script save, before a planned restart"),
     "--checkpoint-dir": (_FOLDER, "FOLDER", "where the script saves (default: found out)"),
     "--keep-warm": (_WARM, "yes|no", "keep a Python with the script's libraries imported (default: yes)"),
+    "--test-nodes": (_TEST, "yes|no", "have the job's nodes tested before its ranks start (default: no)"),
 }
 VARIABLES = tuple(variable for variable, _, _ in _OPTIONS.values())
 _RESTARTS_MAX, _HANG_S_MAX = 1_000_000, 30 * 86_400
@@ -33,6 +35,7 @@ class Options:
     checkpoint_signal: signal.Signals | None = None
     checkpoint_folder: str = ""
     keeps_warm: bool = True
+    tests_nodes: bool = False
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
@@ -65,11 +68,17 @@ def read_options(environ: Mapping[str, str]) -> Options | None:
         return None
     if not (count.isascii() and count.isdecimal() and len(count) < 10 and int(count) <= _RESTARTS_MAX):
         raise AgentError(f"--max-restarts must be a whole number from 0 to {_RESTARTS_MAX}, not {count!a}")
-    if (warm := environ.get(_WARM, "yes").lower()) not in ("yes", "no"):
-        raise AgentError(f"--keep-warm must be yes or no, not {warm!a}")
+    keeps_warm = _is_yes("--keep-warm", environ.get(_WARM, "yes"))
+    tests_nodes = _is_yes("--test-nodes", environ.get(_TEST, "no"))
     hang_s = _hang_s(environ[_HANG]) if _HANG in environ else 0.0
     asks = _signal(environ[_SIGNAL]) if _SIGNAL in environ else None
-    return Options(int(count), hang_s, asks, environ.get(_FOLDER, ""), warm == "yes")
+    return Options(int(count), hang_s, asks, environ.get(_FOLDER, ""), keeps_warm, tests_nodes)
+
+
+def _is_yes(option: str, text: str) -> bool:
+    if text.lower() not in ("yes", "no"):
+        raise AgentError(f"{option} must be yes or no, not {text.lower()!a}")
+    return text.lower() == "yes"
 
 
 def _hang_s(text: str) -> float:

@@ -106,6 +106,7 @@ def _head(row: NodeRow, now_unix_s: float, total_width: int) -> Iterator[str | C
         ("GPUs", _hardware(row)),
         ("sources", " ".join(row.sources)),
         *(("not read", why) for why in row.failed_sources if why not in row.unmonitored),
+        ("last test", row.tested),
         ("pacing", row.pacing),
         ("clock", f"{row.skew_s:+.1f} s relative to the controller" if row.skew_s else ""),
         ("samples", "none" + _since(row.stale_since_unix_s, now_unix_s) if row.stale_since_unix_s else ""),

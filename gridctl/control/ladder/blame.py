@@ -1,0 +1,134 @@
+"""Find out by experiment whether a job fails because of a node or of its script."""
+
+import time
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from gridctl.control.fleet.known import KnownFleet
+from gridctl.control.incidents.monitor import IncidentMonitor
+from gridctl.control.ladder import records
+from gridctl.control.maintenance.node_tests import NodeTests
+from gridctl.detect.job import repeats, troubles
+from gridctl.detect.job.troubles import JobObservation
+from gridctl.journal.recoveries import Recovery
+from gridctl.model.fleet import spares
+from gridctl.model.health.node_tests import PASSED, UNKNOWN
+from gridctl.model.recovery.ladder import Trouble
+from gridctl.model.recovery.launches import Runner
+
+#: For each round of a test. A plain bug must still end its job within two minutes.
+_TEST_S = 25.0
+#: A node whose storage alone fails is left after this many failures.
+_STORAGE_FAILURES = 3
+
+
+class Blame:
+    """For one job's recoveries. Its methods raise `Refused`."""
+
+    def __init__(self, fleet: KnownFleet, monitor: IncidentMonitor, tests: NodeTests, job: str) -> None:
+        self._fleet = fleet
+        self._state = fleet.state
+        self._monitor = monitor
+        self._tests = tests
+        self._job = job
+
+    async def test_if_due(self, recovery: Recovery, trouble: Trouble, observed: JobObservation) -> bool:
+        """Test the job's nodes once in a row of failures, and before its script is blamed. Say if it did."""
+        since_unix_s = repeats.failing_since_unix_s(trouble, recovery.earlier)
+        if since_unix_s is None or recovery.tried or recovery.is_tested or observed.launch is None:
+            return False
+        gpus = gpus_by_node(runner for runner in observed.holders.values() if runner.answers)
+        results = filter(None, map(self._state.maintenance.tests.get, gpus))
+        verdicts = [result.verdict for result in results if result.t_unix_s > since_unix_s]
+        is_last_chance = UNKNOWN in verdicts and repeats.script_failure(trouble, recovery.earlier)
+        if len(verdicts) == len(gpus) and not is_last_chance:
+            return False
+        self._fleet.checks.may_start(self._job)
+        records.note(self._state, self._job, "tests", f"{self._job} keeps failing, so its nodes are tested")
+        reason = f"{self._job} keeps failing"
+        results = await self._tests.test(gpus, reason, incident=recovery.incident, wait_s=_TEST_S)
+        self._tests.quarantine_failed(result for result in results if not result.is_shared)  # else an outage
+        return True
+
+    def failed_nodes(self, observed: JobObservation) -> list[str]:
+        """Return the nodes of the job's ranks that have failed a test since it was launched."""
+        if observed.launch is None:
+            return []
+        failed = self._state.maintenance.failed_since(observed.launch.launched_unix_s)
+        return sorted(failed & {runner.node.name for runner in observed.holders.values()})
+
+    def soundness(self, observed: JobObservation) -> str:
+        """Return what is known of the job's nodes, for the page that blames its script."""
+        known = self._state.maintenance.tests
+        since_unix_s = observed.launch.launched_unix_s if observed.launch else time.time()
+        results = [known.get(runner.node.name) for runner in observed.holders.values()]
+        if results and all(one and one.verdict == PASSED and one.t_unix_s > since_unix_s for one in results):
+            return "its nodes have passed their test"
+        return "no node is blamed"
+
+    def doubts_node(
+        self,
+        recovery: Recovery,
+        trouble: Trouble,
+        observed: JobObservation,
+        verdict: tuple[str, Trouble] | None,
+    ) -> bool:
+        """Have the next attempt run without the only node that has failed, and say whether it will."""
+        if recovery.doubted:
+            return False
+        if verdict:
+            node, why = repeats.node_to_doubt(trouble, recovery.earlier, verdict[1]), verdict[0]
+        else:
+            is_lasting = len(repeats.in_a_row(trouble, recovery.earlier)) >= _STORAGE_FAILURES
+            node, why = (
+                troubles.only_node_without_storage(observed) if is_lasting else "",
+                "its storage fails",
+            )
+        if not (node and has_room_without(node, observed)):
+            return False
+        text = f"{why}, but only on {node}: the next attempt runs without that node"
+        records.note(self._state, self._job, "doubts", text, node=node)
+        return True
+
+    def bad_node(self, recovery: Recovery, now: Trouble, observed: JobObservation) -> str:
+        """Return the node that the ranks are to leave, though it answers; "" for none."""
+        if stuck := next((r.node.name for r in observed.holders.values() if r.answers and r.of.is_stuck), ""):
+            why = f"a process of {self._job} cannot be killed on {stuck}"
+            records.blame(self._state, self._job, stuck, why)
+            return stuck
+        trouble = replace(recovery.trouble, is_shared=now.is_shared)
+        if not trouble.node or trouble.kind == "lost" or not self._fleet.nodes[trouble.node].reachable:
+            return ""
+        if self.failed_nodes(observed):  # they explain the failure, and no restart puts a rank there
+            return ""
+        nodes = len({rank.node for rank in (observed.job.ranks if observed.job else ())})
+        crashes = repeats.crashes_in_a_row(trouble, recovery.earlier, nodes)
+        if crashes and trouble.signature:  # it may yet follow the script, so the node is left and not blamed
+            if not recovery.doubted:
+                text = f"the same error came twice on {trouble.node}: the next attempt avoids it if it can"
+                records.note(self._state, self._job, "doubts", text, node=trouble.node)
+            crashes = 0
+        if crashes:
+            why = f"the last {crashes} crashes of {self._job} were all on {trouble.node}"
+            records.blame(self._state, self._job, trouble.node, why)
+        return trouble.node if crashes or self._monitor.verdict(trouble.node) == "faulty" else ""
+
+
+def gpus_by_node(runners: Iterable[Runner]) -> dict[str, list[int]]:
+    """Return the GPUs that these runners have on each of their nodes."""
+    found: dict[str, set[int]] = {}
+    for runner in runners:
+        count = runner.node.status.gpus if runner.node.status else 0
+        found.setdefault(runner.node.name, set()).update(gpu for gpu in runner.gpus if gpu < count)
+    return {name: sorted(gpus) for name, gpus in sorted(found.items())}
+
+
+def has_room_without(node: str, observed: JobObservation) -> bool:
+    """Return whether idle runners and parked spares might take the ranks of a node."""
+    if observed.launch is None or observed.launch.restarts >= observed.launch.restarts_max:
+        return False
+    idle = sum(r.of.rank < 0 and r.node.name != node for r in observed.launch.answering)
+    pool = (s for s in spares(observed.nodes.values()) if s.node != node and not s.seat.slot_of)
+    needed = sum(runner.node.name == node for runner in observed.holders.values())
+    return idle + sum(spare.state == "parked" for spare in pool) >= needed
