@@ -149,13 +149,14 @@ class Unpacker:
         self._node = node
         self._boot = ""
         self._forms: dict[int, dict[str, Any]] = {}
+        self._unread: dict[int, dict[str, Any]] = {}  #: form -> what its shed samples have changed since
         self._taken_unix_s: dict[int, float] = {}  #: form -> its last sample that was not shed
         self._status: NodeStatus | None = None
 
     def unpack(self, line: bytes, *, shed: bool = False) -> Unpacked:
         """Decode a line; with `shed`, leave out most samples without news. Raises `msgspec.DecodeError`."""
         batch, forms, records = _decode(line), self._forms, []
-        routine = True
+        routine, unread = True, self._unread
         for row in batch.rows:
             if row.news and row.kind != "progress":
                 routine = False
@@ -165,12 +166,15 @@ class Unpacker:
             if not kind and row.form >= 0:
                 if (last := forms.get(row.form)) is None:
                     raise msgspec.DecodeError(f"record {row.seq} changes a sample that was never sent")
-                v, kind = last.copy(), "sample"
-                v["v"] = last["v"] | row.v
-                forms[row.form] = v
+                if unread and row.form in unread:
+                    v = unread.pop(row.form) | v
                 if shed and self._sheds(row):
+                    unread[row.form] = v
                     continue
+                v, kind = {**last, "v": last["v"] | v}, "sample"
+                forms[row.form] = v
             elif 0 <= row.form < FORMS_MAX and isinstance(v.get("v"), dict):
+                unread.pop(row.form, None)
                 # All nodes share the names, which then stay in the processor's cache.
                 v["v"] = {intern(name): value for name, value in v["v"].items()}
                 v = forms[row.form] = {intern(n): intern(x) if type(x) is str else x for n, x in v.items()}

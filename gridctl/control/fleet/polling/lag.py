@@ -32,6 +32,7 @@ class Lag:
         self._ages_s = deque([0.0], maxlen=TURNS)
         self._peak_s = self._stalled_s = 0.0
         self.batch_ages_s: dict[str, float] = {}  #: by node, in this turn; the streams' readers fill it
+        self.backlog_s: Callable[[], float] = float  #: for how long a batch that was read has waited, at most
         self.samples_shed = 0  #: since the start
 
     @property
@@ -61,7 +62,8 @@ class Lag:
         lagged, ages_s = self._peak_s >= LAGGING_S, self.batch_ages_s
         self._stalled_s = self.stalled_s
         self._delays_s.append(self._delay_s())
-        self._ages_s.append(statistics.median(ages_s.values()) if len(ages_s) >= _NODES_MIN else 0.0)
+        age_s = statistics.median(ages_s.values()) if len(ages_s) >= _NODES_MIN else 0.0
+        self._ages_s.append(max(age_s, self.backlog_s()))
         ages_s.clear()
         self._peak_s, self._due_s = max(*self._delays_s, *self._ages_s), self._clock() + TICK_S
         if self.lag_s and not lagged:

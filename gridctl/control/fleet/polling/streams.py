@@ -22,8 +22,13 @@ from gridctl.ports.agents import AgentError, Agents, Position
 
 #: The sockets are read again after this much routine work.
 SLICE_S = 0.0005
+#: Work that has waited this long gets a share of the time that all else has taken, so that it cannot starve.
+_STARVING_S, _SLICE_SHARE, _SLICE_S_MAX = 1.5, 0.5, 0.2
 #: A node with this many batches waiting is served at once, which slows its reader down and bounds memory.
-WAITING_MAX = 4
+WAITING_MAX = 16
+#: Once routine work has waited this long, most samples are left out. Were nodes served at once instead, a
+#: turn of the event loop would take a second, and so would each fault.
+SHED_AFTER_S = 0.5
 #: Yield to the event loop this often, so that a burst of records on a slow disk does not starve other tasks.
 YIELD_S = 0.05
 #: From this fleet size on, agents send routine samples every `HOLD_MAX_S`, and they give way to events.
@@ -45,10 +50,19 @@ class Backlog:
 
     def __init__(self) -> None:
         self._waiting: OrderedDict[str, list[Callable[[], None]]] = OrderedDict()
+        self._since_s: dict[str, float] = {}  #: by node: when its oldest waiting work was added
         self._scheduled = False
+        self._scheduled_s = 0.0
+
+    def waited_s(self) -> float:
+        """Return for how long the oldest work has waited."""
+        first = next(iter(self._waiting), None)
+        return 0.0 if first is None else time.monotonic() - self._since_s[first]
 
     def add(self, node: str, work: Callable[[], None]) -> None:
         waiting = self._waiting.setdefault(node, [])
+        if not waiting:
+            self._since_s[node] = time.monotonic()
         waiting.append(work)
         if len(waiting) >= WAITING_MAX:
             self.flush(node)
@@ -65,10 +79,13 @@ class Backlog:
     def _schedule(self) -> None:
         if self._waiting and not self._scheduled:
             self._scheduled = True
+            self._scheduled_s = time.monotonic()
             asyncio.get_running_loop().call_soon(self._work)
 
     def _work(self) -> None:
-        self._scheduled, until_s = False, time.monotonic() + SLICE_S
+        self._scheduled, now_s = False, time.monotonic()
+        share = _SLICE_SHARE if self.waited_s() > _STARVING_S else 0.0
+        until_s = now_s + min(max(SLICE_S, share * (now_s - self._scheduled_s)), _SLICE_S_MAX)
         try:
             while self._waiting:
                 self.flush(next(iter(self._waiting)))
@@ -106,6 +123,7 @@ class NodeStreams:
         self._agents, self._feed, self._poll, self._detection = agents, feed, poll, detection
         self._on_shed = on_shed
         self._pacer, self._backlog = Pacer(), Backlog()
+        poll.lag.backlog_s = self._backlog.waited_s
         self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}  #: keyed by (node, url)
         self._cursors = dict(stored)
         self._ahead = dict(stored)  #: the stored cursors that the streams have not reached yet
@@ -153,7 +171,7 @@ class NodeStreams:
 
     async def _follow(self, name: str, url: str, position: Position, hold_s: float) -> None:
         lag, offset_s, last_s = self._poll.lag, math.inf, time.monotonic()
-        stream = self._agents.stream(url, name, position, hold_s, lambda: bool(lag.lag_s))
+        stream = self._agents.stream(url, name, position, hold_s, self._sheds)
         try:
             with contextlib.suppress(AgentError):  # the poll finds out why
                 async with contextlib.aclosing(stream), self._pacer.slot() as free:
@@ -177,6 +195,9 @@ class NodeStreams:
         finally:
             self._backlog.discard(name)  # the cursor is before it, so it will be read again
             self._poll.resume(name)
+
+    def _sheds(self) -> bool:
+        return self._backlog.waited_s() > SHED_AFTER_S or bool(self._poll.lag.lag_s)
 
     def _feed_routine(self, name: str, batch: Unpacked, sent_s: float | None) -> None:
         for record in batch.records:
