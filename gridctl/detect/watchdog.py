@@ -19,8 +19,8 @@ from gridctl.detect.fleet.causes import Causes
 from gridctl.detect.fleet.correlation import SharedFateTracker
 from gridctl.detect.hardware.gpu import Cleared
 from gridctl.detect.job.hangs import Jobs
+from gridctl.detect.job.loss_spikes import LossSpikes
 from gridctl.detect.job.numerics import Numerics
-from gridctl.detect.job.stragglers import Steps
 from gridctl.detect.node import NodeWatch
 from gridctl.model.health.findings import Finding, Output, Suppressed, WatchedNode
 from gridctl.rules.tables import BreakerLimits, DetectPolicy
@@ -55,7 +55,7 @@ class Watch:
         self._fate = SharedFateTracker(policy.thresholds.shared_fate, self._jobs)
         self._breaker = Breaker(policy.thresholds.breaker)
         self._progress = Jobs(policy.thresholds.progress)
-        self._steps = Steps(policy.thresholds.straggler, policy.thresholds.loss_spike)
+        self._spikes = LossSpikes(policy.thresholds.loss_spike)
         progress, window_s = policy.thresholds.progress, policy.thresholds.two_layers.window_s
         self._numerics = Numerics(progress.nan_steps, progress.gone_min_s, window_s)
         self._causes = Causes(policy.thresholds.shared_cause, policy.thresholds.shared_fate, self._nodes)
@@ -88,10 +88,8 @@ class Watch:
             self._numerics.feed(record.t_unix_s, now_unix_s, record.node, record.v)
             if of_job := list(self._progress.feed(now_unix_s, record.node, record.v)):
                 outputs += [*self._check_numerics(now_unix_s), *of_job]  # the cause first
-            for name, found in list(self._steps.feed(record.t_unix_s, record.node, record.v)):
-                outputs += self.apply_finding(name, found, record.t_unix_s)
-        elif record.kind == "phase":
-            self._steps.pause(record.v)
+            for spike in list(self._spikes.feed(record.t_unix_s, record.v)):
+                outputs += self.apply_finding("", spike, record.t_unix_s)
         return outputs
 
     def tick(self, now_unix_s: float) -> list[Output]:

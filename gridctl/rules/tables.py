@@ -224,7 +224,7 @@ class CorrectedRate(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
 
 
 class Straggler(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """When a rank lags behind the others of its job."""
+    """When a rank holds the others of its job back."""
 
     z: float
     share: float

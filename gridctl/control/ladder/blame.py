@@ -39,8 +39,8 @@ class Blame:
         if since_unix_s is None or recovery.tried or recovery.is_tested or observed.launch is None:
             return False
         gpus = gpus_by_node(runner for runner in observed.holders.values() if runner.answers)
-        results = filter(None, map(self._state.maintenance.tests.get, gpus))
-        verdicts = [result.verdict for result in results if result.t_unix_s > since_unix_s]
+        known = filter(None, map(self._state.maintenance.tests.get, gpus))
+        verdicts = [result.verdict for result in known if result.t_unix_s > since_unix_s]
         is_last_chance = UNKNOWN in verdicts and repeats.script_failure(trouble, recovery.earlier)
         if len(verdicts) == len(gpus) and not is_last_chance:
             return False

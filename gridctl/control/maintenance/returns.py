@@ -20,7 +20,7 @@ from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.maintenance.quarantine import why_repeat_offender
 from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecords
 from gridctl.control.runs.cordons import cordon, uncordon
-from gridctl.detect.job.stragglers import STRAGGLER
+from gridctl.detect.job.findings import STRAGGLER
 from gridctl.errors import Refused
 from gridctl.journal.state import POLICY, JournalState, close_incident
 from gridctl.model.cluster.drains import NODE_DRAINED

@@ -10,14 +10,14 @@ from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.runs.autopilot import Autopilot
 from gridctl.control.runs.manager import RunManager
-from gridctl.detect.job.slow_ranks import JobPace, Slow
-from gridctl.detect.job.stragglers import (
+from gridctl.detect.job.findings import (
     STRAGGLER,
     STRAGGLER_CLEARED,
     STRAGGLER_RULE,
     job_warning,
     straggler_finding,
 )
+from gridctl.detect.job.slow_ranks import JobPace, Slow
 from gridctl.errors import Refused
 from gridctl.journal.state import POLICY, open_incident
 from gridctl.model.fleet import Job
@@ -25,6 +25,7 @@ from gridctl.model.health.findings import Finding
 from gridctl.model.plans import PROPOSER, Gate, Plan, Request
 from gridctl.model.records import Note
 from gridctl.model.runs import ENDS, Incident
+from gridctl.rules.tables import builtin
 from gridctl.runbook.engine.gates import reasons_against_auto
 
 JOB_SLOW, _JOB_SLOW_RULE = "job_slow", "progress.job-slow"
@@ -37,7 +38,7 @@ _RESULT_WINDOWS, _RESULT_S_MAX, _POLL_S = 10, 3600.0, 0.5
 
 @dataclass
 class _Watched:
-    pace: JobPace = field(default_factory=JobPace)
+    pace: JobPace
     reported: dict[str, float] = field(default_factory=dict)  #: slow node -> when to try a swap next
     is_slowed: bool = False
     trial: asyncio.Task[None] | None = None
@@ -61,18 +62,21 @@ class SlowJobs:
         jobs = {job.name: job for job in self._monitor.jobs if job.ranks[0].split and not job.quorum}
         for name in [name for name in self._watched if name not in jobs]:
             if not ((trial := self._watched[name].trial) and not trial.done()):
-                self._report(name, self._watched.pop(name), JobPace())
+                self._report(name, self._watched.pop(name), self._new_pace())
         for name, job in jobs.items():
-            watched = self._watched.setdefault(name, _Watched())
+            watched = self._watched.setdefault(name, _Watched(self._new_pace()))
             if job.state == "training" and not self._state.run_holding(name):
                 watched.pace.take(job.ranks)
             else:
                 watched.pace.interrupt()
-            self._report(name, watched, watched.pace if job.state != "finished" else JobPace())
+            self._report(name, watched, watched.pace if job.state != "finished" else self._new_pace())
             self._try_if_due(job, watched)
 
     async def close(self) -> None:
         await cancel_all(*(watched.trial for watched in self._watched.values()))
+
+    def _new_pace(self) -> JobPace:
+        return JobPace(builtin().thresholds.straggler)
 
     def _report(self, job: str, watched: _Watched, pace: JobPace) -> None:
         slow_on = {slow.node: slow for slow in sorted(pace.slow.values(), key=lambda slow: slow.share)}

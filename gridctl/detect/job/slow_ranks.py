@@ -13,30 +13,29 @@ from typing import NamedTuple
 
 from gridagent.wire.runner import Split
 from gridctl.model.fleet import Rank
+from gridctl.rules.tables import Straggler
 
-_WINDOW_S_MIN, _WINDOW_WAITS_MIN = 0.9, 2
+_WINDOW_WAITS_MIN = 2
 #: If no rank waits for more of its time, no long pause is under way.
 _NOBODY_WAITS_SHARE = 0.05
-_START_UP_WAITS, _START_UP_STEPS, _START_UP_S_MAX = 16, 5, 300.0
+_START_UP_WAITS, _START_UP_S_MAX = 16, 300.0
 #: Compilation, caches and allocators take the first windows; the next ones show what is usual.
 _SETTLING_WINDOWS, _USUAL_WINDOWS = 1, 4
 _SPANS_WINDOWS, _KEPT_WINDOWS = (4, 6, 9, 14, 22, 40), 60
 _SCATTER_RANKS_MAX, _DISTANCES_MIN, _DISTANCES_FOR_MEDIAN = 16, 7, 24
 #: So many windows show that a slow rank has recovered.
 _UNSURE_WINDOWS = 9
-#: Half of what a rank that takes a fifth longer shows.
-_SHARE_MIN = 0.08
 #: On loaded cores the scheduler is unfair for many seconds, so lack of a CPU must be gross and lasting.
 _QUEUED_SHARE_MIN, _QUEUED_WINDOWS = 0.3, 40
-#: An excess counts from this many standard errors. Sampling alone scatters by the second figure.
-_Z, _SCATTER_MIN = 5.0, 0.03
-_STEADY_SHARE, _DOUBT = 0.75, 3.0
+#: Sampling alone scatters by this much.
+_SCATTER_MIN = 0.03
+_DOUBT = 3.0
 #: The variance of a median, in those of a mean; rounded up from 1.57.
 _MEDIAN_VARIANCE = 2.0
 #: The standard deviation of a normal distribution, in medians of the distance between two of its values.
 _PER_DISTANCE = 1.048
-#: A job as a whole is slow once its steps have taken that much longer in so many windows.
-_SLOWED_FACTOR, _SLOWED_WINDOWS = 1.3, 20
+#: A job as a whole is slow once its steps have been slow in so many windows.
+_SLOWED_WINDOWS = 20
 DATA, COMPUTE, CPU = "data", "compute", "cpu"
 
 
@@ -73,7 +72,8 @@ class Slow(NamedTuple):
 class JobPace:
     """For one job. Call `take` whenever its ranks may have reported."""
 
-    def __init__(self) -> None:
+    def __init__(self, limits: Straggler) -> None:
+        self._limits = limits
         self.slow: dict[int, Slow] = {}
         self.windows = 0  #: since its processes last changed
         self._sessions: list[str] = []
@@ -89,7 +89,7 @@ class JobPace:
     def slowed(self) -> tuple[float, float] | None:
         """The usual and the present time of a step, if the job is slow and no rank stands out."""
         is_known = self._usual_step_s and len(self._steps_s) == _SLOWED_WINDOWS and not self.slow
-        if is_known and min(self._steps_s) > _SLOWED_FACTOR * self._usual_step_s:
+        if is_known and min(self._steps_s) > self._limits.special_step * self._usual_step_s:
             return self._usual_step_s, median(self._steps_s)
         return None
 
@@ -105,7 +105,7 @@ class JobPace:
 
     def take(self, ranks: Sequence[Rank]) -> None:
         splits = {rank.rank: rank.split for rank in ranks if rank.split and rank.state == "training"}
-        if len(splits) < max(2, len(ranks)):
+        if len(splits) < max(self._limits.ranks_min, len(ranks)):
             self.interrupt()
             return
         sessions = [rank.session for rank in ranks]
@@ -116,9 +116,9 @@ class JobPace:
             self._usual = self._usual if len(sessions) == len(self._sessions) else {}
             self._sessions, self._began, self._excess, self.slow, self.windows = sessions, {}, {}, {}, 0
             self._steps_s.clear()
-        if not (self._began and _has_started(ranks, splits)):
+        if not (self._began and _has_started(ranks, splits, self._limits.start_steps)):
             self._began = splits
-        elif shares := _window(self._began, splits):
+        elif shares := _window(self._began, splits, self._limits.min_s):
             self._began = splits
             self.windows += 1
             if self.windows > _SETTLING_WINDOWS:
@@ -127,7 +127,7 @@ class JobPace:
     def _add(self, ranks: Sequence[Rank], shares: Mapping[int, _Shares], *, is_pipeline: bool) -> None:
         columns = [sorted(column) for column in zip(*shares.values(), strict=True)]
         for rank, own in shares.items():
-            others = (_median_without(column, value) for column, value in zip(columns, own, strict=True))
+            others = (self._of_others(column, value) for column, value in zip(columns, own, strict=True))
             excess = _Shares(*(value - other for value, other in zip(own, others, strict=True)))
             self._excess.setdefault(rank, deque(maxlen=_KEPT_WINDOWS)).append(excess)
         step_s = median(rank.step_s_median for rank in ranks)
@@ -165,12 +165,12 @@ class JobPace:
                 return None
             usual, doubt = _medians(known), _MEDIAN_VARIANCE / len(known)
         excess = [_Shares(*(a - b for a, b in zip(one, usual, strict=True))) for one in seen]
-        if span := _slow_span([one.own for one in excess], scatter, doubt, was_slow=rank.rank in self.slow):
+        if span := self._slow_span(rank.rank, [one.own for one in excess], scatter, doubt):
             lost = _medians(excess[-max(2, span // 2) :])  # the first ones may be from before it began
             phase = DATA if lost.data > lost.own / 2 else COMPUTE
             return Slow(rank.rank, rank.node, phase, min(lost.own, 0.99), step_s)
         queued = [one.queued for one in excess[-_QUEUED_WINDOWS:]]
-        if len(queued) == _QUEUED_WINDOWS and _exceeds(queued, _QUEUED_SHARE_MIN):
+        if len(queued) == _QUEUED_WINDOWS and self._exceeds(queued, _QUEUED_SHARE_MIN):
             return Slow(rank.rank, rank.node, CPU, median(queued), step_s)
         return None
 
@@ -182,39 +182,50 @@ class JobPace:
         elif len(known) < _KEPT_WINDOWS and len(seen) > _USUAL_WINDOWS + _UNSURE_WINDOWS and not self.slow:
             # A slowness that is yet to be proven must not become usual.
             rise = _medians(seen[-_UNSURE_WINDOWS:]).own - _medians(known).own
-            if rise < max(_SHARE_MIN, scatter) or len(known) < 2 * _USUAL_WINDOWS:
+            if rise < max(self._limits.share, scatter) or len(known) < 2 * _USUAL_WINDOWS:
                 known.append(seen[-1 - _UNSURE_WINDOWS])
         return known
 
+    def _slow_span(self, rank: int, excess: Sequence[float], scatter: float, doubt: float) -> int:
+        """Return over how many windows a rank is slow; 0 if it is not. It stays so more easily."""
+        limits = self._limits
+        if rank in self.slow:
+            spans = (_UNSURE_WINDOWS, _SPANS_WINDOWS[0])
+            return next((span for span in spans if median(excess[-span:]) > limits.share / 2), 0)
+        for span in _SPANS_WINDOWS:
+            limit = max(limits.share, limits.z * scatter * math.sqrt(1 / span + doubt))
+            if len(excess) >= span and self._exceeds(excess[-span:], limit):
+                return span
+        return 0
 
-def _has_started(ranks: Sequence[Rank], splits: Mapping[int, Split]) -> bool:
+    def _exceeds(self, values: Sequence[float], limit: float) -> bool:
+        """Return whether the values do so on the whole, and not through a few of them, and still do."""
+        above = [value > limit / 2 for value in values]
+        is_steady = fmean(above) >= self._limits.samples / self._limits.of
+        return min(fmean(values), median(values)) > limit and is_steady and any(above[-2:])
+
+    def _of_others(self, ordered: Sequence[float], value: float) -> float:
+        """Return what is usual among the other values, of which some may be those of slow ranks."""
+        at = int((len(ordered) - 2) * (1 - self._limits.share_max))
+        return ordered[at + 1] if value <= ordered[at] else ordered[at]
+
+
+def _has_started(ranks: Sequence[Rank], splits: Mapping[int, Split], steps: int) -> bool:
     """Ranks that import, build and load wait for each other only a few times."""
     has_waited = any(s.waits >= _START_UP_WAITS or s.total_s > _START_UP_S_MAX for s in splits.values())
-    return has_waited or all(rank.step >= _START_UP_STEPS and rank.step_s_median for rank in ranks)
+    return has_waited or all(rank.step >= steps and rank.step_s_median for rank in ranks)
 
 
 def _medians(windows: Sequence[_Shares]) -> _Shares:
     return _Shares(*map(median, zip(*windows, strict=True))) if windows else _NONE
 
 
-def _slow_span(excess: Sequence[float], scatter: float, doubt: float, *, was_slow: bool) -> int:
-    """Return over how many of its last windows a rank is slow; 0 if it is not. It stays so more easily."""
-    if was_slow:
-        spans = (_UNSURE_WINDOWS, _SPANS_WINDOWS[0])
-        return next((span for span in spans if median(excess[-span:]) > _SHARE_MIN / 2), 0)
-    for span in _SPANS_WINDOWS:
-        limit = max(_SHARE_MIN, _Z * scatter * math.sqrt(1 / span + doubt))
-        if len(excess) >= span and _exceeds(excess[-span:], limit):
-            return span
-    return 0
-
-
-def _window(began: Mapping[int, Split], now: Mapping[int, Split]) -> dict[int, _Shares]:
+def _window(began: Mapping[int, Split], now: Mapping[int, Split], min_s: float) -> dict[int, _Shares]:
     """Return each rank's shares since `began`; nothing if the window is not complete."""
     shares, waits, waiting = {}, 0, 0.0
     for rank, split in now.items():
         was = began[rank]
-        if (total_s := split.total_s - was.total_s) < _WINDOW_S_MIN:
+        if (total_s := split.total_s - was.total_s) < min_s:
             return {}
         waited, queued = (
             (split.waiting_s - was.waiting_s) / total_s,
@@ -223,15 +234,3 @@ def _window(began: Mapping[int, Split], now: Mapping[int, Split]) -> dict[int, _
         shares[rank] = _Shares(1 - waited - queued, (split.data_s - was.data_s) / total_s, queued)
         waits, waiting = max(waits, split.waits - was.waits), max(waiting, waited)
     return shares if waits >= _WINDOW_WAITS_MIN or waiting < _NOBODY_WAITS_SHARE else {}
-
-
-def _median_without(ordered: Sequence[float], value: float) -> float:
-    """Return the median of the other values. Half of the ranks may be slow, as on one of two nodes."""
-    middle = (len(ordered) - 2) // 2
-    return ordered[middle + 1] if value <= ordered[middle] else ordered[middle]
-
-
-def _exceeds(values: Sequence[float], limit: float) -> bool:
-    """Return whether the values do so on the whole, and not through a few of them, and still do."""
-    above = [value > limit / 2 for value in values]
-    return min(fmean(values), median(values)) > limit and fmean(above) >= _STEADY_SHARE and any(above[-2:])

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from gridagent.wire.runner import Split
 from gridctl.detect.job.slow_ranks import DATA, JobPace
 from gridctl.model.fleet import Rank
+from gridctl.rules.tables import builtin
 
 
 class Lockstep:
@@ -16,7 +17,8 @@ class Lockstep:
 
     def __init__(self, seed, ranks=4, uneven=0.0, is_pipeline=False):
         self.random, self.uneven, self.is_pipeline = random.Random(seed), uneven, is_pipeline
-        self.pace, self.totals = JobPace(), [[0.0, 0.0, 0.0, 0] for _ in range(ranks)]
+        self.pace = JobPace(builtin().thresholds.straggler)
+        self.totals = [[0.0, 0.0, 0.0, 0] for _ in range(ranks)]
 
     def run(self, steps, *, step_s=1.0, compute=(), data=()):
         """`compute` and `data`: rank -> further seconds. Returns the ranks that were accused meanwhile."""

@@ -170,7 +170,7 @@ class NodeStreams:
         return position
 
     async def _follow(self, name: str, url: str, position: Position, hold_s: float) -> None:
-        lag, offset_s, last_s = self._poll.lag, math.inf, time.monotonic()
+        offset_s, last_s = math.inf, time.monotonic()
         stream = self._agents.stream(url, name, position, hold_s, self._sheds)
         try:
             with contextlib.suppress(AgentError):  # the poll finds out why
