@@ -1,14 +1,15 @@
 """Leave one job alone with seeded faults: real agents, controller and gloo ranks on five nodes.
 
   night     for each script: crashes, stopped ranks, hangs and lost nodes, also two at once, during a recovery
-            and with the controller down. Nobody gives a command; dead nodes are switched on again
+            and with the controller down; slow nodes, outages of OUTAGE_S (300) and NaN losses. Nobody gives a
+            command, except that dead nodes are switched on again, and slow ones are uncordoned
   torchrun  the same kills under `torchrun --max-restarts`, with a restart in place, and with live recovery
 
 `torchrun` counts as lost how much later the third step after a kill ends. GRIDCTL_DEMO_STEP_S sets the least
 time of a step, and GRIDCTL_DEMO_SAVE_STEPS the interval of the plain script's checkpoints.
 
 usage: python benchmarks/endurance.py [night|torchrun] [--scripts ddp fsdp trainer plain] [--faults 100]
-                                      [--launch]
+                                      [--only KIND ...] [--launch]
 """
 
 import argparse
@@ -23,6 +24,7 @@ from pathlib import Path
 from random import Random
 
 from launched_night import LaunchedNight
+from night_troubles import troubles_of
 
 from gridctl.client.queries import fetch_digest
 from gridctl.demo import DemoError, in_temporary_folder
@@ -48,16 +50,18 @@ def footprint(fleet: NightFleet) -> dict[str, tuple[float, int]]:
     return found
 
 
-def night(kind: type[NightFleet], script: str, count: int, seed: int) -> bool:
+def night(kind: type[NightFleet], script: str, count: int, seed: int, only: list[str]) -> bool:
     """Return whether the job needed no person, and computed what an undisturbed one does."""
     rng, outcomes, sizes = Random(seed), defaultdict(list), []
-    faults = [name for _ in range(count // len(FAULTS) + 1) for name in rng.sample(list(FAULTS), len(FAULTS))]
+    kinds = FAULTS | troubles_of(script)
+    names = [name for name in kinds if name in only or not only]
+    faults = [name for _ in range(count) for name in rng.sample(names, len(names))]
     with in_temporary_folder(partial(kind, script=script, step_s=NIGHT_STEP_S)) as fleet:
         fleet.start()
         fleet.launch()
         for number, fault in enumerate(faults[:count], 1):
             try:
-                outcome = suffer(fleet, fault, rng)
+                outcome = suffer(fleet, fault, rng, kinds)
             except DemoError as error:
                 print(f"{script}: fault {number} needed a person: {error}")
                 print(fleet.tail("launch"), file=sys.stderr)
@@ -130,6 +134,7 @@ def main() -> None:
     parser.add_argument("part", nargs="?", choices=("night", "torchrun"))
     parser.add_argument("--scripts", nargs="+", choices=SCRIPTS, default=list(SCRIPTS))
     parser.add_argument("--faults", type=int, default=100)
+    parser.add_argument("--only", nargs="+", choices=[*FAULTS, *troubles_of("ddp")], default=[])
     parser.add_argument("--kills", type=int, default=5)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--launch", action="store_true", help="a night with `gridctl launch` on each node")
@@ -138,7 +143,9 @@ def main() -> None:
         beside_torchrun(options.kills, options.seed)
     if options.part != "torchrun":
         kind = LaunchedNight if options.launch else NightFleet
-        passed = [night(kind, script, options.faults, options.seed) for script in options.scripts]
+        passed = [
+            night(kind, script, options.faults, options.seed, options.only) for script in options.scripts
+        ]
         sys.exit(not all(passed))
 
 

@@ -55,6 +55,7 @@ nav:
       - operate/swap.md
       - operate/recover.md
       - operate/unattended.md
+      - operate/troubles.md
       - operate/maintenance.md
       - operate/console.md
       - operate/diagnose.md
@@ -90,5 +91,4 @@ nav:
       - reference/sql-views.md
       - reference/limits.md
       - reference/frameworks.md
-      - reference/troubles.md
       - reference/crash-matrix.md

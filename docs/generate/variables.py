@@ -32,6 +32,7 @@ _PAGE = """\
 | `GRIDAGENT_HOME` | `{home}` | The agent's home, as with `--home`. Jobs and spares need it too. |
 | `GRIDAGENT_LOG_LEVEL` | `warning` | `debug`, `info`, `warning` or `error`, in any case. On stderr, `info` logs each operation, and `debug` adds tracebacks. The agent's children inherit it. |
 | `GRIDAGENT_DISCOVER` | on | `0` turns off the default telemetry sources, for several agents on one machine. |
+| `GRIDAGENT_NODE_TEST` | on | `0` leaves the matrix product and the collectives out of this node's test. The site's check still runs. |
 | `GRIDAGENT_HOST_ROOT` | unset | The host's files, in which an agent in a container looks for NVIDIA's driver. |
 
 ## For a job
@@ -60,6 +61,7 @@ A script may read these. Do not set them.
 |---|---|
 | `GRIDAGENT_JOB` | The job's name. |
 | `GRIDAGENT_ATTEMPT` | The number of restarts so far. |
+| `GRIDAGENT_SKIP_STEPS` | After a restart: the steps whose updates the job skips. |
 | `GRIDAGENT_ROLE` | `spare` in a parked process. |
 | `GRIDAGENT_SOCKET` | The agent's socket. |
 | `GRIDAGENT_ADDR` | The node's address, on which listeners bind. |

@@ -22,7 +22,7 @@ from gridagent.wire.preemption import StartAnswer
 from gridctl.errors import Refused
 from gridctl.model import topics
 from gridctl.model.fleet import Node, join_names
-from gridctl.model.records import Audit, CheckpointRecord, FindingRecord, PlanRecord, RecordData, given
+from gridctl.model.records import Audit, CheckpointRecord, FindingRecord, Note, PlanRecord, RecordData, given
 from gridctl.model.recovery.checkpoints import GOOD, Catalog, Checkpoint, Difference, Removal
 from gridctl.model.runbooks import CHECKPOINT_NOW
 
@@ -56,6 +56,8 @@ class Marks:
                 self._take_state(record)
             case FindingRecord(rule=rule, why=[_, *_]) if rule in _SUSPICIOUS:
                 self.suspicions[topics.job_of_loss(record)].append(given(record.t_unix_s))
+            case Note(job=str(job), divergence={"found": {"since_unix_s": since_unix_s}}):
+                self.suspicions[job].append(since_unix_s)
             case Audit(what="checkpoint-pin" | "checkpoint-unpin" as what, id=str(name)):
                 (self.pinned.add if what == "checkpoint-pin" else self.pinned.discard)(name)
             case Audit(what="checkpoint-restore", rest=details):

@@ -11,6 +11,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from gridctl.demo import trouble
+
 VOCABULARY = 256  # bytes
 CONTEXT = 64
 BATCH = 2
@@ -59,7 +61,8 @@ class ByteModel(nn.Module):
         for block in self.blocks:
             x = block(x)
         logits: Tensor = self.head(self.norm(x)) + (self.seen / self.seen.sum()).log()
-        return logits
+        is_spoilt = _STEP_S is not None and trouble.obey(float(_STEP_S))
+        return logits * math.nan if is_spoilt else logits
 
 
 class Text:

@@ -33,6 +33,8 @@ JOB_SLOW, _JOB_SLOW_RULE = "job_slow", "progress.job-slow"
 _LASTING_S, _RETRY_S = 15.0, 30.0
 #: A swap pays if it costs less than the slow rank would within this time. A restart costs a start-up too.
 _HORIZON_S, _START_UP_S = 3600.0, 300.0
+#: A new controller would have found a slow rank again by then.
+_INHERITED_WINDOWS = 25
 _RESULT_WINDOWS, _RESULT_S_MAX, _POLL_S = 10, 3600.0, 0.5
 
 
@@ -40,6 +42,7 @@ _RESULT_WINDOWS, _RESULT_S_MAX, _POLL_S = 10, 3600.0, 0.5
 class _Watched:
     pace: JobPace
     reported: dict[str, float] = field(default_factory=dict)  #: slow node -> when to try a swap next
+    inherited: set[str] = field(default_factory=set)  #: nodes that an earlier controller has reported
     is_slowed: bool = False
     trial: asyncio.Task[None] | None = None
 
@@ -64,7 +67,10 @@ class SlowJobs:
             if not ((trial := self._watched[name].trial) and not trial.done()):
                 self._report(name, self._watched.pop(name), self._new_pace())
         for name, job in jobs.items():
-            watched = self._watched.setdefault(name, _Watched(self._new_pace()))
+            if (watched := self._watched.get(name)) is None:
+                found = filter(None, map(self._incident_on, {rank.node for rank in job.ranks}))
+                nodes = {incident.node for incident in found if incident.job in (name, "")}
+                watched = self._watched[name] = _Watched(self._new_pace(), inherited=nodes)
             if job.state == "training" and not self._state.run_holding(name):
                 watched.pace.take(job.ranks)
             else:
@@ -86,8 +92,11 @@ class SlowJobs:
             self._monitor.report(straggler_finding(time.time(), node, text))
             if incident := self._incident_on(node):
                 open_incident(self._state, incident.id, STRAGGLER, node, incident.job, text)
-        for node in watched.reported.keys() - slow_on.keys():
-            del watched.reported[node]
+        suspects = set(watched.reported)
+        if pace is not watched.pace or pace.windows > _INHERITED_WINDOWS:
+            suspects, watched.inherited = suspects | watched.inherited, set()
+        for node in suspects - slow_on.keys():
+            watched.reported.pop(node, None)
             self._monitor.clear(node, STRAGGLER_CLEARED)
             self._monitor.close_condition(node, STRAGGLER_RULE, f"{job} no longer waits for {node}")
         slowed = pace.slowed

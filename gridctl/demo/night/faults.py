@@ -4,7 +4,7 @@ import contextlib
 import os
 import signal
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from random import Random
 
@@ -141,7 +141,8 @@ def controller_dies(fleet: NightFleet, rng: Random) -> None:
     fleet.revive_controller()
 
 
-FAULTS: dict[str, Callable[[NightFleet, Random], None]] = {
+Cause = Callable[[NightFleet, Random], None]
+FAULTS: dict[str, Cause] = {
     fault.__name__: fault
     for fault in (
         crash,
@@ -168,13 +169,13 @@ _TAKE_NODES = {
 }
 
 
-def suffer(fleet: NightFleet, fault: str, rng: Random) -> Outcome:
+def suffer(fleet: NightFleet, fault: str, rng: Random, kinds: Mapping[str, Cause] = FAULTS) -> Outcome:
     """Cause a fault, wait until the job is past it, and switch dead nodes on again. Raises `DemoError`."""
     if needed := _TAKE_NODES.get(fault, 0) * fleet.ranks_per_node:
         fleet.until(lambda: len(fleet.parked()) >= needed, "the pool to be refilled", RECOVERY_S)
     time.sleep(rng.random() / 5)
     began_unix_s = time.time()
-    FAULTS[fault](fleet, rng)
+    kinds[fault](fleet, rng)
     time.sleep(0.3)
     ranks = range(fleet.world_size)
     before = max(fleet.last_step(JOB, rank) for rank in ranks)
@@ -182,7 +183,7 @@ def suffer(fleet: NightFleet, fault: str, rng: Random) -> Outcome:
     def is_past(step: int) -> bool:
         return fleet.step(JOB) > step and bool(_runs_since(fleet, began_unix_s))
 
-    fleet.until(lambda: is_past(before), f"the job to get over this: {FAULTS[fault].__doc__}", RECOVERY_S)
+    fleet.until(lambda: is_past(before), f"the job to get over this: {kinds[fault].__doc__}", RECOVERY_S)
     outcome = Outcome(
         fault, _runs_since(fleet, began_unix_s)[0].started_unix_s - began_unix_s, time.time() - began_unix_s
     )

@@ -38,6 +38,7 @@ class NightFleet(DemoFleet):
         self.environ["GRIDCTL_DEMO_SAVE_STEPS"] = str(self.save_steps)
         self.environ.pop("PYTHONDONTWRITEBYTECODE")  # or each restart would compile what it imports
         self.off: set[str] = set()  #: nodes without power
+        self.spoilt_from: dict[object, int] = {}  #: process -> the step from which its losses must be undone
 
     def start(self, policy: str = POLICY, spare_nodes: Sequence[str] = NODES[3:]) -> None:
         """Start the agents, the spares and the controller."""
@@ -176,11 +177,14 @@ class NightFleet(DemoFleet):
         found = []
         for rank in range(self.world_size):
             right = {row[0]: row[1] for row in read_log(self.root / "control", rank)}
-            rows = read_log(self.root / JOB, rank)
+            rows = [row for row in read_log(self.root / JOB, rank) if not self._is_spoilt(row)]
             found += [f"rank {rank}, step {row[0]}" for row in rows if right.get(row[0]) != row[1]][:1]
             proofs = [(self.root / job / f"digests-{rank}.json").read_text() for job in (JOB, "control")]
             found += [f"the final state of rank {rank}"] * (json.loads(proofs[0]) != json.loads(proofs[1]))
         return found
+
+    def _is_spoilt(self, row: Sequence[object]) -> bool:
+        return row[3] in self.spoilt_from and int(str(row[0])) >= self.spoilt_from[row[3]]
 
     def run_undisturbed(self, steps: int) -> None:
         """Start the script once more, as the job "control"."""

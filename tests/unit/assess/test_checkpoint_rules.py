@@ -74,17 +74,19 @@ def test_retention_keeps_exactly_the_protected_checkpoints(kinds: list[str], kee
     assert left(found[::-1], marks, keep)[::-1] == left(found, marks, keep)
 
 
-def test_the_last_before_a_finding_stays_however_many_follow() -> None:
+@pytest.mark.parametrize(
+    ("kind", "record"),
+    [
+        ("finding", {"rule": "progress.loss-spike", "why": ["the loss of j is 9"], "t_unix_s": 505.0}),
+        ("note", {"job": "j", "divergence": {"event": "found", "found": {"since_unix_s": 505.0}}}),
+    ],
+)
+def test_the_last_before_a_finding_stays_however_many_follow(kind: str, record: dict) -> None:
     marks, found = Marks(), []
     for step in range(100, 2000, 100):
         found = left(found + copies(step), marks, 2)
         if step == 500:
-            marks.take(
-                parse(
-                    "finding",
-                    {"rule": "progress.loss-spike", "why": ["the loss of j is 9"], "t_unix_s": 505.0},
-                )
-            )
+            marks.take(parse(kind, record))
     assert sorted({copy.shard.step for copy in found}) == [400, 500, 1800, 1900]
 
 

@@ -3,7 +3,9 @@
 import asyncio
 import random
 import threading
+import time
 from collections.abc import AsyncIterator, Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +18,7 @@ from gridctl.config.files import FleetNode
 from gridctl.control.fleet.polling.cursors import Cursor, CursorFile, first_position, load_cursors
 from gridctl.control.fleet.polling.lag import TICK_S, TURNS, Lag
 from gridctl.control.fleet.polling.poller import Poll
-from gridctl.control.fleet.polling.streams import NodeStreams
+from gridctl.control.fleet.polling.streams import SLICE_S, Backlog, NodeStreams
 from gridctl.detect.standing import Standing
 from gridctl.detect.watchdog import Watch
 from gridctl.errors import Refused
@@ -207,3 +209,24 @@ def test_a_timeout_during_the_controllers_own_stall_is_not_the_nodes(stall_s: in
         await poll.close()
 
     asyncio.run(main(Agents()))
+
+
+def test_the_backlog_knows_how_long_its_oldest_work_has_waited_and_events_go_before_it() -> None:
+    async def main() -> list[str]:
+        backlog, done = Backlog(), []
+
+        def routine(name: str) -> None:
+            time.sleep(SLICE_S)
+            done.append(name)
+
+        for number in range(50):
+            backlog.add(f"n{number}", partial(routine, f"n{number}"))
+        time.sleep(0.02)
+        assert backlog.waited_s() >= 0.02
+        asyncio.get_running_loop().call_soon(done.append, "event")
+        while len(done) <= 50:
+            await asyncio.sleep(0)
+        assert backlog.waited_s() == 0
+        return done
+
+    assert asyncio.run(main())[:3] == ["n0", "event", "n1"]
