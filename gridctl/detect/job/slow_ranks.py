@@ -21,7 +21,7 @@ _NOBODY_WAITS_SHARE = 0.05
 _START_UP_WAITS, _START_UP_S_MAX = 16, 300.0
 #: Compilation, caches and allocators take the first windows; the next ones show what is usual.
 _SETTLING_WINDOWS, _USUAL_WINDOWS = 1, 4
-_SPANS_WINDOWS, _KEPT_WINDOWS = (4, 6, 9, 14, 22, 40), 60
+_SPANS_WINDOWS, _KEPT_WINDOWS = (4, 5, 6, 7, 9, 14, 22, 40), 60
 _SCATTER_RANKS_MAX, _DISTANCES_MIN, _DISTANCES_FOR_MEDIAN = 16, 7, 24
 #: So many windows show that a slow rank has recovered.
 _UNSURE_WINDOWS = 9
@@ -135,9 +135,7 @@ class JobPace:
         if len(self._steps_s) == 2 * _USUAL_WINDOWS and not self._usual_step_s:
             self._usual_step_s = median(self._steps_s)
         scatter = self._scatter()
-        found = (
-            self._judge(rank, scatter, step_s, has_own_work=is_pipeline or not rank.rank) for rank in ranks
-        )
+        found = (self._judge(rank, scatter, step_s, is_pipeline=is_pipeline) for rank in ranks)
         before, self.slow = self.slow, {slow.rank: slow for slow in found if slow}
         if before and not self.slow:  # or the windows of the past would accuse it again
             for seen in self._excess.values():
@@ -156,14 +154,16 @@ class JobPace:
         usual = max(median(distances), fmean(distances) * (count < _DISTANCES_FOR_MEDIAN))
         return max(_SCATTER_MIN, _PER_DISTANCE * usual * (1 + _DOUBT / math.sqrt(count)))
 
-    def _judge(self, rank: Rank, scatter: float, step_s: float, *, has_own_work: bool) -> Slow | None:
+    def _judge(self, rank: Rank, scatter: float, step_s: float, *, is_pipeline: bool) -> Slow | None:
         seen = list(self._excess[rank.rank])
         usual, doubt = _NONE, 0.0
-        if has_own_work:
+        if is_pipeline or rank.rank == 0:
             known = self._learn(rank.rank, seen, scatter)
             if len(known) < _USUAL_WINDOWS:
                 return None
             usual, doubt = _medians(known), _MEDIAN_VARIANCE / len(known)
+            if not is_pipeline and usual.own < self._limits.share / 2:  # it is a rank like the others
+                usual, doubt = usual._replace(own=max(0.0, usual.own)), 0.0
         excess = [_Shares(*(a - b for a, b in zip(one, usual, strict=True))) for one in seen]
         if span := self._slow_span(rank.rank, [one.own for one in excess], scatter, doubt):
             lost = _medians(excess[-max(2, span // 2) :])  # the first ones may be from before it began
@@ -192,8 +192,10 @@ class JobPace:
         if rank in self.slow:
             spans = (_UNSURE_WINDOWS, _SPANS_WINDOWS[0])
             return next((span for span in spans if median(excess[-span:]) > limits.share / 2), 0)
+        # More ranks are more chances of an odd one, so each must stand out more.
+        z = math.sqrt(limits.z**2 + 2 * math.log(len(self._excess)))
         for span in _SPANS_WINDOWS:
-            limit = max(limits.share, limits.z * scatter * math.sqrt(1 / span + doubt))
+            limit = max(limits.share, z * scatter * math.sqrt(1 / span + doubt))
             if len(excess) >= span and self._exceeds(excess[-span:], limit):
                 return span
         return 0
@@ -206,8 +208,10 @@ class JobPace:
 
     def _of_others(self, ordered: Sequence[float], value: float) -> float:
         """Return what is usual among the other values, of which some may be those of slow ranks."""
-        at = int((len(ordered) - 2) * (1 - self._limits.share_max))
-        return ordered[at + 1] if value <= ordered[at] else ordered[at]
+        place = (len(ordered) - 2) * (1 - self._limits.share_max)
+        # Always taking the lower of two middle values would make every rank look slow.
+        low, high = (ordered[at + (value <= ordered[at])] for at in (math.floor(place), math.ceil(place)))
+        return (low + high) / 2
 
 
 def _has_started(ranks: Sequence[Rank], splits: Mapping[int, Split], steps: int) -> bool:

@@ -76,7 +76,7 @@ def test_all_ranks_of_one_of_two_nodes_are_found():
 
 @pytest.mark.parametrize("seed", range(10))
 def test_uneven_batches_and_long_evaluations_accuse_nobody(seed):
-    job = Lockstep(seed, uneven=0.4)
+    job = Lockstep(seed, ranks=3 + seed % 3, uneven=0.4)
     for _ in range(6):
         assert not job.run(100) | job.run(1, compute={0: 300.0}) | job.run(2, data={3: 5.0})
 
