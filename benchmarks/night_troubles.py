@@ -6,10 +6,11 @@ from random import Random
 
 from gridctl.client import routes
 from gridctl.demo import trouble
-from gridctl.demo.night.faults import RECOVERY_S, Cause
+from gridctl.demo.night.faults import RECOVERY_S, Cause, runs_since
 from gridctl.demo.night.fleet import JOB, NightFleet
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Gate
+from gridctl.model.runs import Run
 
 OUTAGE_S = float(os.environ.get("OUTAGE_S", "300"))
 #: Rank 0 is compared with its own first steps, and a move is judged by those that follow it.
@@ -51,10 +52,14 @@ def nan_loss(fleet: NightFleet, rng: Random) -> None:
     """A rank's loss is NaN, once"""
     _train_calmly(fleet)
     rank = rng.randrange(fleet.world_size)
-    pids = {fleet.pid_of(rank) for rank in range(fleet.world_size)}
-    fleet.spoilt_from |= dict.fromkeys(pids, fleet.step(JOB))
+    began_unix_s = time.time()
     trouble.order(fleet.root, trouble.NAN, fleet.pid_of(rank)).touch()
-    fleet.until(lambda: fleet.pid_of(rank) not in pids, "the rollback", RECOVERY_S)
+
+    def rollbacks() -> list[Run]:
+        return [run for run in runs_since(fleet, began_unix_s) if run.state == "done"]
+
+    fleet.until(rollbacks, "the rollback", RECOVERY_S)
+    fleet.spoilt_unix_s.append((began_unix_s, rollbacks()[0].ended_unix_s))
     _train_calmly(fleet)
 
 

@@ -109,7 +109,7 @@ REHEARSE: Verb[Rehearsal] = Verb(
 )
 TEST: Verb[list[NodeResult]] = Verb(
     "test",
-    "t",
+    "T",
     "node",
     "test idle nodes in pairs; one that fails is quarantined",
     DISRUPTIVE,

@@ -154,9 +154,7 @@ class Findings:
         if trouble := self._repeated_trouble(name):
             return trouble
         reports = [trial.report for trial in self._trials[name]]
-        check = next((report.check for report in reports if report.check != wire.Part()), None)
-        passed = ["the site's check"] if check and check.state == wire.PASSED else []
-        doubts = [check.why] if check and not passed else []
+        passed, doubts = _site_check(reports)
         troubles = [found[1] for found in map(self._trouble, self._paired(name)) if found]
         if self._is_good(name):
             partners = join_names(t.partner for t in self._paired(name) if t.partner and not self._trouble(t))
@@ -180,6 +178,14 @@ class Findings:
 
 _NO_PARTNER = "its links are not tested, for lack of an idle partner"
 _GAVE_WAY = "a job has needed it, or its partner"
+
+
+def _site_check(reports: Sequence[NodeReport]) -> tuple[list[str], list[str]]:
+    """Return the check's name if it has passed, and else why its result is unknown."""
+    check = next((report.check for report in reports if report.check != wire.Part()), None)
+    if check is None:
+        return [], []
+    return (["the site's check"], []) if check.state == wire.PASSED else ([], [check.why])
 
 
 def _without_collectives(trial: Trial) -> Trial:

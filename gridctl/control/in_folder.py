@@ -63,7 +63,9 @@ class JobController(Controller):
         members = {node.name for node in self.fleet.config.node}
         for incident in list(state.incidents.open()):
             if incident.node and incident.node not in members:
-                close_incident(state, incident.id, f"the job has started again, without {incident.node}")
+                close_incident(
+                    state, incident.id, f"the job has started again, and {incident.node} is judged anew"
+                )
         await super().start()
 
     async def close(self) -> None:

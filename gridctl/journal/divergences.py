@@ -25,6 +25,10 @@ class Divergences:
         steps, t_unix_s = self._skips.get(job, ([], 0.0))
         return steps if t_unix_s >= since_unix_s else []
 
+    def skips_by_job(self, since_unix_s: float) -> dict[str, list[int]]:
+        """Return the jobs that have begun to skip steps since this time, and all their skipped steps."""
+        return {job: steps for job in sorted(self._skips) if (steps := self.skips(job, since_unix_s))}
+
     def rollbacks_in_a_day(self, job: str, now_unix_s: float) -> int:
         """Return how often the job has gone back after a divergence within the last 24 hours."""
         return sum(now_unix_s - t_unix_s < _DAY_S for t_unix_s in self._rollbacks_unix_s.get(job, ()))

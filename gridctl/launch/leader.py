@@ -191,6 +191,8 @@ class Leader:
                 settings.write_fleet(self._job, urls, asks_slurm=asks_slurm)
                 self._urls = urls
         trouble = controller.tend()
+        if pages := controller.new_pages():
+            say(*pages)
         unprotected = self._space.problem() or trouble
         if unprotected != before:
             text = f"the job is UNPROTECTED, and trains on: {unprotected}"

@@ -18,6 +18,7 @@ _HUNG_S = 45.0
 _STARTING_S = 90.0
 _DIGEST_WAIT_S = 10.0
 _DIGEST_ROWS_MAX = 30
+_PAGES_PERIOD_S = 10.0
 
 
 class OwnController:
@@ -27,6 +28,8 @@ class OwnController:
         self._part = part
         self._answered_s = self._reached_s = time.monotonic()
         self._is_closed = False
+        self._pages_due_s = time.monotonic() + _PAGES_PERIOD_S
+        self._paged: set[str] = set()
         self.url = ""
         self.reachable: int | None = None  #: how many nodes it reaches; None: unknown
 
@@ -80,6 +83,20 @@ class OwnController:
             has_spare = any(spare.state == "parked" for spare in client.request(routes.SPARES))
             return has_run or state == "resuming" or (state != "training" and has_spare)
         return False
+
+    def new_pages(self) -> list[str]:
+        """Return a line for each critical incident that has newly come to need a person."""
+        if not self.url or time.monotonic() < self._pages_due_s:
+            return []
+        from gridctl.client.queries import fetch_digest
+
+        self._pages_due_s = time.monotonic() + _PAGES_PERIOD_S
+        with self._client() as client:
+            waiting = fetch_digest(client, 1.0).waiting
+            new = [one for one in waiting if one.severity == "critical" and one.incident not in self._paged]
+            self._paged.update(one.incident for one in new)
+            return [f"NEEDS YOU: {one.title}; `gridctl fix {one.incident}` says what to do" for one in new]
+        return []
 
     def digest(self, since_unix_s: float) -> list[str]:
         """Return the lines of the digest; none if the controller does not answer."""

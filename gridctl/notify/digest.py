@@ -1,6 +1,6 @@
 """The digest as text, and who is sent one each morning. Times of day are local; no clock is read."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 
 from gridagent.common.plural import plural
@@ -15,6 +15,7 @@ from gridctl.model.display.digest import (
     Entry,
     Waiting,
 )
+from gridctl.model.recovery.divergence import steps_text
 from gridctl.model.runbooks import RESTART
 from gridctl.notify.config import Config
 from gridctl.notify.messages import Message, one_line
@@ -32,7 +33,12 @@ _OUTCOMES = {
 }
 
 
-def summary(faults: Sequence[Entry], swaps: Sequence[Entry], waiting: Sequence[Waiting]) -> str:
+def summary(
+    faults: Sequence[Entry],
+    swaps: Sequence[Entry],
+    waiting: Sequence[Waiting],
+    skipped: Mapping[str, Sequence[int]] | None = None,
+) -> str:
     """Return the digest in one line."""
     parts = ["no faults"]
     if faults:
@@ -41,6 +47,8 @@ def summary(faults: Sequence[Entry], swaps: Sequence[Entry], waiting: Sequence[W
     if swaps:
         undone = sum(swap.outcome != RECOVERED for swap in swaps)
         parts.append(plural(len(swaps), "automatic swap") + f" ({undone} not done)" * bool(undone))
+    for job, steps in (skipped or {}).items():
+        parts.append(f"{one_line(job)} has skipped {steps_text(steps)}, and is NOT bit-identical")
     if waiting:
         parts.append(plural(len(waiting), "incident needs", "incidents need") + " a person")
     return "; ".join(parts)

@@ -8,9 +8,7 @@ from gridagent.wire import Blocker
 from gridctl.errors import Refused
 from gridctl.model.fleet import ACTIVE_STATES, Job, join_names
 from gridctl.model.plans import Request
-
-#: The code of the blocker by which a plan says that the job is no longer bit-identical.
-SKIPS_STEPS = "skips-steps"
+from gridctl.model.recovery.divergence import SKIPS_STEPS, steps_text
 
 
 def checked(request: Request) -> Request:
@@ -43,15 +41,16 @@ def blockers(request: Request, job: Job | None, from_step: int) -> Iterator[Bloc
         raise Refused("bad-request", f"{text}: add `--before {late[0]}`")
     live = [rank for rank in (job.ranks if job else ()) if rank.state in ACTIVE_STATES]
     if unable := {rank.node for rank in live if rank.protection.skips is None}:
-        text = f"ranks on {join_names(unable)} cannot skip a step: that needs a Session, and gridagent 0.3"
+        text = f"ranks on {join_names(unable)} cannot skip a step: no Session of gridagent 0.3 runs there"
         raise Refused("not-possible", text)
-    steps = ", ".join(map(str, added))
-    text = f"all ranks drop the update of step {steps}, so later losses differ from a run that skips none"
+    text = (
+        f"all ranks drop the update of {steps_text(added)}, so later losses differ from a run that skips none"
+    )
     yield Blocker(SKIPS_STEPS, text, fatal=False)
 
 
 def notes(request: Request, job: Job) -> Iterator[str]:
     """Yield what a later plan's claim of identity is compared with."""
     if job.skips and request.skips is None:
-        steps = ", ".join(map(str, job.skips))
-        yield f"{job.name} skips step {steps}: this plan compares with that run, not with one that skips none"
+        steps = steps_text(job.skips)
+        yield f"{job.name} skips {steps}: this plan compares with that run, not with one that skips none"

@@ -154,7 +154,10 @@ class SnapshotStore:
 
     def prune(self, newest: Snapshot, keep: int) -> None:
         """Delete all but the newest `keep` snapshots of this rank in this tier. A large one takes seconds."""
-        for old in self.listed(newest.tier, newest.series, {newest.rank})[:-keep]:
+        found = self.listed(newest.tier, newest.series, {newest.rank})
+        # Steps that a rollback has undone must not push out the snapshot to which it went back.
+        found.sort(key=lambda one: not (one.epoch < newest.epoch and one.step >= newest.step))
+        for old in found[:-keep]:
             self.path(old).unlink(missing_ok=True)
 
     def expect(self, series: str, senders: Collection[str]) -> None:

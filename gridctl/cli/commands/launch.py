@@ -107,7 +107,8 @@ def launch(
         bool, typer.Option("--test-nodes", help="Test the nodes first, and start on those that pass.")
     ] = False,
     node_check: Annotated[
-        str, typer.Option(metavar="COMMAND", help="Also run this shell command in each test of a node.")
+        str,
+        typer.Option(metavar="COMMAND", help="Like --test-nodes, and run this shell command in each test."),
     ] = "",
     node_rank: Annotated[
         int | None,
@@ -170,7 +171,7 @@ def launch(
         "--hang-timeout": hang_timeout,
         "--checkpoint-signal": checkpoint_signal,
         "--checkpoint-dir": checkpoint_dir,
-        "--test-nodes": "yes" if test_nodes else "",
+        "--test-nodes": "yes" if test_nodes or node_check else "",
     }
     options = main.Options(
         command=script.rank_command(command or [], is_module=module, no_python=no_python),

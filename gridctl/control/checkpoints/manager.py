@@ -161,12 +161,7 @@ class CheckpointManager:
         ):
             return
         if self._was_restarted(name):  # its plan has named the loss, and was confirmed
-            usable = [c for c in named(catalog, name) if not reason_unusable(c, name)]
-            before_step = self._restarted_before(name)
-            if before_step >= 0:
-                usable = [checkpoint for checkpoint in usable if checkpoint.step <= before_step]
-            is_chosen = usable and (catalog.blind or before_step >= 0)
-            await self._begin_restore(name, session, usable[0].id if is_chosen else name)
+            await self._begin_restore(name, session, self._checkpoint_after_restart(name, catalog))
             return
         if resumes_by_itself(job):  # its launch line is the confirmation
             await self._auto_resume(name, session, catalog)
@@ -208,6 +203,14 @@ class CheckpointManager:
     def _was_restarted(self, job: str) -> bool:
         launch = launches(self._fleet.nodes.values()).get(job)
         return launch is not None and launch.attempt > 0
+
+    def _checkpoint_after_restart(self, job: str, catalog: Catalog) -> str:
+        """Return the id of the checkpoint to restore, or the job's name for its newest."""
+        usable = [c for c in named(catalog, job) if not reason_unusable(c, job)]
+        before_step = self._restarted_before(job)
+        if before_step >= 0:
+            usable = [checkpoint for checkpoint in usable if checkpoint.step <= before_step]
+        return usable[0].id if usable and (catalog.blind or before_step >= 0) else job
 
     def _restarted_before(self, job: str) -> int:
         """Return the step before which the job's last restart was to resume; -1 for the newest."""

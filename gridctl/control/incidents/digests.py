@@ -51,10 +51,12 @@ def gather(
         and (not job or name in concerned)
         and (tenant in ("", node.tenant) or (name in concerned and not node.tenant))
     ]
+    skipped = _skipped(fleet, since_unix_s, job, courses if tenant else None)
     digest = Digest(
         since_unix_s=since_unix_s,
         until_unix_s=until_unix_s,
-        summary=summary(faults, swaps, waiting),
+        summary=summary(faults, swaps, waiting, skipped),
+        skipped_steps=skipped,
         waiting=waiting,
         faults=faults,
         swaps=swaps,
@@ -67,6 +69,15 @@ def gather(
     foreign = {c.job for c in known if c.tenant != tenant} - {c.job for c in known if c.tenant == tenant}
     foreign = (foreign - fleet.nodes.keys()) | foreign_jobs(fleet.nodes, tenant)
     return msgspec.convert(masked(msgspec.to_builtins(digest), foreign.__contains__), Digest)
+
+
+def _skipped(
+    fleet: KnownFleet, since_unix_s: float, job: str, tenants_courses: list[Course] | None
+) -> dict[str, list[int]]:
+    """Return the steps that jobs have skipped. A tenant sees only those of the jobs in its courses."""
+    found = fleet.state.divergences.skips_by_job(since_unix_s)
+    visible = found.keys() if tenants_courses is None else {course.job for course in tenants_courses}
+    return {name: steps for name, steps in found.items() if name in visible and job in ("", name)}
 
 
 def _why_out(node: Node, state: str) -> str:

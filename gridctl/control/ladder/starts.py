@@ -37,6 +37,9 @@ async def test_and_begin(ops: Operations, tests: NodeTests, job: str, observed: 
         await end_job(ops, job, observed, EXIT_REQUEUE, f"all nodes fail alike; {results[0].text}")
         return
     tests.quarantine_failed(results)
+    if all(result.verdict == FAILED and not has_room_without(result.node, observed) for result in results):
+        await end_job(ops, job, observed, EXIT_REQUEUE, f"no node has passed; {results[0].text}")
+        return
     found = {result.node: result for result in results}
     bad = {
         name

@@ -22,12 +22,11 @@ from gridctl.journal.state import POLICY, close_incident, open_incident
 from gridctl.model.fleet import Job, JobIndex
 from gridctl.model.plans import PROPOSER, Gate, Plan
 from gridctl.model.records import Note
-from gridctl.model.recovery.divergence import Case, Divergence, DivergenceEvent
+from gridctl.model.recovery.divergence import SKIPS_STEPS, Case, Divergence, DivergenceEvent, steps_text
 from gridctl.model.recovery.fixes import Fix
 from gridctl.model.recovery.launches import launches
 from gridctl.model.runs import Incident
 from gridctl.runbook import divergence
-from gridctl.runbook.skipping import SKIPS_STEPS
 
 #: What a refusal means if it is gone in a moment, and for how long the rollback is then tried.
 _PASSING = ("stale-plan", "busy", "no-lease", "not-now", "node-unreachable", "op-failed")
@@ -97,8 +96,8 @@ class DivergedJobs:
             return
         text = f"{job.name} skips no step"
         if job.skips:
-            steps = ", ".join(map(str, job.skips))
-            text = f"{job.name} skips step {steps}, so it is not bit-identical to a run that skips none"
+            steps = steps_text(job.skips)
+            text = f"{job.name} skips {steps}, so it is not bit-identical to a run that skips none"
         self._note(job, "skips", text, skips=job.skips)
 
     def _follow(self, job: Job) -> None:
@@ -150,7 +149,7 @@ class DivergedJobs:
         if not case.has_gone_back:
             self._end(job, f"the loss of {job.name} is as usual again")
         elif added := sorted(set(job.skips) - set(first.skips)):
-            self._end(job, f"{job.name} trains on without step {', '.join(map(str, added))}")
+            self._end(job, f"{job.name} trains on without {steps_text(added)}")
         else:
             self._end(job, f"the loss did not go wrong again at step {last.step}, {self._suspect(job, last)}")
 

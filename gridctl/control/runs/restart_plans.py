@@ -41,11 +41,7 @@ def launch_on(inputs: Inputs, request: Request) -> Launch | None:
 async def plan_restart(inputs: Inputs, request: Request) -> Plan:
     """Start a job again, without the request's node or devices if it names any."""
     fleet, nodes, now_unix_s = inputs.fleet, inputs.nodes, time.time()
-    for name in filter(None, (request.node, request.to)):
-        if name not in nodes:
-            raise Refused(
-                "unknown-node", f"the fleet has no node {name}; it has {join_names(nodes) or 'none'}"
-            )
+    _check_nodes(inputs, request)
     launch, job = _launch(inputs, request), JobIndex(nodes.values()).get(request.job)
     stalled = _is_stalled(launch, job) or request.job in fleet.state.recoveries.open
     has_spares = {name for name, node in nodes.items() if node.status and node.status.spares}
@@ -81,6 +77,13 @@ async def plan_restart(inputs: Inputs, request: Request) -> Plan:
     restart = Restart(request, launch, job, placement, resume, nodes, skips, stalled=stalled, counts=counts)
     plan = restart.plan(spec, fleet.policy, (new_id("p"), incident), now_unix_s)
     return gates.with_digest(adapt_to_drain(plan, fleet.state.incidents.get(incident)))
+
+
+def _check_nodes(inputs: Inputs, request: Request) -> None:
+    for name in filter(None, (request.node, request.to)):
+        if name not in inputs.nodes:
+            known = join_names(inputs.nodes) or "none"
+            raise Refused("unknown-node", f"the fleet has no node {name}; it has {known}")
 
 
 def _shunned(inputs: Inputs, used: set[str], recovery: Recovery | None) -> set[str]:

@@ -92,13 +92,14 @@ def lost_node_and_crash(fleet: NightFleet, rng: Random) -> None:
 
 def _next_run(fleet: NightFleet, since_unix_s: float) -> Run:
     def begun() -> list[Run]:
-        return [run for run in _runs_since(fleet, since_unix_s) if run.steps[0].name != "fence"]
+        return [run for run in runs_since(fleet, since_unix_s) if run.steps[0].name != "fence"]
 
     fleet.until(begun, "a recovery to begin", RECOVERY_S)
     return begun()[0]
 
 
-def _runs_since(fleet: NightFleet, since_unix_s: float) -> list[Run]:
+def runs_since(fleet: NightFleet, since_unix_s: float) -> list[Run]:
+    """Return the job's recoveries and swaps since then, oldest first."""
     runs = (run for run in fleet.client.view("runs", Run, 20) if run.job == JOB)
     recoveries = (run for run in runs if any(s.name in ("cut", "stop", "fence") for s in run.steps))
     return sorted((r for r in recoveries if r.started_unix_s > since_unix_s), key=lambda r: r.started_unix_s)
@@ -181,11 +182,11 @@ def suffer(fleet: NightFleet, fault: str, rng: Random, kinds: Mapping[str, Cause
     before = max(fleet.last_step(JOB, rank) for rank in ranks)
 
     def is_past(step: int) -> bool:
-        return fleet.step(JOB) > step and bool(_runs_since(fleet, began_unix_s))
+        return fleet.step(JOB) > step and bool(runs_since(fleet, began_unix_s))
 
     fleet.until(lambda: is_past(before), f"the job to get over this: {kinds[fault].__doc__}", RECOVERY_S)
     outcome = Outcome(
-        fault, _runs_since(fleet, began_unix_s)[0].started_unix_s - began_unix_s, time.time() - began_unix_s
+        fault, runs_since(fleet, began_unix_s)[0].started_unix_s - began_unix_s, time.time() - began_unix_s
     )
     for node in sorted(fleet.off):
         fleet.switch_on(node)

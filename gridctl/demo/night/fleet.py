@@ -38,7 +38,7 @@ class NightFleet(DemoFleet):
         self.environ["GRIDCTL_DEMO_SAVE_STEPS"] = str(self.save_steps)
         self.environ.pop("PYTHONDONTWRITEBYTECODE")  # or each restart would compile what it imports
         self.off: set[str] = set()  #: nodes without power
-        self.spoilt_from: dict[object, int] = {}  #: process -> the step from which its losses must be undone
+        self.spoilt_unix_s: list[tuple[float, float]] = []  #: from a bad loss to the end of its rollback
 
     def start(self, policy: str = POLICY, spare_nodes: Sequence[str] = NODES[3:]) -> None:
         """Start the agents, the spares and the controller."""
@@ -184,7 +184,7 @@ class NightFleet(DemoFleet):
         return found
 
     def _is_spoilt(self, row: Sequence[object]) -> bool:
-        return row[3] in self.spoilt_from and int(str(row[0])) >= self.spoilt_from[row[3]]
+        return any(began <= float(str(row[2])) <= ended for began, ended in self.spoilt_unix_s)
 
     def run_undisturbed(self, steps: int) -> None:
         """Start the script once more, as the job "control"."""

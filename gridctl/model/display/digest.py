@@ -64,3 +64,4 @@ class Digest(msgspec.Struct, frozen=True, kw_only=True):
     faults: list[Entry] = []
     swaps: list[Entry] = []
     nodes_out: list[NodeOut] = []
+    skipped_steps: dict[str, list[int]] = {}  #: by job, which is thereby not bit-identical

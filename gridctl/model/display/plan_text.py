@@ -6,6 +6,7 @@ from gridagent.common.plural import plural
 from gridctl.model.cluster.hostlist import compress
 from gridctl.model.display.units import duration, elapsed, gpu_time, priced, share, size
 from gridctl.model.plans import Plan
+from gridctl.model.recovery.divergence import SKIPS_STEPS
 
 Fact = tuple[str, str]
 
@@ -113,7 +114,8 @@ def _identity(plan: Plan) -> str:
     if not (plan.moves_job or plan.traits.adds_standby):
         return "unknown"
     about = "after a takeover: " * plan.traits.adds_standby
-    if plan.unverified and (plan.identity == "unverified" or plan.traits.restarts):
+    is_restart_in_doubt = plan.traits.restarts and all(one.code != SKIPS_STEPS for one in plan.blockers)
+    if plan.unverified and (plan.identity == "unverified" or is_restart_in_doubt):
         return f"{about}UNVERIFIED: {first_of(plan.unverified)}"
     return about + plan.expectation
 

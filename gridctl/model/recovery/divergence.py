@@ -1,5 +1,6 @@
 """A job whose loss has gone wrong, and the record of what was tried about it."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import msgspec
@@ -7,6 +8,13 @@ import msgspec
 #: The kinds of its incidents.
 NAN_LOSS, LOSS_SPIKE = "numerical_corruption", "loss_spike"
 DIVERGED = (LOSS_SPIKE, NAN_LOSS)
+#: The code of the blocker by which a plan says that the job is no longer bit-identical.
+SKIPS_STEPS = "skips-steps"
+
+
+def steps_text(steps: Sequence[int]) -> str:
+    """Return "step 29", or "steps 29, 35"."""
+    return f"{'step' if len(steps) == 1 else 'steps'} {', '.join(map(str, steps))}"
 
 
 class Divergence(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -171,9 +171,6 @@ def select(
             if not _is_verifiable(rank, job, spare_by_rank[rank.rank], way)
         ]
     refuse_if_fatal(list(shrinking.lost_shares(job, [*survivors, *(move.target for move in moves)])))
-    involved = {member.node for move in moves for member in (move.source, move.target)}
-    # If its target has the state, a donor replica sends nothing and, as coordinator, needs no channel to it.
-    idle = {move.source.session for move in moves if move.source.state_from}
     members = sorted(survivors + [move.source for move in moves], key=lambda member: member.rank)
     return Selection(
         request=request,
@@ -182,7 +179,7 @@ def select(
         spares=chosen.spares,
         ranking=chosen.ranking,
         members=members + [move.target for move in moves],
-        chair=min(survivors, key=lambda m: (m.session not in idle, m.node in involved, m.rank)),
+        chair=_coordinator(survivors, moves),
         blockers=blockers,
         notes=[
             *claims.notes(chosen.spares, job.name),
@@ -193,6 +190,13 @@ def select(
         way=way,
         leaves_domain=any(tenant_domain.is_foreign(job.tenant, nodes[s.node]) for s in chosen.spares),
     )
+
+
+def _coordinator(survivors: list[Member], moves: list[Move]) -> Member:
+    involved = {member.node for move in moves for member in (move.source, move.target)}
+    # If its target has the state, a donor replica sends nothing and, as coordinator, needs no channel to it.
+    idle = {move.source.session for move in moves if move.source.state_from}
+    return min(survivors, key=lambda m: (m.session not in idle, m.node in involved, m.rank))
 
 
 def choose_spares(

@@ -84,13 +84,7 @@ def choose_snapshot(
     request: Request, job: Job, dead: Sequence[Rank], stored: StoredSnapshots
 ) -> StateSources:
     """Choose the requested step, or the newest of which every rank has a snapshot. Raises `Refused`."""
-    # While a job trains, snapshots in memory are replaced before anyone has read the plan.
-    order = TIERS if job.state == "standing" else (*TIERS[1:], TIERS[0])
-    homes = {rank.rank: rank.node for rank in job.ranks}
-    copies = sorted(
-        (c for c in stored.copies if _is_in_history(c.snapshot, job)),
-        key=lambda c: (order.index(c.snapshot.tier), c.node != homes.get(c.snapshot.rank), c.node),
-    )
+    copies = _best_first(stored.copies, job)
     ranks_to_restore = {rank.rank for rank in dead or job.ranks}
     by_tier = {
         tier: _complete_sets(
@@ -113,6 +107,17 @@ def choose_snapshot(
         text = f"has steps {_steps(sets)}" if sets else "has no step that covers all ranks"
         sources.append(Source(tier, tier in used, _lost(job, best) if best else None, text))
     return StateSources(back=back, steps_lost=_lost(job, back), sources=sources)
+
+
+def _best_first(copies: Sequence[Copy], job: Job) -> list[Copy]:
+    """Return the copies of snapshots that are in the job's history, by tier and by distance."""
+    # While a job trains, snapshots in memory are replaced before anyone has read the plan.
+    order = TIERS if job.state == "standing" else (*TIERS[1:], TIERS[0])
+    homes = {rank.rank: rank.node for rank in job.ranks}
+    return sorted(
+        (c for c in copies if _is_in_history(c.snapshot, job)),
+        key=lambda c: (order.index(c.snapshot.tier), c.node != homes.get(c.snapshot.rank), c.node),
+    )
 
 
 def _before(step: int, offered: list[dict[int, Copy]], job: Job) -> list[dict[int, Copy]]:

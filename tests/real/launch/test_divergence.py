@@ -99,7 +99,9 @@ def test_the_batch_that_does_it_twice_is_skipped_on_all_ranks(machine, kind, set
     training, step = poisoned(machine, kind, settings + SKIP, poison)
     assert f"train trains on without step {step} " in story(machine) + " "
     assert f"{step}; NOT bit-identical" in machine.do("jobs", "train")
-    assert machine.data("digest")["waiting"] == []
+    digest = machine.data("digest")
+    assert (digest["waiting"], digest["skipped_steps"]) == ([], {"train": [step]})
+    assert "NOT bit-identical" in digest["summary"]
     check_final_state(machine, training, kind, step)
 
 
@@ -121,11 +123,14 @@ def test_by_default_a_person_gets_the_step_the_batch_and_the_fix_and_a_skip_outl
     assert f"loader had given {step % 25 + 1} batches of epoch {step // 25}" in waiting["title"]
     assert 'only `divergence = "skip"`' in waiting["why"]
     assert f"and skip step {step}" in " ".join(machine.do("incident", "show", waiting["incident"]).split())
+    machine.launchers[0].says("gridctl: NEEDS YOU: train: again")
     machine.do("checkpoint", "stop", "train", *AGREED)
     refused = machine.gridctl("fix", "train", *AGREED)
     assert "later losses differ from a run that skips none; to accept that" in refused.stderr
     machine.do("recover", "apply", refused.stderr.split()[-1], *AGREED)
-    assert f"trains on without step {step}" in story(machine)
+    wait_for("nobody is needed", lambda: machine.data("incidents") == [])
+    page = " ".join(machine.do("incident", "show", waiting["incident"]).split())
+    assert f"trains on without step {step}" in page
     before = len(training.rows(0))
     for rank in range(2):
         os.kill(training.pid(rank), signal.SIGKILL)

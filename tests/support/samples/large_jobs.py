@@ -40,6 +40,7 @@ def as_before(plan: Plan) -> Plan:
     ]
     fields = msgspec.to_builtins(replace(plan, steps=steps, digest=""), order="deterministic")
     del fields["request"]["transport"], fields["request"]["at_once"], fields["request"]["tests_node"]
+    del fields["request"]["before_step"], fields["request"]["skips"]
     (fields["cost"]["transfer"] or {}).pop("probed", None)
     del fields["cost"]["pause_gpu_h"], fields["cost"]["stalled_s"]
     if not plan.cost.slowed_s:

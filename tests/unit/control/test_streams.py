@@ -211,17 +211,23 @@ def test_a_timeout_during_the_controllers_own_stall_is_not_the_nodes(stall_s: in
     asyncio.run(main(Agents()))
 
 
+def work_for(duration_s: float) -> None:
+    until_s = time.monotonic() + duration_s
+    while time.monotonic() <= until_s:
+        pass
+
+
 def test_the_backlog_knows_how_long_its_oldest_work_has_waited_and_events_go_before_it() -> None:
     async def main() -> list[str]:
         backlog, done = Backlog(), []
 
         def routine(name: str) -> None:
-            time.sleep(SLICE_S)
+            work_for(SLICE_S)
             done.append(name)
 
         for number in range(50):
             backlog.add(f"n{number}", partial(routine, f"n{number}"))
-        time.sleep(0.02)
+        work_for(0.02)
         assert backlog.waited_s() >= 0.02
         asyncio.get_running_loop().call_soon(done.append, "event")
         while len(done) <= 50:
