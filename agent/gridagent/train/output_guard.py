@@ -1,14 +1,18 @@
-"""Keep a process that does not hold its rank from writing the script's files.
+"""Keep a process that does not hold its rank from changing the job's files.
 
 A spare runs the script from its first line. `open(log, "w")` would truncate the live rank's log, and its
-warm-up steps would add lines and checkpoints of their own. So what the script opens for writing goes to
-memory, and files that are still open when the process takes the rank over continue at their real ends.
+warm-up steps would add lines and checkpoints of their own. So a write to a file that the process has not
+created goes to memory, and a removal or renaming of one is left out, whichever code asks. Files that are
+still open when the process takes the rank over continue at their real ends.
+
+Child processes and native code are not guarded, apart from `torch.save` and safetensors.
 """
 
 import atexit
 import builtins
 import contextlib
 import enum
+import errno
 import functools
 import io
 import os
@@ -25,13 +29,14 @@ from typing import Any
 import torch
 
 from gridagent.host.memfd import memfd_create
+from gridagent.train.own_files import OwnFiles, is_regular_or_new, path_of
 
-#: These write on behalf of their caller. Other libraries write caches, which they read back.
+#: These write on behalf of their caller.
 _PASSTHROUGH_MODULES = sys.stdlib_module_names | {"numpy", "pandas", "matplotlib", "PIL"}
 _NAME_CHARS_MIN = 4
 _WEIGHTS = (".pt", ".pth", ".bin", ".ckpt", ".safetensors")
 _CACHES = re.compile(r"cache|/torchinductor_|/\.triton/|\.arrow$|\.lock$", re.IGNORECASE)
-_LOCK = re.compile(r"(^|[/.])lock$")
+_TEMPORARY_NAME = re.compile(r"te?mp|\.part$|\.incomplete$")
 #: What is replaced while writes are held: (module, name) -> the real function.
 _REAL = {
     (module, name): getattr(module, name)
@@ -39,52 +44,82 @@ _REAL = {
         (builtins, "open"),
         (io, "open"),
         (torch, "save"),
-        (os, "replace rename remove unlink"),
-        (shutil, "rmtree"),
+        (os, "open replace rename remove unlink rmdir truncate mkdir symlink link"),
     )
     for name in names.split()
 }
+#: A reference to an open file, which gives None once that is gone, and the file's path.
+_Opened = tuple[Callable[[], Any], str]
 
 
 class Protected(enum.Enum):
-    """Which files are protected. At start-up a script may make files that it reads later."""
+    """What becomes of a process's writes. Except with `NONE`, it changes only files that it has created."""
 
     NONE = enum.auto()  #: the start-up of a job that resumes from a checkpoint
-    EXISTING = enum.auto()  #: a spare's start-up
-    FROM_LIBRARIES = enum.auto()  #: existing ones, whoever writes: after a training run that was skipped
-    ALL = enum.auto()  #: warm-up steps
+    EXISTING = enum.auto()  #: a spare's start-up, where a script may make files that it reads later
+    FROM_LIBRARIES = enum.auto()  #: after a training run that was skipped: new files are removed again
+    ALL = enum.auto()  #: warm-up steps: the script makes no new files. Libraries do, and read them back
+
+
+class _Descriptor:
+    """A diverted file from `os.open`, in the form of a file object."""
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+        self._inode = os.fstat(descriptor)
+
+    @property
+    def closed(self) -> bool:
+        try:
+            return not os.path.samestat(os.fstat(self._descriptor), self._inode)
+        except OSError:
+            return True
+
+    def fileno(self) -> int:
+        return self._descriptor
+
+    def flush(self) -> None:
+        """It has no buffer."""
 
 
 class Outputs:
-    """Diverts the script's file writes. One per process."""
+    """Diverts a process's file writes. One per process."""
 
     def __init__(self) -> None:
         self.held = False
-        self.is_strict = False  #: in shadow steps, which are the job's: no library may delete or save either
+        self.is_strict = False  #: in shadow steps, which are the job's: no library may save weights either
         self._protected = Protected.EXISTING
-        self._files: list[tuple[Callable[[], Any], str]] = []  #: diverted
-        self._real: list[tuple[Callable[[], Any], str]] = []  #: opened at start-up, and not diverted yet
+        self._own = OwnFiles()
+        self._files: list[_Opened] = []  #: diverted
+        self._real: list[_Opened] = []  #: opened at start-up, and not diverted yet
         self._created: set[str] = set()
-        self._own: set[str] = set()  #: made while `FROM_LIBRARIES`
+        self._untrained: set[str] = set()  #: made while `FROM_LIBRARIES`
         self._began_unix_s = time.time()
 
     def hold(self, protected: Protected) -> None:
-        """Divert writes to such files from now on."""
+        """Guard the job's files from now on."""
         self.held, self._protected = True, protected
         guards: dict[str, Callable[..., Any]] = {
             "open": self._open,
             "save": self._save,
             "replace": self._move,
             "rename": self._move,
+            "remove": self._remove,
+            "unlink": self._remove,
+            "rmdir": self._remove,
+            "truncate": self._truncate,
+            "mkdir": self._mkdir,
+            "symlink": self._link,
+            "link": self._link,
         }
         for (module, name), real in _REAL.items():
+            guard = self._open_descriptor if (module, name) == (os, "open") else guards[name]
             # A partial does not become a method where a class keeps it.
-            setattr(module, name, functools.partial(guards.get(name, self._remove), real))
+            setattr(module, name, functools.partial(guard, real))
+        self._guard_safetensors()
         if protected is Protected.FROM_LIBRARIES:
-            self._guard_safetensors()
             atexit.register(self.remove_own)
         if protected is Protected.ALL:
-            self._guard_safetensors()
             self.remove_own()
             real, self._real = self._real, []
             self._files += real
@@ -93,20 +128,27 @@ class Outputs:
 
     def _guard_safetensors(self) -> None:
         """It writes from native code, as in `save_pretrained`."""
-        if (module := sys.modules.get("safetensors.torch")) and (real := vars(module).get("serialize_file")):
-            vars(module)["serialize_file"] = lambda tensors, filename, *args, **kwargs: (
-                None if self.held and self._diverts(filename) else real(tensors, filename, *args, **kwargs)
-            )
+        module = sys.modules.get("safetensors.torch")
+        if module is None or (real := vars(module).get("serialize_file")) is None:
+            return
+
+        def serialize_file(tensors: Any, filename: Any, *args: Any, **kwargs: Any) -> Any:
+            if self.held and self._diverts(path_of(filename), is_result=True):
+                return None
+            return real(tensors, filename, *args, **kwargs)
+
+        vars(module)["serialize_file"] = serialize_file
 
     def remove_own(self) -> None:
         """Remove what was written after a skipped run, but for caches. It comes from an untrained model."""
-        own, self._own = self._own, set()
+        own, self._untrained = self._untrained, set()
         for path in (path for path in own if self.held and not _CACHES.search(path)):
             with contextlib.suppress(OSError):
                 _REAL[os, "remove"](path)
+                self._own.discard(path)
         for folder in {os.path.dirname(path) for path in own if self.held and path.endswith(_WEIGHTS)}:
             with contextlib.suppress(OSError):
-                os.rmdir(folder)
+                _REAL[os, "rmdir"](folder)
 
     def release(self) -> None:
         """Let writes through, and append to the real files from now on."""
@@ -116,6 +158,7 @@ class Outputs:
         for (module, name), real in _REAL.items():
             setattr(module, name, real)
         files, self._files, self._real = self._files, [], []
+        self._own = OwnFiles()
         _redirect(files, lambda path: os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o666))
 
     def follow(self, renamed: Mapping[str, str]) -> None:
@@ -136,7 +179,7 @@ class Outputs:
             with contextlib.suppress(OSError):
                 if os.stat(old).st_ctime >= self._began_unix_s and os.path.isdir(renamed[old]):
                     for folder, _, _ in os.walk(old, topdown=False):
-                        os.rmdir(folder)
+                        _REAL[os, "rmdir"](folder)
 
     @contextlib.contextmanager
     def suspended(self) -> Iterator[None]:
@@ -147,75 +190,160 @@ class Outputs:
         finally:
             self.held = held
 
-    def _is_script_write(self, file: Any) -> bool:
-        """Return whether the script is about to write to a regular file."""
-        if not self.held or not isinstance(file, str | bytes | os.PathLike):
+    # ---------------------------------------------------------------------------------- what to do
+
+    def _guards(self, file: Any) -> bool:
+        """Return whether this is a path, in a call that is not one of gridagent's own."""
+        is_path = isinstance(file, str | bytes | os.PathLike)
+        return self.held and is_path and not _caller()[0].startswith("gridagent.")
+
+    def _is_protected(self, path: str) -> bool:
+        return self._protected is not Protected.NONE and self._own.is_the_jobs(path)
+
+    def _diverts(self, path: str, *, is_result: bool) -> bool:
+        """Return whether a write goes to memory. If not, note the file that it creates.
+
+        Args:
+            is_result: it is the script's output, or weights, and not a file that a library reads back.
+        """
+        if not is_regular_or_new(path):
             return False
-        is_regular = os.path.isfile(file) or not os.path.exists(file)
-        return is_regular and (self._from_libraries or _called_by_script(sys._getframe(2)))
+        if self._is_protected(path) or (is_result and self._protected is Protected.ALL):
+            return True
+        if not os.path.lexists(path):
+            self._note_created(path)
+        return False
 
-    @property
-    def _from_libraries(self) -> bool:
-        return self.held and self._protected is Protected.FROM_LIBRARIES
+    def _note_created(self, path: str) -> None:
+        self._own.add(path)
+        if self._protected is Protected.FROM_LIBRARIES:
+            self._untrained.add(path)
 
-    def _diverts(self, file: Any) -> bool:
-        if self._from_libraries:  # a temporary file is made empty, and then opened by its name
-            if not os.path.exists(file) or _is_temporary(file):
-                self._own.add(_path(file))
-            return _path(file) not in self._own
-        return self._protected is Protected.ALL or (
-            self._protected is Protected.EXISTING and os.path.exists(file)
-        )
+    # --------------------------------------------------------------------------------- the guards
 
     def _open(self, real: Callable[..., Any], file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
-        if "r" in mode or kwargs.get("opener") or not self._is_script_write(file):
+        # NumPy maps whole data sets with "r+b", and a mapping of a copy could not follow a takeover.
+        only_reads = "r" in mode and ("+" not in mode or "b" in mode)
+        if only_reads or kwargs.get("opener") or not self._guards(file):
             return real(file, mode, *args, **kwargs)
-        if diverted := self._diverts(file):
-            kwargs["opener"] = lambda *_: memfd_create("held")
+        path, is_result = path_of(file), _called_by_script()
+        if "r" in mode and not os.path.exists(path):
+            return real(file, mode, *args, **kwargs)
+        if diverted := self._diverts(path, is_result=is_result):
+            kwargs["opener"] = lambda *_: _copy_of(path) if "r" in mode else memfd_create("held")
         opened = real(file, mode, *args, **kwargs)
-        (self._files if diverted else self._real).append((weakref.ref(opened), _path(file)))
+        if diverted:
+            self._files.append((weakref.ref(opened), path))
+        elif is_result and is_regular_or_new(path):
+            self._real.append((weakref.ref(opened), path))
         return opened
 
+    def _open_descriptor(
+        self, real: Callable[..., int], path: Any, flags: int, *args: Any, **kwargs: Any
+    ) -> int:
+        if not (flags & (os.O_WRONLY | os.O_TRUNC | os.O_APPEND | os.O_CREAT) and self._guards(path)):
+            return real(path, flags, *args, **kwargs)
+        whole_path = path_of(path, kwargs.get("dir_fd"))
+        # An exclusive creation changes no file, and must fail if there is one.
+        if not self._diverts(whole_path, is_result=False) or flags & os.O_EXCL:
+            return real(path, flags, *args, **kwargs)
+        # It may be opened only for a lock, which must be on the real file.
+        if not flags & (os.O_WRONLY | os.O_TRUNC | os.O_APPEND):
+            return real(path, flags, *args, **kwargs)
+        held = _Descriptor(memfd_create("held"))
+        self._files.append((lambda: held, whole_path))
+        return held.fileno()
+
     def _save(self, real: Callable[..., Any], obj: Any, f: Any, *args: Any, **kwargs: Any) -> None:
-        is_path = isinstance(f, str | os.PathLike)
-        if (self._is_script_write(f) or (self.is_strict and is_path)) and self._diverts(f):
-            self._files.append((lambda: None, _path(f)))
+        if self._guards(f) and self._diverts(path_of(f), is_result=self.is_strict or _called_by_script()):
+            self._files.append((lambda: None, path_of(f)))
         else:
             real(obj, f, *args, **kwargs)
 
-    def _move(self, real: Callable[..., Any], source: Any, *args: Any, **kwargs: Any) -> None:
-        if self._from_libraries:
-            target = args[0] if args else kwargs["dst"]
-            if _path(source) in self._own and self._diverts(target):
-                _REAL[os, "remove"](source)
-            elif _path(source) in self._own:
-                real(source, *args, **kwargs)
-        # The temporary file of an atomic write was diverted to memory.
-        elif not (self.held and _path(source) in (path for _, path in self._files)):
-            real(source, *args, **kwargs)
+    def _move(self, real: Callable[..., Any], src: Any, dst: Any, **folders: Any) -> None:
+        if not self._guards(src):
+            real(src, dst, **folders)
+            return
+        source, target = path_of(src, folders.get("src_dir_fd")), path_of(dst, folders.get("dst_dir_fd"))
+        if source in (path for _, path in self._files):
+            return  # the temporary file of an atomic write, which has gone to memory
+        if self._is_protected(source):
+            self._own.spared.add(source)
+            self._link_if_temporary(source, target)
+        elif self._is_protected(target):
+            _discard(source)
+        else:
+            real(src, dst, **folders)
+            self._own.move(source, target)
+            self._note_created(target)
 
-    def _remove(self, real: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
-        """Skip the script's deletions: it may clear its output folder at start-up, or rotate checkpoints."""
-        # All later builds of a torch extension, on any node, would wait for a lock that stays.
-        is_guarded = (self.is_strict or self._from_libraries) and not (args and _LOCK.search(str(args[0])))
-        if not (
-            self.held
-            and self._protected is not Protected.NONE
-            and (is_guarded or _called_by_script(sys._getframe(1)))
-        ):
-            real(*args, **kwargs)
+    def _link_if_temporary(self, source: str, target: str) -> None:
+        """Native code may have written the source for this process, which then reads it by its new name."""
+        if _TEMPORARY_NAME.search(os.path.basename(source)):
+            with contextlib.suppress(OSError):
+                if os.stat(source).st_mtime >= self._began_unix_s:
+                    _REAL[os, "link"](source, target)
+                    self._note_created(target)
+
+    def _remove(self, real: Callable[..., Any], path: Any, *, dir_fd: int | None = None) -> None:
+        """Spare the job's files: a script may clear its output folder at start-up, or rotate checkpoints."""
+        if not self._guards(path):
+            real(path, dir_fd=dir_fd)
+            return
+        whole_path = path_of(path, dir_fd)
+        if self._is_protected(whole_path):
+            self._own.spared.add(whole_path)
+            return
+        try:
+            real(path, dir_fd=dir_fd)
+        except OSError as error:
+            if not self._explains(error, whole_path):
+                raise
+        self._own.discard(whole_path)
+
+    def _explains(self, error: OSError, path: str) -> bool:
+        """Return whether a removal has failed only because of this guard."""
+        if error.errno == errno.ENOTEMPTY:
+            return any(os.path.dirname(spared) == path for spared in tuple(self._own.spared))
+        return error.errno == errno.ENOENT and any(path == diverted for _, diverted in self._files)
+
+    def _truncate(self, real: Callable[..., Any], path: Any, length: int) -> None:
+        if not (self._guards(path) and self._is_protected(path_of(path))):
+            real(path, length)
+
+    def _mkdir(
+        self, real: Callable[..., Any], path: Any, mode: int = 0o777, *, dir_fd: int | None = None
+    ) -> None:
+        if not self._guards(path):
+            real(path, mode, dir_fd=dir_fd)
+        elif (whole_path := path_of(path, dir_fd)) not in self._own.spared:
+            real(path, mode, dir_fd=dir_fd)
+            self._own.add_folder(whole_path, mode)
+
+    def _link(self, real: Callable[..., Any], src: Any, dst: Any, *args: Any, **kwargs: Any) -> None:
+        if not self._guards(dst):
+            real(src, dst, *args, **kwargs)
+        elif (target := path_of(dst, kwargs.get("dir_fd", kwargs.get("dst_dir_fd")))) not in self._own.spared:
+            real(src, dst, *args, **kwargs)
+            self._note_created(target)
 
 
-def _is_temporary(file: Any) -> bool:
-    """Return whether it looks like a file that `tempfile` has just made."""
-    return not os.path.getsize(file) and os.path.basename(_path(file)).startswith(("tmp", ".tmp"))
+def _copy_of(path: str) -> int:
+    """Return the descriptor of a file in memory with the same content."""
+    descriptor = memfd_create("held")
+    os.pwrite(descriptor, Path(path).read_bytes(), 0)
+    return descriptor
 
 
-def _path(file: Any) -> str:
-    return os.path.abspath(os.fsdecode(file))
+def _discard(path: str) -> None:
+    """Remove a file or folder that this process has made."""
+    if os.path.isdir(path) and not os.path.islink(path):
+        shutil.rmtree(path)
+    else:
+        os.remove(path)
 
 
-def _redirect(files: list[tuple[Callable[[], Any], str]], target: Callable[[str], int]) -> None:
+def _redirect(files: list[_Opened], target: Callable[[str], int]) -> None:
     """Point each file that is still open at the descriptor that `target` opens for its path."""
     for reference, path in files:
         if (file := reference()) is not None and not file.closed:
@@ -229,16 +357,22 @@ def _redirect(files: list[tuple[Callable[[], Any], str]], target: Callable[[str]
             os.close(descriptor)
 
 
-def _called_by_script(frame: FrameType | None) -> bool:
+def _caller() -> tuple[str, str]:
+    """Return the name and the file of the module for which a guarded function works."""
+    frame: FrameType | None = sys._getframe(1)
     while frame is not None:
-        module = frame.f_globals.get("__name__", "")
-        if module == "tempfile":
-            return False
-        if module.partition(".")[0] not in _PASSTHROUGH_MODULES:
-            installed = {"site-packages", "dist-packages"} & set(Path(frame.f_code.co_filename).parts)
-            return module == "__main__" or not (installed or module.startswith("gridagent."))
+        module = frame.f_globals.get("__name__") or ""
+        is_passing = module == __name__ or module.partition(".")[0] in _PASSTHROUGH_MODULES
+        if module == "tempfile" or not is_passing:
+            return module, frame.f_code.co_filename
         frame = frame.f_back
-    return False
+    return "", ""
+
+
+def _called_by_script() -> bool:
+    module, file = _caller()
+    is_installed = bool({"site-packages", "dist-packages"} & set(Path(file).parts))
+    return module == "__main__" or not (is_installed or module in ("", "tempfile"))
 
 
 OUTPUTS = Outputs()

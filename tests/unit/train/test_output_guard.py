@@ -1,20 +1,142 @@
-"""What libraries may do in a process that does not hold its rank."""
+"""A process that does not hold its rank changes no file of the job, whichever code asks."""
 
+import contextlib
+import os
+import random
 import shutil
+import tempfile
+from pathlib import Path
 
+import pytest
+import torch
 from torch.utils.file_baton import FileBaton
 
 from gridagent.train.output_guard import Outputs, Protected
 
+CHANGES = [
+    "os.remove('out/log')",
+    "Path('out/log').unlink()",
+    "open('out/log', 'w').write('new')",
+    "Path('out/log').write_text('new')",
+    "open('out/log', 'a').write('new')",
+    "file = open('out/log', 'r+'); assert file.read() == 'old'; file.write('new'); file.close()",
+    "os.write(os.open('out/log', os.O_WRONLY | os.O_APPEND), b'new')",
+    "open('out/log', 'w', opener=os.open).write('new')",
+    "os.truncate('out/log', 0)",
+    "os.rename('out/log', 'out/log.1')",
+    "shutil.move('out', 'old')",
+    "shutil.copy('out/step-1/model.pt', 'out/log')",
+    "shutil.rmtree('out'); os.makedirs('out/step-1')",
+    "os.rmdir('out/empty')",
+    "torch.save(1, 'out/step-1/model.pt')",
+    "Path('out/log.tmp').write_text('new'); os.replace('out/log.tmp', 'out/log')",
+    "descriptor, name = tempfile.mkstemp(dir='out'); os.close(descriptor); os.replace(name, 'out/log')",
+    "name = tempfile.mkdtemp(dir='out'); Path(name, 'x').touch(); os.rename(name, 'out/step-1')",
+    "os.remove('out/latest'); os.symlink('step-2', 'out/latest')",
+    "os.symlink('step-2', 'out/new'); os.rename('out/new', 'out/latest')",
+]
+HELD = [Protected.EXISTING, Protected.FROM_LIBRARIES, Protected.ALL]
 
-def test_a_build_of_an_extension_releases_its_lock_in_shadow_steps(tmp_path):
-    outputs, baton = Outputs(), FileBaton(str(tmp_path / "lock"))
-    outputs.is_strict = True
-    outputs.hold(Protected.ALL)
+
+@pytest.fixture(autouse=True)
+def job_files(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for folder in ("out/step-1", "out/empty"):
+        os.makedirs(folder)
+    for name in ("out/log", "out/step-1/model.pt"):
+        Path(name).write_text("old")
+    os.symlink("step-1", "out/latest")
+
+
+def tree():
+    return {
+        str(path): os.readlink(path) if path.is_symlink() else path.is_file() and path.read_bytes()
+        for path in Path().rglob("*")
+    }
+
+
+@contextlib.contextmanager
+def held(protected):
+    outputs = Outputs()
+    outputs.hold(protected)
     try:
-        assert baton.try_acquire()
-        baton.release()
-        shutil.rmtree(tmp_path)
+        yield outputs
     finally:
         outputs.release()
-    assert list(tmp_path.iterdir()) == []
+
+
+def run(code, file="/venv/site-packages/library.py"):
+    names = {"os": os, "shutil": shutil, "tempfile": tempfile, "torch": torch, "Path": Path}
+    exec(compile(code, file, "exec"), names := {**names, "__name__": "library"})
+    return names
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.parametrize("file", ["/venv/site-packages/library.py", "/home/ann/train.py"])
+@pytest.mark.parametrize("protected", HELD)
+@pytest.mark.parametrize("change", CHANGES)
+def test_no_file_of_the_job_changes(change, protected, file):
+    before = tree()
+    with held(protected):
+        run(change, file)
+        assert tree() == before
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.parametrize("seed", range(20))
+def test_nor_by_several_changes_in_any_order(seed):
+    before, chance = tree(), random.Random(seed)
+    with held(chance.choice(HELD)):
+        run("\n".join(chance.sample(CHANGES, 8)))
+        assert tree() == before
+
+
+@pytest.mark.parametrize("protected", HELD)
+def test_a_library_makes_rewrites_reads_and_removes_files_of_its_own(protected):
+    before = tree()
+    with held(protected):
+        run(
+            "os.makedirs('out/index/a'); Path('out/index/a/x').write_text('1')\n"
+            "os.rename('out/index', 'index')\n"
+            "Path('index/a/x').write_text('2'); assert Path('index/a/x').read_text() == '2'\n"
+            "shutil.rmtree('index')\n"
+            "with tempfile.TemporaryDirectory(dir='.') as name: os.system(f'touch {name}/by-a-child')"
+        )
+        assert tree() == before
+
+
+def test_files_that_are_still_open_continue_at_their_real_ends():
+    with held(Protected.EXISTING):
+        names = run("file, descriptor = open('out/log', 'w'), os.open('out/log', os.O_WRONLY | os.O_TRUNC)")
+        names["file"].write("lost")
+    with names["file"] as file:
+        file.write(" one")
+    os.write(names["descriptor"], b" two")
+    os.close(names["descriptor"])
+    assert Path("out/log").read_text() == "old one two"
+
+
+def test_a_job_that_resumes_starts_up_as_usual():
+    with held(Protected.NONE):
+        run("shutil.rmtree('out')")
+    assert tree() == {}
+
+
+def test_a_folder_in_a_cache_is_protected_unless_it_is_a_known_tools(monkeypatch):
+    monkeypatch.setenv("HF_HOME", os.getcwd())
+    for name in (".cache/nanochat/model.pt", ".triton/kernel"):
+        Path(name).parent.mkdir(parents=True)
+        Path(name).touch()
+    with held(Protected.EXISTING):
+        run("os.remove('.cache/nanochat/model.pt'); os.remove('.triton/kernel')")
+    assert (os.listdir(".cache/nanochat"), os.listdir(".triton")) == (["model.pt"], [])
+
+
+def test_a_build_of_an_extension_releases_its_lock_in_shadow_steps():
+    baton = FileBaton("out/empty/lock")
+    with held(Protected.ALL) as outputs:
+        outputs.is_strict = True
+        assert baton.try_acquire()
+        baton.release()
+        shutil.rmtree("out/empty")
+    assert os.listdir("out/empty") == []
