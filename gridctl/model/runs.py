@@ -48,10 +48,13 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     identity: str = ""
     verified: list[str] = []  #: compared between source and spare, and equal
     unverified: list[str] = []  #: could not be checked
-    differs: list[str] = []  #: known to differ, and accepted with the plan
+    differs: list[str] = []  #: known to differ
     #: What shadow steps found: identical, noise, differs or not-checked. "": it has none, or none yet.
     proof: str = ""
     proofs: list[RankProof] = []  #: one for each rank
+    #: What the steps that were computed twice have shown, in the words of `proof`. "": there were none.
+    repeats: str = ""
+    repeats_text: str = ""
     awaits_control: bool = (
         False  #: two spares contradict the rank; another rank is tested before it is accused
     )
@@ -70,11 +73,13 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
             return "NO" if self.identity == "no" else self.identity
         if self.proof == IDENTICAL:
             return f"proved for {plural(min(proof.steps for proof in self.proofs), 'step')}"
+        if self.repeats == IDENTICAL:
+            return self.repeats_text
         return "expected, not proved by shadow steps"
 
     def proof_facts(self) -> list[tuple[str, str]]:
-        """Return labels and texts about its shadow steps."""
-        facts = [("conclusion", self.conclusion)]
+        """Return labels and texts about its shadow steps and its repeated steps."""
+        facts = [("conclusion", self.conclusion), ("repeated steps", self.repeats_text)]
         for proof in self.proofs:
             facts += [("shadow steps", proof.line), ("proved", ", ".join(proof.rungs))]
             facts += [("not proved", proof.obstacle)]

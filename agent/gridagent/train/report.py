@@ -109,6 +109,7 @@ def _variable_findings(parts: Parts) -> tuple[list[wire.Blocker], list[str]]:
     stuck = state.variables.stuck
     if parts.attempts.is_aborted and buddy and (peer := buddy.peer_states.get(parts.runtime.step)):
         wrong, doubtful = variable_doubts(buddy, peer)
+        wrong += [Stuck(name, f"it {variables.HIDDEN_WRITE}") for name in parts.attempts.unsent_writes]
         stuck = list(dict.fromkeys([*stuck, *doubtful]))
         if not peer.buddy_state.final:
             doubts.append(_NOT_FINAL.format(rank=parts.attempts.buddy_exchange.peer_rank))
@@ -193,6 +194,7 @@ def build_hello(parts: Parts, portion: int) -> wire.Hello:
             waits_until_unix_s=runtime.waits_until_unix_s if runtime.aborted else 0.0,
             bad_loss=parts.losses.bad_loss,
             skips=runtime.skips,
+            must_go_back=attempts.must_go_back if attempts.is_aborted else "",
         ),
         seat=runtime.identity.seat,
         gpus=runtime.identity.gpus(),

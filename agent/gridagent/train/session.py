@@ -153,7 +153,7 @@ class Session:
         self.state.own_objects.append(self)
         self.state.after_earlier = self.loops.reassign
         self.snapshots, self.saver, self.rebalancer = Snapshots(runtime), Saver(runtime), Rebalancer(runtime)
-        self.attempts = Attempts(runtime, self.feeds, self.loops, self.snapshots.wait_for_copy)
+        self.attempts = Attempts(runtime, self.feeds, self.loops, self.snapshots)
         self.standbys = Standbys(runtime, self.feeds, self.attempts)
         self.sharing = Shares(runtime, self.attempts.buddy_exchange, self.attempts.passes.trail)
         self.proofs = Proofs(

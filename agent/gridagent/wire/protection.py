@@ -136,6 +136,7 @@ class Protection(Message):
     waits_until_unix_s: float = 0.0  #: while it is blocked in an aborted step: when it gives up and exits
     bad_loss: BadLoss | None = None
     skips: list[int] | None = None  #: steps whose update it drops; None: it or its agent is too old to
+    must_go_back: str = ""  #: while it is blocked in an aborted step: why only a snapshot can recover the job
 
 
 class Following(Message):

@@ -12,6 +12,7 @@ import msgspec
 from gridagent.wire import EXTENSIBLE, OpRequest, OpStatus, cap_s
 from gridagent.wire.rehearsal import is_rehearsal
 from gridctl.common.tasks import cancel_all
+from gridctl.control.fleet.polling.step_cache import STEPS_MAX
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.evidence import collect
 from gridctl.control.runs import admission, snapshot_keys
@@ -330,7 +331,11 @@ class Driver:
         job = JobIndex(self._fleet.nodes.values()).get(plan.job)
         skips = job.skips if job else []  # they have no loss
         watched = {rank: [one for one in after[rank] if one.step not in skips][:steps] for rank in ranks}
-        return events.Watched(before, watched, [] if complete else lost)
+        has_gone_back = any(
+            after[rank] and before[rank] and after[rank][0].step <= before[rank][-1].step for rank in ranks
+        )
+        earlier = log.before(plan.job, ranks, plan.epoch_to, STEPS_MAX) if has_gone_back else {}
+        return events.Watched(before, watched, [] if complete else lost, earlier)
 
     async def _rank_reports(self, plan: Plan) -> dict[int, RankReport]:
         """Return the state of the new generation's ranks, from the agents that answer.

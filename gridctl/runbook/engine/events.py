@@ -58,6 +58,7 @@ class Watched:
     before: Entries
     after: Entries
     lost: list[int] = field(default_factory=list)  #: ranks whose process is gone
+    earlier: Entries = field(default_factory=dict)  #: after a rollback: all known steps before it
 
 
 @dataclass(frozen=True)

@@ -9,6 +9,7 @@ from gridagent.wire import Joined
 from gridagent.wire.proof import DIFFERS, NOISE
 from gridctl.model.plans import Plan
 from gridctl.model.recovery.proofs import RankProof
+from gridctl.runbook.engine.repeats import Repeats
 
 #: A commit needs equal digests at both ends, so this holds for every rank that has moved.
 _STATE = "the digests of the registered state, at the source and at the new process"
@@ -36,6 +37,15 @@ def run_identity(plan: Plan, done: Mapping[str, Sequence[Any]], proofs: Sequence
         unverified=_unique([*plan.unverified, *joined.unverified, *noisy, *doubts, *missed]),
         differs=_unique([*(blocker.text for blocker in plan.blockers), *joined.differs, *differing]),
     )
+
+
+def with_repeats(found: Joined, repeats: Repeats | None) -> Joined:
+    """Add what the steps that were computed twice have shown."""
+    if repeats and repeats.verdict == DIFFERS:
+        return msgspec.structs.replace(found, differs=[repeats.text, *found.differs])
+    if repeats and repeats.verdict == NOISE:
+        return msgspec.structs.replace(found, unverified=[repeats.text, *found.unverified])
+    return found
 
 
 def _parsed(reply: Any) -> Joined:

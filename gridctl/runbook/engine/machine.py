@@ -41,6 +41,7 @@ from gridctl.runbook.engine.events import (
     WatchPending,
 )
 from gridctl.runbook.engine.progress import Progress, fold
+from gridctl.runbook.engine.repeats import compare
 from gridctl.runbook.engine.watch import judge
 
 #: The newest reply, and those before it.
@@ -280,7 +281,13 @@ def _watched(state: RunState, event: Watched) -> Advance:
     verdict = judge(event.before, event.after)
     if verdict.problem:
         return _fail(state, Problem("out-of-band", verdict.problem))
-    return _complete(state, [msgspec.to_builtins(verdict)])
+    plan = state.plan
+    repeats = (
+        None
+        if plan.identity == "no"
+        else compare(event.earlier, event.after, may_vary=not plan.bit_identical)
+    )
+    return _complete(state, [msgspec.to_builtins(value) for value in (verdict, repeats) if value])
 
 
 def _watch_pending(state: RunState, event: WatchPending) -> RunState:

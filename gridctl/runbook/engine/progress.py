@@ -9,8 +9,9 @@ from gridctl.model.records import RecordData, RunRecord, StepRecord, given
 from gridctl.model.recovery.proofs import RankProof, worst
 from gridctl.model.runs import ENDS, Run, StepRun
 from gridctl.runbook.engine import identity
-from gridctl.runbook.engine.outcome import outcome_of
+from gridctl.runbook.engine.outcome import outcome_of, understood
 from gridctl.runbook.engine.proofs import run_proofs
+from gridctl.runbook.engine.repeats import Repeats
 
 
 class Progress(msgspec.Struct, frozen=True, kw_only=True):
@@ -171,5 +172,8 @@ def _identity(plan: Plan, progress: Progress, proofs: list[RankProof]) -> dict[s
     if not plan.has_cutover or not any(step.commits and step.name in progress.done for step in plan.steps):
         return {}
     found = identity.run_identity(plan, progress.done, proofs)
+    repeats = next(understood(progress.done.get("watch", ()), Repeats), None)
+    found = identity.with_repeats(found, repeats)
     verdict = "no" if found.differs or plan.identity == "no" else "unverified" if found.unverified else "yes"
-    return {"identity": verdict, **msgspec.structs.asdict(found)}
+    about_repeats = {"repeats": repeats.verdict, "repeats_text": repeats.text} if repeats else {}
+    return {"identity": verdict, **msgspec.structs.asdict(found), **about_repeats}

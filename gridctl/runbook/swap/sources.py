@@ -11,7 +11,7 @@ import msgspec
 from gridagent.common.plural import plural
 from gridagent.wire import TIERS, Snapshot
 from gridctl.errors import Refused
-from gridctl.model.fleet import Job, Rank, Spare
+from gridctl.model.fleet import ACTIVE_STATES, Job, Rank, Spare
 from gridctl.model.plans import Request, Source
 
 LIVE = ("standby", "replica")
@@ -62,6 +62,9 @@ def choose_live_sources(
     """Choose each dead rank's standby or replica. Raises `Refused` (`state-lost`) if a snapshot is needed."""
     if request.traits.rolls_back or request.source in TIERS or request.step >= 0:
         raise Refused("state-lost", "a snapshot was requested")
+    if stuck := next((r for r in job.ranks if r.state in ACTIVE_STATES and r.protection.must_go_back), None):
+        why = stuck.protection.must_go_back
+        raise Refused("state-lost", f"rank {stuck.rank} cannot repeat the aborted step: {why}")
     live, sources = {}, []
     for rank in dead:
         obstacles = {

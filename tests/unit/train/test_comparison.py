@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gridagent.train.collectives.mismatch import VOTE, Waiting, deadlock
-from gridagent.train.proof.comparison import Marking, Observation, Pass, distance, judge
+from gridagent.train.proof.comparison import Marking, Observation, Pass, distance, judge, without_repeat
 
 VALUES = torch.randn(1000, generator=torch.Generator().manual_seed(0))
 
@@ -104,3 +104,15 @@ def test_a_rank_that_is_only_behind_is_in_no_deadlock(methods, data):
 
 def test_the_noise_of_scaled_half_precision_gradients_is_measured():
     assert distance(*(mark((shaken(seed, 1e-3) * 8192).half()) for seed in (1, 2))) < 0.01
+
+
+@pytest.mark.parametrize(
+    ("first", "verdict"),
+    [
+        (steps(shaken(1)), "not-checked"),
+        (steps(shaken(1, by=0.5)), "differs"),
+        (steps(shaken(1), same_random=False), "differs"),
+    ],
+)
+def test_a_slight_difference_that_could_not_be_repeated_accuses_nothing(first, verdict):
+    assert without_repeat(judge(first, []), first).verdict == verdict

@@ -195,6 +195,7 @@ class Saver:
         from gridagent.train.checkpoint.staging import Stager
 
         runtime, state, rank = self._runtime, self._runtime.state, self._rank
+        state.variables.note_hidden_writes()
         entries = partial.live_inventory(state) if rank == runtime.rank else share_entries(state, rank)
         placement = Placement(state, rank, runtime.world_size)
         return Stager([entry for entry in entries if entry.name != SHARES], placement, overlap=self._overlap)

@@ -4,7 +4,7 @@ import hashlib
 import sys
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
@@ -154,13 +154,15 @@ class Batch:
     opaque: str  #: the part that cannot be checked for changes; "" if there is none
     rng: Rng | None  #: the random states when the script got it
     variables: Snapshot | None = None  #: likewise, if fetching a batch changes them
+    tensors: list[Tensor] = field(default_factory=list)  #: those that the marks are of
 
     @classmethod
     def capture(
         cls, loader: int, value: Any, rng: Rng | None = None, variables: Snapshot | None = None
     ) -> "Batch":
         try:
-            return cls(loader, value, marks(value), "", rng, variables)
+            found, tensors = _marks_and_tensors(value)
+            return cls(loader, value, found, "", rng, variables, tensors)
         except Opaque as error:
             return cls(loader, value, [], str(error), rng, variables)
 
@@ -169,7 +171,30 @@ class Batch:
         if self.opaque:
             return f"cannot check whether the script changed the batch: it holds {self.opaque}"
         try:
-            same = marks(self.value) == self.marks
+            same = self._is_same(_marks_and_tensors(self.value)[1])
         except Opaque:
             same = False
         return "" if same else "the script changed a batch in place"
+
+    def _is_same(self, tensors: list[Tensor]) -> bool:
+        """A tensor may have been replaced by an equal copy, as a tokenizer's `batch.to(device)` does."""
+        if len(tensors) != len(self.tensors):
+            return False
+        # With each of the first tensors in the place of its copy, nothing may differ.
+        originals = iter(self.tensors)
+        as_first = list(_marks(self.value, 0, lambda _: _identity_mark(next(originals))))
+        return as_first == self.marks and all(map(_is_equal_copy, tensors, self.tensors))
+
+
+def _marks_and_tensors(batch: Any) -> tuple[list[Mark], list[Tensor]]:
+    tensors: list[Tensor] = []
+
+    def mark(tensor: Tensor) -> Mark:
+        tensors.append(tensor)
+        return _identity_mark(tensor)
+
+    return list(_marks(batch, 0, mark)), tensors
+
+
+def _is_equal_copy(now: Tensor, first: Tensor) -> bool:
+    return now is first or _content_mark(now) == _content_mark(first)

@@ -220,6 +220,8 @@ def _check_between(runtime: Runtime, attempts: Attempts, order: wire.HandoverJoi
             f"rank {runtime.rank} is blocked in a collective between two steps and cannot roll back"
             " to a snapshot from there: requeue the job"
         )
+    if order.standing and not order.back_to and attempts.is_aborted and attempts.must_go_back:
+        raise HandoverError(f"rank {runtime.rank} can only go back to a snapshot: {attempts.must_go_back}")
     new_process = any(member.role == "target" for member in order.members)
     if order.standing and new_process and not order.back_to and (why := attempts.unrepeatable_collectives()):
         raise HandoverError(f"on rank {runtime.rank} {why}")

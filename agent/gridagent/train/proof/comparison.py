@@ -124,6 +124,13 @@ def judge(first: Pass, repeats: Sequence[Pass]) -> Proof:
     )
 
 
+def without_repeat(proof: Proof, first: Pass) -> Proof:
+    """Qualify a difference whose steps could not be repeated. A slight one is what FlashAttention gives."""
+    text = f"{proof.text}; the recording is too large to measure the job's noise"
+    is_slight = not (first.diverged or _beyond(first.differing, _NOISE_MAX)) and first.same_random
+    return msgspec.structs.replace(proof, verdict=NOT_CHECKED if is_slight else DIFFERS, text=text)
+
+
 def _beyond(observations: list[Observation], limit: float) -> list[Observation]:
     return [seen for seen in observations if distance(seen.theirs, seen.ours) > limit]
 

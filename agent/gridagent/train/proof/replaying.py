@@ -200,9 +200,7 @@ class Replaying:
                 proof, verdict=NOT_CHECKED, text=f"after {plural(first.steps, 'step')}, {player.stopped}"
             )
         elif proof.verdict == DIFFERS and first.differing and not repeats:
-            proof = replace(
-                proof, text=f"{proof.text}; the recording is too large to measure the job's noise"
-            )
+            proof = comparison.without_repeat(proof, first)
         unverified = [*proof.unverified, *map(describe, missed[:MISSED_MAX])]
         return replace(proof, unverified=unverified, no_recovery=self._no_recovery * order.recovery), first
 

@@ -69,6 +69,11 @@ class Snapshots:
         self._copying: threading.Thread | None = None
         self.last_error = ""  #: why the last snapshot was not stored as configured
 
+    @property
+    def are_taken(self) -> bool:
+        """Whether the job takes snapshots, and so may go back to one."""
+        return self.replication is not None
+
     def replicate(self, args: dict[str, Any]) -> Any:
         """Handle the command `replicate`. Raises `LinkError`."""
         request = msgspec.convert(args, wire.Replication)
@@ -90,6 +95,7 @@ class Snapshots:
                 _draft(runtime.agent, self._folder, taken) as file,
                 self._encrypting(file, taken, replication) as content,
             ):
+                runtime.state.variables.note_hidden_writes()
                 entries = partial.live_inventory(runtime.state)
                 claim = MemoryClaim(sum(entry.nbytes for entry in entries), "a snapshot", file.fileno())
                 size_bytes = write(content, taken, entries, claim)

@@ -13,7 +13,7 @@ import logging
 import queue
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 
@@ -39,7 +39,7 @@ from gridagent.train.step.eligibility import all_eligible, ineligible_reason
 from gridagent.train.step.fsdp import forget_step, make_eval_reset
 from gridagent.train.step.undo import Window
 from gridagent.train.variables.baseline import Snapshot
-from gridagent.train.variables.variables import is_same
+from gridagent.train.variables.variables import HIDDEN_WRITE, is_same, plain_name
 
 _log = logging.getLogger("gridagent.train")
 #: How many of a process's first steps are checked for anything that would prevent a repeat.
@@ -48,14 +48,23 @@ _CHECKED_STEPS = 3
 _VOTE_GRACE_S, _TAIL_GRACE_S = 5.0, 60.0
 
 
+class Snapshots(Protocol):
+    """What an attempt needs to know of the rank's snapshots."""
+
+    @property
+    def are_taken(self) -> bool: ...
+
+    def wait_for_copy(self) -> None: ...
+
+
 class Attempts:
     """Runs the steps of one session as attempts; also the context manager that `attempt` returns.
 
     `entered` says whether the training thread has entered the vote of the current step, `session.step`.
     """
 
-    def __init__(self, runtime: Runtime, feeds: Feeds, loops: Loops, before_vote: Callable[[], None]) -> None:
-        self._feeds, self._loops, self._before_vote = feeds, loops, before_vote
+    def __init__(self, runtime: Runtime, feeds: Feeds, loops: Loops, snapshots: Snapshots) -> None:
+        self._feeds, self._loops, self._snapshots = feeds, loops, snapshots
         self.entered = False
         self.used = False  #: the script calls `attempt`
         self.disabled_reason = ""  #: why attempts are disabled although the script calls `attempt`
@@ -88,6 +97,9 @@ class Attempts:
         self._checks_left = _CHECKED_STEPS
         self._fetch_changes_variables = False
         self.known_blocker = ""  #: why one of the checked steps could not have been repeated
+        #: While it is blocked: why it can only go back to a snapshot, and what a replica would get wrong.
+        self.must_go_back = ""
+        self.unsent_writes: list[str] = []
         self.is_voting = False  #: the training thread waits for the other ranks to end the step
         self.before_step: Callable[[], None] | None = (
             None  #: in a spare: does what a rank does as a step begins
@@ -121,7 +133,10 @@ class Attempts:
 
     def abandon(self) -> None:
         """Prepare a rollback to an earlier step: drop the aborted step, if any, and the buddy states."""
-        self.rewind()
+        if self.must_go_back and self._open:
+            self.window.restore()
+        else:
+            self.rewind()
         self._abandoned, self._ended = self.is_aborted, False
         self.buddy_exchange.store = None
 
@@ -312,7 +327,7 @@ class Attempts:
             raise StepAborted("this step was aborted and will be repeated")
         assert self._failures is not None
         if not self._failures.failure:
-            self._before_vote()
+            self._snapshots.wait_for_copy()
             self.entered = True
             self._kept_at_vote = len(self._batches.kept)
             trace.debug("entering the vote")
@@ -339,7 +354,9 @@ class Attempts:
             self._checks_left -= 1
             if why := self.repeat_blocker():
                 self._checks_left, self.known_blocker = 0, why
-                _log.warning("if a peer dies in a step like this one, the job exits: %s", why)
+                _log.warning(
+                    "if a peer dies in a step like this one, the job exits, unless it has snapshots: %s", why
+                )
 
     # ---------------------------------------------------------------------------- internals
 
@@ -450,8 +467,12 @@ class Attempts:
 
     def _unrepeatable(self) -> str:
         """Return why the window's batches cannot be repeated; "" if no reason is known."""
+        return self._batches.reuse_blocker() or self._why_loop_cannot_resume()
+
+    def _why_loop_cannot_resume(self) -> str:
+        """Return why the script's loop would not get the right batches after an aborted step."""
         if self.restarts:
-            return self._batches.repeat_blocker()
+            return self._batches.untracked_loaders()
         counted = self._loops.counts_steps
         if counted and max(self._micros, self._micros_before) > 1:
             return "within session.steps(), one session.attempt() must enclose all micro-batches of a step"
@@ -460,7 +481,7 @@ class Attempts:
         repeated_anyway = self._micros == 1 and (counted or not self._feeds.used) and self._feeds.all_read()
         if self._fed < self._micros and self._ended and not repeated_anyway:
             return "its batch did not come through session.batches()"
-        return self._batches.repeat_blocker()
+        return self._batches.untracked_loaders()
 
     def _leave(self, failures: FailureHandler, error: BaseException | None) -> bool:
         if not (failures.failure or self._aborted) or _should_propagate(error):
@@ -553,10 +574,9 @@ class Attempts:
             requeue(runtime, f"a job that shrank under an older gridagent cannot lose another rank ({why})")
         if failures.buckets_got_placeholder:
             requeue(runtime, f"DDP's exchange of its bucket layout failed ({why}), which cannot be repeated")
-        if trouble := self.repeat_blocker():
-            requeue(runtime, f"step {runtime.step} was aborted ({why}) and cannot be repeated: {trouble}")
         if not failures.wait_until_dropped(hold_s()):
             requeue(runtime, f"collectives of the old groups did not finish within {hold_s():g} s ({why})")
+        self._judge_aborted_step(why)
         left_s = max(0.0, until_s - time.monotonic())
         runtime.waits_until_unix_s = time.time() + left_s
         remedy = f"until recovery (`gridctl fix {runtime.job}`), for at most {left_s:.0f} s"
@@ -573,6 +593,18 @@ class Attempts:
         self._run_recovery_jobs(failures, until_s)
         runtime.aborted = False
         runtime.set_blocked(False)
+
+    def _judge_aborted_step(self, why_aborted: str) -> None:
+        """Decide whether the step can be repeated, or the job must go back. Exits if neither is possible."""
+        runtime, can_go_back = self._runtime, self._snapshots.are_taken
+        trouble = self.repeat_blocker()
+        if trouble and (not can_go_back or self._why_loop_cannot_resume()):
+            text = f"step {runtime.step} was aborted ({why_aborted}) and cannot be repeated: {trouble}"
+            requeue(runtime, text)
+        self.unsent_writes = runtime.state.variables.unsent_writes()
+        if self.unsent_writes and can_go_back and not trouble:
+            trouble = f"`{plain_name(self.unsent_writes[0])}` {HIDDEN_WRITE}"
+        self.must_go_back = trouble
 
     def _run_recovery_jobs(self, failures: FailureHandler, until_s: float) -> None:
         runtime, why = self._runtime, failures.failure

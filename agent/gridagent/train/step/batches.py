@@ -48,10 +48,10 @@ class StepBatches:
             repeat._to_repeat.setdefault(batch.loader, deque()).append(batch)
         return repeat
 
-    def repeat_blocker(self) -> str:
-        """Return why the batches cannot be repeated; "" if no reason is known."""
+    def reuse_blocker(self) -> str:
+        """Return why the kept batches cannot be used again; "" if no reason is known."""
         changed = (why for batch in self.kept if (why := batch.reuse_problem()))
-        return next(changed, "") or self._reused_memory() or self._untracked_loaders()
+        return next(changed, "") or self._reused_memory()
 
     def _reused_memory(self) -> str:
         seen: set[int] = set()
@@ -75,7 +75,7 @@ class StepBatches:
         finally:
             rng.put_back()
 
-    def _untracked_loaders(self) -> str:
+    def untracked_loaders(self) -> str:
         """Return which registered loaders advanced without their batches being kept; "" if none did."""
         if not self._positions:
             return ""

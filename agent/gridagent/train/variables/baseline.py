@@ -80,6 +80,7 @@ class Baseline:
         self.nodes = {name: self._node(name, encoder.objects[name]) for name in self.records}
         self.index.names = {id(node.value): name for name, node in self.nodes.items()}
         self.index.taken = set(self.nodes)
+        self.found_late: list[str] = []  #: hidden writes that were noted after the last step's end
         self._too_large: set[str] = set()
         self._start: tuple[str, bytes] | None = None
         self._sort(())
@@ -176,16 +177,40 @@ class Baseline:
                 node.has_changed, self._hot[node] = True, None
             self._versions = versions
 
+    def hidden_writes(self) -> list[str]:
+        """Return the arrays that were overwritten without a new version, as through `.data` or NumPy.
+
+        Within a step, a sharded model's tensors may be gathered or freed. That is no write.
+        """
+        self._scan()
+        return [
+            node.name
+            for node, digest in self._unnoticed()
+            if digest.rpartition(" ")[0] == node.content.rpartition(" ")[0]
+        ]
+
+    def note_hidden_writes(self) -> None:
+        """Have the arrays whose values have changed unnoticed travel from now on."""
+        self._scan()
+        for node, _ in self._unnoticed():
+            node.has_changed, self._hot[node] = True, None
+            self.found_late.append(node.name)
+
+    def _unnoticed(self) -> list[tuple[Node, str]]:
+        arrays_ = (
+            n for n in self.nodes.values() if n.kind is kinds.ARRAY and n.content and not n.has_changed
+        )
+        return [(node, digest) for node in arrays_ if (digest := _digest(node.value)) != node.content]
+
     def look_closely(self) -> Snapshot:
         """Find what a scan misses, such as writes through `.data`, and forget what the script has let go."""
         self._scan()
         self._note_registered()
         self._chunks.check()
         self._too_large.clear()
+        self.note_hidden_writes()
         for node in self.nodes.values():
-            if node.kind is kinds.ARRAY and node.content and not node.has_changed:
-                node.has_changed = _digest(node.value) != node.content
-            elif node.sample is not None and node.items is not None and not node.has_changed:
+            if node.sample is not None and node.items is not None and not node.has_changed:
                 node.has_changed = not _identical(kinds.copy_items(node.value), node.items)
         self._hot = dict.fromkeys(self.nodes.values())
         snapshot = self.capture(encoding.WHOLE)

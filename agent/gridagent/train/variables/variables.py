@@ -25,6 +25,7 @@ _LOOK_SHARE, _LOOK_STEPS_MAX = 0.005, 256
 _FIRST_LOOKS = 2
 #: So many of those that cannot move are named.
 MISSED_MAX = 12
+HIDDEN_WRITE = "was changed through `.data` or NumPy, which other ranks are not told of"
 _ALL = "all variables"
 _UNREAD = Stuck(_ALL, "the rank could not read them")
 _log = logging.getLogger("gridagent.train")
@@ -115,11 +116,33 @@ class Variables:
             self.stuck = self.find_stuck(self.capture())
             return True
         is_due = self._steps >= min(2 * self._looked_at_step, self._looked_at_step + _LOOK_STEPS_MAX)
-        if not is_due or (self._steps > _FIRST_LOOKS and time.monotonic() < self._next_look_s):
-            return False
-        self._looked_at_step = self._steps
-        self.look_closely()
-        return True
+        looks = is_due and (self._steps <= _FIRST_LOOKS or time.monotonic() >= self._next_look_s)
+        if looks:
+            self._looked_at_step = self._steps
+            self.look_closely()
+        if self._baseline is not None:
+            self._baseline.found_late.clear()  # the state that this step's end passes on has them
+        return looks
+
+    def note_hidden_writes(self) -> None:
+        """Before a snapshot or a checkpoint: find the writes that a tensor's version does not show."""
+
+        def note(baseline: Baseline) -> Snapshot:
+            baseline.note_hidden_writes()
+            return Snapshot()
+
+        self._walk(note)
+
+    def unsent_writes(self) -> list[str]:
+        """Return the arrays whose changes no other rank has been told of. Reads all of them."""
+        found: list[str] = []
+
+        def read(baseline: Baseline) -> Snapshot:
+            found.extend([*baseline.found_late, *baseline.hidden_writes()])
+            return Snapshot()
+
+        self._walk(read)
+        return found
 
     def look_closely(self) -> None:
         """Find the changes that are too costly to look for in every step, and what is `stuck`."""
@@ -251,9 +274,14 @@ def is_same(one: Snapshot, other: Snapshot) -> bool:
     return encode(one.changes) == encode(other.changes)
 
 
+def plain_name(name: str) -> str:
+    """Return a variable's name as the script's author knows it."""
+    return re.sub(r"^.*\(closure (\w+)\)", r"\1", name.removeprefix("__main__.").rstrip("'"))
+
+
 def describe(stuck: Stuck) -> str:
     """Return a line for a plan."""
-    name = re.sub(r"^.*\(closure (\w+)\)", r"\1", stuck.name.removeprefix("__main__.").rstrip("'"))
+    name = plain_name(stuck.name)
     what = f"{stuck.loop}: the position of this loop" if stuck.loop else f"`{name}`"
     if stuck.why.startswith(encoding.HIDDEN_POSITION):
         remedy = (

@@ -1,0 +1,76 @@
+"""Compare the steps that a job has computed twice: before a rollback, and after it. Pure."""
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+
+import msgspec
+
+from gridagent.common.plural import plural
+from gridagent.wire import StepEntry
+from gridagent.wire.proof import DIFFERS, IDENTICAL, NOISE, NOT_CHECKED
+
+#: The relative difference that another order of summation explains: in a job that is not known to vary from
+#: run to run, and in one that is.
+_ROUNDING_MAX, _NOISE_MAX = 1e-5, 2e-3
+
+
+class Repeats(msgspec.Struct, frozen=True, kw_only=True):
+    """What the repeated steps have shown."""
+
+    verdict: str  #: identical, noise, differs or not-checked
+    text: str
+
+
+def compare(
+    earlier: Mapping[int, Sequence[StepEntry]], after: Mapping[int, Sequence[StepEntry]], *, may_vary: bool
+) -> Repeats | None:
+    """Compare losses and gradient norms, by rank. Return None if the job has repeated no step.
+
+    Args:
+        earlier: each rank's steps before the rollback, oldest first.
+        after: its steps since.
+        may_vary: the job may be one whose kernels are not deterministic.
+    """
+    pairs = [
+        (rank, first, again)
+        for rank in sorted(after)
+        for first, again in _pairs(earlier.get(rank, ()), after[rank])
+    ]
+    if not pairs:
+        return None
+    figures = sorted(
+        (again.step, rank, name, old, new)
+        for rank, first, again in pairs
+        for name, old, new in _figures(first, again)
+    )
+    limit = _NOISE_MAX if may_vary else _ROUNDING_MAX
+    for step, rank, name, old, new in figures:
+        if not math.isclose(old, new, rel_tol=limit):
+            text = f"in the repeated step {step}, rank {rank}'s {name} is {new:.9g}, and was {old:.9g}"
+            return Repeats(verdict=DIFFERS, text=text)
+    if not figures:
+        return Repeats(verdict=NOT_CHECKED, text="not checked: the repeated steps report no loss")
+    steps = plural(len({step for step, *_ in figures}), "repeated step")
+    if any(old != new for *_, old, new in figures):
+        return Repeats(verdict=NOISE, text=f"within the job's noise for {steps}")
+    if unseen := sorted(after.keys() - {rank for _, rank, *_ in figures}):
+        return Repeats(verdict=NOT_CHECKED, text=f"not checked: rank {unseen[0]} has no loss to compare")
+    return Repeats(verdict=IDENTICAL, text=f"proved for {steps}")
+
+
+def _pairs(earlier: Sequence[StepEntry], after: Sequence[StepEntry]) -> Iterator[tuple[StepEntry, StepEntry]]:
+    """Steps from before an earlier rollback or restart may be of another history, and are left out."""
+    known: dict[int, StepEntry] = {}
+    lowest_step = math.inf
+    for entry in reversed(earlier):
+        if entry.step >= lowest_step:
+            break
+        known[entry.step], lowest_step = entry, entry.step
+    return ((known[again.step], again) for again in after if again.step in known)
+
+
+def _figures(first: StepEntry, again: StepEntry) -> Iterator[tuple[str, float, float]]:
+    if first.loss is not None and again.loss is not None:
+        yield "loss", first.loss, again.loss
+    if first.grad_norm is not None and again.grad_norm is not None:
+        yield "gradient norm", first.grad_norm, again.grad_norm

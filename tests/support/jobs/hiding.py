@@ -1,0 +1,77 @@
+"""A job that does something awkward from one step on. usage: hiding.py OUT STOP KIND
+
+OUT/at names that step. If OUT/kill exists, rank 1 dies in the step after it.
+
+data    a frozen reference model is blended through `.data`, as TRL does
+numpy   the same, through a NumPy view
+copy    the batch's tensors are replaced by equal copies, as a tokenizer's `to` does
+change  the batch is changed in place
+secret  as `change`, and the loss depends on a counter in a file, which no snapshot holds
+"""
+
+import contextlib
+import copy
+import os
+import signal
+import sys
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from gridagent.train import Session
+from gridctl.demo import record
+
+out, kind = Path(sys.argv[1]), sys.argv[3]
+
+
+def first_step() -> int:
+    with contextlib.suppress(FileNotFoundError):
+        return int((out / "at").read_text())
+    return 10**9
+
+
+def count() -> int:
+    with (out / f"counter-{session.rank}").open("ab") as file:
+        file.write(b".")
+        return file.tell()
+
+
+dist.init_process_group("gloo")
+torch.manual_seed(7)
+module = nn.Sequential(nn.Linear(8, 16), nn.Tanh(), nn.Linear(16, 8))
+reference = copy.deepcopy(module).requires_grad_(False)
+model = nn.parallel.DistributedDataParallel(module)
+optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
+data = [{"rows": row} for row in torch.randn(1600, 8)]
+loader = torch.utils.data.DataLoader(data, 32, sampler=torch.utils.data.DistributedSampler(data))
+session = Session(model=model, optimizer=optimizer, loader=loader)
+for _ in session.epochs(10**6):
+    for batch in session.batches(loader):
+        with session.attempt():
+            if kind == "copy":
+                batch["rows"] = batch["rows"].clone()
+            elif kind in ("change", "secret"):
+                batch["rows"].mul_(2)
+            if session.step == first_step() + 1 and session.rank == 1 and (out / "kill").exists():
+                (out / "kill").unlink()
+                os.kill(os.getpid(), signal.SIGKILL)
+            target = (
+                reference(batch["rows"])
+                + batch["rows"].sin()
+                + (count() % 97 if kind == "secret" else 0) / 50
+            )
+            loss = nn.functional.mse_loss(model(batch["rows"]), target)
+            loss.backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            if session.step >= first_step() and kind == "data":
+                reference[0].weight.data.lerp_(module[0].weight.data, 0.5)
+            elif session.step >= first_step() and kind == "numpy":
+                reference[0].weight.numpy()[:] *= 0.9
+            is_last = session.is_owner and record.step_done(session.step, loss.item())
+            session.end_step(loss=loss)
+        if is_last:
+            (out / f"digests-{session.rank}.json").write_text(str(sorted(session.close().items())))
+            sys.exit()
