@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from gridagent import wire
 from gridagent.local.environment import resumes_by_itself
 from gridagent.train import allocator, device, gpu_choice
+from gridagent.train.collectives.own_connections import library_in_use
 from gridagent.train.handover.membership import make_room_for_handover
 from gridagent.train.handover.parts import Parts
 from gridagent.train.numerics import is_autotuned, unverified_numerics
@@ -128,6 +129,9 @@ def _device_blockers(runtime: Runtime) -> Iterator[wire.Blocker]:
             " give each rank one GPU, and move the model there before the Session is created"
         )
         yield wire.Blocker(code="state-cannot-move", text=text, fatal=True)
+    if library := library_in_use(runtime.state.engines):
+        text = f"{library} has connections of its own, which a spare cannot join: restart the job instead"
+        yield wire.Blocker(code="foreign-group", text=text, fatal=True)
     if runtime.registry.captured:
         text = "a CUDA graph contains a collective, whose peers cannot change: keep collectives out of graphs"
         yield wire.Blocker(code="foreign-group", text=text, fatal=True)

@@ -30,6 +30,7 @@ from gridctl.model.records import Note
 from gridctl.model.recovery.proofs import SILENT_CORRUPTION, Proved, RankProof
 from gridctl.model.runbooks import PROVE
 from gridctl.ports.agents import AgentError
+from gridctl.runbook.swap.proving import check_delay
 
 RETRY_S, RETRY_MAX_S = 10.0, 3600.0
 #: A job's losses cause at most one test in this time.
@@ -151,7 +152,7 @@ class Prover:
         began_s, spike = time.monotonic(), watch.spike
         request = Request(runbook=PROVE, job=job.name, rank=rank.rank, who=PROPOSER, tests_node=tests_node)
         try:
-            proof = await self._run(request, reason)
+            proof = await self._run(request, reason, is_routine=work.is_routine)
         except (GridctlError, AgentError) as error:
             watch.obstacle, watch.tries = str(error), watch.tries + 1
             watch.next_s = time.monotonic() + min(RETRY_S * 2 ** min(watch.tries - 1, 16), RETRY_MAX_S)
@@ -164,13 +165,15 @@ class Prover:
         if suspicion := self._fleet.state.proofs.suspicions.get(control_of):
             self._conclude(control_of, suspicion, proof)
 
-    async def _run(self, request: Request, reason: str) -> RankProof:
+    async def _run(self, request: Request, reason: str, *, is_routine: bool) -> RankProof:
         """Raises `GridctlError` or `AgentError` unless there is a verdict."""
         self._fleet.checks.may_start(request.job)
         async with self._starting:
             plan = await self._planner.plan_without_incident(request)
             if self._waiting:
                 raise Refused("busy", "its spares are needed")
+            if is_routine:
+                check_delay(plan, self._fleet.policy)
             gate = Gate(digest=plan.digest, who=POLICY, reason=reason, yes=True)
             name = (await self._runs.apply(plan.id, gate, just_made=True, next_spare=False)).id
         await self._runs.wait(name, _RUN_S_MAX)

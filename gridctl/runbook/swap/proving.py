@@ -23,6 +23,7 @@ from gridctl.runbook.engine.proofs import PROVE_STEP, REFEREE_STEP
 from gridctl.runbook.swap import preflight
 from gridctl.runbook.swap.cost import WARMUP_STEPS, proof_bytes
 from gridctl.runbook.swap.plan import report_blockers, structure_facts
+from gridctl.runbook.swap.prediction import Predictor
 from gridctl.runbook.swap.selection import (
     Selection,
     member_of,
@@ -139,6 +140,8 @@ def build(
     state_bytes, steps = sum(report.state_bytes.values()), WARMUP_STEPS + policy.proofs.steps
     preparation_s = max(15.0, report.startup_s) + steps * report.step_s_median
     cost = Cost(steps_lost=0, pause_s=0.0, preparation_s=preparation_s, state_bytes=state_bytes)
+    bytes_per_s, _ = Predictor(outcomes=[], job=job.name, state_bytes=state_bytes).bandwidth("tcp")
+    cost = replace(cost, slowed_s=float(round(proof_bytes(report, policy) / bytes_per_s)))
     builders = [
         Steps(one, [report], [launch], nodes, policy, handover + _SECOND * index, cost)
         for index, one in enumerate(selections)
@@ -188,6 +191,14 @@ def build(
             notes=notes,
         )
     )
+
+
+def check_delay(plan: Plan, policy: Policy) -> None:
+    """Raises `Refused` if a proof that nobody has asked for would hold its job up for too long."""
+    if plan.cost.slowed_s > (limit_s := policy.proofs.delay_max_s):
+        text = f"a proof would delay the job by {units.duration(plan.cost.slowed_s)}"
+        remedy = f"`gridctl prove {plan.job}` makes one anyway"
+        raise Refused("not-now", f"{text}, and `delay_max_s` under [proofs] is {limit_s:g}; {remedy}")
 
 
 def _donor(job: Job, rank: int, nodes: Mapping[str, Node]) -> Member | None:

@@ -10,7 +10,6 @@ import pytest
 from support.fleets.agents import wait_for
 from support.fleets.forkserver import JOBS
 from support.fleets.one_line import COMMAND, PACE, Training, Workstation, workstation
-from support.marks import in_full
 
 
 @pytest.fixture
@@ -57,11 +56,21 @@ def check_final_state(machine: Workstation, training: Training, kind: str) -> No
         }
 
 
-@pytest.mark.parametrize("kind", ["data", *in_full("numpy", "change")])
-def test_what_a_replica_cannot_give_comes_from_a_snapshot_and_is_proved(machine, kind) -> None:
-    training, run = killed(machine, kind)
+def test_a_step_that_cannot_be_undone_goes_back_to_a_snapshot_and_is_proved(machine) -> None:
+    training, run = killed(machine, "change")
     assert (run["identity"], run["repeats"]) == ("yes", "identical")
     assert "proved for 5 repeated steps" in machine.do("run", "show", run["id"])
+    check_final_state(machine, training, "change")
+    for rank in range(2):
+        logged = (machine.folder / "out" / f"log-{rank}").read_text().split()
+        assert logged == [str(row[0]) for row in training.rows(rank)]
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("kind", ["data", "numpy"])
+def test_a_write_without_a_version_survives_a_kill_in_the_next_step(machine, kind) -> None:
+    training, run = killed(machine, kind)
+    assert run["identity"] == "yes"
     check_final_state(machine, training, kind)
 
 

@@ -1,9 +1,10 @@
 """A job that does something awkward from one step on. usage: hiding.py OUT STOP KIND
 
 OUT/at names that step. If OUT/kill exists, rank 1 dies in the step after it.
+An installed library clears OUT/log-RANK at start-up, as LLaMA-Factory does, and adds a line in each step.
 
 data    a frozen reference model is blended through `.data`, as TRL does
-numpy   the same, through a NumPy view
+numpy   a plain tensor is changed through a NumPy view
 copy    the batch's tensors are replaced by equal copies, as a tokenizer's `to` does
 change  the batch is changed in place
 secret  as `change`, and the loss depends on a counter in a file, which no snapshot holds
@@ -24,6 +25,12 @@ from gridagent.train import Session
 from gridctl.demo import record
 
 out, kind = Path(sys.argv[1]), sys.argv[3]
+LIBRARY = """
+path.unlink(missing_ok=True)
+def log(step):
+    with path.open("a") as file:
+        print(step, file=file)
+"""
 
 
 def first_step() -> int:
@@ -39,9 +46,12 @@ def count() -> int:
 
 
 dist.init_process_group("gloo")
+library = {"__name__": "library", "path": out / f"log-{dist.get_rank()}"}
+exec(compile(LIBRARY, "/venv/site-packages/library.py", "exec"), library)
 torch.manual_seed(7)
 module = nn.Sequential(nn.Linear(8, 16), nn.Tanh(), nn.Linear(16, 8))
 reference = copy.deepcopy(module).requires_grad_(False)
+scale = torch.ones(8)
 model = nn.parallel.DistributedDataParallel(module)
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
 data = [{"rows": row} for row in torch.randn(1600, 8)]
@@ -58,7 +68,7 @@ for _ in session.epochs(10**6):
                 (out / "kill").unlink()
                 os.kill(os.getpid(), signal.SIGKILL)
             target = (
-                reference(batch["rows"])
+                scale * reference(batch["rows"])
                 + batch["rows"].sin()
                 + (count() % 97 if kind == "secret" else 0) / 50
             )
@@ -69,7 +79,8 @@ for _ in session.epochs(10**6):
             if session.step >= first_step() and kind == "data":
                 reference[0].weight.data.lerp_(module[0].weight.data, 0.5)
             elif session.step >= first_step() and kind == "numpy":
-                reference[0].weight.numpy()[:] *= 0.9
+                scale.numpy()[:] *= 0.9
+            library["log"](session.step)
             is_last = session.is_owner and record.step_done(session.step, loss.item())
             session.end_step(loss=loss)
         if is_last:

@@ -12,6 +12,7 @@ from gridctl.errors import Refused
 from gridctl.model.policy import Policy
 from gridctl.model.recovery.proofs import ProofPolicy
 from gridctl.runbook.swap.cost import WARMUP_STEPS
+from gridctl.runbook.swap.proving import check_delay
 from support.samples.shapes import GB, LINKS_GBIT, SHAPES, fleet_of, plan_of
 
 SMALL = SHAPES[0]
@@ -69,6 +70,13 @@ def test_a_spare_of_a_stalled_job_has_time_to_start():
     assert call_of(plan, "specialise").deadline_s > 2400
     chosen = plan_of(shape, fleet_of(shape, dead=1), policy=Policy(startup_s=3500), runbook="recover-rank")
     assert call_of(chosen, "specialise").deadline_s == 3500
+
+
+def test_a_proof_that_nobody_asked_for_has_the_same_limit():
+    plan = plan_of(SMALL, fleet_of(SMALL), 25, Policy(proofs=ProofPolicy(delay_max_s=3600)))
+    check_delay(plan, Policy(proofs=ProofPolicy(delay_max_s=3600)))
+    with pytest.raises(Refused, match="makes one anyway"):
+        check_delay(plan, Policy())
 
 
 def test_shadow_steps_are_left_out_if_they_cost_too_much_or_do_not_fit():

@@ -74,6 +74,8 @@ class _DeepSpeed(Engine):
         self._gathered = [p for p in engine.module.parameters() if hasattr(p, "ds_status")]
         self._persistent = list(getattr(self._zero, "persistent_parameters", ()))
         self.roots[name] = engine
+        if getattr(engine, "is_deepcompile_enabled", bool)():
+            self.connected_by = "DeepCompile"
         self.leave_machinery(engine, (*_MOVED, "lr_scheduler"))
         if engine.training_dataloader is not None:
             self.own_attributes.append((engine.training_dataloader, ("data", "dataloader", "tput_timer")))

@@ -17,6 +17,7 @@ class Engine:
         self.roots: dict[str, Any] = {}  #: of the walk, which moves their numbers and flags
         self.own_attributes: list[tuple[Any, Collection[str]]] = []
         self.blocker = ""  #: why it cannot move
+        self.connected_by = ""  #: a part of it that has communicators of its own
         self.has_stepped = False  #: since the session's last step
         self.loss: Any = None  #: the last that it has seen
         self.before_update: Callable[[], None] = lambda: None  #: the vote: the update has collectives

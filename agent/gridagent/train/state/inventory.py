@@ -29,7 +29,7 @@ from gridagent.train.state.engine import Engine
 from gridagent.train.state.gradients import GradientWatch
 from gridagent.train.state.hashes import hash_of
 from gridagent.train.state.instances import instances
-from gridagent.train.state.modules import unreduced_parameters, unwrap, with_extra_state
+from gridagent.train.state.modules import load_extra_state, unreduced_parameters, unwrap, with_extra_state
 from gridagent.train.state.optimizers import (
     extra_state,
     indexed,
@@ -476,7 +476,7 @@ def received_variables(received: dict[str, Entry]) -> tuple[Sent, dict[str, Tens
 
 def _apply_extra_state(name: str, module: nn.Module, received: dict[str, Entry]) -> None:
     for path, child in with_extra_state(module):
-        child.set_extra_state(received_tree(f"{name}/{path}#extra", received))
+        load_extra_state(child, received_tree(f"{name}/{path}#extra", received))
 
 
 def rng_entries_of(rng: Rng) -> list[Entry]:

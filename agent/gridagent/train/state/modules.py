@@ -1,8 +1,12 @@
 """Questions about registered modules."""
 
+import os
 from collections.abc import Iterator
+from typing import Any
 
 from torch import nn
+
+_ALLOW_FP8_STATE = "NVTE_ALLOW_UNSAFE_PICKLE_EXTRA_STATE"
 
 
 def unwrap(module: nn.Module) -> nn.Module:
@@ -18,6 +22,20 @@ def with_extra_state(module: nn.Module) -> Iterator[tuple[str, nn.Module]]:
     for path, child in module.named_modules():
         if type(child).get_extra_state is not nn.Module.get_extra_state:
             yield path, child
+
+
+def load_extra_state(module: nn.Module, state: Any) -> None:
+    """Call `set_extra_state`. Transformer Engine takes back its FP8 scales only while a variable is set.
+
+    A user who has set that variable, to any value, keeps that choice.
+    """
+    is_ours = _ALLOW_FP8_STATE not in os.environ
+    os.environ.setdefault(_ALLOW_FP8_STATE, "1")
+    try:
+        module.set_extra_state(state)
+    finally:
+        if is_ours:
+            os.environ.pop(_ALLOW_FP8_STATE, None)
 
 
 def unreduced_parameters(replica: nn.parallel.DistributedDataParallel) -> list[nn.Parameter]:

@@ -26,7 +26,7 @@ from gridagent.train.state.inventory import (
     object_entries,
     tree_entries,
 )
-from gridagent.train.state.modules import unwrap, with_extra_state
+from gridagent.train.state.modules import load_extra_state, unwrap, with_extra_state
 from gridagent.train.state.optimizers import SCALER_ATTRIBUTES, SavedGroups
 from gridagent.train.state.packing import PackError, memory_of, unpack
 from gridagent.train.state.rng import Rng
@@ -406,7 +406,7 @@ class Window:
                 _clear(parameter.grad)
         self.buffers.put_back(self._copy)
         for (_, module), kept in zip(self.buffers.extra, self._extra, strict=True):
-            module.set_extra_state(unpack(kept.packed, kept.values()))
+            load_extra_state(module, unpack(kept.packed, kept.values()))
         self._rng.put_back()
 
     def rewind_further(self, buffers: BufferCopy) -> None:

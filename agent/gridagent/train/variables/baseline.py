@@ -189,18 +189,21 @@ class Baseline:
             if digest.rpartition(" ")[0] == node.content.rpartition(" ")[0]
         ]
 
-    def note_hidden_writes(self) -> None:
-        """Have the arrays whose values have changed unnoticed travel from now on."""
+    def note_hidden_writes(self, kind: type = object) -> None:
+        """Have the arrays of this kind travel from now on, if their values have changed unnoticed."""
         self._scan()
-        for node, _ in self._unnoticed():
+        for node, _ in self._unnoticed(kind):
             node.has_changed, self._hot[node] = True, None
             self.found_late.append(node.name)
 
-    def _unnoticed(self) -> list[tuple[Node, str]]:
-        arrays_ = (
-            n for n in self.nodes.values() if n.kind is kinds.ARRAY and n.content and not n.has_changed
-        )
-        return [(node, digest) for node in arrays_ if (digest := _digest(node.value)) != node.content]
+    def _unnoticed(self, kind: type = object) -> list[tuple[Node, str]]:
+        """Return the arrays that count as unchanged and are not, each with its present digest."""
+        return [
+            (node, digest)
+            for node in self.nodes.values()
+            if node.kind is kinds.ARRAY and node.content and not node.has_changed
+            if issubclass(type(node.value), kind) and (digest := _digest(node.value)) != node.content
+        ]
 
     def look_closely(self) -> Snapshot:
         """Find what a scan misses, such as writes through `.data`, and forget what the script has let go."""

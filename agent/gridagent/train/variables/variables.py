@@ -23,6 +23,8 @@ from gridagent.train.variables.scopes import Scope, WorkingDirectory
 #: A close look may take this share of the time, and comes at least once in so many steps if it does not.
 _LOOK_SHARE, _LOOK_STEPS_MAX = 0.005, 256
 _FIRST_LOOKS = 2
+#: Parameters that nobody has registered are read within this share: scripts blend them through `.data`.
+_PARAMETERS_SHARE = 0.002
 #: So many of those that cannot move are named.
 MISSED_MAX = 12
 HIDDEN_WRITE = "was changed through `.data` or NumPy, which other ranks are not told of"
@@ -89,6 +91,7 @@ class Variables:
         self._hooks: dict[str, list[Any]] = {}
         self._steps = self._looked_at_step = 0
         self._next_look_s = 0.0
+        self._next_parameters_s = 0.0
 
     def follow_script(self, *, installed_too: bool) -> None:
         """Walk from the script's frames too. `installed_too`: the caller's package counts as the script."""
@@ -120,15 +123,18 @@ class Variables:
         if looks:
             self._looked_at_step = self._steps
             self.look_closely()
+        elif (began_s := time.monotonic()) >= self._next_parameters_s:
+            self.note_hidden_writes(nn.Parameter)
+            self._next_parameters_s = began_s + (time.monotonic() - began_s) / _PARAMETERS_SHARE
         if self._baseline is not None:
             self._baseline.found_late.clear()  # the state that this step's end passes on has them
         return looks
 
-    def note_hidden_writes(self) -> None:
-        """Before a snapshot or a checkpoint: find the writes that a tensor's version does not show."""
+    def note_hidden_writes(self, kind: type = object) -> None:
+        """Find the writes that a tensor's version does not show."""
 
         def note(baseline: Baseline) -> Snapshot:
-            baseline.note_hidden_writes()
+            baseline.note_hidden_writes(kind)
             return Snapshot()
 
         self._walk(note)

@@ -1,0 +1,24 @@
+"""Find libraries that connect the ranks by themselves. A spare cannot join such connections."""
+
+import gc
+import sys
+from collections.abc import Iterable
+
+from gridagent.train.state.engine import Engine
+
+
+def library_in_use(engines: Iterable[Engine]) -> str:
+    """Return the name of such a library, or ""."""
+    if name := next((engine.connected_by for engine in engines if engine.connected_by), ""):
+        return name
+    return "DeepEP" if _has_deep_ep_buffer() else ""
+
+
+def _has_deep_ep_buffer() -> bool:
+    """Megatron imports DeepEP wherever it is installed, so only a buffer shows that it is used."""
+    if (module := sys.modules.get("deep_ep")) is None:
+        return False
+    kinds = tuple(
+        kind for name, kind in vars(module).items() if name.endswith("Buffer") and isinstance(kind, type)
+    )
+    return any(issubclass(type(value), kinds) for value in gc.get_objects())
