@@ -20,7 +20,7 @@ from gridctl.notify.config import Config
 #: Kinds of incident that no row of the rules' tables has.
 _OTHER_KINDS = (
     "manual unknown_xid missing_data peer_unreachable straggler loss_spike host_oom rank_died rank_silent"
-    " job_slow job_died disk_full no_leader"
+    " job_slow steps_differ job_died disk_full no_leader"
 ).split()
 
 

@@ -34,6 +34,7 @@ WORDS = {
     "kill_task_failed": "a process cannot be killed",
     "link_flap": "a network link went down and up",
     "job_slow": "slower steps on all ranks",
+    "steps_differ": "repeated steps gave other losses",
     "loss_spike": "a spike of the loss",
     "missing_data": "monitoring data is missing from {}",
     "mmu_fault": "an illegal memory access",

@@ -23,6 +23,10 @@ BY_KIND: dict[str, Advice] = {
     "missing_data": CHECK_NODE,
     "straggler": ("swap {node} to see whether its rank is faster elsewhere", "gridctl nodes {node}"),
     "job_slow": ("look at what all ranks of {job} share: storage, network, batch size", "gridctl jobs {job}"),
+    "steps_differ": (
+        "look for state of {job} that no snapshot holds, such as a file or a clock",
+        "gridctl jobs {job}",
+    ),
     "quarantine": ("repair {node}, then have it tested", "gridctl quarantine return {node}"),
     "quarantine_overdue": (
         "repair or replace {node}, then have it tested",

@@ -40,6 +40,9 @@ class Trial:
         self._fleet, self._planner, self._runs, self._rehearsal = fleet, planner, runs, rehearsal
         self._gate = Gate(who=rehearsal.who, reason=f"{rehearsal.id}: {rehearsal.reason}", yes=True)
         self._source, self._spare = rehearsal.nodes[-2:]
+        # Rank 0 writes a script's files. With fewer nodes, the spare may share the last rank's GPU.
+        if name == "swap" and len(rehearsal.nodes) > 3:
+            self._source = rehearsal.nodes[0]
         self.job = RehearsedJob(fleet, fleet.ops, rehearsal, name)
         self.result = TrialResult(name=name, state="done")
         self.notes: list[str] = []

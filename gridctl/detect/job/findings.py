@@ -1,7 +1,10 @@
-"""The findings about a job's pace and loss, which only warn."""
+"""The findings about a job's pace and loss. None of them moves a rank."""
+
+from msgspec.structs import replace
 
 from gridctl.detect.hardware.gpu import Cleared
 from gridctl.model.health.findings import Finding
+from gridctl.model.runs import Run
 
 STRAGGLER, STRAGGLER_RULE = "straggler", "progress.straggler"
 STRAGGLER_CLEARED = Cleared(STRAGGLER, "node", "progress")
@@ -39,3 +42,10 @@ def job_warning(t_s: float, job: str, why: str, *, kind: str, rule: str) -> Find
         layer="progress",
         fault="unknown",
     )
+
+
+def steps_differ_finding(t_s: float, run: Run) -> Finding:
+    """Return the finding that a job trains on from another state than it had before its rollback."""
+    why = f"{run.job} is NOT bit-identical after run {run.id}: {run.repeats_text}"
+    warning = job_warning(t_s, run.job, why, kind="steps_differ", rule="progress.steps-differ")
+    return replace(warning, severity="critical")

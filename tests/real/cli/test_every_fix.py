@@ -57,7 +57,15 @@ MOVING = {
 }
 #: These exist only in a job that takes quorum steps: see `fix` in control/test_replicas.py.
 WITH_TORCH = {"replica_left_out", "quorum_lost"}
-OF_A_JOB = {"job_died", "script_failed", "protection_lost", "loss_spike", "silent_hang", "job_slow"}
+OF_A_JOB = {
+    "job_died",
+    "script_failed",
+    "protection_lost",
+    "loss_spike",
+    "silent_hang",
+    "job_slow",
+    "steps_differ",
+}
 ARCHIVE = gzip.compress(bytes(tarfile.RECORDSIZE))  # an empty tar file
 
 

@@ -86,3 +86,6 @@ def test_state_that_no_snapshot_holds_is_never_called_identical(machine) -> None
     _, run = killed(machine, "secret")
     assert (run["identity"], run["repeats"]) == ("no", "differs")
     assert "in the repeated step" in run["differs"][0]
+    (waiting,) = wait_for("a person is told", lambda: machine.data("digest")["waiting"])
+    assert waiting["severity"] == "critical"
+    assert "in the repeated step" in " ".join(machine.do("incident", "show", waiting["incident"]).split())
