@@ -110,7 +110,10 @@ def _variable_findings(parts: Parts) -> tuple[list[wire.Blocker], list[str]]:
     stuck = state.variables.stuck
     if parts.attempts.is_aborted and buddy and (peer := buddy.peer_states.get(parts.runtime.step)):
         wrong, doubtful = variable_doubts(buddy, peer)
-        wrong += [Stuck(name, f"it {variables.HIDDEN_WRITE}") for name in parts.attempts.unsent_writes]
+        why = f"it {variables.HIDDEN_WRITE}"
+        wrong += [Stuck(name, why) for name in parts.attempts.unsent_writes]
+        if not parts.attempts.must_go_back:  # a snapshot has them
+            doubtful += [Stuck(name, why) for name in parts.attempts.writes_that_peer_may_lack()]
         stuck = list(dict.fromkeys([*stuck, *doubtful]))
         if not peer.buddy_state.final:
             doubts.append(_NOT_FINAL.format(rank=parts.attempts.buddy_exchange.peer_rank))

@@ -67,7 +67,7 @@ def test_a_step_that_cannot_be_undone_goes_back_to_a_snapshot_and_is_proved(mach
 
 
 @pytest.mark.matrix
-@pytest.mark.parametrize("kind", ["data", "numpy"])
+@pytest.mark.parametrize("kind", ["data", "slow", "numpy"])
 def test_a_write_without_a_version_survives_a_kill_in_the_next_step(machine, kind) -> None:
     training, run = killed(machine, kind)
     assert run["identity"] == "yes"

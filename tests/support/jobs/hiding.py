@@ -4,6 +4,7 @@ OUT/at names that step. If OUT/kill exists, rank 1 dies in the step after it.
 An installed library clears OUT/log-RANK at start-up, as LLaMA-Factory does, and adds a line in each step.
 
 data    a frozen reference model is blended through `.data`, as TRL does
+slow    the same, but rank 1 is the later one to notice it
 numpy   a plain tensor is changed through a NumPy view
 copy    the batch's tensors are replaced by equal copies, as a tokenizer's `to` does
 change  the batch is changed in place
@@ -22,6 +23,7 @@ import torch.distributed as dist
 from torch import nn
 
 from gridagent.train import Session
+from gridagent.train.variables import variables
 from gridctl.demo import record
 
 out, kind = Path(sys.argv[1]), sys.argv[3]
@@ -57,6 +59,8 @@ optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
 data = [{"rows": row} for row in torch.randn(1600, 8)]
 loader = torch.utils.data.DataLoader(data, 32, sampler=torch.utils.data.DistributedSampler(data))
 session = Session(model=model, optimizer=optimizer, loader=loader)
+if kind == "slow":  # otherwise the ranks' clocks decide that
+    variables._PARAMETERS_SHARE = 1e-9 if session.rank else 1e9
 for _ in session.epochs(10**6):
     for batch in session.batches(loader):
         with session.attempt():
@@ -76,7 +80,7 @@ for _ in session.epochs(10**6):
             loss.backward()
             optimizer.step()
             optimizer.zero_grad()
-            if session.step >= first_step() and kind == "data":
+            if session.step >= first_step() and kind in ("data", "slow"):
                 reference[0].weight.data.lerp_(module[0].weight.data, 0.5)
             elif session.step >= first_step() and kind == "numpy":
                 scale.numpy()[:] *= 0.9

@@ -46,7 +46,7 @@ def make_environment(folder: Path) -> Path:
         if not package.name.startswith(_NOT_INSTALLED):
             (packages / package.name).symlink_to(package)
     (demo := packages / "gridctl" / "demo").mkdir(parents=True)
-    for name in ("model.py", "record.py"):
+    for name in ("model.py", "record.py", "trouble.py"):
         shutil.copy(CHECKOUT / "gridctl/demo" / name, demo)
     return folder
 

@@ -165,6 +165,12 @@ class Attempts:
             return ""
         return self._unrepeatable() or self._window.repeat_blocker()
 
+    def writes_that_peer_may_lack(self) -> list[str]:
+        """Return the variables with hidden writes here, of which the peer's buddy state has none."""
+        buddy, variables = self.buddy_exchange.store, self._runtime.state.variables
+        peer = buddy.peer_states.get(self._runtime.step) if buddy else None
+        return variables.hidden_writes_missing_from(peer.buddy_state.variables) if peer else []
+
     def check_next_steps(self) -> None:
         """Find out again, as in the first steps, whether a step could be repeated. See `known_blocker`."""
         self._checks_left, self.known_blocker = _CHECKED_STEPS, ""
@@ -602,8 +608,9 @@ class Attempts:
             text = f"step {runtime.step} was aborted ({why_aborted}) and cannot be repeated: {trouble}"
             requeue(runtime, text)
         self.unsent_writes = runtime.state.variables.unsent_writes()
-        if self.unsent_writes and can_go_back and not trouble:
-            trouble = f"`{plain_name(self.unsent_writes[0])}` {HIDDEN_WRITE}"
+        doubtful = self.unsent_writes or self.writes_that_peer_may_lack()
+        if doubtful and can_go_back and not trouble:
+            trouble = f"`{plain_name(doubtful[0])}` {HIDDEN_WRITE}"
         self.must_go_back = trouble
 
     def _run_recovery_jobs(self, failures: FailureHandler, until_s: float) -> None:

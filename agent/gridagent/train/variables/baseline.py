@@ -80,6 +80,7 @@ class Baseline:
         self.nodes = {name: self._node(name, encoder.objects[name]) for name in self.records}
         self.index.names = {id(node.value): name for name, node in self.nodes.items()}
         self.index.taken = set(self.nodes)
+        self.found_hidden: list[str] = []  #: all arrays with hidden writes so far
         self.found_late: list[str] = []  #: hidden writes that were noted after the last step's end
         self._too_large: set[str] = set()
         self._start: tuple[str, bytes] | None = None
@@ -195,6 +196,7 @@ class Baseline:
         for node, _ in self._unnoticed(kind):
             node.has_changed, self._hot[node] = True, None
             self.found_late.append(node.name)
+            self.found_hidden.append(node.name)
 
     def _unnoticed(self, kind: type = object) -> list[tuple[Node, str]]:
         """Return the arrays that count as unchanged and are not, each with its present digest."""

@@ -139,6 +139,16 @@ class Variables:
 
         self._walk(note)
 
+    def hidden_writes_missing_from(self, peers: Sent) -> list[str]:
+        """Return the arrays with hidden writes here, for which another rank has sent no change.
+
+        Each rank looks for them at its own times, so that one may only not have noticed them yet.
+        """
+        if self._baseline is None:
+            return []
+        changes, nodes = peers.records(), self._baseline.nodes
+        return [name for name in self._baseline.found_hidden if name in nodes and name not in changes]
+
     def unsent_writes(self) -> list[str]:
         """Return the arrays whose changes no other rank has been told of. Reads all of them."""
         found: list[str] = []
