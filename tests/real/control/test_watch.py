@@ -52,6 +52,7 @@ def test_a_failing_node_becomes_an_incident_with_a_plan_that_ends_it() -> None:
         assert incident.state == "open"
         assert incident.findings
         assert incident.decision["decision"] == "swap_now"
+        wait_for("the last finding", lambda: ("finding", "recovery_action_pending") in journal_kinds(fleet))
         before = journal_kinds(fleet)
         client = fleet.kill_controller()
         seen = fleet.agents["n2"].client().status().stream_seq
