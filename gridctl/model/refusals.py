@@ -1,5 +1,8 @@
 """Refusal codes and their meanings. The codes are stable, for scripts, tests and documents."""
 
+#: Refusals that may be gone in a moment.
+PASSING = ("stale-plan", "busy", "no-lease", "not-now", "node-unreachable", "op-failed")
+
 MEANINGS: dict[str, str] = {
     "no-spare": "no parked spare is free for the ranks that should move",
     "spare-quarantined": "the spare's node is quarantined",

@@ -54,9 +54,8 @@ class Runtime:
         self.epoch = spare.epoch if spare else self.first_epoch
         self.step: int = spare.step if spare else earlier.step if earlier else 0
         self.micro = 0
-        self.skips: list[int] = (
-            earlier.skips if earlier else skipped_steps(os.environ)
-        )  #: see `step/skips.py`
+        #: The steps whose updates `step/skips.py` drops.
+        self.skips: list[int] = earlier.skips if earlier else skipped_steps(os.environ)
         self.is_owner = not (spare or self.resuming)
         self.takeovers = 0
         self.repeats_effects = False  #: the dead process had already run the code after the last step

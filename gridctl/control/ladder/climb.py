@@ -32,6 +32,7 @@ from gridctl.model.fleet import ACTIVE_STATES
 from gridctl.model.plans import PROPOSER, Gate, Plan, Request
 from gridctl.model.records import Note
 from gridctl.model.recovery.ladder import Trouble
+from gridctl.model.refusals import PASSING
 from gridctl.model.runbooks import FENCE, RESTART
 from gridctl.model.runs import ENDS
 
@@ -42,8 +43,7 @@ _LAST_CHANCE_S = 60.0
 _LAST_CHECKPOINT_S = 4.0
 #: How often each way may be begun in one recovery.
 _TRIES_MAX = {"fence": 3, "live": 3, "restart": 4, "shrink": 2}
-#: What a refusal means if it is gone in a moment. The rung is then tried again before the next.
-_PASSING = ("stale-plan", "busy", "no-lease", "not-now", "node-unreachable", "op-failed")
+#: After a passing refusal, the rung is tried again for this long before the next.
 _PASSING_S = 8.0
 #: A person, another controller or a full disk is in the way, and no rung would do better.
 _HELD_BACK = (
@@ -369,7 +369,7 @@ class Climb:
                     raise
                 self._note_refusal(recovery, way, error)
                 since_s = self._refused_s.setdefault(way, time.monotonic())
-                if error.code not in _PASSING or time.monotonic() - since_s > _PASSING_S:
+                if error.code not in PASSING or time.monotonic() - since_s > _PASSING_S:
                     continue
             else:
                 self._refused_s, self._stuck_s = {}, 0.0

@@ -25,11 +25,11 @@ from gridctl.model.records import Note
 from gridctl.model.recovery.divergence import SKIPS_STEPS, Case, Divergence, DivergenceEvent, steps_text
 from gridctl.model.recovery.fixes import Fix
 from gridctl.model.recovery.launches import launches
+from gridctl.model.refusals import PASSING
 from gridctl.model.runs import Incident
 from gridctl.runbook import divergence
 
-#: What a refusal means if it is gone in a moment, and for how long the rollback is then tried.
-_PASSING = ("stale-plan", "busy", "no-lease", "not-now", "node-unreachable", "op-failed")
+#: After a passing refusal, the rollback is tried again for this long.
 _PASSING_S = 120.0
 _RUN_S_MAX = 3600.0
 
@@ -219,7 +219,7 @@ class DivergedJobs:
             try:
                 await self._apply(way, case)
             except Refused as error:
-                if error.code in _PASSING and time.time() - case.found_unix_s < _PASSING_S:
+                if error.code in PASSING and time.time() - case.found_unix_s < _PASSING_S:
                     raise
                 failures[way.action] = error.text
             else:

@@ -1,10 +1,10 @@
 """Find libraries that connect the ranks by themselves. A spare cannot join such connections."""
 
-import gc
 import sys
 from collections.abc import Iterable
 
 from gridagent.train.state.engine import Engine
+from gridagent.train.state.instances import instances
 
 
 def library_in_use(engines: Iterable[Engine]) -> str:
@@ -18,7 +18,7 @@ def _has_deep_ep_buffer() -> bool:
     """Megatron imports DeepEP wherever it is installed, so only a buffer shows that it is used."""
     if (module := sys.modules.get("deep_ep")) is None:
         return False
-    kinds = tuple(
-        kind for name, kind in vars(module).items() if name.endswith("Buffer") and isinstance(kind, type)
-    )
-    return any(issubclass(type(value), kinds) for value in gc.get_objects())
+    names = [
+        name for name, kind in vars(module).items() if name.endswith("Buffer") and isinstance(kind, type)
+    ]
+    return any(instances("deep_ep", name) for name in names)

@@ -28,13 +28,19 @@ class Opaque(GridagentError):
     """A batch holds a value that cannot be checked for changes."""
 
 
-def marks(batch: Any) -> list[Mark]:
-    """Return marks that stay equal unless the batch is changed in place.
+def marks(batch: Any) -> tuple[list[Mark], list[Tensor]]:
+    """Return marks that stay equal unless the batch is changed in place, and the batch's tensors.
 
     Tensors are compared by identity and version (a write through `.data` is missed), numpy arrays by content,
     objects by their attributes. Raises `Opaque` if the batch holds anything else.
     """
-    return list(_marks(batch, 0, _identity_mark))
+    tensors: list[Tensor] = []
+
+    def mark(tensor: Tensor) -> Mark:
+        tensors.append(tensor)
+        return _identity_mark(tensor)
+
+    return list(_marks(batch, 0, mark)), tensors
 
 
 def contents(batch: Any) -> list[Mark]:
@@ -161,7 +167,7 @@ class Batch:
         cls, loader: int, value: Any, rng: Rng | None = None, variables: Snapshot | None = None
     ) -> "Batch":
         try:
-            found, tensors = _marks_and_tensors(value)
+            found, tensors = marks(value)
             return cls(loader, value, found, "", rng, variables, tensors)
         except Opaque as error:
             return cls(loader, value, [], str(error), rng, variables)
@@ -171,7 +177,7 @@ class Batch:
         if self.opaque:
             return f"cannot check whether the script changed the batch: it holds {self.opaque}"
         try:
-            same = self._is_same(_marks_and_tensors(self.value)[1])
+            same = self._is_same(marks(self.value)[1])
         except Opaque:
             same = False
         return "" if same else "the script changed a batch in place"
@@ -184,16 +190,6 @@ class Batch:
         originals = iter(self.tensors)
         as_first = list(_marks(self.value, 0, lambda _: _identity_mark(next(originals))))
         return as_first == self.marks and all(map(_is_equal_copy, tensors, self.tensors))
-
-
-def _marks_and_tensors(batch: Any) -> tuple[list[Mark], list[Tensor]]:
-    tensors: list[Tensor] = []
-
-    def mark(tensor: Tensor) -> Mark:
-        tensors.append(tensor)
-        return _identity_mark(tensor)
-
-    return list(_marks(batch, 0, mark)), tensors
 
 
 def _is_equal_copy(now: Tensor, first: Tensor) -> bool:

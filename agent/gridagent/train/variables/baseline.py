@@ -209,11 +209,10 @@ class Baseline:
 
     def look_closely(self) -> Snapshot:
         """Find what a scan misses, such as writes through `.data`, and forget what the script has let go."""
-        self._scan()
+        self.note_hidden_writes()
         self._note_registered()
         self._chunks.check()
         self._too_large.clear()
-        self.note_hidden_writes()
         for node in self.nodes.values():
             if node.sample is not None and node.items is not None and not node.has_changed:
                 node.has_changed = not _identical(kinds.copy_items(node.value), node.items)
