@@ -37,8 +37,7 @@ PLAY: tuple[tuple[str, str], ...] = (
     (r"Cancel", "n2"),
     (r"reason: required", "\r"),
     (r"n2", "failing memory"),
-    (r"Tab to the button", "\t"),
-    (r"Apply", "\r"),
+    (r"last field confirms", "\r"),
     (r"DONE", "q"),
 )
 

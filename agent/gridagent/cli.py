@@ -91,10 +91,12 @@ def _parser() -> argparse.ArgumentParser:
             help="take checkpoints, and at each start restore the job's newest one if it has any",
         )
         sub.add_argument(
-            "--auto",
+            "--framework",
+            dest="auto",
             action="store_true",
-            help="support an unchanged transformers.Trainer or Lightning script",
+            help="support an unchanged transformers.Trainer, Lightning or torchtitan script",
         )
+        sub.add_argument("--auto", action="store_true", help=argparse.SUPPRESS)  # its earlier name
         restart_options.add_options(sub)
         quorum_options.add_options(sub)
         sub.add_argument("argv", nargs="+", metavar="-- PROGRAM ARGS")
@@ -212,9 +214,9 @@ def _exec(arguments: argparse.Namespace) -> int:
     home = home_of_caller(arguments.home)
     config = _config(home)
     argv: list[str] = arguments.argv
-    given = {"GRIDAGENT_TENANT": arguments.tenant, "GRIDAGENT_AUTO": "1" * arguments.auto}
+    given = {"GRIDAGENT_TENANT": arguments.tenant, "GRIDAGENT_AUTO": "1" if arguments.auto else ""}
     os.environ.update({name: value for name, value in given.items() if value})
-    exec_args = ["exec", f"--home={home.root}", *["--resume"] * arguments.resume]
+    exec_args = ["exec", f"--home={home.root}", *(["--resume"] if arguments.resume else [])]
     exec_args += [] if arguments.job is None else [f"--job={arguments.job}"]
     if starts_launcher(argv):
         return _run_launcher(argv, exec_args, arguments.spares)
@@ -275,6 +277,7 @@ def _run_with_restarts(
     home: Home, config: AgentConfig, job: str, options: restart_options.Options, arguments: argparse.Namespace
 ) -> int:
     from gridagent.launcher.runner.main import Runner
+    from gridagent.launcher.runner.place import local_world_size
     from gridagent.launcher.slot import leave_out_spares
     from gridagent.launcher.spec import place_in_job
     from gridagent.output.capture import capture
@@ -283,6 +286,7 @@ def _run_with_restarts(
     place_in_job(or_alone=True)
     is_rank = leave_out_spares(arguments.spares) if arguments.spares else not arguments.as_spare
     rank, world_size, local_rank = place_in_job()
+    restart_options.fix_sizes(os.environ, local_world_size(os.environ))
     if LAUNCHED not in os.environ and not _agent_is_listening(home):  # that launcher watches its agent
         print_notice(f"no agent is running in {home.root}: no restart until one starts")
     resumes = _resumes(arguments, home, job) if is_rank else arguments.resume
@@ -311,9 +315,14 @@ def _pod(arguments: argparse.Namespace) -> int:
         os.environ, job=arguments.job, pods=arguments.pods, spares=arguments.spares, ranks_per_pod=ranks
     )
     home = home_of_caller(arguments.home)
-    layout = replace(layout, job=job_of(guest_of(home), layout.job))
+    layout = replace(
+        layout, job=job_of(guest_of(home), layout.job), sizes=restart_options.read_sizes(os.environ)
+    )
     options = [f"--home={arguments.home}", f"--job={layout.job}", f"--tenant={arguments.tenant or ''}"]
-    options += ["--resume"] * arguments.resume + ["--auto"] * arguments.auto
+    if arguments.resume:
+        options.append("--resume")
+    if arguments.auto:
+        options.append("--auto")
     return PodLauncher(home, layout, ["exec", *options, "--", *arguments.argv]).run(restarts=bool(restarts))
 
 

@@ -202,9 +202,7 @@ class Daemon:
             **dict.fromkeys(maintenance.KINDS, self._maintenance),
             **dict.fromkeys(rehearsal.KINDS, self._rehearsal),
             **dict.fromkeys(node_test.KINDS, self._node_test),
-            "node.purge": Purge(
-                self.remains, self.snapshots.snapshot_store, self.sessions, self._cordons, self.output
-            ),
+            "node.purge": Purge(self.remains, self.snapshots.snapshot_store, self.sessions, self._cordons),
             "fabric.setup": self.host_setup,
             "gpu.cap": self._caps,
             "spare.end": SpareEnd(self.sessions),
@@ -432,7 +430,7 @@ class Daemon:
         match ask.kind:
             case "meet":
                 return await self.meetings.meet(session.id, session.world_size, ask.args)
-            case "shelf" | "draft" | "wanted" | "snapshot":
+            case "shelf" | "room" | "draft" | "wanted" | "snapshot":
                 return await self.snapshots.handle_request(session, ask)
             case "snapshot_key":
                 return self.snapshot_keys.take(session)

@@ -112,7 +112,7 @@ class Home:
         try:
             config, warnings = toml_file.convert(toml_file.Document(self.config_file), AgentConfig)
         except FileNotFoundError:
-            in_pod = "; in a training pod, run `gridagent pod`" * os.path.isdir(self.pods)
+            in_pod = "; in a training pod, run `gridagent pod`" if os.path.isdir(self.pods) else ""
             raise ConfigError(
                 f"{self.config_file} is missing: create it (node, listen), or run `gridagent join`{in_pod}"
             ) from None

@@ -17,7 +17,7 @@ TASKS = {
         "deploy": ("deploy:app", "Write systemd units, alert rules and firewall rules."),
         "grant": ("trust:grant", "Give a colleague a certificate."),
         "revoke": ("trust:revoke", "Revoke a node's or a person's certificates."),
-        "keys": ("keys:app", "Split escrow keys among people; replace the issuer."),
+        "keys": ("keys:app", "Rotate or split escrow keys; replace the issuer."),
         "watch": ("controller:watch", "Run the controller in this terminal."),
         "ha": ("ha:app", "Run several controllers on PostgreSQL."),
         "controller": ("controller:app", "Show, start or stop the controller."),
@@ -68,7 +68,7 @@ TASKS = {
         "launch": ("launch:launch", "Run a training job under protection, in place of torchrun."),
         "spares": ("spares:app", "List spares, and hold them as Slurm jobs."),
         "standby": ("standby:app", "Add, list or drop hot standbys."),
-        "replicate": ("standby:replicate", "Keep snapshots of a job in other nodes' memory."),
+        "snapshot": ("standby:snapshot", "Keep snapshots of a job in other nodes' memory."),
         "checkpoint": ("checkpoint:app", "Take, verify and restore checkpoints."),
     },
     "Maintain nodes": {
@@ -174,7 +174,7 @@ _PLACES = (
     Place("logs", "output:OutputView", "JOB or JOB/RANK: its output, live", "logs", about=True),
     Place("rehearsals", "rehearsals:RehearsalsView", "rehearsed swaps", "rehearsals"),
     Place("protection", "operations.protection:ProtectionView", "snapshot and checkpoint cadence", "jobs"),
-    Place("checkpoints", "operations.protection:CheckpointsView", "verify, restore, pin", "checkpoint ls"),
+    Place("checkpoints", "operations.protection:CheckpointsView", "verify, restore, pin", "checkpoint list"),
     Place("escrow", "operations.security:KeysView", "keys, and who holds their shares", "keys status"),
     Place("standbys", "operations.protection:StandbysView", "hot standbys", "standby list"),
     Place("slots", "operations.protection:SlotsView", "where spares are kept parked", "spares slots"),
@@ -243,6 +243,14 @@ LISTED_IN = {
     "tenant": "tenants",
     "approval": "approvals",
 }
+#: What a command was called in an earlier release -> its name now. Both work; only the new one is shown.
+EARLIER_NAMES = {
+    ("audit", "checkpoint"): ("audit", "sign"),
+    ("checkpoint", "ls"): ("checkpoint", "list"),
+    ("checkpoint", "retire"): ("keys", "retire"),
+    ("checkpoint", "rotate"): ("keys", "rotate"),
+    ("replicate",): ("snapshot",),
+}
 #: Commands that a view stands for, besides those that it names.
 SHOWN_BY = {
     "runbook": "run attach, recover apply, swap now",
@@ -258,9 +266,9 @@ SHELL_ONLY = {
     "starts or stops what the console runs on": "init, watch, tui, controller start, controller stop",
     "chooses the console's controller": "context add, context use, context list, context remove",
     "handles a secret or a key, which a shared screen must not": "enroll, grant, revoke, team invite,"
-    " backup create, backup verify, backup restore, checkpoint export, checkpoint rotate,"
-    " checkpoint retire, keys split, keys unlock, keys lock, keys merge, keys replace-issuer,"
-    " audit key, audit checkpoint",
+    " backup create, backup verify, backup restore, checkpoint export, keys rotate,"
+    " keys retire, keys split, keys unlock, keys lock, keys merge, keys replace-issuer,"
+    " audit key, audit sign",
     "sets up the controllers themselves": "ha enable, ha invite, ha join, ha forget, ha disable,"
     " deploy systemd, deploy prometheus",
     "writes files or streams for other programs": "deploy firewall,"

@@ -18,7 +18,7 @@ def remarks(checkpoint: Checkpoint) -> str:
     """Return what is wrong or special about a checkpoint."""
     needs = f"unrecoverable if any of {join_names(checkpoint.needs)} is lost" if checkpoint.needs else ""
     return "; ".join(
-        filter(None, (checkpoint.why, "abandoned" * checkpoint.abandoned, checkpoint.kept, needs))
+        filter(None, (checkpoint.why, "abandoned" if checkpoint.abandoned else "", checkpoint.kept, needs))
     )
 
 
@@ -48,7 +48,7 @@ def _trials(trials: list[Trial]) -> list[str]:
 
 
 def _outcome(wanted: str, name: str, trials: list[Trial]) -> str:
-    failed = [f"{name}: NOT {wanted}"] * (trials[-1].outcome != wanted)
+    failed = [f"{name}: NOT {wanted}"] if trials[-1].outcome != wanted else []
     return "\n".join([*failed, *_trials(trials)])
 
 

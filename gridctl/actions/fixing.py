@@ -5,7 +5,7 @@ from shlex import quote
 from typing import TYPE_CHECKING
 
 from gridctl.actions.planning import planned
-from gridctl.client.queries import stalls_of
+from gridctl.client.queries import repairs_of, stalls_of
 from gridctl.errors import Refused, UsageError
 from gridctl.model.display.live import IncidentRow, Picture
 from gridctl.model.display.rows import incident_row
@@ -70,7 +70,15 @@ def find_fixes(client: "Client", subject: str) -> list[Fix]:
         return found
     if fix := _unsettled(name, job, jobs, stalls):
         return [fix]
+    if kind == "node" and (fix := _of_repair(client, name)):
+        return [fix, *found]
     return found or [_without_incident(name, by_name[name] if kind == "node" else None)]
+
+
+def _of_repair(client: "Client", node: str) -> Fix | None:
+    """Return the fix of the closed incident after which the node awaits repair, if it does."""
+    incident = next((repair.incident for repair in repairs_of(client) if repair.node == node), "")
+    return client.get("incident", incident, Incident).fix if incident else None
 
 
 def _without_incident(name: str, node: Node | None) -> Fix:
@@ -86,7 +94,9 @@ def _without_incident(name: str, node: Node | None) -> Fix:
     command = f"gridctl {way_back or 'nodes'} {quote(name)}"
     if node.verdict == "faulty":
         text = f"{name} is still faulty ({join_names(node.findings) or 'cause unknown'}): have it repaired"
-        return Fix(action=PERSON, text=text + ", then return it to service" * bool(way_back), command=command)
+        return Fix(
+            action=PERSON, text=text + (", then return it to service" if way_back else ""), command=command
+        )
     if way_back:
         return Fix(action=NOTHING, text=f"{text}, but is {state}; to return it to service", command=command)
     return Fix(action=NOTHING, text=text)

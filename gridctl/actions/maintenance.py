@@ -100,7 +100,7 @@ def _change(verb: str, key: str, text: str, level: str) -> Verb[Maintenance]:
             f"{plural(len(nodes), 'node')} ({join_names(nodes)}) in {found.terms.window}",
             f"work: {WORKS[found.terms.work]}",
             f"jobs whose ranks move: {join_names(jobs) or 'none'}",
-            *[f"this ends {found.replaces}"] * bool(found.replaces),
+            *([f"this ends {found.replaces}"] if found.replaces else []),
             *found.notes,
         ]
 

@@ -270,7 +270,7 @@ REPLICATE = planned(
     "n",
     "job",
     "start, change or stop its snapshots",
-    "replicate {name}",
+    "snapshot {name}",
     _replicate,
     Param("every", "every N steps; 0 stops", "--every", parse=whole()),
     optional("disk_every", "to disk every N steps", whole()),

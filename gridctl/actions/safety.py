@@ -20,7 +20,9 @@ def _disarmed(picture: Picture, _: str) -> str:
 def _with_missed_nodes(done: str, answers: list[dict[str, str]]) -> str:
     lacking = sorted(answer["node"] for answer in answers if answer["answer"] != "ok")
     return (
-        f"{done}, but NOT on {', '.join(lacking[:6])}{' and more' * (len(lacking) > 6)}" if lacking else done
+        f"{done}, but NOT on {', '.join(lacking[:6])}{' and more' if len(lacking) > 6 else ''}"
+        if lacking
+        else done
     )
 
 

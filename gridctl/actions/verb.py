@@ -71,7 +71,7 @@ class Param:
     def words(self, text: str) -> list[str]:
         """Return how the command line is given this text."""
         if self.is_flag:
-            return [self.option] * (text == "yes")
+            return [self.option] if text == "yes" else []
         return [*self.option.split(), self.spell(text)] if text else []
 
 

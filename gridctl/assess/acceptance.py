@@ -28,7 +28,7 @@ def tiers(soak_s: float) -> list[tuple[str, float]]:
     short_s = min(_SHORT_S_MAX, soak_s)
     count = math.ceil((soak_s - short_s) / LOAD_S_MAX)
     soaks = [(f"soak-{number + 1}", (soak_s - short_s) / count) for number in range(count)]
-    return [("rest", 0.0), *[("load", short_s)] * (short_s > 0), *soaks]
+    return [("rest", 0.0), *([("load", short_s)] if short_s > 0 else []), *soaks]
 
 
 def faults(report: LoadReport, gpus: int) -> Iterator[str]:

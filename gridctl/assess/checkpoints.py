@@ -48,6 +48,7 @@ class Marks:
         self.reading: dict[str, str] = {}  #: by job: the checkpoint being verified
         self.jobs: set[str] = set()  #: those that were ever given checkpoint settings
         self.restore_sessions: set[str] = set()  #: sessions for which a restore was started
+        self.failed_restores: dict[str, str] = {}  #: session -> why its last restore loaded no checkpoint
 
     def take(self, record: RecordData) -> None:
         """Apply one journal record."""
@@ -62,6 +63,9 @@ class Marks:
                 (self.pinned.add if what == "checkpoint-pin" else self.pinned.discard)(name)
             case Audit(what="checkpoint-restore", rest=details):
                 self.restore_sessions.add(details["session"])
+                self.failed_restores.pop(details["session"], None)
+                if "failure" in details:
+                    self.failed_restores[details["session"]] = details["failure"]
                 self.rewinds.update(details.get("rewinds", {}))
             case Audit(what="key-retired", rest=details):
                 self.retired.update(details["keys"])
@@ -275,7 +279,7 @@ def named(catalog: Catalog, name: str) -> list[Checkpoint]:
     if not found:
         blind = f" ({catalog.blind[0]})" if catalog.blind else ""
         raise Refused(
-            "unknown-checkpoint", f"no checkpoint {name} was found{blind}: see `gridctl checkpoint ls`"
+            "unknown-checkpoint", f"no checkpoint {name} was found{blind}: see `gridctl checkpoint list`"
         )
     if "@" not in name:
         return [c for c in reversed(found) if c.series == found[-1].series]

@@ -33,16 +33,22 @@ def judge(path: FabricPath, reading: PathReading, now_unix_s: float) -> FabricPa
         state = "down" if reading.outcome == "silent" else "unknown"
         return replace(path, state=state, why=reading.why, local_fault=reading.local_fault)
     shortest_us, median_us = min(trips), median(trips)
-    signs = [reading.congestion] * bool(reading.congestion)
-    signs += [f"{plural(reading.lost, 'probe')} lost"] * bool(reading.lost)
-    signs += [f"queues add {median_us - shortest_us:,.0f} us"] * (median_us - shortest_us > QUEUED_US)
+    signs = [reading.congestion] if reading.congestion else []
+    if reading.lost:
+        signs.append(f"{plural(reading.lost, 'probe')} lost")
+    if median_us - shortest_us > QUEUED_US:
+        signs.append(f"queues add {median_us - shortest_us:,.0f} us")
     arrived = {lane: reading.dscp.get(lane) for lane in LANES}
     changed = [
         f"{lane} DSCP {LANES[lane].dscp} arrives as {dscp}"
         for lane, dscp in arrived.items()
         if dscp not in (None, LANES[lane].dscp)
     ]
-    slow = [f"{shortest_us:,.0f} us exceeds the objective of {path.slo_us:g}"] * (shortest_us > path.slo_us)
+    slow = (
+        [f"{shortest_us:,.0f} us exceeds the objective of {path.slo_us:g}"]
+        if shortest_us > path.slo_us
+        else []
+    )
     why = "; ".join([*signs, *slow, *changed])
     return replace(
         path,
@@ -84,7 +90,7 @@ def redundancy(
     elif len(addresses) == 1:
         state, why = "single", "it has one address: add `addresses` to its agent.toml"
     elif len(set(devices.values())) > 1:
-        state, why = "redundant", lost * bool(down)
+        state, why = "redundant", lost if down else ""
     elif not links or len(working) + len(down) < len(links):
         state, why = "unknown", "not all its paths are measured"
     elif len(working) == 1:

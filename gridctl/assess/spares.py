@@ -64,10 +64,10 @@ def _reasons(source: Candidate, spare: Candidate, way: Reach | None) -> Iterator
     here, there, left = source.place, spare.place, spare.processes - source.processes
     yield bool(there.barred), there.barred
     yield (1, "no working path") if way and way.state == "down" else (0, "")
-    yield spare.foreign, "another tenant's node" * spare.foreign
-    yield left < 0, f"has spares for {spare.processes} of {source.processes} ranks" * (left < 0)
+    yield spare.foreign, "another tenant's node" if spare.foreign else ""
+    yield left < 0, f"has spares for {spare.processes} of {source.processes} ranks" if left < 0 else ""
     ends_early = spare.spares_end_unix_s < source.ranks_end_unix_s
-    yield ends_early, "its Slurm job ends before the rank's" * ends_early
+    yield ends_early, "its Slurm job ends before the rank's" if ends_early else ""
     yield (0, "same machine") if there.node == here.node else (1, "another machine")
     yield {"healthy": 0, "blind": 1, "suspect": 2}.get(spare.verdict, 3), spare.verdict
     yield _compare("driver", source.driver, spare.driver)
@@ -83,7 +83,7 @@ def _reasons(source: Candidate, spare: Candidate, way: Reach | None) -> Iterator
     yield (math.inf, "uplink load unknown") if share is None else (int(share * 10), f"uplink at {share:.0%}")
     yield spare.faults_30d, f"{plural(spare.faults_30d, 'fault')} in 30 days"
     recent = spare.repaired_days_ago is not None and spare.repaired_days_ago <= REPAIR_DAYS
-    yield recent, f"repaired within {REPAIR_DAYS:g} days" * recent
+    yield recent, f"repaired within {REPAIR_DAYS:g} days" if recent else ""
     yield math.floor(math.log2(max(spare.p_24h, 1e-9))), f"P(fault in 24 h) {spare.p_24h:.2g}"
     yield abs(left), f"spare surplus {left:+d}" if left else "fits exactly"
 
@@ -91,7 +91,7 @@ def _reasons(source: Candidate, spare: Candidate, way: Reach | None) -> Iterator
 def _paths(way: Reach) -> Iterator[Reason]:
     """Bandwidths count in factors of two, and alike where the probe itself may have been the limit."""
     yield -way.paths, plural(way.paths, "working path") if way.paths else f"paths {way.state}"
-    yield way.state != "up", f"paths {way.state}" * (way.paths > 0 and way.state != "up")
+    yield way.state != "up", f"paths {way.state}" if way.paths > 0 and way.state != "up" else ""
     if not way.bytes_per_s:
         yield math.inf, "bandwidth unknown"
     else:

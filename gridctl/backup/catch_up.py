@@ -118,6 +118,6 @@ async def _ask_nodes(home: Home, notes: list[str]) -> dict[str, NodeStatus]:
     if failures:
         notes.append(
             f"the revocation lists of {join_names(failures)} are unknown ({failures[min(failures)]})"
-            + "; revoke again whatever was revoked after the backup" * (len(failures) == len(names))
+            + ("; revoke again whatever was revoked after the backup" if len(failures) == len(names) else "")
         )
     return statuses

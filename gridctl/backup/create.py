@@ -146,7 +146,7 @@ def _add_home(archive: tarfile.TarFile, home: Home, *, history: bool) -> None:
             raise BackupError(
                 f"cannot copy the history ({error}): try again, or pass --no-history"
             ) from error
-    for part in [home.evidence] * history + state:
+    for part in ([home.evidence] if history else []) + state:
         for path in _files(part, ("writer.lock",)):
             add(f"state/{path.relative_to(home.state)}", path)
 

@@ -67,7 +67,7 @@ class _Places:
 
 def check_possible(folder: Path, form: str) -> None:
     """Raise `UsageError` now for what would fail after the keys were released."""
-    for package in ("torch", "numpy", *["safetensors"] * (form == "safetensors")):
+    for package in ("torch", "numpy", *(["safetensors"] if form == "safetensors" else [])):
         if importlib.util.find_spec(package) is None:
             raise UsageError(f"an export needs {package}: run `pip install '.[export]'` in a clone")
     if os.path.lexists(folder):

@@ -47,5 +47,5 @@ def restore(path: Path, passphrase: str, home: Home, who: str) -> status.Summary
         for entry in sorted(entries, key=lambda entry: entry == staged.fleet_file):  # a controller needs it
             entry.rename(entry.parent.parent / entry.name)
             sync_folder(entry.parent.parent)
-    place = f"restored into {home.config}" + f" and {home.state}" * (home.state != home.config)
+    place = f"restored into {home.config}" + (f" and {home.state}" if home.state != home.config else "")
     return replace(manifest.summary, notes=[place, *manifest.summary.notes, *notes])

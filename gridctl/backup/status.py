@@ -76,7 +76,7 @@ def backup_status(home: Home) -> tuple[str, str]:
             return "ok", "this home has no keys that need a backup"
         return "warn", f"no backup: if this home is lost, so are the fleet's CA and all checkpoints; {advice}"
     if lacking := [what for what, key in needed.items() if last.keys.get(what) != key]:
-        where = " where the keyring is unlocked" * bool(last.missing)
+        where = " where the keyring is unlocked" if last.missing else ""
         return "warn", f"the newest backup lacks {', '.join(lacking)}: {advice}{where}"
     if (age_s := time.time() - last.t_unix_s) > STALE_S:
         return "warn", f"the newest backup is {age_s / 86400:.0f} days old: {advice}"

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
 READ_ONLY = "GRIDCTL_READ_ONLY"
 
+PreviewOnly = Annotated[bool, typer.Option("--dry-run", help="Show what would be done; change nothing.")]
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation; requires --reason.")]
 Reason = Annotated[str, typer.Option("--reason", "-r", help="Record this reason in the journal.")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Show the calls that would be made; make none.")]

@@ -5,6 +5,7 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from typing import NoReturn
 
 import typer
 
@@ -23,6 +24,8 @@ from gridctl.model.runs import ENDS, Run
 #: A step's progress is printed once in this time.
 _PROGRESS_S = 10.0
 POLL_S = 0.2
+#: The ends of a run that has undone its steps. One that could not is held, or has failed.
+_UNDONE = ("aborted", "rolled-back")
 
 TOOK = Column(
     "took_s",
@@ -76,12 +79,7 @@ def plan_page(plan: Plan, why_not: str = "") -> Page:
         Page(data=None, columns=MOVES, items=plan.moves, title=plan.traits.moves_title),
         Page(data=None, columns=RANKING, items=plan.ranking, title="Spares, best first; --to overrides"),
         Page(data=None, columns=SOURCES, items=plan.sources, title="Sources of state, in order"),
-        Page(
-            data=None,
-            columns=BLOCKERS,
-            items=plan.blockers,
-            title="What you accept" if plan.traits.restarts else "Why it would not be bit-identical",
-        ),
+        Page(data=None, columns=BLOCKERS, items=plan.blockers, title=_blockers_title(plan)),
     ]
     return Page(
         data=to_full_builtins(plan),
@@ -92,6 +90,12 @@ def plan_page(plan: Plan, why_not: str = "") -> Page:
         below=below,
         title="Steps",
     )
+
+
+def _blockers_title(plan: Plan) -> str:
+    if plan.traits.restarts or plan.identity != "no":
+        return "What you accept"
+    return "Why it would not be bit-identical"
 
 
 def calls_page(calls: Sequence[DryCall]) -> Page:
@@ -154,7 +158,7 @@ def _brief_page(run: Run) -> Page:
     why = f"{run.code}: {run.text}" if run.code and not run.text.startswith(run.code) else run.text
     facts = [
         ("run", f"{run.state}; its steps: gridctl run show {run.id}"),
-        ("why", why * (run.state != "done")),
+        ("why", why if run.state != "done" else ""),
         ("differs", first_of(run.differs)),
     ]
     return Page(data=None, columns=(), items=(), verdict=facts)
@@ -203,6 +207,28 @@ def _wait(console: Console, run: Run, *, brief: bool) -> Run:
         raise
 
 
+def follow_rollback(console: Console, run: Run, form: Format) -> None:
+    """Wait until a rollback ends, and print its run.
+
+    Raises:
+        typer.Exit: a step could not be undone, or the wait was interrupted.
+        NoResponse: the controller stopped responding.
+    """
+    run = _wait(console, run, brief=False)
+    present(run_page(run), form)
+    if run.state not in _UNDONE:
+        _exit_unfinished(run)
+    print_notice(f"Run {run.id} is rolled back; nothing is left to undo.")
+
+
+def _exit_unfinished(run: Run) -> NoReturn:
+    if run.state not in ENDS:
+        print_notice(
+            f"The run is {run.state}. Use gridctl run resume {run.id}, or gridctl run rollback {run.id}"
+        )
+    raise typer.Exit(Exit.RUN_ABORTED)
+
+
 def follow(
     console: Console, run: Run, form: Format | None, *, detach: bool = False, brief: bool = False
 ) -> Run:
@@ -228,8 +254,4 @@ def follow(
             for line in (_result(run), *(f"Unverified: {text}" for text in unverified)):
                 print_notice(line)
         return run
-    if run.state not in ENDS:
-        print_notice(
-            f"The run is {run.state}. Use gridctl run resume {run.id}, or gridctl run rollback {run.id}"
-        )
-    raise typer.Exit(Exit.RUN_ABORTED)
+    _exit_unfinished(run)

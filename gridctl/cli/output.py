@@ -59,6 +59,13 @@ _SGR = {
 }
 
 
+class _Stdout:
+    writes = 0
+
+
+_stdout = _Stdout()
+
+
 class Format(enum.StrEnum):
     """Output formats. `csv` has the table's columns; `json` and `yaml` have all fields."""
 
@@ -266,7 +273,27 @@ def as_csv(columns: Sequence[Column], items: Sequence[Any], *, header: bool = Tr
 
 def emit(text: str) -> None:
     """Write data to stdout and flush. A broken pipe ends the program quietly."""
+    if text:
+        count_data_write()
     _write(sys.stdout, text)
+
+
+def emit_if_possible(text: str) -> None:
+    """Write data to stdout as a command ends. A failed write must not change the exit code."""
+    try:
+        emit(text)
+    except (OSError, SystemExit):
+        _redirect_to_devnull(sys.stdout)
+
+
+def count_data_write() -> None:
+    """Note that data goes to stdout. Call it before writing there without `emit`."""
+    _stdout.writes += 1
+
+
+def data_writes() -> int:
+    """Return how often this process has written data to stdout."""
+    return _stdout.writes
 
 
 def discard_blocked_output() -> None:

@@ -128,7 +128,9 @@ def _facts(facts: Sequence[tuple[str, object]], colour: bool, width: int | None 
     shown = [(name, escape(value)) for name, value in facts if value not in ("", None)]
     if width is not None:
         room = max(width - label_width, _WRAP_MIN)
-        shown = [(name * (not at), line) for name, text in shown for at, line in enumerate(wrap(text, room))]
+        shown = [
+            (name if not at else "", line) for name, text in shown for at, line in enumerate(wrap(text, room))
+        ]
     if colour:
         shown = [(name, colour_state(text) if name == STATE else text) for name, text in shown]
         shown = [(name, f"\x1b[1;7;31m{text}\x1b[0m" if name == STALLED else text) for name, text in shown]

@@ -66,7 +66,9 @@ def _filled(template: list[str], rest: list[str]) -> list[str]:
 
 
 def _views() -> str:
-    return "".join(f"{name}{' NAME' * place.about}: {place.text}\n" for name, place in PLACES.items())
+    return "".join(
+        f"{name}{' NAME' if place.about else ''}: {place.text}\n" for name, place in PLACES.items()
+    )
 
 
 def _read_line() -> str:

@@ -182,7 +182,7 @@ def _who(first: FirstFailure) -> str:
 
 def _first_failure(first: FirstFailure) -> Iterator[tuple[str, str]]:
     where = ("standard input" if first.file == "-" else first.file) + (
-        f", line {first.line}" * bool(first.line)
+        f", line {first.line}" if first.line else ""
     )
     ended = f", exit code {first.exit_code}" if first.exit_code else ""
     did = "failed first" if first.own else "noticed it first, but is not shown to be the cause"

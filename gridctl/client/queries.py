@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 from gridctl.client import routes
 from gridctl.errors import Refused
-from gridctl.model.display.digest import Digest
+from gridctl.model.display.digest import Digest, Repair
 from gridctl.model.display.logs import LogQuery, Logs
 from gridctl.model.recovery.fixes import Stall
 from gridctl.model.recovery.protection import JobProtection
@@ -40,6 +40,14 @@ def protection_of(client: "Client", job: str = "", *, compare: bool = False) -> 
     """
     try:
         return client.request(routes.PROTECTION, job=job, compare=[1] if compare else [])
+    except Refused:
+        return []
+
+
+def repairs_of(client: "Client") -> list[Repair]:
+    """Return the nodes that await repair; none from a controller that is too old."""
+    try:
+        return fetch_digest(client, 1.0).repairs
     except Refused:
         return []
 

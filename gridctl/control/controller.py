@@ -31,6 +31,7 @@ from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.incidents.notifier import Notifier
 from gridctl.control.incidents.risk import Assessor
 from gridctl.control.kubernetes.reporter import NodeReporter
+from gridctl.control.ladder.growth import Growth
 from gridctl.control.ladder.manager import Ladder
 from gridctl.control.ladder.observer import Scenes
 from gridctl.control.maintenance.manager import MaintenanceManager
@@ -49,6 +50,7 @@ from gridctl.control.runs.placement import candidates, leaf_switches
 from gridctl.control.runs.planner import Planner
 from gridctl.control.runs.proofs import Prover
 from gridctl.control.runs.protection import Protector
+from gridctl.control.runs.repeated_steps import RepeatedSteps
 from gridctl.control.runs.replicas import ReplicaKeeper
 from gridctl.control.runs.rollout import journal_rollout
 from gridctl.control.runs.slow_jobs import SlowJobs
@@ -139,6 +141,7 @@ class Controller:
         quarantine = QuarantineRecords(fleet)
         self.node_tests = NodeTests(fleet, fleet.ops, quarantine)
         self.ladder = Ladder(fleet, fleet.ops, self.monitor, self.runs, self.allocations, self.node_tests)
+        self.growth = Growth(fleet, self.monitor, planner, self.runs, self.node_tests)
         self.slow_jobs = SlowJobs(fleet, self.monitor, self.runs, self.autopilot)
         self.replica_keeper = ReplicaKeeper(fleet, self.monitor, planner, self.runs)
         self.scheduler = SlurmManager(fleet, self.schedulers, spares)
@@ -165,6 +168,7 @@ class Controller:
         self.prover = Prover(fleet, fleet.ops, self.monitor, planner, self.runs)
         self.protector = Protector(fleet, self.monitor, self.assessor, planner, self.runs, self.prover.proved)
         self.diverged_jobs = DivergedJobs(fleet, self.monitor, self.runs, self.prover.test_rank)
+        self.repeated_steps = RepeatedSteps(fleet, self.monitor, self.runs)
 
     async def start(self) -> None:
         """Start polling the nodes, wait for the first answers, then start the periodic services."""
@@ -223,8 +227,10 @@ class Controller:
             periodic("refilling the pool of spares", self.spare_pool, actors),
             periodic("testing the nodes of spares", self.node_tests, actors),
             periodic("taking lent spares back", self.loans, actors),
+            periodic("growing jobs", self.growth, actors),
             periodic("finding slow ranks", self.slow_jobs, actors),
             periodic("rolling back diverged jobs", self.diverged_jobs, actors),
+            periodic("comparing repeated steps", self.repeated_steps, actors),
             periodic("protecting jobs", self.protector, actors),
             periodic("proving jobs", self.prover, actors),
             periodic("confirming the ends of exposures", self.exposure_watch, helpers),

@@ -109,7 +109,7 @@ class DemoFleet:
     def start_agents(self, *, drill: bool) -> None:
         """Start the agents and write fleet.toml. `drill` allows damage. Raises `DemoError`."""
         for node in self.nodes:
-            self._start_agent(node, ["--allow-damage"] * drill)
+            self._start_agent(node, ["--allow-damage"] if drill else [])
         lines = ["[fleet]", f'name = "{FLEET}"']
         for node in self.nodes:
             url_file = self.root / node / "url"
@@ -141,7 +141,7 @@ class DemoFleet:
         for index in range(count):
             argv = [*_gridagent("park"), "--home", str(self.root / node)]
             self._spawn(
-                f"spare {index}" + f" of {node}" * (node != SPARE),
+                f"spare {index}" + (f" of {node}" if node != SPARE else ""),
                 argv,
                 node,
                 {"CUDA_VISIBLE_DEVICES": str(index)},
@@ -171,7 +171,8 @@ class DemoFleet:
             node, local_rank = NODES[rank // self.ranks_per_node], rank % self.ranks_per_node
             argv = [*_gridagent("exec"), "--home", str(self.root / node), "--job", job.name, *job.options]
             # The control run of an unchanged script loads no gridctl code.
-            argv += ["--auto"] * (job.framework in ("trainer", "lightning") and bool(job.damaged))
+            if job.framework in ("trainer", "lightning") and bool(job.damaged):
+                argv.append("--auto")
             module = f"gridctl.demo.train_{job.framework}" if job.framework else "gridctl.demo.train"
             argv += ["--", sys.executable, "-m", module, str(folder), str(folder / "stop")]
             environ = {

@@ -33,7 +33,9 @@ _ADVICE = {
     rehearsals.ENDED_EARLY: "let it train longer, e.g. for more epochs",
     rehearsals.NO_ATTEMPTS: "put each step into `with session.attempt(end_step=True):`"
     " (docs/train/own-loop.md)",
-    rehearsals.OUT_OF_STEPS: "`gridctl rehearse --local --auto --steps N -- python SCRIPT` trains for longer",
+    rehearsals.OUT_OF_STEPS: (
+        "`gridctl rehearse --local --framework --steps N -- python SCRIPT` trains for longer"
+    ),
     "ModuleNotFoundError": f"the script ran in {sys.executable}: install gridctl where the script trains",
     rehearsals.NOT_DETERMINISTIC: "if it resumes from checkpoints, keep them in this folder:"
     " each run gets a new copy",
@@ -51,7 +53,7 @@ def program_for(command: list[str]) -> Program:
     if not words:
         raise UsageError("after --, give one rank's command: `python SCRIPT ...` or `python -m MODULE ...`")
     require_script(words)
-    # A script with a Session of its own runs the same under --auto.
+    # A script with a Session of its own runs the same under --framework.
     return Program([os.path.abspath(python) if "/" in python else python, *words], os.getcwd(), auto=True)
 
 
@@ -88,12 +90,13 @@ def answer(rehearsal: Rehearsal) -> tuple[bool | None, list[tuple[str, str]]]:
         advice = ["start it with `gridctl launch` in place of torchrun (docs/train/launch.md)"]
     elif different:
         identical, text = False, f"NOT identical: {different.name}: {different.text}"
-        advice = ["find the state that did not move (docs/train/own-loop.md)"]
+        advice = ["find the state that did not move; a note below may name it (docs/train/own-loop.md)"]
     elif NO_STEP in details:
         identical, text = None, "unknown: no rank can move, because the script takes no step in a Session"
         advice = list(_WITHOUT_SESSION)
     else:
         identical, text = None, f"unknown: {rehearsal.text}"
+        advice = advice or ["check that the script trains under torchrun on two ranks, and run this again"]
     lines = [("result", text), *(("output", line) for line in output), *(("next", line) for line in advice)]
     if rehearsal.combinations:  # else it has not trained
         lines += [fact for fact in rehearsal.summary() if fact[0] in ("job", "ran on")]

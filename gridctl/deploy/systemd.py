@@ -140,7 +140,7 @@ def controller(python: str, home: Home, user: str, listen: str, environ: Mapping
     program = [python, "-m", "gridctl", "--context", "local"]
     unit = _COMMON.format(name="gridctl", description="gridctl controller", after="munge.service")
     # With --listen it takes over from a controller that a command started while the service was down.
-    unit += _process([*program, "watch", *["--listen", listen] * bool(listen)], user, where | tools)
+    unit += _process([*program, "watch", *(["--listen", listen] if listen else [])], user, where | tools)
     unit += "".join(f"ReadWritePaths={quoted(f'-{path}')}\n" for path in dict.fromkeys((config, state)))
     status = ["env", *map("=".join, where.items()), *program, "controller", "status"]
     return Service("gridctl", user, python, unit + _CONTROLLER, status)

@@ -70,7 +70,7 @@ def _bare(value: float, unit: str, digits: int) -> str:
     if not unit.startswith("USD"):
         return units.amount(value, digits)
     text = units.amount(abs(value), digits)
-    return f"{'-' * (value < 0)}${text}{'0' * (text[-2:-1] == '.')}"
+    return f"{'-' if value < 0 else ''}${text}{'0' if text[-2:-1] == '.' else ''}"
 
 
 def exact(value: float, unit: str, source: Source, basis: str = "") -> Figure:

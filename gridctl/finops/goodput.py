@@ -101,6 +101,7 @@ class Goodput(msgspec.Struct, frozen=True, kw_only=True):
     jobs: dict[str, dict[str, float]]  #: job -> use -> GPU-hours
     inputs: dict[str, Figure]
     overstated_jobs: list[str] = []  #: they take quorum steps
+    missing_gpu_h: dict[str, float] = {}  #: see `Ledger`; beside `total`
     unused: list[Part] = []  #: idle and broken nodes, beside `total`
     lost: Part  #: all known uses but the productive one, with `unused`
     too_little: str = ""  #: why `goodput` says nothing
@@ -134,6 +135,7 @@ def compute(scenario: Scenario, ledger: Ledger, record: Record | None = None) ->
         jobs={job: {use: own.gpu_h.get(use, 0.0) for use in USES} for job, own in ledger.jobs.items()},
         inputs=scenario.used(_PRICING) | {one.name: figures[one] for one in spend.TIME_INPUTS if figures},
         overstated_jobs=ledger.quorum_jobs,
+        missing_gpu_h=ledger.missing_gpu_h,
     )
 
 
@@ -305,8 +307,8 @@ def cost(result: Goodput) -> str:
     items = ", ".join(f"{_label(p.name)} {_dollars(p.usd.value)}" for p in losses if p.usd.value >= 0.005)
     price, lost = result.inputs[USD_PER_GPU_H.name], result.lost
     at = ASSUMED if price.source == PRIOR else f"at {price.text}"
-    least = "at least " * (result.parts[-1].share >= 0.01)  # unknown time may hide more
-    return f"Lost and idle time cost {least}{_dollars(lost.usd.value)}{f' ({items})' * bool(items)}, {at}."
+    least = "at least " if result.parts[-1].share >= 0.01 else ""  # unknown time may hide more
+    return f"Lost and idle time cost {least}{_dollars(lost.usd.value)}{f' ({items})' if items else ''}, {at}."
 
 
 def _dollars(usd: float) -> str:
@@ -347,6 +349,11 @@ def summary(result: Goodput) -> list[str]:
             f"With {pool}, expect {result.goodput} to advance training, of {whole} in {_MODEL_DAYS} days."
         ]
     lines[0] += f" {cost(result)}"
+    if missing := result.missing_gpu_h:
+        lines.append(
+            f"While it had fewer ranks than its full size, {join_names(missing)} also went without"
+            f" {amount(math.fsum(missing.values()), GPU_H)} of training."
+        )
     if _no_spares(result.inputs.get(SPARES.name)):
         lines.append("Without spares, every fault costs a restart and hot-swap saves nothing.")
     elif restarts.interruptions.value:
@@ -367,7 +374,7 @@ def sections(result: Goodput) -> list[Section]:
     parts = [part for part in result.parts if part.gpu_h.value]
     rows = [
         [
-            _label(part.name) + ", besides" * (part in result.unused),
+            _label(part.name) + (", besides" if part in result.unused else ""),
             *(_rounded(one, unit) for one, unit in ((part.gpu_h, ""), (part.usd, "USD"), (part.kwh, ""))),
         ]
         for part in (*parts, result.total, *result.unused)
@@ -429,8 +436,8 @@ def _by_job(result: Goodput) -> list[Section]:
     for job, uses in sorted(result.jobs.items(), key=lambda item: -sum(item[1].values()))[:_JOBS_SHOWN]:
         total, worst = sum(uses.values()), max(USES[1:], key=uses.__getitem__)
         loss = f"{_label(worst)}: {amount(uses[worst], GPU_H)}" if uses[worst] else ""
-        share = amount(uses["productive"] / total, FRACTION) + ", overstated" * (
-            job in result.overstated_jobs
+        share = amount(uses["productive"] / total, FRACTION) + (
+            ", overstated" if job in result.overstated_jobs else ""
         )
         rows.append([job, amount(total), TOO_LITTLE if _too_little(uses) else share, loss])
     title = "Goodput by job" if len(rows) == len(result.jobs) else f"Goodput of the {len(rows)} largest jobs"

@@ -39,6 +39,7 @@ class Event(NamedTuple):
     from_unix_s: float
     until_unix_s: float
     step: int | None = None  #: the step that it delayed
+    gpus: float | None = None  #: of a handover: the job's size
 
 
 class Placement(NamedTuple):
@@ -71,6 +72,8 @@ class Ledger(msgspec.Struct, frozen=True, kw_only=True):
     spare_gpu_h: float = 0.0
     idle_gpu_h: float = 0.0  #: of nodes with neither a rank nor a spare
     broken_gpu_h: float = 0.0  #: of such nodes while they were out after a fault
+    #: By job: the hours of the GPUs that it lacked. It did not hold them, so no use has them.
+    missing_gpu_h: dict[str, float] = {}
     quorum_jobs: list[str] = []  #: of `jobs`: their ranks do not move in step, as the accounts assume
 
     @property
@@ -124,6 +127,9 @@ class _Books:
             else:
                 self._advance(row)
         self._without_steps(len(self._steps), inf, placements)
+        for row in {0, len(self._steps)}:
+            for event in self._events.get(row, ()):
+                self._count_without_steps(event)
 
     def _row_of(self, event: Event) -> int:
         """Find an event's row by its step if possible, since clocks differ."""
@@ -216,9 +222,10 @@ class _Books:
         if kinds or count > 1:
             doubt_s = spread_s * (count / min(count, _PACE_STEPS) ** 0.5)
         if kinds & {"recovery", "stall", "death"}:
-            self._count(events, step, take("stalled", max(excess_s, pause_s)))
+            self._count(events, step.t_unix_s, step.gpus, take("stalled", max(excess_s, pause_s)))
         elif kinds & {"swap", "grow", "aborted"}:
-            self._count(events, step, take("swap_pauses", max(excess_s if count == 1 else 0.0, pause_s)))
+            lost_gpu_h = take("swap_pauses", max(excess_s if count == 1 else 0.0, pause_s))
+            self._count(events, step.t_unix_s, step.gpus, lost_gpu_h)
         elif kinds:
             take("checkpoint_stalls", excess_s)
         healthy_s = self._healthy_pace_s.get(row, inf)
@@ -232,19 +239,27 @@ class _Books:
             take("stragglers", step.t_unix_s - at_s - count * healthy_s)
         self._work(step, count, at_s, doubt_s)
 
-    def _count(self, events: Sequence[Event], step: Step, lost_gpu_h: float) -> None:
+    def _count(self, events: Sequence[Event], t_unix_s: float, gpus: float, lost_gpu_h: float) -> None:
         """Count an interruption once, however many handovers it took: one restart would have ended it."""
         kinds, own = {event.kind for event in events}, self.account
         if kinds & {"swap", "recovery", "grow", "aborted"}:
             own.handover_gpu_h += lost_gpu_h
-        if not self._period[0] < step.t_unix_s <= self._period[1]:
+        if not self._period[0] < t_unix_s <= self._period[1]:
             return
         if "recovery" in kinds:
             own.recoveries += 1
-            own.recovery_gpus += step.gpus
+            own.recovery_gpus += gpus
         elif "swap" in kinds:
             own.swaps += 1
-            own.swap_gpus += step.gpus
+            own.swap_gpus += gpus
+
+    def _count_without_steps(self, event: Event) -> None:
+        """Count a handover before the first known step or after the last. Only its pause is known."""
+        if event.kind not in ("swap", "recovery") or not event.gpus:
+            return
+        if self._period[0] < event.until_unix_s <= self._period[1]:
+            pause_gpu_h = (event.until_unix_s - event.from_unix_s) * event.gpus / 3600
+            self._count([event], event.until_unix_s, event.gpus, pause_gpu_h)
 
     def _work(self, step: Step, count: int, from_s: float, doubt_s: float) -> None:
         new = min(count, max(0, step.step - self._reached))

@@ -73,17 +73,24 @@ _EVENTS = f"""{_PLACED}, found AS (
 )
 SELECT job, CASE WHEN outcome <> 'commit' THEN 'aborted' WHEN standing THEN 'recovery'
                  WHEN runbook = 'grow' THEN 'grow' ELSE 'swap' END,
-       t_boundary_unix_s, t_resume_unix_s, boundary_step
+       t_boundary_unix_s, t_resume_unix_s, boundary_step, gpus
 FROM handovers WHERE t_boundary_unix_s > 0 AND t_resume_unix_s >= t_boundary_unix_s
-UNION SELECT job, if(kind = 'job_died', 'death', 'stall'), t_unix_s, t_unix_s, NULL
+UNION SELECT job, if(kind = 'job_died', 'death', 'stall'), t_unix_s, t_unix_s, NULL, NULL
 FROM found WHERE kind <> 'straggler'
-UNION SELECT job, kind, t_unix_s, coalesce(until_unix_s, 'inf'), NULL FROM found WHERE kind = 'straggler'
-UNION SELECT job, 'saved', t_unix_s, t_unix_s, step FROM checkpoints WHERE state = 'told'
+UNION SELECT job, kind, t_unix_s, coalesce(until_unix_s, 'inf'), NULL, NULL
+FROM found WHERE kind = 'straggler'
+UNION SELECT job, 'saved', t_unix_s, t_unix_s, step, NULL FROM checkpoints WHERE state = 'told'
 """
 
 _QUORUM_JOBS = """
 SELECT DISTINCT unnest(TRY_CAST(data -> '$.quorum_jobs' AS VARCHAR[]))
 FROM events WHERE kind = 'facts' AND t_unix_s <= {end!r}::DOUBLE
+"""
+
+_MISSING = """
+SELECT job, sum(missing_gpus * greatest(0,
+    least(until_unix_s, {end!r}::DOUBLE) - greatest(from_unix_s, {begin!r}::DOUBLE))) / 3600 AS gpu_h
+FROM job_sizes WHERE {wanted} GROUP BY job HAVING gpu_h > 0 ORDER BY job
 """
 
 _SPARES = """
@@ -121,7 +128,7 @@ def read_ledger(
         events[name].append(Event(*fields))
     for name, *fields in history.query(_PLACEMENTS.format(wanted=wanted))[1]:
         placements[name].append(Placement(*fields))
-    jobs = {name: account([], (), held, period) for name, held in placements.items()}
+    jobs = {name: account([], events[name], held, period) for name, held in placements.items()}
     with history.streamed(_STEPS.format(wanted=wanted, sizes=_GPUS_PER_RANK)) as (_, rows):
         for name, own in groupby(rows, itemgetter(0)):
             jobs[name] = account([Step(*row[1:]) for row in own], events[name], placements[name], period)
@@ -136,6 +143,7 @@ def read_ledger(
         job=job,
         jobs=jobs,
         spare_gpu_h=spare_gpu_h or 0.0,
+        missing_gpu_h=dict(history.query(_MISSING.format(begin=begin, end=end, wanted=wanted))[1]),
         quorum_jobs=sorted(
             name for (name,) in history.query(_QUORUM_JOBS.format(end=end))[1] if name in jobs
         ),

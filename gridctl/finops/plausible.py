@@ -33,7 +33,8 @@ def likely_mark(wanted: Input, read: Callable[[str], float]) -> str:
     marks = []
     for mark in ".,":
         with suppress(ValueError):
-            marks += [mark] * is_plausible(wanted, read(mark))
+            if is_plausible(wanted, read(mark)):
+                marks.append(mark)
     return marks[0] if len(marks) == 1 else ""
 
 

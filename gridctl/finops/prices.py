@@ -207,7 +207,8 @@ class _Price:
                 f"a node is taken to have {self.gpus:g} GPUs, unless you set {GPUS_PER_NODE.flag}"
             )
         basis = f"{self.reader.sheet.path.name}, line {self.row.line}{divided}"
-        basis += CONFIRMED * any(self.cell(role).endswith("!") for role in roles)
+        if any(self.cell(role).endswith("!") for role in roles):
+            basis += CONFIRMED
         return checked(self.wanted, values[:1] if values[0] == values[2] else values, basis)
 
     def _meant(self, unit: Unit) -> Input:
@@ -233,7 +234,7 @@ class _Price:
         def read(mark: str) -> float:
             return quantity.converted(quantity.number(digits, mark), unit, wanted.unit, self.gpus) * rate
 
-        mark = sheet.mark or likely_mark(wanted, read) or "." * text.startswith("$")
+        mark = sheet.mark or likely_mark(wanted, read) or ("." if text.startswith("$") else "")
         if not sheet.mark and mark == "," and "," in digits:
             mark = ""  # a decimal comma is never guessed
         sheet.number(self.row, self.reader.columns[role], digits, mark)  # names the column if it is unclear
@@ -264,7 +265,8 @@ class _Price:
             if agrees and after is not None and (weight >= needed or after == before):
                 self.unit |= unit
                 self.reader.used |= {at} if weight >= _LIKELY or after != before else set()
-                self.notes += [f"{where} is taken as its unit"] * (weight < _SURE and after != before)
+                if weight < _SURE and after != before:
+                    self.notes.append(f"{where} is taken as its unit")
             elif weight >= _LIKELY or (agrees and is_usual):
                 self.notes.append(f"{where} is not taken as its unit; if it is, put it in a column 'unit'")
 
@@ -335,7 +337,7 @@ def _item(text: str) -> _Item | None:
     plain = _without_description(name)
     if plain in _names():
         return _names()[plain]._replace(is_exact=False, taken_as=plain)
-    name, taken_as = plain, plain * (plain != name)
+    name, taken_as = plain, plain if plain != name else ""
     for key, item in _names().items():
         before, found, after = f" {name} ".partition(f" {key} ")
         if found and not item.unit and (unit := _whole_unit(f"{before} {after}")):

@@ -149,7 +149,7 @@ def _trust(report: CostReport) -> Iterator[Block]:
         )
     yield Text(
         f"The forecast has {count.total()} inputs: {count[MEASURED]} measured, {count[CONFIGURED]} configured"
-        f" and {count[PRIOR]} assumed." + " Settle these before you commit money:" * bool(doubts)
+        f" and {count[PRIOR]} assumed." + (" Settle these before you commit money:" if doubts else "")
     )
     if doubts:
         yield Items(doubts)

@@ -94,7 +94,9 @@ def parse(wanted: Input, text: str, basis: str, known: Scenario | None = None) -
     gpus = (known or Scenario()).value(GPUS_PER_NODE)
     values = [_value(wanted, part, gpus) for part in parts]
     if wanted.unit.startswith("USD"):
-        basis += per_node(wanted, quantity.split(parts[0], priced=True)[1], gpus) + CONFIRMED * ("!" in text)
+        basis += per_node(wanted, quantity.split(parts[0], priced=True)[1], gpus) + (
+            CONFIRMED if "!" in text else ""
+        )
     return checked(wanted, values, basis)
 
 

@@ -57,7 +57,7 @@ WITH begun AS (
            arg_max(state, seq)    AS state,
            arg_max(kind, seq)     AS kind,
            arg_max(node, seq)     AS node,
-           arg_max(job, seq)      AS job,
+           arg_min(coalesce(job, ''), seq) AS own_job,
            coalesce(arg_max(title, seq) FILTER (state = 'open'), arg_max(title, seq)) AS title,
            arg_min(t_unix_s, seq) AS opened_unix_s,
            arg_min(recorded_unix_s, seq) FILTER (state = 'closed' AND seq > opened_seq)
@@ -68,12 +68,15 @@ WITH begun AS (
                AS merged_into
     FROM row_incidents JOIN begun USING (incident)
     GROUP BY incident
+), planned AS (  -- as in `gridctl incidents`, a node's incident belongs to the job of its first plan
+    SELECT incident, arg_min(job, seq) AS planned_job FROM row_plans WHERE job <> '' GROUP BY incident
 )
-SELECT incident, state, kind, node, job, title, opened_unix_s,
+SELECT incident, state, kind, node, coalesce(nullif(own_job, ''), planned_job, own_job) AS job, title,
+       opened_unix_s,
        CASE WHEN state = 'closed' THEN ended_unix_s END AS closed_unix_s,
        verdict, verdict_by, merged_into,
        CASE WHEN state = 'closed' THEN lasted(opened_unix_s, ended_unix_s) END AS duration_s
-FROM folded;
+FROM folded LEFT JOIN planned USING (incident);
 
 -- incidents: one row per incident
 --   incident        incident id
@@ -404,12 +407,42 @@ LEFT JOIN (
 ) v ON v.run = r.run
 WHERE NOT rehearsed(p.job);
 
+-- recoveries: one row per fault from which a job has recovered, as in the digest; none from before 0.3.0
+--   incident        incident id
+--   t_unix_s        time of the fault
+--   job             job that was stalled or moved
+--   node            affected node
+--   what            what failed
+--   outcome         recovered, or failed-again if the job then failed in the same way
+--   rung            how it recovered: a rung of the ladder, or a runbook
+--   run             run after which the job went on
+--   stalled_s       time without training; for a job that was moved off a faulty node, its pause
+--   lacks_startup   whether stalled_s ends when a restart began the processes, because no step was seen
+--   steps_lost      steps that were repeated; null if unknown
+--   gpus            GPUs in the job; on CPU a rank counts as one
+--   gpu_h           GPU-hours that the job waited
+--   person          who confirmed a run of it, or intervened; null if nobody did
+CREATE VIEW recoveries AS
+WITH recorded AS (
+    SELECT seq, unnest(json_transform(data -> '$.recovery', '{"incident": "VARCHAR", "t_unix_s": "DOUBLE",
+           "job": "VARCHAR", "node": "VARCHAR", "what": "VARCHAR", "outcome": "VARCHAR", "rung": "VARCHAR",
+           "run": "VARCHAR", "stalled_s": "DOUBLE", "has_first_step": "BOOLEAN", "steps_lost": "BIGINT",
+           "gpus": "BIGINT", "person": "VARCHAR"}'))
+    FROM row_notes WHERE incident IS NULL AND contains(data::VARCHAR, '"recovery":')
+)
+SELECT incident, t_unix_s, job, node, what, outcome, rung, nullif(run, '') AS run, stalled_s,
+       rung = 'restart' AND NOT has_first_step AS lacks_startup, steps_lost, gpus,
+       gpus * stalled_s / 3600 AS gpu_h, nullif(person, '') AS person
+FROM recorded
+WHERE incident IS NOT NULL AND NOT rehearsed(job)
+QUALIFY row_number() OVER (PARTITION BY incident, job, t_unix_s ORDER BY seq DESC) = 1;
+
 -- stands: one row per stall, a period in which a job waited for a rank's process
 --   incident        incident id
 --   job             stalled job
 --   node            node of the missing rank
 --   gpus            GPUs in the job; null if no handover resumed it
---   from_unix_s     time of the first finding that a rank died or is silent
+--   from_unix_s     time of the fault; without a row in recoveries, of the first finding that a rank died
 --   until_unix_s    when the job resumed; null if no gridctl handover resumed it
 --   run             run that resumed the job
 CREATE VIEW stands AS
@@ -421,10 +454,17 @@ WITH ended AS (
     FROM (FROM row_findings WHERE kind IN ('rank_died', 'rank_silent', 'quorum_lost') AND NOT suppressed
         AND incident <> '') f
     ASOF LEFT JOIN ended e ON e.incident = f.incident AND f.t_unix_s <= e.until_unix_s
+), recorded AS (
+    SELECT r.incident, r.job, r.node, e.gpus, r.t_unix_s AS from_unix_s,
+           r.t_unix_s + r.stalled_s AS until_unix_s, run
+    FROM recoveries r JOIN ended e USING (run)
+    QUALIFY row_number() OVER (PARTITION BY run ORDER BY r.t_unix_s) = 1
 )
+FROM recorded
+UNION ALL  -- stalls that no handover has ended, and those in journals from before 0.3.0
 SELECT incident, arg_min(job, t_unix_s) AS job, arg_min(node, t_unix_s) AS node, any_value(gpus) AS gpus,
        min(t_unix_s) AS from_unix_s, until_unix_s, run
-FROM told
+FROM told ANTI JOIN recorded USING (run)
 GROUP BY incident, run, until_unix_s;
 
 -- checkpoints: those that scripts reported with `session.saved`; for gridctl's own, one row per state
@@ -437,6 +477,24 @@ GROUP BY incident, run, until_unix_s;
 --   sha256          SHA-256 of its content; null if gridctl has not read it
 --   state           told (reported, unverified); gridctl's own: written, verified, rejected, failed, removed
 CREATE VIEW checkpoints AS SELECT seq, t_unix_s, job, step, path, bytes, sha256, state FROM row_checkpoints;
+
+-- job_sizes: the times in which a job ran on fewer ranks than its full size
+--   job             job name
+--   from_unix_s     when it was first seen training at this size
+--   until_unix_s    when it was seen at another size, or had ended; null if it is still at this size
+--   ranks           ranks that it had
+--   full_ranks      ranks at its full size
+--   missing_gpus    GPUs that it lacked; a rank without a GPU counts as one
+CREATE VIEW job_sizes AS
+WITH changes AS (
+    SELECT job, t_unix_s AS from_unix_s, lead(t_unix_s) OVER (PARTITION BY job ORDER BY seq) AS until_unix_s,
+           TRY_CAST(data ->> '$.size.ranks' AS BIGINT)         AS ranks,
+           TRY_CAST(data ->> '$.size.full_ranks' AS BIGINT)    AS full_ranks,
+           TRY_CAST(data ->> '$.size.gpus_per_rank' AS BIGINT) AS gpus_per_rank
+    FROM events WHERE kind = 'note' AND contains(data::VARCHAR, '"full_ranks"')
+)
+SELECT job, from_unix_s, until_unix_s, ranks, full_ranks, (full_ranks - ranks) * gpus_per_rank AS missing_gpus
+FROM changes WHERE ranks > 0 AND ranks < full_ranks;
 
 -- node_spans: a node's attributes over time; they are null before its first facts record
 --   node            node name

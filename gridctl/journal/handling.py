@@ -1,15 +1,21 @@
-"""Fold the journal into what gridctl did about faults: recoveries, automatic swaps and refusals. Pure."""
+"""Fold the journal into what gridctl did about faults: recoveries, automatic swaps and refusals. Pure.
+
+A fault's record is derived here and nowhere else. The digest and the postmortem read it from this fold.
+SQL reads the copy that `control/ladder/accounts.py` journals.
+"""
 
 from collections import defaultdict
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
 from gridctl.model import topics
 from gridctl.model.display.digest import ENDED, FAILED_AGAIN, GAVE_UP, RECOVERED, RUNNING, Entry
+from gridctl.model.health.actions import RECOVER
 from gridctl.model.records import (
     Audit,
+    DecisionRecord,
     Detection,
     DrainWaitAudit,
     GateRecord,
@@ -25,6 +31,8 @@ from gridctl.model.runs import ENDS, Incident
 
 _POLICY = "policy"
 _TOGETHER_S = 1.0
+#: Decisions about a node that follow each other within this time are one fault, as in the view `faults`.
+_ONE_FAULT_S = 3600.0
 
 
 class Course(Entry, kw_only=True):
@@ -36,6 +44,9 @@ class Course(Entry, kw_only=True):
     nodes: set[str] = set()  #: `node`, and those that its plans take ranks from
     is_loss: bool = False  #: of a node
     trouble: Trouble | None = None
+    stood_unix_s: float | None = None  #: since when its job has not trained; None: it was only paused
+    resumed_unix_s: float = 0.0  #: when `run` committed its cutover, or had started the processes
+    startup_s: float = 0.0  #: of a restart: from then until the job's first step
     has_failed_again: bool = False
     tried_unix_s: float = 0.0  #: when its last attempt began
     headway_unix_s: float = 0.0  #: when it last got further, or ended
@@ -47,8 +58,13 @@ class Course(Entry, kw_only=True):
             self.headway_unix_s = t_unix_s
 
     def entry(self) -> Entry:
+        """Return the record that every screen shows."""
         found = Entry(**{name: getattr(self, name) for name in Entry.__struct_fields__})
-        return msgspec.structs.replace(found, outcome=FAILED_AGAIN) if self.has_failed_again else found
+        if self.has_failed_again:
+            found.outcome = FAILED_AGAIN
+        if found.stalled_s is not None:
+            found.stalled_s += self.startup_s
+        return found
 
 
 class Left(NamedTuple):
@@ -69,16 +85,23 @@ class _Plan(NamedTuple):
     origins: set[str]
     assume_dead: bool
     repeats_steps: bool
+    restarts: bool
+    gpus: int | None
 
 
 class Handling:
-    """Must be given the records of each incident, in order."""
+    """Tracks each incident's faults and recovery attempts. Feed it journal records in order."""
 
     def __init__(self) -> None:
         self.courses: list[Course] = []  #: oldest first, as are the next three
         self.by_incident: dict[str, list[Course]] = defaultdict(list)
         self.by_job: dict[str, list[Course]] = defaultdict(list)
         self.by_node: dict[str, list[Course]] = defaultdict(list)
+        #: The watchdog's faults of nodes, oldest first. One has a `rung` once a job is moved off for it.
+        self.node_faults: list[Course] = []
+        self.last_fault_of: dict[str, Course] = {}  #: by node
+        self.starting: dict[str, list[Course]] = {}  #: by job: it was restarted, and no step is seen yet
+        self.unjournaled: dict[int, Course] = {}  #: by `id`: faults that have changed; the reader empties it
         # These four are by incident.
         self.symptom_unix_s: dict[str, float] = {}  #: when it opened, or its last symptom was journaled
         self.gave_up: dict[str, Left] = {}  #: by the ladder
@@ -87,6 +110,8 @@ class Handling:
         self._recovering: dict[str, Course] = {}  #: by job
         self._plans: dict[str, _Plan] = {}  #: not yet applied
         self._runs: dict[str, tuple[Course, _Plan]] = {}  #: not yet ended
+        self._evacuations: dict[str, tuple[Course, _Plan]] = {}  #: likewise, with the node's fault
+        self._decided_unix_s: dict[str, float] = {}  #: by node: when the watchdog last gave it up
 
     def recovering(self) -> set[str]:
         """Return the incidents whose recovery has not ended."""
@@ -96,6 +121,7 @@ class Handling:
         """Fold in one record of `incident`."""
         name, text = incident.id, str(record.text or "")
         self.symptom_unix_s.setdefault(name, t_unix_s)
+        self._take_account(record, t_unix_s, incident)
         if isinstance(record, Detection):
             if record.type in ("finding", "decision") and record.severity != "info":
                 self.symptom_unix_s[name] = t_unix_s
@@ -112,6 +138,7 @@ class Handling:
         elif isinstance(record, Note) and (record.divergence or {}).get("event") == "found":
             for course in self.by_incident.get(name, [])[-1:]:
                 course.has_failed_again = course.outcome == RECOVERED
+                self._changed(course)
         elif topics.topic_of(record) == topics.OPERATOR_NEEDED or (
             isinstance(record, DrainWaitAudit) and record.state == "expired"
         ):
@@ -120,6 +147,77 @@ class Handling:
             self._take_progress(record, record.run, t_unix_s)
         elif isinstance(record, Note) and record.code is not None:
             self.refused[name] = Left(t_unix_s, text)
+
+    def _take_account(self, record: RecordData, t_unix_s: float, incident: Incident) -> None:
+        """Fold in what only the fault's record needs. Paging depends on none of it."""
+        if isinstance(record, DecisionRecord):
+            if record.type == "decision" and record.node and record.action != RECOVER:
+                self._take_node_fault(record.node, record.happened_unix_s(t_unix_s), incident)
+        elif record.topic == topics.FIRST_STEP:
+            for course in self.starting.pop(given(record.job), ()):
+                course.startup_s = max(0.0, record.happened_unix_s(t_unix_s) - course.resumed_unix_s)
+                course.has_first_step = True
+                self._changed(course)
+        elif record.run is not None and record.run in self._evacuations:
+            self._take_evacuation(record, record.run, t_unix_s)
+
+    def _take_node_fault(self, node: str, t_unix_s: float, incident: Incident) -> None:
+        last_unix_s = self._decided_unix_s.get(node)
+        self._decided_unix_s[node] = t_unix_s
+        if last_unix_s is not None and t_unix_s - last_unix_s < _ONE_FAULT_S:
+            fault = self.last_fault_of[node]
+            if fault.incident != incident.id:  # the same fault again, whose repair is now this incident's
+                self.last_fault_of[node] = _node_fault(node, t_unix_s, incident)
+            return
+        self.last_fault_of[node] = _node_fault(node, t_unix_s, incident)
+        self.node_faults.append(self.last_fault_of[node])
+
+    def _begin_evacuation(self, run: str, plan: _Plan, person: str, incident: Incident) -> None:
+        """Follow the run if it moves a training job off a faulty node. The first such job tells the fault."""
+        fault = self.last_fault_of.get(incident.node)
+        if fault is None or fault.incident != incident.id or fault.outcome == RECOVERED:
+            return
+        fault.job = plan.job
+        fault.tenant = plan.tenant
+        fault.what = _what(incident, plan.tenant)
+        fault.rung = plan.runbook
+        fault.person = person
+        fault.outcome = RUNNING
+        self._evacuations[run] = fault, plan
+
+    def _take_evacuation(self, record: RecordData, run: str, t_unix_s: float) -> None:
+        fault, plan = self._evacuations[run]
+        if isinstance(record, StepRecord):
+            self._measure(fault, plan, record, t_unix_s)
+        elif record.KIND == "run" and record.state in ENDS:
+            del self._evacuations[run]
+            if record.state == "done":
+                fault.steps_lost = plan.steps_lost
+            self._end(fault, RECOVERED if record.state == "done" else GAVE_UP, t_unix_s)
+        elif record.KIND == "run":
+            fault.outcome = GAVE_UP if record.state == "held" else RUNNING
+
+    def _measure(self, course: Course, plan: _Plan, step: StepRecord, t_unix_s: float) -> None:
+        """Take a stall's end from the step after which the job goes on: the run's checks take longer."""
+        if plan.restarts and (step.step, step.state) == ("stop", "started") and course.stood_unix_s is None:
+            course.stood_unix_s = t_unix_s
+        if course.stood_unix_s is None and step.pause_s is not None:
+            course.stalled_s = step.pause_s
+        if step.step != ("start" if plan.restarts else "cut") or step.state != "done" or step.code:
+            return
+        course.run = step.run
+        course.gpus = plan.gpus
+        course.resumed_unix_s = t_unix_s
+        if course.stood_unix_s is not None:
+            course.stalled_s = max(0.0, t_unix_s - course.stood_unix_s)
+        if plan.restarts:
+            # An evacuation and its swap are two records of one restart.
+            same_run = [other for other in self.starting.get(course.job, ()) if other.run == step.run]
+            self.starting[course.job] = [*same_run, course]
+
+    def _changed(self, course: Course) -> None:
+        if course.outcome == RECOVERED and not course.is_swap:
+            self.unjournaled[id(course)] = course
 
     def _take_plan(self, record: PlanRecord) -> None:
         plan = record.plan
@@ -135,6 +233,8 @@ class Handling:
                 {move.get("origin", "") for move in plan.get("moves", ())},
                 plan.get("assume_dead", False),
                 (plan.get("request") or {}).get("before_step", -1) >= 0,
+                traits.restarts,
+                _gpus_of(plan),
             )
 
     def _take_gate(self, record: GateRecord, t_unix_s: float, incident: Incident) -> None:
@@ -144,11 +244,14 @@ class Handling:
         course = self._recovering.get(plan.job) or self._given_up(incident.id, plan.job)
         if course is None:
             is_fault = plan.standing or plan.repeats_steps
+            if not is_fault:
+                self._begin_evacuation(record.run, plan, person, incident)
             if person and not is_fault:
                 return
             course = self._begin(incident, plan.job, plan.node, plan.tenant, t_unix_s)
             course.is_swap = not is_fault
             course.t_unix_s = incident.opened_unix_s if plan.standing else t_unix_s
+            course.stood_unix_s = incident.opened_unix_s if plan.standing else None
         if not course.by_ladder or person:
             course.rung = plan.runbook
         if not course.is_swap:
@@ -171,16 +274,16 @@ class Handling:
             course.person = record.who
         elif isinstance(record, StepRecord) and course.outcome == RUNNING:
             course.advance(t_unix_s, plan.runbook, record.step, record.state)
-            if course.is_swap and record.pause_s is not None:
-                course.stalled_s = record.pause_s
+            self._measure(course, plan, record, t_unix_s)
         elif kind == "run" and state in ENDS:
             del self._runs[run]
             if state == "done":
                 course.steps_lost = plan.steps_lost
+                self._changed(course)
         if course.by_ladder and not course.person:  # it goes on to the next rung, and reports the end itself
             return
         if kind == "run" and state == "done":
-            if not course.is_swap:
+            if not course.is_swap and course.stalled_s is None:  # no step has told when the job went on
                 course.stalled_s = max(0.0, t_unix_s - course.t_unix_s)
             self._end(course, RECOVERED, t_unix_s)
         elif kind == "run" and state in (*ENDS, "held"):
@@ -208,6 +311,8 @@ class Handling:
         if event.trouble and not course.by_ladder:
             course.t_unix_s, course.what = event.trouble.since_unix_s, event.trouble.text
             course.trouble = event.trouble
+            course.stood_unix_s = event.trouble.since_unix_s
+            self.starting.pop(job, None)  # its next step follows this stall, and not the last
             self._judge_last_restart(job, event.trouble)
         course.by_ladder = True
         course.is_loss |= bool(event.trouble and event.trouble.kind == "lost")
@@ -216,11 +321,13 @@ class Handling:
             course.rung = event.rung
         if event.event in (RECOVERED, GAVE_UP, ENDED):
             course.stalled_s = event.stalled_s or None
+            if event.event == RECOVERED:
+                course.run = event.run or course.run
             self._end(course, event.event, t_unix_s)
             if event.event == GAVE_UP:
                 lines = incident.findings[-1].get("why", ()) if incident.findings else ()
                 self.gave_up[incident.id] = Left(t_unix_s, str(record.text or ""), lines)
-        elif event.event not in ("refused", "doubts"):
+        elif event.event not in ("refused", "doubts", "stuck"):
             course.outcome, course.tried_unix_s, self._recovering[job] = RUNNING, t_unix_s, course
             course.advance(t_unix_s, event.event, event.rung)
 
@@ -229,6 +336,7 @@ class Handling:
             if (last.outcome, last.rung) == (RECOVERED, RESTART) and last.trouble and trouble.is_of_script:
                 is_same_run = last.trouble.launch == trouble.launch
                 last.has_failed_again = is_same_run and not trouble.has_progressed(last.trouble)
+                self._changed(last)
 
     def _begin(self, incident: Incident, job: str, node: str, tenant: str, t_unix_s: float) -> Course:
         course = Course(
@@ -236,7 +344,7 @@ class Handling:
             incident=incident.id,
             job=job,
             node=node,
-            what=incident.title if incident.tenant in ("", tenant) else incident.kind,  # a guest's job
+            what=_what(incident, tenant),
             tenant=tenant,
             headway_unix_s=t_unix_s,
         )
@@ -254,3 +362,28 @@ class Handling:
         course.outcome, course.headway_unix_s, course.reached = outcome, t_unix_s, set()
         if self._recovering.get(course.job) is course:
             del self._recovering[course.job]
+        self._changed(course)
+
+
+def _what(incident: Incident, tenant: str) -> str:
+    """Return what has failed. A job that is a guest on another tenant's node learns only the kind."""
+    return incident.title if incident.tenant in ("", tenant) else incident.kind
+
+
+def _node_fault(node: str, t_unix_s: float, incident: Incident) -> Course:
+    return Course(
+        t_unix_s=t_unix_s,
+        incident=incident.id,
+        job=incident.job,
+        node=node,
+        what=incident.title,
+        tenant=incident.tenant,
+        is_node_fault=True,
+    )
+
+
+def _gpus_of(plan: dict[str, Any]) -> int | None:
+    """Return the GPUs of a plan's job as the view `plans` counts them; None if it names no rank."""
+    ranks = {member.get("rank", -1) for member in plan.get("members", ())} - {-1}
+    gpus_per_rank = max([1, *(len(move.get("gpus", ())) for move in plan.get("moves", [])[:1])])
+    return len(ranks) * gpus_per_rank or None

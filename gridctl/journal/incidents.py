@@ -163,7 +163,7 @@ class Incidents:
         """Update the `merged` lists of the incidents that `name` has left and joined."""
         for other, belongs in ((before, False), (now, True)):
             if before != now and (parent := self.get(other)):
-                parts = [part for part in parent.merged if part != name] + [name] * belongs
+                parts = [part for part in parent.merged if part != name] + ([name] if belongs else [])
                 self._put(replace(parent, merged=parts))
 
 

@@ -1,6 +1,6 @@
 """Fold the journal into the ladder's recoveries, what it has tried in them, and the ends of jobs. Pure."""
 
-from collections import deque
+from collections import Counter, deque
 from dataclasses import dataclass, field
 
 import msgspec
@@ -9,7 +9,7 @@ from gridctl.detect.job.dead_jobs import FOLLOWS_S, ORDER_S, Ending
 from gridctl.model import topics
 from gridctl.model.cluster.scheduler import JOB_END
 from gridctl.model.records import Audit, Note, RecordData, given
-from gridctl.model.recovery.ladder import LadderEvent, Trouble
+from gridctl.model.recovery.ladder import NO_RUNG, UNDOES_GROWTH, LadderEvent, Trouble
 
 #: A home that replaces a lost one still reports the deaths of this long before its first record.
 RECENT_S = 86400.0
@@ -28,9 +28,35 @@ class Recovery:
     refused: dict[str, str] = field(default_factory=dict)  #: rung -> why, the last time
     refusal_codes: dict[str, str] = field(default_factory=dict)  #: rung -> the code of that refusal
     doubted: str = ""  #: the node without which the job is to be tried
+    ranks_before_growth: int = 0  #: the size to which the job goes back; 0: it keeps its size
     has_waited: bool = False
     is_tested: bool = False  #: the job's nodes are, or were
+    deadline_unix_s: float = 0.0  #: when the job is given up, unless a rung is tried first; 0: one may be
     gave_up: bool = False
+    lacks_rung: bool = False  #: it was given up only for that reason
+    exit_status: int = 0  #: with which its processes are to be ended; 0: they are left to wait
+    exit_why: str = ""
+
+    def take(self, event: LadderEvent, note: Note) -> None:
+        """Fold in an event that concerns this recovery alone."""
+        if event.event == "tried":
+            self.tried.append((event.rung, event.run))
+            self.deadline_unix_s, self.exit_status = 0.0, 0
+            self.gave_up = self.lacks_rung = False
+        elif event.event == "stuck":
+            self.deadline_unix_s = event.due_unix_s
+        elif event.event == "refused":
+            self.refused[event.rung] = given(note.text)
+            self.refusal_codes[event.rung] = topics.refusal_code_of(note)
+        elif event.event == "waits":
+            self.has_waited = True
+        elif event.event == "tests":
+            self.is_tested = True
+        elif event.event == "doubts":
+            self.doubted = event.node
+        elif event.event == "gave-up":
+            self.gave_up, self.lacks_rung = True, event.code == NO_RUNG
+            self.exit_status, self.exit_why = event.status, given(note.text)
 
 
 class Recoveries:
@@ -39,6 +65,7 @@ class Recoveries:
     def __init__(self) -> None:
         self.open: dict[str, Recovery] = {}  #: by job
         self.restarted_unix_s: dict[str, float] = {}  #: job -> when its ranks were last started again
+        self.growth_undone_unix_s: dict[str, float] = {}  #: job -> when it last failed by growing
         self._troubles: dict[str, deque[Trouble]] = {}
 
     def take(self, note: Note, t_unix_s: float) -> None:
@@ -53,21 +80,18 @@ class Recoveries:
             known.append(event.trouble)
         elif (recovery := self.open.get(job)) is None:
             return
-        elif event.event == "tried":
-            recovery.tried.append((event.rung, event.run))
-        elif event.event == "refused":
-            recovery.refused[event.rung] = given(note.text)
-            recovery.refusal_codes[event.rung] = topics.refusal_code_of(note)
-        elif event.event == "waits":
-            recovery.has_waited = True
-        elif event.event == "tests":
-            recovery.is_tested = True
-        elif event.event == "doubts":
-            recovery.doubted = event.node
-        elif event.event == "gave-up":
-            recovery.gave_up = True
+        elif event.event == UNDOES_GROWTH:
+            recovery.ranks_before_growth = event.ranks
+            self.growth_undone_unix_s[job] = t_unix_s
         elif event.event in ("recovered", "ended"):
             self._end(job, event)
+        else:
+            recovery.take(event, note)
+
+    def losses(self, job: str, since_unix_s: float) -> Counter[str]:
+        """Count for each node how often the job has lost it since then."""
+        troubles = self._troubles.get(job, ())
+        return Counter(one.node for one in troubles if one.kind == "lost" and one.since_unix_s > since_unix_s)
 
     def _end(self, job: str, event: LadderEvent) -> None:
         recovery = self.open.pop(job)

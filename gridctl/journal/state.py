@@ -33,7 +33,9 @@ from gridctl.journal.incidents import Incidents, incident_record
 from gridctl.journal.maintenance import MaintenanceRecords
 from gridctl.journal.proofs import ProofRecords
 from gridctl.journal.recoveries import JobEnds, Recoveries
+from gridctl.journal.repeats import RepeatRecords
 from gridctl.journal.rollout import RolloutRecords
+from gridctl.journal.sizes import SizeRecords
 from gridctl.journal.tenants import TenantRecords
 from gridctl.journal.trust import AttestationRecords, OpenExposures
 from gridctl.model import topics
@@ -159,8 +161,10 @@ class JournalState:
         self.job_ends = JobEnds()
         self.recoveries = Recoveries()
         self.divergences = Divergences()
+        self.sizes = SizeRecords()
         self.saved: dict[str, Saved] = {}  #: job -> its newest checkpoint
         self.proofs = ProofRecords(self.saved)
+        self.repeats = RepeatRecords()
         self.reasons: dict[str, str] = {}  #: run -> why it was confirmed, and by whom
         self.drains = MirroredDrains()
         self.approvals: dict[str, dict[str, Any]] = {}  #: id -> a request for a second person, as it stands
@@ -263,6 +267,7 @@ class JournalState:
         found = progress.view(run, self.plans[plan], state, driven=driven, advancing=self.advancing.get(run))
         found = self.attestations.with_sequel(found)
         found = self.proofs.with_conclusion(found)
+        found = self.repeats.with_verdict(found, self.plans[plan])
         return replace(found, gives_way=True) if self.gives_way(run) else found
 
     def plan(self, plan: str) -> Plan:
@@ -353,8 +358,10 @@ class JournalState:
                 self.maintenance.take(data, record.t_unix_s)
             case Note():
                 self.proofs.take_note(data)
+                self.repeats.take_note(data)
                 self.recoveries.take(data, record.t_unix_s)
                 self.divergences.take(data, record.t_unix_s)
+                self.sizes.take(data, record.t_unix_s)
             case FactsRecord():
                 self.facts[data.node] = data
             case CheckpointRecord():

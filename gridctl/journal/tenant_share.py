@@ -11,6 +11,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from gridagent.journal import Record
+from gridagent.wire import DEFAULT_TENANT
 from gridctl.journal.incidents import ACTION_TEXTS
 from gridctl.model.security.masking import GROUNDS_HIDDEN, masked
 from gridctl.model.security.tenants import UNKNOWN, Tenants
@@ -45,6 +46,7 @@ class TenantShare:
         self.node_tenants: dict[str, str] = {}
         self.since_unix_s: dict[str, float] = {}  #: a job's name that was somebody else's -> until when
         self._own_jobs: set[str] = set()  #: names that it has ever used
+        self._seen_nodes: set[str] = set()  #: that it has ever been allowed to see
         self._job_tenants: dict[str, str] = {}  #: kept after a job has ended
         self._restores: set[str] = set()  #: the runs that have no plan
         self._incident_jobs: dict[str, str] = {}
@@ -57,8 +59,11 @@ class TenantShare:
         return self._job_tenants.get(job) == self.tenant and not self._foreign_nodes.get(job)
 
     def is_foreign(self, word: str) -> bool:
-        """Return whether a word names only a job of somebody else."""
-        return word in self._job_tenants and word not in self._own_jobs and word not in self.node_tenants
+        """Return whether a word names only another tenant, or a job or node of somebody else."""
+        if word in self._own_jobs or word in self._seen_nodes:
+            return False
+        is_other_tenant = word in self.tenants.by_name and word not in (self.tenant, DEFAULT_TENANT)
+        return is_other_tenant or word in self._job_tenants or word in self.node_tenants
 
     def take(self, record: Record) -> Record | None:
         """Return the record as the tenant sees it, without the hashes that would betray the rest; or None."""
@@ -95,10 +100,21 @@ class TenantShare:
         for job, tenant in now.items() - before.items():
             self._arrive(job, tenant, node, t_unix_s)
         own = {job: ranks for job, ranks in data.get("jobs", {}).items() if now[job] == self.tenant}
-        shown = {key: value for key, value in data.items() if key not in ("job_tenants", "quorum_jobs")}
+        hidden = ("job_tenants", "spare_tenants", "quorum_jobs")
+        shown = {key: value for key, value in data.items() if key not in hidden}
+        if self._sees_node(node):
+            self._seen_nodes.add(node)
+        if data.get("spare"):
+            shown["spare"] = self._sees_a_spare(data)
         if quorum_jobs := [job for job in data.get("quorum_jobs", ()) if job in own]:
             shown["quorum_jobs"] = quorum_jobs
         return self._unlabelled(shown) | {"jobs": own} if was_seen or self._sees_node(node) else None
+
+    def _sees_a_spare(self, facts: _Data) -> bool:
+        node = facts["node"]
+        # Older records do not say whose a spare is. It then counts as the node's owner's, if there is one.
+        owners = facts.get("spare_tenants") or [self.node_tenants[node] or UNKNOWN]
+        return self._sees_node(node) and any(owner in ("", self.tenant) for owner in owners)
 
     def _arrive(self, job: str, tenant: str, node: str, t_unix_s: float) -> None:
         if tenant == self.tenant:

@@ -15,8 +15,11 @@ def first_lines(
 ) -> list[str]:
     """Return what the job is protected against, and what would give more. `notifies`: it has a receiver."""
     place = launch.place
-    size = f"{plural(launch.world_size, 'rank')} on {plural(place.nodes, 'node')}"
-    if spares := len(start.nodes) - place.nodes:
+    nodes = start.training_nodes or place.nodes
+    size = f"{plural(nodes * launch.ranks_per_node, 'rank')} on {plural(nodes, 'node')}"
+    if nodes < place.nodes:
+        size += f" of up to {place.nodes}"
+    if spares := len(start.nodes) - nodes:
         size += f", and {plural(spares, 'spare node')}"
     note, *changes = start.notes
     if is_continued and launch.script.framework and not start.may_have_checkpoint:
@@ -57,7 +60,9 @@ def _protections(launch: Launch, restarts_max: int, spares: int) -> Iterator[str
         yield f"a crash or a hang: all ranks restart, {restarts}. The script must load its own checkpoint"
     if spares:
         yield "a node that fails or is lost: a spare takes its ranks"
-    elif launch.place.scheduler == "slurm":
+    if sizes := launch.place.sizes:
+        yield f"a lost node and no spare: it goes on smaller, within --nnodes {sizes.text}, and grows back"
+    elif not spares and launch.place.scheduler == "slurm":
         yield "a node that is lost: the job is requeued on other nodes"
 
 
@@ -67,18 +72,19 @@ def _advice(launch: Launch, start: Start, *, notifies: bool) -> Iterator[str]:
         yield f"{python} is another release of Python: with this gridctl installed there, ranks move live"
     elif not launch.script.framework:
         yield (
-            "with Trainer, Lightning or five lines (docs/train/own-loop.md), a crash loses no step, and"
-            " gridctl takes the checkpoints"
+            "with Trainer, Lightning or five lines (docs/train/own-loop.md), only a crashed rank restarts,"
+            " and gridctl takes the checkpoints. If a library makes the trainer, add --framework"
         )
     if scripts := [word for word in launch.script.command if word.endswith(".sh")]:
         yield (
             f"{scripts[0]} runs again for each restart and spare: append to logs (`tee -a`), and do rank 0's"
             " own work in Python"
         )
-    if missing := launch.place.total - len(start.nodes):
-        yield f"still missing: {plural(missing, 'spare node')}. Run the same line there, and it joins"
-    if not launch.place.spares and (launch.place.nodes > 1 or launch.place.scheduler):
-        yield "with one more node and --spares 1, the job outlives a node"
+    if missing := launch.place.expected - len(start.nodes):
+        kind = "node" if launch.place.sizes else "spare node"
+        yield f"still missing: {plural(missing, kind)}. Run the same line there, and it joins"
+    if not (launch.place.spares or launch.place.sizes) and (launch.place.nodes > 1 or launch.place.scheduler):
+        yield "with one more node and --spares 1, or with --nnodes MIN:MAX, the job outlives a node"
     if not (notifies or start.in_site_fleet):
         yield "--notify ADDRESS tells you when the job needs you"
 

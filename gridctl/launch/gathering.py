@@ -46,6 +46,7 @@ class Launch:
 
     @property
     def world_size(self) -> int:
+        """At the job's full size."""
         return self.place.nodes * self.ranks_per_node
 
 
@@ -66,7 +67,8 @@ def gather(launch: Launch, own: Applicant, is_cancelled: Callable[[], bool]) -> 
 def line_up(applicants: Sequence[Applicant], place: Place, *, is_late: bool) -> list[Applicant]:
     """Return the launchers by position, or none while too few are there to train. Pure.
 
-    Each node gets its own node rank. With `is_late`, a spare takes the place of one that has not come.
+    Each node gets its own node rank. With `is_late`, a spare takes the place of one that has not come, and
+    a job with a range of sizes makes do with the nodes that are there.
     """
     by_index: dict[int, Applicant] = {}
     for applicant in applicants:
@@ -78,7 +80,9 @@ def line_up(applicants: Sequence[Applicant], place: Place, *, is_late: bool) -> 
     for index in range(place.nodes):
         others = free or (spares if is_late else [])
         if index not in by_index and not others:
-            return []
+            present = [*by_index.values(), *(one for one in applicants if one.index is None)]
+            present.sort(key=lambda one: place.total if one.index is None else one.index)
+            return present if is_late and place.nodes_at_start(len(present)) else []
         chosen.append(by_index.get(index) or others.pop(0))
     return [*chosen, *spares, *free][: place.total]
 
@@ -91,6 +95,7 @@ class _Gathering:
         self._room = room
         self._present: list[Applicant] = []
         self._enough_s: float | None = None  #: since when enough nodes are there to train
+        self._smaller_s: float | None = None  #: since when enough are there for a smaller size
         self._running = ""  #: the job of this group that is still running
 
     def wait(self, is_cancelled: Callable[[], bool]) -> Seat | None:
@@ -100,7 +105,10 @@ class _Gathering:
             waited_s = time.monotonic() - began_s
             self._own = replace(self._own, beat=self._own.beat + 1)
             self._room.apply(self._own)
-            if not self._own.index or waited_s > min(_REMIND_S, place.join_s) - _LAST_LOOK_S:
+            if (
+                not self._own.index
+                or waited_s > min(_REMIND_S, place.join_s, place.last_call_s) - _LAST_LOOK_S
+            ):
                 self._look(is_late=waited_s > place.join_s)
             if seat := self._room.seat_of(self._own.token) or self._seat_if_finished():
                 return seat
@@ -132,8 +140,8 @@ class _Gathering:
         self._present = self._room.applicants()
         if not self._present or self._present[0].token != self._own.token:
             return
-        chosen = line_up(self._present, self._place, is_late=is_late)
-        if odd := next((one for one in self._present if one.shape != self._own.shape), None):
+        chosen = line_up(self._present, self._place, is_late=is_late or self._has_had_last_call())
+        if odd := next((one for one in self._present if not one.has_flags_of(self._own)), None):
             self._refuse(_EXIT_USAGE, _disagreement(self._own, odd))
         elif not chosen:
             self._enough_s = None
@@ -141,9 +149,18 @@ class _Gathering:
                 self._refuse(_EXIT_FAILED, self._gave_up())
         else:
             self._enough_s = self._enough_s or time.monotonic()
-            is_due = len(chosen) == self._place.total or time.monotonic() - self._enough_s > _SPARES_S
+            is_due = len(chosen) == self._place.expected or time.monotonic() - self._enough_s > _SPARES_S
             if is_due and self._room.claim(chosen):
                 self._start(chosen)
+
+    def _has_had_last_call(self) -> bool:
+        """Return whether a job that could start smaller has waited long enough for more nodes."""
+        place, now_s = self._place, time.monotonic()
+        if not (place.sizes and place.nodes_at_start(len(self._present))):
+            self._smaller_s = None
+            return False
+        self._smaller_s = self._smaller_s or now_s
+        return len(self._present) >= place.expected or now_s - self._smaller_s > place.last_call_s
 
     def _start(self, chosen: list[Applicant]) -> None:
         try:
@@ -186,7 +203,8 @@ class _Gathering:
 def _disagreement(one: Applicant, other: Applicant) -> str:
     def flags(applicant: Applicant) -> str:
         nodes, spares, ranks = applicant.shape
-        return f"{applicant.host} has --nnodes {nodes} --spares {spares} --nproc-per-node {ranks}"
+        size = applicant.sizes or nodes
+        return f"{applicant.host} has --nnodes {size} --spares {spares} --nproc-per-node {ranks}"
 
     return f"the nodes disagree: {flags(one)}, but {flags(other)}. Give all of them the same flags"
 
@@ -233,6 +251,7 @@ def _seat_all(launch: Launch, chosen: Sequence[Applicant]) -> list[Seat]:
         requeues=place.requeues,
         in_site_fleet=in_site_fleet,
         may_have_checkpoint=not choice.is_new and (in_site_fleet or jobs.has_checkpoint(job)),
+        training_nodes=place.nodes_at_start(len(chosen)),
         notes=[choice.note, *_last_end(choice), *_changes(launch, chosen, in_site_fleet=in_site_fleet)],
     )
     try:
@@ -258,7 +277,9 @@ def _last_end(choice: jobs.Choice) -> list[str]:
 def _changes(launch: Launch, chosen: Sequence[Applicant], *, in_site_fleet: bool) -> list[str]:
     """Return a line for each way in which the start differs from what was asked for."""
     notes = list(launch.place.notes)
-    for position, applicant in enumerate(chosen[: launch.place.nodes]):
+    for position, applicant in enumerate(
+        chosen[: launch.place.nodes] if len(chosen) >= launch.place.nodes else []
+    ):
         if applicant.index not in (None, position):
             notes.append(
                 f"node rank {position} has not arrived, so the spare {applicant.host} takes its place"

@@ -165,9 +165,11 @@ class Leader:
         if len(live) >= place.total or not place.group:
             return
         shape = (place.nodes, place.spares, self._launch.ranks_per_node)
+        sizes = place.sizes.text if place.sizes else ""
         indexes = {member.index for member in live} - {None}
         for applicant in self._room.applicants():
-            fits = applicant.shape == shape and (applicant.has_site_agent or not self._start.in_site_fleet)
+            has_flags = (applicant.shape, applicant.sizes) == (shape, sizes)
+            fits = has_flags and (applicant.has_site_agent or not self._start.in_site_fleet)
             if fits and applicant.index not in indexes and self._room.claim([applicant]):
                 name = node_name(applicant.host, self._members)
                 position = max(place.nodes, len(self._members))

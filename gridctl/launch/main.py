@@ -84,6 +84,7 @@ def run(options: Options) -> int:
             address=own_address,
             port=port.getsockname()[1],
             shape=(launch.place.nodes, launch.place.spares, launch.ranks_per_node),
+            sizes=launch.place.sizes.text if launch.place.sizes else "",
             has_site_agent=has_site_agent,
         )
         try:
@@ -160,6 +161,8 @@ def _runner_options(options: Options, launch: Launch) -> list[str]:
     words = ["--auto-resume", *(f"{option}={value}" for option, value in options.restarts.items())]
     if launch.script.framework and not launch.script.lacks_agent:
         words.append("--auto")
+    if sizes := launch.place.sizes:
+        words += [f"--nnodes={sizes.text}", f"--any-size={'yes' if sizes.any_size else 'no'}"]
     return words
 
 
@@ -188,7 +191,7 @@ def _prepare(
     environ = rank_variables(
         os.environ,
         start,
-        nodes=launch.place.nodes,
+        nodes=start.training_nodes or launch.place.nodes,
         ranks_per_node=launch.ranks_per_node,
         run_id=options.rendezvous.rdzv_id or job.name,
         role=options.role,

@@ -9,6 +9,7 @@ import time
 from collections.abc import Mapping, Sequence
 
 from gridagent.launcher.relay import NOTICES, Witness
+from gridagent.launcher.runner.tree import descendants
 from gridagent.wire.exits import EXIT_LEFT, EXIT_REQUEUE
 from gridctl.common.job_folder import Ending, JobFolder
 from gridctl.launch import parts, verdicts
@@ -59,6 +60,7 @@ class Node:
         self._start = start
         self._address = address
         self._signals = signals
+        self._inherited = descendants()  #: the user's own processes, which are not ours to end
         self._scratch: Scratch | None = None
         self._agent: parts.Agent | None = None
         if not start.in_site_fleet:
@@ -80,7 +82,8 @@ class Node:
             if agent := self._agent:
                 target = self._job.output / self._seat.node
                 stack.callback(OutputCopy(agent.home / "output", agent.log, target, self._seat.start).close)
-            stack.callback(end_descendants, [self._scratch.janitor_pid] if self._scratch else [])
+            janitors = [self._scratch.janitor_pid] if self._scratch else []
+            stack.callback(end_descendants, [*self._inherited, *janitors])
             stack.callback(self._witness.close)
             if agent:
                 stack.callback(agent.stop)

@@ -8,7 +8,7 @@ import signal
 import time
 from collections.abc import Collection, Iterator
 
-from gridagent.launcher.runner.tree import Tree
+from gridagent.launcher.runner.tree import Tree, descendants
 
 _PR_SET_CHILD_SUBREAPER = 36
 _ENDING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
@@ -70,7 +70,7 @@ def end_descendants(keep: Collection[int]) -> None:
 @contextlib.contextmanager
 def ending_new_descendants() -> Iterator[None]:
     """Kill, at the end of the block, all processes that were started in it."""
-    before = [process.pid for process in Tree(-1).processes()]
+    before = descendants()
     adopt_orphans()
     try:
         yield

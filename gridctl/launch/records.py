@@ -30,8 +30,12 @@ class Applicant(msgspec.Struct, frozen=True, kw_only=True):
     address: str
     port: int  #: held for rank 0's store
     shape: tuple[int, int, int]  #: nodes, spares, and ranks on each
+    sizes: str = ""  #: its --nnodes, if that is a range
     has_site_agent: bool = False
     beat: int = 0
+
+    def has_flags_of(self, other: "Applicant") -> bool:
+        return (self.shape, self.sizes) == (other.shape, other.sizes)
 
 
 class Seat(msgspec.Struct, frozen=True, kw_only=True):
@@ -58,6 +62,7 @@ class Start(msgspec.Struct, frozen=True, kw_only=True):
     in_site_fleet: bool
     may_have_checkpoint: bool
     notes: list[str]  #: for the first lines: whether it continues an earlier start, and what it had to change
+    training_nodes: int = 0  #: the first so many of `nodes`; 0: as many as --nnodes says
 
 
 class Stop(msgspec.Struct, frozen=True):

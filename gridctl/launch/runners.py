@@ -23,6 +23,10 @@ def rank_variables(
     defaults = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "1"}
     if ranks_per_node > 1:
         defaults["OMP_NUM_THREADS"] = "1"
+    # Otherwise a rank's next process would order its sets of strings differently.
+    # A site's spares are running already, with a seed of their own.
+    if not start.in_site_fleet:
+        defaults["PYTHONHASHSEED"] = "0"
     own = {
         "WORLD_SIZE": world_size,
         "ROLE_WORLD_SIZE": world_size,

@@ -3,6 +3,7 @@
 import ast
 import contextlib
 import hashlib
+import importlib.metadata
 import os
 import re
 import shutil
@@ -21,7 +22,7 @@ from gridctl import __version__
 from gridctl.errors import UsageError
 
 SESSION = "Session"
-#: For a wrapper, whose training process shows only at run time whether it has an adapter or a `Session`.
+#: For a wrapper or a library, whose process shows only at run time whether it has an adapter or a `Session`.
 UNKNOWN = "unknown"
 #: Package -> the trainer with an adapter that it has or builds on.
 _FRAMEWORKS = {
@@ -32,6 +33,8 @@ _FRAMEWORKS = {
     "pytorch_lightning": "Lightning",
     "torchtitan": "torchtitan",
 }
+#: Many libraries also name a framework in the extras for their own tests.
+_TRAINING_EXTRAS = ("torch", "train")
 _CONFIG_ENDINGS = (".yaml", ".yml", ".toml", ".gin", ".cfg", ".ini")
 _FILES_MAX, _FILE_BYTES_MAX = 300, 4 << 20
 _PROBE_S = 120.0
@@ -241,4 +244,30 @@ def _framework(sources: Mapping[Path, tuple[bytes, set[str]]]) -> str:
     packages = {name.partition(".")[0] for name in imported}
     found = [framework for package, framework in _FRAMEWORKS.items() if package in packages]
     # Lightning and torchtitan scripts often take only their models from transformers.
-    return found[-1] if found and (has_trainer or found[-1] == "torchtitan") else ""
+    if found and (has_trainer or found[-1] == "torchtitan"):
+        return found[-1]
+    libraries = packages - sys.stdlib_module_names - {"transformers"}
+    return UNKNOWN if any(map(_builds_on_framework, _distributions(libraries))) else ""
+
+
+def _distributions(packages: set[str]) -> set[str]:
+    """Return the names under which packages were installed, such as scvi-tools for scvi."""
+    found = {name for name in packages if any(importlib.metadata.distributions(name=name))}
+    if others := packages - found:  # this reads the files of every distribution
+        by_package = importlib.metadata.packages_distributions()
+        found.update(name for package in others for name in by_package.get(package, ()))
+    return found
+
+
+def _builds_on_framework(distribution: str) -> bool:
+    """Return whether an installed library needs a framework, and so may make a trainer for the script."""
+    try:
+        requirements = importlib.metadata.requires(distribution) or []
+    except (importlib.metadata.PackageNotFoundError, ValueError):
+        return False
+    for requirement in requirements:
+        name = re.split(r"[^\w]", requirement.lower().replace("-", "_"))[0]
+        extra = re.search(r"extra *== *.(\w+)", requirement)
+        if name in _FRAMEWORKS and (extra is None or extra[1].startswith(_TRAINING_EXTRAS)):
+            return True
+    return False

@@ -19,6 +19,7 @@ from gridagent.wire import (
     SpareStatus,
 )
 from gridagent.wire.runner import Split
+from gridagent.wire.sizes import Sizes
 from gridctl.model.recovery.quorum import Quorum, Voice, job_state, quorum_of
 from gridctl.model.security.tenants import UNKNOWN
 
@@ -83,6 +84,7 @@ class Rank(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     owner: Owner | None = None  #: None: its agent is too old to say
     stopped_unix_s: float = 0.0  #: by its node's clock: since when its process is stopped by a signal
     split: Split | None = None  #: None: it is alone, or its Python is out of the hook's reach
+    startup_s: float = 0.0  #: as in `RankStatus`
 
 
 ACTIVE_STATES = ("training", "standing")
@@ -169,14 +171,23 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def restart_facts(self) -> list[tuple[str, str]]:
-        """Return labels and texts about the job's restarts and skipped steps."""
+        """Return labels and texts about the job's size, restarts and skipped steps."""
         facts = []
+        if sizes := self.sizes:
+            ranks = self.world_size - len(self.absent)
+            facts.append(("size", f"{ranks} of {sizes.full_ranks} ranks, within --nnodes {sizes.text}"))
         if self.restarts_text:
             facts.append(("restarts", self.restarts_text))
         if self.skips:
             steps = ", ".join(map(str, self.skips))
             facts.append(("skipped steps", f"{steps}; NOT bit-identical to a run that skips none"))
         return facts
+
+    @property
+    def sizes(self) -> Sizes | None:
+        """Return its range of sizes, if it has one."""
+        known = filter(None, (rank.protection.restarts for rank in self.ranks))
+        return next((restarts.sizes for restarts in known if restarts.sizes), None)
 
     @property
     def restarts_text(self) -> str:
@@ -410,6 +421,7 @@ def _rank(node: Node, rank: RankStatus) -> Rank:
         mark=rank.mark,
         gpus=rank.gpus,
         step_s_median=rank.step_s_median,
+        startup_s=rank.startup_s,
         t_step_unix_s=rank.t_step_unix_s,
         loss=rank.loss,
         no_loss=rank.no_loss,

@@ -6,6 +6,7 @@ import msgspec
 
 from gridagent.wire import Blocker, Cadence, Member, Schedule
 from gridctl.model.cluster.topology import Ranked
+from gridctl.model.recovery.sizes import Resize
 from gridctl.model.recovery.transfers import Transfer
 from gridctl.model.runbooks import HOT_SWAP, Runbook, traits_of
 
@@ -32,10 +33,10 @@ class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     runbook: str = HOT_SWAP  #: one of `RUNBOOKS`; or "reset": of the device in `devices`, else a reboot
     waiver: str = ""  #: for a reset: the operator's reason to proceed without evidence
     rank: int = -1  #: the rank of a standby, or the rank to fence or to bring back
-    shadow: bool | None = None  #: use a hot standby before the cutover; None: if the state is large
+    shadow: bool | None = None  #: use a hot standby before the cutover; None: if that delays the job less
     source: str = ""  #: of a dead rank's state: standby, replica, memory, disk, remote; "": least loss
     step: int = -1  #: step of the snapshot to roll back to; -1: the newest
-    shrink: bool = False  #: dead ranks get no new process
+    shrink: bool = False  #: dead ranks get no new process; a restart takes a smaller size if it must
     cadence: Cadence = Cadence()
     schedule: Schedule = Schedule()
     speed: Annotated[float, msgspec.Meta(ge=0, le=1)] = (
@@ -171,6 +172,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     unverified: list[str] = []  #: what could not be checked
     standing: bool = False  #: the job is stalled in an aborted step, and this plan recovers it
     assume_dead: bool = False  #: `node` is unreachable, and an operator declares its processes dead
+    resize: Resize | None = None  #: of a restart that changes the job's size
     # for a reset
     action: str = ""  #: its name in `gridctl.model.health.actions`
     waiver: str = ""  #: why it proceeds without evidence; "": no waiver
@@ -223,30 +225,65 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         return self.request is not None and self.request.before_step >= 0
 
     @property
+    def uses_snapshot(self) -> bool:
+        """Return whether all ranks go back to a snapshot."""
+        return any(move.source.state_from == "snapshot" for move in self.moves)
+
+    @property
+    def is_noisy(self) -> bool:
+        """Return whether a rank that moves has a GPU, and has not asked torch for deterministic kernels."""
+        facts = self.relied_on
+        return any(
+            f"rank {move.rank} fact gpu" in facts
+            and facts.get(f"rank {move.rank} fact deterministic") != "True"
+            for move in self.moves
+        )
+
+    @property
     def identity(self) -> str:
         """Return whether later losses will be bit-identical: "yes", "unverified" or "no"."""
         if self.bit_identical:
             return "yes"
-        return "unverified" if self.unverified and not self.blockers else "no"
+        if self.resize or any(blocker.code != NOT_PROVEN for blocker in self.blockers):
+            return "no"
+        return "unverified" if self.unverified or self.blockers else "no"
+
+    @property
+    def may_differ(self) -> bool:
+        """Return whether it names a difference, or a state that cannot be compared with the lost one."""
+        return self.identity == "no" or (self.identity == "unverified" and bool(self.blockers))
 
     @property
     def expectation(self) -> str:
         """Return `identity` in words. A plan can only expect it."""
-        if self.identity != "yes":
-            return "NO, see below" if self.identity == "no" else self.identity
+        if self.identity == "no":
+            return "NO, see below"
+        if self.identity == "unverified":
+            return "cannot be checked beforehand, see below" if self.blockers else self.identity
         is_checked = any(step.name == "prove" for step in self.steps)
-        return "expected; " + ("shadow steps check it before the commit" if is_checked else "no shadow steps")
+        expected = (
+            "the state moves exactly; steps within the job's own noise" if self.is_noisy else "expected"
+        )
+        return f"{expected}; {'shadow steps check it before the commit' if is_checked else 'no shadow steps'}"
 
     @property
     def accepts_differences(self) -> bool:
         """Return whether confirming it accepts that the new process differs. Growing alone does not."""
-        return self.identity == "no" and {blocker.code for blocker in self.blockers} != {GROWN}
+        if self.resize:  # the job's own --nnodes has accepted that
+            return bool(self.blockers)
+        return self.may_differ and {blocker.code for blocker in self.blockers} != {GROWN}
 
     @property
     def purpose(self) -> str:
         """Return a short description of what the plan does."""
+        if self.resize:
+            without = f", without {self.node}" if self.request and self.request.node else ""
+            change = f"on {self.resize.ranks_to} ranks instead of {self.resize.ranks_from}"
+            return f"{self._format(self.traits.purpose)}, {change}{without}"
         if self.traits.restarts and self.node in {move.origin for move in self.moves}:
             return f"{self._format(self.traits.purpose)}, without {', '.join(self.devices) or self.node}"
+        if self.standing and self.uses_snapshot:
+            return f"{self.job} resumes from a snapshot"
         becomes_other = self.traits.quorum or self.traits.restarts
         return self._format((self.traits if becomes_other else traits_of(self.requested_runbook)).purpose)
 

@@ -141,7 +141,7 @@ RUNBOOKS = {
     ),
     "standby-drop": _setting("standby drop {job} {rank}", "rank {rank} of {job} loses its standby"),
     "replicate": _setting(
-        "replicate {job} --every {every}",
+        "snapshot {job} --every {every}",
         "{job} changes its snapshot settings",
         "a pause for each snapshot",
         sets_snapshots=True,

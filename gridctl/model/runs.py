@@ -55,6 +55,9 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     #: What the steps that were computed twice have shown, in the words of `proof`. "": there were none.
     repeats: str = ""
     repeats_text: str = ""
+    repeats_step: int = -1  #: the first of them
+    #: Set if `identity` is unverified for the job's own noise alone: "measured", or only "expected".
+    noise: str = ""
     awaits_control: bool = (
         False  #: two spares contradict the rank; another rank is tested before it is accused
     )
@@ -69,6 +72,9 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def assurance(self) -> str:
         """Return `identity` in words that tell a proof from an expectation."""
+        if self.identity == "unverified" and self.noise:
+            steps = "steps" if self.noise == "measured" else "steps expected"
+            return f"state moved exactly, {steps} within the job's own noise"
         if self.identity != "yes":
             return "NO" if self.identity == "no" else self.identity
         if self.proof == IDENTICAL:
@@ -130,7 +136,7 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
     timeline: list[TimelineEntry] = []
     tenant: str = ""  #: when it was opened: its job's, or without a job its node's
     lacks: list[str] = []  #: of a lost protection: what the job lacks
-    fix: Fix | None = None  #: its recommended action while it is open; never journaled
+    fix: Fix | None = None  #: what to do while it is open or its node awaits repair; never journaled
 
     @property
     def stacks(self) -> list[str]:

@@ -14,6 +14,8 @@ OPERATOR_NEEDED = "operator-needed"
 RUN_INTERRUPTED = "run-interrupted"
 #: Of a note: it gives the signal or exception of a dead rank.
 RANK_EXIT = "rank-exit"
+#: Of a note: its job has finished its first step after a restart, at the note's `t_unix_s`.
+FIRST_STEP = "first-step"
 #: Of the record that closes a stall: the job trains again; has ended; waits for other nodes' ranks.
 JOB_RESUMED = "job-resumed"
 JOB_ENDED = "job-ended"

@@ -60,7 +60,9 @@ def _problem(label: str, patterns: str, possible: Collection[str]) -> str:
     if not missing:
         return ""
     shown = ", ".join(missing)
-    what = f"no {label} matches {shown[:100] + '...' * (len(shown) > 100)!a}"
+    if len(shown) > 100:
+        shown = shown[:100] + "..."
+    what = f"no {label} matches {shown!a}"
     if label == "severity":
         advice = f"; its severity_min allows {', '.join(possible)}"
     elif label == "owner" and not possible:

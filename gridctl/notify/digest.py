@@ -6,6 +6,7 @@ from datetime import datetime, timedelta
 from gridagent.common.plural import plural
 from gridctl.model.display import units
 from gridctl.model.display.digest import (
+    AWAITING_REPAIR,
     ENDED,
     FAILED_AGAIN,
     GAVE_UP,
@@ -13,10 +14,11 @@ from gridctl.model.display.digest import (
     RUNNING,
     Digest,
     Entry,
+    Repair,
     Waiting,
 )
 from gridctl.model.recovery.divergence import steps_text
-from gridctl.model.runbooks import RESTART
+from gridctl.model.recovery.sizes import SmallerSpan
 from gridctl.notify.config import Config
 from gridctl.notify.messages import Message, one_line
 from gridctl.notify.schedule import DIGEST, Notice, NoticeHistory
@@ -38,19 +40,31 @@ def summary(
     swaps: Sequence[Entry],
     waiting: Sequence[Waiting],
     skipped: Mapping[str, Sequence[int]] | None = None,
+    smaller: Sequence[SmallerSpan] = (),
+    other_faults: Sequence[Entry] = (),
+    repairs: Sequence[Repair] = (),
 ) -> str:
     """Return the digest in one line."""
-    parts = ["no faults"]
+    parts = [] if other_faults else ["no faults"]
     if faults:
         where = f"{plural(len(faults), 'fault')} in {plural(len({fault.job for fault in faults}), 'job')}"
         parts = [f"{where}, {_outcomes(faults)}", _losses(faults)]
+    if other_faults:
+        parts.append(f"{plural(len(other_faults), 'node fault')} that stopped no job")
     if swaps:
         undone = sum(swap.outcome != RECOVERED for swap in swaps)
-        parts.append(plural(len(swaps), "automatic swap") + f" ({undone} not done)" * bool(undone))
+        parts.append(plural(len(swaps), "automatic swap") + (f" ({undone} not done)" if undone else ""))
     for job, steps in (skipped or {}).items():
         parts.append(f"{one_line(job)} has skipped {steps_text(steps)}, and is NOT bit-identical")
+    if smaller:
+        names = {span.job for span in smaller}
+        who = one_line(smaller[0].job) if len(names) == 1 else plural(len(names), "job")
+        lost = units.elapsed(sum(span.lost_s for span in smaller))
+        parts.append(f"{who} ran on fewer ranks, which cost about {lost} of training")
     if waiting:
         parts.append(plural(len(waiting), "incident needs", "incidents need") + " a person")
+    if repairs:
+        parts.append(plural(len(repairs), "node awaits", "nodes await") + " repair")
     return "; ".join(parts)
 
 
@@ -63,7 +77,7 @@ def _outcome(fault: Entry) -> str:
 def _outcomes(faults: Sequence[Entry]) -> str:
     texts = [_outcome(fault) for fault in faults]
     if len(set(texts)) == 1:
-        return "all " * (len(texts) > 1) + texts[0]
+        return ("all " if len(texts) > 1 else "") + texts[0]
     return ", ".join(f"{texts.count(text)} {text}" for text in sorted(set(texts), reverse=True))
 
 
@@ -72,17 +86,12 @@ def _losses(faults: Sequence[Entry]) -> str:
     steps = [fault.steps_lost for fault in faults if fault.steps_lost is not None]
     if not (times_s or steps):
         return "the time and steps lost are unknown"
-    is_more = len(times_s) < len(faults) or any(map(_awaits_script, faults))
-    time_text = "at least " * is_more + units.duration(sum(times_s))
-    steps_text = "at least " * (len(steps) < len(faults)) + plural(sum(steps), "step")
+    is_more = len(times_s) < len(faults) or any(fault.lacks_startup for fault in faults)
+    time_text = ("at least " if is_more else "") + units.duration(sum(times_s))
+    steps_text = ("at least " if len(steps) < len(faults) else "") + plural(sum(steps), "step")
     if len(steps) < len(faults) and not sum(steps):
         steps_text = "an unknown number of steps"
     return f"{time_text if times_s else 'an unknown time'} and {steps_text} lost"
-
-
-def _awaits_script(entry: Entry) -> bool:
-    """A restart ends when the command starts: nobody reports when it has loaded its checkpoint."""
-    return entry.rung == RESTART and entry.stalled_s is not None
 
 
 def _time(t_unix_s: float, form: str = "%m-%d %H:%M:%S") -> str:
@@ -96,18 +105,33 @@ def sections(digest: Digest) -> Iterator[tuple[str, list[str]]]:
     """Yield the heading and the lines of each part that is not empty. Untrusted text is sanitised."""
     waiting = [[_time(w.t_unix_s), w.incident, w.severity, _waiting_text(w)] for w in digest.waiting]
     faults = [_row(fault, _outcome(fault).removesuffix(" without a person")) for fault in digest.faults]
+    others = [[_time(f.t_unix_s), f.node, f.incident, f.what] for f in digest.other_faults]
+    repairs = [[_time(r.t_unix_s), r.node, r.incident, r.title] for r in digest.repairs]
     words = {RECOVERED: "done", GAVE_UP: "not done"}
     swaps = [_row(swap, words.get(swap.outcome, swap.outcome)) for swap in digest.swaps]
     for heading, titles, rows in (
         ("Needs a person now", "SINCE,INCIDENT,SEVERITY,WHAT", waiting),
-        ("Faults", "TIME,JOB,RUNG,STALLED,STEPS LOST,OUTCOME,WHAT FAILED", faults),
+        (AWAITING_REPAIR, "SINCE,NODE,INCIDENT,WHAT FAILED", repairs),
+        (_faults_heading(digest.faults), "TIME,JOB,RUNG,STALLED,STEPS LOST,OUTCOME,WHAT FAILED", faults),
+        ("Node faults that stopped no job", "TIME,NODE,INCIDENT,WHAT FAILED", others),
         ("Automatic swaps", "TIME,JOB,RUNBOOK,PAUSE,STEPS LOST,OUTCOME,WHY", swaps),
+        ("Jobs on fewer ranks", "SINCE,JOB,RANKS,FOR,TRAINING LOST", list(map(_size_row, digest.smaller))),
         ("Nodes that are still out", "NODE,STATE,WHY", [[n.node, n.state, n.why] for n in digest.nodes_out]),
     ):
         if rows:
             cells = [titles.split(","), *([one_line(cell) or "-" for cell in row] for row in rows)]
             widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
             yield heading, ["  " + "  ".join(map(str.ljust, row, widths)).rstrip() for row in cells]
+
+
+def _faults_heading(faults: Sequence[Entry]) -> str:
+    of_nodes = sum(fault.is_node_fault for fault in faults)
+    return f"Faults ({of_nodes} of a node, which `gridctl ask mtbf` counts)" if of_nodes else "Faults"
+
+
+def _size_row(span: SmallerSpan) -> list[str]:
+    times = [units.elapsed(time_s) for time_s in (span.until_unix_s - span.from_unix_s, span.lost_s)]
+    return [_time(span.from_unix_s), span.job, f"{span.ranks} of {span.full_ranks}", *times]
 
 
 def _waiting_text(waiting: Waiting) -> str:
@@ -121,7 +145,7 @@ def _row(entry: Entry, outcome: str) -> list[str]:
         _time(entry.t_unix_s),
         entry.job,
         entry.rung,
-        units.duration(entry.stalled_s) + " + start" * _awaits_script(entry),
+        units.duration(entry.stalled_s) + (" + start" if entry.lacks_startup else ""),
         steps,
         outcome,
         entry.what,

@@ -57,7 +57,7 @@ def render(notice: Notice, subjects: Sequence[Subject]) -> Message:
         "acked": f"acknowledged by {acked_by}: ",
         "closed": "closed: ",
         "grown": "more incidents: ",
-        "updated": "update: " + "a job is now stalled: " * stalled,
+        "updated": "update: " + ("a job is now stalled: " if stalled else ""),
         "opened": f"unacknowledged, escalation level {notice.escalation}: " if notice.escalation else "",
     }[notice.event]
     lines = [line for subject in subjects[:LINES_MAX] for line in _incident_lines(subject)]
@@ -96,7 +96,7 @@ def _incident_lines(incident: Subject) -> list[str]:
         lines.append(f"  recommended: {one_line(incident.fix)}")
     if incident.closed and incident.outcome:
         lines.append(f"  closed: {one_line(incident.outcome.removeprefix('incident closed: '))}")
-    lines += [f"  {'at the time: ' * incident.closed}{one_line(why)}" for why in incident.why[:3]]
+    lines += [f"  {'at the time: ' if incident.closed else ''}{one_line(why)}" for why in incident.why[:3]]
     lines += [f"  {one_line(line)}" for news in list(incident.news.values())[:LINES_MAX] for line in news[:3]]
     return lines
 

@@ -164,7 +164,7 @@ class SeekableReplay:
             epoch=epoch if isinstance(epoch, int) else 0,
             step=v["step"],
             connected=True,
-            t_step_unix_s=record.t_unix_s,
+            t_step_unix_s=self.start_unix_s + record.t_unix_s,
             step_s_median=number(step_s) or 0.0,
             loss=number(loss),
         )

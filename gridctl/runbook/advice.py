@@ -12,6 +12,10 @@ Advice = tuple[str, str]
 READ_FINDINGS: Advice = ("read the findings and decide", "gridctl incident show {id}")
 CHECK_NODE: Advice = ("check the power, network and agent of {node}, which does not report", "gridctl doctor")
 READ_LOG: Advice = ("find the error in the log of {job}, and start the job again", "gridctl logs {job}")
+REPLACE_NODE: Advice = (
+    "have {node} checked, which was lost, and start {job} again without it",
+    "gridctl doctor",
+)
 _QUARANTINE = "gridctl quarantine add {node}"
 _COLLECT = "gridctl collect {id}"
 
@@ -44,10 +48,10 @@ _GROUPS: dict[str, Advice] = {
     "run_ab_test": ("test whether the GPUs of {node} compute correctly", "gridctl prove JOB --node {node}"),
     "collect_stacks": ("collect the stacks, and see where the ranks wait", _COLLECT),
     "collect_stacks_then_restart": ("collect the stacks, then start the job again", _COLLECT),
-    "gather_shards_before_evacuation": ("copy the checkpoint's shards off {node}", "gridctl checkpoint ls"),
+    "gather_shards_before_evacuation": ("copy the checkpoint's shards off {node}", "gridctl checkpoint list"),
     "fail_verification reject_checkpoint use_previous_checkpoint": (
         "use an earlier checkpoint",
-        "gridctl checkpoint ls",
+        "gridctl checkpoint list",
     ),
     "fix_config": ("correct the setting that the findings name", "gridctl incident show {id}"),
     "fix_app": ("have the job's owner correct the script; the node is not at fault", ""),

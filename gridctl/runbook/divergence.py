@@ -87,7 +87,7 @@ def fix_of(case: Case, job: Job, *, can_restart: bool) -> Fix:
     if can_restart:
         return restart
     text = f"start {job.name} again from a checkpoint from before step {before_step}"
-    return Fix(action=PERSON, text=text, command="gridctl checkpoint ls")
+    return Fix(action=PERSON, text=text, command="gridctl checkpoint list")
 
 
 def why_not_automatic(case: Case, fix: Fix, policy: Policy, job: str, rollbacks_today: int) -> str:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from shlex import quote
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -37,6 +38,7 @@ from gridctl.model.runbooks import (
 )
 from gridctl.model.runs import Incident, Run
 from gridctl.runbook import advice, divergence, reset
+from gridctl.runbook.restart.resizing import allowed_sizes
 from gridctl.runbook.swap import shrinking
 from gridctl.runbook.swap.spares import choose
 
@@ -60,6 +62,8 @@ class Scene:
     doubts: Callable[[str], list[str]] = lambda _: []  #: why a stalled job should not simply be recovered
     failures: Callable[[Incident], int] = lambda _: 0  #: how many of its live recoveries have failed
     divergences: Mapping[str, Case] = field(default_factory=dict)  #: by job
+    deadlines: Mapping[str, float] = field(default_factory=dict)  #: job -> when the ladder gives it up
+    repairs: Collection[str] = ()  #: the closed incidents whose nodes await repair
     owns: Callable[[str], bool] | None = None  #: whether a job is the asking tenant's; None: no limit
     _fixes: dict[str, tuple[Incident, Fix]] = field(default_factory=dict, init=False)
 
@@ -99,8 +103,9 @@ class Scene:
         return known[1]
 
     def with_fix(self, incident: Incident) -> Incident:
-        """Return the incident with its recommended action, if it is open."""
-        return replace(incident, fix=self.fix_of(incident)) if incident.state == "open" else incident
+        """Return the incident with its recommended action, if it is open or its node awaits repair."""
+        is_work = incident.state == "open" or incident.id in self.repairs
+        return replace(incident, fix=self.fix_of(incident)) if is_work else incident
 
 
 # ------------------------------------------------------------------------------------------ stalled jobs
@@ -119,7 +124,7 @@ def _stall(scene: Scene, name: str, observed: JobObservation) -> Stall | None:
     fix = _obstacle(scene, name) or _of_stall(scene, name, observed, trouble)
     if trouble and trouble.kind == "stopped" and fix.action != FOLLOW:
         fix = replace(fix, hint=_to_continue(node, _stopped_pid(observed, trouble.rank)))
-    exit_unix_s, estimated = _exit_of(observed, stepped_unix_s)
+    exit_unix_s, estimated = _exit_of(observed, stepped_unix_s, scene.deadlines.get(name, 0.0))
     unknown = (
         "too few replicas are left" if observed.job and observed.job.quorum else "the cause is not known yet"
     )
@@ -152,9 +157,10 @@ def _busy_hang(incidents: list[Incident], stepped_unix_s: float) -> Trouble | No
     return Trouble(kind="hang", text=text, since_unix_s=opened.opened_unix_s) if opened else None
 
 
-def _exit_of(observed: JobObservation, stepped_unix_s: float) -> tuple[float, bool]:
-    """Return when the first process stops waiting, or 0; and whether that is an estimate."""
-    ends = []
+def _exit_of(observed: JobObservation, stepped_unix_s: float, deadline_unix_s: float) -> tuple[float, bool]:
+    """Return when the job is given up or its first process stops waiting, or 0; and if that is a guess."""
+    # An end that is overdue is still being tried.
+    ends = [(max(deadline_unix_s, observed.now_unix_s - 1), False)] if deadline_unix_s else []
     for rank in observed.ranks:
         if rank.state == "standing" and (until_unix_s := rank.protection.waits_until_unix_s):
             ends.append((until_unix_s - observed.nodes[rank.node].skew_s, False))
@@ -171,14 +177,17 @@ def _exit_of(observed: JobObservation, stepped_unix_s: float) -> tuple[float, bo
 def _obstacle(scene: Scene, job: str) -> Fix | None:
     """Return what comes before any new plan for a job: its run, or a freeze."""
     if run := next((run for run in scene.runs if run.job == job), None):
-        return _of_run(run)
+        return fix_of_run(run)
     if scopes := sorted(scene.frozen(job)):
         text = f"{scopes[0]} is frozen; ask whoever froze it, then thaw it"
-        return Fix(action=PERSON, text=text, command="gridctl thaw" + f" {quote(job)}" * (scopes[0] == job))
+        return Fix(
+            action=PERSON, text=text, command="gridctl thaw" + (f" {quote(job)}" if scopes[0] == job else "")
+        )
     return None
 
 
-def _of_run(run: Run) -> Fix:
+def fix_of_run(run: Run) -> Fix:
+    """Return what to do about an unfinished run."""
     if run.state in ("held", "interrupted"):
         text = f"run {run.id} is {run.state}; read why, then resume it or roll it back"
         return Fix(action=PERSON, text=text, command=f"gridctl run show {run.id}", run=run.id)
@@ -219,6 +228,8 @@ def _rungs(scene: Scene, name: str, observed: JobObservation, trouble: Trouble) 
             yield Fix(action=FENCE, text=f"{how}, then replace it", job=name, node=node, rank=trouble.rank)
         elif way == "restart":
             yield from _restart(scene, name, observed, leaves)
+        elif way == "smaller" and is_lost:
+            yield from _smaller(name, observed)
         elif way == "shrink" and is_lost and job:  # on a node that answers, a spare can be parked
             staying = [rank for rank in job.ranks if rank not in dead]
             if not any(blocker.fatal for blocker in shrinking.blockers(job, staying, scene.policy)):
@@ -253,10 +264,19 @@ def _restart(scene: Scene, name: str, observed: JobObservation, leaves: str) -> 
     if len(parked) < len(here) and not observed.nodes[leaves].reachable:
         yield _park(scene, observed.job, [len(runner.gpus) for runner in here])
         return
-    leaves = leaves * (0 < len(here) <= len(parked))  # a doubtful node is better than none
-    text = f"restart {name} from its checkpoint" + f", without {leaves}" * bool(leaves)
+    if not 0 < len(here) <= len(parked):  # a doubtful node is better than none
+        leaves = ""
+    text = f"restart {name} from its checkpoint" + (f", without {leaves}" if leaves else "")
     without = leaves if leaves and observed.nodes[leaves].reachable else ""  # a lost node is left anyway
     yield Fix(action=RESTART, text=text, job=name, node=without, at_once=True)
+
+
+def _smaller(name: str, observed: JobObservation) -> Iterator[Fix]:
+    if (launch := observed.launch) is None:
+        return
+    if ranks := next((one for one in allowed_sizes(launch) if one <= len(launch.answering)), 0):
+        text = f"restart {name} from its checkpoint, on {ranks} of its {plural(launch.world_size, 'rank')}"
+        yield Fix(action=RESTART, text=text, job=name, at_once=True, shrink=True)
 
 
 def _of_replicas(scene: Scene, job: Job) -> Fix:
@@ -295,7 +315,7 @@ def _park(scene: Scene, job: Job | None, gpus: list[int], also_on: str = "") -> 
 
 
 def _named(ranks: list[Rank]) -> str:
-    return f"rank{'s' * (len(ranks) > 1)} {join_names(str(rank.rank) for rank in ranks)}"
+    return f"rank{'s' if len(ranks) > 1 else ''} {join_names(str(rank.rank) for rank in ranks)}"
 
 
 def _about(fix: Fix, incident: str, name: str) -> Fix:
@@ -309,6 +329,8 @@ def _about(fix: Fix, incident: str, name: str) -> Fix:
 
 
 def _of_incident(scene: Scene, incident: Incident) -> Fix:
+    if incident.state != "open" and incident.id in scene.repairs:
+        return _of_broken_node(scene, incident)
     if incident.state != "open":
         return Fix(action=NOTHING, text="nothing to do: it is closed", incident=incident.id)
     for stall in scene.stalls.values():
@@ -316,10 +338,33 @@ def _of_incident(scene: Scene, incident: Incident) -> Fix:
         if is_there or (incident.job == stall.job and incident.kind != ladder.SCRIPT_FAILED):
             return stall.fix
     run = next((run for run in scene.runs if run.id in incident.runs), None)
-    fix = _of_run(run) if run else _by_kind(scene, incident) or _of_node(scene, incident)
+    fix = fix_of_run(run) if run else _by_kind(scene, incident) or _of_node(scene, incident)
     if fix.job in scene.stalls:  # its ranks cannot move before it trains again
         return scene.stalls[fix.job].fix
     return _about((fix.plans and fix.job and _obstacle(scene, fix.job)) or fix, incident.id, incident.id)
+
+
+def _of_broken_node(scene: Scene, incident: Incident) -> Fix:
+    """Return the way back for a node that its jobs have left. Only a person can repair it."""
+    node = quote(incident.node)
+    test = f"`gridctl quarantine add {node}`, then `gridctl quarantine return {node}`"
+    if not scene.is_faulty(incident.node):
+        return Fix(
+            action=PERSON,
+            text=f"{incident.node} shows no fault now, but is still cordoned; return it to service",
+            command=f"gridctl uncordon {node}",
+            hint=f"test it under load first: {test}",
+            incident=incident.id,
+        )
+    remedy = advice.BY_ACTION.get(str(_strongest(incident)["action"]), advice.READ_FINDINGS)
+    return Fix(
+        action=PERSON,
+        text=f"{incident.node} is still faulty: {_advised(remedy, incident).text}, or send it for repair"
+        " with this summary",
+        command=f"gridctl incident report {quote(incident.id)} --ticket",
+        hint=f"once it is repaired, test and return it: {test}; `gridctl uncordon {node}` skips the test",
+        incident=incident.id,
+    )
 
 
 def _by_kind(scene: Scene, incident: Incident) -> Fix | None:
@@ -338,7 +383,7 @@ def _by_kind(scene: Scene, incident: Incident) -> Fix | None:
         if kind == LEFT_OUT and job and job.quorum and job.quorum.left_out:
             return _of_replicas(scene, job)
         if incident.job not in scene.observations:
-            return _advised(advice.READ_LOG, incident)
+            return _advised(advice.REPLACE_NODE if kind == ladder.NODE_LOST else advice.READ_LOG, incident)
         if not incident.decision.get("preempt_job"):
             return Fix(action=NOTHING, text=f"nothing to do: {incident.job} is not stalled now")
     return None
@@ -376,6 +421,7 @@ def _move(scene: Scene, incident: Incident) -> Fix | None:
     if (
         incident.choice.get("action") in LEAVING
         or not ranks
+        or job.sizes
         or _has_spares(scene, job, ranks, same_node=False)
     ):
         return fix
@@ -400,18 +446,23 @@ def _of_divergence(scene: Scene, incident: Incident) -> Fix:
         command = f"gridctl recover rollback {quote(job.name)} --step STEP"
         return Fix(action=PERSON, text=f"{text} snapshot from before it went wrong", command=command)
     return Fix(
-        action=PERSON, text=f"{text} checkpoint from before it went wrong", command="gridctl checkpoint ls"
+        action=PERSON, text=f"{text} checkpoint from before it went wrong", command="gridctl checkpoint list"
     )
 
 
-def _repair(scene: Scene, incident: Incident, node: Node | None) -> Fix:
-    """Return what the strongest finding asks for. gridctl itself can only reset an idle node."""
+def _strongest(incident: Incident) -> dict[str, Any]:
+    """Return the decision or finding that asks for the strongest action."""
     found = [
         f
         for f in (incident.decision, *incident.findings)
         if f.get("action") and f.get("type") != "suppressed"
     ]
-    worst = max(found, key=lambda f: strength(str(f["action"])), default={"action": "manual_review"})
+    return max(found, key=lambda f: strength(str(f["action"])), default={"action": "manual_review"})
+
+
+def _repair(scene: Scene, incident: Incident, node: Node | None) -> Fix:
+    """Return what the strongest finding asks for. gridctl itself can only reset an idle node."""
+    worst = _strongest(incident)
     action, device = str(worst["action"]), str(worst.get("device", ""))
     if action in ("none", "observe"):
         return Fix(action=NOTHING, text="nothing to do but watch it")

@@ -78,7 +78,7 @@ def skip_reason(fleet: FleetView, entry: MaintenanceEntry) -> str:
         return why
     if status.quarantined:
         return f"it is in quarantine: `gridctl quarantine return {node.name}`"
-    for command in (_COMMANDS.get(entry.work), "renew" * entry.renews):
+    for command in (_COMMANDS.get(entry.work), "renew" if entry.renews else ""):
         if command and command not in status.resets:
             return f"its agent.toml has no command `{command}`"
     return fleet.scheduling.taken(node.name)
@@ -279,7 +279,7 @@ def _schedule(
         if number is None:
             at_unix_s, notes = (
                 0.0,
-                [*notes, f"too few spares{' in its rack' * fleet.policy.require_same_rack}"],
+                [*notes, f"too few spares{' in its rack' if fleet.policy.require_same_rack else ''}"],
             )
         elif at_unix_s + terms.per_node_s > end_unix_s:
             at_unix_s, notes = 0.0, [*notes, "no time left in the window"]

@@ -17,6 +17,7 @@ from gridctl.model.plans import PROPOSER, Request
 from gridctl.model.policy import Policy
 from gridctl.model.recovery.protection import (
     ADVISED,
+    CHECKPOINTS,
     RUNBOOK_OF,
     SNAPSHOTS,
     Interval,
@@ -24,14 +25,20 @@ from gridctl.model.recovery.protection import (
     Wanted,
     table_for,
 )
+from gridctl.runbook import budget
+from gridctl.runbook.budget import step_s
 from gridctl.runbook.lifetimes import resumes_by_itself
 from gridctl.runbook.swap import preflight
 from gridctl.runbook.swap.spares import choose
 
-#: The share of the training time that advised snapshots may cost, and advised checkpoints again.
+#: Without a budget: the share of the training time that advised snapshots may cost, and checkpoints again.
 OVERHEAD = 0.02
-#: A pause that was not measured: a fixed part, and a slow core that hashes, encrypts and writes.
-PAUSE_S, SNAPSHOT_BYTES_PER_S, CHECKPOINT_BYTES_PER_S = 0.02, 200e6, 1e9
+#: What was not measured: a pause's fixed part, a slow core that hashes and encrypts, a copy to the host.
+PAUSE_S, SNAPSHOT_BYTES_PER_S, HOST_COPY_BYTES_PER_S = 0.02, 200e6, 2e9
+#: Of a state, the optimizer's moments: they are copied beside the next step.
+MOMENTS_SHARE = 2 / 3
+#: A forecast knows only faults of the hardware, so snapshots are planned for at least one fault in this time.
+MTTI_MAX_S = 86_400.0
 #: Assumed of a node: its disk, and its copy to the buddy, which passes through one process at either end.
 NODE_BYTES_PER_S = 1e9
 #: The share of the time for which advised checkpoints may keep the disk or the link busy.
@@ -40,10 +47,13 @@ BUSY_SHARE = 0.25
 PAUSE_MAX_S = 60.0
 #: A forecast knows only faults of the hardware, so checkpoints are no rarer than this if they are cheap.
 CHECKPOINT_MAX_S = 1800.0
-#: A derived interval is changed only once it is off by more than this factor.
-DRIFT = 2.0
+#: A derived interval is changed only once it is off by more than this factor; under a budget, once it is
+#: too short by the second.
+DRIFT, BUDGET_DRIFT = 2.0, 1.25
 #: Multiples of a rank's state that its node holds in memory, and the share of free memory they may take.
-SNAPSHOT_COPIES, STAGING_COPIES, BUDDY_COPIES, MEMORY_SHARE = 6, 1, 3, 0.5
+SNAPSHOT_COPIES, STAGING_COPIES, BUDDY_COPIES, MEMORY_SHARE = 4, 1, 3, 0.5
+#: The same for snapshots that overlap: of these the buddy keeps only one.
+OVERLAPPING_COPIES, OVERLAPPING_SHARE = 3, 0.6
 #: Staging alone may take more: without it the job has no checkpoint at all.
 STAGING_SHARE = 0.8
 #: A job that may start again on other nodes sends every so many to the object store, and the one when it
@@ -70,9 +80,11 @@ def is_protectable(job: Job) -> bool:
 
 def by_policy(policy: Policy, job: str, what: str, *, armed: bool) -> Wanted | None:
     """Return the policy's default for a job. `armed`: the rollout lets `auto` act on it."""
-    if (interval := table_for(policy.protect, job).interval(what)) is not None:
-        return Wanted(interval, "[[protect]] in policy.toml")
-    return Wanted(ADVISED, 'auto = "unattended"') if policy.unattended and armed else None
+    table, is_unattended = table_for(policy.protect, job), policy.unattended and armed
+    share = table.budget(armed=is_unattended)
+    if (interval := table.interval(what)) is not None:
+        return Wanted(interval, "[[protect]] in policy.toml", share)
+    return Wanted(ADVISED, 'auto = "unattended"', share) if is_unattended else None
 
 
 def interval_of(value: Setting | Interval) -> Interval:
@@ -117,61 +129,114 @@ def trouble(job: Job, what: str) -> str:
     return ""
 
 
-def step_s(job: Job) -> float:
-    """Return the job's step time; 0 before its first step."""
-    return max(rank.step_s_median for rank in job.ranks)
-
-
 def period_s(job: Job, what: str) -> float:
     """Return the time between two of the job's snapshots or checkpoints."""
     intervals = (interval_of(setting) for setting in in_force(job, what) if setting)
     return max((every.time_s or every.steps * step_s(job) for every in intervals), default=0.0)
 
 
-def change(job: Job, what: str, wanted: Wanted, measures: Measures | None) -> Request | None:
+def change(
+    job: Job, what: str, wanted: Wanted, measures: Measures | None, *, replica_is_disproved: bool = False
+) -> Request | None:
     """Return the request that gives a training job what is wanted; None if it has that.
 
     `measures` are needed for `ADVISED` only. Raises `Refused` if the advice does not fit into memory or time.
     """
     settings = in_force(job, what)
-    off: Setting = Cadence() if what == SNAPSHOTS else Schedule()
-    now = next(iter(settings)) if len(settings) == 1 else None
     if not is_on(wanted):
+        off: Setting = Cadence() if what == SNAPSHOTS else Schedule()
         return None if settings == {None} else _request(job, off)
-    # What the policy does not speak of, such as further tiers, stays as it is.
-    setting: Setting = next((found for found in settings if found), off)
-    value, is_derived = wanted.value, wanted.value == ADVISED
-    if value == ADVISED:
-        assert measures is not None
-        value = advised(job, what, measures)
-        if what == SNAPSHOTS and settings == {None} and (why := why_pause_harms(job, measures.state_bytes)):
-            raise Refused("not-possible", f"{why}, and checkpoints cost far less")
-        setting = _within_memory(setting, measures) if settings == {None} else setting
-        if isinstance(setting, Schedule) and settings == {None}:
-            setting = _with_advised_tiers(setting, job, measures)
-    if not isinstance(value, Interval):
-        setting = value
-    elif isinstance(setting, Cadence):
-        is_derived |= not value.steps
-        setting = Cadence(value.steps or math.ceil(value.time_s / step_s(job)))
+    if not budget.can_follow(job):
+        wanted = replace(wanted, budget=0.0)
+    setting: Setting
+    if isinstance(wanted.value, Cadence | Schedule):
+        setting = wanted.value
+    elif what == SNAPSHOTS:
+        setting = _cadence(job, wanted, measures, replica_is_disproved)
     else:
-        setting = replace(setting, every_steps=value.steps, every_s=value.time_s)
-    if now and (_is_near(now, setting) if is_derived else _comparable(now) == _comparable(setting)):
-        return None
-    return _request(job, setting)
+        setting = _schedule(job, wanted, measures)
+    now = next(iter(settings)) if len(settings) == 1 else None
+    return None if now and _is_good_enough(now, setting, wanted) else _request(job, setting)
 
 
-def advised(job: Job, what: str, measures: Measures) -> Interval:
-    """Return snapshots as often as `OVERHEAD` allows, or Daly's interval for checkpoints within it."""
-    if what == SNAPSHOTS:
-        return Interval(math.ceil(snapshot_pause_s(job, measures.state_bytes) / OVERHEAD / step_s(job)))
+def _cadence(job: Job, wanted: Wanted, measures: Measures | None, replica_is_disproved: bool) -> Cadence:
+    goes_back = bool(wanted.budget) and budget.should_go_back(
+        job, wanted.budget, replica_is_disproved=replica_is_disproved
+    )
+    if isinstance(every := wanted.value, Interval):
+        return Cadence(every.steps or math.ceil(every.time_s / step_s(job)), goes_back=goes_back)
+    assert measures is not None
+    is_new = in_force(job, SNAPSHOTS) == {None}
+    if wanted.budget:
+        every_s = _budgeted_snapshots_s(job, measures, wanted.budget, goes_back)
+    elif is_new and (why := why_pause_harms(job, measures.state_bytes)):
+        raise Refused("not-possible", f"{why}, and checkpoints cost far less")
+    else:
+        measured_s, _ = budget.snapshot_costs_s(job)
+        every_s = max(measured_s, snapshot_pause_s(job, measures.state_bytes)) / OVERHEAD
+    cadence = Cadence(math.ceil(every_s / step_s(job)), overlaps=bool(wanted.budget), goes_back=goes_back)
+    if is_new:
+        share = OVERLAPPING_SHARE if cadence.overlaps else MEMORY_SHARE
+        _check_fits(snapshot_copies(job, cadence) * measures.state_bytes, share * measures.free_bytes)
+    return cadence
+
+
+def _budgeted_snapshots_s(job: Job, measures: Measures, share: float, goes_back: bool) -> float:
+    """Return the interval at which cost plus expected loss is least, or the shortest within the budget."""
+    cost_s, copy_s = budget.snapshot_costs_s(job)
+    if not cost_s:
+        stored_bytes = measures.state_bytes / _sharers(job)
+        cost_s = host_copy_pause_s(job, stored_bytes)
+        copy_s = stored_bytes / SNAPSHOT_BYTES_PER_S + ranks_per_node(job) * stored_bytes / NODE_BYTES_PER_S
+    best_s = daly_s(min(measures.mtti_s, MTTI_MAX_S), cost_s)
+    return max(best_s, cost_s / budget.saving_share(job, share, goes_back=goes_back), copy_s / BUSY_SHARE)
+
+
+def _schedule(job: Job, wanted: Wanted, measures: Measures | None) -> Schedule:
+    # What the policy does not speak of, such as further tiers, stays as it is.
+    found = [setting for setting in in_force(job, CHECKPOINTS) if isinstance(setting, Schedule)]
+    schedule = found[0] if found else Schedule()
+    if isinstance(every := wanted.value, Interval):
+        return replace(schedule, every_steps=every.steps, every_s=every.time_s)
+    assert measures is not None
+    if not found:
+        schedule = _with_advised_tiers(_within_memory(schedule, measures), job, measures)
+    share = OVERHEAD
+    if wanted.budget:
+        goes_back = bool(job.replication and job.replication.cadence.goes_back)
+        share = budget.saving_share(job, wanted.budget, goes_back=goes_back)
+    return replace(schedule, every_steps=0, every_s=_advised_checkpoints_s(job, measures, share))
+
+
+def _advised_checkpoints_s(job: Job, measures: Measures, share: float) -> float:
+    """Return Daly's interval, or the shortest at which checkpoints take that share of the time."""
     saved = [saving for rank in job.ranks if (saving := rank.protection.saving) and saving.step >= 0]
-    guess_s = measures.state_bytes / CHECKPOINT_BYTES_PER_S
-    stall_s = PAUSE_S + max((saving.stall_s for saving in saved), default=guess_s)
+    guess_s = host_copy_pause_s(job, measures.state_bytes)
+    stall_s = max((PAUSE_S + saving.stall_s for saving in saved), default=guess_s)
     part_bytes = max((saving.size_bytes for saving in saved), default=measures.state_bytes)
     busy_s = max([ranks_per_node(job) * part_bytes / NODE_BYTES_PER_S, *(saving.write_s for saving in saved)])
-    best_s = min(daly_s(measures.mtti_s, stall_s), CHECKPOINT_MAX_S)
-    return Interval(0, float(math.ceil(max(best_s, stall_s / OVERHEAD, busy_s / BUSY_SHARE))))
+    # A job that shrinks goes back to its checkpoint, so that takes the place of the snapshot.
+    mtti_s = min(measures.mtti_s, MTTI_MAX_S) if job.sizes else measures.mtti_s
+    best_s = min(daly_s(mtti_s, stall_s), CHECKPOINT_MAX_S)
+    return float(math.ceil(max(best_s, stall_s / share, busy_s / BUSY_SHARE)))
+
+
+def host_copy_pause_s(job: Job, size_bytes: float) -> float:
+    """Predict how long training waits for a copy to host memory."""
+    copy_s = size_bytes / HOST_COPY_BYTES_PER_S
+    return PAUSE_S + copy_s - min(step_s(job), MOMENTS_SHARE * copy_s)
+
+
+def snapshot_copies(job: Job, cadence: Cadence) -> float:
+    """Return the multiple of a rank's state that its snapshots and another rank's take on its node."""
+    if not cadence.overlaps:
+        return SNAPSHOT_COPIES
+    return OVERLAPPING_COPIES if budget.is_sharded(job) else SNAPSHOT_COPIES / _sharers(job)
+
+
+def _sharers(job: Job) -> int:
+    """Return how many ranks split a state at least: a rank knows of one replica, its buddy."""
+    return 2 if job.attempts and not (budget.is_sharded(job) or job.absent) else 1
 
 
 def ranks_per_node(job: Job) -> int:
@@ -180,7 +245,7 @@ def ranks_per_node(job: Job) -> int:
 
 
 def snapshot_pause_s(job: Job, state_bytes: int) -> float:
-    """Predict what a snapshot costs: the write, and what the next step does not hide of the buddy's copy."""
+    """Predict the cost of a snapshot that does not overlap: what one step cannot hide of write and copy."""
     copy_s = ranks_per_node(job) * state_bytes / NODE_BYTES_PER_S
     return PAUSE_S + state_bytes / SNAPSHOT_BYTES_PER_S + max(0.0, copy_s - step_s(job))
 
@@ -203,16 +268,17 @@ def check_host_memory(job: Job, nodes: Mapping[str, Node], rank_bytes: int, what
             )
 
 
-def _within_memory(setting: Setting, measures: Measures) -> Setting:
-    room_bytes, size_bytes = MEMORY_SHARE * measures.free_bytes, measures.state_bytes
-    need_bytes = size_bytes * (SNAPSHOT_COPIES if isinstance(setting, Cadence) else STAGING_COPIES)
-    most_bytes = room_bytes if isinstance(setting, Cadence) else STAGING_SHARE * measures.free_bytes
+def _check_fits(need_bytes: float, most_bytes: float) -> None:
     if need_bytes > most_bytes:
         need = f"they need {units.size(need_bytes)} of memory per rank"
         raise Refused("not-possible", f"{need}, and may take {units.size(most_bytes)}")
-    if isinstance(setting, Schedule) and need_bytes + BUDDY_COPIES * size_bytes > room_bytes:
-        return replace(setting, memory_each=0)
-    return setting
+
+
+def _within_memory(schedule: Schedule, measures: Measures) -> Schedule:
+    _check_fits(STAGING_COPIES * measures.state_bytes, STAGING_SHARE * measures.free_bytes)
+    if (STAGING_COPIES + BUDDY_COPIES) * measures.state_bytes > MEMORY_SHARE * measures.free_bytes:
+        return replace(schedule, memory_each=0)
+    return schedule
 
 
 def _with_advised_tiers(schedule: Schedule, job: Job, measures: Measures) -> Schedule:
@@ -223,10 +289,21 @@ def _with_advised_tiers(schedule: Schedule, job: Job, measures: Measures) -> Sch
     return schedule
 
 
-def _is_near(now: Setting, wanted: Setting) -> bool:
-    ours, theirs = interval_of(now), interval_of(wanted)
+def _is_good_enough(now: Setting, best: Setting, wanted: Wanted) -> bool:
+    """An interval that follows from measurements may be somewhat off."""
+    is_in_steps = isinstance(wanted.value, Interval) and isinstance(best, Cadence) and not wanted.value.steps
+    if wanted.value != ADVISED and not is_in_steps:
+        return _comparable(now) == _comparable(best)
+    if isinstance(now, Cadence) and isinstance(best, Cadence) and _manner(now) != _manner(best):
+        return False
+    ours, theirs = interval_of(now), interval_of(best)
     ratio = ours.time_s / theirs.time_s if theirs.time_s else ours.steps / theirs.steps
-    return 1 / DRIFT <= ratio <= DRIFT
+    too_short_by = BUDGET_DRIFT if wanted.budget and wanted.value == ADVISED else DRIFT
+    return 1 / too_short_by <= ratio <= DRIFT
+
+
+def _manner(cadence: Cadence) -> tuple[bool, bool]:
+    return cadence.overlaps, cadence.goes_back
 
 
 def _comparable(setting: Setting) -> Setting:

@@ -11,7 +11,7 @@ from gridctl.errors import Refused
 from gridctl.model.display import units
 from gridctl.model.fleet import Job, Node, join_names
 from gridctl.model.plans import Call, Step
-from gridctl.runbook import protection, tenant_domain
+from gridctl.runbook import budget, protection, tenant_domain
 from gridctl.runbook.engine.calls import GONE, to_node, to_session
 from gridctl.runbook.job_command import JobCommand
 from gridctl.runbook.swap.selection import members_of
@@ -56,36 +56,31 @@ def _ring(names: set[str], nodes: Mapping[str, Node]) -> dict[str, str]:
 
 
 def steps(
-    job: str,
+    job: Job,
     members: Sequence[Member],
     nodes: Mapping[str, Node],
     wanted: Replication,
-    tenant: str,
     unattested: Collection[str] = (),
 ) -> list[Step]:
     """Return the idempotent steps that give nodes their senders, then ranks their buddies."""
     series, cadence = wanted.series, wanted.cadence
     names = {member.node for member in members}
-    foreign = tenant_domain.barred(tenant, names, nodes, encrypted=bool(wanted.escrow))
+    foreign = tenant_domain.barred(job.tenant, names, nodes, encrypted=bool(wanted.escrow))
     buddy = buddies(names, nodes, {*foreign, *unattested})
     senders: dict[str, list[str]] = {}
     for name, other in sorted(buddy.items()):
         senders.setdefault(other, []).append(name)
     tiers = [tier for tier in TIERS if getattr(cadence, f"{tier}_steps")]
+    args = {"series": series, "tiers": tiers, "keeps_one": cadence.overlaps and budget.is_sharded(job)}
     expect = [
-        to_node(
-            nodes[name],
-            "snapshot.expect",
-            job,
-            {"series": series, "senders": senders.get(name, [name]), "tiers": tiers},
-        )
+        to_node(nodes[name], "snapshot.expect", job.name, {**args, "senders": senders.get(name, [name])})
         for name in sorted(buddy)
     ]
 
     def order(member: Member) -> Call:
         buddy_node = buddy[member.node]
         settings = replace(wanted, buddy=buddy_node, buddy_url=nodes[buddy_node].url if buddy_node else "")
-        return to_session(member, "job.replicate", job, plain(settings), tolerate=GONE)
+        return to_session(member, "job.replicate", job.name, plain(settings), tolerate=GONE)
 
     every = f"every rank takes a snapshot every {plural(cadence.memory_steps, 'step')}"
     return [
@@ -117,7 +112,8 @@ def build(
             "bad-request", f"disk and remote snapshots are copied from memory: use multiples of {every} steps"
         )
     size_bytes = sum(report.state_bytes.values())
-    protection.check_host_memory(job, nodes, protection.SNAPSHOT_COPIES * size_bytes, "snapshots")
+    kept_bytes = int(protection.snapshot_copies(job, cadence) * size_bytes)
+    protection.check_host_memory(job, nodes, kept_bytes, "snapshots")
     names = {member.node for member in members}
     older = sorted({rank.node for rank in job.ranks if not rank.protection.encrypts})
     before = job.replication or Replication(series, Cadence())
@@ -126,19 +122,17 @@ def build(
     buddy = buddies(names, nodes, tenant_domain.barred(job.tenant, names, nodes, encrypted=encrypted))
     near = sum(not other or nodes[other].rack == nodes[name].rack for name, other in buddy.items())
     notes = [
-        f"a rank that dies without a replica or standby costs at most {plural(every, 'step')}",
-        f"every {plural(every, 'step')} each rank pauses to write and hash"
-        f" {units.size(size_bytes)}, and sends as"
-        f" much; a node keeps up to {units.size(6 * size_bytes)} per rank in memory (two snapshots"
-        f" of its own, two of"
-        " another node, two in transit)",
+        _what_a_death_costs(cadence),
+        f"every {plural(every, 'step')} each rank copies up to {units.size(size_bytes)} to host memory, and"
+        f" sends as much; a node keeps up to {units.size(kept_bytes)} per rank in memory, of its own"
+        " snapshots and another node's",
         f"snapshots are encrypted under the escrow key of tenant {job.tenant}: a recovery from them needs"
         " this home, or its backup"
         if encrypted
         else f"snapshots are NOT encrypted: the agents or ranks on {join_names(older)} are too old",
     ]
     notes += tenant_domain.holder_notes("snapshots", job.tenant, names, nodes, encrypted=encrypted)
-    if why := protection.why_pause_harms(job, size_bytes):
+    if not cadence.overlaps and (why := protection.why_pause_harms(job, size_bytes)):
         notes.append(f"{why}: prefer `gridctl checkpoint start`")
     if near:
         notes.append(
@@ -147,7 +141,7 @@ def build(
         )
     if not job.attempts:
         notes[0] = "the job does not use session.attempt(): it can be rolled back, but exits when a rank dies"
-    if wanted.series == series:
+    if wanted.series == series and not cadence.is_budgeted:  # else the first is taken at once
         first = (job.step // every + 1) * every
         notes.insert(
             1, f"NOT protected until the first snapshot: at a multiple of {every}, step {first} or later"
@@ -155,7 +149,15 @@ def build(
     for tier in TIERS:
         if getattr(before.cadence, f"{tier}_steps") and not getattr(cadence, f"{tier}_steps"):
             notes.append(f"snapshots no longer go to {tier}: pass --{tier}-every to keep that tier")
-    return JobCommand(members=members, steps=steps(job.name, members, nodes, wanted, job.tenant), notes=notes)
+    return JobCommand(members=members, steps=steps(job, members, nodes, wanted), notes=notes)
+
+
+def _what_a_death_costs(cadence: Cadence) -> str:
+    steps = plural(cadence.memory_steps, "step")
+    most = f"{steps}, and those during the last snapshot's copy" if cadence.overlaps else steps
+    if cadence.goes_back:
+        return f"steps are no longer undone one by one: a rank that dies costs at most {most}"
+    return f"a rank that dies without a replica or standby costs at most {most}"
 
 
 def _with_key(settings: Replication, tenant: str, escrow: str, new_series: str) -> Replication:

@@ -76,12 +76,19 @@ def node_blockers(tenant: str, nodes: Iterable[Node], advice: str) -> Iterator[B
             yield Blocker(code="other-tenant", text=f"{node.name} {why}: {advice}", fatal=True)
 
 
-def spare_blockers(tenant: str, ranks: Sequence[Rank], spare: Spare, node: Node) -> Iterator[Blocker]:
-    """Yield what keeps a spare from taking one of the tenant's ranks."""
+def owner_blocker(tenant: str, ranks: Sequence[Rank], spare: Spare) -> Blocker | None:
+    """Return the blocker of a spare that may serve only another tenant."""
     # A standby has its rank's state, also if their job has since been assigned to another tenant.
     follows = spare.following and any(rank.session == spare.following.leader for rank in ranks)
     if (why := _why_not_serve(tenant, spare)) and not follows:
-        yield Blocker(code="other-tenant", text=f"{node.name} {why}: park a new one", fatal=True)
+        return Blocker(code="other-tenant", text=f"{why}: park a new one", fatal=True)
+    return None
+
+
+def spare_blockers(tenant: str, ranks: Sequence[Rank], spare: Spare, node: Node) -> Iterator[Blocker]:
+    """Yield what keeps a spare from taking one of the tenant's ranks."""
+    if foreign := owner_blocker(tenant, ranks, spare):
+        yield foreign
     yield from node_blockers(tenant, [node], f"park a spare on a shared node or one of {tenant}")
 
 
@@ -89,9 +96,10 @@ def spare_notes(tenant: str, chosen: Sequence[Spare], nodes: Mapping[str, Node])
     """Yield which spares were passed over for their tenant, and where state leaves the domain."""
     targets = {spare.node for spare in chosen}
     others = (node for node in nodes.values() if chosen and node.name not in targets)
-    waiting = (spare for spare in spares(others) if spare.state in WAITING)
-    reasons = {s.node: why_not_on(tenant, nodes[s.node]) or _why_not_serve(tenant, s) for s in waiting}
+    waiting = [spare for spare in spares(others) if spare.state in WAITING]
+    reasons = {spare.node: why_not_on(tenant, nodes[spare.node]) for spare in waiting}
     yield from _grouped("no spare is used", reasons)
+    yield from sorted({_why_not_serve(tenant, spare) for spare in waiting if not reasons[spare.node]} - {""})
     for name in sorted(name for name in targets if is_foreign(tenant, nodes[name])):
         yield (
             f"{name} belongs to tenant {nodes[name].tenant}: allow_cross_tenant lets the state go there,"
@@ -115,7 +123,8 @@ def _why_not_serve(tenant: str, spare: Spare) -> str:
     if spare.tenant in ("", tenant):
         return ""
     whose = "an unknown" if spare.tenant == UNKNOWN else "another"
-    return f"has a spare of {whose} tenant, and a spare process never serves a second one"
+    # Its node is not named: whoever reads this may be limited to a tenant, and sees no spares of others.
+    return f"a spare of {whose} tenant cannot be used, since a spare process never serves a second one"
 
 
 def _grouped(what: str, reasons: Mapping[str, str]) -> Iterator[str]:

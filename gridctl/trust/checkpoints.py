@@ -117,7 +117,7 @@ def append(path: Path, checkpoint: Checkpoint) -> None:
         if not stat.S_ISREG(status.st_mode):
             raise OSError(errno.EINVAL, "not a regular file", os.fspath(path))
         torn = status.st_size and os.pread(fd, 1, status.st_size - 1) != b"\n"
-        view = memoryview(b"\n" * bool(torn) + msgspec.json.encode(checkpoint) + b"\n")
+        view = memoryview((b"\n" if torn else b"") + msgspec.json.encode(checkpoint) + b"\n")
         while view:
             view = view[os.write(fd, view) :]
         os.fsync(fd)

@@ -296,6 +296,11 @@ class ConsoleApp(LiveApp, inherit_bindings=False):
     def _editing(self) -> bool:
         return edits_text(self.screen_stack[0].focused) or self.current_view.keeps_keys
 
+    @property
+    def is_taking_input(self) -> bool:
+        """Return whether a dialog, a chooser, the prompt or a form has the keys."""
+        return isinstance(self.screen, ModalScreen) or isinstance(self.focused, Chooser) or self._editing
+
     def check_action(self, action: str, parameters: tuple[object, ...]) -> bool | None:
         """Disable the app's keys while a dialog, the prompt or a chooser is active."""
         if action not in ACTIONS:
@@ -358,7 +363,7 @@ class ConsoleApp(LiveApp, inherit_bindings=False):
         self.action_flow.menu()
 
     def action_fix(self) -> None:
-        """Plan the recommended action for the selection, or else for the stalled job."""
+        """Confirm the open plan, or plan the recommended action and then confirm that."""
         self.resume()
         self.action_flow.fix()
 

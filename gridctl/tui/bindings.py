@@ -26,7 +26,7 @@ _KEYS = (
     Binding("w", "local('wide')", "all columns", id="console.wide"),
     Binding("F", "local('freeze')", "freeze the order of rows", id="console.freeze"),
     Binding("a", "acts", "actions", id="console.acts"),
-    Binding("f", "fix", "plan the recommended action", id="console.fix"),
+    Binding("f", "fix", "plan and confirm the recommended action", id="console.fix"),
     Binding("A", "arm", "arm or disarm", id="console.arm"),
     Binding("m", "local('mode')", "colours", id="console.mode"),
     Binding("s", "local('sort')", "sort by the next column", id="console.sort"),
@@ -55,6 +55,12 @@ REPLAY_HINTS = {
     "replay.next": "next event",
     "replay.before": "prev event",
 }
+
+
+def key_of(binding_id: str, custom: Mapping[str, str]) -> str:
+    """Return a global binding's keys, joined by commas; "" if it is unbound. `custom` is keys.toml."""
+    keys = custom.get(binding_id, _GLOBAL_KEYS[binding_id])
+    return "" if keys.startswith(UNBOUND) else keys
 
 
 def hints(keys: Mapping[str, str], *wanted: Mapping[str, str]) -> list[tuple[str, str]]:

@@ -14,6 +14,7 @@ import typer
 
 import gridagent.cli
 import gridctl
+from gridctl.actions import catalog
 from gridctl.cli.app import root
 from gridctl.cli.exits import Exit
 
@@ -30,8 +31,8 @@ DOCUMENTED = {
 }
 #: The documented members of `Session`; its other public members are internal.
 SESSION = (
-    "__init__ attempt batches close end_step epoch epochs is_owner micro on_takeover portion ranks saved"
-    " shares step steps weigh"
+    "__init__ accumulation attempt batches close end_step epoch epochs generation is_owner micro"
+    " on_takeover portion ranks saved shares step steps weigh"
 ).split()
 
 
@@ -47,6 +48,16 @@ def commands(command, context, path):
                 yield from (f"choice {path} {flag} {one}" for one in getattr(parameter.type, "choices", ()))
     for name in command.list_commands(context) if hasattr(command, "list_commands") else ():
         yield from commands(command.get_command(context, name), context, f"{path} {name}")
+
+
+def renamed_commands(group):
+    """Each is found as the command line finds it."""
+    context = typer.Context(group)
+    for earlier in getattr(catalog, "EARLIER_NAMES", ()):
+        command, words = group, list(earlier)
+        while words:
+            _, command, words = command.resolve_command(context, words)
+        yield from commands(command, context, " ".join(["gridctl", *earlier]))
 
 
 def agent_commands():
@@ -106,6 +117,7 @@ def is_stored(kind):
 def offered():
     group = typer.main.get_command(root)
     yield from commands(group, typer.Context(group), "gridctl")
+    yield from renamed_commands(group)
     yield from agent_commands()
     yield from (f"exit {code.name} {code.value}" for code in Exit)
     for module in list(modules()):

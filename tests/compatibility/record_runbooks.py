@@ -1,6 +1,5 @@
 """Run every runbook on a fleet, for a journal with a plan and a run of each."""
 
-import json
 import os
 import signal
 
@@ -83,8 +82,8 @@ def keep_state(site):
     job.steps(25)
     job.recover("rollback", "slowed")
     os.killpg(job.ranks[1].pid, signal.SIGSTOP)
-    plan = site.until(lambda: site.run("gridctl", "recover", "fence", "n2", "-o", "json", check=False))
-    job.do("recover", "apply", json.loads(plan)["id"])
+    fence = ("gridctl", "recover", "fence", "n2", "-o", "jsonpath={.id}")  # nothing while it is refused
+    job.do("recover", "apply", site.until(lambda: site.run(*fence, check=False)))
     job.end()
 
 

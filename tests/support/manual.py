@@ -2,6 +2,9 @@
 
 The line before a block may be `<!-- run -->`, which runs its `$ ` lines against a simulated fleet, or
 `<!-- run: FILE::TEST -->`, which names the test that does the same with real jobs.
+
+Under `<!-- run -->`, the lines after a `$ ` line are that command's expected output. `match_output` has the
+rules.
 """
 
 import re
@@ -14,6 +17,21 @@ ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 PAGES = sorted(page for page in DOCS.rglob("*.md") if page.parent.name != "reference")
 _BLOCK = re.compile(r"^(?: *<!-- (run[^\n]*) -->\n+)? *```([^\n]*)\n(.*?)^ *```$", re.M | re.S)
+_OMITTED = "..."
+#: The id of an incident, a plan, a run or a maintenance.
+ID = re.compile(r"\b([a-z])-[0-9a-f]{8}\b")
+_TIME = re.compile(r"\b(\d{4}-)?\d\d-\d\d \d\d:\d\d(:\d\d)?( [+-]\d{4})?")
+#: Digits in a name do not vary, nor does the number of an Xid, a GPU or a rank.
+_NUMBER = re.compile(r"(?<![\w.:-])(?<!Xid )(?<!GPU )(?<!rank )\d+([.,]\d+)*(e[+-]\d+)?\b")
+_DURATION = re.compile(r"<number> (ms|s|m|min|h|d)\b( <number> (s|m|h)\b)?")
+
+
+@dataclass(frozen=True)
+class Example:
+    """A command, and the lines that the page shows as its output."""
+
+    command: str
+    output: list[str]
 
 
 @dataclass(frozen=True)
@@ -39,6 +57,58 @@ class Block:
     def commands(self) -> list[str]:
         lines = self.text.replace("\\\n", " ").splitlines()
         return lines if self.language == "sh" else [line[2:] for line in lines if line.startswith("$ ")]
+
+    @property
+    def examples(self) -> list[Example]:
+        if self.language == "sh":
+            return [Example(command, []) for command in self.commands]
+        found: list[Example] = []
+        for line in self.text.replace("\\\n", " ").splitlines():
+            if line.startswith("$ "):
+                found.append(Example(line.removeprefix("$ "), []))
+            else:
+                found[-1].output.append(line)
+        return found
+
+
+def _form(line: str) -> str:
+    """Return a line with a placeholder for each part that varies, and without its columns' padding."""
+    line = " ".join(line.split())
+    line = ID.sub(r"\1-<id>", line)
+    line = _TIME.sub("<time>", line)
+    line = _NUMBER.sub("<number>", line)
+    return _DURATION.sub("<duration>", line)
+
+
+def _matches(shown: str, printed: str) -> bool:
+    if shown.endswith(_OMITTED):
+        return _form(printed).startswith(_form(shown.removesuffix(_OMITTED)))
+    return _form(printed) == _form(shown)
+
+
+def match_output(shown: list[str], printed: str) -> dict[str, str]:
+    """Check that a command printed the lines that a page shows, in their order.
+
+    `...` stands for lines that are left out, or for the rest of a line. Ids, times, durations and other
+    numbers are compared by their form only.
+
+    Returns:
+        The printed id for each id that the page shows.
+
+    Raises:
+        AssertionError: A line was not printed, or not in that order.
+    """
+    remaining = iter(printed.splitlines())
+    ids: dict[str, str] = {}
+    for line in shown:
+        if line.strip() in ("", _OMITTED):
+            continue
+        found = next((candidate for candidate in remaining if _matches(line, candidate)), None)
+        if found is None:
+            raise AssertionError(f"the page shows this line:\n{line}\nbut the command printed:\n{printed}")
+        for shown_id, printed_id in zip(ID.finditer(line), ID.finditer(found), strict=False):
+            ids[shown_id[0]] = printed_id[0]
+    return ids
 
 
 def simple_commands(line: str) -> list[list[str]]:

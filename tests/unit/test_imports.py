@@ -87,6 +87,7 @@ def test_a_command_imports_no_other_command() -> None:
         "confirm",
         "context",
         "exits",
+        "failure",
         "output",
         "page",
         "pager",

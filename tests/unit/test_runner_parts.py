@@ -5,6 +5,8 @@ import os
 import signal
 import subprocess
 import sys
+import sysconfig
+from pathlib import Path
 
 import pytest
 from hypothesis import given
@@ -163,6 +165,28 @@ def test_a_warm_python_runs_the_script_as_a_cold_one_does(tmp_path):
         assert child._process.wait() == 0
         outputs.append(child.close())
     assert outputs[0] == outputs[1] != ""
+
+
+@pytest.mark.parametrize("read", ["RANK", "OTHER"])
+def test_a_warm_python_takes_another_rank_and_starts_afresh_if_a_library_has_read_its_own(tmp_path, read):
+    libraries = Path(sysconfig.get_path("purelib", "posix_user", {"userbase": str(tmp_path)}))
+    libraries.mkdir(parents=True)
+    (libraries / "library.py").write_text(
+        "import os\n"
+        f"seen = os.getenv({read!r})\n"
+        "os.environ['IMPORTS'] = os.getenv('IMPORTS', '') + 'x'\n"
+        "list(os.environ.items())\n"
+    )
+    (tmp_path / "train.py").write_text(
+        "import os, sys, library\n"
+        "print(os.environ['RANK'], library.seen, os.environ['IMPORTS'], 'gridagent_warm' in sys.modules)"
+    )
+    command = [sys.executable, str(tmp_path / "train.py")]
+    environ = {"PYTHONUSERBASE": str(tmp_path), "PYTHONPATH": str(libraries), "RANK": "3"}
+    warm = Child.warm_up(command, environ, ())
+    assert warm.become(command, environ | {"RANK": "1"})
+    assert warm._process.wait() == 0
+    assert warm.close().strip() == ("1 1 x False" if read == "RANK" else "1 None x True")
 
 
 @pytest.mark.costly

@@ -52,6 +52,30 @@ def test_no_function_is_tangled():
     assert {name: count for name, count in found.items() if count > 25} == {}
 
 
+def is_condition(node):
+    text = ast.unparse(node)
+    is_named_so = re.search(r"(^|\.)_?(is|has|are|may|can)_\w+$", text) is not None
+    return isinstance(node, ast.Compare) or text.startswith(("not ", "bool(", "any(", "all(")) or is_named_so
+
+
+def is_sequence(node):
+    is_text = isinstance(node, ast.Constant) and isinstance(node.value, str | bytes)
+    return is_text or isinstance(node, ast.List | ast.Tuple | ast.ListComp | ast.JoinedStr)
+
+
+@pytest.mark.costly
+def test_no_text_or_list_is_multiplied_by_a_condition():
+    """`if` says the same, and is understood at the first reading."""
+    found = [
+        f"{path.relative_to(ROOT)}:{node.lineno}"
+        for path in python_files(*SHIPPED)
+        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
+        if isinstance(node, ast.BinOp) and isinstance(node.op, ast.Mult)
+        if is_sequence(node.left) and is_condition(node.right)
+    ]
+    assert found == []
+
+
 def test_no_test_waits_blindly():
     """Training scripts may: they pace their steps."""
     paths = [path for path in python_files("tests") if "jobs" not in path.relative_to(ROOT).parts]

@@ -133,7 +133,7 @@ def unit(text: str, *, priced: bool = False, prose: bool = False) -> Unit:
             found = merged(found, {dimension: size})
         elif dimension not in ("", "scale"):
             size *= Fraction(before) if _is_count(before) and (divides or not prose) else 1
-            found = merged(found, {"/" * (priced or divides) + dimension: size})
+            found = merged(found, {("/" if priced or divides else "") + dimension: size})
         elif not (prose or _only_connects(word, after)):
             raise ValueError(f"{text.strip()[:40]!r} is not a known unit")
     if tokens and tokens[-1] in _PER and not prose:

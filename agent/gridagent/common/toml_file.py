@@ -255,7 +255,7 @@ def _heading(keys: Keys, annotated: inspect.Type) -> str:
         return ""
     if isinstance(kind, inspect.ListType):
         return f"[[{_dotted(keys)}]]"
-    return f"[{_dotted(keys)}{'.N' * isinstance(kind, inspect.DictType)}]"
+    return f"[{_dotted(keys)}{'.N' if isinstance(kind, inspect.DictType) else ''}]"
 
 
 def _places(annotated: inspect.Type, keys: Keys) -> Iterator[tuple[str, str]]:

@@ -80,7 +80,7 @@ def catches(pid: int | str, number: int, *, or_ignores: bool = False) -> bool:
         status = Path(f"/proc/{pid}/status").read_bytes()
     except OSError:
         return False
-    masks = re.findall(rb"Sig(?:Cgt%s):\s*([0-9a-f]+)" % (b"|Ign" * or_ignores), status)
+    masks = re.findall(rb"Sig(?:Cgt%s):\s*([0-9a-f]+)" % (b"|Ign" if or_ignores else b""), status)
     return any(int(mask, 16) >> (number - 1) & 1 for mask in masks)
 
 

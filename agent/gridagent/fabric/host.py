@@ -30,7 +30,9 @@ def run(command: str) -> str:
     except (OSError, subprocess.TimeoutExpired) as error:
         raise OpFailed(f"`{command}` failed: {error}") from error
     if done.returncode:
-        advice = "; the agent needs CAP_NET_ADMIN, or run the commands as root" * ("permi" in done.stderr)
+        advice = (
+            "; the agent needs CAP_NET_ADMIN, or run the commands as root" if "permi" in done.stderr else ""
+        )
         raise OpFailed(f"`{command}` failed: {' '.join(done.stderr.split())[:300]}{advice}")
     return done.stdout
 
@@ -81,7 +83,8 @@ def read_host(addresses: Sequence[str], sysroot: Path) -> Host:
     with contextlib.suppress(OSError, OpFailed):
         for endpoint in _rows("ip -j mptcp endpoint show"):
             host.settings[f"endpoint {endpoint['id']}"] = endpoint["address"]
-            host.signalled += [endpoint["address"]] * bool(endpoint.get("signal"))
+            if endpoint.get("signal"):
+                host.signalled.append(endpoint["address"])
         host.settings.update(re.findall(f"({'|'.join(LIMITS)}) ([0-9]+)", run("ip mptcp limits show")))
         host.settings[ENABLED] = Path("/proc/sys/net/mptcp/enabled").read_text().strip()
     return host

@@ -121,7 +121,8 @@ class _Meter:
                 continue
             round_trip_us, repeated = _TCP_INFO.unpack(info)
             lost += bool(repeated)
-            round_trips_us += [round_trip_us] * bool(round_trip_us)  # 0: not timed
+            if round_trip_us:
+                round_trips_us.append(round_trip_us)  # 0: not timed
             time.sleep(random.uniform(0, 2 * _GAP_S))  # out of step with periodic traffic
         if not round_trips_us:
             return (

@@ -53,7 +53,8 @@ class HostSetup:
             f"the queue of {device} is now {host.settings.get(f'queue of {device}', 'the default')}"
             for device in dict.fromkeys(host.devices.values())
         ]
-        notes += [_QUEUE_NOTE] * any(change.part == "queues" for change in changes)
+        if any(change.part == "queues" for change in changes):
+            notes.append(_QUEUE_NOTE)
         commands = [command for change in changes for command in change.commands]
         return Setup(commands, notes, [one for one in found if isinstance(one, str)]), changes
 

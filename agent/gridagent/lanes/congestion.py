@@ -45,7 +45,8 @@ class Queues:
     def read(self, address: str, now_s: float) -> str:
         """Return the sign if a queue stands on the way to this address now, or ""."""
         first_s, last_s = self._queued_s.get(address, (now_s, now_s))
-        return QUEUE_SIGN * (last_s - first_s >= STANDING_S and now_s - last_s < _QUEUE_EXPIRY_S)
+        has_queue = last_s - first_s >= STANDING_S and now_s - last_s < _QUEUE_EXPIRY_S
+        return QUEUE_SIGN if has_queue else ""
 
 
 class ConnectionSigns:

@@ -17,7 +17,7 @@ _REASON_BYTES_MAX = 200
 
 def query_agent(home: Home, method: str = "GET", path: str = "/v1/status") -> dict[str, Any]:
     """Send a request and return the JSON response. Raises `AgentError`."""
-    if isinstance(home, GuestHome):  # which has no certificate, and can only ask for the status
+    if isinstance(home, GuestHome):  # a guest has no certificate, and can only ask for the status
         return home.status()
     try:
         host, _, port = home.url_file.read_text().removeprefix("https://").rpartition(":")

@@ -75,7 +75,7 @@ def worker_command(argv: list[str]) -> list[str]:
     """Return what the launcher in `argv` would run for each rank."""
     options = launcher_options(argv)
     python = [argv[0] if _program(argv)[0] else os.environ.get("PYTHON_EXEC", sys.executable), "-u"]
-    before = [] if options.no_python else [*python, *["-m"] * bool(options.module)]
+    before = [] if options.no_python else [*python, *(["-m"] if options.module else [])]
     return [*before, options.training_script, *options.training_script_args]
 
 
@@ -92,7 +92,8 @@ def rewrite_launcher_command(argv: list[str], exec_args: list[str]) -> list[str]
     before = argv[: at - (argv[at - 1] == "--")]
     as_module = [sys.executable, "-m"] if options.no_python else [] if options.module else ["-m"]
     if hasattr(options, "user_script"):  # DeepSpeed puts --local_rank directly after the program
-        before, as_module = [word for word in before if word not in ("--no_python", "--module")], ["--module"]
+        before = [word for word in before if word not in ("--no_python", "--module")]
+        as_module = ["--module"]
     return [*before, *as_module, "gridagent", *exec_args, "--", *worker_command(argv)]
 
 

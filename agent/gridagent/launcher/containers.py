@@ -21,7 +21,7 @@ _SLURM_STEP = re.compile(r"slurm.*/step_[0-9]+(/|$)", re.MULTILINE)
 
 
 class Runtime(NamedTuple):
-    """A container runtime, and its flags."""
+    """A container runtime, and the advice to print when one of its containers lacks something."""
 
     marker: str  #: a file in the root folder of its containers
     mount: str
@@ -45,12 +45,12 @@ _RUNTIMES = (
     ),
     Runtime("run/.containerenv", *_PODMAN),
 )
-#: A whole node may be a container of Docker's, so its marker says little.
+#: For any other runtime. Docker's marker is not used, because a whole node may be a Docker container.
 _OTHER = Runtime("", "--volume {0}:{0}", "run gridctl inside the container", "add --network=host")
 
 
 def runtime_at(root: str) -> Runtime | None:
-    """Return the runtime whose container has this root folder; None if it is none, or of another."""
+    """Return the runtime of the container whose root folder is `root`; None if there is no known marker."""
     return next((known for known in _RUNTIMES if os.path.exists(os.path.join(root, known.marker))), None)
 
 
@@ -79,7 +79,10 @@ def why_place_is_lost(environ: Mapping[str, str]) -> str:
 
 
 def what_is_lacking(pid: int, folders: Sequence[Path]) -> Iterator[str]:
-    """Yield what keeps a Python in a container from gridagent, with the remedy. Raises `OSError`."""
+    """Yield each thing that a Python in a container lacks to reach gridagent, with the remedy.
+
+    `folders` are those that must be mounted. Raises `OSError`.
+    """
     root = f"/proc/{pid}/root"
     runtime = runtime_at(root) or _OTHER
     variables = process.variables(pid)
@@ -95,7 +98,7 @@ def what_is_lacking(pid: int, folders: Sequence[Path]) -> Iterator[str]:
 
 
 def watch_for_container(tree: Tree, agent_folder: Path) -> None:
-    """In a thread, find a wrapper's first Python in a container, and print what that lacks."""
+    """Start a thread that finds a wrapper's first Python in a container, and prints what it lacks."""
     folders = [agent_folder.absolute(), *map(Path, lent_folders())]
 
     def is_checked(pid: int) -> bool:

@@ -27,7 +27,7 @@ class Store(NamedTuple):
 
 def launcher_name(environ: Mapping[str, str]) -> str:
     """Return a `Launcher.name`, or "". Inside `accelerate launch` it may be torchrun."""
-    if LAUNCHED in environ:  # which sets torchrun's variables too
+    if LAUNCHED in environ:  # `gridctl launch` sets torchrun's variables too
         return OWN_LAUNCHER
     if "TORCHELASTIC_RUN_ID" in environ:
         return "torchrun"

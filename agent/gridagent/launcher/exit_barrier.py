@@ -17,7 +17,8 @@ if TYPE_CHECKING:
 
 _EXIT_BARRIER = "torchelastic/agent/terminal_state"
 _ROUNDS_MAX = 64
-#: Most jobs have ended after the first time. Within the second, every launcher that is left has said so.
+#: Most jobs have ended within `_USUAL_END_S`. Within `_ROLL_CALL_S`, every launcher that is left has answered
+#: the roll call.
 _USUAL_END_S, _ROLL_CALL_S = 5.0, 20.0
 _POLL_S = 0.05
 
@@ -33,9 +34,10 @@ def _connect(address: tuple[str, int]) -> "tuple[Store, str | None]":
 
 
 def check_in(address: tuple[str, int], node_rank: int, launchers: int) -> None:
-    """Raises `RuntimeError` if the store at `address` is gone.
+    """Check in at the exit barrier for the launcher `node_rank`, one of `launchers`, which is gone.
 
-    The keys are torchrun's own. If a release renames them, nothing is written and the others do wait.
+    The keys are torchrun's own. If a release renames them, nothing is written and the other launchers do
+    wait. Raises `RuntimeError` if the store at `address` is gone.
     """
     store, prefix = _connect(address)
     if prefix is None or store.add(f"{prefix}/gridagent/gone/{node_rank}", 1) > 1:
@@ -45,10 +47,13 @@ def check_in(address: tuple[str, int], node_rank: int, launchers: int) -> None:
 
 
 def release_if_stuck() -> list[int]:
-    """Call it in each of torchrun's workers once training has ended well, if none knows who is left.
+    """Keep torchrun from waiting at its exit barrier for launchers that are gone.
 
-    It starts a process that ends with this node's torchrun. If that takes long, those processes hold a roll
-    call, and check in for the launchers that do not answer. Returns the pid of that process, if any.
+    Call it in each of torchrun's workers once training has ended well, if no worker knows which launchers are
+    left. In the node's first worker it starts a process that ends with this node's torchrun. If that takes
+    long, those processes hold a roll call, and check in for the launchers that do not answer.
+
+    Returns the pid of the started process in a list, or [].
     """
     if os.environ.get("LOCAL_RANK") != "0" or os.environ.get("GROUP_WORLD_SIZE", "1") == "1":
         return []

@@ -22,7 +22,8 @@ from gridagent.launcher.runner.place import local_world_size, rank_variables
 from gridagent.launcher.site.gridagent_hook import HOOK
 
 SITE = Path(__file__).with_name("site")
-#: A wrapper changes these, so it must get them back to run again from the training process's variables.
+#: A wrapper changes these variables, so their original values are needed to run it again from the training
+#: process's environment.
 WRAPPER_VARIABLES = re.compile(
     r"PATH|PWD|PYTHON(PATH|HOME)|LD_\w+|(APPTAINER|SINGULARITY|VIRTUAL_ENV|CONDA_|UV_)\w*"
 )
@@ -44,21 +45,21 @@ class Wrapper(msgspec.Struct, frozen=True):
 
 
 class Settings(msgspec.Struct, frozen=True, omit_defaults=True):
-    """For site/gridagent_hook.py."""
+    """The settings that site/gridagent_hook.py reads at the start of each Python."""
 
     python_tag: str = ""
     folders: list[str] = []  #: from which a Python of that tag borrows gridagent
     wrapper: Wrapper | None = None
-    place: dict[str, str] = {}  #: of a wrapper's rank, until one of its processes has joined the job
+    place: dict[str, str] = {}  #: A wrapper's rank variables, until one of its processes has joined the job.
     program: str = ""  #: of a spare: the `program_key` of the job's ranks
-    park: list[str] = []  #: until the spare is parked: the arguments of `gridagent` that do so
+    park: list[str] = []  #: Until the spare is parked: the arguments of `gridagent` that park it.
 
     def to_text(self) -> str:
         return json.dumps(msgspec.to_builtins(self))  # msgspec's JSON refuses a path that is not UTF-8
 
 
 def root_folder() -> str:
-    """Return what tells this process's root folder from that of a container, on one node."""
+    """Return an id of this process's root folder, which tells it from a container's on the same node."""
     found = os.stat("/")
     return f"{found.st_dev}:{found.st_ino}"
 
@@ -99,7 +100,14 @@ def is_own_python(program: str) -> bool:
 def with_hook(
     environ: Mapping[str, str], wrapper: Wrapper | None, *, program: str = "", park: Sequence[str] = ()
 ) -> dict[str, str]:
-    """Return the environment in which each Python runs the hook. The last arguments are for a spare."""
+    """Return the environment in which each Python runs the hook.
+
+    Args:
+        environ: The environment to extend.
+        wrapper: The command, if it is a wrapper; None for a direct one.
+        program: For a spare, the `program_key` of the job's ranks.
+        park: For a spare, the arguments of `gridagent` that park it.
+    """
     place = {}
     if wrapper:
         place = {"RANK": "0", "WORLD_SIZE": "1", "LOCAL_RANK": "0"}
@@ -134,8 +142,13 @@ def spare_line(
 ) -> tuple[list[str], dict[str, str]]:
     """Return the command and environment of a spare for ranks that run `argv`.
 
-    `park` are the arguments of `gridagent` that park it. A wrapper needs the ranks' `program`.
-    `replaces`: the rank of `environ` has died, so that its wrapper starts as in a restart.
+    Args:
+        argv: The ranks' command.
+        environ: The environment of this task's rank.
+        wrapper: The command, if it is a wrapper; None for a direct one.
+        program: The `program_key` of the job's ranks, which only a wrapper needs.
+        park: The arguments of `gridagent` that park the spare.
+        replaces: The rank of `environ` has died, so the wrapper starts with that rank, as in a restart.
     """
     if wrapper is None:
         return [argv[0], "-m", "gridagent", *park], with_hook(environ, None)

@@ -10,7 +10,11 @@ SILENT_S, SILENT_AFTER_FAILURE_S = 120.0, 10.0
 
 
 class Outcome:
-    """Tracks one rank's state. `hold_s`: how long the other ranks wait for a replacement."""
+    """Tracks one rank's processes, and decides when its supervisor exits and with which status.
+
+    Args:
+        hold_s: How long the other ranks wait for a dead rank's replacement.
+    """
 
     def __init__(self, hold_s: float) -> None:
         self._hold_s = hold_s
@@ -26,7 +30,9 @@ class Outcome:
         if isinstance(notice, Ended):
             self._peer_status = self._peer_status or notice.status
         elif isinstance(notice, Holding) and (self.holder is None or notice.epoch >= self.holder.epoch):
-            self.holder, self._last_notice_s, self._all_dead = notice, now_s, False
+            self.holder = notice
+            self._last_notice_s = now_s
+            self._all_dead = False
 
     def child_ended(self, status: int, now_s: float) -> None:
         """Record the exit of the supervisor's child; a negative status is a signal number."""
@@ -72,7 +78,10 @@ class Outcome:
         return None if now_s < until_s else EXIT_REQUEUE if status == EXIT_LEFT else status
 
     def _status_when_left_out(self, status: int, since_s: float, now_s: float) -> int | None:
-        """However a replica has ended, its job fails only if the others do."""
+        """Return the status for a failed rank of a job with quorum steps; None while the others may train.
+
+        However a replica has ended, its job fails only if the other replicas do.
+        """
         if self._peer_status == 0:
             return 0
         hold_s = 0.0 if self._peer_status or self._all_dead else self._hold_s

@@ -62,4 +62,4 @@ def apply_options(arguments: argparse.Namespace, environ: MutableMapping[str, st
     if settings and arguments.resume:
         raise AgentError("gridctl's checkpoints do not work with quorum steps: omit --resume")
     if settings and (arguments.auto or environ.get("GRIDAGENT_AUTO") == "1"):
-        raise AgentError("quorum steps need a script with a Session and a loop of its own: omit --auto")
+        raise AgentError("quorum steps need a script with a Session and a loop of its own: omit --framework")

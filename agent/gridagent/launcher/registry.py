@@ -45,14 +45,17 @@ def announce_parking(folder: Path, job: str) -> Iterator[None]:
 
 
 def supervisors_in(folder: Path, uid: int | None = None, suffix: str = SUPERVISOR) -> list[SupervisorStatus]:
-    """Return the running supervisors, and remove the files of killed ones. `uid`: the folder is a guest's."""
+    """Return the running supervisors, and remove the files of killed ones.
+
+    Pass `uid` if the folder is that of a guest user.
+    """
     found = []
     for path in files_in(folder, uid, suffix)[: None if uid is None else _GUEST_FILES_MAX]:
         with (
             contextlib.suppress(OSError, ValueError, RecursionError, msgspec.MsgspecError),
             open_file(path, uid) as file,
         ):
-            # It is written after it was locked.
+            # A supervisor locks its file before it writes, so a file that decodes has been locked.
             status = msgspec.json.decode(file.read(_FILE_BYTES_MAX), type=SupervisorStatus)
             if uid is not None and flaw_in(status, uid):
                 continue
@@ -60,7 +63,8 @@ def supervisors_in(folder: Path, uid: int | None = None, suffix: str = SUPERVISO
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
                 path.unlink()
             except BlockingIOError:
-                if path.stem.partition("@")[2] not in ("", _pid_namespace()):  # here its pid is another's
+                # The pid belongs to another pid namespace, so here it would name another process.
+                if path.stem.partition("@")[2] not in ("", _pid_namespace()):
                     status = msgspec.structs.replace(status, pid=0)
                 if not status.pid or runs_as(status.pid, uid):
                     found.append(msgspec.structs.replace(status, uid=uid))

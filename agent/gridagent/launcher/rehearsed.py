@@ -35,7 +35,8 @@ def check_program(program: Program, config: AgentConfig) -> None:
             raise Refused("forbidden", f"a rehearsal may not set {name!a}: add it to env_allow in agent.toml")
     if not program.argv:
         return
-    python, words = program.argv[0], script_args(program.argv)
+    python = program.argv[0]
+    words = script_args(program.argv)
     if not (words and is_python(python)) or "\0" in "".join([*program.argv, program.cwd]):
         raise Refused("bad-request", "the command must be `python SCRIPT ...` or `python -m MODULE ...`")
     script = _script_file(words, Path(program.cwd))
@@ -52,7 +53,7 @@ def check_program(program: Program, config: AgentConfig) -> None:
         raise Refused("no-command", f"a rehearsal runs in the agent's Python, {sys.executable}, not {python}")
     if os.geteuid() == 0 and Path("/") not in folders:
         named = script if words[0] == "-m" else Path(program.cwd, words[0])
-        searched = [Path(program.cwd)] * (program.auto or words[0] == "-m")
+        searched = [Path(program.cwd)] if program.auto or words[0] == "-m" else []
         if path := _open_to_users({script.parent, named.parent, *searched}, script):
             raise Refused(
                 "forbidden",
@@ -63,7 +64,7 @@ def check_program(program: Program, config: AgentConfig) -> None:
 
 def _open_to_users(folders: set[Path], script: Path) -> Path | None:
     """Return a path through which a user could change the script, or a module in one of these folders."""
-    trusted = (0, Path(__file__).stat().st_uid)  # who can change the agent itself
+    trusted = (0, Path(__file__).stat().st_uid)  # these users can change the agent anyway
     folders = folders | {folder.resolve() for folder in folders}
     code = {
         path for folder in folders for pattern in ("*.py", "*/__init__.py") for path in folder.glob(pattern)
@@ -118,7 +119,10 @@ class RehearsedProcesses:
                 "MASTER_PORT": str(order.master[1]),
             }
             words = ["exec", f"--job={order.job}", "--tenant=rehearsal"]
-            words += ["--auto"] * program.auto + ["--resume"] * order.resume
+            if program.auto:
+                words.append("--auto")
+            if order.resume:
+                words.append("--resume")
             words += ["--", sys.executable, *(script_args(program.argv) or _BUILT_IN)]
             self._spawn(f"rank {place['RANK']}", words, common | place, cwd)
 

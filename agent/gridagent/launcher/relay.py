@@ -11,13 +11,13 @@ from gridagent.common.script import is_python, is_shell
 from gridagent.exits import process
 from gridagent.launcher.runner.tree import Tree
 
-#: The signals that warn a job. Others end it.
+#: The signals that warn a job, called notices here. Other signals end the job.
 NOTICES = (signal.SIGUSR1, signal.SIGUSR2)
 _WITNESS = """trap '' HUP INT QUIT TERM; trap 'echo; again=1' USR1 USR2
 while again=; read -r _ || [ "$again" ]; do :; done"""
 #: Slurm signals the processes of a step within this time.
 _WITNESS_S = 0.5
-#: For a training process that has outlived its wrapper to write a checkpoint.
+#: How long a training process that has outlived its wrapper gets to write a checkpoint.
 _SAVE_S = 600.0
 
 
@@ -25,10 +25,11 @@ class Witness:
     """Tells whether Slurm has sent a notice to this process's children too.
 
     That depends on the site's `ProctrackType` and `SignalChildrenProcesses`, which a container cannot read.
-    So in a Slurm job one more child does nothing but report the notices that it gets.
+    So in a Slurm job the witness starts one more child, which does nothing but report the notices that it
+    gets.
 
     Args:
-        own_session: whether the children that matter have a session of their own.
+        own_session: Whether the children that matter have a session of their own.
     """
 
     def __init__(self, *, own_session: bool) -> None:
@@ -48,36 +49,42 @@ class Witness:
         return [self._process.pid] if self._process else []
 
     def has_seen_notice(self) -> bool:
-        """Call it once for each notice that this process gets."""
+        """Return whether the witness got the notice too. Call it once for each notice to this process."""
         if self._process is None or (said := self._process.stdout) is None:
             return False
         return bool(select.select([said], [], [], _WITNESS_S)[0] and os.read(said.fileno(), 1))
 
     def close(self) -> None:
-        witness, self._process = self._process, None
+        witness = self._process
+        self._process = None
         if witness:
             witness.kill()
             witness.communicate()
 
 
 class Relay:
-    """Signals one command. Raises nothing.
+    """Passes signals on to one command. Its methods raise nothing.
 
     Args:
-        tree: of a wrapper; None for a command that is the training process itself.
-        to_group: a signal that ends the command goes to its process group, as under torchrun.
+        pid: The command's process.
+        tree: The processes of a wrapper; None for a command that is the training process itself.
+        to_group: Send a signal that ends the command to its process group, as torchrun does.
     """
 
     def __init__(self, pid: int, tree: Tree | None, *, to_group: bool) -> None:
         self._pid = pid
         self._tree = tree
         self._to_group = to_group
-        self._pythons: dict[int, str] = {}  #: below the wrapper when it was told to end: pid -> identity
-        self._owed = 0  #: the signal that they have not got
+        #: The Pythons that ran below the wrapper when it was told to end: pid -> identity.
+        self._pythons: dict[int, str] = {}
+        self._owed = 0  #: the signal that those Pythons have not received yet
         self._until_s = 0.0
 
     def send(self, number: int) -> None:
-        """A notice would kill a shell, so below a wrapper it goes to the first processes that catch it."""
+        """Send a signal to the command.
+
+        A notice would kill a shell, so below a wrapper it goes to the first processes that catch it.
+        """
         if number in NOTICES:
             if not (self._tree and self._tree.signal_handlers(number)):
                 _signal(self._pid, number)
@@ -91,7 +98,10 @@ class Relay:
         _signal(-self._pid if self._to_group else self._pid, number)
 
     def has_survivors(self) -> bool:
-        """Once the wrapper has exited, return whether its Python still runs: a shell does not wait for it."""
+        """Return whether a Python still runs below a wrapper that was told to end and has exited.
+
+        A shell does not wait for its Python. One that has missed the signal gets it now.
+        """
         alive = [pid for pid, was in self._pythons.items() if was and process.identity(pid) == was]
         for pid in alive if self._owed else ():
             _signal(pid, self._owed)

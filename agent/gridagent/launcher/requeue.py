@@ -24,7 +24,7 @@ from gridagent.local.framing import WireError
 from gridagent.users.guest_home import ask_agent
 from gridagent.wire.runner import LAUNCHED
 
-#: The first task of so many nodes asks, one after the other: some may be dead.
+#: On this many nodes, the first task asks for the requeue, one after the other, since some may be dead.
 _NODES_ASKING = 4
 #: A task that exits may make srun end the job, so each waits this long for the requeue to end it.
 _WAIT_S, _POLL_S, _COMMAND_S = 10.0, 0.1, 8.0
@@ -60,21 +60,27 @@ def is_preempted() -> bool:
 
 
 def status_after(stop: Note | None, status: int) -> int:
-    """Return a rank's status for its launcher. With --auto-resume, one that was told to stop is not done.
+    """Return a rank's status for its launcher: 75 if it was told to stop and has --auto-resume.
 
-    It may not have had a `Session` yet, and a script's own handler may exit with 0.
+    Such a rank is not done, whatever its own status: it may not have had a `Session` yet, and a script's own
+    handler may exit with 0.
     """
     is_stopped = stop is not None and time.time() - stop.t_unix_s < hold_s()
     return EXIT_REQUEUE if is_stopped and resumes_by_itself() and status != EXIT_LEFT else status
 
 
 def requeue_if_due(status: int, signals: Callable[[], int]) -> None:
-    """Call it before a task exits with `status`. `signals` counts the terminating ones that it has got."""
+    """Have Slurm requeue the job if `status` asks for that, and wait for the requeue to end this task.
+
+    Call it before a task exits with `status`. `signals` returns how many terminating signals the task has
+    received.
+    """
     if status != EXIT_REQUEUE or "SLURM_JOB_ID" not in os.environ:
         return
     if LAUNCHED in os.environ:  # `gridctl launch` does it, once the controller has finished too
         return
-    before, node = signals(), os.environ.get("SLURM_NODEID", "0")
+    before = signals()
+    node = os.environ.get("SLURM_NODEID", "0")
     is_first = os.environ.get("LOCAL_RANK", "0") == os.environ.get("SLURM_LOCALID", "0") == "0"
 
     def wait(wait_s: float) -> None:
@@ -110,7 +116,14 @@ def requeue(
     bad_nodes: Collection[str] = (),
     say: Callable[[str], None] = print_notice,
 ) -> bool:
-    """Requeue this task's Slurm job if that is due, and return whether it was. It avoids `bad_nodes` then."""
+    """Requeue this task's Slurm job if that is due, and return whether it was requeued.
+
+    Args:
+        was_terminated: This task has received a terminating signal.
+        resumes: The job has --auto-resume.
+        bad_nodes: Nodes that the job's next start should avoid.
+        say: Prints a notice for the user.
+    """
     if (job := _own_job()) is None:
         if not can_ask_slurm():
             say(_WITHOUT_COMMANDS)
@@ -118,7 +131,7 @@ def requeue(
     why = why_not_requeue(job, time.time(), resumes=resumes, was_terminated=was_terminated)
     if not why and job.preempted_unix_s:
         config = _run("scontrol", "show", "config")[1]
-        # After a requeue of ours, it would do so again at the job's end.
+        # If we requeued the job too, Slurm would requeue it a second time at its end.
         if squeue.requeues_preempted_jobs(config):
             if 0 < (most := squeue.preemptions_max(config)) <= job.requeues + 1:
                 say(
@@ -142,9 +155,9 @@ def requeue(
 
 
 def _exclude(job: squeue.Row, bad_nodes: Collection[str]) -> str:
-    """Return a line that says whether it has worked.
+    """Exclude `bad_nodes` from the job's next start, and return a line that says whether that worked.
 
-    Slurm allows this only for a pending job. A requeued one cannot start before this task has ended.
+    Slurm allows this only for a pending job. A requeued job cannot start before this task has ended.
     """
     fields = dict(re.findall(r"(?:^|\s)(\w+)=(\S*)", _run("scontrol", "-o", "show", "job", job.id)[1]))
     excluded = _expanded(fields.get("ExcNodeList", "")) | set(bad_nodes)
@@ -178,7 +191,10 @@ def batch_host() -> str:
 
 
 def _own_job() -> squeue.Row | None:
-    """Return the job while this start of it runs. One that was cancelled must stay so."""
+    """Return this task's Slurm job while this start of it runs, else None.
+
+    A job that was cancelled is thus never requeued.
+    """
     if not (number := os.environ.get("SLURM_JOB_ID", "")).isdecimal():
         return None
     failed, said = _run(*squeue.command([number]))
@@ -194,7 +210,10 @@ def _own_job() -> squeue.Row | None:
 
 
 def _run(*words: str) -> tuple[int, str]:
-    """Return the status, and the output or else the error. In an image without Slurm, the agent runs it."""
+    """Run a Slurm command, and return its status with its output or, after a failure, its error.
+
+    In an image without Slurm's commands, the node's agent runs it.
+    """
     if not shutil.which(words[0]):
         with contextlib.suppress(OSError, WireError, AgentError, ValueError, TypeError):
             socket = Home(os.environ.get("GRIDAGENT_HOME", DEFAULT_HOME)).socket

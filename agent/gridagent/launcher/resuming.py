@@ -24,11 +24,14 @@ _POLL_S, _QUIET_S, _REMIND_S = 0.2, 10.0, 60.0
 
 
 class NoAnswer(LaunchError):
-    """Nobody has said whether the job has a checkpoint. A later start may have more luck."""
+    """No controller has said whether the job has a checkpoint. A later start may get an answer."""
 
 
 def stop_before_start(job: str) -> None:
-    """Handle SIGTERM until the rank's parent does: a job that is preempted while it starts is requeued."""
+    """Handle a SIGTERM that arrives before the rank's parent has installed its own handler.
+
+    Exits with status 75, so that a job that is preempted while it starts is requeued.
+    """
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     print_notice(f"{job} has received SIGTERM on {platform.node()} before it could start")
     requeue_if_due(EXIT_REQUEUE, lambda: 1)
@@ -36,12 +39,17 @@ def stop_before_start(job: str) -> None:
 
 
 def has_checkpoint(home: Home, job: str, rank: int) -> bool:
-    """Wait until that is certain. Raises `NoAnswer`, or `LaunchError` if the controller cannot tell."""
-    token, began_s = secrets.token_hex(8), time.monotonic()
+    """Ask the controller whether the job has a checkpoint, and wait until the answer is certain.
+
+    Raises `NoAnswer` if no controller answers in time, and `LaunchError` if the controller cannot tell.
+    """
+    token = secrets.token_hex(8)
+    began_s = time.monotonic()
     remind_s = began_s + _QUIET_S
     while True:
         hint = " yet" if LAUNCHED in os.environ else "; does `gridctl watch` run?"
-        answer, why = None, f"no controller has answered{hint}"
+        answer = None
+        why = f"no controller has answered{hint}"
         try:
             said = ask_agent(home.socket, "start", {"job": job, "token": token})
             answer = msgspec.convert(said, StartAnswer | None)

@@ -41,15 +41,18 @@ from gridagent.users.untrusted import read_start
 POLL_S, BEAT_S = 1.0, 10.0
 #: Training counts as ended after this long without a heartbeat. A file server may be down for a minute.
 SILENT_S = 120.0
-#: A rank that exits with status 75 has ended the job, unless a task that still has one says otherwise by
-#: then.
+#: A rank that exits with status 75 has ended the job, unless a task that still has a rank writes a heartbeat
+#: within this time.
 LEFT_S = 4.0
 #: No more spares are parked after this many consecutive failures.
 FAILURES_MAX = 3
 
 
 def leave_out_spares(spares: int) -> bool:
-    """Take the last tasks off the job's size. Returns whether this one is a rank. Raises `LaunchError`."""
+    """Take the last `spares` tasks off the job's size, and return whether this task is a rank.
+
+    Raises `LaunchError`.
+    """
     rank, tasks, _ = place_in_job()
     if not 0 <= spares < tasks:
         raise LaunchError(
@@ -81,7 +84,8 @@ class Heartbeat:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._seen, self._changed_s = self._read(), time.monotonic()
+        self._seen = self._read()
+        self._changed_s = time.monotonic()
         self.status: int | None = None  #: the job's exit status, once a task has reported it
         self.program = ""  #: `Seat.program` of the job's ranks, once one has a session
         self._has_left = False
@@ -89,7 +93,8 @@ class Heartbeat:
     def has_ended(self) -> bool:
         """Return whether training has ended, successfully or not."""
         if (text := self._read()) not in ("", self._seen):
-            self._seen, self._changed_s = text, time.monotonic()
+            self._seen = text
+            self._changed_s = time.monotonic()
             if self.status is None and (ended := re.match(r"ended ([0-9]{1,3}) ", text)):
                 self.status = int(ended[1])
             if trains := re.match(r"trains ([0-9a-f]{8}) ", text):
@@ -126,11 +131,18 @@ class Heartbeat:
 
 
 class Slot:
-    """One task. Raises `LaunchError`.
+    """One task of a job with spares: runs its rank, and then parks spares until training ends.
+
+    The constructor raises `LaunchError`.
 
     Args:
-        rank_args: the `gridagent` arguments that start its rank, if any.
-        argv: the ranks' command.
+        home: The agent's home.
+        config: The agent's configuration.
+        job: The job's name.
+        spares: How many of the job's tasks, the last ones, begin as spares.
+        rank_args: The `gridagent` arguments that start this task's rank; [] for a task that begins as a
+            spare.
+        argv: The ranks' command.
     """
 
     def __init__(
@@ -140,11 +152,12 @@ class Slot:
         self._home, self._heartbeat = home, Heartbeat(Path(f".gridagent-{check_job(job)}").absolute())
         self._heartbeat.path.touch()
         self._rank_args = rank_args if is_rank else []
-        self._job, self._argv = job, argv
+        self._job = job
+        self._argv = argv
         self._wrapper = hook.wrapper_of(argv, config.env_allow)
         self._witness = Witness(own_session=False)
-        self._own_pids = set(self._witness.pids)  #: children that are none of the command's
-        self._relay: Relay | None = None  #: while it has a child
+        self._own_pids = set(self._witness.pids)  #: children that do not belong to the command
+        self._relay: Relay | None = None  #: set while a child runs
         self._has_rank = self._has_seen_end = False
         self._signal = self._signals = 0
         self._stop: notes.Note | None = None

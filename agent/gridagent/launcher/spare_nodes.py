@@ -71,16 +71,17 @@ def run_all(lines: list[Line], environ: Mapping[str, str]) -> int:
 
 
 def _nodes(options: argparse.Namespace) -> int:
-    """Return 0 for a range, or if a file of Accelerate's says it."""
+    """Return the launcher's number of nodes; 0 for a range, or if only Accelerate's config file has it."""
     text = str(options.nnodes if hasattr(options, "nnodes") else options.num_machines)
     counts = set(text.split(":"))
     return int(count) if len(counts) == 1 and (count := counts.pop()).isdecimal() else 0
 
 
 def _task(options: argparse.Namespace, environ: Mapping[str, str], nodes: int) -> tuple[int, int]:
-    """Return which task this is, and how many there are; 0 if only the launcher's node rank tells."""
+    """Return this task's index and the number of tasks, which is 0 if only the node rank is known."""
     if environ.get("SLURM_STEP_NUM_TASKS", "").isdecimal() and environ.get("SLURM_PROCID", "").isdecimal():
-        task, tasks = int(environ["SLURM_PROCID"]), int(environ["SLURM_STEP_NUM_TASKS"])
+        task = int(environ["SLURM_PROCID"])
+        tasks = int(environ["SLURM_STEP_NUM_TASKS"])
         if tasks > 1:  # else each node has an srun of its own
             return task, tasks
     node_rank = options.node_rank if hasattr(options, "nnodes") else options.machine_rank

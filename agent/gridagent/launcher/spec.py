@@ -84,7 +84,10 @@ class Launches:
         path.unlink()
 
     def add_program(self, spec: LaunchSpec, program: Program) -> None:
-        """Note what the rank's wrapper has started. Raises `LaunchError` or `OSError`."""
+        """Add the program that a rank's wrapper has started to its spec.
+
+        Raises `LaunchError` or `OSError`.
+        """
         env = {name: value for name, value in program.env.items() if not is_secret(name)}
         known = msgspec.structs.replace(spec, program=program.words, program_cwd=program.cwd, env=env)
         if known != spec:
@@ -143,7 +146,8 @@ def place_in_job(*, or_alone: bool = False) -> tuple[int, int, int]:
     if or_alone and not os.environ.keys() & {"RANK", "WORLD_SIZE"}:
         os.environ.update(RANK="0", WORLD_SIZE="1")
     try:
-        rank, world_size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+        rank = int(os.environ["RANK"])
+        world_size = int(os.environ["WORLD_SIZE"])
         local_rank = int(os.environ.get("LOCAL_RANK", "0"))
     except (KeyError, ValueError) as error:
         raise LaunchError(

@@ -47,17 +47,28 @@ _TERMINATING_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIG
 
 
 class Supervisor:
-    """A launcher's worker for one rank, registered for the agent in `folder`. Raises `LaunchError`."""
+    """A launcher's worker for one rank. It outlives the rank's process if the rank moves or is recovered.
+
+    The main thread starts the rank, and waits in `run` until `Outcome` gives a final status. Other threads
+    receive notices from the process that holds the rank, and from other supervisors. The constructor raises
+    `LaunchError`.
+
+    Args:
+        environment: The rank's environment.
+        folder: Where the supervisor registers, so that the agent finds it.
+    """
 
     def __init__(self, environment: dict[str, str], folder: Path) -> None:
-        self._rank, self._launcher = int(environment["RANK"]), environment[SUPERVISED]
+        self._rank = int(environment["RANK"])
+        self._launcher = environment[SUPERVISED]
         host = environment["GRIDAGENT_ADDR"]
         try:
             family = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0][0]
             self._listener = socket.create_server((host, 0), family=family)
         except OSError as error:
             raise LaunchError(f"cannot listen on {host}: {error}; check `listen` in agent.toml") from error
-        store, node_rank = find_store(environment), environment.get("GROUP_RANK", "")
+        store = find_store(environment)
+        node_rank = environment.get("GROUP_RANK", "")
         self._contact = Contact(
             host,
             self._listener.getsockname()[1],
@@ -68,9 +79,10 @@ class Supervisor:
         self._environment = {**environment, CONTACT: msgspec.json.encode(self._contact).decode()}
         self._environment[TASK] = secrets.token_hex(8)
         self._entry = announce(folder, environment["GRIDAGENT_JOB"], seat_from_environment(environment))
-        self._outcome, self._lock = Outcome(hold_s()), threading.Lock()
+        self._outcome = Outcome(hold_s())
+        self._lock = threading.Lock()
         self._peers: list[Contact] = []
-        self._relay: Relay | None = None  #: while its child runs
+        self._relay: Relay | None = None  #: set while its child runs
         # torchrun signals a worker's process group: within it the rank would get each signal twice.
         self._has_own_group = self._launcher == "torchrun"
         self._witness = Witness(own_session=self._has_own_group)
@@ -109,7 +121,10 @@ class Supervisor:
         return status
 
     def _wait(self, child: "subprocess.Popen[bytes]", relay: Relay) -> int:
-        probed_s, announced, signals, exited = 0.0, None, 0, None
+        probed_s = 0.0
+        announced = None
+        signals = 0
+        exited = None
         while True:
             time.sleep(_POLL_S)
             if exited is None and child.poll() is not None and not relay.has_survivors():
@@ -120,10 +135,12 @@ class Supervisor:
                 now_s = time.monotonic()
                 if exited is not None:
                     self._outcome.child_ended(exited, now_s)
-                status, last = self._outcome.status(now_s), self._outcome.last_exit(now_s)
+                status = self._outcome.status(now_s)
+                last = self._outcome.last_exit(now_s)
             if self._signals != signals and exited is not None:
-                signals, has_moved = self._signals, last is None or last[0] == EXIT_LEFT
-                if not (has_moved and is_preempted()):  # else its rank is about to write a checkpoint
+                signals = self._signals
+                has_moved = last is None or last[0] == EXIT_LEFT
+                if not (has_moved and is_preempted()):  # else the moved rank is about to write a checkpoint
                     # Perhaps only this node is shutting down and the job continues, so notify nobody.
                     return 0 if last is None or has_moved else status_after(self._stop, last[0])
             if status is not None:

@@ -55,6 +55,7 @@ class Link:
         self._next_id = 0
         self.is_closed = False
         self._refusal = ""
+        self._job_and_rank = ("", -1)  #: whose steps are queued
         #: Unsent steps, each with its generation. If the agent stays away for long, the oldest are dropped.
         self._steps: deque[tuple[int, wire.StepEntry]] = deque(
             maxlen=_PENDING_STEPS_MAX if own_uid() is None else STEPS_MAX
@@ -67,8 +68,9 @@ class Link:
     def start(self) -> None:
         self._thread.start()
 
-    def step(self, epoch: int, entry: wire.StepEntry) -> None:
+    def step(self, job: str, rank: int, epoch: int, entry: wire.StepEntry) -> None:
         """Queue a step that finished in generation `epoch` for the next flush."""
+        self._job_and_rank = (job, rank)
         self._steps.append((epoch, entry))
 
     def send(self, message: wire.Message) -> bool:
@@ -107,13 +109,12 @@ class Link:
     def flush(self) -> None:
         """Send the queued steps."""
         with self._flush_lock:  # the training thread also flushes when it stops
-            hello = self._hello()
             # One by one: a step may end at this very moment, and each must go exactly once.
             steps = [self._steps.popleft() for _ in range(len(self._steps))]
             while steps:
                 epoch = steps[0][0]
                 entries = [entry for entry_epoch, entry in steps if entry_epoch == epoch]
-                if not self.send(wire.Progress(hello.job, hello.rank, epoch, entries, _own_split())):
+                if not self.send(wire.Progress(*self._job_and_rank, epoch, entries, _own_split())):
                     self._steps.extendleft(reversed(steps))
                     return
                 steps = steps[len(entries) :]

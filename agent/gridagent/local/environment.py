@@ -20,6 +20,7 @@ from gridagent.launcher.runner.options import VARIABLES as RESTART_VARIABLES
 from gridagent.wire import LaunchSpec, PodRef, Seat, exits
 from gridagent.wire.preemption import AUTO_RESUME
 from gridagent.wire.runner import LAUNCHED, SKIP_STEPS
+from gridagent.wire.sizes import FIRST_BATCH
 
 EXIT_REQUEUE, EXIT_LEFT = exits.EXIT_REQUEUE, exits.EXIT_LEFT
 _HOLD_S = 600.0
@@ -50,6 +51,7 @@ JOB_VARIABLES = (
     *RESTART_VARIABLES,
     ATTEMPT,
     SKIP_STEPS,
+    FIRST_BATCH,
     "GRIDAGENT_QUORUM",
     *(
         f"GRIDAGENT_QUORUM_{name}"
@@ -294,7 +296,7 @@ def seat_from_environment(environ: Mapping[str, str]) -> Seat:
     """Build the `Seat` from the variables that Slurm, NVIDIA's tools and `gridagent exec --spares` set."""
     percent, shards = environ.get("CUDA_MPS_ACTIVE_THREAD_PERCENTAGE"), environ.get("SLURM_SHARDS_ON_NODE")
     fractions = (
-        "MIG" * ("MIG-" in environ.get("CUDA_VISIBLE_DEVICES", "")),
+        "MIG" if "MIG-" in environ.get("CUDA_VISIBLE_DEVICES", "") else "",
         percent and f"{percent[:8]} % by MPS",
         shards and f"{shards[:8]} shards",
     )

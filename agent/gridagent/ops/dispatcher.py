@@ -43,7 +43,12 @@ LEASE_FREE = READ_ONLY | {"checkpoint.offer", "checkpoint.verify", "checkpoint.d
 LEASE_FREE |= {"node.purge"}  # only on a cordoned node without ranks
 LEASE_FREE |= {"rehearsal.pace", "rehearsal.clear", "rehearsal.end"}  # only the rehearsal's own processes
 LEASE_FREE |= {"runner.roster", "runner.park"}  # every controller would send the same
-LEASE_FREE |= {"test.listen", "test.run", "runner.begin"}  # a test gives way, and a runner begins once
+LEASE_FREE |= {
+    "test.listen",
+    "test.run",
+    "test.end",
+    "runner.begin",
+}  # a test gives way, and a runner begins once
 LEASE_FREE |= {"job.preempt", "job.start"}  # a scheduler does not wait for another run
 LEASE_FREE |= {"job.seal", "spare.offer", "spare.lend"}  # for a plan; the agent lends no GPU twice
 

@@ -1,4 +1,4 @@
-"""test.listen and test.run: test this node, alone or with a partner. The controller judges the reports."""
+"""The operations `test.*`: test this node, alone or with a partner. The controller judges the reports."""
 
 import asyncio
 import contextlib
@@ -9,6 +9,7 @@ import socket
 import subprocess
 import sys
 import time
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from importlib.util import find_spec
 from typing import Any
@@ -23,22 +24,35 @@ from gridagent.host.memfd import memfd_create
 from gridagent.ops import arguments
 from gridagent.sessions.server import Sessions
 from gridagent.wire import OpRequest, plain
-from gridagent.wire.node_test import BUILT_IN, ERROR, PASSED, SKIPPED, WRONG, Listen, NodeReport, Part, Run
+from gridagent.wire.node_test import (
+    BUILT_IN,
+    ERROR,
+    PASSED,
+    SKIPPED,
+    WRONG,
+    End,
+    Listen,
+    NodeReport,
+    Part,
+    Run,
+)
 from gridagent.wire.runner import Rendezvous
 
-KINDS: dict[str, type[Listen | Run]] = {"test.listen": Listen, "test.run": Run}
+KINDS: dict[str, type[Listen | Run | End]] = {"test.listen": Listen, "test.run": Run, "test.end": End}
 _POLL_S, _LISTEN_S = 0.05, 60.0
 _OUTPUT_BYTES_MAX, _SAID_CHARS_MAX = 1 << 16, 300
+_ENDED_MAX = 16
 _WORST_FIRST = (WRONG, ERROR, SKIPPED, PASSED)
 
 
 class NodeTest:
-    """The `Effect` of both `KINDS`. A test ends at once when a job needs the node."""
+    """The `Effect` of all `KINDS`. A test ends at once when a job needs the node."""
 
     def __init__(self, config: AgentConfig, sessions: Sessions) -> None:
         self._config = config
         self._sessions = sessions
         self._listeners: dict[str, socket.socket] = {}  #: by test
+        self._ended: deque[str] = deque(maxlen=_ENDED_MAX)  #: tests whose partner has left
         self._is_closing = False
 
     def check(self, request: OpRequest) -> None:
@@ -52,6 +66,9 @@ class NodeTest:
         order = arguments(request, KINDS[request.kind])
         if isinstance(order, Listen):
             return plain(self._listen(order.test))
+        if isinstance(order, End):
+            self._ended.append(order.test)
+            return {}
         with self._listeners.pop(order.test) if order.hosts else contextlib.nullcontext() as listener:
             return plain(await self._test(order, listener.fileno() if listener else -1))
 
@@ -91,7 +108,7 @@ class NodeTest:
         until_s = time.monotonic() + order.wait_s
 
         def is_needed() -> bool:
-            return self._use() != before
+            return self._use() != before or order.test in self._ended
 
         if why := self._why_not_built_in():
             report = NodeReport(product=Part(SKIPPED, why))

@@ -11,7 +11,6 @@ from gridagent.ops.cordon import Cordons
 from gridagent.ops.oplog import OpLog
 from gridagent.ops.snapshot_keys import SnapshotKeys
 from gridagent.ops.snapshot_store import SnapshotStore
-from gridagent.output.store import OutputStore
 from gridagent.sessions.server import Sessions
 from gridagent.wire import OpRequest, plain
 from gridagent.wire.exposure import Gone, Inquiry, PurgeReport
@@ -66,7 +65,7 @@ class Remains:
         self.sweep()
         parked = {spare.session for spare in self._sessions.spares() if spare.state == "parked"}
         found = [f"process {pid}" for name, pid in self._holders.running().items() if name not in parked]
-        return [*found, *["a checkpoint that is being read"] * self._is_reading()]
+        return [*found, *(["a checkpoint that is being read"] if self._is_reading() else [])]
 
     def _is_reading(self) -> bool:
         """Return whether a key may be on its way to its reader, or a sandbox may have plaintext."""
@@ -78,17 +77,14 @@ class Remains:
 
 
 class Purge:
-    """The `Effect`. Checkpoints stay: they are encrypted, and may be the only copy. It kills no job."""
+    """The `Effect`. It kills no job.
 
-    def __init__(
-        self,
-        remains: Remains,
-        store: SnapshotStore,
-        sessions: Sessions,
-        cordons: Cordons,
-        output: OutputStore,
-    ) -> None:
-        self._remains, self._store, self._output = remains, store, output
+    Checkpoints stay: they are encrypted, and may be the only copy.
+    The ranks' output stays too: it tells why the node needs a repair, and may be the only copy as well.
+    """
+
+    def __init__(self, remains: Remains, store: SnapshotStore, sessions: Sessions, cordons: Cordons) -> None:
+        self._remains, self._store = remains, store
         self._sessions, self._cordons = sessions, cordons
 
     def check(self, request: OpRequest) -> None:
@@ -108,5 +104,4 @@ class Purge:
         while self._remains.processes() and time.monotonic() < until_s:
             await asyncio.sleep(_POLL_S)
         files = await asyncio.to_thread(self._store.purge)
-        files = [*files, *await asyncio.to_thread(self._output.purge)]
         return plain(PurgeReport([*self._remains.processes(), *map(str, files)]))

@@ -2,8 +2,8 @@
 
 `TIER/SERIES/RANK-EPOCH-STEP.snapshot` appears atomically. The agent never decrypts one; the loader checks its
 digests. The memory tier also holds `RANK.draft` (being written by a rank), `RANK.wanted` (to be loaded by a
-rank) and `senders` (the nodes whose snapshots are accepted). A guest can enter no tier: its drafts and
-wanted snapshots pass through a folder of its own, its shelf.
+rank), `senders` (the nodes whose snapshots are accepted) and perhaps `keeps-one` (see `set_keeps_one`).
+A guest can enter no tier: its drafts and wanted snapshots pass through a folder of its own, its shelf.
 """
 
 import contextlib
@@ -30,6 +30,7 @@ from gridagent.wire.owner import Owner
 
 #: The newest one may still be in transit to other nodes.
 MEMORY_KEPT = 2
+_KEEPS_ONE = "keeps-one"
 #: A series is removed if no local rank writes it and it has received nothing for this long.
 _EXPIRY_S = {"memory": 3600.0, "disk": 7 * 86400.0}
 _FILE = re.compile(r"([0-9]{1,9})-([0-9]{1,9})-([0-9]{1,18})\.snapshot")
@@ -153,12 +154,29 @@ class SnapshotStore:
         return sorted(found, key=lambda snapshot: (snapshot.epoch, snapshot.step))
 
     def prune(self, newest: Snapshot, keep: int) -> None:
-        """Delete all but the newest `keep` snapshots of this rank in this tier. A large one takes seconds."""
+        """Delete all but the newest `keep` snapshots of this rank in this tier. A large one takes seconds.
+
+        `newest` need not be stored yet. If it is, it stays.
+        """
         found = self.listed(newest.tier, newest.series, {newest.rank})
         # Steps that a rollback has undone must not push out the snapshot to which it went back.
         found.sort(key=lambda one: not (one.epoch < newest.epoch and one.step >= newest.step))
-        for old in found[:-keep]:
-            self.path(old).unlink(missing_ok=True)
+        for old in found[: max(0, len(found) - keep)]:
+            if (old.epoch, old.step) != (newest.epoch, newest.step):
+                self.path(old).unlink(missing_ok=True)
+
+    def make_room_for_copy(self, coming: Snapshot) -> None:
+        """Delete what another node's snapshot replaces, before it arrives."""
+        keeps_one = (self.folder("memory", coming.series) / _KEEPS_ONE).exists()
+        self.prune(coming, 0 if keeps_one else MEMORY_KEPT - 1)
+
+    def set_keeps_one(self, series: str, keeps_one: bool) -> None:
+        """Keep one snapshot for each rank of another node, and none while the next arrives; or two."""
+        mark = self.folder("memory", series) / _KEEPS_ONE
+        if keeps_one:
+            mark.touch(mode=0o600)
+        else:
+            mark.unlink(missing_ok=True)
 
     def expect(self, series: str, senders: Collection[str]) -> None:
         """Accept snapshots of the series from these nodes only."""

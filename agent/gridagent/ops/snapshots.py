@@ -47,6 +47,7 @@ class _List(_SeriesArgs):
 class _Expect(_SeriesArgs):
     senders: list[str]
     tiers: list[str] = []  #: these must be usable
+    keeps_one: bool | None = None  #: a sender's snapshot replaces its last; None: as before
 
 
 class _Fetch(msgspec.Struct):
@@ -90,10 +91,12 @@ class Snapshots:
     async def run(self, request: OpRequest) -> Any:
         """Run the operation: list returns the reachable `Snapshot`s, fetch copies one to the given node."""
         match arguments(request, KINDS[request.kind]):
-            case _Expect(series, senders, tiers):
+            case _Expect(series, senders, tiers, keeps_one):
                 for tier in tiers:
                     await asyncio.to_thread(self.snapshot_store.folder, tier, series)
                 self.snapshot_store.expect(series, {*senders, *self.snapshot_store.senders(series)})
+                if keeps_one is not None:
+                    self.snapshot_store.set_keeps_one(series, keeps_one)
             case _Fetch(snapshot, node, url):
                 with await asyncio.to_thread(self._open_snapshot, snapshot) as file:
                     if node == self._node:
@@ -113,7 +116,7 @@ class Snapshots:
         return {}
 
     async def handle_request(self, session: Session, ask: Ask) -> Any:
-        """Answer a rank's `shelf`, `draft`, `wanted` or `snapshot`. Raises `OpFailed`."""
+        """Answer a rank's `shelf`, `room`, `draft`, `wanted` or `snapshot`. Raises `OpFailed`."""
         try:
             if ask.kind == "shelf":
                 series = msgspec.convert(ask.args, _SeriesArgs).series
@@ -124,7 +127,11 @@ class Snapshots:
                 return self.snapshot_store.open_draft(snapshot, session.owner)
             if ask.kind == "wanted":
                 return self.snapshot_store.open_wanted(snapshot, session.owner)
-            await self._accept_snapshot(session, snapshot)
+            if ask.kind == "room":
+                self._replication(session, snapshot)
+                await asyncio.to_thread(self.snapshot_store.prune, snapshot, MEMORY_KEPT - 1)
+            else:
+                await self._accept_snapshot(session, snapshot)
         except (OSError, msgspec.ValidationError) as error:
             raise OpFailed(str(error)) from error
         return {}
@@ -134,6 +141,8 @@ class Snapshots:
     ) -> None:
         """Receive another node's snapshot. Raises `OSError`, or `Refused` if no operator announced it."""
         snapshot = self._admit(sender, snapshot)
+        if not wanted:
+            await asyncio.to_thread(self.snapshot_store.make_room_for_copy, snapshot)
         path = self.snapshot_store.path(snapshot, wanted=wanted)
         claim = MemoryClaim(snapshot.bytes, "the snapshot", path.parent)
         with atomic_write(path) as file:
@@ -156,6 +165,8 @@ class Snapshots:
                 assembly.discard()
             path = self.snapshot_store.path(snapshot, wanted=wanted)
             assembly = self._assemblies[key] = Assembly(part.upload, snapshot, path)
+            if not wanted:
+                await asyncio.to_thread(self.snapshot_store.make_room_for_copy, snapshot)
         if (assembly.number, assembly.snapshot) != (part.upload, snapshot):
             raise Refused("bad-request", "this part is not of the rank's latest upload")
         at = part.offset

@@ -109,7 +109,7 @@ class Segment:
             self._write(lines + b"\n", t_unix_s)
         if rest:
             drawn = b"\r" + last_drawn(rest) if b"\r" in rest else rest
-            rest = drawn[:LINE_BYTES_MAX] + b"\r" * rest.endswith(b"\r")
+            rest = drawn[:LINE_BYTES_MAX] + (b"\r" if rest.endswith(b"\r") else b"")
             self._unfinished[stream] = rest, t_unix_s if newline else since_unix_s
 
     def flush(self, before_unix_s: float) -> None:

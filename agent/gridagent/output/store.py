@@ -1,4 +1,4 @@
-"""Read, limit and purge the output that recorders keep. The files are a job's, and untrusted."""
+"""Read and limit the output that recorders keep. The files are a job's, and untrusted."""
 
 import asyncio
 import contextlib
@@ -30,7 +30,7 @@ _ESCAPES = re.compile(r"(?:\x1b\[|\x9b)[0-?]*[ -/]*[@-~]|\x1b[\]PX^_][^\x07\x1b]
 def plain_line(raw: bytes) -> str:
     """Return a line as it last looked, without escape sequences."""
     text = _ESCAPES.sub("", last_drawn(raw)[:LINE_BYTES_MAX].decode(errors="replace"))
-    return text.expandtabs().rstrip() + "…" * (len(raw) >= LINE_BYTES_MAX)
+    return text.expandtabs().rstrip() + ("…" if len(raw) >= LINE_BYTES_MAX else "")
 
 
 class OutputStore:
@@ -56,22 +56,18 @@ class OutputStore:
     async def sweep(self) -> None:
         """Keep the folders within their limits. Runs until cancelled."""
         while True:
-            await asyncio.to_thread(self._prune)
+            await asyncio.to_thread(self.prune)
             await asyncio.sleep(_SWEEP_S)
-
-    def purge(self) -> list[Path]:
-        """Delete all, and return what is left."""
-        self._prune(float("-inf"))
-        return [file for path in self._folders() if not path.is_symlink() for file in files_in(path, None)]
 
     def _folders(self) -> list[Path]:
         bases = [self._socket.parent, *files_in(self._socket.parent / USERS_FOLDER, None)]
         return [base / FOLDER for base in bases if not base.is_symlink() or base == bases[0]]
 
-    def _prune(self, *age_s_max: float) -> None:
+    def prune(self) -> None:
+        """Delete the oldest files beyond the limits."""
         for path in self._folders():
             with contextlib.suppress(OSError), _opened(path) as folder:
-                prune(folder, *age_s_max)
+                prune(folder)
 
 
 def read_copy(path: Path, query: OutputQuery) -> list[OutputSegment]:

@@ -36,6 +36,7 @@ class Session:
         self.lost_since_s = 0.0
         self.steps_s: deque[float] = deque(maxlen=MEDIAN_STEPS)
         self.t_step_unix_s = 0.0
+        self.startup_s = 0.0
         self.loss: float | None = None
         self.split: Split | None = None
         self.gpus: list[int] = []
@@ -68,6 +69,7 @@ class Session:
         """Record finished steps."""
         for entry in entries:
             self.steps_s.append(entry.step_s)
+            self.startup_s = entry.startup_s or self.startup_s
             self.step, self.t_step_unix_s = entry.step, entry.t_unix_s
             self.loss = entry.loss if entry.loss is not None else self.loss
 
@@ -95,6 +97,7 @@ class Session:
             owner=self.owner,
             stopped_unix_s=self.stopped_unix_s,
             split=self.split,
+            startup_s=self.startup_s,
         )
 
     def as_runner(self) -> RunnerStatus:
@@ -233,7 +236,7 @@ def _no_loss(loss: float | None) -> str:
 
 
 def _restarts_of(runner: RunnerStatus) -> Restarts:
-    return Restarts(runner.restarts, runner.restarts_max, runner.attempt)
+    return Restarts(runner.restarts, runner.restarts_max, runner.attempt, runner.sizes)
 
 
 def with_restarts(rank: RankStatus, runner: RunnerStatus) -> RankStatus:

@@ -1,4 +1,4 @@
-"""`python -m gridagent.train.auto SCRIPT ARGS`: a rank's entry point under `gridagent exec --auto`."""
+"""`python -m gridagent.train.auto SCRIPT ARGS`: a rank's entry point under `gridagent exec --framework`."""
 
 import atexit
 import contextlib
@@ -39,7 +39,7 @@ def _flush_open_files() -> None:
 
 if __name__ == "__main__":
     if len(sys.argv) < 2:
-        sys.exit("usage: gridagent exec --auto -- python SCRIPT [ARGS]")
+        sys.exit("usage: gridagent exec --framework -- python SCRIPT [ARGS]")
     os.environ["GRIDAGENT_AUTO"] = "1"
     if not sys.flags.safe_path:
         del sys.path[0]  # `python -m` has put the working directory there, `python SCRIPT` would not

@@ -20,7 +20,7 @@ from gridagent.launcher.pod.reports import report_now
 from gridagent.local.environment import EXIT_REQUEUE, release_exit_status
 from gridagent.local.program import end_wrapper
 from gridagent.network.bundle import finish_sending
-from gridagent.train import trace
+from gridagent.train import script_line, trace
 from gridagent.train.context import CONTEXT
 from gridagent.train.runtime import Runtime
 from gridagent.train.supervisors import REPORTER
@@ -120,9 +120,9 @@ def end_soon(runtime: Runtime, reason: str) -> None:
 
 def requeue(runtime: Runtime, why: str) -> None:
     """Print the reason and exit with `EXIT_REQUEUE`."""
-    unless = ", unless it was cancelled" * bool(runtime.leaving)
+    unless = ", unless it was cancelled" if runtime.leaving else ""
     print_notice(
-        f"rank {runtime.rank}, step {runtime.step}: {why}; exiting so that the scheduler can requeue the"
-        f" job{unless}"
+        f"rank {runtime.rank}, step {runtime.step}{'' if runtime.leaving else script_line.of_training()}:"
+        f" {why}; exiting so that the scheduler can requeue the job{unless}"
     )
     end_process(runtime, "failed", EXIT_REQUEUE, why)

@@ -35,7 +35,7 @@ from gridagent.local.agent_link import LinkError
 from gridagent.local.environment import become_rank_of, release_exit_status
 from gridagent.local.program import end_wrapper, warn_of_foreign_rank
 from gridagent.local.surroundings import describe_pool
-from gridagent.train import CONTEXT, allocator, gpu_choice
+from gridagent.train import CONTEXT, allocator, gpu_choice, script_line
 from gridagent.train.auto import run_script
 from gridagent.train.collectives import backend, fake_dcp
 from gridagent.train.collectives.fake_group import FakeGroup, install_rendezvous
@@ -79,7 +79,9 @@ def main(wanted_gpu: str = "") -> int:
         _await_warm_up()
         if CONTEXT.startup.failed or CONTEXT.session is None:
             raise LinkError(
-                f"the script ended during warm-up: {CONTEXT.startup.failed or 'it created no Session'}"
+                f"the script ended during warm-up: {CONTEXT.startup.failed or 'it created no Session'};"
+                " a spare runs it from its first line, alone and without overwriting files: do what needs"
+                " more only if `session.is_owner`, or in `session.on_takeover`"
             )
         report: wire.SessionReport = CONTEXT.session.runtime.at_boundary(CONTEXT.session.report)
         if report.buckets != CONTEXT.spare.buckets:
@@ -213,7 +215,7 @@ def run_as_rank(spec: wire.Specialise) -> int:
         _note_script_end(f"it exited with {error.code}", int(bool(error.code)))
         raise
     except BaseException as error:
-        _note_script_end(f"{type(error).__name__}: {error}", 1)
+        _note_script_end(f"{type(error).__name__}{script_line.of_error(error)}: {error}", 1)
         if not isinstance(error, Exception):
             raise
         sys.excepthook(*sys.exc_info())  # the script's failure, not one of gridagent

@@ -70,7 +70,7 @@ class Identity:
         return {
             **numeric_facts(self.seat.gpu.index if self.seat.gpu else None),
             "agent_code": AGENT_CODE,
-            **({"script": self.script + f"/run-{run + 1}" * bool(run)} if self.script else {}),
+            **({"script": self.script + (f"/run-{run + 1}" if run else "")} if self.script else {}),
         }
 
 

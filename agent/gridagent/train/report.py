@@ -28,6 +28,11 @@ _NOT_FINAL = (
     " step are taken from another rank, or are a step old"
 )
 
+_REPLACED = (
+    "the script has added, removed or reshaped {name} during training. A spare builds the model of the first"
+    " steps, so the rank moves only if the script does the same there; otherwise the job must be restarted"
+)
+
 
 def describe(
     parts: Parts,
@@ -40,7 +45,7 @@ def describe(
     runtime, registry = parts.runtime, parts.runtime.registry
     blockers = list(_device_blockers(runtime))
     sizes = dict.fromkeys(CATEGORIES, 0)
-    inventory = ""
+    inventory = replaced = ""
     try:
         found = [*runtime.state.blockers(aborted=parts.attempts.is_aborted), *parts.feeds.blockers()]
         blockers += [wire.Blocker(code=code, text=text, fatal=fatal) for code, text, fatal in found]
@@ -53,6 +58,7 @@ def describe(
             blockers.append(wire.Blocker(code="called-before", text=why, fatal=True))
         entries = runtime.state.inventory(loaders=runtime.is_owner)
         inventory = inventory_digest([e for e in entries if e.category in ("parameters", "buffers")])
+        replaced = runtime.state.replaced_tensor()
         for entry in entries:
             sizes[entry.category] += entry.nbytes
     except StateError as error:
@@ -82,9 +88,11 @@ def describe(
         unverified=[
             *registry.recording.unverified(runtime.state.modules.values()),
             *doubtful,
+            *([_REPLACED.format(name=replaced)] if replaced else []),
             *unverified_numerics(runtime.state.modules.values()),
             *allocator.unverified(),
         ],
+        replaced_tensor=replaced,
         untested=runtime.untested,
         autotuned=is_autotuned(),
         backend=job_backend(registry),
@@ -158,6 +166,8 @@ def build_hello(parts: Parts, portion: int) -> wire.Hello:
     runtime = parts.runtime
     attempts, follower = parts.attempts, parts.standbys.follower
     blocked = attempts.is_aborted or (attempts.broken and runtime.stop_at >= 0)  # or is applying a last step
+    # Without votes it has no state of its peer, but still the start-up recording that a spare needs.
+    ward = attempts.buddy_exchange.ring.peer if attempts.goes_back else attempts.buddy_exchange.peer_rank
     return wire.Hello(
         role="rank" if runtime.is_owner or runtime.frozen or runtime.resuming else "spare",
         session=runtime.identity.session_id,
@@ -172,7 +182,7 @@ def build_hello(parts: Parts, portion: int) -> wire.Hello:
         program=runtime.identity.program,
         roots=runtime.identity.roots,
         state="frozen" if runtime.frozen else "standing" if blocked else "training",
-        ward=attempts.buddy_exchange.peer_rank if blocked else -1,
+        ward=ward if blocked else -1,
         protection=wire.Protection(
             attempts=attempts.enabled,
             buddy=attempts.buddy_exchange.ring.buddy,
@@ -202,6 +212,9 @@ def build_hello(parts: Parts, portion: int) -> wire.Hello:
             bad_loss=parts.losses.bad_loss,
             skips=runtime.skips,
             must_go_back=attempts.must_go_back if attempts.is_aborted else "",
+            goes_back=parts.snapshots.goes_back,
+            aborted_step=attempts.probe.compared,
+            costs=parts.meter.costs,
         ),
         seat=runtime.identity.seat,
         gpus=runtime.identity.gpus(),

@@ -57,6 +57,11 @@ def join_later_run(state: RankState) -> None:
         state.variables.send_parameters()
 
 
+def number() -> int:
+    """Return how many training runs the script has ended."""
+    return CONTEXT.registry.recording.run
+
+
 def has_ended() -> bool:
     """Return whether the job has ended the run that this process is about to begin."""
     recording = CONTEXT.registry.recording

@@ -4,13 +4,13 @@
     session = Session(model=model, optimizer=optimizer, loader=loader)
     for epoch in session.epochs(10):
         for batch in session.batches(loader):
-            ...                                    # zero_grad, forward, backward, optimizer.step()
-            session.end_step(loss=loss)            # the step boundary: a rank may move to another node here
+            with session.attempt(end_step=True):
+                ...  # zero_grad, forward, backward, optimizer.step()
 
-If `with session.attempt():` encloses the work of each batch, a step aborted by a peer's death is not lost:
-it is repeated once that rank has a new process (see `gridagent.train.step.attempt`).
+The end of a step is a boundary, at which a rank may move to another node. If a peer dies within an attempt,
+the job goes on once that rank has a new process (see `gridagent.train.step.attempt`).
 
-With nothing to do `end_step` costs a few microseconds. Without an agent everything runs as before.
+Without an agent, the script trains as it would without a session.
 """
 
 import functools
@@ -42,7 +42,9 @@ from gridagent.train.collectives.group import ForwardingGroup
 from gridagent.train.collectives.mismatch import MismatchWatch
 from gridagent.train.collectives.startup import Phase
 from gridagent.train.context import CONTEXT
+from gridagent.train.costs import CostMeter
 from gridagent.train.data.feeds import Feeds
+from gridagent.train.data.loaders import unwrapped
 from gridagent.train.data.loops import Loops
 from gridagent.train.engines import state_of
 from gridagent.train.errors import SessionError
@@ -60,6 +62,7 @@ from gridagent.train.quorum.session import QuorumSession
 from gridagent.train.rehearsal.tracer import tracer_for
 from gridagent.train.replication.snapshots import Snapshots, diverged_entry
 from gridagent.train.report import build_hello, describe, structure_of
+from gridagent.train.resizing import Resizing
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import RankState, StateError, digests
 from gridagent.train.step.attempt import Attempts
@@ -71,6 +74,7 @@ from gridagent.train.step.skips import Skips
 from gridagent.train.supervisors import REPORTER
 from gridagent.train.support import untested
 from gridagent.wire.quorum import is_wanted
+from gridagent.wire.sizes import SizeLimits
 
 _log = logging.getLogger("gridagent.train")
 _DRAIN_S = 5.0
@@ -78,14 +82,25 @@ _DRAIN_S = 5.0
 _SETTLE_S = 2.0
 #: Steps by which a warm-up may be prolonged.
 _WARMUP_EXTRA_STEPS = 3
+#: Every spare warms up for at least so many steps.
+_LAYOUT_STEPS = 2
+#: See `Variables.effort`.
+_EFFORT_WITH_BUDGET = 0.2
 
 
 class Session:
-    """One rank's membership in the job. Objects given by name are the rank's state.
+    """One rank's membership in the job, with the objects that make up the rank's state.
 
-    Pass the model(s), the optimizer(s), and the data loader as `loader`; DeepSpeed's engine stands for
-    its model and optimizer. The script's other variables move too.
-    Register those that an exported checkpoint should have: a scheduler, a grad scaler, an EMA, a dict.
+    The script's other variables move with the rank too. Register an object if an exported checkpoint should
+    have it, such as a scheduler, a grad scaler, an EMA or a dict.
+
+    Example:
+        session = Session(model=model, optimizer=optimizer, loader=loader, scheduler=scheduler)
+
+    Args:
+        model: the model, or DeepSpeed's engine, which stands for its model and its optimizer.
+        objects: further models, the optimizers, and the data loader as `loader`. Each needs the same name
+            on all ranks.
 
     Raises:
         SessionError: there is no process group, or it is not one of gridagent's.
@@ -117,8 +132,10 @@ class Session:
         self.runtime = runtime = Runtime(
             CONTEXT, self.state, self.hello, self._enter_generation, self._on_restore
         )
-        self.rank, self.world_size = runtime.rank, runtime.world_size
-        self.job, self.tenant = runtime.job, runtime.tenant
+        self.rank = runtime.rank
+        self.world_size = runtime.world_size
+        self.job = runtime.job
+        self.tenant = runtime.tenant
         self._warmup_left = spare.warmup_steps if (spare := CONTEXT.warms_up_for) else 0
         self._warming_up = spare is not None
         self._starting_up = CONTEXT.spare is None and not CONTEXT.registry.recording.run
@@ -133,6 +150,9 @@ class Session:
         self._final_digests: dict[str, str] | None = None
         self._batches_taken = 0  #: batches since the last step ended
         self.step_times_s: deque[float] = deque(maxlen=64)
+        self._resizing = self._make_resizing()
+        self._resizing.adopt_engines(self.state.engines)
+        self._has_announced_size = self.rank != 0 or spare is not None
         self._make_parts()
         self._tracer = tracer_for(runtime)
         CONTEXT.registry.begin_session()
@@ -152,14 +172,17 @@ class Session:
         self.loops = Loops()
         self.state.own_objects.append(self)
         self.state.after_earlier = self.loops.reassign
-        self.snapshots, self.saver, self.rebalancer = Snapshots(runtime), Saver(runtime), Rebalancer(runtime)
-        self.attempts = Attempts(runtime, self.feeds, self.loops, self.snapshots)
+        self._meter = CostMeter(runtime.send_hello)
+        self.snapshots = Snapshots(runtime, self._meter)
+        self.saver, self.rebalancer = Saver(runtime), Rebalancer(runtime)
+        self.attempts = Attempts(runtime, self.feeds, self.loops, self.snapshots, self._meter.in_step)
         self.standbys = Standbys(runtime, self.feeds, self.attempts)
         self.sharing = Shares(runtime, self.attempts.buddy_exchange, self.attempts.passes.trail)
         self.proofs = Proofs(
             runtime, self.feeds, self.attempts, self.standbys.check_loaders, lambda: CONTEXT.session is None
         )
-        self._groups_made, self._first_groups = 0, list[str]()
+        self._groups_made = 0
+        self._first_groups = list[str]()
         if CONTEXT.last_run:
             self.saver.status, self.saver.taken = CONTEXT.last_run.checkpoints
         self._is_unsaved_run = bool(self.saver.status and self.saver.status.order.schedule.every_steps)
@@ -177,8 +200,15 @@ class Session:
             self.sharing,
             self.proofs,
             self._losses,
+            self._meter,
         )
         self.handovers = Handovers(self._parts)
+
+    def _make_resizing(self) -> Resizing:
+        resizing = Resizing()
+        if self.state.loaders:
+            resizing.adopt_loaders(map(unwrapped, self.state.loaders.values()))
+        return resizing
 
     def _unsupported_reason(self) -> str:
         """Return why the script must train without handover even if there is an agent, else ""."""
@@ -223,7 +253,10 @@ class Session:
             if CONTEXT.warms_up_for is None:
                 self.runtime.link.send(self.hello())
             _report_to_launchers(
-                self.runtime, lambda: self.ranks, lambda: self.attempts.enabled and CONTEXT.session is self
+                self.runtime,
+                lambda: self.ranks,
+                lambda: self.attempts.enabled and CONTEXT.session is self,
+                self._resizing.limits,
             )
 
     # ----------------------------------------------------------------------- what a script calls
@@ -244,9 +277,14 @@ class Session:
         return self.runtime.micro
 
     @property
-    def epoch(self) -> int:
-        """The job's generation, which rises with each handover. It is not the data's epoch."""
+    def generation(self) -> int:
+        """The job's generation, which rises with each handover."""
         return self.runtime.epoch
+
+    @property
+    def epoch(self) -> int:
+        """The earlier name of `generation`. It is not the data's epoch."""
+        return self.generation
 
     @property
     def first_epoch(self) -> int:
@@ -288,7 +326,13 @@ class Session:
         return self._resuming if self.runtime.resuming else None
 
     def on_takeover(self, callback: Callable[[], None]) -> None:
-        """Call `callback` when this process has taken its rank over. Open logs, writers, trackers there."""
+        """Register a function to call when this process has taken its rank over from another.
+
+        A spare must not write the job's files before that. So open logs, writers and trackers there.
+
+        Args:
+            callback: takes no arguments. If it raises, the error is logged and training continues.
+        """
         self._callbacks.append(callback)
 
     def attempt(self, *, end_step: bool = False) -> Attempts:
@@ -297,8 +341,16 @@ class Session:
         Call `end_step()` as the last line of the block, in the last batch of a step. If a peer dies, the
         step is aborted: the block is left, and `batches` yields the step's batches again.
 
+        Example:
+            with session.attempt():
+                loss = train_on(batch)
+                session.end_step(loss=loss)
+
         Args:
             end_step: end the step at the end of the block; with DeepSpeed, if its engine has updated.
+
+        Raises:
+            SessionError: on entering, if another attempt is running.
         """
         self.attempts.ends_step = self._end_if_updated if end_step else None
         return self.attempts
@@ -311,18 +363,39 @@ class Session:
             self.end_step(engines[0].loss if engines else None)
 
     def epochs(self, stop: int, *, start: int = 0) -> Iterator[int]:
-        """Yield epochs like `range(start, stop)`. After a takeover, continue in the rank's epoch."""
+        """Yield the data's epochs, like `range(start, stop)`.
+
+        A process that takes a rank over continues in that rank's epoch.
+
+        Args:
+            stop: the first epoch that is not run.
+            start: the first epoch that is run, such as the one after the script's own checkpoint.
+        """
         self.state.trees.setdefault("session.epochs", self.loops)
         return self.loops.epochs(start, stop)
 
     def steps(self, stop: int) -> Iterator[int]:
-        """Yield `step` until it is `stop`. Continues at the rank's after a takeover; repeats aborted ones."""
+        """Yield the index of each step, for a loop without epochs.
+
+        A process that takes a rank over continues at that rank's step. An aborted step is yielded again.
+
+        Example:
+            for step in session.steps(10_000):
+                with session.attempt(end_step=True):
+                    train_on(get_batch(step))
+
+        Args:
+            stop: the first step that is not run.
+        """
         return self.loops.steps(lambda: self.runtime.step, stop)
 
     def batches(self, loader: Any) -> Iterator[Any]:
         """Iterate over `loader`, and continue at the right batch after a takeover.
 
         The batches of an aborted step are yielded again.
+
+        Args:
+            loader: the loader that was given to the session, or another one, such as an evaluation's.
         """
         feed = self.attempts.open(loader)
         try:
@@ -332,10 +405,26 @@ class Session:
                 except StopIteration:
                     return
                 if not self.attempts.used:
-                    self.runtime.micro, self._batches_taken = self._batches_taken, self._batches_taken + 1
+                    self.runtime.micro = self._batches_taken
+                    self._batches_taken += 1
                 yield batch
         finally:
             self.attempts.passes.close(feed)
+
+    def accumulation(self, at_full_size: int = 1) -> int:
+        """Return how many batches make a step, so that the global batch is the same at every size.
+
+        A job with `--nnodes MIN:MAX` changes its size only if its loop follows this number.
+
+        Args:
+            at_full_size: how many batches make a step on MAX nodes.
+
+        Raises:
+            SessionError: that is not a positive whole number.
+        """
+        if not isinstance(at_full_size, int) or at_full_size < 1:
+            raise SessionError(f"session.accumulation({at_full_size!r}): a step has one batch or more")
+        return self._resizing.accumulation(at_full_size)
 
     def shares(self, batch: Any, loader_of: Callable[[int], Any]) -> Iterator[Any]:
         """Let a DDP job continue without a dead rank when no spare is left.
@@ -344,6 +433,7 @@ class Session:
         and backward for each.
 
         Args:
+            batch: this rank's own.
             loader_of: given a rank, builds a loader the way that rank built its own.
         """
         self.sharing.loader_of = loader_of
@@ -368,20 +458,28 @@ class Session:
     def end_step(self, loss: Any = None, grad_norm: Any = None) -> None:
         """Mark the boundary after an optimizer step. Call it on every rank.
 
-        `loss` and `grad_norm` (floats or tensors of one element) are reported to the console; a CUDA
-        tensor costs a synchronisation, so pass None on most steps if that matters.
+        A tensor on a GPU costs a synchronisation. If that matters, pass None in most steps.
+
+        Args:
+            loss: a float or a tensor of one element. The console shows it, and a recovery compares it.
+            grad_norm: likewise.
+
+        Raises:
+            SessionError: the script uses `attempt`, and calls this outside of one, or twice in one.
         """
         if self._skips.is_skipping:
             self._skips.step_ending()
             loss = grad_norm = None
-        loss, grad_norm = self._prefetched(loss), self._prefetched(grad_norm)
+        loss = self._prefetched(loss)
+        grad_norm = self._prefetched(grad_norm)
         if self.attempts.used:
             self.attempts.end_step(self._check_variables)
             self.sharing.check_step()
         else:
             self._check_variables()
         now_s = time.perf_counter()
-        step_s, self.runtime.boundary_s = now_s - self.runtime.boundary_s, now_s
+        step_s = now_s - self.runtime.boundary_s
+        self.runtime.boundary_s = now_s
         self.runtime.step += 1
         CONTEXT.registry.recording.phase = Phase.TRAINING
         self._batches_taken = 0
@@ -415,9 +513,17 @@ class Session:
         startup = self.runtime.startup
         startup.took_s = startup.took_s or max(step_s, process_age_s() - startup.parked_s)
         self.step_times_s.append(step_s)
+        if len(self.step_times_s) == 1:  # by now the optimizer has its state, and the loop its accumulation
+            self._resizing.adopt_state(self.state)
+        if len(self.step_times_s) == _LAYOUT_STEPS:
+            self.state.note_layout()
         if not self.runtime.is_owner:
             return
-        self.runtime.agent.step(self.runtime.epoch, self._entry(step_s, loss, _number(grad_norm)))
+        if not self._has_announced_size:
+            self._has_announced_size = True
+            self._resizing.announce()
+        entry = self._entry(step_s, loss, _number(grad_norm))
+        self.runtime.agent.step(self.job, self.rank, self.runtime.epoch, entry)
         if loss is None:
             return
         before = self._losses.bad_loss
@@ -438,11 +544,16 @@ class Session:
     def _check_variables(self) -> None:
         if self.runtime.link is None:
             return
-        proofs, made = self.proofs, CONTEXT.registry.made
-        if self.state.variables.step_ended() or made != self._groups_made:
+        proofs = self.proofs
+        made = CONTEXT.registry.made
+        self.state.variables.effort = _EFFORT_WITH_BUDGET if self.snapshots.is_budgeted else 1.0
+        has_looked = self.state.variables.step_ended(looks=not self.attempts.goes_back)
+        if has_looked or made != self._groups_made:
             self._first_groups = self._first_groups or CONTEXT.registry.describe()
             proofs.late_groups = [one for one in CONTEXT.registry.describe() if one not in self._first_groups]
-            before, proofs.structure, self._groups_made = proofs.structure, structure_of(self.runtime), made
+            before = proofs.structure
+            proofs.structure = structure_of(self.runtime)
+            self._groups_made = made
             if before != proofs.structure and self.runtime.is_owner:
                 self.runtime.send_hello()
 
@@ -457,9 +568,8 @@ class Session:
         """Pass the state at this boundary on to a standby, a snapshot and a checkpoint, where one is due."""
         if self.standbys.leader is not None:
             self.standbys.step_ended()
-        # Only two snapshots are kept, and a job whose loss has gone wrong needs those from before.
-        if self.snapshots.replication is not None and self._losses.bad_loss is None:
-            self.snapshots.step_ended()
+        if self.runtime.link is not None and self.runtime.is_owner:
+            self._measure_and_take_snapshot()
         if self._is_unsaved_run:  # a script that skips finished runs could not load an earlier one's
             self._is_unsaved_run = False
             self.saver.save_now(_number(loss), step_s)
@@ -468,10 +578,29 @@ class Session:
         if self.runtime.link is not None:
             self.proofs.step_ended(loss)
 
+    def _measure_and_take_snapshot(self) -> None:
+        attempts = self.attempts
+        obstacle = self._why_votes_are_needed()
+        self._meter.step_ended(can_be_undone=attempts.enabled and not attempts.goes_back, obstacle=obstacle)
+        self.snapshots.step_ended(
+            can_meet=attempts.enabled, is_healthy=self._losses.bad_loss is None, may_go_back=not obstacle
+        )
+
+    def _why_votes_are_needed(self) -> str:
+        if self.standbys.leader is not None:
+            return "a hot standby follows its steps"
+        if self.sharing.possible or self.runtime.absent:
+            return "it uses session.shares(), which needs the buddy's state of every step"
+        return self.attempts.why_votes_are_needed()
+
     def saved(self, path: str | os.PathLike[str], size_bytes: int | None = None) -> None:
         """Report a checkpoint of the steps done so far to the console and the history. Call it on one rank.
 
         Nothing is read or verified, and the call does not wait. The report is lost if the agent is down.
+
+        Args:
+            path: the checkpoint's file or folder.
+            size_bytes: its size, if the script knows that.
         """
         if self.runtime.is_owner:
             self.runtime.report_saved(path, size_bytes)
@@ -491,7 +620,7 @@ class Session:
         self._skips.close()
         self.standbys.close()
         self.proofs.close()
-        self.snapshots.wait_for_copy()
+        self.snapshots.close()
         self.saver.close()
         if self.runtime.link is not None:
             self.runtime.link.wait_for_commands(_SETTLE_S)
@@ -510,20 +639,23 @@ class Session:
         self.attempts.buddy_exchange.close()
         self.attempts.stop()
         self.state.variables.release()
-        CONTEXT.session, self._final_digests = None, final_digests
+        CONTEXT.session = None
+        self._final_digests = final_digests
         return final_digests
 
     def end_run(self) -> None:
         """After `close`, or in place of it if the run is skipped: let the next run have a session."""
-        runtime, ranks = self.runtime, self.ranks
+        runtime = self.runtime
+        ranks = self.ranks
         if runtime.is_owner:
             status = self.saver.status
             runtime.checkpoints = status and wire.Saving(status.order), self.saver.taken
             if runtime.link is not None:
                 runtime.link.handlers.clear()
-            CONTEXT.link, CONTEXT.last_run = None, runtime
+            CONTEXT.link = None
+            CONTEXT.last_run = runtime
         self.attempts.let_go()
-        _report_to_launchers(runtime, lambda: ranks, bool)
+        _report_to_launchers(runtime, lambda: ranks, bool, lambda: None)
         CONTEXT.session = None
         runtime.let_go()
 
@@ -596,7 +728,8 @@ class Session:
         if epoch > self.runtime.first_epoch:
             _watch_for_mismatches()
         if not self.runtime.is_owner:
-            self.runtime.is_owner, self.standbys.follower = True, None
+            self.runtime.is_owner = True
+            self.standbys.follower = None
             self.runtime.send_hello()
             if CONTEXT.spare:
                 label(self.job, self.rank, "move")
@@ -661,13 +794,17 @@ class Session:
 
 
 def _report_to_launchers(
-    runtime: Runtime, ranks: Callable[[], list[int]], recoverable: Callable[[], bool]
+    runtime: Runtime,
+    ranks: Callable[[], list[int]],
+    recoverable: Callable[[], bool],
+    size_limits: Callable[[], SizeLimits | None],
 ) -> None:
     def pod_report() -> RankReport:
         has_rank = (runtime.is_owner or CONTEXT.spare is None) and not runtime.frozen
         held = [runtime.rank, *runtime.absent] if has_rank else []
         about = (held, runtime.epoch, recoverable(), CONTEXT.identity.session_id, runtime.aborted)
-        return RankReport(*about, leaving=runtime.leaving, program=CONTEXT.identity.seat.program)
+        program = CONTEXT.identity.seat.program
+        return RankReport(*about, leaving=runtime.leaving, program=program, size_limits=size_limits())
 
     REPORTER.start(runtime, ranks, recoverable)
     keep_reporting(pod_report)

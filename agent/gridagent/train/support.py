@@ -34,7 +34,9 @@ class Notices:
 
     def enabled(self, package: str, more: str, rank: int, job: str, untested: str) -> None:
         """Say that the rank can move."""
-        doubt = f". {untested} is not tested with this gridagent: run `gridctl prove {job}`" * bool(untested)
+        doubt = (
+            f". {untested} is not tested with this gridagent: run `gridctl prove {job}`" if untested else ""
+        )
         self.show(
             f"handover enabled for {package} {version_of(package)}{more}: rank {rank} of {job} can"
             f" move{doubt}"

@@ -20,7 +20,9 @@ def open_file(path: Path, uid: int | None) -> BinaryIO:
     found = os.fstat(descriptor)
     if not stat.S_ISREG(found.st_mode) or uid not in (None, found.st_uid):
         os.close(descriptor)
-        raise OSError(errno.EINVAL, "not a regular file" + f" of uid {uid}" * (uid is not None), str(path))
+        raise OSError(
+            errno.EINVAL, "not a regular file" + (f" of uid {uid}" if uid is not None else ""), str(path)
+        )
     return os.fdopen(descriptor, "rb")
 
 

@@ -78,6 +78,7 @@ from gridagent.wire.owner import Owner, job_of, uid_in
 from gridagent.wire.protection import (
     TIERS,
     Cadence,
+    Costs,
     EscrowKey,
     Following,
     Protection,
@@ -157,6 +158,7 @@ __all__ = [
     "Chunk",
     "Command",
     "Copy",
+    "Costs",
     "CutReport",
     "DeviceReadings",
     "DeviceReport",

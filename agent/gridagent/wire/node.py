@@ -44,6 +44,7 @@ class RankStatus(Message):
     #: What a null `loss` stands for, as JSON has no NaN: nan, inf, -inf, or none (not reported); "": unknown
     no_loss: str = ""
     split: Split | None = None
+    startup_s: float = 0.0  #: from the launch of its process to the end of its first step; 0: unknown
 
 
 class SpareStatus(Message):

@@ -30,6 +30,12 @@ class Run(Message):
     wait_s: Annotated[float, msgspec.Meta(ge=1, le=1200)] = 120.0  #: for all of it
 
 
+class End(Message):
+    """test.end: stop waiting for the partner, which a job has needed. The test then gives way too."""
+
+    test: str
+
+
 class Part(Message):
     """The result of one part; of several devices, the worst."""
 

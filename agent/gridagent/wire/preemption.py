@@ -34,6 +34,8 @@ class Preempt(Message):
     why: Annotated[str, msgspec.Meta(max_length=2000)] = ""
     name: Annotated[str, msgspec.Meta(max_length=64)] = ""  #: of a save: the same for all ranks, never reused
     wait_s: Annotated[float, msgspec.Meta(ge=0, le=86_400)] = 0.0
+    #: Of a save: the ranks stay at its boundary, until so long after it is written. A restart follows.
+    pause_s: Annotated[float, msgspec.Meta(ge=0, le=600)] = 0.0
 
 
 class Saved(Message):

@@ -53,3 +53,4 @@ class Proof(Message):
     no_replica: str = ""  #: why another rank could not supply this one's state
     recorded_bytes: int = 0
     structure: str = ""  #: see `Protection.structure`
+    must_go_back: str = ""  #: why a kill would take the job back to a snapshot

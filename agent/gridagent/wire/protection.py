@@ -8,6 +8,7 @@ from gridagent.wire.checkpoint import DEFAULT_TENANT, Saving
 from gridagent.wire.message import Count, Message, Series
 from gridagent.wire.preemption import Preemption
 from gridagent.wire.quorum import QuorumStatus
+from gridagent.wire.sizes import Sizes
 
 #: Where a snapshot can be stored, nearest first.
 TIERS = ("memory", "disk", "remote")
@@ -22,6 +23,15 @@ class Cadence(Message):
     disk_steps: Count = 0
     remote_steps: Count = 0
     keep: Annotated[int, msgspec.Meta(ge=2)] = 4  #: snapshots kept per rank on disk and in the remote store
+    #: A snapshot may be copied until the next is due. Otherwise the next step's update waits for the copy.
+    overlaps: bool = False
+    #: Once they have a snapshot, the ranks stop voting and keeping their steps repeatable.
+    goes_back: bool = False
+
+    @property
+    def is_budgeted(self) -> bool:
+        """Whether the ranks agree on each snapshot, and store what they have in common only once."""
+        return self.overlaps or self.goes_back
 
 
 class Replication(Message):
@@ -83,6 +93,7 @@ class Restarts(Message):
     used: int
     most: int
     attempt: int  #: counts planned restarts too
+    sizes: Sizes | None = None  #: None: the job's size never changes
 
 
 class BadLoss(Message):
@@ -97,6 +108,25 @@ class BadLoss(Message):
     is_nan: bool = False  #: or infinite, at any step since
     has_bad_weights: bool = False  #: they are not finite either, so the job cannot get over it
     is_lasting: bool = False  #: by `has_bad_weights`, or for `SPIKE_STEPS`
+
+
+class Costs(Message):
+    """What protection takes from a rank's training, as measured in its process. 0: not measured yet."""
+
+    undo_s: float = 0.0  #: of a step that can be undone, as of the last such steps
+    step_s: float = 0.0  #: of a step now
+    snapshot_s: float = 0.0  #: of a snapshot
+    copy_s: float = 0.0  #: from a snapshot's boundary until the buddy has it
+    obstacle: str = ""  #: why it cannot follow `Cadence.goes_back`
+
+
+class AbortedStep(Message):
+    """The size of the first gradient of each batch: in a step's aborted try, and in its repeat."""
+
+    epoch: int  #: of the repeat
+    step: int
+    first: list[float]
+    again: list[float]
 
 
 class Protection(Message):
@@ -137,6 +167,9 @@ class Protection(Message):
     bad_loss: BadLoss | None = None
     skips: list[int] | None = None  #: steps whose update it drops; None: it or its agent is too old to
     must_go_back: str = ""  #: while it is blocked in an aborted step: why only a snapshot can recover the job
+    goes_back: bool = False  #: all ranks follow `Cadence.goes_back` now
+    aborted_step: AbortedStep | None = None  #: the last that it could compare
+    costs: Costs | None = None  #: None: it or its agent is too old to follow a budget
 
 
 class Following(Message):

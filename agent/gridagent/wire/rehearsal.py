@@ -47,7 +47,7 @@ class Program(Message):
     argv: list[str] = []  #: `python SCRIPT ...` or `python -m MODULE ...`; []: the built-in job
     cwd: str = "/"
     env: dict[str, str] = {}
-    auto: bool = False  #: as `gridagent exec --auto`
+    auto: bool = False  #: as `gridagent exec --framework`
 
 
 class Order(Message):

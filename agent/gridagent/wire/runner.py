@@ -10,6 +10,7 @@ import msgspec
 from gridagent.wire.maintenance import Seat
 from gridagent.wire.message import Count, Message
 from gridagent.wire.owner import Owner
+from gridagent.wire.sizes import FirstBatch, Sizes
 
 #: A runner suspends its rank once a peer has not vouched for it for this long.
 FENCE_S = 10.0
@@ -121,6 +122,9 @@ class RunnerStatus(Message):
     borrowed: bool = False  #: it was a spare of the pool, and returns there
     gpus: list[int] = []
     seat: Seat = Seat()
+    sizes: Sizes | None = None  #: None: the job's size never changes
+    startup_s: float = 0.0  #: the longest that a rank of it took to have a `Session`; 0: none had one
+    last_startup_s: float = 0.0  #: that of its latest rank, which may have begun in a warm Python
     # The agent sets these.
     id: str = ""
     pid: int = 0
@@ -137,6 +141,7 @@ class Roster(Message):
     attempt: Count = 0
     restarts: Count = 0
     peers: list[Peer] = []
+    world_size: Count = 0  #: in this attempt; 0: the job's size never changes
 
 
 class Begin(Message):
@@ -194,6 +199,7 @@ class Start(Message):
     rendezvous: Rendezvous
     resume: bool = False  #: wait for one of gridctl's checkpoints
     skips: list[int] | None = None  #: as in `Protection`; None: the command gets no `SKIP_STEPS`
+    first_batch: FirstBatch | None = None
 
 
 def runner_of(spare: str) -> str:

@@ -244,6 +244,7 @@ class SessionReport(Message):
     quick_hash: Hash = "sha256"  #: the fastest hash that it has, on its CPU
     startup_bytes: int = 0  #: size of the start-up recordings that it holds, see `Startup`
     unverified: list[str] = []  #: what could not be checked, so that bit identity is not promised
+    replaced_tensor: str = ""  #: a parameter or buffer that has another name or shape than at first
     notes: list[str] = []  #: what a swap changes without an effect on training, such as a logged mean
     backend: str = ""  #: what can send its tensors point to point, such as "nccl"; "": nothing
     device_free_bytes: int | None = None  #: None: it trains on the CPU, or does not say

@@ -144,7 +144,12 @@ def _show(name: str) -> Callable[[Any], str] | None:
         return lambda value: "" if value is None else local_time(value)
     if name.endswith("_s"):
         return lambda value: "" if value is None else duration(value)
-    return lambda value: f"{value:.4g}" if isinstance(value, float) else str(flatten(value))
+    return lambda value: _rounded(value) if isinstance(value, float) else str(flatten(value))
+
+
+def _rounded(value: float) -> str:
+    """Return four significant digits, or a larger number in full: `11520` reads better than `1.152e+04`."""
+    return f"{value:.0f}" if 1e3 <= abs(value) < 1e15 else f"{value:.4g}"
 
 
 def _explain(question: "Question", sql: str, output: Format) -> None:

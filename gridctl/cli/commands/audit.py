@@ -62,8 +62,8 @@ def verify(
 ) -> None:
     """Verify the journal's hashes, order and signed length.
 
-    Checks every byte, names the first altered record and exits with 7. Without a signature (see `audit
-    checkpoint`), a loss of the newest records goes undetected unless they are already in the history next
+    Checks every byte, names the first altered record and exits with 7. Without a signature (see
+    `audit sign`), a loss of the newest records goes undetected unless they are already in the history next
     to the journal. On another machine, use --path with --checkpoints and --key (see `audit key`).
     """
     from gridctl.control.hosted import signatures
@@ -90,7 +90,7 @@ def _audit_page(found: "AuditResult") -> Page:
 
 @app.command()
 @changes("sign the journal", confirmed=False, output=False)
-def checkpoint(change: Change) -> None:
+def sign(change: Change) -> None:
     """Sign the journal's current position.
 
     Uses the audit key in the keyring, and creates it if there is none. The signature file is stored next

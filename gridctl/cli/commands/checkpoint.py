@@ -15,7 +15,7 @@ from gridctl.cli.commands import checkpoint_schedule
 from gridctl.cli.commands.backup import PassphraseFile, read_passphrase
 from gridctl.cli.commands.keys import read_share
 from gridctl.cli.commands.recover import Job
-from gridctl.cli.context import Console, Reason, Yes
+from gridctl.cli.context import Console, PreviewOnly, Reason, Yes
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format, attribute_columns, print_notice
 from gridctl.cli.page import Output, Page, age, listing, local_time, present, to_full_builtins, where_option
@@ -40,8 +40,6 @@ for _name in ("start", "stop", "now", "advise"):
 Name = Annotated[
     str, typer.Argument(metavar="CHECKPOINT", help="Specify JOB (its newest), JOB@STEP, or an ID.")
 ]
-Tenant = Annotated[str, typer.Argument(help="Specify the tenant: `gridagent exec --tenant`, or `default`.")]
-PreviewOnly = Annotated[bool, typer.Option("--dry-run", help="Show what would be done; change nothing.")]
 
 
 CHECKPOINTS = (
@@ -54,7 +52,7 @@ CHECKPOINTS = (
 )
 COPIES = (
     Column("rank", lambda c: c.shard.rank),
-    Column("signed_by", lambda c: c.shard.node + " (revoked)" * c.revoked),
+    Column("signed_by", lambda c: c.shard.node + (" (revoked)" if c.revoked else "")),
     Column("key", lambda c: c.shard.key_id),
     Column("tier", lambda c: c.tier),
     Column("holder", lambda c: "" if c.tier in COMMON_TIERS else c.holder),
@@ -86,8 +84,8 @@ class ExportFormat(enum.StrEnum):
     safetensors = "safetensors"
 
 
-@app.command()
-def ls(
+@app.command("list")
+def list_checkpoints(
     context: typer.Context,
     job: Annotated[str, typer.Argument(help="List only this job's checkpoints.")] = "",
     where: Annotated[str, where_option(CHECKPOINTS)] = "",
@@ -102,7 +100,7 @@ def ls(
     if (own := Console.of(context).home.job) and not launched.is_unfinished(own):
         empty = f"unknown: checkpoints are listed only while the job runs; its files are in {own.checkpoints}"
     elif job:
-        empty += f". Only the exact name {job!r} was looked up; `gridctl checkpoint ls` lists all"
+        empty += f". Only the exact name {job!r} was looked up; `gridctl checkpoint list` lists all"
     present(listing(found.checkpoints, CHECKPOINTS, empty, where), output)
     for text in (*found.flaws, *(f"the list may be incomplete: {why}" for why in found.blind)):
         print_notice(text)
@@ -248,7 +246,7 @@ def export(
         page = listing([replace(found, copies=[], needs=[])], CHECKPOINTS, "")
         if change.dry_run:
             return change.show(page)
-        print_notice(f"{folder} will hold {found.id} unencrypted" + f"; {found.why}" * bool(found.why))
+        print_notice(f"{folder} will hold {found.id} unencrypted" + (f"; {found.why}" if found.why else ""))
         gate = change.confirm(found.job, page)
         request = replace(request, name=found.id, other=f"{form} in {folder}", gate=gate)
         wanted = Exported(
@@ -302,49 +300,6 @@ def gc(
         gate = change.confirm(job, listing(found, REMOVALS, ""))
         found = change.run(checkpoints.PRUNE, job, gate, keep=keep or 0)
     change.show(listing(found, REMOVALS, "nothing to remove"))
-
-
-@app.command()
-@changes("rotate a key", output=False)
-def rotate(change: Change, tenant: Tenant) -> None:
-    """Create a new escrow key for a tenant.
-
-    Older keys still decrypt their checkpoints until you run `retire`.
-    """
-    request = CheckpointRequest(name=tenant, gate=change.confirm(tenant))
-    for job in change.client.request(routes.CHECKPOINT_KEY, request, verb="rotate"):
-        print_notice(
-            f"to switch {job} to the new key, run `gridctl checkpoint start {job}`,"
-            f" and `gridctl replicate {job}` for snapshots"
-        )
-    print_notice("no backup has the new key yet: run `gridctl backup create`")
-
-
-@app.command()
-@changes("make changes to {}", dry_run=PreviewOnly, output=False)
-def retire(
-    change: Change,
-    tenant: Tenant,
-    yes: Yes = False,
-    reason: Reason = "",
-    dry_run: PreviewOnly = False,
-    force: Annotated[
-        bool,
-        typer.Option("--force", help="Also give up pinned checkpoints, a job's last ones, and unseen ones."),
-    ] = False,
-) -> None:
-    """Destroy all but the newest escrow key of a tenant.
-
-    Checkpoints encrypted under the destroyed keys can never be read again.
-    """
-    request = CheckpointRequest(name=tenant, force=force)
-    unreadable = change.client.request(routes.CHECKPOINT_KEY, request, verb="retire")
-    page = listing(unreadable, [Column("permanently unreadable", str)], "no checkpoint uses an older key")
-    if not change.dry_run:
-        gate = change.confirm(tenant, page)
-        change.client.request(routes.CHECKPOINT_KEY, replace(request, gate=gate), verb="retire")
-        print_notice("earlier backups still hold the destroyed keys: create a new one, and delete those")
-    change.show(page)
 
 
 def _report_trials(change: Change, trials: list[Trial], expected: str) -> None:

@@ -188,7 +188,8 @@ def _script_demo(command: list[str], flags: set[str], output: Format) -> None:
         items=trials if len(trials) > 1 or not output.is_table else [],
         shown=TRIALS[:5],
         verdict=[
-            (label * (not at or label != lines[at - 1][0]), text) for at, (label, text) in enumerate(lines)
+            (label if not at or label != lines[at - 1][0] else "", text)
+            for at, (label, text) in enumerate(lines)
         ],
     )
     present(page, output)

@@ -179,7 +179,7 @@ def _write(folder: Path, files: Mapping[str, str], mode: int = 0o644) -> None:
 def _run_as_root(script: Path) -> None:
     import subprocess
 
-    command = [*["sudo"] * (os.geteuid() != 0), "sh", str(script.absolute())]
+    command = [*(["sudo"] if os.geteuid() != 0 else []), "sh", str(script.absolute())]
     with suppress(FileNotFoundError):  # no sudo
         if subprocess.run(command, stdout=sys.stderr, check=False).returncode == 0:
             return

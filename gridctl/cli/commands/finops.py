@@ -59,7 +59,8 @@ def goodput(
     from gridctl.finops.goodput import compute, sections
 
     what_if = [one.flag for one in MODEL_INPUTS if context.params[one.name] is not None]
-    what_if += ["--no-fleet"] * context.params["no_fleet"]
+    if context.params["no_fleet"]:
+        what_if.append("--no-fleet")
     if what_if and (job or since or until):
         raise UsageError(f"--job, --since and --until select from the record: leave out {what_if[0]}")
     found = Ledger() if what_if else ledger(Console.of(context).home, job, since, until)

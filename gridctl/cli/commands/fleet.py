@@ -323,22 +323,24 @@ def jobs(
         if not name:
             empty = ended or "no jobs: `gridagent exec --job NAME -- ...` starts a rank"
             is_wanted = output is Format.table and any(job.ended_why for job in found)
-            return listing(found, (JOBS[0], state, *JOBS[2:], *[ENDED] * is_wanted), empty, where)
+            return listing(found, (JOBS[0], state, *JOBS[2:], *([ENDED] if is_wanted else [])), empty, where)
         by_name = {job.name: job for job in found}
         job = by_name.get(job_names.full_name(name, by_name))
         if job is None:
             raise Refused("unknown-job", ended or f"no running job {name!r}; `gridctl jobs` lists them")
         facts: list[tuple[str, Any]] = [("job", job.name), ("state", shown_state(job, stalled))]
-        facts += [("first exit", job.ended_why)] * bool(job.ended_why)
+        if job.ended_why:
+            facts.append(("first exit", job.ended_why))
         facts += [("generation", job.epoch), ("step", job.step)]
-        facts += [("tenant", job.tenant)] * bool(job.ranks[0].protection.tenant_by)
+        if job.ranks[0].protection.tenant_by:
+            facts.append(("tenant", job.tenant))
         facts += [("user", user_of(rank)) for rank in job.ranks[:1] if rank.owner and rank.owner.guest]
         facts += _protection(job)
         facts += job.restart_facts
         facts += [fact for found in protection_of(console.controller, job.name) for fact in found.facts()]
         job = msgspec.structs.replace(job, ranks=filter_items(job.ranks, RANKS, where))
         has_split = output is Format.table and any(rank.split for rank in job.ranks)
-        columns = (*RANKS[:-2], *[SPLIT] * has_split, *RANKS[-2:])
+        columns = (*RANKS[:-2], *([SPLIT] if has_split else []), *RANKS[-2:])
         return Page(data=to_full_builtins(job), columns=columns, items=job.ranks, facts=facts)
 
     def with_stalls(found: list[Job]) -> Page:

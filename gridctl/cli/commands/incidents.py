@@ -25,11 +25,11 @@ from gridctl.cli.page import (
     where_option,
 )
 from gridctl.cli.stalls import stall_facts
-from gridctl.client.queries import stalls_of
+from gridctl.client.queries import repairs_of, stalls_of
 from gridctl.errors import UsageError
 from gridctl.model.cluster.hostlist import compress
 from gridctl.model.display import units
-from gridctl.model.display.digest import Entry
+from gridctl.model.display.digest import AWAITING_REPAIR, Entry
 from gridctl.model.display.units import AT_ASSUMED, dollars
 from gridctl.model.recovery.fixes import Stall
 from gridctl.model.runs import Incident
@@ -45,6 +45,11 @@ INCIDENTS = (
     *attribute_columns("runs", "acked_by", "assigned_to", "title"),
 )
 FIXES = (Column("id", lambda i: i.id), Column("fix", lambda i: i.fix.line, label="what to do", wraps=True))
+REPAIRS = (
+    *attribute_columns("node", "incident"),
+    Column("opened_unix_s", lambda repair: repair.t_unix_s, lambda t: f"{age(t)} ago"),
+    Column("title", lambda repair: repair.title, wraps=True),
+)
 TIMELINE = (
     Column("t_unix_s", lambda m: m.t_unix_s, local_time),
     Column("kind", lambda m: m.kind),
@@ -90,7 +95,9 @@ def incidents(
             found = [incident for incident in found if incident.part_of not in listed]
         shown_page = listing(found, INCIDENTS, empty, where)
         open_ones = [incident for incident in shown_page.items if incident.fix]
-        below = [Page(data=None, columns=FIXES, items=open_ones, title="Recommended")] * bool(open_ones)
+        below = [Page(data=None, columns=FIXES, items=open_ones, title="Recommended")] if open_ones else []
+        if output.is_table and not (everything or where) and (repairs := repairs_of(console.controller)):
+            below.append(Page(data=None, columns=REPAIRS, items=repairs, title=AWAITING_REPAIR))
         return replace(shown_page, facts=stall_facts(stalls_of(console.controller)), below=below)
 
     if len(fetch_and_present(fetch, page, output, watch)) > shown > 0:
@@ -169,7 +176,7 @@ def choice_facts(
 def alternatives(items: list[dict[str, Any]]) -> Page:
     """Return a page with the alternatives of a choice and their costs."""
     is_assumed = any(item["cost"]["usd"] is None and item["cost"]["gpu_h"] for item in items)
-    title = "Alternatives, expected cost over 24 h" + f", {AT_ASSUMED}" * is_assumed
+    title = "Alternatives, expected cost over 24 h" + (f", {AT_ASSUMED}" if is_assumed else "")
     return Page(data=None, columns=ALTERNATIVES, items=items, title=title)
 
 
@@ -205,8 +212,8 @@ def digest(
 ) -> None:
     """Sum up the faults of a night, and what needs a person now.
 
-    Lists each fault with its recovery, the automatic swaps, and the nodes that are still out. `?` is an
-    unknown figure. CSV has a row for each fault and swap.
+    Lists each fault with its recovery, the automatic swaps, and the nodes that await repair or are still out.
+    `?` is an unknown figure. CSV has a row for each fault and swap.
     """
     from gridctl.client.queries import fetch_digest
     from gridctl.history.query.ask import parse_time
@@ -224,4 +231,6 @@ def digest(
         Column("type", lambda entry: "swap" if id(entry) in swaps else "fault"),
         *attribute_columns(*Entry.__struct_fields__),
     ]
-    present(Page(to_full_builtins(found), columns, [*found.faults, *found.swaps]), output)
+    present(
+        Page(to_full_builtins(found), columns, [*found.faults, *found.other_faults, *found.swaps]), output
+    )

@@ -1,4 +1,4 @@
-"""`gridctl keys`: split escrow keys among people, and replace a stolen issuer key."""
+"""`gridctl keys`: rotate escrow keys, split them among people, and replace a stolen issuer key."""
 
 import getpass
 import sys
@@ -6,11 +6,12 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
+from msgspec.structs import replace
 
 from gridagent.common.plural import plural
 from gridctl.cli.commands.trust import PassphraseFile, local_who, root_key_prompt
 from gridctl.cli.confirm import who
-from gridctl.cli.context import Console
+from gridctl.cli.context import Console, PreviewOnly, Reason, Yes
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format, attribute_columns, print_notice
 from gridctl.cli.page import Output, listing, present, where_option
@@ -19,11 +20,12 @@ from gridctl.client import routes
 from gridctl.errors import Refused, UsageError
 from gridctl.model.cluster import hostlist
 from gridctl.model.plans import Gate
+from gridctl.model.recovery.checkpoints import CheckpointRequest
 from gridctl.model.security.keys import KeyRequest, KeyStatus
 
 app = typer.Typer(
     no_args_is_help=True,
-    help="Split escrow keys among people; replace the issuer.\n\n"
+    help="Rotate escrow keys, or split them among people; replace the issuer.\n\n"
     "A tenant's escrow key decrypts its checkpoints and snapshots.",
 )
 
@@ -132,7 +134,7 @@ def merge(
     _report(found)
     if found.split:
         print_notice(
-            "Switch each job to the new key: `gridctl checkpoint start JOB`, `gridctl replicate JOB`."
+            "Switch each job to the new key: `gridctl checkpoint start JOB`, `gridctl snapshot JOB`."
         )
 
 
@@ -171,6 +173,49 @@ def replace_issuer(change: Change, passphrase_file: PassphraseFile = "") -> None
         raise typer.Exit(Exit.UNKNOWN)
 
 
+@app.command()
+@changes("rotate a key", output=False)
+def rotate(change: Change, tenant: Tenant) -> None:
+    """Create a new escrow key for a tenant.
+
+    Older keys still decrypt their checkpoints until you run `retire`.
+    """
+    request = CheckpointRequest(name=tenant, gate=change.confirm(tenant))
+    for job in change.client.request(routes.CHECKPOINT_KEY, request, verb="rotate"):
+        print_notice(
+            f"to switch {job} to the new key, run `gridctl checkpoint start {job}`,"
+            f" and `gridctl snapshot {job}` for snapshots"
+        )
+    print_notice("no backup has the new key yet: run `gridctl backup create`")
+
+
+@app.command()
+@changes("make changes to {}", dry_run=PreviewOnly, output=False)
+def retire(
+    change: Change,
+    tenant: Tenant,
+    yes: Yes = False,
+    reason: Reason = "",
+    dry_run: PreviewOnly = False,
+    force: Annotated[
+        bool,
+        typer.Option("--force", help="Also give up pinned checkpoints, a job's last ones, and unseen ones."),
+    ] = False,
+) -> None:
+    """Destroy all but the newest escrow key of a tenant.
+
+    Checkpoints encrypted under the destroyed keys can never be read again.
+    """
+    request = CheckpointRequest(name=tenant, force=force)
+    unreadable = change.client.request(routes.CHECKPOINT_KEY, request, verb="retire")
+    page = listing(unreadable, [Column("permanently unreadable", str)], "no checkpoint uses an older key")
+    if not change.dry_run:
+        gate = change.confirm(tenant, page)
+        change.client.request(routes.CHECKPOINT_KEY, replace(request, gate=gate), verb="retire")
+        print_notice("earlier backups still hold the destroyed keys: create a new one, and delete those")
+    change.show(page)
+
+
 def read_share(path: str) -> str:
     """Return the share in a file; for "-", on stdin or typed without echo. Raises `UsageError`, `OSError`."""
     from gridctl.trust import shares
@@ -191,4 +236,6 @@ def read_share(path: str) -> str:
 
 
 def _report(found: KeyStatus) -> None:
-    print_notice(f"the key of tenant {found.tenant} is {found.state}" + f"; {found.todo}" * bool(found.todo))
+    print_notice(
+        f"the key of tenant {found.tenant} is {found.state}" + (f"; {found.todo}" if found.todo else "")
+    )

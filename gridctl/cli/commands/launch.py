@@ -53,8 +53,16 @@ def launch(
         str, _torchrun("--nproc-per-node", "Start this many ranks on each node; or gpu, or auto.", "N")
     ] = "1",
     nnodes: Annotated[
-        str, typer.Option(metavar="N", help="Train on this many nodes. Default: srun's but the spares, or 1.")
+        str,
+        typer.Option(
+            metavar="N",
+            help="Train on this many nodes. With MIN:MAX or MIN:MAX:STEP, go on smaller when a node is lost,"
+            " and grow back. Default: srun's but the spares, or 1.",
+        ),
     ] = "",
+    any_size: Annotated[
+        bool, typer.Option("--any-size", help="Also choose sizes of the range that change the global batch.")
+    ] = False,
     spares: Annotated[
         int, typer.Option(min=0, max=10_000, metavar="N", help="Keep this many further nodes waiting.")
     ] = 0,
@@ -100,9 +108,13 @@ def launch(
         typer.Option(metavar="DIR", help="Look for the script's own checkpoints here. Default: found out."),
     ] = "",
     keep_warm: Annotated[
-        bool,
-        typer.Option("--keep-warm", help="Recover sooner, for the memory of a second Python for each rank."),
-    ] = False,
+        bool | None,
+        typer.Option(
+            "--keep-warm/--no-keep-warm",
+            help="Recover sooner, for the memory of a second Python for each rank. Default: with a range.",
+            show_default=False,
+        ),
+    ] = None,
     test_nodes: Annotated[
         bool, typer.Option("--test-nodes", help="Test the nodes first, and start on those that pass.")
     ] = False,
@@ -155,6 +167,7 @@ def launch(
         nnodes=nnodes,
         node_rank=node_rank,
         spares=spares,
+        any_size=any_size,
         standalone=standalone,
         master_addr=master_addr,
         master_port=master_port,
@@ -165,6 +178,8 @@ def launch(
     )
     if continues and (fresh or job):
         raise UsageError("--continue names the job to continue: omit --fresh and --job")
+    if keep_warm is None:  # a job with a range of sizes expects restarts
+        keep_warm = rendezvous.has_range
     restarts = {
         "--max-restarts": str(max_restarts),
         "--keep-warm": "yes" if keep_warm else "no",

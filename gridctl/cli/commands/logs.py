@@ -85,4 +85,4 @@ def _print(lines: list[LogLine], output: Format, *, follow: bool, timestamps: bo
 
 def _prefix(line: LogLine, timestamp: bool, node: bool) -> str:
     when = f"{datetime.fromtimestamp(line.t_unix_s, UTC):%Y-%m-%dT%H:%M:%S.%fZ} " if timestamp else ""
-    return when + f"{visible(line.node)} " * node
+    return when + (f"{visible(line.node)} " if node else "")

@@ -93,7 +93,7 @@ def _status_page(found: RolloutStatus) -> Page:
     if found.config_error:
         stage = f"{found.stage or 'none'} in the last valid configuration"
     facts = [
-        ("auto", found.state + ", unattended" * found.unattended),
+        ("auto", found.state + (", unattended" if found.unattended else "")),
         ("why", found.why),
         ("incident", found.incident),
         ("error", "" if found.config_error in found.why else found.config_error),

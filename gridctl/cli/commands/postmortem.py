@@ -12,6 +12,7 @@ from gridctl.cli import complete
 from gridctl.cli.context import Console
 from gridctl.cli.output import Column, Format, as_json, emit, print_notice
 from gridctl.cli.page import Output, Page, present, to_full_builtins
+from gridctl.errors import UsageError
 from gridctl.home import Home
 
 if TYPE_CHECKING:
@@ -41,6 +42,10 @@ def report(
     incident: Id,
     form: Annotated[Form, typer.Option("--format", "-f", help="Set the report's format.")] = Form.md,
     out: Annotated[Path | None, typer.Option("--out", help="Write to this file instead of stdout.")] = None,
+    for_vendor: Annotated[
+        bool,
+        typer.Option("--ticket", help="Write only what a vendor needs: serial numbers, errors and evidence."),
+    ] = False,
 ) -> None:
     """Write a postmortem of an incident.
 
@@ -48,10 +53,17 @@ def report(
     Times are in UTC and local time. The HTML format is one file that opens offline; it has plots, or says
     that no telemetry of that time is stored. Node logs are not redacted.
     """
+    from gridctl.history.report import ticket
     from gridctl.history.report.document import document
 
     (made,) = _reports(Console.of(context).home, incident)
-    output_report(incident, made, document(made, None), form, out)
+    if not for_vendor:
+        output_report(incident, made, document(made, None), form, out)
+        return
+    if not made.incident.node:
+        raise UsageError(f"{incident} is not about one node: name a node's incident, or leave out --ticket")
+    found = ticket.ticket(made)
+    output_report(incident, found, ticket.document(found, None), form, out)
 
 
 def compare(context: typer.Context, incident: Id, other: Other, output: Output = Format.table) -> None:

@@ -106,6 +106,8 @@ def _answer(run: Run, *, tests_node: bool) -> tuple[str, bool]:
         return f"{run.node} and {proof.spare} compute alike: {proof.line}", True
     sources = [_SOURCES[rung] for rung in proof.rungs if rung in _SOURCES]
     lines = [f"{run.job} survives a swap, as far as shadow steps show: {proof.line}."]
-    lines += [f"After a kill, its state can come from {', or '.join(sources)}."] * bool(sources)
-    lines += [_WINDOW] * ("replica" in proof.rungs)
-    return " ".join(lines + [f"Not proved: {proof.obstacle}"] * bool(proof.obstacle)), bool(sources)
+    if sources:
+        lines.append(f"After a kill, its state can come from {', or '.join(sources)}.")
+    if "replica" in proof.rungs:
+        lines.append(_WINDOW)
+    return " ".join(lines + ([f"Not proved: {proof.obstacle}"] if proof.obstacle else [])), bool(sources)

@@ -119,7 +119,7 @@ def rollback(
 ) -> None:
     """Plan a rollback of all ranks to a snapshot.
 
-    The ranks keep their processes. Snapshots come from `gridctl replicate`.
+    The ranks keep their processes. Snapshots come from `gridctl snapshot`.
     """
     back = _going_back(before, skip)
     change.propose(
@@ -180,14 +180,16 @@ def grow(
     to: To = "",
     transport: TransportOption = None,
 ) -> None:
-    """Give a shrunken job its lost ranks back, on spares.
+    """Give a shrunken job its lost ranks back, on spares. Under auto = "unattended", gridctl does so itself.
 
     Shows the plan, asks, and follows it to the end. No step is lost. If a spare fails before it trains, the
     job continues as it was. With --yes, a plan that changes more than the order of summation is refused.
+
+    A job with `--nnodes MIN:MAX` writes a checkpoint instead, and restarts at the largest size that fits.
     """
     values = {"rank": -1 if rank is None else rank, "to": to, "transport": str(transport or "")}
     change.plan_and_apply(planning.REGROW, job, _grow_objection, **values)
 
 
 def _grow_objection(plan: Plan) -> str:
-    return "more than the order of summation would differ" * plan.accepts_differences
+    return "more than the order of summation would differ" if plan.accepts_differences else ""

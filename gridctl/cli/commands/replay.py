@@ -9,7 +9,7 @@ import msgspec
 import typer
 
 from gridctl.cli.context import Console
-from gridctl.cli.output import Column, Format, key_columns, print_notice
+from gridctl.cli.output import Column, Format, count_data_write, key_columns, print_notice
 from gridctl.cli.page import Output, Page, present
 from gridctl.errors import UsageError
 from gridctl.home import Home
@@ -76,5 +76,6 @@ def _stream(lines: Iterator[dict[str, Any]]) -> None:
 
     encode = msgspec.json.Encoder().encode
     for line in lines:
+        count_data_write()
         sys.stdout.buffer.write(encode(line) + b"\n")
     sys.stdout.buffer.flush()

@@ -8,7 +8,7 @@ from gridctl.actions import runs as run_actions
 from gridctl.actions.verb import Verb
 from gridctl.cli import complete
 from gridctl.cli.context import Console, DryRun
-from gridctl.cli.follow import TOOK, calls_page, follow, run_page
+from gridctl.cli.follow import TOOK, calls_page, follow, follow_rollback, run_page
 from gridctl.cli.output import Column, Format, attribute_columns
 from gridctl.cli.page import Output, Watch, age, fetch_and_present, listing, where_option
 from gridctl.cli.runner import Change, changes
@@ -69,7 +69,10 @@ def abort(change: Change, run: RunId) -> None:
 @app.command()
 @changes("rollback a run", dry_run=DryRun)
 def rollback(change: Change, run: RunId) -> None:
-    """Undo a run's steps, newest first."""
+    """Undo a run's steps, newest first.
+
+    Exits with 0 once nothing is left to undo, and with 6 otherwise.
+    """
     _act(change, run_actions.ROLLBACK, run)
 
 
@@ -85,5 +88,9 @@ def _act(change: Change, verb: Verb[Run], run: str) -> None:
     found = change.client.get("run", run, Run)
     if change.dry_run:
         change.show(calls_page(change.client.dry_run_action(found.id, verb.name)))
+        return
+    begun = change.run(verb, found.id, change.confirm(found.node))
+    if verb is run_actions.ROLLBACK:
+        follow_rollback(change.console, begun, change.output)
     else:
-        change.follow(change.run(verb, found.id, change.confirm(found.node)))
+        change.follow(begun)

@@ -166,6 +166,6 @@ def send(change: Change, verb: str, request: SlurmRequest) -> None:
             print_notice(action.call(change.client, "", **asdict(request))[0])
         request = replace(request, gate=change.confirm(request.name))
     text, fallback_note = action.call(change.client, "", **asdict(request))
-    emit(f"{escape(text)}{' (dry run: nothing was changed)' * change.dry_run}\n")
+    emit(f"{escape(text)}{' (dry run: nothing was changed)' if change.dry_run else ''}\n")
     if fallback_note:
         print_notice(fallback_note)

@@ -1,4 +1,4 @@
-"""`gridctl standby` and `gridctl replicate`: keep a copy of a rank's state in case it dies."""
+"""`gridctl standby` and `gridctl snapshot`: keep a copy of a rank's state in case it dies."""
 
 from typing import Annotated
 
@@ -70,7 +70,7 @@ def drop(change: Change, job: Job, rank: Rank) -> None:
 
 
 @applies
-def replicate(
+def snapshot(
     change: Change,
     job: Job,
     every: Annotated[

@@ -86,8 +86,10 @@ IncidentOption = Annotated[
 Shadow = Annotated[
     bool | None,
     typer.Option(
+        "--via-standby/--no-via-standby",
+        "--shadow/--no-shadow",
         help="Make the spare a hot standby first. No state then moves during the pause."
-        " Default: if the state is large."
+        " Default: whichever delays the job less.",
     ),
 ]
 
@@ -107,7 +109,7 @@ def _values(
 
 
 def _objection(plan: Plan) -> str:
-    return "the swap would not be bit-identical" * plan.accepts_differences
+    return "the swap would not be bit-identical" if plan.accepts_differences else ""
 
 
 @app.command()

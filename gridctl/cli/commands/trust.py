@@ -174,7 +174,7 @@ def enroll(
     where = plural(hostlist.count(made.nodes), "node") if made.nodes else node
     print_notice(
         f"On {where}: gridagent join TOKEN, then gridagent serve. The token is valid once"
-        f"{' for each' * bool(made.nodes)}, until {local_time(time.time() + ttl_s)}."
+        f"{' for each' if made.nodes else ''}, until {local_time(time.time() + ttl_s)}."
     )
     if made.token_name:
         print_notice(f"To withdraw it: `gridctl revoke {made.token_name}`.")

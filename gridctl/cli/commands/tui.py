@@ -47,7 +47,10 @@ def _serve(context: typer.Context, port: int, theme: str, replay: str, *, ascii:
         raise UsageError("--serve needs an extra: run `pip install '.[serve]'` in a gridctl clone") from error
 
     arguments = [*(["--theme", theme] if theme else []), *(["--replay", replay] if replay else [])]
-    arguments += ["--ascii"] * ascii + ["--demo"] * demo
+    if ascii:
+        arguments.append("--ascii")
+    if demo:
+        arguments.append("--demo")
     console = Console.of(context)
     if console.read_only_flag if demo else console.read_only:
         os.environ[READ_ONLY] = "1"

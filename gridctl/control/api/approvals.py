@@ -136,7 +136,7 @@ async def _answer(call: Call[Gate]) -> Approval:
     answered = replace(approval, state=state, second=person.name, answer=gate.reason)
     reason = gate.reason
     if verb == "approve" and (names := people.inviters(call.fleet.home.trust, person.name)):
-        marked = (name + " (who asks)" * (name == approval.who) for name in names)
+        marked = (name + (" (who asks)" if name == approval.who else "") for name in names)
         reason += f"; {person.name} was invited by {', '.join(marked)}"
     return _record(call.fleet, verb, person, answered, reason)
 

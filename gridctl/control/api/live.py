@@ -7,6 +7,7 @@ from collections.abc import Sequence, Set
 from typing import TYPE_CHECKING, NamedTuple
 
 from gridctl import __version__
+from gridctl.control.incidents.repairs import awaiting_repair
 from gridctl.control.runs.placement import judged_spares
 from gridctl.control.runs.rollout import rollout_status
 from gridctl.detect.job.ended_jobs import listed_jobs
@@ -67,6 +68,8 @@ class PictureBuilder:
         nodes = [controller.fleet.nodes[name] for name in sorted(controller.fleet.nodes)]
         parked = judged_spares(controller.fleet, nodes)
         recent_incidents = state.incidents.recent(now_unix_s)
+        listed = {incident.id for incident in recent_incidents}
+        recent_incidents += [i for i in awaiting_repair(controller.fleet).values() if i.id not in listed]
         scene = controller.scenes.now()
         unended = set(state.unfinished_runs())
         hidden = set([run for run in state.runs if run not in unended][:-RUNS_ENDED_MAX])

@@ -132,8 +132,11 @@ class _Stream:
         found.sort(key=lambda one: one[1].started_unix_s - one[2])
         if not (found or self._expected or self._query.cursor is not None):
             self._explain_nothing()
+        nodes_before = ["", *(node for node, _, _ in found)]
         lines = [
-            line for at in range(len(found)) for line in self._lines(*found[at], found[at - 1][0] * (at > 0))
+            line
+            for one, before in zip(found, nodes_before, strict=False)
+            for line in self._lines(*one, before)
         ]
         lines = _last(sorted(lines, key=lambda line: line.t_unix_s), self._query.tail)
         return Logs(
@@ -157,7 +160,7 @@ class _Stream:
         job, rank = ascii(self._job[:80]), self._query.rank
         if not self._is_known:
             silent = sum(not node.reachable for node in self._fleet.nodes.values())
-            unasked = f" ({silent} did not answer)" * bool(silent)
+            unasked = f" ({silent} did not answer)" if silent else ""
             # Output outlives a job's row in `gridctl jobs`, where a guest would look up the full name.
             guests = [one for one in self._jobs if not self._view and job_of(uid_in(one), self._job) == one]
             what_next = f"give its full name ({join_names(guests)})" if guests else "see `gridctl jobs`"
@@ -203,7 +206,7 @@ class _Stream:
         if segments:
             self._cursor.get(name, {}).pop(_GAP, None)
         else:
-            self._gap(name, "keeps none (expired, purged, or not started by a current `gridagent exec`)")
+            self._gap(name, "keeps none (expired, or not started by a current `gridagent exec`)")
         return [(name, segment, node.skew_s) for segment in segments]
 
     async def _copied(self, node: str, asked: OutputQuery) -> list[OutputSegment]:
@@ -238,10 +241,10 @@ class _Stream:
         origin, why = self._cause(node, t_unix_s) if how != "start" else ("", "")
         origin = origin or before
         if how == "move":
-            text = f"moved {f'from {origin} ' * bool(origin)}to {node}"
+            text = f"moved {f'from {origin} ' if origin else ''}to {node}"
         else:
             verb = "restarted" if how == "restart" else "started again" if before else "started"
-            text = f"{verb} on {node}" + f", was on {origin}" * (origin not in ("", node))
+            text = f"{verb} on {node}" + (f", was on {origin}" if origin not in ("", node) else "")
         kind = how if how in ("move", "restart") else "start"
         return _line(t_unix_s, node, kind, f"rank {self._query.rank} {text}{why}")
 

@@ -23,7 +23,7 @@ log = logging.getLogger("gridctl.control")
 
 
 class JournalSigner:
-    """One per controller. Signs nothing without the key, which `gridctl audit checkpoint` creates."""
+    """One per controller. Signs nothing without the key, which `gridctl audit sign` creates."""
 
     def __init__(self, home: Home, state: JournalState, clock: Callable[[], float] = time.monotonic) -> None:
         self._home, self._state = home, state
@@ -55,7 +55,7 @@ class JournalSigner:
         try:
             key = answer.result()
             if key is None:
-                self._report_problem("there is no audit key yet; create one with `gridctl audit checkpoint`")
+                self._report_problem("there is no audit key yet; create one with `gridctl audit sign`")
                 return
             self._sign(key)
         except TrustError as error:

@@ -83,7 +83,9 @@ class Custody:
             escrow.unlock(shares.combine(split, given.values()))
             self._forget(escrow.tenant)
             self._on_unlocked()
-            text = f"now split {split}; " * is_new + f"unlocked with the shares of {', '.join(given)}"
+            text = f"unlocked with the shares of {', '.join(given)}"
+            if is_new:
+                text = f"now split {split}; {text}"
             self._audit("unlock", request, text, holders=list(given), split=split.public)
 
     def _lock(self, request: KeyRequest) -> None:
@@ -117,7 +119,7 @@ class Custody:
             if not escrow.is_locked:
                 effect = "the proposed split is NOT in force"
             else:
-                effect = f"no {'older ' * escrow.shares_lost}checkpoint or snapshot can be restored"
+                effect = f"no {'older ' if escrow.shares_lost else ''}checkpoint or snapshot can be restored"
             others = ", ".join(name for name in awaited.holders if name not in given)
             missing = awaited.threshold - len(given)
             todo = f"{effect}: {missing} of {others} must run `gridctl keys unlock {tenant}`"

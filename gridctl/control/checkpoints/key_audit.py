@@ -16,7 +16,7 @@ def audit_key_change(
     state: JournalState, what: str, tenant: str, gate: Gate, text: str, /, **more: object
 ) -> None:
     """Journal an action on a tenant's escrow. Raises `Refused`."""
-    text = f"escrow of tenant {tenant}: {text}" + f": {gate.reason}" * bool(gate.reason)
+    text = f"escrow of tenant {tenant}: {text}" + (f": {gate.reason}" if gate.reason else "")
     state.write(Audit(what=f"key-{what}", id=tenant, who=gate.who, reason=gate.reason, text=text, rest=more))
 
 

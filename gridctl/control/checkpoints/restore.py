@@ -115,11 +115,7 @@ async def restore(fleet: FleetState, request: CheckpointRequest) -> list[Trial]:
     candidates = [c for c in found if not objections[c.id]][:_TRIES_MAX]
     _check_nothing_is_hidden(fleet, found, candidates, catalog.blind)
     if request.gate is None:
-        roles = {c.id: "fallback" if at else "first" for at, c in enumerate(candidates)}
-        return [
-            Trial(c.id, roles.get(c.id, "passed over"), objections[c.id] or c.why, "", catalog.blind)
-            for c in found
-        ]
+        return _preview(found, candidates, objections, catalog.blind)
     gates.check_confirmed(job.name, request.gate)
     _check(fleet, [nodes[name] for name in {rank.node for rank in job.ranks}], job.name)
     series = found[0].series
@@ -137,10 +133,24 @@ async def restore(fleet: FleetState, request: CheckpointRequest) -> list[Trial]:
             trials.append(await run.attempt(checkpoint, force=request.force))
             if trials[-1].outcome == "restored":
                 return trials
-        run.audit("failed", request.name)
+        tried = [trial for trial in trials if trial.outcome != "passed over"]
+        run.audit("failed", request.name, failure=(tried or trials)[0].why)
     finally:
         await fleet.lease.drop(run.name)
     return trials
+
+
+def _preview(
+    found: list[Checkpoint],
+    candidates: list[Checkpoint],
+    objections: Mapping[str, str],
+    unreachable: list[str],
+) -> list[Trial]:
+    """Return what a restore would do with each checkpoint."""
+    roles = {c.id: "fallback" if at else "first" for at, c in enumerate(candidates)}
+    return [
+        Trial(c.id, roles.get(c.id, "passed over"), objections[c.id] or c.why, "", unreachable) for c in found
+    ]
 
 
 def _unused_epoch(

@@ -64,12 +64,12 @@ class Rotation:
             raise Refused(
                 "not-now",
                 f"an older key is still in use by {join_names(using)}; run `gridctl checkpoint start JOB`,"
-                " and turn its snapshots off and on again with `gridctl replicate JOB`",
+                " and turn its snapshots off and on again with `gridctl snapshot JOB`",
             )
         catalog = await self._catalogs.of("")
         self._check_no_action_needs(old)
         if old and not request.force and (losses := list(stranded(catalog, old))):
-            more = f" (and {len(losses) - 3} more)" * (len(losses) > 3)
+            more = f" (and {len(losses) - 3} more)" if len(losses) > 3 else ""
             text = f"no key was destroyed: {'; '.join(losses[:3])}{more}. To accept that, pass --force"
             raise Refused("not-now", text)
         if gate := request.gate:

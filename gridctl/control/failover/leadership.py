@@ -164,7 +164,11 @@ class Leadership(Role):
                     await self._report(self._state.seq)
 
     async def _report(self, seq: int) -> None:
-        problem = self._problem or "it is read-only" * self._read_only or CUT_OFF * self.is_cut_off()
+        problem = self._problem
+        if not problem and self._read_only:
+            problem = "it is read-only"
+        if not problem and self.is_cut_off():
+            problem = CUT_OFF
         await asyncio.to_thread(self.cluster.report, self.settings.url, seq, problem)
         members = await asyncio.to_thread(self.cluster.members) if problem == CUT_OFF else []
         better = [member.url for member in members if member.role != "silent" and not member.problem]

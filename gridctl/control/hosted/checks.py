@@ -162,7 +162,7 @@ def _how_to_sign() -> str:
         keyrings.backend()
     except TrustError as error:
         return f"signing needs a keyring on the controller's machine ({error}); see docs/operate/history.md"
-    return "run `gridctl audit checkpoint`"
+    return "run `gridctl audit sign`"
 
 
 def _ha(home: Home) -> Iterator[Check]:
@@ -185,7 +185,8 @@ def _people(home: Home) -> Iterator[Check]:
     is_unheard = False
     with contextlib.suppress(GridctlError):  # another check reports it
         is_unheard = not config.route and load_policy(home).unattended
-    text += "; a job that cannot be recovered would page nobody" * is_unheard
+    if is_unheard:
+        text += "; a job that cannot be recovered would page nobody"
     yield Check(what="people", state="warn" if is_unheard else "ok", text=text)
 
 

@@ -23,6 +23,6 @@ def ledger(home: Home, job: str = "", since: str = "", until: str = "") -> Ledge
     if home.journal.is_dir() and job.isprintable():
         found = between(home, period.since_unix_s, period.until_unix_s, job)
     if (job or since or until) and found.is_empty:
-        what = f" of job {job!a}" * bool(job) + " in this period" * bool(since or until)
+        what = (f" of job {job!a}" if job else "") + (" in this period" if since or until else "")
         raise UsageError(f"the history has no GPU-hours{what}; `gridctl finops goodput` shows what it has")
     return found

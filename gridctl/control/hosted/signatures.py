@@ -52,7 +52,7 @@ def public_key(home: Home) -> str:
     """Return the public audit key. Raises `ConfigError` if there is none."""
     found = _key(home, make=False)
     if found is None:
-        raise ConfigError("there is no audit key yet: `gridctl audit checkpoint` creates one")
+        raise ConfigError("there is no audit key yet: `gridctl audit sign` creates one")
     return found.public
 
 

@@ -1,21 +1,43 @@
 """Gather a digest from the journal and the nodes."""
 
+from collections import defaultdict
+
 import msgspec
+from msgspec.structs import replace
 
 from gridagent.wire.rehearsal import is_rehearsal
 from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.incidents.job_notices import routine, severity_of
+from gridctl.control.incidents.repairs import awaiting_repair
 from gridctl.control.incidents.unattended import TAKE_UP_S, judge_now, out_of_service
 from gridctl.detect.job.dead_jobs import JOB_DIED
 from gridctl.detect.job.dead_ranks import KINDS as STALLS
 from gridctl.journal.handling import Course
 from gridctl.journal.incidents import Incidents
-from gridctl.model.display.digest import ENDED, GAVE_UP, RUNNING, Digest, Entry, NodeOut, Waiting
+from gridctl.model.display.digest import (
+    ENDED,
+    GAVE_UP,
+    RECOVERED,
+    RUNNING,
+    Digest,
+    Entry,
+    NodeOut,
+    Repair,
+    Waiting,
+)
 from gridctl.model.fleet import Node
 from gridctl.model.recovery import ladder
+from gridctl.model.recovery.fixes import PERSON
+from gridctl.model.recovery.sizes import SmallerSpan
 from gridctl.model.runs import Incident
 from gridctl.model.security.masking import foreign_jobs, masked
 from gridctl.notify.digest import summary
+from gridctl.runbook.fixes import fix_of_run
+
+#: A node's fault may be decided this long before or after the stall that it has caused.
+_DECIDED_WITHIN_S = 300.0
+#: A stall that began this long before a digest's period explains no fault in it.
+_STALL_MAX_S = 86400.0
 
 
 def gather(
@@ -32,43 +54,61 @@ def gather(
     def is_chosen(about: Course | Incident) -> bool:
         return job in ("", about.job) and tenant in ("", about.tenant) and not is_rehearsal(about.job)
 
+    handled = [*incidents.handling.courses, *_not_taken_up(fleet, since_unix_s, now_unix_s)]
     courses = [
         course
-        for course in (*incidents.handling.courses, *_not_taken_up(fleet, since_unix_s, now_unix_s))
+        for course in _with_node_faults(fleet, handled, since_unix_s, now_unix_s)
         if since_unix_s <= course.t_unix_s < until_unix_s and is_chosen(course)
     ]
     courses.sort(key=lambda course: course.t_unix_s)
-    faults: list[Entry] = [course.entry() for course in courses if not course.is_swap]
+    faults: list[Entry] = [c.entry() for c in courses if c.job and not c.is_swap]
+    other_faults = [course.entry() for course in courses if not course.job]
     swaps = [course.entry() for course in courses if course.is_swap]
     waiting = _waiting(
         fleet, list(filter(is_chosen, incidents.open())), now_unix_s, whole=not (job or tenant)
     )
-    concerned = {course.node for course in courses}
-    out = [
+    waiting = _with_stopped_runs(fleet, waiting, job, tenant)
+    repairs = [
+        Repair(t_unix_s=incident.opened_unix_s, node=name, incident=incident.id, title=incident.title)
+        for name, incident in awaiting_repair(fleet).items()
+        if is_chosen(incident)
+    ]
+    skipped = _skipped(fleet, since_unix_s, job, courses if tenant else None)
+    smaller = _smaller(fleet, (since_unix_s, min(until_unix_s, now_unix_s)), job, tenant)
+    digest = Digest(
+        since_unix_s=since_unix_s,
+        until_unix_s=until_unix_s,
+        summary=summary(faults, swaps, waiting, skipped, smaller, other_faults, repairs),
+        smaller=smaller,
+        skipped_steps=skipped,
+        waiting=waiting,
+        repairs=repairs,
+        faults=faults,
+        other_faults=other_faults,
+        swaps=swaps,
+        nodes_out=_nodes_out(fleet, {course.node for course in courses}, job, tenant),
+    )
+    return _for_tenant(fleet, digest, tenant) if tenant else digest
+
+
+def _for_tenant(fleet: KnownFleet, digest: Digest, tenant: str) -> Digest:
+    """Mask the names of other tenants' jobs, even of ended ones: a cordon's reason may still name one."""
+    handling = fleet.state.incidents.handling
+    known = [*handling.courses, *(fault for fault in handling.node_faults if fault.rung)]
+    foreign = {c.job for c in known if c.tenant != tenant} - {c.job for c in known if c.tenant == tenant}
+    foreign = (foreign - fleet.nodes.keys()) | foreign_jobs(fleet.nodes, tenant)
+    return msgspec.convert(masked(msgspec.to_builtins(digest), foreign.__contains__), Digest)
+
+
+def _nodes_out(fleet: KnownFleet, concerned: set[str], job: str, tenant: str) -> list[NodeOut]:
+    """Return the nodes that are out of service. `concerned` are those of the digest's faults and swaps."""
+    return [
         NodeOut(node=name, state=state, why=_why_out(node, state))
         for name, node in sorted(fleet.nodes.items())
         if (state := out_of_service(node))
         and (not job or name in concerned)
         and (tenant in ("", node.tenant) or (name in concerned and not node.tenant))
     ]
-    skipped = _skipped(fleet, since_unix_s, job, courses if tenant else None)
-    digest = Digest(
-        since_unix_s=since_unix_s,
-        until_unix_s=until_unix_s,
-        summary=summary(faults, swaps, waiting, skipped),
-        skipped_steps=skipped,
-        waiting=waiting,
-        faults=faults,
-        swaps=swaps,
-        nodes_out=out,
-    )
-    if not tenant:
-        return digest
-    # Also jobs that have ended: a cordon's reason may still name one.
-    known = incidents.handling.courses
-    foreign = {c.job for c in known if c.tenant != tenant} - {c.job for c in known if c.tenant == tenant}
-    foreign = (foreign - fleet.nodes.keys()) | foreign_jobs(fleet.nodes, tenant)
-    return msgspec.convert(masked(msgspec.to_builtins(digest), foreign.__contains__), Digest)
 
 
 def _skipped(
@@ -78,6 +118,12 @@ def _skipped(
     found = fleet.state.divergences.skips_by_job(since_unix_s)
     visible = found.keys() if tenants_courses is None else {course.job for course in tenants_courses}
     return {name: steps for name, steps in found.items() if name in visible and job in ("", name)}
+
+
+def _smaller(fleet: KnownFleet, period: tuple[float, float], job: str, tenant: str) -> list[SmallerSpan]:
+    sizes = fleet.state.sizes
+    chosen = [name for name, owner in sizes.tenants.items() if job in ("", name) and tenant in ("", owner)]
+    return [span for name in sorted(chosen) for span in sizes.spans(name, *period)]
 
 
 def _why_out(node: Node, state: str) -> str:
@@ -102,6 +148,58 @@ def _not_taken_up(fleet: KnownFleet, since_unix_s: float, now_unix_s: float) -> 
         and incident.job
         and not (incident.merged_into or _is_covered(incidents, incident))
     ]
+
+
+def _with_node_faults(
+    fleet: KnownFleet, handled: list[Course], since_unix_s: float, now_unix_s: float
+) -> list[Course]:
+    """Add the watchdog's faults of nodes. One that has stalled a job counts once, as that stall."""
+    stalls: dict[str, list[Course]] = defaultdict(list)  # by incident, and by node
+    for course in handled:
+        if not course.is_swap and course.t_unix_s >= since_unix_s - _STALL_MAX_S:
+            for name in {course.incident, course.node, *course.nodes}:
+                stalls[name].append(course)
+    marked: dict[int, Course] = {}
+    added = []
+    for fault in fleet.state.incidents.handling.node_faults:
+        if fault.t_unix_s < since_unix_s - _DECIDED_WITHIN_S:
+            continue
+        caused = [*stalls[fault.incident], *(c for c in stalls[fault.node] if _is_meanwhile(c, fault))]
+        if caused and fault.outcome != RECOVERED:
+            marked[id(caused[0])] = replace(caused[0], is_node_fault=True)
+        elif fault.rung:
+            added.append(fault)
+        else:
+            outcome = _outcome(fleet, fleet.state.incident(fault.incident), now_unix_s)
+            added.append(replace(fault, job="", outcome=outcome))
+    return [*(marked.get(id(course), course) for course in handled), *added]
+
+
+def _is_meanwhile(stall: Course, fault: Course) -> bool:
+    until_unix_s = max(stall.t_unix_s, stall.headway_unix_s) + _DECIDED_WITHIN_S
+    return stall.t_unix_s - _DECIDED_WITHIN_S <= fault.t_unix_s <= until_unix_s
+
+
+def _with_stopped_runs(fleet: KnownFleet, waiting: list[Waiting], job: str, tenant: str) -> list[Waiting]:
+    """Add the runs that `gridctl fix` leaves to a person, whatever the kind and state of their incident."""
+    state, found = fleet.state, {one.incident: one for one in waiting}
+    for run in map(state.run, state.unfinished_runs()):
+        fix = fix_of_run(run)
+        if fix.action != PERSON or run.gives_way or is_rehearsal(run.job):
+            continue
+        if job not in ("", run.job) or tenant not in ("", state.tenants.plans.get(run.plan, "")):
+            continue
+        if known := found.get(run.incident):
+            found[run.incident] = replace(known, why=known.why or fix.line)
+        else:
+            found[run.incident] = Waiting(
+                t_unix_s=run.started_unix_s,
+                incident=run.incident,
+                severity="warning",
+                title=state.plan(run.plan).purpose,
+                why=fix.line,
+            )
+    return list(found.values())
 
 
 def _outcome(fleet: KnownFleet, incident: Incident, now_unix_s: float) -> str:

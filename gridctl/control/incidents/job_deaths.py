@@ -146,7 +146,7 @@ class JobDeaths:
         node, follows = first.node if first else "", fault.id if fault else None
         self._state.write(replace(opening, node=node, job=ending.job, follows=follows))
         nodes = {ended.node for ended in ending.exits} | set(ending.unseen.values())
-        hints = [f"Slurm reports the job as {in_slurm}"] * (in_slurm in _SLURM_FAILURES)
+        hints = [f"Slurm reports the job as {in_slurm}"] if in_slurm in _SLURM_FAILURES else []
         faults = [i for i in self._state.incidents.open() if i.node in nodes - {""} and i.findings]
         if fault:
             hints.append(f"probably caused by {fault.id} ({fault.title})")

@@ -187,7 +187,7 @@ class IncidentMonitor:
         known, by_name = self._job_cache.jobs(nodes), {node.name: node for node in nodes}
         with_standbys = {job.name for job in known if job.state == "standing" and covered(job, by_name)}
         synchronous = [
-            replace(job, state="incomplete") if job.state == "standing" and self.is_in_doubt(job) else job
+            replace(job, state="incomplete") if job.state == "standing" and self._is_being_ended(job) else job
             for job in known
             if not job.quorum
         ]
@@ -415,6 +415,14 @@ class IncidentMonitor:
         if incident and isinstance(output, Finding) and output.kind in KINDS:
             self._follow_ranks(incident, output)
         self._state.write(record)
+
+    def _is_being_ended(self, job: Job) -> bool:
+        """Return whether ranks that die now were ended on purpose, or may have been."""
+        if run := self._state.run_holding(job.name):
+            plan, progress = self._state.runs[run]
+            if self._state.plans[plan].traits.restarts and "stop" in progress.started:
+                return True
+        return self.is_in_doubt(job)
 
     def _stall(self, job: str) -> tuple[str, str] | None:
         recovery = self._state.recoveries.open.get(job)

@@ -172,6 +172,7 @@ class Notifier:
             made = gather(fleet, since_unix_s, until_unix_s, now_unix_s, tenant=tenant)
             if (
                 made.faults
+                or made.other_faults
                 or made.swaps
                 or any(since_unix_s <= w.t_unix_s < until_unix_s for w in made.waiting)
             ):

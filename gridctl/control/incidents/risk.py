@@ -271,6 +271,8 @@ class _FleetView:
         policy, rollout = self._fleet.policy, self._fleet.state.rollout
         if plan is None:
             return rollout.why_not_armed(policy, job.name if job else "", [node])
+        if policy.unattended and plan.standing:  # the ladder applies it, whatever it loses
+            return rollout.why_plan_waits(policy, plan)
         why = [rollout.why_plan_waits(policy, plan), *reasons_against_auto(plan, policy.auto_steps_lost_max)]
         return "; ".join(filter(None, why))
 

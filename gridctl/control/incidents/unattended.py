@@ -152,7 +152,12 @@ def _since_last_symptom(
     lag_s = _SILENCE_LAG_S if symptoms.is_lost and not symptoms.is_hardware else 0.0
     from_unix_s = handling.symptom_unix_s.get(incident.id, 0.0) - lag_s
     courses = _courses(incident, handling, jobs if symptoms.of_job else ())
-    return [course for course in courses if _is_about(course, incident, from_unix_s)]
+    about = [course for course in courses if _is_about(course, incident, from_unix_s)]
+    own = [course for course in about if course.incident == incident.id]
+    if incident.state == "closed" and incident.kind == ladder.JOB_FAILED and own:
+        # A restarted job may fail again before this incident has closed. That failure has its own incident.
+        return own if own[-1].outcome == RECOVERED and not symptoms.is_hardware else about
+    return about
 
 
 def _can_cure(course: Course, incident: Incident, symptoms: _Symptoms) -> bool:

@@ -1,1 +1,5 @@
-"""The recovery ladder, and the upkeep of jobs that run under runners."""
+"""Recover jobs by the ladder, and look after the jobs that run under runners.
+
+The *ladder* orders the ways to recover a job, its *rungs*, from best to worst (`model/recovery/ladder.py`).
+`manager.py` watches all jobs, `climb.py` recovers one of them, and `rungs.py` plans each rung.
+"""

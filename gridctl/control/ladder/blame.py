@@ -17,14 +17,18 @@ from gridctl.model.health.node_tests import PASSED, UNKNOWN
 from gridctl.model.recovery.ladder import Trouble
 from gridctl.model.recovery.launches import Runner
 
-#: For each round of a test. A plain bug must still end its job within two minutes.
+#: The wait for each round of a node test. It is short: a plain bug must end its job within two minutes.
 _TEST_S = 25.0
-#: A node whose storage alone fails is left after this many failures.
+#: The job leaves a node after this many failures in a row, if storage fails only on that node.
 _STORAGE_FAILURES = 3
 
 
 class Blame:
-    """For one job's recoveries. Its methods raise `Refused`."""
+    """Finds out, during one job's recoveries, whether a node or the script causes its failures.
+
+    It tests the job's nodes, and has the next attempt run without a suspect node. Its methods raise
+    `Refused`.
+    """
 
     def __init__(self, fleet: KnownFleet, monitor: IncidentMonitor, tests: NodeTests, job: str) -> None:
         self._fleet = fleet
@@ -34,7 +38,11 @@ class Blame:
         self._job = job
 
     async def test_if_due(self, recovery: Recovery, trouble: Trouble, observed: JobObservation) -> bool:
-        """Test the job's nodes once in a row of failures, and before its script is blamed. Say if it did."""
+        """Test the job's nodes if that is due, and return whether they were tested.
+
+        A test is due once in a series of failures. If its result is unknown, it is repeated before the script
+        is blamed.
+        """
         since_unix_s = repeats.failing_since_unix_s(trouble, recovery.earlier)
         if since_unix_s is None or recovery.tried or recovery.is_tested or observed.launch is None:
             return False
@@ -48,7 +56,8 @@ class Blame:
         records.note(self._state, self._job, "tests", f"{self._job} keeps failing, so its nodes are tested")
         reason = f"{self._job} keeps failing"
         results = await self._tests.test(gpus, reason, incident=recovery.incident, wait_s=_TEST_S)
-        self._tests.quarantine_failed(result for result in results if not result.is_shared)  # else an outage
+        # A shared failure is an outage.
+        self._tests.quarantine_failed(result for result in results if not result.is_shared)
         return True
 
     def failed_nodes(self, observed: JobObservation) -> list[str]:
@@ -74,7 +83,10 @@ class Blame:
         observed: JobObservation,
         verdict: tuple[str, Trouble] | None,
     ) -> bool:
-        """Have the next attempt run without the only node that has failed, and say whether it will."""
+        """Have the next attempt run without the only node on which the job has failed, if there is room.
+
+        Returns whether the attempt will do so. `verdict` is the result of `repeats.script_failure`.
+        """
         if recovery.doubted:
             return False
         if verdict:
@@ -92,7 +104,7 @@ class Blame:
         return True
 
     def bad_node(self, recovery: Recovery, now: Trouble, observed: JobObservation) -> str:
-        """Return the node that the ranks are to leave, though it answers; "" for none."""
+        """Return a node that still answers but that the ranks must leave, or ""."""
         if stuck := next((r.node.name for r in observed.holders.values() if r.answers and r.of.is_stuck), ""):
             why = f"a process of {self._job} cannot be killed on {stuck}"
             records.blame(self._state, self._job, stuck, why)
@@ -104,7 +116,8 @@ class Blame:
             return ""
         nodes = len({rank.node for rank in (observed.job.ranks if observed.job else ())})
         crashes = repeats.crashes_in_a_row(trouble, recovery.earlier, nodes)
-        if crashes and trouble.signature:  # it may yet follow the script, so the node is left and not blamed
+        # The error may be the script's and recur elsewhere, so the node is avoided but not blamed.
+        if crashes and trouble.signature:
             if not recovery.doubted:
                 text = f"the same error came twice on {trouble.node}: the next attempt avoids it if it can"
                 records.note(self._state, self._job, "doubts", text, node=trouble.node)

@@ -34,7 +34,11 @@ _STOP_S = 660.0
 
 
 class Cancel:
-    """Lives until no process of one start of a job is left. A controller that follows begins again."""
+    """Ends one start of a job after its allocation or launcher has ended.
+
+    It stops the ranks, aborts the job's unfinished runs, and kills the processes that no scheduler would. It
+    lives until no process of that start is left. After a change of controller, the new one begins again.
+    """
 
     def __init__(
         self,
@@ -48,17 +52,20 @@ class Cancel:
         self._fleet, self._ops, self._state, self._monitor = fleet, ops, fleet.state, monitor
         self._runs, self._observer, self._allocations = runs, observer, allocations
         self._ordered_s: dict[str, float] = {}  #: session -> when it was told to stop
-        self._broken_s = 0.0  #: since when not all ranks train
+        self._broken_s = 0.0  #: since when some rank has not been training
 
     async def run(self, name: str) -> None:
-        """Raises `GridctlError`; the next tick then begins another."""
+        """End the job `name` and clean up, if its allocation or launcher has ended.
+
+        Raises `GridctlError`; the next tick then starts another `Cancel`.
+        """
         job = self._observer.of(name).job
         if job is None or (end := await self._allocations.ask(job)) is None:
             return
         self._fleet.checks.may_start(name)
         self._journal(job, end)
         runs = [run for run in self._state.unfinished_runs() if self._state.run(run).job == name]
-        await self._stop(job, end)  # first, since the grace time runs
+        await self._stop(job, end)  # first, because the grace time is running
         await asyncio.gather(*(self._abort(run, end) for run in runs))
         ours = {rank.session for rank in job.ranks} | set(self._targets(runs))
         while True:
@@ -103,7 +110,10 @@ class Cancel:
             yield from (move.target.session for move in self._state.plan(self._state.run(run).plan).moves)
 
     async def _abort(self, run: str, end: End) -> None:
-        """A rollback parks the run's spares again. After the commit there is none."""
+        """Abort a run, and discard it if it does not end in time.
+
+        Its rollback parks the run's spares again. After the commit there is no rollback.
+        """
         with skip_if_refused(f"aborting run {run}"):
             await self._runs.abort(run, Gate(who=POLICY, reason=end.why, yes=True))
             await self._runs.wait(run, _ROLLBACK_S)
@@ -126,7 +136,8 @@ class Cancel:
             left = [r.session for r in ranks if r.session in ours and r.state in (*ACTIVE_STATES, "frozen")]
             for spare in node.status.spares:
                 follows = spare.following is not None and spare.following.leader in ours
-                left += [spare.session] * (follows or (spare.session in ours and spare.state != "parked"))
+                if follows or (spare.session in ours and spare.state != "parked"):
+                    left.append(spare.session)
             calls += [to_node(node, "rank.kill", name, {"session": session, "step": -1}) for session in left]
         await self._send(calls)
 
@@ -142,6 +153,6 @@ class Cancel:
             close_incident(self._state, incident.id, f"{run.job} is over: {end.why}")
 
     async def _send(self, calls: list[Call]) -> None:
-        """A process may have ended by itself meanwhile."""
+        """Send the calls and ignore their errors, since a process may have ended by itself meanwhile."""
         sent = (self._ops.run_leased(call, POLICY) for call in calls)
         await asyncio.gather(*sent, return_exceptions=True)

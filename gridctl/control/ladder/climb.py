@@ -1,19 +1,22 @@
 """Take one job down the ladder until it trains again, or no rung is left."""
 
 import asyncio
-import contextlib
 import time
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 from msgspec.structs import replace
 
+from gridagent.common.plural import plural
 from gridagent.wire.exits import EXIT_REQUEUE
+from gridagent.wire.preemption import Preempt
 from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.fleet.operations import Operations
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.ladder import records
 from gridctl.control.ladder.blame import Blame
 from gridctl.control.ladder.endings import end_job
+from gridctl.control.ladder.failed_growth import ranks_to_return_to
 from gridctl.control.ladder.hung import locate
 from gridctl.control.ladder.observer import JobObserver
 from gridctl.control.ladder.rungs import Rungs, rung_of
@@ -24,14 +27,14 @@ from gridctl.detect.job import repeats, troubles
 from gridctl.detect.job.dead_ranks import KINDS as DEAD_RANKS
 from gridctl.detect.job.dead_ranks import RESUMED
 from gridctl.detect.job.troubles import JobObservation
-from gridctl.errors import GridctlError, Refused
+from gridctl.errors import Refused
 from gridctl.journal.recoveries import Recovery
 from gridctl.journal.state import POLICY, close_incident
 from gridctl.model import topics
 from gridctl.model.fleet import ACTIVE_STATES
 from gridctl.model.plans import PROPOSER, Gate, Plan, Request
 from gridctl.model.records import Note
-from gridctl.model.recovery.ladder import Trouble
+from gridctl.model.recovery.ladder import NO_RUNG, NOT_RESTORED, UNDOES_GROWTH, Trouble
 from gridctl.model.refusals import PASSING
 from gridctl.model.runbooks import FENCE, RESTART
 from gridctl.model.runs import ENDS
@@ -41,11 +44,12 @@ _PAUSE_S, _RETRY_S = 0.2, 2.0
 _LAST_CHANCE_S = 60.0
 #: A script is blamed only once a checkpoint from just before its failure has had time to be reported.
 _LAST_CHECKPOINT_S = 4.0
-#: How often each way may be begun in one recovery.
+#: How often each way of recovering may be tried in one recovery.
 _TRIES_MAX = {"fence": 3, "live": 3, "restart": 4, "shrink": 2}
-#: After a passing refusal, the rung is tried again for this long before the next.
+_WAY_NAMES = {"live": "live recovery", "smaller": "restart on fewer nodes", "requeue": "end of the job yet"}
+#: After a temporary refusal, the same rung is retried for this long before the next one is tried.
 _PASSING_S = 8.0
-#: A person, another controller or a full disk is in the way, and no rung would do better.
+#: Refusals that no other rung would avoid: a person, another controller or a full disk is in the way.
 _HELD_BACK = (
     "job-over",
     "frozen",
@@ -60,7 +64,10 @@ _Rung = Callable[[Trouble], Awaitable[Plan]]
 
 
 def is_armed(fleet: KnownFleet, job: str, observed: JobObservation, nodes: set[str]) -> bool:
-    """Return whether the ladder may act. `auto = true` arms only the restart of a job that cannot wait."""
+    """Return whether the ladder may recover this job on these nodes without a person.
+
+    `auto = true` allows only the restart of a job whose ranks cannot wait for a live recovery.
+    """
     waits = bool(observed.job and observed.job.attempts) and any(
         r.state in ACTIVE_STATES for r in observed.ranks
     )
@@ -69,7 +76,29 @@ def is_armed(fleet: KnownFleet, job: str, observed: JobObservation, nodes: set[s
 
 
 class Climb:
-    """Lives while its job is in trouble. What must outlive it is in the journal."""
+    """Recovers one job: tries the ladder's rungs in turn, until the job trains again or is given up.
+
+    It is a task on the controller's event loop, and lives while its job is in trouble. Whatever must outlive
+    it is in the journal's `Recovery`. Each `_step` observes the job afresh, and acts on the state it finds:
+
+    * A run holds the job: wait for that run, or discard it if it blocks the recovery.
+    * The trouble is gone: close the recovery.
+    * The ladder is not armed: plan a restart for a person to confirm.
+    * The ladder is armed: test the nodes, pause, or try the best rung that is possible.
+    * The job was given up: end its processes, unless a rung has become possible after all.
+
+    A *way* is one method of `Rungs`, under the name that `troubles.ways` gives it.
+
+    Args:
+        fleet: The policy, the journal and the last poll.
+        ops: Sends operations to agents.
+        monitor: Judges whether a node is faulty, and whether it may be given up.
+        runs: Plans and applies the rungs.
+        observer: Gathers what is known about the job.
+        allocations: Says whether the job's scheduler or launcher has ended it.
+        blame: Tells a node's faults from the script's.
+        job: The job's name.
+    """
 
     def __init__(
         self,
@@ -86,14 +115,17 @@ class Climb:
         self._runs, self._observer, self._allocations, self._job = runs, observer, allocations, job
         self._blame = blame
         self._refused_s: dict[str, float] = {}  #: way -> since when it is refused
-        self._stuck_s = 0.0  #: since when all are
-        self._troubled_s = 0.0  #: since when a trouble is seen beside a run that does not address it
+        self._has_told_some = False  #: Some processes were told to end, so it is too late to recover the job.
+        self._troubled_s = 0.0  #: since when the job has had a trouble that its run does not address
         self._evicted: set[str] = set()
         self._is_located = False  #: the open recovery needs no more stacks
         self._noted: set[tuple[str, str, str]] = set()  #: incident, way and code of the refusals so far
 
     async def run(self) -> None:
-        """Raises `GridctlError`; the next tick then begins another."""
+        """Work on the job's recovery until nothing more is due.
+
+        Raises `GridctlError`; the next tick then starts another `Climb`.
+        """
         while await self._step():
             await asyncio.sleep(_PAUSE_S)
 
@@ -119,8 +151,8 @@ class Climb:
         armed = is_armed(self._fleet, self._job, observed, {trouble.node})
         if recovery and recovery.trouble.launch != trouble.launch:
             self._close(recovery, observed)
-        elif recovery and recovery.gave_up and not self._holds_node(trouble):
-            return False
+        elif recovery and recovery.gave_up:
+            return await self._after_giving_up(recovery, trouble, observed, armed=armed)
         if not (self._job in self._state.recoveries.open or armed or _is_unreported(observed, trouble)):
             return False
         recovery = await self._begin(trouble, observed)
@@ -128,10 +160,16 @@ class Climb:
             text = f"unless it goes on by itself, it is restarted in {trouble.due_unix_s - time.time():.0f} s"
             self._note_wait(recovery, text)
             return False
+        if armed and self._undoes_growth(recovery, trouble, observed):
+            return await self._next_rung(recovery, trouble, observed)
+        if trouble.kind == NOT_RESTORED and armed:
+            self._fleet.checks.may_start(self._job)
+            self._requeue(recovery, "another restart would fail alike")
+            return True
         return await self._decide(recovery, trouble, observed, armed=armed)
 
     async def _begin(self, trouble: Trouble, observed: JobObservation) -> Recovery:
-        """Return the job's recovery, which has its stacks if it is of a hang."""
+        """Return the job's open recovery, and begin one if necessary. For a hang, take the stacks first."""
         known = self._state.recoveries.open.get(self._job)
         if known and (known.tried or known.has_waited or self._is_located):
             return known
@@ -162,14 +200,14 @@ class Climb:
             return True
         if armed and not is_faulty and self._blame.doubts_node(recovery, first, observed, verdict):
             return True
-        if await self._ended_by_script(recovery, first, observed, verdict, armed=armed):
-            return False
+        if self._gives_up_on_script(recovery, first, observed, verdict, armed=armed):
+            return True
         if not armed:
             await self._propose(recovery, observed)
             return False
         if repeats.has_outlasted(first, recovery.earlier):
-            await self._requeue(recovery, observed, f"it has failed for {repeats.OUTAGE_S / 60:.0f} minutes")
-            return False
+            self._requeue(recovery, f"it has failed for {repeats.OUTAGE_S / 60:.0f} minutes")
+            return True
         pause_s = 0.0 if is_faulty or recovery.tried else repeats.pause_s(first, recovery.earlier)
         if 0 <= waited_s < pause_s:
             self._note_wait(recovery, f"it has failed again without progress, so it waits {pause_s:.0f} s")
@@ -177,12 +215,24 @@ class Climb:
             return True
         return await self._next_rung(recovery, replace(trouble, is_shared=first.is_shared), observed)
 
+    def _undoes_growth(self, recovery: Recovery, trouble: Trouble, observed: JobObservation) -> bool:
+        """Return whether the job is to restart at the size that it had before it grew, and journal that."""
+        if recovery.ranks_before_growth or observed.launch is None or observed.launch.sizes is None:
+            return bool(recovery.ranks_before_growth)
+        if ranks := ranks_to_return_to(self._state, recovery, trouble, observed.launch):
+            text = f"{self._job} has not trained since it grew, so it goes back to {plural(ranks, 'rank')}"
+            records.note(self._state, self._job, UNDOES_GROWTH, text, ranks=ranks)
+        return bool(ranks)
+
     def _note_wait(self, recovery: Recovery, text: str) -> None:
         if not recovery.has_waited:
             records.note(self._state, self._job, "waits", text)
 
     async def _is_over(self, observed: JobObservation) -> bool:
-        """Return whether the launcher or scheduler has ended the job, or may have. A tick looks again."""
+        """Return whether the launcher or scheduler has ended the job, or may have.
+
+        If it is in doubt, a later tick checks again.
+        """
         if troubles.is_cancelled(observed):
             return True
         job = observed.job
@@ -208,14 +258,15 @@ class Climb:
         self._troubled_s = self._troubled_s or time.monotonic()
         # An interrupted run is resumed once its nodes answer, and a person may be looking at a held one.
         patience_s = {"running": _RETRY_S, "interrupted": _PASSING_S}.get(run.state, 0.0)
-        patience_s += _LAST_CHANCE_S * (run.state != "running" and run.who != POLICY)
+        if run.state != "running" and run.who != POLICY:
+            patience_s += _LAST_CHANCE_S
         if time.monotonic() - self._troubled_s >= patience_s:
             self._fleet.checks.may_start(self._job)
             await self._runs.discard(name, f"{self._job} must be recovered first: {trouble.text}")
             self._troubled_s = 0.0
 
     def _is_about(self, plan: Plan, trouble: Trouble) -> bool:
-        """Return whether the statuses are still those from before the plan's cutover."""
+        """Return whether the trouble comes from statuses that were reported before the plan's cutover."""
         return plan.has_cutover and trouble.epoch < plan.epoch_to and trouble.kind != "stopped"
 
     def _note_success(self) -> None:
@@ -242,7 +293,7 @@ class Climb:
                     run=name,
                     stalled_s=stalled_s,
                 )
-                self._refused_s, self._stuck_s, self._evicted = {}, 0.0, set()
+                self._refused_s, self._evicted, self._has_told_some = {}, set(), False
                 if name not in own:  # the run closes only its own incident
                     close_incident(
                         self._state, recovery.incident, f"{self._job}: {RESUMED}", topics.JOB_RESUMED
@@ -279,7 +330,7 @@ class Climb:
             is_shared=first.is_shared or (trouble.kind == first.kind and trouble.is_shared),
         )
 
-    async def _ended_by_script(
+    def _gives_up_on_script(
         self,
         recovery: Recovery,
         trouble: Trouble,
@@ -288,7 +339,7 @@ class Climb:
         *,
         armed: bool,
     ) -> bool:
-        """End a job that would only fail again, and return whether it is one."""
+        """Give up the job if it would only fail again, and return whether it was given up."""
         launch, first = observed.launch, verdict[1] if verdict else trouble
         is_spent = launch and launch.restarts >= launch.restarts_max and not trouble.is_outage
         is_spent = is_spent and not troubles.may_go_on_live(observed)
@@ -303,15 +354,14 @@ class Climb:
         else:
             return False
         is_first = first.since_unix_s == trouble.since_unix_s
-        lines = [first.text, why, *[f"the last failure: {trouble.text}"] * (not is_first)]
+        lines = [first.text, why, *([f"the last failure: {trouble.text}"] if not is_first else [])]
         ends = armed or is_spent
         then = "its ranks are ended" if ends else "its ranks wait for a while, then exit"
         lines.append(f"{then}; {self._blame.soundness(observed)}. See the job's log, and start it again")
         if ends:
             self._fleet.checks.may_start(self._job)
-        records.give_up(self._state, self._job, lines, by_script=bool(verdict))
-        if ends:
-            await end_job(self._ops, self._job, observed, first.status or 1, f"{why}: {first.text}")
+        status = (first.status or 1) if ends else 0
+        records.give_up(self._state, self._job, lines, by_script=bool(verdict), status=status)
         return True
 
     async def _propose(self, recovery: Recovery, observed: JobObservation) -> None:
@@ -323,6 +373,7 @@ class Climb:
         ):
             return
         request = Request(runbook=RESTART, job=self._job, incident=recovery.incident, who=PROPOSER)
+        request = replace(request, shrink=observed.launch.sizes is not None)
         try:
             await self._runs.plan(request, poll_only=self._observer.nodes_of(self._job, with_spares=True))
         except Refused as error:
@@ -334,7 +385,7 @@ class Climb:
         self._state.write(note)
 
     def _holds_node(self, trouble: Trouble) -> str:
-        """Return why the breaker forbids giving up the trouble's node."""
+        """Return why the breaker forbids giving up the trouble's lost node, or ""."""
         if trouble.kind != "lost" or trouble.node in self._evicted:
             return ""
         if not (why := self._monitor.why_not_evict(trouble.node)):
@@ -344,11 +395,29 @@ class Climb:
     async def _next_rung(self, recovery: Recovery, trouble: Trouble, observed: JobObservation) -> bool:
         self._fleet.checks.may_start(self._job)
         if why := self._holds_node(trouble):  # the ranks may well go on once the network is back
-            self._stuck_s = self._stuck_s or time.monotonic()
-            if not recovery.gave_up and time.monotonic() - self._stuck_s > _LAST_CHANCE_S:
-                records.give_up(self._state, self._job, [trouble.text, f"it is not replaced: {why}"])
+            if not recovery.gave_up and time.time() - recovery.began_unix_s > _LAST_CHANCE_S:
+                lines = [trouble.text, f"it is not replaced: {why}"]
+                records.give_up(self._state, self._job, lines, code=NO_RUNG)
             await asyncio.sleep(_RETRY_S)
             return True
+        if await self._tries_rung(recovery, trouble, observed):
+            return True
+        if not recovery.deadline_unix_s:
+            text = (
+                f"no rung is possible now; unless one is within {_LAST_CHANCE_S:.0f} s, the job is given up"
+            )
+            records.note(self._state, self._job, "stuck", text, due_unix_s=time.time() + _LAST_CHANCE_S)
+            # Print the deadline in the job's log, which so far names only the ranks' own, longer wait.
+            waiting = [rank for rank in observed.ranks if rank.state == "standing"]
+            await self._ops.preempt(waiting[:1], Preempt("warn", text))
+        if (left_s := recovery.deadline_unix_s - time.time()) > 0:
+            await asyncio.sleep(min(_RETRY_S, left_s))
+        else:
+            self._requeue(recovery, "no rung is left", NO_RUNG)
+        return True
+
+    async def _tries_rung(self, recovery: Recovery, trouble: Trouble, observed: JobObservation) -> bool:
+        """Begin the best rung that is possible. Returns whether there is one, or may be in a moment."""
         rungs = Rungs(
             self._fleet.poll,
             self._ops,
@@ -359,9 +428,10 @@ class Climb:
             self._blame.bad_node(recovery, trouble, observed),
         )
         for way, rung in self._ways(rungs, recovery, trouble, observed):
-            tried = [self._state.run(run) for name, run in recovery.tried if _way_of(name) == way]
-            if len(tried) >= _TRIES_MAX[way] or sum(run.code == "not-possible" for run in tried) > 1:
-                continue  # it may have been the spare once, but twice it is the script
+            counted = "restart" if way == "smaller" else way
+            tried = [self._state.run(run) for name, run in recovery.tried if _way_of(name) == counted]
+            if len(tried) >= _TRIES_MAX[counted] or sum(run.code == "not-possible" for run in tried) > 1:
+                continue  # One "not-possible" may be the spare's fault, but two point to the script.
             try:
                 await self._apply(await rung(trouble), trouble)
             except Refused as error:
@@ -369,16 +439,11 @@ class Climb:
                     raise
                 self._note_refusal(recovery, way, error)
                 since_s = self._refused_s.setdefault(way, time.monotonic())
-                if error.code not in PASSING or time.monotonic() - since_s > _PASSING_S:
+                if not _may_pass(error, observed) or time.monotonic() - since_s > _PASSING_S:
                     continue
             else:
-                self._refused_s, self._stuck_s = {}, 0.0
+                self._refused_s = {}
             return True
-        self._stuck_s = self._stuck_s or time.monotonic()
-        if time.monotonic() - self._stuck_s < _LAST_CHANCE_S:
-            await asyncio.sleep(_RETRY_S)
-            return True
-        await self._requeue(recovery, observed, "no rung is left")
         return False
 
     def _ways(
@@ -390,9 +455,10 @@ class Climb:
             "restart": ("restart", rungs.restart),
             "differing": ("live", rungs.live_with_differences),
             "shrink": ("shrink", rungs.shrink),
+            "smaller": ("smaller", partial(rungs.restart, may_shrink=True)),
         }
         may_be_live = self._fleet.policy.unattended and not (
-            recovery.doubted or self._blame.failed_nodes(observed)
+            recovery.doubted or recovery.ranks_before_growth or self._blame.failed_nodes(observed)
         )
         ways = troubles.ways(trouble, observed, is_fenced=self._is_fenced(), may_be_live=may_be_live)
         return [named[way] for way in ways]
@@ -408,7 +474,7 @@ class Climb:
         run = await self._runs.apply(plan.id, gate, just_made=True)
         text = f"run {run.id} tries the rung {rung_of(plan)}: {plan.purpose}"
         records.note(self._state, self._job, "tried", text, rung=rung_of(plan), run=run.id)
-        if plan.traits.fences:  # until its effect shows, the job would look as before
+        if plan.traits.fences:  # until the fence takes effect, the job looks unchanged
             await self._runs.wait(run.id, _PASSING_S)
             await asyncio.sleep(_PAUSE_S)
 
@@ -417,19 +483,60 @@ class Climb:
         is_repeat = (recovery.incident, way, error.code) in self._noted
         self._noted.add((recovery.incident, way, error.code))
         if not (is_repeat or recovery.refusal_codes.get(rung) == error.code):
-            text = f"no {'live recovery' if way == 'live' else way}: {error.text} ({error.code})"
+            text = f"no {_WAY_NAMES.get(way, way)}: {error.text} ({error.code})"
             records.note(self._state, self._job, "refused", text, rung=rung, code=error.code)
 
-    async def _requeue(self, recovery: Recovery, observed: JobObservation, why: str) -> None:
+    # -------------------------------------------------------------------------------------- giving up
+
+    def _requeue(self, recovery: Recovery, why: str, code: str = "") -> None:
         failed = [self._state.run(run) for _, run in recovery.tried]
         lines = [recovery.trouble.text, f"{why}, so its ranks exit with status 75 to be requeued"]
         lines += [
             *recovery.refused.values(),
             *(f"run {r.id} is {r.state}: {r.text}" for r in failed if r.text),
         ]
-        records.give_up(self._state, self._job, lines)
-        with contextlib.suppress(GridctlError):  # they then give up by themselves
-            await end_job(self._ops, self._job, observed, EXIT_REQUEUE, f"{why}: {lines[0]}")
+        records.give_up(self._state, self._job, lines, status=EXIT_REQUEUE, code=code)
+
+    async def _after_giving_up(
+        self, recovery: Recovery, trouble: Trouble, observed: JobObservation, *, armed: bool
+    ) -> bool:
+        """Recover a given-up job after all if a rung has become possible. Otherwise end its processes.
+
+        Returns whether there may be more to do.
+        """
+        if not observed.is_alive:
+            return False
+        runners = observed.launch.runners if observed.launch else []
+        is_ending = self._has_told_some or any(runner.of.state == "ended" for runner in runners)
+        if recovery.lacks_rung and armed and not is_ending:
+            if not recovery.exit_status:
+                return await self._next_rung(recovery, trouble, observed)
+            self._fleet.checks.may_start(self._job)
+            if not self._holds_node(trouble) and await self._tries_rung(recovery, trouble, observed):
+                return True
+        if not recovery.exit_status:
+            return False
+        why = f"{recovery.exit_why}: {recovery.trouble.text}"
+        try:
+            refusals = await end_job(self._ops, self._job, observed, recovery.exit_status, why)
+            self._has_told_some = True
+        except Refused as error:
+            refusals = [error]
+        await self._observer.refresh(self._job)
+        if refusals and self._observer.of(self._job).is_alive:
+            self._note_refusal(recovery, "requeue", refusals[0])
+        await asyncio.sleep(_RETRY_S)
+        return True
+
+
+def _may_pass(refusal: Refused, observed: JobObservation) -> bool:
+    """Return whether a refused rung may be possible in a moment.
+
+    With several lost nodes, an unreachable node is no reason to wait: all were waited for like the first.
+    """
+    if refusal.code == "node-unreachable" and len(troubles.lost_nodes(observed)) > 1:
+        return False
+    return refusal.code in PASSING
 
 
 def _way_of(rung: str) -> str:

@@ -7,21 +7,25 @@ from gridagent.wire import plain
 from gridagent.wire.runner import End
 from gridctl.control.fleet.operations import Operations
 from gridctl.detect.job.troubles import JobObservation
+from gridctl.errors import Refused
 from gridctl.journal.state import POLICY
 from gridctl.model.fleet import ACTIVE_STATES
 from gridctl.model.plans import Call
 from gridctl.runbook.engine.calls import to_node
 
 
-async def end_job(ops: Operations, job: str, observed: JobObservation, status: int, why: str) -> None:
-    """Have the runners exit with `status`, and other ranks with 75. Raises `Refused`.
+async def end_job(
+    ops: Operations, job: str, observed: JobObservation, status: int, why: str
+) -> list[Refused]:
+    """Have the job's runners exit with `status`, and its ranks without a runner with 75.
 
-    A runner that is not reached learns it from its peers, and a rank gives up by itself later.
+    A runner that is not reached learns of the end from its peers. Returns the refusals of single processes,
+    and raises `Refused` if no process could be told.
     """
     runners = observed.launch.answering if observed.launch else []
     node_ranks = sorted({runner.of.node_rank for runner in runners} - {-1})
     calls: list[Call] = []
-    # The first checks in at torchrun's exit barrier for the launchers that are gone.
+    # The first runner checks in at torchrun's exit barrier for the launchers that are gone.
     for runner in sorted(runners, key=lambda runner: (runner.of.node_rank < 0, runner.of.node_rank)):
         order = plain(End(status, why, [] if calls else node_ranks))
         calls.append(to_node(runner.node, "runner.end", job, {**order, "session": runner.of.id}, 45.0))
@@ -34,6 +38,18 @@ async def end_job(ops: Operations, job: str, observed: JobObservation, status: i
             )
     ops.checks.may_start(job)
     user = f"o-{secrets.token_hex(8)}"
+    refusals: list[Refused] = []
+
+    async def send(call: Call) -> None:
+        try:
+            await ops.run(call, POLICY, user)
+        except Refused as error:
+            refusals.append(error)
+
     async with ops.leased(user, (call.node for call in calls)):
-        for some in (calls[:1], calls[1:]):  # or the first might hear of the end from a peer
-            await asyncio.gather(*(ops.run(c, POLICY, user) for c in some), return_exceptions=True)
+        # The first call goes alone, or its runner might hear of the end from a peer before.
+        for some in (calls[:1], calls[1:]):
+            await asyncio.gather(*map(send, some))
+    if calls and len(refusals) == len(calls):
+        raise refusals[0]
+    return refusals

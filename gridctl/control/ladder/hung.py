@@ -23,7 +23,11 @@ _ANSWER_S, _ALL_ANSWERS_S = 10.0, 20.0
 async def locate(
     ops: Operations, job: str, observed: JobObservation, hang: Trouble
 ) -> tuple[Trouble, list[str]]:
-    """Return the hang with its place, and a line for each group of equal stacks. Raises nothing."""
+    """Collect the ranks' stacks to find where a job hangs.
+
+    Returns the trouble with that place added, and a line for each group of equal stacks. A rank that does not
+    answer has no stack, and causes no error.
+    """
     asking = asyncio.Semaphore(_ASKED_AT_ONCE)
     found: dict[int, list[Stack]] = {}
 

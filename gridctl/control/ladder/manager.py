@@ -13,7 +13,7 @@ from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.fleet.operations import Operations
 from gridctl.control.incidents.monitor import IncidentMonitor
-from gridctl.control.ladder import records, starts
+from gridctl.control.ladder import accounts, records, starts
 from gridctl.control.ladder.blame import Blame
 from gridctl.control.ladder.cancels import EXIT_CANCELLED, Cancel
 from gridctl.control.ladder.climb import Climb, is_armed
@@ -38,7 +38,14 @@ log = logging.getLogger("gridctl.control")
 
 
 class Ladder:
-    """One per controller."""
+    """Watches all jobs, and starts a task for whatever one of them needs.
+
+    A `Climb` recovers a job in trouble, and a `Cancel` ends a job whose allocation is over. Smaller tasks
+    send rosters to runners, test a job's nodes before it starts, and end a finished job. At most one task
+    runs for each job and purpose.
+
+    There is one per controller, and it runs on the controller's event loop.
+    """
 
     def __init__(
         self,
@@ -62,6 +69,7 @@ class Ladder:
         """Start what is due, without waiting for it."""
         if self._fleet.read_only:
             return
+        accounts.journal_recoveries(self._fleet)
         observations, state = dict(self._observer.all()), self._fleet.state
         in_runs = {state.run(run).job for run in state.unfinished_runs()}
         for known in self._monitor.jobs:
@@ -75,7 +83,13 @@ class Ladder:
             self._climb(job)
 
     def feed(self, record: StreamRecord) -> None:
-        """Look at once when a runner reports that its rank has ended."""
+        """Handle a record from an agent's stream.
+
+        If a runner reports that its rank has ended, the job is examined at once, without waiting for a tick.
+        A restarted job's first step is journaled.
+        """
+        if record.kind == "progress" and not self._fleet.read_only:
+            accounts.note_first_step(self._fleet, record)
         state, job = record.v.get("state"), record.v.get("job")
         if record.kind != "session" or record.v.get("role") != "runner" or self._fleet.read_only:
             return
@@ -85,7 +99,10 @@ class Ladder:
             self._spawn(job, "look", lambda: self._look(job))
 
     def takes(self, decision: Decision) -> bool:
-        """Return whether a decision of detection is about a stalled job that the ladder recovers."""
+        """Start recovering the stalled jobs that a decision of detection is about.
+
+        Returns whether the ladder has taken on any job.
+        """
         node = self._fleet.nodes.get(decision.node)
         if node is None or self._fleet.read_only or not self._fleet.policy.unattended:
             return False
@@ -138,7 +155,7 @@ class Ladder:
 
     async def _test_and_begin(self, job: str, observed: JobObservation) -> None:
         await starts.test_and_begin(self._ops, self._tests, job, observed)
-        await self._observer.refresh(job)  # or the next tick would test them again
+        await self._observer.refresh(job)  # or the next tick would test the nodes again
 
     def _electors(self, launch: Launch) -> list[Node]:
         """Return the nodes that elect a job's own controller, if that matters now."""
@@ -151,14 +168,14 @@ class Ladder:
         async def send(runner: Runner, roster: Roster) -> None:
             call = to_node(runner.node, "runner.roster", job, {**plain(roster), "session": runner.of.id}, 5.0)
             async with self._sending:
-                # Its status has moved on; the next tick looks again.
+                # A refusal means that the runner's status has changed; the next tick tries again.
                 with skip_if_refused(f"sending the roster of {job} to {runner.node.name}", repeats=True):
                     await self._ops.run(call, POLICY)
 
         await asyncio.gather(*(send(runner, roster) for runner, roster in changes))
         await self._fleet.poll.poll_now({runner.node.name for runner, _ in changes})
 
-    def _spawn(self, job: str, purpose: str, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    def _spawn(self, job: str, purpose: str, work: Callable[[], Coroutine[Any, Any, object]]) -> None:
         key = job, purpose
 
         async def run() -> None:
@@ -179,7 +196,10 @@ class Ladder:
 
 
 def _may_yet_save(observed: JobObservation, launch: Launch) -> bool:
-    """Return whether a rank holds its signal back for a checkpoint, which needs those on borrowed spares."""
+    """Return whether a rank delays its termination signal in order to write a checkpoint.
+
+    That checkpoint also needs the ranks on borrowed spares, so they must not be ended yet.
+    """
     signalled = {r.of.process for r in launch.runners if r.of.state == "cancelled" and not r.of.gone}
     return any(
         r.session in signalled and r.state == "training" and r.protection.stops for r in observed.ranks

@@ -8,6 +8,7 @@ from gridagent.signals.values import number
 from gridctl.control.fleet.freezes import frozen_scopes
 from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.incidents.monitor import IncidentMonitor
+from gridctl.control.incidents.repairs import awaiting_repair
 from gridctl.detect.job.troubles import JobObservation
 from gridctl.model.fleet import Job, JobIndex, jobs_on
 from gridctl.model.recovery.launches import Launch, Runner, launches
@@ -60,9 +61,16 @@ class JobObserver:
         }
 
     def _observe(self, job: Job | None, launch: Launch | None, down: set[str]) -> JobObservation:
-        nodes, gpu_state = self._fleet.nodes, self._gpu_state
+        fleet = self._fleet
         return JobObservation(
-            job=job, launch=launch, nodes=nodes, now_unix_s=time.time(), down=down, gpu_state=gpu_state
+            job=job,
+            launch=launch,
+            nodes=fleet.nodes,
+            now_unix_s=time.time(),
+            down=down,
+            gpu_state=self._gpu_state,
+            # Where a person confirms the plans, the ranks wait for that person's choice.
+            failed_restores=fleet.state.marks.failed_restores if fleet.policy.unattended else {},
         )
 
     def _down(self) -> set[str]:
@@ -89,7 +97,10 @@ class JobObserver:
 
 
 class Scenes:
-    """One per controller."""
+    """Provides the fleet's current `Scene` to consoles and notifications.
+
+    There is one per controller. It caches the scene, so that gathering takes at most `_SHARE` of the time.
+    """
 
     def __init__(self, fleet: KnownFleet, monitor: IncidentMonitor) -> None:
         self._fleet, self._monitor, self._observer = fleet, monitor, JobObserver(fleet, monitor)
@@ -97,7 +108,7 @@ class Scenes:
         self._due_s = 0.0
 
     def now(self, owns: Callable[[str], bool] | None = None) -> Scene:
-        """Return the fleet's scene or, with `owns`, that of the tenant whose jobs it admits."""
+        """Return the fleet's scene, or a tenant's: `owns` then says whether a job is that tenant's."""
         if self._last is None or time.monotonic() >= self._due_s:
             began_s = time.monotonic()
             self._last = self._gather()
@@ -121,6 +132,8 @@ class Scenes:
             doubts=monitor.warnings,
             failures=self._failures,
             divergences=dict(state.divergences.open),
+            repairs={incident.id for incident in awaiting_repair(fleet).values()},
+            deadlines={job: recovery.deadline_unix_s for job, recovery in state.recoveries.open.items()},
         )
 
     def _failures(self, incident: Incident) -> int:

@@ -1,4 +1,4 @@
-"""Journal a recovery and its incident. All raise `Refused` on a journal error."""
+"""Journal a recovery and its incident. Every function that writes raises `Refused` on a journal error."""
 
 import secrets
 import time
@@ -37,31 +37,45 @@ def begin(state: JournalState, job: str, trouble: Trouble) -> None:
 
 
 def add_stacks(state: JournalState, job: str, lines: list[str]) -> None:
-    """Add where each process is to the findings of the job's open recovery."""
+    """Add the stacks of the job's processes to the findings of its open recovery."""
     incident = state.incident(state.recoveries.open[job].incident)
     _find(state, incident.id, ladder.JOB_HUNG, incident.node, job, lines, ladder.STACKS_RULE)
 
 
 def note(state: JournalState, job: str, event: str, text: str, **more: Any) -> None:
-    """Add to the job's open recovery."""
+    """Journal an event of the job's open recovery. `more` holds further fields of the `LadderEvent`."""
     recovery = state.recoveries.open[job]
     _note(state, recovery.incident, job, recovery.trouble.node, text, LadderEvent(event=event, **more))
 
 
 def is_left_to_detection(incident: Incident) -> bool:
-    """Return whether the ladder's incident has become a missing rank's, and so reports the job's end."""
+    """Return whether an incident that the ladder opened has become that of a missing rank.
+
+    Detection, and not the ladder, then reports the job's end.
+    """
     return incident.kind not in ladder.KINDS and any(f.get("kind") in ladder.KINDS for f in incident.findings)
 
 
-def give_up(state: JournalState, job: str, why: list[str], *, by_script: bool = False) -> None:
-    """Leave the job to a person. Its incident gets a kind that does not close when the ranks exit."""
+def give_up(
+    state: JournalState, job: str, why: list[str], *, by_script: bool = False, status: int = 0, code: str = ""
+) -> None:
+    """Leave the job to a person. Its incident gets a kind that does not close when the ranks exit.
+
+    Args:
+        state: The journal's state.
+        job: The job, which must have an open recovery.
+        why: At least two lines: the trouble, then the reason for giving up.
+        by_script: Whether the script is to blame.
+        status: The exit status with which the job's processes are to be ended; 0 leaves them waiting.
+        code: `NO_RUNG` if the job is given up only for as long as no rung is possible.
+    """
     recovery = state.recoveries.open[job]
     kind = ladder.SCRIPT_FAILED if by_script else _KINDS.get(recovery.trouble.kind, ladder.JOB_FAILED)
     title = f"the script of {job} fails" if by_script else f"{job} cannot be recovered"
     node = state.incident(recovery.incident).node
     open_incident(state, recovery.incident, kind, node, job, f"{title}: {why[0]}")
     _find(state, recovery.incident, kind, node, job, why)
-    note(state, job, "gave-up", why[1])
+    note(state, job, "gave-up", why[1], status=status, code=code)
 
 
 def blame(state: JournalState, job: str, node: str, why: str) -> None:

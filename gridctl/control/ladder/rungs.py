@@ -20,22 +20,36 @@ from gridctl.model.fleet import Rank, spares, state_of
 from gridctl.model.plans import NOT_PROVEN, PROPOSER, Plan, Request
 from gridctl.model.recovery.ladder import Trouble
 from gridctl.model.recovery.launches import Runner
+from gridctl.model.recovery.proofs import STEPS_DIFFER
 from gridctl.model.runbooks import FENCE, RECOVER_NODE, RECOVER_RANK, RESTART
 from gridctl.runbook.engine.calls import to_node
 from gridctl.runbook.swap.owners import park_args
 from gridctl.runbook.swap.spares import standbys_of
 
 _POLL_S_MIN, _POLL_S_MAX = 0.01, 0.1
-#: To import torch from a slow file system.
+#: How long a spare may take to park. It may import torch from a slow file system.
 _PARK_S = 120.0
-#: A task that parks its own spare has begun to by then.
+#: A task that parks its own spare has begun to do so within this time.
 _PARK_BEGINS_S = 3.0
 #: The other ranks notice a death within a step.
 _STALL_S, _STALL_STEPS = 15.0, 3
 
 
 class Rungs:
-    """For one trouble of one job. `bad_node`: a node that is to be left, though it answers."""
+    """Plans the rungs of the ladder for one trouble of one job.
+
+    Each public method returns a plan to apply, or raises `Refused`. It may first wait for the ranks to stall,
+    or park spares.
+
+    Args:
+        poll: The latest statuses of the nodes.
+        ops: Sends operations to agents.
+        runs: Makes the plans.
+        observer: Gathers what is known about the job.
+        job: The job's name.
+        incident: The incident to which the plans belong.
+        bad_node: A node that still answers, but that the ranks should leave; "" for none.
+    """
 
     def __init__(
         self,
@@ -58,11 +72,14 @@ class Rungs:
     async def live(self, trouble: Trouble) -> Plan:
         """Replace the dead ranks, from a standby, a replica or a snapshot, if nothing is known to differ."""
         plan = await self.live_with_differences(trouble)
-        differences = [blocker.text for blocker in plan.blockers if blocker.code != NOT_PROVEN]
+        # Whatever makes a new process differ would do so after a restart too. With a snapshot, the repeated
+        # steps show whether it does.
+        harmless = (NOT_PROVEN, STEPS_DIFFER) if plan.uses_snapshot else (NOT_PROVEN,)
+        differences = [blocker.text for blocker in plan.blockers if blocker.code not in harmless]
         job, codes = self._observer.of(self._job).job, {blocker.code for blocker in plan.blockers}
-        helps = codes and codes <= {NOT_PROVEN, VARIABLES_LOST}
+        helps = codes and codes <= {NOT_PROVEN, VARIABLES_LOST, STEPS_DIFFER}
         if helps and job and job.replication and plan.request and not by_standbys(plan):
-            # A few steps are cheaper than a doubt.
+            # Repeating a few steps from a snapshot is cheaper than going on with doubtful state.
             with skip_if_refused(f"recovering {self._job} from memory"):
                 return await self._plan_request(replace(plan.request, source="memory"))
         if differences and not by_standbys(plan):
@@ -88,8 +105,8 @@ class Rungs:
             raise Refused("no-spare", "an error of the script, or an outage, gets no spare on another node")
         return plan
 
-    async def restart(self, trouble: Trouble) -> Plan:
-        """Start all ranks again."""
+    async def restart(self, trouble: Trouble, *, may_shrink: bool = False) -> Plan:
+        """Start all ranks again; with `may_shrink`, as many as there is room for."""
         if (launch := self._observer.of(self._job).launch) is None:
             raise Refused("not-possible", f"{self._job} was started without --max-restarts")
         if launch.restarts >= launch.restarts_max and not trouble.is_outage:
@@ -97,10 +114,10 @@ class Rungs:
         plan = None
         if self._bad_node:
             with skip_if_refused(f"restarting {self._job} without {self._bad_node}"):
-                plan = await self._plan(runbook=RESTART, node=self._bad_node)
+                plan = await self._plan(runbook=RESTART, node=self._bad_node, shrink=may_shrink)
         if plan is None:
             await self._park_for_runners()
-            plan = await self._plan(runbook=RESTART)
+            plan = await self._plan(runbook=RESTART, shrink=may_shrink)
         if plan.blockers:
             raise Refused(plan.blockers[0].code, f"{plan.blockers[0].text}; see `{plan.apply_command}`")
         return plan
@@ -129,7 +146,7 @@ class Rungs:
             await self._observer.refresh(self._job)
 
     async def _park_in_place(self) -> None:
-        """Get a spare on the GPU of each dead rank, and wait for it. Without one, the pool serves."""
+        """Park a spare on the GPU of each dead rank, and wait for it. Failing that, plans use the pool."""
         began_s, is_asked = time.monotonic(), False
         asked: set[str] = set()
         while (waited_s := time.monotonic() - began_s) < _PARK_S:
@@ -160,7 +177,7 @@ class Rungs:
         if idle := [r for r in runners if r.of.state == "failed" and r.of.id not in asked]:
             asked.update(runner.of.id for runner in idle)
             calls = [to_node(r.node, "runner.park", self._job, {"session": r.of.id}, 5.0) for r in idle]
-            # They park by themselves a little later.
+            # If this is refused, the runners park by themselves a little later.
             with skip_if_refused(f"parking the failed runners of {self._job}"):
                 await self._ops.run_all(calls, POLICY)
 
@@ -183,7 +200,10 @@ class Rungs:
 
 
 async def _pause(began_s: float) -> None:
-    """Sleep the longer, the longer the wait has been: most are short, and the job is stalled."""
+    """Sleep between two polls, longer as the wait goes on.
+
+    The first pauses are brief, because most waits are short and the job is stalled.
+    """
     await asyncio.sleep(min(_POLL_S_MAX, max(_POLL_S_MIN, (time.monotonic() - began_s) / 8)))
 
 

@@ -15,20 +15,24 @@ from gridctl.journal.state import POLICY
 from gridctl.model.health.node_tests import FAILED, SLOW
 from gridctl.runbook.engine.calls import to_node
 
-#: For each round. A runner waits for all rounds, and then starts untested.
+#: The wait for each round of the test. A runner waits long enough for all rounds, and then starts untested.
 _WAIT_S = 90.0
 
 
 def awaits_test(observed: JobObservation) -> bool:
-    """Return whether all ranks of a job wait for the test. After a failed one, the ladder has the job."""
+    """Return whether all ranks of a job wait for the node test.
+
+    After a failed test some no longer wait, and the ladder recovers the job.
+    """
     holders = observed.holders.values()
     return bool(holders) and all(runner.answers and runner.of.awaits_test for runner in holders)
 
 
 async def test_and_begin(ops: Operations, tests: NodeTests, job: str, observed: JobObservation) -> None:
-    """Start the ranks, or fail those on bad nodes, so that the ladder starts them elsewhere.
+    """Test the job's nodes, and start its ranks if all nodes pass.
 
-    Raises `Refused`.
+    Otherwise fail the ranks on the bad nodes, so that the ladder starts them elsewhere. The job is requeued
+    if all nodes fail alike, or if all fail and none can be replaced. Raises `Refused`.
     """
     assert observed.launch is not None
     ops.checks.may_start(job)
@@ -50,7 +54,7 @@ async def test_and_begin(ops: Operations, tests: NodeTests, job: str, observed: 
     async def begin(node: str, session: str) -> None:
         order = Begin(found[node].text, is_fault=node in bad)
         call = to_node(observed.nodes[node], "runner.begin", job, {**plain(order), "session": session}, 30.0)
-        with skip_if_refused(f"starting a rank of {job} on {node}"):  # it has stopped waiting
+        with skip_if_refused(f"starting a rank of {job} on {node}"):  # the runner no longer waits
             await ops.run(call, POLICY)
 
     chosen = (runner for runner in observed.holders.values() if not bad or runner.node.name in bad)

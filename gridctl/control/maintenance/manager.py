@@ -241,8 +241,8 @@ class MaintenanceManager:
             entry.phase == ("quarantined" if entry.work == "evict" else "renewed")
             for entry in current.entries
         )
-        why = f"{phases['renewed']} of {len(current.entries)} serviced" + f"; {current.why}" * (
-            current.state != "running"
+        why = f"{phases['renewed']} of {len(current.entries)} serviced" + (
+            f"; {current.why}" if current.state != "running" else ""
         )
         self._plans.record_change(current, "done" if complete else "ended", why)
 

@@ -9,7 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from gridagent.wire import plain
-from gridagent.wire.node_test import SKIPPED, Listen, NodeReport, Part, Run
+from gridagent.wire.node_test import SKIPPED, End, Listen, NodeReport, Part, Run
 from gridagent.wire.runner import Rendezvous
 from gridctl.assess.node_tests import ROUNDS_MAX, Findings, Trial
 from gridctl.common.skipping import skip_if_refused
@@ -186,7 +186,14 @@ class NodeTests:
                     (node, replace(order, partner=ports[0], hosts=is_host))
                     for (node, order), is_host in pairs
                 ]
-        reports = await asyncio.gather(*(self._run(node, order, who) for node, order in sides))
+
+        async def run_side(node: Node, order: Run) -> NodeReport:
+            report = await self._run(node, order, who)
+            if report.gave_way and order.partner:
+                await self._end(next(other for other, _ in sides if other is not node), order, who)
+            return report
+
+        reports = await asyncio.gather(*(run_side(node, order) for node, order in sides))
         partners = reversed(names) if len(sides) == 2 else [""]
         return [Trial(*side) for side in zip(names, partners, reports, strict=True)]
 
@@ -198,6 +205,11 @@ class NodeTests:
             found = msgspec.convert(value, Rendezvous)
             return found if found.port else None
         return None
+
+    async def _end(self, node: Node, order: Run, who: str) -> None:
+        """Keep a node from waiting for its partner until the test's deadline."""
+        with skip_if_refused(f"ending the test of {node.name}"):
+            await self._ops.run(to_node(node, "test.end", "", plain(End(order.test)), 10.0), who)
 
     async def _run(self, node: Node, order: Run, who: str) -> NodeReport:
         try:

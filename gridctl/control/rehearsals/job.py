@@ -130,7 +130,7 @@ class RehearsedJob:
                     await self.read()
                     done = max((len(trace.steps) for _, trace in self.traces), default=0)
                     short = f"the script must train {self._rehearsal.steps} steps, {ENDED_EARLY} {done}"
-                    how += f"; {short}" if done else f"; {NO_STEP}: the script needs one, or --auto"
+                    how += f"; {short}" if done else f"; {NO_STEP}: the script needs one, or --framework"
                 raise Refused("step-failed", f"on {node.name}, {how}{newline}{output}")
 
     async def operate(self, calls: list[Call]) -> None:

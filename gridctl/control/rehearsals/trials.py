@@ -172,7 +172,7 @@ class Trial:
             await asyncio.sleep(POLL_S)
             await job.poll()
         if run.state != expected:
-            hint = f"; {OUT_OF_STEPS}: raise --steps" * (job.wait_at == last)
+            hint = f"; {OUT_OF_STEPS}: raise --steps" if job.wait_at == last else ""
             raise Refused("step-failed", f"run {name} is {run.state}: {run.text}{hint}")
         return run
 

@@ -151,7 +151,9 @@ async def _saving_report(inputs: Inputs, job: Job, *, begins: bool, needs_tenant
 
 def _attested(inputs: Inputs, request: Request, job: Job, command: JobCommand) -> JobCommand:
     lasts = f"this also holds for every later run of a job named {job.name}, whatever the policy says"
-    command = msgspec.structs.replace(command, notes=command.notes + [lasts] * (request.who != PROPOSER))
+    command = msgspec.structs.replace(
+        command, notes=command.notes + ([lasts] if request.who != PROPOSER else [])
+    )
     if not attestation.stores_state(request):
         return command
     nodes, policy = inputs.nodes, inputs.fleet.policy

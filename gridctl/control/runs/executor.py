@@ -10,9 +10,10 @@ from typing import Any
 import msgspec
 
 from gridagent.wire import EXTENSIBLE, OpRequest, OpStatus, cap_s
+from gridagent.wire.proof import NOISE
 from gridagent.wire.rehearsal import is_rehearsal
 from gridctl.common.tasks import cancel_all
-from gridctl.control.fleet.polling.step_cache import STEPS_MAX
+from gridctl.control.fleet.polling.step_cache import LONG_STEPS_MAX
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.evidence import collect
 from gridctl.control.runs import admission, snapshot_keys
@@ -334,8 +335,10 @@ class Driver:
         has_gone_back = any(
             after[rank] and before[rank] and after[rank][0].step <= before[rank][-1].step for rank in ranks
         )
-        earlier = log.before(plan.job, ranks, plan.epoch_to, STEPS_MAX) if has_gone_back else {}
-        return events.Watched(before, watched, [] if complete else lost, earlier)
+        earlier = log.before(plan.job, ranks, plan.epoch_to, LONG_STEPS_MAX) if has_gone_back else {}
+        proof = self._fleet.state.proofs.newest(job) if job else None
+        is_noisy = proof is not None and proof.verdict == NOISE
+        return events.Watched(before, watched, [] if complete else lost, earlier, is_noisy)
 
     async def _rank_reports(self, plan: Plan) -> dict[int, RankReport]:
         """Return the state of the new generation's ranks, from the agents that answer.

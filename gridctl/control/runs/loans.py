@@ -80,7 +80,7 @@ async def _lend(
     sealed = await fleet.ops.run(
         to_node(holder, "job.seal", job, {**plain(Seal(offer)), "session": session}), who
     )
-    user = f"user {owner or 'unknown'}" + f", Slurm job {home}" * bool(home)
+    user = f"user {owner or 'unknown'}" + (f", Slurm job {home}" if home else "")
     about = {"user": owner.user if owner else "", "uid": owner and owner.uid, "slurm_job": home}
     _record(fleet, "lent", job, place, f"{job} ({user}) borrows {_title(place)}", who=who, **about)
     order = Lend(job, owner if owner and owner.guest else None, offer, sealed)
@@ -90,8 +90,10 @@ async def _lend(
 
 
 def _title(place: Spare) -> str:
-    gpus = f"GPU {','.join(map(str, place.gpus))} of " * bool(place.gpus)
-    return f"{gpus}{place.node}" + f" from Slurm job {place.seat.allocation}" * bool(place.seat.allocation)
+    gpus = f"GPU {','.join(map(str, place.gpus))} of " if place.gpus else ""
+    return f"{gpus}{place.node}" + (
+        f" from Slurm job {place.seat.allocation}" if place.seat.allocation else ""
+    )
 
 
 def _record(fleet: FleetState, state: str, job: str, place: Spare, text: str, **more: object) -> None:

@@ -9,7 +9,6 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from gridagent.wire.proof import DIFFERS
 from gridctl.common.skipping import skip_if_refused
 from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.state import FleetState
@@ -19,7 +18,6 @@ from gridctl.control.runs.cordons import cordon, uncordon
 from gridctl.control.runs.executor import Driver
 from gridctl.control.runs.planner import Planner
 from gridctl.control.runs.rollout import journal_rollout
-from gridctl.detect.job.findings import steps_differ_finding
 from gridctl.errors import GridctlError, Refused
 from gridctl.journal.rollout import by_standbys
 from gridctl.journal.state import POLICY, close_incident
@@ -324,9 +322,6 @@ class RunManager:
         if ended and self._closes(plan, ended[1].state):
             with skip_if_refused(f"closing incident {plan.incident}"):
                 close_incident(self._journal_state, plan.incident, f"run {run} is {ended[1].state}")
-        if ended and (found := self._journal_state.run(run)).repeats == DIFFERS:
-            with skip_if_refused(f"reporting that the steps of run {run} differ"):
-                self._monitor.report(steps_differ_finding(time.time(), found))
         await self._fleet.lease.drop(run)
 
     def _forget(self, run: str, task: asyncio.Task[None]) -> None:

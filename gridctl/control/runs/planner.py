@@ -16,7 +16,7 @@ from gridctl.journal.state import open_incident
 from gridctl.model.fleet import JobIndex, Node, join_names
 from gridctl.model.plans import Plan, Request
 from gridctl.model.records import Audit, PlanRecord
-from gridctl.model.runbooks import RUNBOOKS, traits_of
+from gridctl.model.runbooks import RESTART, RUNBOOKS, traits_of
 from gridctl.ports.agents import AgentRefused, AgentUnreachable
 from gridctl.runbook import attestation, skipping
 from gridctl.runbook.engine import gates
@@ -41,7 +41,7 @@ class Planner:
     ) -> Plan:
         """Return a digested plan, journaled with its incident. Raises `Refused` without writing anything.
 
-        If `poll_only` is given, only those nodes are polled again. No spare on `without` is used.
+        If `poll_only` is given, only those nodes are polled again. No rank goes to a node in `without`.
         """
         plan = await self._build(request, poll_only, preview=False, without=without)
         if is_rehearsal(plan.job):
@@ -58,9 +58,9 @@ class Planner:
                 admission.report(state, node.name, node.attestation_problem)
         return plan
 
-    async def plan_without_incident(self, request: Request) -> Plan:
+    async def plan_without_incident(self, request: Request, without: Collection[str] = ()) -> Plan:
         """Like `plan`, for a rehearsal or for routine work. Nobody is notified."""
-        plan = await self._build(request, None, preview=False)
+        plan = await self._build(request, None, preview=False, without=without)
         plan = gates.with_digest(msgspec.structs.replace(plan, incident=""))
         self._fleet.state.write(PlanRecord(incident="", plan=msgspec.to_builtins(plan)))
         return plan
@@ -87,7 +87,7 @@ class Planner:
             except loans.NeedsLoans as need:
                 await loans.lend(fleet, need.job, need.places, request.who)
             except Refused as error:
-                if error.code == "no-spare" and without:
+                if error.code == "no-spare" and without and not request.traits.grows:
                     text = f"the spare on {join_names(without)} has failed attestation, and apart from it"
                     raise Refused(error.code, f"{text} {error.text}") from error
                 is_urgent = request.job in fleet.state.recoveries.open or request.traits.needs_stall
@@ -133,17 +133,24 @@ class Planner:
 
 
 async def _build_or_restart(inputs: Inputs, request: Request) -> Plan:
-    """Restart a job whose ranks were asked to move, and cannot do so live."""
-    launch = restart_plans.launch_on(inputs, request) if request.traits.replaces else None
+    """Restart a job whose ranks were asked to move, or which was asked to grow, and cannot do so live."""
+    launch = (
+        restart_plans.launch_on(inputs, request) if request.traits.replaces or request.traits.grows else None
+    )
     if launch is None or request.shrink or request.source:
         return await BUILDERS[request.runbook](inputs, request)
     job = JobIndex(inputs.nodes.values()).get(launch.job)
+    if request.traits.grows:
+        is_live = launch.sizes is None or bool(job and job.absent)
+        return await BUILDERS[request.runbook if is_live else RESTART](inputs, request)
     try:
         if job and not job.sessionless:
             return await BUILDERS[request.runbook](inputs, request)
         why = "its script has no Session"
     except Refused as error:
-        if request.traits.needs_stall or error.code not in restart_plans.NOT_LIVE:
+        may_shrink = launch.sizes is not None and error.code in _LACK_OF_SPARES and not request.to
+        is_stalled = request.traits.needs_stall
+        if is_stalled or not (may_shrink or error.code in restart_plans.NOT_LIVE):
             raise
         why = error.text
     plan = await restart_plans.plan_restart(inputs, restart_plans.in_place_of(request, launch))
@@ -162,7 +169,10 @@ def _with_stall(plan: Plan, nodes: Mapping[str, Node]) -> Plan:
 
 
 def _without_spares(node: Node) -> Node:
-    status = node.status and msgspec.structs.replace(node.status, spares=[])
+    if node.status is None:
+        return node
+    runners = [runner for runner in node.status.runners if runner.state != "idle"]
+    status = msgspec.structs.replace(node.status, spares=[], runners=runners)
     return msgspec.structs.replace(node, status=status)
 
 

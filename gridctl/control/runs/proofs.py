@@ -119,7 +119,9 @@ class Prover:
         """Return what is proved for a job, or why the controller could not try."""
         found, watch = self._fleet.state.proofs.proved(job), self._watches.get(job.name)
         is_held_up = found and watch and watch.obstacle and not self._fleet.state.proofs.is_tried(job)
-        return Proved(found.rungs, watch.obstacle) if found and watch and is_held_up else found
+        if found and watch and is_held_up:
+            return Proved(found.rungs, f"it will be tried again; at the last try, {watch.obstacle}")
+        return found
 
     def _due(self, job: Job, now_s: float) -> _Work | None:
         policy, records, watch = self._fleet.policy, self._fleet.state.proofs, self._watches[job.name]
@@ -154,7 +156,8 @@ class Prover:
         try:
             proof = await self._run(request, reason, is_routine=work.is_routine)
         except (GridctlError, AgentError) as error:
-            watch.obstacle, watch.tries = str(error), watch.tries + 1
+            watch.obstacle = str(error)
+            watch.tries += 1
             watch.next_s = time.monotonic() + min(RETRY_S * 2 ** min(watch.tries - 1, 16), RETRY_MAX_S)
             return
         watch.obstacle, watch.tries = "", 0

@@ -24,7 +24,7 @@ from gridctl.control.incidents.risk import Assessor
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.plan_inputs import describe, new_id
 from gridctl.control.runs.planner import Planner
-from gridctl.control.runs.wanted import tenant_of, wanted_for
+from gridctl.control.runs.wanted import budget_for, tenant_of, wanted_for
 from gridctl.errors import GridctlError, Refused
 from gridctl.journal.state import POLICY, close_incident
 from gridctl.model.fleet import ACTIVE_STATES, Job, JobIndex, Node, Spare, jobs
@@ -46,7 +46,7 @@ from gridctl.model.recovery.protection import (
 )
 from gridctl.model.runs import Incident
 from gridctl.ports.agents import AgentError
-from gridctl.runbook import protection
+from gridctl.runbook import budget, protection
 from gridctl.runbook.checkpointing import all_share
 from gridctl.runbook.lifetimes import allocation_of, grace_warning, hold_warning
 from gridctl.runbook.swap.selection import members_of
@@ -60,9 +60,12 @@ REVIEW_S = 60.0
 COMPARE_AFTER_S = 30.0
 COMPARE_S = 5.0
 JOBS_AT_ONCE = 8
+_SIZES_SHOWN_S = 7 * 86_400.0
+#: Until its ranks have measured their costs, a job is reviewed this often, for at most this long.
+_MEASURING_S, _MEASURING_S_MAX = 2.0, 900.0
 _HOUR_S, _RUN_POLL_S = 3600.0, 0.05
 _COMMANDS = {
-    SNAPSHOTS: "`gridctl replicate {job} --every N`, or `--every 0` to do without",
+    SNAPSHOTS: "`gridctl snapshot {job} --every N`, or `--every 0` to do without",
     CHECKPOINTS: "`gridctl checkpoint start {job} --every N`, or `checkpoint stop` to do without",
 }
 
@@ -134,7 +137,7 @@ class Protector:
             watch.trained_s += passed_s
             self._report(job, watch, with_spares, passed_s, incidents.get(job.name))
             # A rank answers only between two steps.
-            if advanced and protection.step_s(job):
+            if advanced and budget.step_s(job):
                 self._start(job, nodes, compare=bool(with_spares) and watch.trained_s >= COMPARE_AFTER_S)
         self._forget_ended(incidents)
 
@@ -155,11 +158,13 @@ class Protector:
         judged = list(self._spares(job, with_spares))
         is_known = self._watch(job).described or not with_spares
         home = allocation_of(job, self._fleet.allocations)
+        wanted = wanted_for(self._fleet, job)
         return JobProtection(
             job=job.name,
-            wanted={
-                what: protection.describe(wanted) for what, wanted in wanted_for(self._fleet, job).items()
-            },
+            wanted={what: protection.describe(one) for what, one in wanted.items()},
+            overhead=budget.overhead(job, budget_for(self._fleet, job), wanted.get(SNAPSHOTS)),
+            kill_loss=budget.kill_loss(job),
+            smaller=self._fleet.state.sizes.spans(job.name, time.time() - _SIZES_SHOWN_S, time.time()),
             proved=self._proved(job),
             preemption=". ".join(filter(None, (grace_warning(job, home), hold_warning(job, home)))),
             missing=self._missing(job, with_spares) if job.state == "training" else {},
@@ -221,11 +226,18 @@ class Protector:
                     self._note(job, f"{what} of {job.name} are not set yet: {error}", what)
             else:
                 effort.obstacle, effort.tries, effort.failed_runs, effort.reached = "", 0, 0, True
-                effort.next_s = time.monotonic() + REVIEW_S
+                effort.next_s = time.monotonic() + (
+                    _MEASURING_S if self._is_measuring(job, effort) else REVIEW_S
+                )
         if compare:
             self._watch(job).describe_s = time.monotonic() + REVIEW_S
             with contextlib.suppress(GridctlError, AgentError):
                 await self._describe(job)
+
+    def _is_measuring(self, job: Job, effort: _Effort) -> bool:
+        """Return whether the ranks are about to report the costs on which the setting depends."""
+        is_young = self._watch(job).trained_s < _MEASURING_S_MAX
+        return is_young and bool(effort.wanted.budget) and not budget.is_measured(job)
 
     async def _polled(self, job: Job) -> Job:
         """Return the job as it is now. Raises `Refused` unless the same processes train."""
@@ -246,7 +258,9 @@ class Protector:
         if is_default and not is_ours and None not in settings:
             return None
         measures = self._measures(job, (await self._describe(job))[0]) if value == ADVISED else None
-        return protection.change(job, what, effort.wanted, measures)
+        proved = state.proofs.proved(job)
+        is_disproved = state.proofs.is_tried(job) and not (proved and "replica" in proved.rungs)
+        return protection.change(job, what, effort.wanted, measures, replica_is_disproved=is_disproved)
 
     async def _run(self, job: Job, what: str, request: Request, effort: _Effort) -> None:
         """Plan, apply, and wait for the run's end. Raises `GridctlError` unless it is done."""

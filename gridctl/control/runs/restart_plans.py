@@ -7,20 +7,22 @@ from msgspec.structs import replace
 
 from gridagent.wire import LaunchSpec, Protection
 from gridctl.control.fleet.polling.inventory import awaits_test
+from gridctl.control.fleet.state import FleetState
+from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.runs.loans import check_lent
 from gridctl.control.runs.plan_inputs import Builder, Inputs, new_id
 from gridctl.errors import Refused
-from gridctl.journal.recoveries import Recovery
 from gridctl.model.fleet import Job, JobIndex, join_names
-from gridctl.model.plans import Plan, Request
+from gridctl.model.plans import PROPOSER, Plan, Request
 from gridctl.model.recovery.checkpoints import Catalog
 from gridctl.model.recovery.launches import Launch, launches
 from gridctl.model.runbooks import RESTART
 from gridctl.ports.agents import AgentRefused, Agents
 from gridctl.runbook.drains.proposals import adapt_to_drain
 from gridctl.runbook.engine import gates
+from gridctl.runbook.restart import resizing
 from gridctl.runbook.restart.lost_work import resume_before, resume_of
-from gridctl.runbook.restart.placement import Fleet, place
+from gridctl.runbook.restart.placement import Fleet, Placement, place
 from gridctl.runbook.restart.plan import Restart
 
 #: Refusals of a live swap that lie in the script, so that a restart is the next best thing.
@@ -44,22 +46,12 @@ async def plan_restart(inputs: Inputs, request: Request) -> Plan:
     _check_nodes(inputs, request)
     launch, job = _launch(inputs, request), JobIndex(nodes.values()).get(request.job)
     stalled = _is_stalled(launch, job) or request.job in fleet.state.recoveries.open
-    has_spares = {name for name, node in nodes.items() if node.status and node.status.spares}
-    used = has_spares | {runner.node.name for runner in launch.runners}
     recovery = fleet.state.recoveries.open.get(launch.job)
-    tested = fleet.state.maintenance
-    placement = place(
+    ranks = recovery.ranks_before_growth if recovery else 0
+    placement = _place(
         request,
-        launch,
-        Fleet(
-            nodes=nodes,
-            policy=fleet.policy,
-            tenant=job.tenant if job else Protection().tenant,
-            claims=fleet.state.claims(now_unix_s),
-            known=inputs.candidates(used),
-            shunned=_shunned(inputs, used, recovery) | tested.slow_since(launch.launched_unix_s),
-            failed=tested.failed_since(launch.launched_unix_s),
-        ),
+        replace(launch, world_size=ranks or launch.world_size),
+        _fleet_for(inputs, launch, job, now_unix_s),
     )
     check_lent(launch.job, placement.spares.values(), preview=inputs.preview)
     saved = fleet.state.saved.get(launch.job)
@@ -86,14 +78,42 @@ def _check_nodes(inputs: Inputs, request: Request) -> None:
             raise Refused("unknown-node", f"the fleet has no node {name}; it has {known}")
 
 
-def _shunned(inputs: Inputs, used: set[str], recovery: Recovery | None) -> set[str]:
-    """Return the nodes that ranks leave if there is room."""
+def _fleet_for(inputs: Inputs, launch: Launch, job: Job | None, now_unix_s: float) -> Fleet:
+    """Return what the placement of this job's ranks needs to know of the fleet."""
     fleet = inputs.fleet
-    bad = {
-        name for name in used if inputs.monitor.verdict(name) == "faulty" or awaits_test(fleet.state, name)
-    }
+    has_spares = {name for name, node in inputs.nodes.items() if node.status and node.status.spares}
+    used = has_spares | {runner.node.name for runner in launch.runners}
+    recovery = fleet.state.recoveries.open.get(launch.job)
     doubted = {recovery.doubted} if recovery and recovery.doubted else set()
-    return bad | doubted | fleet.scheduling.drained_by_others().keys()
+    tested = fleet.state.maintenance
+    slow = tested.slow_since(launch.launched_unix_s)
+    return Fleet(
+        nodes=inputs.nodes,
+        policy=fleet.policy,
+        tenant=job.tenant if job else Protection().tenant,
+        claims=fleet.state.claims(now_unix_s),
+        known=inputs.candidates(used),
+        shunned=shunned_nodes(fleet, inputs.monitor, used) | doubted | slow,
+        failed=tested.failed_since(launch.launched_unix_s),
+    )
+
+
+def _place(request: Request, launch: Launch, fleet: Fleet) -> Placement:
+    if request.traits.grows:
+        return resizing.place_larger(request, launch, fleet)
+    try:
+        return place(request, launch, fleet)
+    except Refused as error:
+        # The ladder has better rungs to try first. A node that a person names is not replaced by another.
+        if request.to or (request.who == PROPOSER and not request.shrink):
+            raise
+        return resizing.place_smaller(request, launch, fleet, error)
+
+
+def shunned_nodes(fleet: FleetState, monitor: IncidentMonitor, used: set[str]) -> set[str]:
+    """Return the nodes that get no ranks, and that ranks leave if there is room."""
+    bad = {name for name in used if monitor.verdict(name) == "faulty" or awaits_test(fleet.state, name)}
+    return bad | fleet.scheduling.drained_by_others().keys()
 
 
 def _launch(inputs: Inputs, request: Request) -> Launch:
@@ -138,7 +158,8 @@ async def _spec(agents: Agents, launch: Launch) -> tuple[str, LaunchSpec]:
 
 def in_place_of(request: Request, launch: Launch) -> Request:
     """Return the request for the restart that does what a swap or a live recovery was asked to."""
-    return replace(request, job=launch.job, node="" if request.traits.dead_only else request.node)
+    node = "" if request.traits.dead_only else request.node
+    return replace(request, job=launch.job, node=node, shrink=launch.sizes is not None)
 
 
 BUILDERS: dict[str, Builder] = {RESTART: plan_restart}

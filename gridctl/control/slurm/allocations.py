@@ -127,7 +127,9 @@ async def shrink(fleet: FleetState, slurm: Slurm, request: SlurmRequest, targets
                 await slurm.shrink(job.id, [n for n in job.nodes if n != name])
             except Refused as refused:  # without slurmdbd, Slurm 22.05 resizes a job only once
                 down_risks = [why for j in node_jobs if (why := await _down_risk(slurm, j))]
-                if why := "".join(down_risks[:1]) or "gridctl did not drain it" * (not drains.is_ours(node)):
+                if why := "".join(down_risks[:1]) or (
+                    "gridctl did not drain it" if not drains.is_ours(node) else ""
+                ):
                     text = f"{name} drains at job end ({refused}), and is not set DOWN: {why}"
                     raise Refused("not-possible", text) from refused
                 await slurm.down(name, node.reason)

@@ -106,7 +106,8 @@ class NightFleet(DemoFleet):
         for pid in self._live_pids():
             with contextlib.suppress(OSError):
                 stat = Path(f"/proc/{pid}/stat").read_text()
-                found += [pid] * (int(stat.rpartition(")")[2].split()[1]) == parent)
+                if int(stat.rpartition(")")[2].split()[1]) == parent:
+                    found.append(pid)
         return found
 
     def last_row(self, rank: int, job: str = JOB) -> list[object]:
@@ -180,7 +181,8 @@ class NightFleet(DemoFleet):
             rows = [row for row in read_log(self.root / JOB, rank) if not self._is_spoilt(row)]
             found += [f"rank {rank}, step {row[0]}" for row in rows if right.get(row[0]) != row[1]][:1]
             proofs = [(self.root / job / f"digests-{rank}.json").read_text() for job in (JOB, "control")]
-            found += [f"the final state of rank {rank}"] * (json.loads(proofs[0]) != json.loads(proofs[1]))
+            if json.loads(proofs[0]) != json.loads(proofs[1]):
+                found.append(f"the final state of rank {rank}")
         return found
 
     def _is_spoilt(self, row: Sequence[object]) -> bool:

@@ -18,9 +18,10 @@ from gridagent.ops.freeze import Freezes
 from gridagent.ops.lease import Lease
 from gridagent.signals.recent import RecentDevices
 from gridagent.wire import DeviceReport, GpuProcess
+from gridagent.wire.output import OutputQuery
 from gridctl import __version__
 from gridctl.control.api.call import json_response
-from gridctl.demo.simulation import world
+from gridctl.demo.simulation import output, world
 
 CANNOT = "a simulated node cannot do this; `gridctl demo` swaps a node of a real job"
 _SAMPLE_S = 3
@@ -72,6 +73,9 @@ class SimulatedNode:
                     cwd="/simulated",
                     gpus=[*range(world.GPUS)],
                 )
+            case ["output"]:
+                query = msgspec.json.decode(body, type=OutputQuery)
+                answer = output.segments(self.name, query, self._start_unix_s, self._t_s)
             case ["lease"]:
                 answer = self._lease.acquire(msgspec.json.decode(body, type=wire.LeaseRequest))
             case ["freeze"]:
@@ -154,7 +158,7 @@ class SimulatedNode:
             epoch=0,
             step=job.step(self._t_s),
             pid=_PID,
-            state_bytes={"parameters": 2 * 10**9, "optimizer": 4 * 10**9},
+            state_bytes=world.STATE_BYTES,
             step_s_median=job.step_s,
             unverified=["everything: this job is simulated; `gridctl demo` swaps a node of a real one"],
         )
@@ -201,10 +205,13 @@ class SimulatedNode:
             lease_left_s=self._lease.left_s,
             cert_not_after_unix_s=time.time() + 30 * 86_400,
             ranks=[self._rank(self._job, process)] if self._job else [],
-            spares=[wire.SpareStatus(state="parked", environment={}, **process)]
-            * (self.name in world.SPARES),
+            spares=(
+                [wire.SpareStatus(state="parked", environment={}, **process)]
+                if self.name in world.SPARES
+                else []
+            ),
             resets=["gpu", "reboot", "renew"],
             stream_seq=self._seq,
             sources=[wire.SourceStatus(name=name, state=state) for name in ("nvml", "kmsg", "host")],
-            unmonitored="NVML does not load: reinstall the driver" * blind,
+            unmonitored="NVML does not load: reinstall the driver" if blind else "",
         )

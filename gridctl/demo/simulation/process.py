@@ -99,6 +99,7 @@ async def _serve(home: Home) -> None:
     start_unix_s, stop = time.time(), asyncio.Event()
     nodes = await _start_nodes(home, start_unix_s)
     past.write(home.journal, start_unix_s)
+    past.write_steps(home.spool, start_unix_s)
     controller = _SimulationController(home, start_unix_s)
     for t_s in range(-_STEPS_BEFORE_S, 0):
         for node in nodes:

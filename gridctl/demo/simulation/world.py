@@ -12,6 +12,7 @@ DRIVER = "570.124.06"
 NODES = [f"r{rack}n{place}" for rack in range(1, 5) for place in range(1, 9)]
 SPARES = ("r1n8", "r2n8", "r3n8", "r4n8")
 CORDONED, UNMONITORED = "r4n6", "r4n7"
+STATE_BYTES = {"parameters": 2 * 10**9, "optimizer": 4 * 10**9}  #: of each rank
 FAULTY, HOT = "r1n3", "r2n5"
 Reading = tuple[str, dict[str, Any]]  #: a stream record's kind and value
 
@@ -34,7 +35,7 @@ class Job:
         """Return the figures of a step."""
         noise = random.Random(f"{self.name} {step}").gauss
         return {
-            "loss": round(1.6 + 20 / math.sqrt(step) + noise(0, 0.006), 4),
+            "loss": round(1.6 + 20 / math.sqrt(max(step, 4)) + noise(0, 0.006), 4),
             "step_s": round(self.step_s * noise(1, 0.008), 3),
             "grad_norm": round(noise(0.6, 0.02), 3),
         }
@@ -56,8 +57,14 @@ _XIDS = {
 }
 
 
-def _pci(gpu: int) -> str:
+def pci(gpu: int) -> str:
+    """Return a GPU's address, as an Xid gives it."""
     return f"0000:{0x1B + 0x10 * gpu:02x}:00"
+
+
+def xid_line(gpu: int, xid: int, text: str) -> str:
+    """Return the driver's line in the kernel's log."""
+    return f"NVRM: Xid (PCI:{pci(gpu)}): {xid}, pid=4100, name=python, {text}"
 
 
 def events(node: str, t_s: int) -> Iterator[Reading]:
@@ -66,9 +73,7 @@ def events(node: str, t_s: int) -> Iterator[Reading]:
         about = {"job": job.name, "rank": job.nodes.index(node), "epoch": 0, "step": step}
         yield "progress", about | job.progress(step)
     if found := _XIDS.get((node, t_s)):
-        gpu, xid, text = found
-        line = f"NVRM: Xid (PCI:{_pci(gpu)}): {xid}, pid=4100, name=python, {text}"
-        yield "log", {"source": "kmsg", "line": line}
+        yield "log", {"source": "kmsg", "line": xid_line(*found)}
 
 
 def samples(node: str, t_s: int) -> Iterator[Reading]:
@@ -101,5 +106,5 @@ def samples(node: str, t_s: int) -> Iterator[Reading]:
             "pcie_replay_total": 0,
             "processes": int(bool(job)),
         }
-        about = {"pci": f"{_pci(gpu)}.0", "uuid": f"GPU-simulated-{node}-{gpu}", "model": MODEL}
+        about = {"pci": f"{pci(gpu)}.0", "uuid": f"GPU-simulated-{node}-{gpu}", "model": MODEL}
         yield "sample", {"device": f"gpu:{gpu}", **about, "v": values}

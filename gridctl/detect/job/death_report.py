@@ -90,7 +90,7 @@ def describe(ended: RankExit) -> str:
         return f"killed by {ended.signal}"
     if ended.code is None:
         return "exit unknown"
-    return f"exit code {ended.code}" + " (to be requeued)" * (ended.how == "requeued")
+    return f"exit code {ended.code}" + (" (to be requeued)" if ended.how == "requeued" else "")
 
 
 def exit_groups(ending: Ending) -> list[ExitGroup]:
@@ -122,7 +122,7 @@ def resume_point(ending: Ending, catalog: Catalog, told: Saved | None) -> Resume
         f"{_checkpoint(ending, newest.step, newest.t_unix_s)}, {newest.state}: {newest.id}. Start the ranks"
         f" with `gridagent exec --job {job} --resume`, then run `gridctl checkpoint restore {job}`"
     )
-    return ResumePoint(text + f". A newer one may exist{doubt}" * bool(doubt), newest.id, newest.step)
+    return ResumePoint(text + (f". A newer one may exist{doubt}" if doubt else ""), newest.id, newest.step)
 
 
 def _checkpoint(ending: Ending, step: int, t_unix_s: float) -> str:

@@ -7,6 +7,7 @@ from gridctl.model.health.findings import Finding
 from gridctl.model.runs import Run
 
 STRAGGLER, STRAGGLER_RULE = "straggler", "progress.straggler"
+STEPS_DIFFER = "steps_differ"
 STRAGGLER_CLEARED = Cleared(STRAGGLER, "node", "progress")
 
 
@@ -44,8 +45,8 @@ def job_warning(t_s: float, job: str, why: str, *, kind: str, rule: str) -> Find
     )
 
 
-def steps_differ_finding(t_s: float, run: Run) -> Finding:
+def steps_differ_finding(t_s: float, run: Run, *, severity: str) -> Finding:
     """Return the finding that a job trains on from another state than it had before its rollback."""
     why = f"{run.job} is NOT bit-identical after run {run.id}: {run.repeats_text}"
-    warning = job_warning(t_s, run.job, why, kind="steps_differ", rule="progress.steps-differ")
-    return replace(warning, severity="critical")
+    warning = job_warning(t_s, run.job, why, kind=STEPS_DIFFER, rule="progress.steps-differ")
+    return replace(warning, severity=severity)

@@ -50,7 +50,8 @@ class Absence(msgspec.Struct, frozen=True):
             why.append(f"the others wait for {limit}, then exit")
             if len({quorum.replica_of(r.rank) for r in self.ranks if r.state == "unknown"}) >= quorum.needed:
                 why.append("the replicas that do not answer may be training on by themselves")
-        why += [f"not replaced: {obstacle}"] * bool(obstacle)
+        if obstacle:
+            why.append(f"not replaced: {obstacle}")
         return Finding(
             t_unix_s=t_unix_s,
             node="" if lost else next((rank.node for rank in self.ranks), ""),

@@ -90,7 +90,7 @@ def lines(groups: Sequence[Group]) -> list[str]:
     """Return one sentence for each group."""
     shown = [_sentence(group, _telling(group.frames)) + _collectives(group) for group in groups[:_GROUPS_MAX]]
     more = len(groups) - len(shown)
-    return [*shown, *[f"{plural(more, 'more place')} are left out"] * bool(more)]
+    return [*shown, *([f"{plural(more, 'more place')} are left out"] if more else [])]
 
 
 def _telling(frames: Sequence[str]) -> list[str]:

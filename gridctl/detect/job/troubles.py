@@ -16,7 +16,7 @@ from gridctl.detect.job.death_report import describe
 from gridctl.detect.job.silence import Silence
 from gridctl.model.fleet import ACTIVE_STATES, GIVEN_UP, Job, Node, Rank, join_names
 from gridctl.model.policy import Hangs
-from gridctl.model.recovery.ladder import Trouble
+from gridctl.model.recovery.ladder import NOT_RESTORED, Trouble
 from gridctl.model.recovery.launches import Launch, Runner
 
 if TYPE_CHECKING:
@@ -44,6 +44,7 @@ class JobObservation(msgspec.Struct, frozen=True, kw_only=True):
     down: Collection[str] = ()  #: nodes that a scheduler, launchers or other nodes' probes have found dead
     #: Of a runner's GPUs: "working", "used" (a kernel runs, or spins), or "" (idle or unknown).
     gpu_state: Callable[[Runner], str] = lambda _: ""
+    failed_restores: Mapping[str, str] = {}  #: by session: why no checkpoint could be loaded
 
     @property
     def ranks(self) -> list[Rank]:
@@ -70,6 +71,14 @@ class JobObservation(msgspec.Struct, frozen=True, kw_only=True):
         }
 
     @property
+    def is_alive(self) -> bool:
+        """Whether a process is known to train, or to wait for the job to go on."""
+        states = {runner.of.state for runner in self.holders.values() if runner.answers}
+        return bool(states & {"running", "failed", "stopped"}) or any(
+            rank.state in ACTIVE_STATES for rank in self.ranks
+        )
+
+    @property
     def is_stalled(self) -> bool:
         """Whether some rank is known not to train."""
         states = {runner.of.state for runner in self.holders.values() if runner.answers}
@@ -89,6 +98,7 @@ def find(observed: JobObservation, hangs: Hangs, *, early: bool = False) -> Trou
         _failed(observed),
         _stopped(observed),
         _consequences(observed),
+        _not_restored(observed),
         _hung(observed, hangs, early=early),
     )
     if (found := next((trouble for cause in causes for trouble in cause), None)) is None:
@@ -117,16 +127,27 @@ def may_go_on_live(observed: JobObservation) -> bool:
 def ways(
     trouble: Trouble, observed: JobObservation, *, is_fenced: bool = False, may_be_live: bool = True
 ) -> list[str]:
-    """Return the ways to get a job going, best first: fence, live, restart, differing (live too), shrink."""
+    """Return the ways to get a job going, best first.
+
+    They are fence, live, restart, differing (live too), shrink (live too), and smaller (a restart).
+    """
+    smaller = ["smaller"] if observed.launch and observed.launch.sizes else []
     if not (may_be_live and may_go_on_live(observed)) or trouble.kind == "hang":
-        return ["restart"]
+        return ["restart", *smaller]
     is_waited_for = trouble.kind == "stopped" or (
         trouble.kind == "lost"
         and bool(observed.job and observed.job.state != "standing")
         and not (observed.is_stalled and is_fenced)
     )
     shrinks = any(rank.protection.shrinks for rank in observed.ranks)
-    return [*["fence"] * is_waited_for, "live", "restart", "differing", *["shrink"] * shrinks]
+    return [
+        *(["fence"] if is_waited_for else []),
+        "live",
+        "restart",
+        "differing",
+        *(["shrink"] if shrinks else []),
+        *smaller,
+    ]
 
 
 def is_ending(observed: JobObservation) -> bool:
@@ -192,6 +213,11 @@ def _lost(observed: JobObservation) -> Iterator[Trouble]:
             yield Trouble(kind="lost", text=f"{name} {how}", since_unix_s=since_unix_s, node=name)
 
 
+def lost_nodes(observed: JobObservation) -> list[str]:
+    """Return the job's nodes that have been silent for too long to be waited for."""
+    return [trouble.node for trouble in _lost(observed)]
+
+
 def _waits_for_node(observed: JobObservation) -> bool:
     return any(r.of.missing or not r.node.reachable for r in observed.holders.values()) or any(
         rank.state == "unknown" for rank in observed.ranks
@@ -227,8 +253,9 @@ def _of_runner(observed: JobObservation, rank: int, runner: Runner) -> Trouble |
     )
     if status.state == "failed" and (how := status.failure):
         cause = _cause_of(how)
-        text = f"rank {rank} on {name}: {how.text}" + f" (at {how.where})" * bool(how.where)
-        text += f"; {how.storage}" * bool(how.storage)
+        text = f"rank {rank} on {name}: {how.text}" + (f" (at {how.where})" if how.where else "")
+        if how.storage:
+            text += f"; {how.storage}"
         text += "".join(f": {ended.detail}" for ended in _requeued(runner, rank)[-1:])
         signature = _signature(cause, f"{how.text.partition(':')[0]} at {how.where}")
         return replace(
@@ -338,6 +365,17 @@ def _consequences(observed: JobObservation) -> Iterator[Trouble]:
         if observed.now_unix_s - since_unix_s > SETTLE_S:
             yield Trouble(
                 kind="connection", text="the ranks have lost a connection", since_unix_s=since_unix_s
+            )
+
+
+def _not_restored(observed: JobObservation) -> Iterator[Trouble]:
+    """After a restart, nobody else would notice that the ranks wait for a checkpoint in vain."""
+    for runner in observed.holders.values():
+        why = observed.failed_restores.get(runner.of.process)
+        if why is not None and runner.of.attempt and runner.of.state == "running":
+            since_unix_s = runner.local(runner.of.started_unix_s)
+            yield Trouble(
+                kind=NOT_RESTORED, text=f"its checkpoint does not load: {why}", since_unix_s=since_unix_s
             )
 
 

@@ -7,7 +7,7 @@ from gridctl.diagnose.input.heads import without_heads
 from gridctl.diagnose.input.prefixes import without_labels
 
 #: A progress bar ends without a newline, so the next message continues its line.
-_BAR = re.compile(r"(?:.{0,300}?\[[0-9:]{4,12}(?:<[0-9:?]{1,12})?, [^\]]{1,600}\]\s*){1,6}+")
+_BAR = re.compile(r"(?>(?:.{0,300}?\[[0-9:]{4,12}(?:<[0-9:?]{1,12})?, [^\]]{1,600}\]\s*){1,6})")
 
 
 def without_bar(line: str) -> str:

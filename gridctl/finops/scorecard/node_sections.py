@@ -33,7 +33,7 @@ def summary(result: NodeScores) -> list[str]:
         known = f"{amount(1 - unknown, FRACTION)} of the targets of {best.name} can be judged"
         return [f"No score yet: {too_little(known, amount(KNOWN_SHARE_MIN, FRACTION))}."]
     rest = f"; {amount(unknown, FRACTION)} is unknown" if unknown else ""
-    declared = ", counting what its vendor declares" * (best.score.source == CONFIGURED)
+    declared = ", counting what its vendor declares" if best.score.source == CONFIGURED else ""
     lines = [f"{best.name} meets {best.score.text} of the weighted hot-swap targets{declared}{rest}."]
     if others:
         rivals = sum(card.score.high >= best.score.value for card in others)
@@ -102,7 +102,7 @@ def _reliability(card: Card, evidence: Evidence) -> Iterator[tuple[str, str]]:
         f"{plural(faults, 'fault')} in {amount(node_days, 'node-days')}",
         f"{EVENTS_MIN} in {NODE_DAYS_MIN} or more",
     )
-    bound = f"; above {amount(evidence.mtbf_least_h, 'h')} (95 %)" * (node_days >= NODE_DAYS_MIN)
+    bound = f"; above {amount(evidence.mtbf_least_h, 'h')} (95 %)" if node_days >= NODE_DAYS_MIN else ""
     for title, figure, otherwise in (
         ("MTBF of a node", evidence.mtbf_h if enough else None, few + bound),
         ("MTTR", evidence.mttr_h if enough else None, "unknown: no repair has ended" if enough else few),

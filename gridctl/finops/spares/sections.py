@@ -86,8 +86,12 @@ def sections(plan: Plan) -> list[Section]:
             [
                 Text(_verdict(plan)),
                 _table(kinds),
-                *[_bars(kinds, plan.cheapest)] * (len(kinds) > 1),
-                *[Stack(f"A year of the cheapest: {cheapest.name}", "USD", parts)] * (len(parts) > 1),
+                *([_bars(kinds, plan.cheapest)] if len(kinds) > 1 else []),
+                *(
+                    [Stack(f"A year of the cheapest: {cheapest.name}", "USD", parts)]
+                    if len(parts) > 1
+                    else []
+                ),
             ],
         ),
         assumptions(plan.inputs),
@@ -100,7 +104,7 @@ def _count(figure: Figure) -> str:
 
 
 def _plural(count: float, noun: str) -> str:
-    return f"{count:,.0f} {noun}{'s' * (count != 1)}"
+    return f"{count:,.0f} {noun}{'s' if count != 1 else ''}"
 
 
 def _verdict(plan: Plan) -> str:
@@ -135,7 +139,7 @@ def _table(options: Sequence[tuple[str, Option]]) -> Table:
 def _bars(options: Sequence[tuple[str, Option]], cheapest: str) -> Bars:
     costs = {name: one.usd_per_year for name, one in options}
     bars = [
-        Bar(name, usd.value, usd.low, usd.high, "cheapest" * (name == cheapest))
+        Bar(name, usd.value, usd.low, usd.high, "cheapest" if name == cheapest else "")
         for name, usd in costs.items()
     ]
     return Bars(f"A year of spares and waiting only; source: {weakest(costs.values())}", "USD", bars)

@@ -107,7 +107,7 @@ def _pools(answer: Answer) -> Section:
     best = next(pool for pool in answer.pools if pool.spares == answer.recommended.value)
     rows = [
         [
-            f"{pool.spares:,}" + " (now)" * (pool.spares == answer.held),
+            f"{pool.spares:,}" + (" (now)" if pool.spares == answer.held else ""),
             "recommended" if pool is best else _difference(pool.usd - best.usd),
             amount(pool.covered, FRACTION),
         ]

@@ -51,7 +51,8 @@ if TYPE_CHECKING:
 #: The public views; `views.sql` describes each.
 VIEWS = tuple(
     "incidents events findings decisions plans runs steps gates handovers stands checkpoints nodes node_spans"
-    " faults devices jobs progress spares audit samples rises incident_members exposures".split()
+    " faults devices jobs progress spares audit samples rises incident_members exposures job_sizes"
+    " recoveries".split()
 )
 
 _SANDBOX_CONFIG: dict[str, str | bool | int | float | list[str]] = {

@@ -61,7 +61,7 @@ def lines(chart: Chart, width: int, *, ascii: bool = False) -> Iterator[Line]:  
             (note and f"  {note}", "good" if row.marked else "dim"),
         ]
     meanings = (
-        f"{_GLYPHS['inside'][ascii] * (kind == 'whisker')}{_GLYPHS[kind][ascii]} {text}"
+        f"{_GLYPHS['inside'][ascii] if kind == 'whisker' else ''}{_GLYPHS[kind][ascii]} {text}"
         for kind, text in key(chart)
     )
     yield from _wrapped("  ".join(meanings), width, "dim")

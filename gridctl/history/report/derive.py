@@ -9,11 +9,13 @@ from gridagent.common.plural import plural
 from gridagent.journal import Record
 from gridctl.history.report import facts
 from gridctl.history.report.follow_ups import follow_ups
-from gridctl.history.report.opening import ladder_events, opening
+from gridctl.history.report.opening import opening
 from gridctl.history.report.plots import plots
 from gridctl.history.report.source import Source
+from gridctl.journal.handling import Course
 from gridctl.journal.incidents import Incidents
 from gridctl.model.display import units
+from gridctl.model.display.digest import RECOVERED
 from gridctl.model.display.plan_text import is_compared
 from gridctl.model.plans import Plan
 from gridctl.model.records import PlanRecord, RunRecord, StepRecord, parse
@@ -52,7 +54,8 @@ def report(source: Source) -> facts.IncidentReport:
         node=_node(source.facts),
         summary=[],
         times=times,
-        cost=_cost(cutovers, choices, times.stood_s, source.usd_per_gpu_h),
+        cost=_cost(cutovers, choices, folded.stalls, source.usd_per_gpu_h),
+        faults=[course.entry() for course in folded.faults],
         evidence=evidence,
         archives=[_archive(found) for found in incident.evidence],
         suppressed=sorted(suppressed, key=lambda found: (found.t_unix_s, found.seq)),
@@ -98,6 +101,11 @@ class _IncidentState:
                     progress.fold_into(found, data, record.t_unix_s)
             except _MALFORMED:
                 self.unread += 1
+        handling = incidents.handling
+        self.faults = [course for course in handling.courses if not course.is_swap]
+        self.faults += [fault for fault in handling.node_faults if fault.rung]
+        #: The faults in which the job stood still for a known time, rather than paused.
+        self.stalls = [course for course in self.faults if _has_stalled(course)]
         known = incidents.get(source.incident)
         self.incident = known or Incident(id=source.incident, kind="", state="", title="", node="")
         self.runs: list[Run] = [
@@ -122,6 +130,12 @@ class _IncidentState:
         except _MALFORMED:
             self.unread += 1
             return None
+
+
+def _has_stalled(course: Course) -> bool:
+    has_stood = course.by_ladder or course.stood_unix_s is not None
+    has_resumed = course.outcome == RECOVERED or bool(course.run)
+    return has_stood and has_resumed and course.stalled_s is not None
 
 
 def _event_time(record: Record) -> float:
@@ -299,29 +313,21 @@ def _phases(records: Iterable[Record]) -> list[facts.Phase]:
 
 def _times(folded: _IncidentState, evidence: list[facts.Evidence], cutovers: list[facts.Cut]) -> facts.Times:
     begin = min((found.t_unix_s for found in evidence), default=None)
+    pause_s = sum(cutover.pause_s for cutover in cutovers) if cutovers else None
+    stood_s = sum(course.entry().stalled_s or 0.0 for course in folded.stalls) if folded.stalls else None
     if begin is None:
-        return facts.Times(pause_s=sum(cutover.pause_s for cutover in cutovers) if cutovers else None)
+        return facts.Times(pause_s=pause_s, stood_s=stood_s)
     seen = next(r.t_unix_s for r in folded.records if r.data.get("type") == "finding")
     decided = next((r.t_unix_s for r in folded.records if r.kind == "decision" and _is_decision(r)), None)
     started = min((run.started_unix_s for run in folded.runs if run.started_unix_s), default=None)
     done = [run.ended_unix_s for run in folded.runs if run.state == "done"]
-    resumed = [
-        cutover.to_unix_s
-        for cutover in cutovers
-        if folded.plans[_run(folded, cutover.run).plan][1].standing
-        and cutover.to_unix_s
-        and cutover.outcome == "commit"
-    ]
-    troubles = (event.trouble for event in ladder_events(folded.records) if event.trouble)
-    # A hang is found only after it has lasted.
-    hung = [trouble.since_unix_s for trouble in troubles if trouble.kind in ("stopped", "hang")]
     return facts.Times(
         detect_s=_duration_s(begin, seen),
         decide_s=_duration_s(seen, decided),
         act_s=_duration_s(decided, started),
         resolve_s=_duration_s(begin, max(done, default=None)),
-        pause_s=sum(cutover.pause_s for cutover in cutovers) if cutovers else None,
-        stood_s=_duration_s(min([begin, *hung]), max(resumed, default=None)),
+        pause_s=pause_s,
+        stood_s=stood_s,
     )
 
 
@@ -336,18 +342,16 @@ def _is_decision(record: Record) -> bool:
     return record.data.get("type") == "decision"
 
 
-def _run(folded: _IncidentState, name: str) -> Run:
-    return next(run for run in folded.runs if run.id == name)
-
-
 def _cost(
-    cutovers: list[facts.Cut], choices: list[facts.Choice], stood_s: float | None, price: float | None
+    cutovers: list[facts.Cut], choices: list[facts.Choice], stalls: list[Course], price: float | None
 ) -> facts.Cost | None:
-    if not cutovers:
+    waited = [(stall.gpus, stall.entry().stalled_s or 0.0) for stall in stalls if stall.gpus]
+    if len(waited) < len(stalls):
         return None
-    waited = (
-        [(cutovers[-1].gpus, stood_s)] if stood_s is not None else [(c.gpus, c.pause_s) for c in cutovers]
-    )
+    # A cutover that ends a stall is part of it.
+    waited = waited or [(cutover.gpus, cutover.pause_s) for cutover in cutovers]
+    if not waited:
+        return None
     gpu_h = sum(gpus * seconds for gpus, seconds in waited) / HOUR_S
     priced = [(o.usd, o.gpu_h) for c in choices for o in c.options if o.usd and o.gpu_h]
     price = price or (priced[-1][0] / priced[-1][1] if priced else None)
@@ -367,8 +371,13 @@ def _loss(row: dict[str, Any], cutovers: list[facts.Cut]) -> facts.Loss:
 
 
 def _node(node_facts: dict[str, Any]) -> facts.Facts:
-    names = facts.Facts.__struct_fields__
-    return facts.Facts(**{name: str(node_facts[name]) for name in names if node_facts.get(name)})
+    names = set(facts.Facts.__struct_fields__) - {"devices"}
+    named = {name: str(node_facts[name]) for name in names if node_facts.get(name)}
+    try:
+        devices = msgspec.convert(node_facts.get("devices") or {}, dict[str, dict[str, str]])
+    except msgspec.ValidationError:
+        devices = {}
+    return facts.Facts(devices=devices, **named)
 
 
 def _marks(folded: _IncidentState, cutovers: list[facts.Cut]) -> Iterator[tuple[float, str]]:

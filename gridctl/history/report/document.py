@@ -181,7 +181,7 @@ def _durations_and_cost(report: IncidentReport) -> Iterator[tuple[str, str]]:
         yield what, _seconds(seconds, unmeasured if took_place else fallback)
     yield "handover pause", _seconds(times.pause_s, "no handover")
     if times.stood_s is not None:
-        yield "job stalled (first symptom to resumption)", _seconds(times.stood_s, "")
+        yield "job stalled (fault to resumption)", _seconds(times.stood_s, "")
     if cost is None:
         yield "GPU time lost", "unknown: no handover"
         return

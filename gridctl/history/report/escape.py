@@ -10,15 +10,19 @@ _MARKDOWN = re.compile(r"([\\`*\[\]<|~&$]|(?<![0-9A-Za-z])_|_(?![0-9A-Za-z]))")
 #: Leading characters that start a heading, a quotation or a list.
 _BEGIN = re.compile(r"^( *)([>#]|[-+=](?=[-+= ]|$))")
 _NUMBER = re.compile(r"^( *[0-9]{1,9})([.)])(?= |$)")
-#: Text that GitHub and other renderers turn into a link automatically.
-_AUTOLINK = re.compile(r"(?i)(?<=www)\.|:(?=//)")
+#: Text that GitHub and other renderers turn into a link automatically, without the punctuation after it.
+#: It ends before a backtick or a bar, which would end its code span or its table cell.
+_AUTOLINK = re.compile(r"(?i)((?:[a-z]{0,20}://|www\.)(?:[^\s`|]*[^\s`|\\.,:;!?)])?)")
 
 
 def markdown(text: str) -> str:
-    """Escape text for a paragraph, list item or table cell."""
-    shown = _MARKDOWN.sub(r"\\\1", visible(text))
-    shown = _NUMBER.sub(r"\1\\\2", _BEGIN.sub(r"\1\\\2", shown))
-    return _AUTOLINK.sub(lambda found: f"&#{ord(found[0])};", shown)
+    """Escape text for a paragraph, list item or table cell.
+
+    A web address becomes a code span, which is no link, and can be read and copied in a terminal too.
+    """
+    parts = _AUTOLINK.split(visible(text))  # every second one is an address
+    shown = "".join(code(part) if at % 2 else _MARKDOWN.sub(r"\\\1", part) for at, part in enumerate(parts))
+    return _NUMBER.sub(r"\1\\\2", _BEGIN.sub(r"\1\\\2", shown))
 
 
 def code(text: str) -> str:

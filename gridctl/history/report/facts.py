@@ -2,6 +2,7 @@
 
 import msgspec
 
+from gridctl.model.display.digest import Entry
 from gridctl.model.runs import Incident, Run, TimelineEntry
 
 
@@ -144,7 +145,7 @@ class Times(msgspec.Struct, frozen=True, kw_only=True):
     act_s: float | None = None  #: from there to the start of the first run
     resolve_s: float | None = None  #: from the first log line to the end of the last completed run
     pause_s: float | None = None  #: total over all handovers
-    stood_s: float | None = None  #: for a stalled job, from the first log line until it resumed
+    stood_s: float | None = None  #: for a stalled job, the sum of `stalled_s` over the report's `faults`
 
 
 class Cost(msgspec.Struct, frozen=True, kw_only=True):
@@ -205,6 +206,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     driver: str = ""
     gpu_model: str = ""
     serial: str = ""
+    devices: dict[str, dict[str, str]] = {}  #: device -> its uuid, serial, pci and name, where known
 
 
 class IncidentReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -216,6 +218,7 @@ class IncidentReport(msgspec.Struct, frozen=True, kw_only=True):
     node: Facts
     times: Times
     cost: Cost | None
+    faults: list[Entry] = []  #: the records of its faults, as in the digest
     evidence: list[Evidence]
     archives: list[Archive]
     suppressed: list[Suppressed]

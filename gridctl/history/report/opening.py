@@ -55,7 +55,7 @@ def _utc(t_unix_s: float) -> str:
         return "an unknown time"
 
 
-def ladder_events(records: Sequence[Record]) -> Iterator[LadderEvent]:
+def _ladder_events(records: Sequence[Record]) -> Iterator[LadderEvent]:
     """Yield the well-formed events of the recovery ladder."""
     for record in records:
         try:
@@ -68,7 +68,7 @@ class _Story:
     def __init__(self, report: IncidentReport, plans: Mapping[str, Plan], records: Sequence[Record]) -> None:
         self._report, self._plans, self._incident = report, plans, report.incident
         self._job = f"job {self._incident.job}" if self._incident.job else "the job"
-        self._events = list(ladder_events(records))
+        self._events = list(_ladder_events(records))
         self._evidence = [found for found in report.evidence if found.lines]
         self._began_unix_s = min([self._incident.opened_unix_s, *(f.t_unix_s for f in report.evidence)])
         kinds = {self._incident.kind, *(found.kind for found in report.evidence)}
@@ -89,7 +89,7 @@ class _Story:
     def failure(self) -> str:
         incident, when = self._incident, _utc(self._began_unix_s)
         if not self._evidence:
-            nothing = "nothing, as far as the journal says; " * (incident.kind == "manual")
+            nothing = "nothing, as far as the journal says; " if incident.kind == "manual" else ""
             return f"{nothing}{_quote(incident.title or incident.kind)}, at {when} (no finding is recorded)"
         first = self._evidence[0]
         if first.kind == JOB_DIED:
@@ -100,7 +100,7 @@ class _Story:
             return f"{_quote(incident.title)}, at {when}: {_quote(first.lines[0])}{then}"
         if first.kind == dead_ranks.RANK_SILENT and not how:
             how = f"{incident.node} stopped answering, cause unknown"
-        where = f" on {incident.node}" * bool(incident.node)
+        where = f" on {incident.node}" if incident.node else ""
         how = how or f"a rank{where} exited, signal or exception unknown"
         return f"in {self._job}, at {when}, {_quote(how)}"
 
@@ -131,17 +131,13 @@ class _Story:
         if self._report.times.pause_s is not None:
             return f"{self._job} paused for {duration(self._report.times.pause_s)}{self._losses()}"
         if self._moved:
-            return f"{self._job} was stopped and started again{self._losses()}"
+            stall = "" if self._report.times.stood_s is None else f", and {self._stall()}"
+            return f"{self._job} was stopped and started again{stall}{self._losses()}"
         if incident.members:
             nodes = f"{plural(len(incident.nodes), 'node')} ({_quote(compress(incident.nodes))})"
             return f"it hit {nodes}; their own reports have the effect on jobs"
         whose = self._job if incident.job else "any job"
         return f"unknown; this incident records no stall or pause of {whose}"
-
-    def _stalled_s(self) -> float | None:
-        measured = [event.stalled_s for event in self._events if event.event == "recovered"]
-        stood_s = self._report.times.stood_s
-        return sum(measured) if measured and (stood_s is None or measured[1:]) else stood_s
 
     def _is_down(self) -> bool:
         """Return whether the journal has nothing that ends the job's last stall."""
@@ -156,10 +152,10 @@ class _Story:
             return "stalled, and then its processes ended"
         if self._is_down():
             return "stalled, and the journal does not show it training again"
-        if (stalled_s := self._stalled_s()) is None:
+        if (stalled_s := self._report.times.stood_s) is None:
             return "stalled for an unknown time"
-        restarted = any(self._plans[run.plan].traits.restarts for run in self._moved)
-        return f"stalled for {duration(stalled_s)}" + ", plus its script's start" * restarted
+        lacks_startup = any(fault.lacks_startup for fault in self._report.faults)
+        return f"stalled for {duration(stalled_s)}" + (", plus its script's start" if lacks_startup else "")
 
     def _losses(self) -> str:
         if not self._moved:
@@ -168,7 +164,7 @@ class _Story:
         if restarts := [plan for plan in plans if plan.traits.restarts]:
             return f"; {_quote(restarts[-1].cost.basis)}"
         # A job that trains on while its rollback is prepared loses those steps too.
-        least = "at least " * any(plan.cost.steps_lost and not plan.standing for plan in plans)
+        least = "at least " if any(plan.cost.steps_lost and not plan.standing for plan in plans) else ""
         lost = plural(sum(plan.cost.steps_lost for plan in plans), "step")
         worst = min(self._moved, key=lambda run: ("no", "", "unverified", "yes").index(run.identity))
         return f" and lost {least}{lost} (bit-identical: {worst.assurance or 'unknown'})"
@@ -184,9 +180,10 @@ class _Story:
         if incident.members and not runs:
             yield f"see the reports of its {plural(len(incident.members), 'member')}"
         elif not runs:
-            made = f" ({plural(len(self._plans), 'plan')} made, none applied)" * bool(self._plans)
+            made = f" ({plural(len(self._plans), 'plan')} made, none applied)" if self._plans else ""
             yield f"no run was started{made}"
-        if any(event.event == "gave-up" for event in self._events):
+        ends = [event.event for event in self._events if event.event in ("gave-up", "recovered")]
+        if ends[-1:] == ["gave-up"]:
             yield "automatic recovery gave up"
         if incident.merged_into:
             yield f"the incident was merged into {incident.merged_into}"
@@ -207,13 +204,15 @@ class _Story:
         if self._died or self._is_down():
             return "unknown, since the journal does not say for how long the job's GPUs were idle"
         if cost is None:
-            if (stalled_s := self._stalled_s()) is not None:
+            if (stalled_s := self._report.times.stood_s) is not None:
                 return f"at least {duration(stalled_s)} of all the job's GPUs; their number is unknown"
             return "unknown, since no pause or stall was measured"
         price = priced(cost.gpu_h, cost.usd)
         repeated = any(self._plans[run.plan].cost.steps_lost for run in self._moved)
         waited = f"{gpu_time(cost.gpu_h)} of waiting ({cost.how}; {price})"
-        return waited + ", plus the repeated steps" * repeated
+        if any(fault.lacks_startup for fault in self._report.faults):
+            waited = f"at least {waited}"
+        return waited + (", plus the repeated steps" if repeated else "")
 
     def remains(self) -> Iterator[str]:
         left = [_quote(found.what) for found in self._report.follow_ups]

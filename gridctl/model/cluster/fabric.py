@@ -76,8 +76,11 @@ class Fabric(msgspec.Struct, frozen=True, kw_only=True):
             ("paths", ", ".join(f"{states.count(state)} {state}" for state in STATES if state in states)),
             ("no path", compress([node.node for node in self.nodes if node.state == "down"])),
             ("one path only", compress([node.node for node in self.nodes if node.state == "single"])),
-            ("bandwidth", f"unknown on {plural(unloaded, 'working path')}: {advice}" * bool(unloaded)),
-            ("to measure", "`gridctl fabric check`" * any(not path.t_unix_s for path in self.paths)),
+            ("bandwidth", f"unknown on {plural(unloaded, 'working path')}: {advice}" if unloaded else ""),
+            (
+                "to measure",
+                "`gridctl fabric check`" if any(not path.t_unix_s for path in self.paths) else "",
+            ),
         ]
         return [(label, text) for label, text in facts if text]
 
@@ -106,4 +109,4 @@ def bandwidth_text(bytes_per_s: float | None) -> str:
     """Format a probe's bandwidth, with ">" where it is only a lower bound."""
     if bytes_per_s is None:
         return "-"
-    return f"{'>' * (bytes_per_s >= PROBE_BYTES_PER_S)}{units.rate(bytes_per_s)}"
+    return f"{'>' if bytes_per_s >= PROBE_BYTES_PER_S else ''}{units.rate(bytes_per_s)}"

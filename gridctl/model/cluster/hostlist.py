@@ -14,7 +14,8 @@ TEXT_CHARS_MAX = 4 << 20
 MENTIONS_MAX = 1 << 23
 
 _RANGE = re.compile(r"\s*([0-9]{1,9})\s*(?:-\s*([0-9]{1,9})\s*)?")
-_PATTERN = re.compile(r"((?:[A-Za-z0-9_.-]+|\[[^\[\]]*\])++)(?:\s*,\s*|\s+|\Z)")
+# An atomic group, since Python before 3.11.5 mismatches a possessive repeat of a group.
+_PATTERN = re.compile(r"((?>(?:[A-Za-z0-9_.-]+|\[[^\[\]]*\])+))(?:\s*,\s*|\s+|\Z)")
 _NUMBERED = re.compile("(.*?)([0-9]{1,9})")
 
 

@@ -206,7 +206,7 @@ class KubeNodeRow(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def state(self) -> str:
         ready = {True: "ready", False: "notready", None: "unknown"}[self.node.ready]
-        return ready + "+cordoned" * bool(self.node.cordon)
+        return ready + ("+cordoned" if self.node.cordon else "")
 
     @property
     def owner(self) -> str:

@@ -4,10 +4,15 @@ import re
 
 import msgspec
 
+from gridctl.model.recovery.sizes import SmallerSpan
+from gridctl.model.runbooks import RESTART
+
 #: Outcomes. "ended": the job was cancelled, or went on by itself.
 RUNNING, RECOVERED, GAVE_UP, ENDED = "running", "recovered", "gave-up", "ended"
 #: The job was started again, and its script failed before it got further.
 FAILED_AGAIN = "failed-again"
+#: The heading of every list of `Repair`s.
+AWAITING_REPAIR = "Nodes that await repair (`gridctl fix NODE` says what to do)"
 
 
 class DigestPolicy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -21,7 +26,7 @@ class DigestPolicy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
 
 class Entry(msgspec.Struct, kw_only=True):
-    """A fault of a job and its recovery, or an automatic swap."""
+    """The record of a fault and its recovery, or of an automatic swap. `journal/handling.py` derives it."""
 
     t_unix_s: float
     incident: str
@@ -33,6 +38,15 @@ class Entry(msgspec.Struct, kw_only=True):
     stalled_s: float | None = None  #: None: unknown. Of a swap: its pause
     steps_lost: int | None = None  #: None: unknown
     person: str = ""  #: who confirmed a run of it, or intervened in one
+    run: str = ""  #: the run after which the job went on
+    gpus: int | None = None  #: those of the job, which all waited; on CPU a rank counts as one
+    is_node_fault: bool = False  #: the watchdog gave up a node for it, so `gridctl ask mtbf` counts it
+    has_first_step: bool = False  #: of a restart: `stalled_s` lasts until the job's first step
+
+    @property
+    def lacks_startup(self) -> bool:
+        """Whether `stalled_s` ends when the restarted processes began, because no step was seen."""
+        return self.rung == RESTART and self.stalled_s is not None and not self.has_first_step
 
 
 class Waiting(msgspec.Struct, frozen=True, kw_only=True):
@@ -54,14 +68,26 @@ class NodeOut(msgspec.Struct, frozen=True, kw_only=True):
     why: str
 
 
+class Repair(msgspec.Struct, frozen=True, kw_only=True):
+    """A node that is out of service after a fault, although the fault's incident is closed."""
+
+    t_unix_s: float  #: when the incident opened
+    node: str
+    incident: str
+    title: str
+
+
 class Digest(msgspec.Struct, frozen=True, kw_only=True):
-    """GET /v1/digest. `waiting` and `nodes_out` are as of now, whatever the period."""
+    """GET /v1/digest. `waiting`, `repairs` and `nodes_out` are as of now, whatever the period."""
 
     since_unix_s: float
     until_unix_s: float
     summary: str
     waiting: list[Waiting] = []
-    faults: list[Entry] = []
-    swaps: list[Entry] = []
+    repairs: list[Repair] = []
+    faults: list[Entry] = []  #: those that stalled a job, or made it leave a node
+    other_faults: list[Entry] = []  #: faults of nodes that did neither
+    swaps: list[Entry] = []  #: a swap for a node's fault is in `faults` too
     nodes_out: list[NodeOut] = []
     skipped_steps: dict[str, list[int]] = {}  #: by job, which is thereby not bit-identical
+    smaller: list[SmallerSpan] = []  #: by job, and then by time

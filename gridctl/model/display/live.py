@@ -80,7 +80,7 @@ class Saved(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     path: str
     t_unix_s: float
     bytes: int | None = None
-    state: str = "told"  #: `told`: reported by the script that wrote it; else as in `gridctl checkpoint ls`
+    state: str = "told"  #: `told`: reported by the script that wrote it; else as in `gridctl checkpoint list`
 
 
 class Safeguards(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -89,10 +89,15 @@ class Safeguards(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     waits: bool = False  #: when a rank dies, the others keep their processes and wait for a replacement
     replicas: bool = False  #: every rank has a buddy with the same parameters and optimizer state
     snapshot_steps: int = 0  #: steps between the snapshots that all ranks are set to take; 0: none
+    took_snapshot: bool = False  #: all ranks have reported one, which may be before that many steps
     restarts_left: int = 0  #: of `--max-restarts`
     restarted: bool = False  #: which proves that a restart works
     node_ranks: int = 0  #: the most ranks on one node; 0: unknown
     trouble: str = ""  #: why a rank's last snapshot or checkpoint was not stored
+
+    def has_snapshot(self, step: int) -> bool:
+        """Return whether a job at this step has a snapshot to go back to."""
+        return self.snapshot_steps > 0 and (self.took_snapshot or self.snapshot_steps < step)
 
 
 class JobRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -146,7 +151,7 @@ class IncidentRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     nodes: str = ""  #: the hostlist of a shared cause
     choice: str = ""  #: the action chosen after weighing costs and spares, which may differ from `decision`
     remedy: str = ""  #: the strongest action that its findings call for
-    fix: Fix | None = None  #: its recommended action; None: closed, a replay, or an older controller
+    fix: Fix | None = None  #: its recommended action; None: no work is left, a replay, or an older controller
 
 
 class MaintenanceRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -21,7 +21,7 @@ def verdict(plan: Plan, now_unix_s: float, why_not: str = "") -> list[Fact]:
 
 def first_of(texts: list[str]) -> str:
     """Return the first text, and how many more there are; "" for none."""
-    return "".join(texts[:1]) + f" (and {len(texts) - 1} more)" * (len(texts) > 1)
+    return "".join(texts[:1]) + (f" (and {len(texts) - 1} more)" if len(texts) > 1 else "")
 
 
 def consequences(plan: Plan) -> list[Fact]:
@@ -68,7 +68,7 @@ def routes_of(plan: Plan) -> str:
         origins, targets = (compress(sorted(set(nodes))) for nodes in zip(*routes, strict=True))
         return f"{plural(len(plan.moves), 'rank')}: {origins} -> {targets}"
     return "; ".join(
-        f"rank{'s' * (len(ranks) > 1)} {' '.join(ranks)}: {origin} -> {target}"
+        f"rank{'s' if len(ranks) > 1 else ''} {' '.join(ranks)}: {origin} -> {target}"
         for (origin, target), ranks in routes.items()
     )
 
@@ -103,9 +103,10 @@ def _cost(plan: Plan) -> str:
     elif plan.standing:
         lost += f"; the stalled job resumes in about {duration(cost.preparation_s + cost.pause_s)}"
     else:
-        lost += " plus those until the cutover" * bool(cost.steps_lost)
+        if cost.steps_lost:
+            lost += " plus those until the cutover"
         lost += f", a pause of about {duration(cost.pause_s)}"
-    return lost + f", steps slowed by {duration(cost.slowed_s)} in all" * (cost.slowed_s >= 1)
+    return lost + (f", steps slowed by {duration(cost.slowed_s)} in all" if cost.slowed_s >= 1 else "")
 
 
 def _identity(plan: Plan) -> str:
@@ -113,7 +114,7 @@ def _identity(plan: Plan) -> str:
         return plan.traits.identity
     if not (plan.moves_job or plan.traits.adds_standby):
         return "unknown"
-    about = "after a takeover: " * plan.traits.adds_standby
+    about = "after a takeover: " if plan.traits.adds_standby else ""
     is_restart_in_doubt = plan.traits.restarts and all(one.code != SKIPS_STEPS for one in plan.blockers)
     if plan.unverified and (plan.identity == "unverified" or is_restart_in_doubt):
         return f"{about}UNVERIFIED: {first_of(plan.unverified)}"

@@ -89,7 +89,7 @@ def money(usd: float) -> str:
     """Format US dollars: "<$0.01", "$4.10", "$265,000"."""
     if 0 < abs(usd) < 0.005:
         return "<$0.01"
-    return f"{'-' * (usd < 0)}${abs(usd):,.{0 if abs(usd) >= 999.995 else 2}f}"
+    return f"{'-' if usd < 0 else ''}${abs(usd):,.{0 if abs(usd) >= 999.995 else 2}f}"
 
 
 @_or_unknown
@@ -110,4 +110,4 @@ def dollars(gpu_h: float, usd: float | None) -> str:
 
 def priced(gpu_h: float, usd: float | None) -> str:
     """Format a cost. `usd` is None if no price was set."""
-    return dollars(gpu_h, usd) + f" {AT_ASSUMED}" * (usd is None)
+    return dollars(gpu_h, usd) + (f" {AT_ASSUMED}" if usd is None else "")

@@ -76,11 +76,13 @@ class Stall(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             return f"no step for {_clock(now_unix_s - self.since_unix_s)}"
         if self.exit_unix_s <= now_unix_s:
             return "exits any moment"
-        return f"exits in {'about ' * self.exit_estimated}{_clock(self.exit_unix_s - now_unix_s)}"
+        return f"exits in {'about ' if self.exit_estimated else ''}{_clock(self.exit_unix_s - now_unix_s)}"
 
     def headline(self, now_unix_s: float) -> str:
         """Return the job, its countdown, whether it waits for a person, and the cause."""
-        return f"{self.job} {self.countdown(now_unix_s)}{', auto is off' * self.auto_off}; {self.cause}"
+        return (
+            f"{self.job} {self.countdown(now_unix_s)}{', auto is off' if self.auto_off else ''}; {self.cause}"
+        )
 
 
 def _clock(span_s: float) -> str:

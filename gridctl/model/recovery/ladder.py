@@ -11,10 +11,16 @@ JOB_HUNG = "job_hung"
 NODE_LOST = "node_lost"
 SCRIPT_FAILED = "script_failed"
 KINDS = (JOB_FAILED, JOB_HUNG, NODE_LOST, SCRIPT_FAILED)
+#: The code of a "gave-up" that holds only for as long as no rung is possible.
+NO_RUNG = "no-rung"
+#: The kind of trouble of a restarted job that could load none of its checkpoints.
+NOT_RESTORED = "not_restored"
 #: The rule of the finding that lists a hung job's stacks.
 STACKS_RULE = "job.stacks"
 #: Where neither steps nor checkpoints can be seen, an attempt that lasts this long counts as progress.
 _BLIND_PROGRESS_S = 60.0
+#: The event with which a job that has failed by growing is sent back to its earlier size.
+UNDOES_GROWTH = "undoes-growth"
 
 
 class Trouble(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -22,7 +28,7 @@ class Trouble(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     #: exception, out_of_memory, signal, status; device; storage; network or connection (a rank lost a peer,
     #: or timed out, and none has a cause of its own); stopped (by a signal); hang; lost (its node);
-    #: interrupted (a restart stopped it and did not finish)
+    #: interrupted (a restart stopped it and did not finish); `NOT_RESTORED`
     kind: str
     text: str  #: such as "rank 3 on n2: killed by SIGKILL"
     since_unix_s: float
@@ -69,8 +75,10 @@ class Trouble(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 class LadderEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The value of `ladder` in a journal note, which also has `incident`, `job`, `node` and `text`.
 
-    A recovery is one "trouble", any number of "refused", "waits", "tests", "doubts" and "tried", and
-    then "recovered", "gave-up" (a person is needed) or "ended" (the job was cancelled, or went on by itself).
+    A recovery is one "trouble", any number of "refused", "waits", "tests", "doubts", `UNDOES_GROWTH`, "stuck"
+    and "tried". It ends with "recovered", "gave-up" (a person is needed) or "ended" (the job was cancelled,
+    or went on by itself).
+    A later "tried" withdraws a "gave-up" whose code is `NO_RUNG`.
     """
 
     event: str
@@ -79,4 +87,7 @@ class LadderEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     trouble: Trouble | None = None  #: of "trouble"
     node: str = ""  #: of "doubts": the next attempt runs without it, to tell the node from the script
     code: str = ""  #: of "refused": that of the refusal
+    due_unix_s: float = 0.0  #: of "stuck": every rung is refused, and the job is given up then
+    status: int = 0  #: of "gave-up": the job's processes are ended with it; 0: they are left to wait
+    ranks: int = 0  #: of `UNDOES_GROWTH`: the size to which the job goes back
     stalled_s: float = 0.0  #: of "recovered": from the fault until the run ended

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 import msgspec
 
 from gridagent.wire.runner import OWN_LAUNCHER, RunnerStatus
+from gridagent.wire.sizes import Sizes
 from gridctl.model.fleet import Node
 
 
@@ -31,7 +32,7 @@ class Runner(msgspec.Struct, frozen=True):
     def gpus(self) -> list[int]:
         """Those of its rank. Without CUDA_VISIBLE_DEVICES, as under torchrun, LOCAL_RANK selects one."""
         count = self.node.status.gpus if self.node.status else 0
-        return self.of.gpus or [self.of.local_rank] * (0 <= self.of.local_rank < count)
+        return self.of.gpus or ([self.of.local_rank] if 0 <= self.of.local_rank < count else [])
 
     def local(self, t_unix_s: float) -> float:
         """Convert one of its times to the controller's clock. 0, for never, stays."""
@@ -53,6 +54,17 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def answering(self) -> list[Runner]:
         return [runner for runner in self.runners if runner.answers]
+
+    @property
+    def sizes(self) -> Sizes | None:
+        """Its range of sizes, as the runner with the newest word of a session has it. None: it is fixed."""
+        known = [runner.of for runner in self.runners if runner.of.sizes]
+        newest = max(
+            known,
+            key=lambda one: (bool(one.sizes and one.sizes.limits), one.attempt, one.started_unix_s),
+            default=None,
+        )
+        return newest.sizes if newest else None
 
     @property
     def checkpoint_unix_s(self) -> float:

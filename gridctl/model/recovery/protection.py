@@ -10,7 +10,9 @@ from gridagent.common.toml_hints import OR_LIST
 from gridagent.wire import Cadence, Schedule
 from gridctl.model.cluster.name_patterns import matches, split
 from gridctl.model.fleet import Spare
+from gridctl.model.recovery.budget import DEFAULT_BUDGET, KillLoss, Overhead, parse_budget
 from gridctl.model.recovery.proofs import Proved
+from gridctl.model.recovery.sizes import SmallerSpan, smaller_text
 
 #: The kind of incident that is open while a job lacks some of its protection.
 PROTECTION_LOST = "protection_lost"
@@ -52,6 +54,9 @@ class Protect(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     jobs: Annotated[str, OR_LIST] = "*"  #: names or patterns
     snapshots: bool | int | str = ""  #: a number of steps, a time, "advised" or "off"; "": as `auto` has it
     checkpoints: bool | int | str = ""  #: the same, for checkpoints
+    #: the share of the training time that all protection together may take, such as "1%"; "off": no budget;
+    #: "": "1%" with auto = "unattended"
+    overhead: bool | float | str = ""
     #: how long a job may train without some of its protection before an incident opens
     grace_s: Annotated[float, msgspec.Meta(gt=0, le=30 * 86400)] = 120.0
     #: when the loss goes wrong again after a rollback: "page", or "skip" the batch; "off": never roll back
@@ -63,6 +68,13 @@ class Protect(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
             raise ValueError('jobs needs a name or a pattern, such as "llm-*"')
         for what in RUNBOOK_OF:
             self.interval(what)
+        self.budget(armed=False)
+
+    def budget(self, *, armed: bool) -> float:
+        """Return `overhead` as a share; 0: there is no budget. `armed`: the job recovers unattended."""
+        if self.overhead == "":
+            return DEFAULT_BUDGET if armed else 0.0
+        return parse_budget(self.overhead)
 
     def interval(self, what: str) -> Interval | Literal["advised"] | None:
         """Return the interval of snapshots or checkpoints; None if the table leaves it out."""
@@ -84,6 +96,7 @@ class Wanted(msgspec.Struct, frozen=True):
 
     value: Setting | Interval | Literal["advised"]  #: a `Setting` is an operator's
     by: str  #: the operator, or the part of the policy
+    budget: float = 0.0  #: see `Protect.budget`; an operator's setting has none
 
 
 class JobProtection(msgspec.Struct, frozen=True, kw_only=True):
@@ -96,17 +109,32 @@ class JobProtection(msgspec.Struct, frozen=True, kw_only=True):
     unusable_spares: dict[str, str] = {}  #: node -> why the job cannot use a spare that is parked there
     proved: Proved | None = None  #: None: it has no shadow steps
     preemption: str = ""  #: why its grace time is too short
+    overhead: Overhead | None = None  #: None: its ranks have not measured it
+    kill_loss: KillLoss | None = None  #: None: a kill restarts or ends it
+    smaller: list[SmallerSpan] = []  #: in the last week
 
     def facts(self) -> list[tuple[str, str]]:
         """Return labels and texts for a job's page."""
-        found = [(f"{what} wanted", text) for what, text in self.wanted.items()]
+        found = []
+        if self.overhead:
+            found.append(("protection costs", self.overhead.text))
+        if self.kill_loss:
+            text = self.kill_loss.text
+            if self.proved and self.kill_loss.source not in self.proved.rungs:
+                text += "; if that fails, which no proof rules out, all since the last checkpoint"
+            found.append(("a kill would lose", text))
+        if self.smaller:
+            found.append(("ran smaller", smaller_text(self.smaller)))
+        found += [(f"{what} wanted", text) for what, text in self.wanted.items()]
         if self.usable_spares or self.unusable_spares:
             why = next((f"; {why}" for why in self.unusable_spares.values()), "")
             found.append(("usable spares", f"{self.usable_spares}{why}"))
         if self.proved:
             found.append(("proved", ", ".join(self.proved.rungs) or "nothing"))
-            found += [("not proved", self.proved.why_not)] * bool(self.proved.why_not)
-        found += [("grace time", self.preemption)] * bool(self.preemption)
+            if self.proved.why_not:
+                found.append(("not proved", self.proved.why_not))
+        if self.preemption:
+            found.append(("grace time", self.preemption))
         return found + [(f"NO {what}", why) for what, why in self.missing.items()]
 
 

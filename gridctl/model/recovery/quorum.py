@@ -77,7 +77,7 @@ class Voice(NamedTuple):
 def name_replicas(numbers: Iterable[int]) -> str:
     """Return "replica 1" or "replicas 1, 3"."""
     found = sorted(numbers)
-    return f"replica{'s' * (len(found) > 1)} {', '.join(map(str, found))}"
+    return f"replica{'s' if len(found) > 1 else ''} {', '.join(map(str, found))}"
 
 
 def quorum_of(voices: Sequence[Voice]) -> Quorum:

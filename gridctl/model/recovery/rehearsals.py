@@ -97,7 +97,7 @@ class AssumptionResult(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def line(self) -> str:
-        return f"{self.state}: {self.text}" + f" ({self.found})" * bool(self.found)
+        return f"{self.state}: {self.text}" + (f" ({self.found})" if self.found else "")
 
 
 class Rehearsal(msgspec.Struct, frozen=True, kw_only=True):
@@ -144,7 +144,7 @@ class Rehearsal(msgspec.Struct, frozen=True, kw_only=True):
         on_cpus = self.state == "passed" and not any(one.gpu_model for one in self.combinations)
         lines = [
             ("rehearsal", self.id),
-            ("state", self.state + ", on CPUs only" * on_cpus),
+            ("state", self.state + (", on CPUs only" if on_cpus else "")),
             ("why", self.text),
             ("who", self.who and f"{self.who}: {self.reason}"),
             ("nodes", self.place if self.local else f"{compress(self.nodes[:-1])}; spare: {self.nodes[-1]}"),

@@ -1,10 +1,12 @@
-"""Take the names of other tenants' jobs out of sentences, such as why a spare is not free."""
+"""Take the names of other tenants, their jobs and their nodes out of sentences, such as refusals."""
 
 import re
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from gridagent.wire import SpareStatus
 from gridctl.model.fleet import Node
+from gridctl.model.security.tenants import UNKNOWN
 
 HIDDEN = "[hidden]"
 #: In place of an error that quotes a file of the site.
@@ -15,6 +17,13 @@ GROUNDS_HIDDEN = {
     "alternatives": [],
 }
 _WORD = re.compile(r"[A-Za-z0-9_.:-]+")
+
+
+def tenant_of_spare(spare: SpareStatus) -> str:
+    """Return the only tenant that may see a spare; "" if all may."""
+    if spare.following and not spare.tenant:  # it has the state of somebody's rank
+        return UNKNOWN
+    return spare.tenant
 
 
 def foreign_jobs(nodes: Mapping[str, Node], tenant: str) -> set[str]:

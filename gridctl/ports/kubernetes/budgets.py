@@ -91,7 +91,7 @@ async def evict(kube: Kube, pod: KubePod, *, dry_run: bool = False) -> None:
         "apiVersion": "policy/v1",
         "kind": "Eviction",
         "metadata": {"name": pod.name, "namespace": pod.namespace},
-        "deleteOptions": {"preconditions": {"uid": pod.uid}, "dryRun": ["All"] * dry_run},
+        "deleteOptions": {"preconditions": {"uid": pod.uid}, "dryRun": ["All"] if dry_run else []},
     }
     try:
         await kube.call("create", "pods/eviction", pod.name, namespace=pod.namespace, body=body)

@@ -55,7 +55,9 @@ async def _set(kube: Kube, name: str, wanted: Cordon | None, check: Check | None
 
 def _patch(node: KubeNode, wanted: Cordon | None) -> dict[str, Any]:
     """A patch replaces the whole list of taints."""
-    taints = [taint for taint in node.taints if taint.key != HOLD_TAINT.key] + [HOLD_TAINT] * bool(wanted)
+    taints = [taint for taint in node.taints if taint.key != HOLD_TAINT.key] + (
+        [HOLD_TAINT] if wanted else []
+    )
     spec: dict[str, Any] = {
         "taints": [{key: value for key, value in msgspec.to_builtins(t).items() if value} for t in taints]
     }

@@ -96,10 +96,12 @@ class Recording:
     @property
     def warnings(self) -> list[str]:
         """Return warnings for the user; complete once all records have been read."""
-        long = f", {self._too_long} longer than {LINE_BYTES_MAX >> 20} MiB" * bool(self._too_long)
-        left_out = [f"skipped {plural(self.unreadable, 'unreadable line')}{long}"] * bool(self.unreadable)
-        return left_out + [f"truncated or corrupt; later records are unknown: {self._truncation}"] * bool(
-            self._truncation
+        long = f", {self._too_long} longer than {LINE_BYTES_MAX >> 20} MiB" if self._too_long else ""
+        left_out = [f"skipped {plural(self.unreadable, 'unreadable line')}{long}"] if self.unreadable else []
+        return left_out + (
+            [f"truncated or corrupt; later records are unknown: {self._truncation}"]
+            if self._truncation
+            else []
         )
 
     def records(self) -> Iterator[StreamRecord]:

@@ -15,7 +15,7 @@ from gridctl.model.recovery.proofs import STEPS_DIFFER
 from gridctl.model.runs import Incident
 from gridctl.runbook.engine import identity
 from gridctl.runbook.engine.events import OpEnded
-from gridctl.runbook.engine.preconditions import changes, report_facts
+from gridctl.runbook.engine.preconditions import REPLACED_TENSOR, changes, report_facts
 from gridctl.runbook.engine.proofs import rank_proofs
 
 
@@ -120,9 +120,17 @@ def _warm(context: Context) -> Problem | None:
             return Problem(
                 "not-possible",
                 f"the spare on {move.target.node} built state tensors that differ from rank {move.rank}'s:"
-                " the script does not build the same model from the same command line",
+                f" {_why_other_tensors(context.plan)}",
             )
     return None
+
+
+def _why_other_tensors(plan: Plan) -> str:
+    if replaced := plan.relied_on.get(REPLACED_TENSOR):
+        return (
+            f"the script has replaced {replaced} during training; `gridctl recover restart {plan.job}` works"
+        )
+    return "the script does not build the same model from the same command line"
 
 
 def _hot(context: Context) -> Problem | None:

@@ -59,6 +59,7 @@ class Watched:
     after: Entries
     lost: list[int] = field(default_factory=list)  #: ranks whose process is gone
     earlier: Entries = field(default_factory=dict)  #: after a rollback: all known steps before it
+    is_noisy: bool = False  #: shadow steps have found that the job is not deterministic
 
 
 @dataclass(frozen=True)

@@ -27,6 +27,8 @@ def digest(plan: Plan) -> str:
         del fields["unverified"]  # plans that were journaled before this field existed keep their digests
     del fields["cost"]["pause_gpu_h"]  # it follows from the pause, and older releases do not know it
     del fields["cost"]["stalled_s"]  # nothing is done by it, and older releases do not know it
+    if plan.resize is None:
+        del fields["resize"]
     if not plan.cost.slowed_s:
         del fields["cost"]["slowed_s"]
     if plan.cost.transfer is None:

@@ -6,8 +6,8 @@ from typing import Any
 import msgspec
 
 from gridagent.wire import Joined
-from gridagent.wire.proof import DIFFERS, NOISE
-from gridctl.model.plans import Plan
+from gridagent.wire.proof import DIFFERS, IDENTICAL, NOISE
+from gridctl.model.plans import NOT_PROVEN, Plan
 from gridctl.model.recovery.proofs import RankProof
 from gridctl.runbook.engine.repeats import Repeats
 
@@ -29,13 +29,14 @@ def run_identity(plan: Plan, done: Mapping[str, Sequence[Any]], proofs: Sequence
     """Return what a committed run has verified, has left unverified, and knows to differ."""
     joined, cut = merged(done.get("join", [])), next(iter(done.get("cut", ())), None)
     missed = cut.get("missed", []) if isinstance(cut, dict) else []
-    noisy = [f"the job is not deterministic: {proof.line}" for proof in proofs if proof.verdict == NOISE]
     doubts = [text for proof in proofs for text in proof.unverified]
     differing = [proof.line for proof in proofs if proof.verdict == DIFFERS]
+    unproven = [blocker.text for blocker in plan.blockers if blocker.code == NOT_PROVEN]
+    accepted = [blocker.text for blocker in plan.blockers if blocker.code != NOT_PROVEN]
     return Joined(
         verified=[*([_STATE] if plan.moves and not plan.traits.quorum else []), *joined.verified],
-        unverified=_unique([*plan.unverified, *joined.unverified, *noisy, *doubts, *missed]),
-        differs=_unique([*(blocker.text for blocker in plan.blockers), *joined.differs, *differing]),
+        unverified=_unique([*unproven, *plan.unverified, *joined.unverified, *doubts, *missed]),
+        differs=_unique([*accepted, *joined.differs, *differing]),
     )
 
 
@@ -43,9 +44,20 @@ def with_repeats(found: Joined, repeats: Repeats | None) -> Joined:
     """Add what the steps that were computed twice have shown."""
     if repeats and repeats.verdict == DIFFERS:
         return msgspec.structs.replace(found, differs=[repeats.text, *found.differs])
-    if repeats and repeats.verdict == NOISE:
-        return msgspec.structs.replace(found, unverified=[repeats.text, *found.unverified])
     return found
+
+
+def noise_of(plan: Plan, proofs: Sequence[RankProof], repeats: Repeats | None) -> tuple[str, list[str]]:
+    """Return `Run.noise`, and why the job's steps are not known to be the same from one try to the next."""
+    lines = [f"the job is not deterministic: {proof.line}" for proof in proofs if proof.verdict == NOISE]
+    if repeats and repeats.verdict == NOISE:
+        lines.insert(0, repeats.text)
+    if lines:
+        return "measured", lines
+    verdicts = [*(proof.verdict for proof in proofs), *([repeats.verdict] if repeats else [])]
+    if plan.is_noisy and IDENTICAL not in verdicts:
+        return "expected", ["the job's GPU kernels need not be deterministic, and no step was compared"]
+    return "", []
 
 
 def _parsed(reply: Any) -> Joined:

@@ -183,7 +183,7 @@ def _started(state: RunState, event: Started) -> Advance:
     state, effects = _record_run(state, "running", who=event.who)
     if progress.undoing:
         if held:
-            return _then(effects, _start_rollback(state, progress.code, progress.text, progress.end))
+            return _then(effects, _start_rollback(state, progress.code, progress.why_undoing, progress.end))
         return _then(effects, _undo_next(state))
     step = _next_step(state)
     if held and event.accept and step and step.watch_steps and progress.failed == step.name:
@@ -199,7 +199,7 @@ def _rollback_requested(state: RunState, event: RollbackRequested) -> Advance:
     if state.stage in ("idle", "stopped"):
         state, effects = _record_run(state, "running", who=event.who)
         if progress.undoing:
-            return _then(effects, _start_rollback(state, progress.code, progress.text, progress.end))
+            return _then(effects, _start_rollback(state, progress.code, progress.why_undoing, progress.end))
         return _then(effects, _start_rollback(state, "aborted", _request_text(event), event.end))
     if progress.undoing:
         return state, []
@@ -282,11 +282,8 @@ def _watched(state: RunState, event: Watched) -> Advance:
     if verdict.problem:
         return _fail(state, Problem("out-of-band", verdict.problem))
     plan = state.plan
-    repeats = (
-        None
-        if plan.identity == "no"
-        else compare(event.earlier, event.after, may_vary=not plan.bit_identical)
-    )
+    may_vary = event.is_noisy or plan.is_noisy or not plan.bit_identical
+    repeats = None if plan.may_differ else compare(event.earlier, event.after, may_vary=may_vary)
     return _complete(state, [msgspec.to_builtins(value) for value in (verdict, repeats) if value])
 
 
@@ -455,7 +452,7 @@ def _undone(state: RunState) -> Advance:
 
 def _undoing_ended(state: RunState) -> Advance:
     progress = state.progress
-    code, text = progress.code, progress.text
+    code, text = progress.code, progress.why_undoing
     if not progress.leftover:
         state, effects = _record_run(state, progress.end, code=code, text=text)
         return _replace(state, stage="stopped"), [*effects, Stop()]

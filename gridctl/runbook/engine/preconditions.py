@@ -8,6 +8,9 @@ from collections.abc import Iterable, Mapping
 from gridagent.wire import Member, SessionReport
 from gridctl.model.fleet import Node, ranks_of, spares
 
+#: Among the facts of a report.
+REPLACED_TENSOR = "replaced tensor"
+
 
 def member_facts(members: Iterable[Member], nodes: Mapping[str, Node]) -> dict[str, str]:
     """Return the session, generation and state of each member, and the facts of their nodes."""
@@ -39,6 +42,8 @@ def node_facts(name: str, nodes: Mapping[str, Node]) -> dict[str, str]:
 def report_facts(report: SessionReport) -> dict[str, str]:
     """Return the facts in a rank's report that must not change before the boundary."""
     facts = {f"rank {report.rank} fact {key}": value for key, value in sorted(report.facts.items())}
+    if report.replaced_tensor:
+        facts[REPLACED_TENSOR] = report.replaced_tensor
     return {
         **facts,
         f"rank {report.rank} inventory": report.inventory,

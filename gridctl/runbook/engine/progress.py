@@ -23,6 +23,7 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
     attempt: int = 0  #: of undoing; every attempt has operation ids of its own
     code: str = ""
     text: str = ""
+    why_undoing: str = ""  #: `text` without what an attempt could not undo, which the next one may undo
     started: tuple[str, ...] = ()
     done: dict[str, list[Any]] = {}  #: step -> the values of its calls
     undone: frozenset[str] = frozenset()
@@ -80,6 +81,7 @@ def _run(progress: Progress, record: RunRecord, t_unix_s: float) -> Progress:
             leftover={},
             code=code,
             text=text,
+            why_undoing=text,
         )
     if state == "running":
         begun = progress.started_unix_s or t_unix_s
@@ -174,6 +176,14 @@ def _identity(plan: Plan, progress: Progress, proofs: list[RankProof]) -> dict[s
     found = identity.run_identity(plan, progress.done, proofs)
     repeats = next(understood(progress.done.get("watch", ()), Repeats), None)
     found = identity.with_repeats(found, repeats)
+    noise, noise_lines = identity.noise_of(plan, proofs, repeats)
+    fields: dict[str, Any] = {"noise": "" if found.unverified else noise}
+    found = msgspec.structs.replace(found, unverified=[*noise_lines, *found.unverified])
     verdict = "no" if found.differs or plan.identity == "no" else "unverified" if found.unverified else "yes"
-    about_repeats = {"repeats": repeats.verdict, "repeats_text": repeats.text} if repeats else {}
-    return {"identity": verdict, **msgspec.structs.asdict(found), **about_repeats}
+    if repeats:
+        fields |= {
+            "repeats": repeats.verdict,
+            "repeats_text": repeats.text,
+            "repeats_step": repeats.first_step,
+        }
+    return {"identity": verdict, **msgspec.structs.asdict(found), **fields}

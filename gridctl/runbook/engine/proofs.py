@@ -75,10 +75,12 @@ def _with_rungs(proof: RankProof, replies: Sequence[Proof], plan: Plan) -> RankP
         return proof
     if why := next((reply.no_recovery for reply in replies if reply.no_recovery), ""):
         return replace(proof, rungs=["swap"], obstacle=f"a kill needs a restart: {why}")
+    if why := next((reply.must_go_back for reply in replies if reply.must_go_back), ""):
+        return replace(proof, rungs=["swap", "snapshot"], obstacle=f"a kill goes back to a snapshot: {why}")
     calls = next(step.calls for step in plan.steps if step.name == PROVE_STEP)
     why = next(
         (reply.no_replica for reply in replies if reply.no_replica),
         "" if calls[0].args.get("donor") else _NO_DONOR,
     )
-    rungs = ["swap", "standby", *["replica"] * (not why), "snapshot"]
+    rungs = ["swap", "standby", *(["replica"] if not why else []), "snapshot"]
     return replace(proof, rungs=rungs, obstacle=why and f"recovery from a replica: {why}")

@@ -8,10 +8,13 @@ import msgspec
 from gridagent.common.plural import plural
 from gridagent.wire import StepEntry
 from gridagent.wire.proof import DIFFERS, IDENTICAL, NOISE, NOT_CHECKED
+from gridagent.wire.protection import AbortedStep
 
 #: The relative difference that another order of summation explains: in a job that is not known to vary from
 #: run to run, and in one that is.
 _ROUNDING_MAX, _NOISE_MAX = 1e-5, 2e-3
+#: A few values of one gradient vary so much more than a loss, which is a mean.
+_GRADIENT_FACTOR = 10
 
 
 class Repeats(msgspec.Struct, frozen=True, kw_only=True):
@@ -19,6 +22,7 @@ class Repeats(msgspec.Struct, frozen=True, kw_only=True):
 
     verdict: str  #: identical, noise, differs or not-checked
     text: str
+    first_step: int = -1  #: of those that were compared
 
 
 def compare(
@@ -47,7 +51,9 @@ def compare(
     for step, rank, name, old, new in figures:
         if not math.isclose(old, new, rel_tol=limit):
             text = f"in the repeated step {step}, rank {rank}'s {name} is {new:.9g}, and was {old:.9g}"
-            return Repeats(verdict=DIFFERS, text=text)
+            return Repeats(
+                verdict=DIFFERS, text=text, first_step=min(steps[0].step for steps in after.values() if steps)
+            )
     if not figures:
         return Repeats(verdict=NOT_CHECKED, text="not checked: the repeated steps report no loss")
     steps = plural(len({step for step, *_ in figures}), "repeated step")
@@ -56,6 +62,22 @@ def compare(
     if unseen := sorted(after.keys() - {rank for _, rank, *_ in figures}):
         return Repeats(verdict=NOT_CHECKED, text=f"not checked: rank {unseen[0]} has no loss to compare")
     return Repeats(verdict=IDENTICAL, text=f"proved for {steps}")
+
+
+def compare_aborted(steps: Mapping[int, AbortedStep], *, may_vary: bool) -> Repeats | None:
+    """Compare the aborted step with its repeat, on the ranks that had got as far as a gradient."""
+    limit = _NOISE_MAX if may_vary else _ROUNDING_MAX
+    for rank, step in sorted(steps.items()):
+        for old, new in zip(step.first, step.again, strict=False):
+            if not math.isclose(old, new, rel_tol=_GRADIENT_FACTOR * limit):
+                text = f"in the repeated step {step.step}, rank {rank}'s first gradient is {new:.6g}"
+                return Repeats(verdict=DIFFERS, text=f"{text}, and was {old:.6g}", first_step=step.step)
+    if not steps:
+        return None
+    how = "exactly" if all(step.first == step.again for step in steps.values()) else "within the job's noise"
+    others = plural(len(steps), "other rank")
+    text = f"not checked on the new rank; {others} repeated the aborted step {how}"
+    return Repeats(verdict=NOT_CHECKED, text=text)
 
 
 def _pairs(earlier: Sequence[StepEntry], after: Sequence[StepEntry]) -> Iterator[tuple[StepEntry, StepEntry]]:

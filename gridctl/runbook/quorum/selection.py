@@ -69,7 +69,7 @@ def _why_unfit(request: Request, quorum: Quorum) -> str:
         return "it leaves a dead replica out by itself, and cannot go below its quorum. Omit --shrink"
     options = {
         "--from": request.source not in ("", "replica"),
-        "--shadow": request.shadow,
+        "--via-standby": request.shadow,
         "--transport": request.transport == "backend",
     }
     given = " and ".join(name for name, is_given in options.items() if is_given)

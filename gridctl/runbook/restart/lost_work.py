@@ -10,6 +10,7 @@ from gridctl.model.display.units import elapsed
 from gridctl.model.fleet import Job, join_names
 from gridctl.model.recovery.checkpoints import Catalog, Checkpoint
 from gridctl.model.recovery.launches import Launch
+from gridctl.runbook.lifetimes import takes_checkpoints
 
 #: The longest wait for a checkpoint that was asked for, or whose interval is unknown; and for any.
 _WAIT_S, _WAIT_S_MAX = 600.0, 3300.0
@@ -25,6 +26,7 @@ class Resume(msgspec.Struct, frozen=True, kw_only=True):
     step: int = -1  #: of that checkpoint
     steps_lost: int = 0  #: 0: none, or unknown
     wait_s: float = 0.0  #: for the script's next checkpoint, before the ranks are stopped
+    saves: bool = False  #: the ranks write one of ours at a common boundary, and wait there to be stopped
     doubt: str = ""  #: why a person should decide
 
 
@@ -33,24 +35,28 @@ def resume_of(
 ) -> Resume:
     """`saved`: the newest checkpoint in the journal. `waits`: the job still trains, and is in no hurry."""
     step = job.step + 1 if job and not job.sessionless else None
+    if waits and job and step is not None and _can_save_now(job):
+        text = "none: the ranks write a checkpoint at their next common step, and wait there"
+        return Resume(text=text, ours=True, step=step, saves=True)
     since_unix_s = _lineage_unix_s(launch)
     saved = saved if saved and saved.t_unix_s >= since_unix_s else None
     told = saved if saved and saved.state == "told" else None
     newest = _newest_usable(catalog, launch.job, since_unix_s)
-    if newest and not (told and told.step > newest.step):
+    # Trainers write checkpoints that many scripts never load. So theirs count only if ours are not kept up.
+    is_kept_up = newest is not None and bool(newest.shards[0].order.schedule.every_steps)
+    if newest and (is_kept_up or not (told and told.step > newest.step)):
         return _from_ours(newest, step, now_unix_s)
     own_unix_s = max(launch.checkpoint_unix_s, told.t_unix_s if told else 0.0)
     ran_s = now_unix_s - launch.launched_unix_s
     if own_unix_s:
-        since = f"the {elapsed(now_unix_s - own_unix_s)} since the script's last checkpoint"
+        since = f"the {elapsed(now_unix_s - own_unix_s)} since the script's last checkpoint, if it loads that"
     else:
         since = f"unknown, at most all {elapsed(ran_s)} of the job: no checkpoint was seen"
     if saved and not (told or own_unix_s):
-        blind = join_names(catalog.blind) or "see `gridctl checkpoint ls`"
+        blind = join_names(catalog.blind) or "see `gridctl checkpoint list`"
         return Resume(text=since, doubt=f"none of gridctl's checkpoints of {launch.job} can be read: {blind}")
     if not waits:
-        lost = max(0, step - told.step) if step is not None and told else 0
-        return Resume(text=since, steps_lost=lost)
+        return Resume(text=since)
     return _after_waiting(launch, since, never_saved=not own_unix_s and ran_s > _YOUNG_S)
 
 
@@ -62,6 +68,12 @@ def resume_before(step: int, launch: Launch, job: Job | None, catalog: Catalog, 
         text = f"gridctl has no checkpoint of {launch.job} from before step {step}"
         raise Refused("state-lost", f"{text}: start the job again from one of the script's own")
     return _from_ours(found, job.step + 1 if job and not job.sessionless else None, now_unix_s)
+
+
+def _can_save_now(job: Job) -> bool:
+    """A state whose loss has gone wrong is not worth keeping."""
+    is_sound = not any(rank.protection.bad_loss for rank in job.ranks)
+    return job.state == "training" and is_sound and takes_checkpoints(job)
 
 
 def _lineage_unix_s(launch: Launch) -> float:

@@ -37,20 +37,32 @@ class Placement(msgspec.Struct, frozen=True):
     spares: dict[int, Spare]
     notes: list[str] = []
 
+    @property
+    def world_size(self) -> int:
+        return len(self.runners) + len(self.spares)
+
 
 def place(request: Request, launch: Launch, fleet: Fleet) -> Placement:
-    """Raises `Refused` unless every rank has a place."""
-    shunned = {r.node.name for r in launch.answering if state_of(r.node) != "ready"} | {
-        *fleet.shunned,
-        *fleet.failed,
-    }
+    """Raises `Refused` unless every rank below `launch.world_size` has a place."""
+    shunned = _shunned(launch, fleet)
     if held := shunned & {r.node.name for r in launch.holders.values() if r.answers} - {request.node}:
         try:
-            return _place(request, launch, fleet, shunned, shunned)
+            return place_on_sound_nodes(request, launch, fleet)
         except Refused as error:
             found = _place(request, launch, fleet, shunned, set())
             return replace(found, notes=[f"ranks stay on {join_names(held)}, for lack of room: {error.text}"])
     return _place(request, launch, fleet, shunned, set())
+
+
+def place_on_sound_nodes(request: Request, launch: Launch, fleet: Fleet) -> Placement:
+    """Like `place`, but no rank stays on a shunned node."""
+    shunned = _shunned(launch, fleet)
+    return _place(request, launch, fleet, shunned, shunned)
+
+
+def _shunned(launch: Launch, fleet: Fleet) -> set[str]:
+    not_ready = {runner.node.name for runner in launch.answering if state_of(runner.node) != "ready"}
+    return {*not_ready, *fleet.shunned, *fleet.failed}
 
 
 def _place(request: Request, launch: Launch, fleet: Fleet, closed: set[str], left: set[str]) -> Placement:
@@ -64,6 +76,7 @@ def _place(request: Request, launch: Launch, fleet: Fleet, closed: set[str], lef
     stay = {
         rank: runner
         for rank, runner in launch.holders.items()
+        if rank < launch.world_size
         if runner.answers and not must_leave(runner) and runner.node.name not in left
     }
     vacant = [rank for rank in range(launch.world_size) if rank not in stay]

@@ -3,13 +3,17 @@
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from msgspec.structs import replace
+
 from gridagent.common.plural import plural
 from gridagent.wire import Blocker, LaunchSpec, Member, plain
+from gridagent.wire.preemption import Preempt
 from gridagent.wire.runner import FENCE_S, AwaitCheckpoint, Roster, Stop, runner_of
 from gridctl.model.fleet import ACTIVE_STATES, Job, Node, Spare, join_names, state_of
 from gridctl.model.plans import Call, Cost, Move, Plan, Request, Step
 from gridctl.model.policy import Policy
 from gridctl.model.recovery.launches import Launch, Runner
+from gridctl.model.recovery.sizes import Resize
 from gridctl.model.runbooks import RESTART
 from gridctl.runbook import skipping
 from gridctl.runbook.engine import preconditions
@@ -17,6 +21,7 @@ from gridctl.runbook.engine.calls import GONE, LEFT, to_node, to_session, with_f
 from gridctl.runbook.engine.checks import Check, Context, Problem
 from gridctl.runbook.engine.gates import with_digest
 from gridctl.runbook.engine.references import launch_reference, result_reference
+from gridctl.runbook.restart import resizing
 from gridctl.runbook.restart.lost_work import Resume
 from gridctl.runbook.restart.placement import Placement
 from gridctl.runbook.restart.rosters import Ring, as_peer, is_fenced
@@ -29,6 +34,8 @@ _UNVERIFIED = "later losses are those of an undisturbed run only if the script r
 _STOP_S = 35.0 + 2 * FENCE_S
 #: How long a save that has begun may take.
 _SAVE_S = 1800.0
+#: Ranks that have saved train on after this long, if the restart is called off.
+_PAUSE_S = 20.0
 
 
 class Restart:
@@ -53,6 +60,9 @@ class Restart:
         self._request, self._launch, self._placement, self._resume = request, launch, placement, resume
         self._nodes, self._stalled, self._counts = nodes, stalled, counts
         self._job, self._skips = job, skips
+        self._resize = None
+        if placement.world_size != launch.world_size:
+            self._resize = Resize(ranks_from=launch.world_size, ranks_to=placement.world_size)
         self._runners = {
             runner.of.id: self._member("survivor", runner.of.rank, runner) for runner in launch.answering
         }
@@ -96,6 +106,7 @@ class Restart:
             *self._cordon(),
             *self._await_checkpoint(),
             *self._enlist(spec),
+            *self._save(ids[0]),
             self._stop(),
             self._start(),
             Step(name="end", text="release the nodes", calls=ends, deadline_s=30.0),
@@ -123,8 +134,9 @@ class Restart:
             moves=moves,
             members=members,
             cost=cost,
-            unverified=[_UNVERIFIED],
+            unverified=[] if self._resize else [_UNVERIFIED],
             standing=self._stalled,
+            resize=self._resize,
             blockers=list(self._blockers()),
             notes=list(self._notes(spec)),
         )
@@ -192,6 +204,17 @@ class Restart:
             ]
             yield Step(name=name, text=text, calls=calls, deadline_s=limit_s + 30.0, hasty=True)
 
+    def _save(self, name: str) -> Iterator[Step]:
+        if not (self._resume.saves and self._job):
+            return
+        order = plain(Preempt("save", "the job is restarted", name, _SAVE_S, pause_s=_PAUSE_S))
+        ranks = (
+            Member("survivor", r.rank, r.node, self._nodes[r.node].url, r.session) for r in self._job.ranks
+        )
+        calls = [self._call(rank, "job.preempt", order, _SAVE_S + 15.0, []) for rank in ranks]
+        text = "all ranks write a checkpoint at their next common step, and wait there"
+        yield Step(name="save", text=text, calls=calls, deadline_s=_SAVE_S + 30.0, hasty=True)
+
     def _enlist(self, spec: tuple[str, LaunchSpec] | None) -> Iterator[Step]:
         if spec and (spares := self._placement.spares):
             args = {"launch": launch_reference(*spec)}
@@ -229,10 +252,14 @@ class Restart:
         for member in self._everyone:
             peers = ring.peers_of(member.node, member.session)
             roster = Roster(launch.id, member.node, launch.attempt + 1, launch.restarts + self._counts, peers)
+            if launch.sizes:
+                roster = replace(roster, world_size=self._placement.world_size)
             order = {"roster": plain(roster), "rank": rank_of.get(member.session, -1)}
             order |= {"rendezvous": result_reference("stop"), "resume": self._resume.ours}
             if self._skips or self._request.skips is not None:
                 order["skips"] = skipping.skips_after(self._request, self._skips, self._resume.step)
+            if launch.sizes and launch.sizes.limits and launch.sizes.limits.first_batch:
+                order["first_batch"] = plain(launch.sizes.limits.first_batch)
             if member.session in rank_of or member.session in self._runners:
                 calls.append(self._call(member, "runner.start", order, 15.0, LEFT))
         text = (
@@ -252,6 +279,8 @@ class Restart:
 
     def _notes(self, spec: tuple[str, LaunchSpec] | None) -> Iterator[str]:
         launch = self._launch
+        if self._resize:
+            yield from resizing.notes(launch, self._resize.ranks_to)
         if self._counts:
             yield f"restart {launch.restarts + 1} of the {launch.restarts_max} that --max-restarts allows"
         yield "the job pauses for as long as its script takes to start and to load its checkpoint"

@@ -57,8 +57,10 @@ def updates(
         peers = ring.peers_of(runner.node.name, status.id) if is_whole or not status.peers else status.peers
         excused = status.missing if _stays_leader(runner, electors) else {}
         peers = [replace(peer, excused=peer.node in excused) for peer in peers]
-        wanted = Roster(launch.id, runner.node.name, launch.attempt, launch.restarts, peers)
-        if wanted != Roster(status.launch, wanted.node, status.attempt, status.restarts, status.peers):
+        world_size = launch.world_size if status.sizes else 0
+        wanted = Roster(launch.id, runner.node.name, launch.attempt, launch.restarts, peers, world_size)
+        has = Roster(status.launch, wanted.node, status.attempt, status.restarts, status.peers, world_size)
+        if wanted != has or world_size not in (0, status.world_size):
             yield runner, wanted
 
 

@@ -21,6 +21,7 @@ from gridctl.runbook.swap.selection import Selection
 #: Assumed for connecting a new communicator, which a stalled job waits for.
 _CONNECT_S = 2.0
 
+#: Assumed for a script whose start nobody has measured.
 _STARTUP_S = 15.0
 LEAD_STEPS = 3
 WARMUP_STEPS = 3
@@ -119,7 +120,9 @@ def estimate_cost(
     )
     transfer = choose_transport(selection, travelling, policy, predictor) if travelling else None
     pause_s, why = predictor.pause(transfer.transport if transfer else "tcp")
-    slowed_s, steps = 0.0, WARMUP_STEPS + LEAD_STEPS + policy.watch_steps
+    slowed_s = 0.0
+    # A stalled job has no step boundary to wait for.
+    steps = WARMUP_STEPS_STALLED if selection.standing else WARMUP_STEPS + LEAD_STEPS
     if transfer and following:
         transfer = replace(transfer, standby_step_s=predictor.standby_step_s(transfer.transport, step_bytes))
         slowed_s = predictor.state_bytes / transfer.bytes_per_s
@@ -130,7 +133,10 @@ def estimate_cost(
         sent_bytes = sum(proof_bytes(r, policy) for move, r in pairs if move in selection.to_parked)
         slowed_s += sent_bytes / predictor.bandwidth("tcp")[0]
         steps += COPY_STEPS + policy.proofs.steps
-    startup_s = max([_STARTUP_S, *(report.startup_s for report in reports)]) * bool(selection.to_parked)
+    startup_s = 0.0
+    if selection.to_parked:
+        startup_s, startup_basis = _startup(selection, reports)
+        why = f"{why}; {startup_basis}"
     step_s = max((report.step_s_median for report in reports), default=0.0)
     preparation_s = startup_s + slowed_s + steps * step_s
     # A stalled job also waits through the preparation.
@@ -161,6 +167,15 @@ def estimate_cost(
         p_fault_basis=comparison.p_fault_basis,
         comparison=_lines(comparison),
     )
+
+
+def _startup(selection: Selection, reports: Sequence[SessionReport]) -> tuple[float, str]:
+    """Return how long a spare takes to start the script, and the basis of that."""
+    times_s = [rank.startup_s for rank in selection.job.ranks] + [report.startup_s for report in reports]
+    # A rank's time includes its wait for the ranks that were launched after it. A spare waits for nobody.
+    if startup_s := min(filter(None, times_s), default=0.0):
+        return startup_s, f"the script's fastest start took {units.duration(startup_s)}"
+    return _STARTUP_S, f"{units.duration(_STARTUP_S)} assumed for the script's start"
 
 
 def _compare(
@@ -207,8 +222,8 @@ def _lines(comparison: Comparison) -> list[str]:
         for part in cost.parts
         if part.gpu_h
     ]
-    return (
-        lines + ["a close call: within the range of P(fault) either could be cheaper"] * comparison.uncertain
+    return lines + (
+        ["a close call: within the range of P(fault) either could be cheaper"] if comparison.uncertain else []
     )
 
 

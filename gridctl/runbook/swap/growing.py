@@ -174,4 +174,4 @@ def _notes(job: Job, moves: Sequence[Move], absent: Sequence[int]) -> Iterator[s
 
 
 def _named(ranks: Sequence[int]) -> str:
-    return f"rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks))}"
+    return f"rank{'s' if len(ranks) > 1 else ''} {', '.join(map(str, ranks))}"

@@ -41,7 +41,7 @@ def choose_method(
     if (hot_cost := estimate(hot)).delay_s < cold_cost.delay_s:
         return hot
     note = (
-        f"with --shadow the pause would be {units.duration(hot_cost.pause_s)}, but the job would lose"
+        f"with --via-standby the pause would be {units.duration(hot_cost.pause_s)}, but the job would lose"
         f" {units.duration(hot_cost.delay_s)} in all instead of {units.duration(cold_cost.delay_s)}"
     )
     return replace(selection, notes=[*selection.notes, note])

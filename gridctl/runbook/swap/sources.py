@@ -206,6 +206,6 @@ def _no_snapshot_text(request: Request, job: Job, offered: Sequence[Mapping[int,
         return f"no snapshot of step {request.step}; available steps: {_steps(offered)}"
     if request.source:
         return f"no state is available from {request.source}: omit --from"
-    what = "no step has a snapshot of every rank" if job.replication else "`gridctl replicate` was not set up"
+    what = "no step has a snapshot of every rank" if job.replication else "`gridctl snapshot` was not set up"
     what += " since the job shrank" if job.absent and job.replication else ""
     return f"{what}: requeue the job to restart it from its checkpoint"

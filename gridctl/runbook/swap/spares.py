@@ -69,6 +69,8 @@ def choose(
     tenant = tenant or ranks[0].protection.tenant
 
     def objections(spare: Spare) -> list[Blocker]:
+        if foreign := tenant_domain.owner_blocker(tenant, ranks, spare):
+            return [foreign]  # further objections would describe another tenant's process
         found = [*_claimed(spare, claims), *_spare_blockers(ranks, source, spare, nodes[spare.node], policy)]
         found[:0] = tenant_domain.spare_blockers(tenant, ranks, spare, nodes[spare.node])
         # A barred node is better than none for a stalled job, and whoever passes --to has seen the reason.
@@ -138,13 +140,14 @@ def _parked(
     """Choose parked spares, ranked by `gridctl.assess.spares`."""
     parked = [s for s in spares(nodes.values()) if s.state in WAITING and to in ("", s.node)]
     if not parked:
-        return Chosen([], [_no_spare_blocker(nodes, to, in_pod=bool(ranks[0].seat.pod))])
+        return Chosen([], [_no_spare_blocker(nodes, to, tenant, in_pod=bool(ranks[0].seat.pod))])
     objections = {spare.session: blockers_for(spare) for spare in parked}
     free = [spare for spare in parked if not objections[spare.session]]
     if not free:
         # If the user has parked spares, advice about those of others would mislead.
         own = [s for s in parked if not (s.owner and s.owner.is_stranger_to(ranks[0].owner))]
-        return Chosen([], [blocker for spare in own or parked for blocker in objections[spare.session]])
+        blockers = (blocker for spare in own or parked for blocker in objections[spare.session])
+        return Chosen([], list(dict.fromkeys(blockers)))
     if ranks[0].seat.gpu:  # NCCL refuses two ranks on one GPU
         free = list({(spare.node, spare.seat.gpu and spare.seat.gpu.uuid): spare for spare in free}.values())
     if len(free) < len(ranks):
@@ -213,7 +216,7 @@ def _spare_blockers(
     return [blocker for blocker in found if blocker.fatal]
 
 
-def _no_spare_blocker(nodes: Mapping[str, Node], to: str, *, in_pod: bool) -> Blocker:
+def _no_spare_blocker(nodes: Mapping[str, Node], to: str, tenant: str, *, in_pod: bool) -> Blocker:
     silent = [node.name for node in nodes.values() if not node.reachable]
     where = f"on {to}" if to else "in the fleet"
     text = f"no spare is parked {where}: run `gridagent park` on a free node"
@@ -223,7 +226,8 @@ def _no_spare_blocker(nodes: Mapping[str, Node], to: str, *, in_pod: bool) -> Bl
             " an uncordoned node"
         )
     for spare in spares(nodes.values()):
-        if spare.state in ("specialising", "warm", "lent") and to in ("", spare.node):
+        is_busy = spare.state in ("specialising", "warm", "lent")
+        if is_busy and to in ("", spare.node) and spare.tenant in ("", tenant):
             status = nodes[spare.node].status
             lease = f", {status.lease_holder} holds the lease there" if status and status.lease_holder else ""
             text += f"; the one on {spare.node} is {spare.state}{lease}"

@@ -300,7 +300,7 @@ class Steps:
             )
         members = self._new_members()
         unattested = {m.node for m in members if attestation.is_barred(self.nodes[m.node], self.policy)}
-        return replication.steps(job.name, members, self.nodes, settings, job.tenant, unattested)
+        return replication.steps(job, members, self.nodes, settings, unattested)
 
     def _checkpoint(self) -> list[Step]:
         """Reconfigure checkpointing, for the same reason as `_replicate`."""

@@ -210,7 +210,8 @@ def baseline(verdicts: list[Attestation], policy: AttestationPolicy, *, named: b
             )
             key = tuple(verdict.pcrs.items()), next(nearest, MinVersions())
             groups.setdefault(key, []).append(verdict.node)
-            changed += [verdict] * bool(verdict.changed_pcrs)
+            if verdict.changed_pcrs:
+                changed.append(verdict)
     taken = {reference.name for reference in policy.reference}
     names = (name for number in count(1) if (name := f"baseline-{number}") not in taken)
     references = [

@@ -133,7 +133,7 @@ class Commands:
         first = _STEPS_TO.get((word, verb.on), f"select the {verb.on}")
         view = "maintenance" if "window" in verb.views else LISTED_IN[verb.on]
         refused = next(filter(None, (verb.unless(self._app.picture, one.name) for one in subjects)), "")
-        self._lead(view, f"{word}: {first}, then press a {verb.key}" + f" ({refused})" * bool(refused))
+        self._lead(view, f"{word}: {first}, then press a {verb.key}" + (f" ({refused})" if refused else ""))
 
     def _open_selected(self, view: str) -> None:
         """Open a view about the selection if that fits; else go where one is selected."""
@@ -141,7 +141,7 @@ class Commands:
         if view == "xid":
             self._lead("nodes", "xid: open a node (Enter), then one of its Xids; or type :xid NODE/GPU/XID")
         elif subjects := self._selected(kind):
-            self._app.go(view, subjects[0].name + "/0" * (view == "gpu"))
+            self._app.go(view, subjects[0].name + ("/0" if view == "gpu" else ""))
         else:
             self._lead(LISTED_IN[kind], f"{view}: select the {kind}, then type :{view}; or :{view} NAME")
 

@@ -66,6 +66,11 @@ class Question:
     age: Callable[[], str]
     why_not: Callable[[], str] = str
     low: bool = False  #: sits at the bottom, so that the plan above it stays readable
+    #: Enter in the last field confirms. Only for a dialog in which a name must be typed.
+    enter_confirms: bool = False
+    #: Keys that mean yes. Only for a question that the same keys answer outside the dialog too.
+    yes_keys: tuple[str, ...] = ()
+    ignored_letter: str = ""  #: it is dropped as long as no field has the focus
 
 
 class Confirm(ModalScreen[dict[str, str] | None]):
@@ -147,22 +152,28 @@ class Confirm(ModalScreen[dict[str, str] | None]):
         found = [field.wrong(answers[field.name]) for field in self.question.fields]
         return [text for text in (self.question.why_not(), *found) if text]
 
-    def _awaits_typing(self) -> bool:
-        """Return whether the first problem is an empty field that offers no choice."""
+    def _awaited_field(self) -> Field | None:
+        """Return the field with the first problem, if it is empty and offers no choice."""
         answers = self.answers
         first = next((field for field in self.question.fields if field.wrong(answers[field.name])), None)
         if first is None or self.question.why_not():
-            return False
-        return not answers[first.name].strip() and len(first.wanted) <= 1
+            return None
+        return first if not answers[first.name] and len(first.wanted) <= 1 else None
+
+    def _how_to_confirm(self) -> str:
+        if self.question.enter_confirms:
+            return "Enter in the last field confirms; Esc cancels."
+        return "Tab to the button, then Enter confirms; Esc cancels."
 
     def _refresh_dialog(self) -> None:
         wrong = self._problems()
         self.query_one("#lines", Static).update("\n".join(map(visible, self.question.lines())))
         self.query_one("#do").disabled = bool(wrong) or not self.accepts_input
         self.query_one("#twin", Static).update(visible(f"$ {self.question.cli_command(self.answers)}"))
-        hint = wrong[0] if wrong else "Tab to the button, then Enter confirms; Esc cancels."
-        if self._awaits_typing():
-            hint += " (type it; Enter: next field)"
+        hint = wrong[0] if wrong else self._how_to_confirm()
+        if awaited := self._awaited_field():
+            is_last = self.question.enter_confirms and awaited is self.question.fields[-1]
+            hint += " (type it; Enter confirms)" if is_last else " (type it; Enter: next field)"
         hint = hint if self.accepts_input else "one moment ..."
         self.query_one("#wrong", Static).update(visible(f"{hint}   [{self.question.age()}]"))
 
@@ -186,6 +197,13 @@ class Confirm(ModalScreen[dict[str, str] | None]):
             self.focused.press()
         elif self.focused is not None and self.focused is not [*self.query(Input)][-1]:
             self.focus_next()
+        elif self.focused is not None and self.question.enter_confirms:
+            # Queued behind the letters that the field has yet to take, or the reason would be cut short.
+            self.focused.call_later(self._confirm_if_valid)
+
+    def _confirm_if_valid(self) -> None:
+        if self.accepts_input and not self._problems():
+            self._end(self.answers)
 
     def on_button_pressed(self, pressed: Button.Pressed) -> None:
         pressed.stop()
@@ -203,6 +221,13 @@ class Confirm(ModalScreen[dict[str, str] | None]):
 
     def on_key(self, event: events.Key) -> None:
         """Send text typed while a button has the focus to the first invalid field."""
+        if event.key in self.question.yes_keys:
+            event.stop()
+            self._end(self.answers)
+            return
+        if event.character == self.question.ignored_letter and not isinstance(self.focused, Input):
+            event.stop()
+            return
         wrong = [field.name for field in self.question.fields if field.wrong(self.answers[field.name])]
         line = self.query_one(f"#field-{wrong[0]}") if wrong else self.focused
         if self.accepts_input and event.is_printable and event.character and isinstance(line, Input):

@@ -18,7 +18,8 @@ from gridagent.common.plural import plural
 from gridctl.actions.fixing import FIX, shown_fix
 from gridctl.actions.nodes import COLLECT, REHEARSE, preview_rehearsal
 from gridctl.actions.planning import SWAP
-from gridctl.actions.registry import VERBS, words
+from gridctl.actions.registry import VERBS, find, words
+from gridctl.actions.runs import APPLY
 from gridctl.actions.verb import BLAST, BULK_MAX, DISRUPTIVE, FLEET, READ_ONLY, Answers, Verb
 from gridctl.common.visible import visible
 from gridctl.errors import GridctlError, Refused, UsageError
@@ -30,6 +31,8 @@ from gridctl.tui.actions.confirm import Confirm, Field, Question
 from gridctl.tui.actions.host import ActionHost
 from gridctl.tui.actions.menu import Menu
 from gridctl.tui.actions.subjects import describe, resolve
+from gridctl.tui.bindings import key_of
+from gridctl.tui.settings.keys import key_word
 from gridctl.tui.views.base import Subject, View
 
 if TYPE_CHECKING:
@@ -165,7 +168,13 @@ class ActionFlow:
         )
 
     def fix(self) -> None:
-        """Plan the recommended action for the selection or, if it has none, for the job that exits first."""
+        """Confirm the open plan; or else plan the recommended action, and then confirm that.
+
+        The action is the selection's or, if that has none, the one for the job that exits first.
+        """
+        if self._from_view("awaits_confirmation"):
+            self._confirm_open_plan()
+            return
         subjects = self._app.current_view.subjects()
         if self._fix_of(subjects) is None:
             subjects = [Subject("job", stall.job) for stall in self._app.picture.stalls[:1]]
@@ -183,6 +192,15 @@ class ActionFlow:
         else:
             is_twice = subject.name in picture.nodes and any(job.name == subject.name for job in picture.jobs)
             self._inspect(FIX, f"{subject.kind}/{subject.name}" if is_twice else subject.name, {})
+            self._from_view("when_planned", self._confirm_open_plan)
+
+    def _confirm_open_plan(self) -> None:
+        # A dialog that opened over another, or over the prompt, would take keys that were meant for those.
+        if self._app.is_taking_input:
+            return
+        subjects = self._app.current_view.subjects()
+        if subjects and (apply := find(APPLY.name, subjects[0].kind)):
+            self._begin(apply, subjects, {}, ask=False)
 
     def _targets(self, verb: Verb[Any], subjects: Sequence[Subject]) -> Sequence[Subject]:
         """Return what the action applies to. An open incident stands for its node."""
@@ -242,7 +260,8 @@ class ActionFlow:
             else:
                 self._inspect(verb, name, values)
         elif not self.arming.left_s:
-            self._offer_arming(lambda: self._begin(verb, subjects, values, ask=ask))
+            is_plan = bool(self._from_view("plan_summary", subjects[0]))
+            self._offer_arming(lambda: self._begin(verb, subjects, values, ask=ask), low=is_plan)
         elif verb is REHEARSE:
             nodes = [subject.name for subject in subjects]
             self._app.say("checking that the nodes are idle ...")
@@ -314,17 +333,20 @@ class ActionFlow:
         self._app.say(f"{verb.name}: checking ...")
         self._app.ask(check, checked)
 
-    def _offer_arming(self, then: Callable[[], None]) -> None:
+    def _offer_arming(self, then: Callable[[], None], *, low: bool) -> None:
         if why := self._arming_refusal():
             self._app.say(why)
             return
+        keys = key_of("console.arm", self._app.preferences.keys)
         question = Question(
-            title="This console is read-only.",
+            title="This console is read-only." + (f" Press {key_word(keys)} to arm it." if keys else ""),
             lines=lambda: [f"Arming allows actions for {MINUTES} minutes; each still needs confirmation."],
             fields=(),
             button_label=f"Arm for {MINUTES} minutes",
             cli_command=lambda _: f":arm {MINUTES}",
             age=self._age,
+            low=low,
+            yes_keys=tuple(keys.split(",")),
         )
 
         def answered(entered: dict[str, str] | None) -> None:
@@ -360,6 +382,8 @@ class ActionFlow:
         phrase = self._phrase(verb, subjects) if len(names) > 1 or level == BLAST else ""
         plan = self._from_view("plan_summary", subjects[0])
         title = plan[0] if plan else verb.about(_abbreviate(names), values)
+        # `a`, `a` leads here through the menu. Those who press it by habit must not get it into the name.
+        is_habit = bool(plan) and not subjects[0].typed.startswith(APPLY.key)
 
         def lines() -> list[str]:
             states = [line for subject in subjects for line in describe(subject, self._app.picture)]
@@ -372,6 +396,8 @@ class ActionFlow:
             title=f"{verb.name} {title}  ({level})",
             lines=lines,
             low=bool(plan),
+            enter_confirms=bool(plan),
+            ignored_letter=APPLY.key if is_habit else "",
             fields=self._fields(verb, subjects, level, phrase, values),
             button_label=verb.name.capitalize(),
             cli_command=lambda entered: (

@@ -42,7 +42,7 @@ class Menu(ModalScreen[Verb[Any] | None]):
         with VerticalScroll():
             yield Static(visible(self._title), markup=False)
             for at, (verb, why_not) in enumerate(self.verbs):
-                text = verb.text + f"\nunavailable: {visible(why_not)}" * bool(why_not)
+                text = verb.text + (f"\nunavailable: {visible(why_not)}" if why_not else "")
                 with Horizontal(classes="off" if why_not else ""):
                     yield Static(self._line(at), markup=False, classes="verb")
                     yield Static(text, markup=False)

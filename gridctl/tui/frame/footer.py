@@ -61,7 +61,7 @@ def _keys(hints: list[Hint], width: int) -> Content:
     """Return as many of the first hints as fit."""
     shown = Content()
     for key, word in hints:
-        longer = Content.assemble(shown, "  " * bool(shown), (key, KEY_STYLE), f" {word}")
+        longer = Content.assemble(shown, "  " if shown else "", (key, KEY_STYLE), f" {word}")
         if longer.cell_length > width:
             break
         shown = longer

@@ -49,19 +49,23 @@ def fleet_summary(picture: Picture) -> list[Item]:
         verdicts["unmonitored" if verdict == "blind" and why_unmonitored else verdict] += count
         unmonitored += count * devices.count(LETTERS["blind"]) * (verdict not in ("blind", "unknown"))
     counts = [(f"{verdicts[word]} {word.upper()}", tone) for word, tone in _WRONG.items() if verdicts[word]]
-    counts += [(f"{plural(unmonitored, 'GPU')} UNMONITORED", "blind")] * bool(unmonitored)
+    if unmonitored:
+        counts.append((f"{plural(unmonitored, 'GPU')} UNMONITORED", "blind"))
     is_stalled = bool(picture.stalls) or any(job.state == "standing" for job in picture.jobs)
     if verdicts and not counts:
         counts = [("no node fault", "dim") if is_stalled else ("all healthy", "good")]
     unclosed = sum(incident.state == "open" for incident in without_members(picture.incidents))
+    # A closed incident has a fix only while its node awaits repair.
+    to_repair = sum(incident.state != "open" and incident.fix is not None for incident in picture.incidents)
     return [
         *_alarms(picture),
-        Item(plural(verdicts.total(), "node") + ":" * bool(counts)),
+        Item(plural(verdicts.total(), "node") + (":" if counts else "")),
         *(
-            Item(text + "," * (at < len(counts)), f"bold ${tone}", gap=" ")
+            Item(text + ("," if at < len(counts) else ""), f"bold ${tone}", gap=" ")
             for at, (text, tone) in enumerate(counts, 1)
         ),
-        Item(plural(unclosed, "open incident"), "$warn" * bool(unclosed), plural(unclosed, "incident")),
+        Item(plural(unclosed, "open incident"), "$warn" if unclosed else "", plural(unclosed, "incident")),
+        *([Item(f"{to_repair} to repair", "$warn")] if to_repair else []),
     ]
 
 
@@ -72,8 +76,8 @@ def stall_line(picture: Picture, now_unix_s: float, width: int) -> Content | Non
         return None
     text = f" STALLED  {short(names[0], _NAME_CELLS)}"
     for stall in picture.stalls[:1]:
-        more = f" (and {plural(len(names) - 1, 'more job')})" * (len(names) > 1)
-        fix = f":fix {short(stall.job, _NAME_CELLS)}{' (auto is off)' * stall.auto_off}"
+        more = f" (and {plural(len(names) - 1, 'more job')})" if len(names) > 1 else ""
+        fix = f":fix {short(stall.job, _NAME_CELLS)}{' (auto is off)' if stall.auto_off else ''}"
         text += f" {stall.countdown(now_unix_s)}{more}   {fix}   {stall.cause}"
     return Content.assemble((fitted(text, width), "bold reverse $bad"))
 
@@ -96,7 +100,7 @@ def _user(context: str, picture: Picture) -> list[Item]:
     waiting = sum(approval.who != team.caller.name for approval in team.pending) * team.caller.may(OPERATOR)
     who = f"{short(team.caller.name, _NAME_CELLS)}@{short(context or LOCAL, _NAME_CELLS)}"
     role = role_text(team.caller.role, team.caller.tenant)
-    return [Item(f"{who} ({role})"), *[badge(f"{waiting} TO :approve", "warn")] * bool(waiting)]
+    return [Item(f"{who} ({role})"), *([badge(f"{waiting} TO :approve", "warn")] if waiting else [])]
 
 
 def header_lines(left: list[Item], right: list[Item], width: int) -> list[Content]:

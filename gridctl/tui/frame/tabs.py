@@ -21,7 +21,7 @@ def _labels(names: list[str], current: str) -> Iterator[tuple[dict[str, str], st
     for name, brief in _BRIEF.items():
         labels = labels | {name: brief}
         yield labels, ""
-    yield {name: name * (name == current) for name in names}, ""
+    yield {name: (name if name == current else "") for name in names}, ""
 
 
 def tabs(current: str, keys: Mapping[str, str], width: int) -> dict[str, Content]:

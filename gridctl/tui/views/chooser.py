@@ -54,7 +54,7 @@ class Chooser(VerticalScroll, can_focus=True, inherit_bindings=False):
             for key, subject in zip(KEYS, self.offered, strict=False)
         ]
         more = len(self.offered) - len(lines)
-        return "\n".join([*lines, *[f"    and {more} more: see the list views"] * (more > 0)])
+        return "\n".join([*lines, *([f"    and {more} more: see the list views"] if more > 0 else [])])
 
     def offer(self, subjects: Sequence[Subject]) -> None:
         """Show these subjects and take the focus."""

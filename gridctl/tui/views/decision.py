@@ -38,7 +38,7 @@ class ReportedFinding(msgspec.Struct, frozen=True, kw_only=True):
 def choice_lines(choice: "Choice", p_24h: float | None, basis: str) -> Iterator[str]:
     """Yield the recommended action, its reasons, and the cost of each alternative."""
     wanted = "" if choice.wanted == choice.action else f" (wanted: {short(choice.wanted, WORD)})"
-    yield f"  {short(choice.action, WORD)}{', automatic' * choice.automatic}{wanted}"
+    yield f"  {short(choice.action, WORD)}{', automatic' if choice.automatic else ''}{wanted}"
     for line in choice.why:
         yield f"  because {short(line, SENTENCE)}"
     if p_24h is not None:

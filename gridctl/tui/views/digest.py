@@ -27,7 +27,7 @@ class DigestView(PageView):
         self._error, self._fetching, self._due_s = "", False, 0.0
 
     def cli_command(self) -> str:
-        return "gridctl digest" + f" --job {shlex.quote(self.about)}" * bool(self.about)
+        return "gridctl digest" + (f" --job {shlex.quote(self.about)}" if self.about else "")
 
     def open(self, about: str) -> None:
         if about != self.about:

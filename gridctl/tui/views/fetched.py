@@ -61,7 +61,7 @@ class FetchedView(ListView):
         return "Loading..." if self.answer is None else super().empty_text()
 
     def notes(self) -> list[str]:
-        return [f"STALE: {self.error}"] * bool(self.error and self.table.counts[1]) + super().notes()
+        return ([f"STALE: {self.error}"] if self.error and self.table.counts[1] else []) + super().notes()
 
     def _take(self, answer: Any) -> None:
         self._fetching, self._due_s = False, time.monotonic() + self.refresh_s

@@ -140,7 +140,7 @@ def legend(picture: Picture, mode: str) -> str:
     """Return the legend of a mode."""
     if mode == "job":
         jobs = [f"{letter}: {short(job, _JOB_CELLS)}" for job, (_, letter) in _letters(picture).items()]
-        text = " ".join(jobs[:_JOBS_MAX]) + " ..." * (len(jobs) > _JOBS_MAX) or "no active ranks"
+        text = " ".join(jobs[:_JOBS_MAX]) + (" ..." if len(jobs) > _JOBS_MAX else "") or "no active ranks"
     else:
         text = _LEGENDS[mode]
     return f"{text}, {LETTERS['blind']}: no data"

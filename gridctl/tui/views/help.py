@@ -92,7 +92,7 @@ class HelpView(PageView):
         ):
             keys = self.console.preferences.keys.get(f"view.{name}", place.key)
             key = " ".join(map(key_word, keys.split(","))) if keys else " "
-            found.append((f"{key} :{name}{' NAME' * place.about}", place.text, ""))
+            found.append((f"{key} :{name}{' NAME' if place.about else ''}", place.text, ""))
         return found
 
     def _table(self, found: list[tuple[str, str, str]]) -> list[Content]:

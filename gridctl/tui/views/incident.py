@@ -213,7 +213,7 @@ def _answer(incident: Incident, picture: Picture) -> Iterator[str]:
     """Yield what to do. The row is newer than the incident, which is fetched only now and then."""
     row = _row(picture, incident.id)
     if fix := row.fix if row else incident.fix:
-        yield f"{'recommended:':<13}{short(fix.line, SENTENCE)}" + "  (press f)" * fix.plans
+        yield f"{'recommended:':<13}{short(fix.line, SENTENCE)}" + ("  (press f)" if fix.plans else "")
 
 
 def _head(incident: Incident, now_unix_s: float) -> Iterator[str]:
@@ -289,7 +289,8 @@ def _choice(incident: Incident) -> Iterator[str]:
     reasons = [f"  because {short(why, SENTENCE)}" for why in _texts(decision.get("why"))]
     if decision:
         rules = ", ".join(_texts(decision.get("rules")))
-        yield f"  decided: {short(str(decision.get('decision', '')), WORD)}, by {short(rules, SENTENCE)}"
+        by = f", by {short(rules, SENTENCE)}" if rules else ""
+        yield f"  decided: {short(str(decision.get('decision', '')), WORD)}{by}"
         yield from reasons
     if incident.choice:
         try:

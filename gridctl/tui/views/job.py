@@ -152,7 +152,7 @@ class JobView(PageView):
             *([self.stale_reason(), ""] if self.stale_reason() else []),
             _since(points, details),
             *_head(row, self.picture.state_of(row)),
-            *[f"tenant:      {row.tenant}"] * bool(row.tenant),
+            *([f"tenant:      {row.tenant}"] if row.tenant else []),
             f"protection:  {short(protection(row, self.picture), SENTENCE)}",
             *(
                 f"  {label}: {short(text, SENTENCE)}"
@@ -201,7 +201,7 @@ def _checkpoint(row: JobRow) -> str:
         return "unknown: the script has reported none (session.saved)"
     behind = row.step - row.saved.step
     state = "not verified" if row.saved.state in ("told", "written") else row.saved.state
-    return f"step {row.saved.step}{f', {behind} behind' * (behind > 0)}, {state}: {row.saved.path}"
+    return f"step {row.saved.step}{f', {behind} behind' if behind > 0 else ''}, {state}: {row.saved.path}"
 
 
 def _head(row: JobRow, state: str) -> Iterator[str]:
@@ -253,7 +253,7 @@ def _ranks(job: Job | None, now_unix_s: float) -> Iterator[str]:
         return
     head = f"{'RANK':>5} {'NODE':<{_NODE_CELLS}} {'STATE':<9}{'STEP':>9}{'STEP TIME':>10}{'LOSS':>10}"
     has_split = any(rank.split for rank in job.ranks)
-    yield f"  {head}{f'{_SPLIT:>{_SPLIT_CELLS}}' * has_split}  LAST STEP"
+    yield f"  {head}{f'{_SPLIT:>{_SPLIT_CELLS}}' if has_split else ''}  LAST STEP"
     ordered = sorted(job.ranks, key=lambda rank: (rank.state == "training", rank.rank))
     for rank in ordered[:RANKS_MAX]:
         yield _rank(rank, now_unix_s, has_split=has_split)
@@ -267,7 +267,7 @@ def _rank(rank: Rank, now_unix_s: float, *, has_split: bool) -> str:
     loss = loss_text(rank.loss, rank.no_loss, ".5g")
     ago = f"{units.elapsed(now_unix_s - rank.t_step_unix_s)} ago" if rank.t_step_unix_s else "-"
     node = fitted(rank.node, _NODE_CELLS)
-    split = f"{rank.split.text if rank.split else '-':>{_SPLIT_CELLS}}" * has_split
+    split = f"{rank.split.text if rank.split else '-':>{_SPLIT_CELLS}}" if has_split else ""
     return f"  {rank.rank:>5} {node} {fitted(state, 9)}{rank.step:>9}{step_s:>10}{loss:>10}{split}  {ago}"
 
 

@@ -76,21 +76,23 @@ class ListView(View):
             return ""
         if not known:
             return self.none if not self.console.replaying else f"The recording has no {self.name}."
-        remedies = ["press e to show healthy nodes too"] * self.faults
-        remedies += ["press / and Enter to clear the filter"] * bool(
-            self.where and self.where.tree is not None
-        )
+        remedies = ["press e to show healthy nodes too"] if self.faults else []
+        if self.where and self.where.tree is not None:
+            remedies.append("press / and Enter to clear the filter")
         return f"0 of {known} shown: {'; '.join(remedies)}."
 
     def notes(self) -> list[str]:
         shown, known = self.table.counts
         notes = [f"{shown} of {known}"]
-        notes += [f"{len(self.table.marked)} marked"] * bool(self.table.marked)
-        notes += ["frozen"] * self.table.frozen
+        if self.table.marked:
+            notes.append(f"{len(self.table.marked)} marked")
+        if self.table.frozen:
+            notes.append("frozen")
         if self.table.sort_key:
-            notes.append(f"by {self.table.sort_key}{' desc' * self.table.descending}")
-        notes += [f"/{self.where}"] * bool(self.where and self.where.tree is not None)
-        return notes + ["unhealthy only"] * self.faults
+            notes.append(f"by {self.table.sort_key}{' desc' if self.table.descending else ''}")
+        if self.where and self.where.tree is not None:
+            notes.append(f"/{self.where}")
+        return notes + (["unhealthy only"] if self.faults else [])
 
     def take_focus(self) -> None:
         self.screen.set_focus(self.table)

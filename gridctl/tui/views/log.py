@@ -105,7 +105,7 @@ class TailView(ListView):
 
     def notes(self) -> list[str]:
         waiting = self._at - (self._painted[-1].at + 1 if self._painted else 0)
-        return [f"paused, {waiting} new"] * self.console.paused + super().notes()
+        return ([f"paused, {waiting} new"] if self.console.paused else []) + super().notes()
 
     def _append(self, line: Line) -> None:
         self._lines.append(line)

@@ -77,8 +77,8 @@ class OutputView(TailView):
         return visible(self._error) or ("No output yet." if self._last else "Loading...")
 
     def notes(self) -> list[str]:
-        stale = [f"STALE: {self._error}"] * bool(self._error and self._lines)
-        ended = ["ended"] * bool(self._last and not self._last.is_running)
+        stale = [f"STALE: {self._error}"] if self._error and self._lines else []
+        ended = ["ended"] if self._last and not self._last.is_running else []
         return [f"rank {self._rank}", *stale, *ended, *super().notes()]
 
     def _show(self, job: str, rank: int) -> None:

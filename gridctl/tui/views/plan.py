@@ -65,7 +65,7 @@ def refusal_lines(error: GridctlError, width: int) -> list[str]:
 def plan_summary(plan: Plan) -> list[str]:
     """Return a title and a few lines: what moves where, at what cost, and what must be accepted."""
     targets = compress(sorted({move.target.node for move in plan.moves}))
-    title = f"{plan.id}: {plan.purpose}" + f" for {targets}" * bool(targets)
+    title = f"{plan.id}: {plan.purpose}" + (f" for {targets}" if targets else "")
     return [title, *(f"{label}: {text}" for label, text in consequences(plan))]
 
 
@@ -83,7 +83,9 @@ def _gpus(gpus: list[int]) -> str:
 def _steps(plan: Plan, width: int) -> Iterator[str]:
     for number, step in enumerate(plan.steps, 1):
         yield from hanging(f" {number:>2}  {visible(step.name):<11} ", visible(step.text), width)
-        longer = ", or longer while it advances" * any(call.kind in EXTENSIBLE for call in step.calls)
+        longer = (
+            ", or longer while it advances" if any(call.kind in EXTENSIBLE for call in step.calls) else ""
+        )
         yield from hanging(" " * 17, f"{_inverse(step)}; at most {duration(step.deadline_s)}{longer}", width)
         if step.commits:
             text = "POINT OF NO RETURN: the run can be aborted only before this step"
@@ -115,7 +117,7 @@ def run_lines(run: Run, now_unix_s: float, width: int) -> list[str]:
         ("incident", run.incident),
         ("who", run.who),
         *(run.transfer.facts() if run.transfer else ()),
-        ("identical", _UNVERIFIED.get(run.identity, run.assurance)),
+        ("identical", run.assurance if run.noise else _UNVERIFIED.get(run.identity, run.assurance)),
         *run.proof_facts(),
         *(("verified", text) for text in run.verified),
         *(("unchecked", text) for text in run.unverified),
@@ -192,6 +194,8 @@ def _next_step_hint(run: Run) -> str:
     done = "Done and verified: see the steps above." if run.steps else "Done; it has no steps on record."
     if run.proofs and not run.identity:
         done = "Done; nothing has moved. See the shadow steps above."
+    elif run.identity == "unverified" and run.noise:
+        done = f"Done: {run.assurance}."
     elif run.identity in ("unverified", "no"):
         done = "Done, but not verified as bit-identical: see above."
     return {

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from msgspec.structs import replace
 from textual.binding import Binding, BindingType
 
+from gridctl.actions.fixing import FIX
 from gridctl.actions.registry import VERBS, words
 from gridctl.actions.verb import Answers, Verb
 from gridctl.common.visible import visible
@@ -48,6 +49,7 @@ class RunbookView(PageView):
         self._refused: GridctlError | None = None
         self._preview_reason = ""  #: why the open plan is only a preview
         self._query = 0  #: counts the queries; only the newest one's answer is shown
+        self._on_planned: Callable[[], None] | None = None
 
     def cli_command(self) -> str:
         if (run := self.run) is not None:
@@ -63,6 +65,24 @@ class RunbookView(PageView):
     def plan_summary(self, subject: Subject) -> list[str]:
         """Return the title and lines for the confirmation, if `subject` is the open plan."""
         return plan_summary(self.plan) if self.plan and self.plan.id == subject.name else []
+
+    def awaits_confirmation(self) -> bool:
+        """Return whether the open plan can be applied, and is what `f` should do now."""
+        plan = self.plan
+        if plan is None or not self._is_applicable(plan):
+            return False
+        # A stalled job is more pressing than a plan that does nothing for it.
+        is_recovery = self.about.partition(" ")[0] == FIX.name or plan.standing or plan.traits.restarts
+        return is_recovery or not self.picture.stalls
+
+    def when_planned(self, then: Callable[[], None]) -> None:
+        """Call `then` once the plan that is being made is on the screen, if it can be applied."""
+        self._on_planned = then
+
+    def _is_applicable(self, plan: Plan) -> bool:
+        is_preview = self.console.preferences.simulated or bool(self._preview_reason)
+        is_expired = plan.expires_unix_s <= self.picture.t_unix_s + self.console.age_s
+        return self.run is None and not (is_preview or is_expired)
 
     def subject(self) -> Subject | None:
         if (run := self.run) is not None:
@@ -84,6 +104,8 @@ class RunbookView(PageView):
 
     def open(self, about: str) -> None:
         if about != self.about:
+            if self.about:  # the first opening comes after `when_planned`, since the view is mounted late
+                self._on_planned = None
             self._query += 1
             self.plan = self._run = None
             self._refused, self._pending_text, self._preview_reason = None, "", ""
@@ -119,7 +141,10 @@ class RunbookView(PageView):
         if (run := self.run) is not None:
             return run_lines(run, now_unix_s, self.line_width)
         if self.plan is not None:
-            keys = f"press a, then a; type {self.plan.name} and a reason." + " O: options." * self._is_action
+            press = "f" if self.awaits_confirmation() else "a, then a"
+            keys = f"press {press}; type {self.plan.name} and a reason."
+            if self._is_action:
+                keys += " O: options."
             why_not = _SIMULATED if self.console.preferences.simulated else self._preview_reason
             return plan_lines(self.plan, now_unix_s, self.line_width, why_not=why_not, keys=keys)
         if self._refused:
@@ -189,6 +214,9 @@ class RunbookView(PageView):
     def _planned(self, plan: Plan) -> None:
         self.plan, self._pending_text = plan, ""
         self._redraw()
+        then, self._on_planned = self._on_planned, None
+        if then and self.is_current and self._is_applicable(plan):
+            then()
 
     def _found(self, run: Run) -> None:
         self._run, self._pending_text = run, ""
@@ -197,6 +225,7 @@ class RunbookView(PageView):
     def _on_error(self, error: GridctlError) -> None:
         self._pending_text = ""
         self._refused = error
+        self._on_planned = None
         self._redraw()
 
     def _redraw(self) -> None:

@@ -289,7 +289,7 @@ class Heat(Sheet, inherit_bindings=False):
         pieces, cursor = self._pieces, self.cursor
         for at, spot in enumerate(self._lines[line]):
             if (name := (spot, at > 0, spot.node == cursor)) not in pieces:
-                pieces[name] = self._styled(self._named(spot, " " * GAP * (at > 0)))
+                pieces[name] = self._styled(self._named(spot, " " * GAP if at > 0 else ""))
             segments += pieces[name]
             if spot.node:
                 if (cells := tuple(self._cells(spot.node))) not in pieces:

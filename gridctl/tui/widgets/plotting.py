@@ -86,7 +86,7 @@ def plot(points: Sequence[Point], width: int, height: int, *, ascii: bool = Fals
     lines = canvas.lines()
     named = {0: labels[0], len(lines) - 1: labels[1] if len(lines) > 1 else labels[0]}
     body = [
-        f"{named.get(at, ''):>{max(0, gutter - 1)}}{' ' * (gutter > 0)}{line}"
+        f"{named.get(at, ''):>{max(0, gutter - 1)}}{' ' if gutter > 0 else ''}{line}"
         for at, line in enumerate(lines)
     ]
     return [*body, " " * gutter + canvas.axis()]

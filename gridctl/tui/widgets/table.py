@@ -406,14 +406,18 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
         """Return a segment for each cell. They are not merged, so that unchanged cells are not resent."""
         row, cells = self._order.row(key), self._cells
         at_cursor, marked, trail = key == self.cursor, key in self.marked, self._trail(key, row)
-        over = ("stale",) * (trail != "  ") + ("marked",) * marked + ("cursor",) * at_cursor
+        over = (
+            (("stale",) if trail != "  " else ())
+            + (("marked",) if marked else ())
+            + (("cursor",) if at_cursor else ())
+        )
         plain, used = self._style("", over), GUTTER
         segments = [Segment(" >"[at_cursor] + " *"[marked], plain)]
         for at, (column, column_width) in enumerate(self._column_layout(width)):
             cell = (at, column.text(column.value(row)), column.tone(row) if column.tone else "", over)
             if cell not in cells:
                 text = fitted(cell[1], column_width, right=column.right, ellipsis=">" if self.ascii else "…")
-                cells[cell] = Segment(" " * (at > 0) + text, self._style(cell[2], over))
+                cells[cell] = Segment((" " if at > 0 else "") + text, self._style(cell[2], over))
             segments.append(cells[cell])
             used += column_width + (at > 0)
         end = Segment(" " * (width - TRAIL - used) + trail, plain)

@@ -109,7 +109,7 @@ def test_following_and_tail_agree_with_what_was_printed(tmp_path, monkeypatch, s
         assert (found.is_cut, found.end) == (False, after[found.id])
 
 
-def test_no_link_is_followed_and_old_or_purged_files_go(tmp_path):
+def test_no_link_is_followed_and_old_files_go(tmp_path):
     folder, other = tmp_path / "output", tmp_path / "other"
     folder.mkdir()
     other.mkdir()
@@ -122,8 +122,13 @@ def test_no_link_is_followed_and_old_or_purged_files_go(tmp_path):
     recorder.Segment(str(folder), "job@0@5@start").close()
     assert not (folder / "job@0@4@start@0").exists()
     store = OutputStore(tmp_path / "agent.sock")
-    assert store.purge() == os.listdir(folder) == []
+    for file in folder.iterdir():
+        os.utime(file, (1, 1), follow_symlinks=False)
+    store.prune()
+    assert os.listdir(folder) == []
     folder.rmdir()
     folder.symlink_to(other)
-    assert read(tmp_path) == store.purge() == []
+    os.utime(private, (1, 1))
+    store.prune()
+    assert read(tmp_path) == []
     assert private.exists()

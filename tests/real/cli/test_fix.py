@@ -75,6 +75,8 @@ def test_from_kill_9_to_a_training_job(crashing):
         assert f"`gridctl fix {run.name}`" in run.logs()
         for name in (run.name, "n2", incident.id):
             assert data(home, "fix", name, "--dry-run")["runbook"] == "recover-rank"
+        fastest_s = min(rank["startup_s"] for rank in data(home, "jobs")[0]["ranks"])
+        assert fastest_s > 0, "the plan's prediction begins with it"
         gridctl(home, "fix", "n1", *YES, expect=3)
         gridctl(home, "fix", "nobody", *YES, expect=4)
         gridctl(home, "fix", run.name, expect=3)

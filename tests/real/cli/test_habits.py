@@ -37,7 +37,7 @@ def test_doctor_does_not_recommend_signing_without_a_keyring(home: Path) -> None
         [*COMMAND, "doctor"], env=environment(home) | no_keyring, capture_output=True, text=True, check=False
     ).stdout
     assert "signing needs a keyring" in text
-    assert "audit checkpoint" not in text
+    assert "audit sign" not in text
 
 
 def test_config_shows_origins_and_validates(home: Path) -> None:

@@ -75,7 +75,7 @@ WORDS = {
     "policy show": "79",
 }
 #: These must get as far as a plan, or the test would prove little.
-PLANS = {"swap now", "swap plan", "reset plan", "maintain plan", "replicate", "checkpoint start"}
+PLANS = {"swap now", "swap plan", "reset plan", "maintain plan", "snapshot", "checkpoint start"}
 #: Kinds of records that the controller writes by itself.
 OBSERVATIONS = ("facts", "finding", "decision", "note", "exposure")
 

@@ -12,6 +12,7 @@ from gridctl.client.api import Client
 from gridctl.errors import Refused
 from gridctl.model.plans import Gate, Plan, Request
 from gridctl.model.runs import Incident, Run
+from support.fleets.command_line import gridctl
 from support.fleets.journal_records import records, until
 from support.fleets.swap_fleet import (
     SwapFleet,
@@ -131,7 +132,8 @@ def test_a_killed_controller_s_run_can_be_rolled_back(fleet: SwapFleet) -> None:
     client = fleet.kill_controller()
     wait_for("the timeline says that the run is waiting", lambda: waits(client, run))
     assert client.get("run", run.id, Run).state == "interrupted", "an operator started it"
-    client.rollback(run.id, YES)
+    done = gridctl(fleet.root, "run", "rollback", run.id, "--yes", "--reason", "a test", expect=0)
+    assert "nothing is left to undo" in done.stderr
     found = ended(client, run.id)
     assert found.state == "rolled-back", found
     untouched(fleet, client)

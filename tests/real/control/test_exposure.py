@@ -26,8 +26,11 @@ def snapshot_on(site: Site, node: str) -> Path:
 def test_a_node_is_purged_before_its_repair_and_flagged_while_it_cannot_be() -> None:
     with site_of(3) as site:
         first, second, kept = (snapshot_on(site, node) for node in ("n1", "n2", "n3"))
+        log = site.fleet.agents["n1"].home / "output" / "llm@0@1@start@0"
+        log.parent.mkdir(0o700, exist_ok=True)
+        log.write_text("1 the last words of a rank\n")
         site.says(site.begin("n1", "--work", "repair"), "n1", "ready for manual work;")
-        assert not first.exists()
+        assert (first.exists(), log.exists()) == (False, True)
         site.fleet.agents["n2"].end(signal.SIGKILL)
         site.do("quarantine", "add", "n2")
         await_windows(site.home, {("n1", "repair", "closed"), ("n2", "repair", "open")})

@@ -181,3 +181,15 @@ def test_a_grown_job_keeps_its_standby_and_snapshots_and_follows_an_undisturbed_
             ours, theirs = (dict(map(str.split, item.losses[rank])) for item in (trace, control))
             for step in map(str, range(grown, grown + 12)):
                 assert float.fromhex(ours[step]) == pytest.approx(float.fromhex(theirs[step]), rel=1e-3)
+
+
+@pytest.mark.matrix
+def test_an_unattended_job_grows_back_by_itself(crashing: CrashFleet) -> None:
+    with drill(crashing, JOB, policy=POLICY) as it:
+        shrink(it, 1)
+        check_exact(it)
+        it.home.policy_file.write_text(f'auto = "unattended"\n{POLICY}')
+        wait_absent(it)
+        assert check_exact(it) == [3, 2, 3]
+        (span,) = data(it.home.state, "digest")["smaller"]
+        assert (span["ranks"], span["full_ranks"]) == (2, 3)

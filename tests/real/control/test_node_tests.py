@@ -1,10 +1,17 @@
 """The node test on real agents: for a person, for spares, after repeated failures, and before a start."""
 
+import asyncio
 import json
 import sys
 
+import msgspec
 import pytest
 
+from gridagent.home import AgentConfig
+from gridagent.ops.node_test import NodeTest
+from gridagent.wire import OpRequest, plain
+from gridagent.wire.node_test import End, Listen, NodeReport, Run
+from gridagent.wire.runner import Rendezvous
 from gridctl.demo.night.fleet import JOB, POLICY
 from support.fleets.agents import wait_for
 from support.fleets.gpu_fleet import find_gpus
@@ -54,6 +61,26 @@ def test_a_person_tests_idle_nodes_and_the_one_without_a_network_is_quarantined(
         assert (done.returncode, list(fleet.quarantined())) == (7, ["n2"])
         assert "its collectives with n" in fleet.cli("nodes", "n2").stdout
         assert "the fleet has no node n9" in fleet.cli("prove", "--node", "n9", *AGREED).stderr
+
+
+@pytest.mark.filterwarnings("ignore:subprocess .* is still running")  # it may hang, so nobody waits for it
+def test_a_node_stops_waiting_for_a_partner_that_a_job_has_taken():
+    async def wait_in_vain():
+        node = NodeTest(AgentConfig(node="n1", listen="127.0.0.1:0"), NoSessions())
+
+        def ask(kind, order):
+            return node.run(OpRequest(kind, "", 0, "", "test", kind, args=plain(order)))
+
+        port = msgspec.convert(await ask("test.listen", Listen("t")), Rendezvous)
+        waiting = asyncio.create_task(ask("test.run", Run("t", partner=port, hosts=True, wait_s=1200)))
+        await ask("test.end", End("t"))
+        return msgspec.convert(await waiting, NodeReport)
+
+    assert asyncio.run(wait_in_vain()).gave_way
+
+
+class NoSessions:
+    spares = runners = list
 
 
 @pytest.mark.matrix

@@ -93,7 +93,7 @@ await signer.tick()
 assert signed() == 0, "not at once"
 later(FIRST_S)
 await until(lambda: signer.problem)
-assert "gridctl audit checkpoint" in signer.problem and signed() == 0, "it makes no key"
+assert "gridctl audit sign" in signer.problem and signed() == 0, "it makes no key"
 {KEY}
 later(EVERY_S)
 await until(lambda: signed() == 1)

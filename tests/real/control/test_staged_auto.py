@@ -72,6 +72,7 @@ def trip_and_rearm(fleet: SwapFleet) -> None:
     assert [a["what"] for a in audit] == ["rollout", "disarm", "rearm"]
     assert REARM[-1] in audit[-1]["text"]
     assert [i.state for i in client.view("incidents", Incident) if i.kind == "auto_disarmed"] == ["closed"]
-    assert len(client.view("runs", Run)) == 1
+    # The plan for n1 still waits. A spare may test a rank meanwhile, which moves nothing.
+    assert [other.id for other in client.view("runs", Run) if not other.gives_way] == [run.id]
     fleet.home.policy_file.write_text('auto = true\n[rollout]\nstage = "share"\nshare = 1\n')
     assert client.request(routes.ROLLOUT).nodes == "n[1-4]"

@@ -87,6 +87,36 @@ def test_a_sharded_job_rolls_back_to_a_snapshot(fleet):
         assert it.do(runbook="recover-rank").cost.steps_lost == it.finish()
 
 
+def parallel(kind, world=3):
+    return Job(kind, ("gpu",), world, script="parallel.py")
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize(
+    ("job", "moment"),
+    [(parallel("ddp"), "backward"), (parallel("hsdp", 4), "tail"), (parallel("pipeline"), "forward")],
+    ids=named,
+)
+def test_a_job_without_votes_goes_back_to_its_snapshot(fleet, job, moment):
+    with drill(fleet, job, f"{moment}:1") as it:
+        it.stop_voting(8)
+        it.strike(1, more=9)
+        it.wait_stalled()
+        assert chosen(it.do(runbook="recover-rank")) == ["memory"]
+        it.finish()
+
+
+def test_a_job_whose_kernels_are_not_deterministic_moves_within_its_noise(fleet):
+    with drill(fleet, parallel("noisy"), "backward:1") as it:
+        it.stop_voting(1000)
+        it.strike(1, more=9)
+        it.wait_stalled()
+        run = it.run_of(it.do(runbook="recover-rank"))
+        assert (run.differs, run.repeats in ("noise", "identical")) == ([], True)
+        it.park(4)
+        assert it.run_of(it.do(node="n3")).proof == "noise"
+
+
 @pytest.mark.matrix
 @pytest.mark.parametrize("kind", ["tensor", "pipeline", "expert", "zero", "fsdp-eval"])
 def test_other_parallelisms_swap_and_fail_over(fleet, kind):
@@ -128,6 +158,7 @@ def test_a_whole_node_moves_to_a_whole_spare_node(fleet, monkeypatch, per_node):
         it.run.pace(0.05 * per_node)
         plan = it.do(node="n2")
         assert (len(plan.moves), plan.identity) == (per_node, "yes"), plan.unverified
+        assert plan.expectation.startswith("the state moves exactly; steps within the job's own noise")
         moved = [rank for rank in fleet.node(5).client().status().ranks if rank.job == it.run.name]
         assert [rank.seat.gpu.index for rank in moved] == [*range(per_node)]
         assert it.finish() == 0

@@ -101,7 +101,7 @@ def test_doctor_reports_whether_the_chain_is_signed(keyring: dict[str, str], tmp
 
     assert "signed" not in doctor(), "there is no journal"
     fill(tmp_path / "journal", 3)
-    assert doctor()["signed"] == ("warn", "the journal has never been signed: run `gridctl audit checkpoint`")
+    assert doctor()["signed"] == ("warn", "the journal has never been signed: run `gridctl audit sign`")
     gridctl(keyring, tmp_path, "audit", "checkpoint")
     assert doctor()["signed"] == ("ok", "up to record 3, 0.0 h ago")
     fill(tmp_path / "journal", 5)

@@ -150,6 +150,8 @@ print(json.dumps([duckdb.__version__, rows, counted]))
 def test_an_older_duckdb_reads_every_view_of_an_export(tmp_path: Path) -> None:
     place = place_in(tmp_path / "home")
     write(place.journal)
+    with Journal(place.journal) as journal:
+        journal.append("note", "ctl", {"job": "llm", "size": {"ranks": 2, "full_ranks": 4}})
     fill(place)
     writer = Spool(place.spool)
     for number in range(2):
@@ -175,9 +177,8 @@ def test_an_older_duckdb_reads_every_view_of_an_export(tmp_path: Path) -> None:
     ours = {view: here.query(f"SELECT count(*) FROM {view}")[1][0][0] for view in VIEWS}
     assert rows == counted == ours
     empty = {view for view, count in ours.items() if not count}
-    assert empty == {"stands", "checkpoints", "progress", "spares", "incident_members", "exposures"}, (
-        "the story fills all others"
-    )
+    unfilled = {"stands", "recoveries", "checkpoints", "progress", "spares", "incident_members", "exposures"}
+    assert empty == unfilled, "the story fills all others"
 
 
 def test_an_invalid_export_changes_nothing(tmp_path: Path) -> None:

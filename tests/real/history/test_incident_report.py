@@ -17,7 +17,7 @@ import pytest
 from gridagent.journal import Journal
 from gridctl.errors import Refused
 from gridctl.history import History
-from gridctl.history.report import markdown, page
+from gridctl.history.report import markdown, page, ticket
 from gridctl.history.report.compare import compare
 from gridctl.history.report.derive import report
 from gridctl.history.report.document import document
@@ -66,6 +66,15 @@ def written(source: Source) -> tuple[str, str]:
 def test_the_whole_report_of_a_made_up_incident(source: Source) -> None:
     """After an intended change, write the new text to the golden file and review it."""
     assert written(source)[0] == GOLDEN.read_text(encoding="utf-8")
+
+
+def test_the_ticket_has_the_hardware_and_its_errors_but_no_job_or_person(source: Source) -> None:
+    devices = {"gpu:3": {"serial": "1650123", "uuid": "GPU-3f"}}
+    made = report(msgspec.structs.replace(source, facts={**source.facts, "devices": devices}))
+    found = ticket.ticket(made)
+    for text in (markdown.write(ticket.document(found, ZONE)), msgspec.json.encode(found).decode()):
+        assert all(word in text for word in ("SN2", "1650123", "GPU-3f", "Xid 48"))
+        assert not re.search(r"\b(lm|ann|bob)\b", text)
 
 
 def test_the_same_journal_gives_the_same_bytes(source: Source, tmp_path: Path) -> None:

@@ -79,9 +79,9 @@ SAME_TOO = {
 }
 #: These succeed for an operator, in this order. "> name" keeps the printed id, and "!" confirms.
 SUCCEED = """
-    fleet; nodes; jobs; spares; topology; latency; rehearsals; standby list; checkpoint ls; policy status
+    fleet; nodes; jobs; spares; topology; latency; rehearsals; standby list; checkpoint list; policy status
     digest; spares slots; checkpoint advise {job} --stall 1s; checkpoint start {job} --every 5 --dry-run
-    replicate {job} --every 5 --dry-run; record --out live.jsonl --for 0.1s
+    snapshot {job} --every 5 --dry-run; record --out live.jsonl --for 0.1s
     swap plan n2 > plan; swap apply {plan} ! > run; run list; run show {run}; run attach {run}
     incidents --all > incident; incident show {incident}; incident reopen {incident} !
     incident note {incident} seen; incident link {incident} https://example.org/1 !; incident ack {incident} !
@@ -93,7 +93,7 @@ SUCCEED = """
     keys status
     scorecard fleet; scorecard nodes; finops report --runs 200 --out costs.html
     quarantine list; notify status; notify silence node=n1 --for 1h ! > silence; notify unsilence {silence} !
-    audit checkpoint; history compact; history retain; history export all.duckdb
+    audit sign; history compact; history retain; history export all.duckdb
     incident record {incident} --out incident.jsonl.gz
     simulate --nodes 2 --hours 0.5 --out made.jsonl; detect score made.jsonl; help exit-codes; version
     controller status; team list; context list; approvals
@@ -108,7 +108,7 @@ REFUSED = """
     spares hold 1 !; spares release !; standby add none 0 !; standby drop none 0 !; checkpoint stop none !
     checkpoint show none; checkpoint diff a b; checkpoint verify none; checkpoint restore none !
     checkpoint now none !
-    checkpoint pin none !; checkpoint gc none !; checkpoint rotate none !; checkpoint retire none !
+    checkpoint pin none !; checkpoint gc none !; keys rotate none !; keys retire none !
     maintain replan m-none; maintain apply m-none !; maintain done m-none n1 !; maintain pause m-none !
     maintain resume m-none !; maintain cancel m-none !; quarantine add none !; quarantine return none !
     quarantine release none !; policy rearm !; rehearse --nodes none[1-3] --dry-run

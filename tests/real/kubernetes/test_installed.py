@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from support.fleets.agents import wait_for
+from support.fleets.command_line import without_error
 from support.kubernetes.api_server import RBAC
 from support.kubernetes.programs import output, program
 from support.kubernetes.release import CHART, Release
@@ -177,7 +178,7 @@ def test_one_controller_becomes_two_on_postgresql(release: Release) -> None:
 
     def roles(pod: int = 0) -> list[str]:
         listed = release.run("ha", "status", "-o", "json", pod=pod).stdout
-        return [member["role"] for member in json.loads(listed or "[]")]
+        return [member["role"] for member in json.loads(without_error(listed) or "[]")]
 
     (created,) = release.read("audit", "show", "--what", "init")
     with postgres() as server:

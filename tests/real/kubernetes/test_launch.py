@@ -10,7 +10,9 @@ from typing import Any
 import pytest
 import yaml
 
+from support.fleets.command_line import without_error
 from support.fleets.one_line import COMMAND, COUNTER, PACE, SESSION, Training
+from support.fleets.resized import ResizedTraining
 from support.fleets.swap_fleet import wait_for
 from support.kubernetes.cluster import GPUS, Cluster, with_this_python
 from support.kubernetes.node_agents import in_state, node_agents, ready
@@ -38,11 +40,14 @@ class LaunchedJob:
     def start(self, source: Path, *flags: str) -> Training:
         training = Training(self.folder, source, 2)
         self.container["command"][2:2] = flags
+        self.submit()
+        return training
+
+    def submit(self) -> None:
         user = self.manifest["spec"]["template"]["spec"]["securityContext"]["runAsUser"]
-        for path in (self.folder, self.folder / "out"):
+        for path in (self.folder, *self.folder.rglob("*")):
             os.chown(path, user, user)
         self.cluster.apply(*self._volume(), self.manifest)
-        return training
 
     def _volume(self) -> list[dict[str, Any]]:
         both = {"accessModes": ["ReadWriteMany"], "storageClassName": ""}
@@ -82,7 +87,7 @@ class LaunchedJob:
 
     def gridctl(self, pod: str, *words: str) -> Any:
         words = ("-n", self.namespace, "exec", pod, "--", "gridctl", *words, "-o", "json")
-        return json.loads(self.cluster.run("kubectl", *words).stdout or "[]")
+        return json.loads(without_error(self.cluster.run("kubectl", *words).stdout) or "[]")
 
     def is_protected(self, pod: str, nodes: int = 3) -> None:
         def reachable() -> int:
@@ -241,3 +246,25 @@ def test_a_pod_that_mounts_the_sites_socket_joins_its_fleet(cluster, memory, tmp
         assert [step for step, _ in losses(tmp_path, 0)].count(0) == 1
         with launched("--fresh") as job:
             wait_for("it begins anew", lambda: [step for step, _ in losses(tmp_path, 0)].count(0) == 2)
+
+
+@pytest.mark.parametrize("script", ["with_trainer", "own_loop fsdp 1"])
+def test_without_room_for_a_pod_the_job_goes_on_two_and_returns_to_four(job, tmp_path, script) -> None:
+    training = ResizedTraining(job.folder, *script.split())
+    job.manifest["spec"] |= {"completions": 4, "parallelism": 4}
+    job.container["command"] = ["gridctl", "launch", "--nnodes=2:4", "--", *training.command]
+    job.container["resources"] = {}  # the cluster has fewer nodes than that
+    job.submit()
+    training.trains_on(4, 15)
+    wait_for("a checkpoint", lambda: job.gridctl(job.pod(0), "checkpoint", "ls"))
+    job.cluster.kubectl("cordon", *job.cluster.nodes)
+    try:
+        job.kubectl("delete", "pod", job.pod(1), "--wait=false")
+        training.trains_on(2, 15)
+    finally:
+        job.cluster.kubectl("uncordon", *job.cluster.nodes)
+    training.trains_on(4)
+    training.stop_soon()
+    assert job.outcome()[0] == "Complete"
+    assert training.sizes() == [4, 2, 4]
+    training.check_same_training(tmp_path / "reference")

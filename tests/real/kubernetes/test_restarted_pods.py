@@ -7,6 +7,7 @@ import pytest
 from gridctl.client.queries import fetch_digest
 from gridctl.demo.night.fleet import POLICY
 from gridctl.model.fleet import Node
+from support.fleets.resized import ResizedTraining
 from support.fleets.swap_fleet import wait_for
 from support.kubernetes.node_agents import in_state, node_agents
 from support.kubernetes.training import Training, losses, script
@@ -55,3 +56,24 @@ def test_a_crash_a_drain_and_a_node_that_is_cut_off_need_nobody(cluster, memory,
         for rank in range(2):
             rows = losses(tmp_path, rank)
             assert len(set(map(tuple, rows))) == len(dict(rows)), "a step redone differs"
+
+
+def test_a_job_with_a_range_begins_without_the_pod_that_has_no_node_and_grows(cluster, memory, tmp_path):
+    training = ResizedTraining(tmp_path, "plain")
+    job = Training(cluster, tmp_path, "elastic")
+    job.container["command"] = ["gridagent", "pod", "--pods=3", "--ranks-per-pod=1", "--max-restarts=9"]
+    job.container["command"] += ["--nnodes=2:3", "--", *training.command]
+    job.container["workingDir"] = str(tmp_path)
+    job.container["env"].append({"name": "GRIDCTL_DEMO_STEP_S", "value": "0.1"})
+    last = list(cluster.nodes)[-1]
+    with node_agents(cluster, memory, POLICY):
+        cluster.kubectl("taint", "node", last, "kept=free:NoSchedule")
+        with job:
+            try:
+                training.trains_on(2)
+            finally:
+                cluster.kubectl("taint", "node", last, "kept-")
+            training.trains_on(3)
+            training.stop_soon()
+            assert wait_for("the Job ends", job.outcome) == "Complete"
+    assert list(dict.fromkeys(row["ranks"] for row in training.rows())) == [2, 3]

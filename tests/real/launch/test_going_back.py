@@ -1,6 +1,7 @@
 """A step that cannot be undone goes back to a snapshot, and the repeated steps say whether that was exact."""
 
 import os
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -9,7 +10,7 @@ import pytest
 
 from support.fleets.agents import wait_for
 from support.fleets.forkserver import JOBS
-from support.fleets.one_line import COMMAND, PACE, Training, Workstation, workstation
+from support.fleets.one_line import AGREED, COMMAND, PACE, Training, Workstation, workstation
 
 
 @pytest.fixture
@@ -18,16 +19,28 @@ def machine(tmp_path) -> Iterator[Workstation]:
         yield made
 
 
-def killed(machine: Workstation, kind: str) -> tuple[Training, dict]:
-    """Start a job with snapshots, and have a rank die. Return the job, and the run that has recovered it."""
+def started(machine: Workstation, kind: str, *, votes: bool = True, checkpoints: str = '"off"') -> Training:
+    """Start a job with snapshots, with step-by-step recovery or without."""
     training = Training(machine.folder, JOBS / "hiding.py", 2)
     (machine.folder / ".gridctl").mkdir()
+    overhead = "off" if votes else "0.01%"
     (machine.folder / ".gridctl" / "policy.toml").write_text(
-        '[[protect]]\nsnapshots = 10\ncheckpoints = "off"\n'
+        f'[[protect]]\nsnapshots = 10\ncheckpoints = {checkpoints}\noverhead = "{overhead}"\n'
     )
     machine.launch("--nproc-per-node=2", command=(*COMMAND, kind))
     training.advances(25)
-    wait_for("snapshots", lambda: machine.data("jobs", "train")["ranks"][0]["protection"].get("replication"))
+    wait_for("snapshots", lambda: protection(machine).get("replication"))
+    return training
+
+
+def protection(machine: Workstation) -> dict:
+    return machine.data("jobs", "train")["ranks"][0]["protection"]
+
+
+def killed(machine: Workstation, kind: str, *, votes: bool = True, **policy: str) -> tuple[Training, dict]:
+    """Start a job, and have a rank die. Return the job, and the run that has recovered it."""
+    training = started(machine, kind, votes=votes, **policy)
+    wait_for("the kind of recovery", lambda: protection(machine).get("goes_back", False) != votes)
     (machine.folder / "out" / "kill").touch()
     (machine.folder / "at").write_text(str(training.step() // 10 * 10 + 35))
     (machine.folder / "at").rename(machine.folder / "out" / "at")
@@ -67,9 +80,11 @@ def test_a_step_that_cannot_be_undone_goes_back_to_a_snapshot_and_is_proved(mach
 
 
 @pytest.mark.matrix
-@pytest.mark.parametrize("kind", ["data", "slow", "numpy"])
-def test_a_write_without_a_version_survives_a_kill_in_the_next_step(machine, kind) -> None:
-    training, run = killed(machine, kind)
+@pytest.mark.parametrize(
+    ("kind", "votes"), [("data", True), ("slow", True), ("numpy", True), ("data", False), ("numpy", False)]
+)
+def test_a_write_without_a_version_survives_a_kill_in_the_next_step(machine, kind, votes) -> None:
+    training, run = killed(machine, kind, votes=votes)
     assert run["identity"] == "yes"
     check_final_state(machine, training, kind)
 
@@ -77,8 +92,64 @@ def test_a_write_without_a_version_survives_a_kill_in_the_next_step(machine, kin
 @pytest.mark.matrix
 def test_a_batch_whose_tensors_are_replaced_by_equal_copies_is_repeated(machine) -> None:
     training, run = killed(machine, "copy")
-    assert (run["identity"], run["repeats"]) == ("yes", "")
+    assert (run["identity"], run["repeats"]) == ("yes", "not-checked")
     check_final_state(machine, training, "copy")
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("votes", [True, False])
+def test_a_death_after_the_update_goes_back_to_a_snapshot(machine, votes) -> None:
+    training, run = killed(machine, "late", votes=votes)
+    assert (run["identity"], run["repeats"]) == ("yes", "identical")
+    check_final_state(machine, training, "late")
+
+
+@pytest.mark.matrix
+def test_a_loop_with_collectives_between_its_steps_keeps_its_votes_and_says_why(machine) -> None:
+    started(machine, "between", votes=False)
+    wait_for("the order", lambda: protection(machine)["replication"]["cadence"].get("goes_back"))
+    page = " ".join(machine.do("jobs", "train").split())
+    assert "OVER the budget of 0.01 %, since the script calls collectives between most steps" in page
+    assert "no step: the aborted one is repeated" in page
+
+
+@pytest.mark.matrix
+def test_a_swap_says_beforehand_that_a_tensor_was_replaced_and_a_snapshot_moves_it(machine) -> None:
+    training = Training(machine.folder, JOBS / "hiding.py", 2)
+    (machine.folder / "out" / "at").write_text("12")
+    nodes = [machine.node(at, "--nnodes=2", "--spares=1", command=(*COMMAND, "reshape")) for at in range(3)]
+    training.advances(20)
+    node = machine.data("jobs", "train")["ranks"][1]["node"]
+    wait_for("no rank votes", lambda: protection(machine)["goes_back"])
+    plan = wait_for(
+        "a plan", lambda: (found := machine.data("swap", "plan", node)) and found.get("id") and found
+    )
+    assert "reshaped model/table during training" in plan["unverified"][0]
+    done = machine.gridctl("swap", "apply", plan["id"], *AGREED)
+    assert "has replaced model/table during training" in " ".join((done.stdout + done.stderr).split())
+    os.kill(training.pid(1), signal.SIGKILL)
+    wait_for(
+        "the proof", lambda: [run for run in machine.data("run", "list") if run["repeats"] == "identical"]
+    )
+    training.stop_soon()
+    assert nodes[0].status() == 0
+
+
+@pytest.mark.matrix
+def test_an_aborted_step_that_differs_takes_the_job_down_the_ladder(machine) -> None:
+    _, run = killed(machine, "counter", checkpoints="10")
+
+    def differing() -> list[dict]:
+        return [run for run in machine.data("run", "list") if run["repeats"] == "differs"]
+
+    wait_for(
+        "the last rung", lambda: any(step["name"] == "start" for r in differing() for step in r["steps"])
+    )
+    first = machine.data("run", "show", run["id"])
+    assert (first["identity"], "first gradient" in first["repeats_text"]) == ("no", True)
+    (waiting,) = wait_for("a person is told", lambda: machine.data("digest")["waiting"])
+    wait_for("the end", lambda: "last rung" in machine.do("incident", "show", waiting["incident"]))
+    assert protection(machine)["restarts"]["attempt"] == 1
 
 
 @pytest.mark.matrix

@@ -40,6 +40,14 @@ def is_protected(machine: Workstation, jobs: int = 1) -> None:
     wait_for("the controller sees the job", lambda: len(machine.data("jobs") or []) == jobs)
 
 
+def test_a_tee_that_the_shell_has_made_its_child_gets_the_last_lines(machine) -> None:
+    machine.within = ["bash", "-c", 'exec "$@" > >(exec tee copy.log) 2>&1', "bash"]
+    launcher = machine.launch("--job=train", command=("true",))
+    assert launcher.process.wait(120) == 0
+    wait_for("tee ends", lambda: not launcher.processes())
+    assert "job train has finished" in (machine.folder / "copy.log").read_text()
+
+
 @pytest.mark.quick
 def test_a_killed_rank_is_restarted_and_the_history_outlives_the_job(machine) -> None:
     training = Training(machine.folder, COUNTER, 2)

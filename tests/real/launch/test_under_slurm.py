@@ -8,6 +8,7 @@ import pytest
 from support.fleets.agents import wait_for
 from support.fleets.batch_job import AGREED, LAUNCH, BatchJob
 from support.fleets.one_line import COUNTER, PLAIN, SESSION, TRAINER
+from support.fleets.resized import ResizedTraining, files_of
 from support.marks import in_full
 from support.services.slurm_nodes import missing, site_cluster
 from support.services.unix_users import ALICE, BOB
@@ -120,3 +121,26 @@ def test_one_batch_script_outlives_every_fault_with_the_undisturbed_losses(tmp_p
         assert job.data("audit", "verify")["ok"]
         if script != COUNTER:
             training.check_against_torchrun(tmp_path / "reference")
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("script", in_full("with_trainer", "own_loop fsdp 1"))
+def test_without_a_spare_the_job_goes_on_two_nodes_and_returns_to_four(tmp_path, script) -> None:
+    name, *arguments = script.split()
+    line = f"srun --no-kill gridctl launch --nnodes 2:4 -- python train.py {' '.join(arguments)}"
+    with (
+        site_cluster(nodes=4, slurmd_timeout_s=600) as cluster,
+        BatchJob(cluster, COUNTER, line, nodes=4, files=files_of(name)) as job,
+    ):
+        training = ResizedTraining(job.folder, name, *arguments)
+        training.trains_on(4, 15)
+        wait_for("a checkpoint", lambda: job.data("checkpoint", "ls"))
+        cluster.cut("n2")
+        training.trains_on(2, 15)
+        cluster.reconnect("n2")
+        training.trains_on(4)
+        training.stop_soon()
+        job.ends("COMPLETED")
+        assert (job.field("RestartCnt"), training.sizes()) == ("0", [4, 2, 4])
+        assert job.data("digest")["waiting"] == []
+        training.check_same_training(tmp_path / "reference")

@@ -98,6 +98,32 @@ def test_a_rank_is_killed_while_the_job_logs_or_evaluates(fleet, row, moment):
         it.assert_identical(repeats=True)
 
 
+@pytest.mark.parametrize(
+    ("which", "moment"),
+    [
+        (ROWS["Lightning 2.6"], "on_train_epoch_end"),
+        *(
+            pytest.param(which, moment, marks=pytest.mark.matrix)
+            for which, moment in [
+                (ROWS["Lightning 2.6"], "collective"),
+                (Script(JOBS / "busy_lightning.py", auto=True), "collective"),
+                (ROWS["transformers.Trainer 5.27"], "collective"),
+                (Script(JOBS / "busy_trainer.py", auto=True), "collective"),
+            ]
+        ),
+    ],
+    ids=str,
+)
+def test_without_votes_the_survivors_go_back_from_between_two_steps(fleet, which, moment):
+    with script(fleet, which) as it:
+        it.spare()
+        it.stop_voting(5)
+        it.strike(1, moment, phase=6)
+        it.wait_stalled()
+        assert it.run_of(it.do(runbook="recover-rank")).repeats != "differs"
+        it.assert_identical(repeats=True)
+
+
 BUSY = [
     Script(JOBS / "busy_trainer.py", auto=True),
     Script(JOBS / "busy_lightning.py", auto=True),

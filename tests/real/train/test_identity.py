@@ -5,14 +5,17 @@ import pytest
 from support.fleets.fleet import Job, TrainingFleet, assert_same
 from support.marks import in_full
 
-KINDS = [Job("ddp"), Job("ddp", ("torchdata",)), Job("fsdp"), Job("late_group", ("3",)), Job("held")]
+KINDS = [
+    *(Job("ddp"), Job("ddp", ("torchdata",)), Job("fsdp"), Job("late_group", ("3",)), Job("held")),
+    *(Job("accumulate"), Job("scaler", ("bfloat16",)), Job("compiled", script="reducers.py")),
+]
 #: For `make matrix`.
 MORE_KINDS = [
-    *(Job(kind) for kind in ("ema", "accumulate", "buckets", "unused", "functional")),
+    *(Job(kind) for kind in ("ema", "buckets", "unused", "functional")),
     *(Job(kind) for kind in ("two_ddp", "static", "attributes")),
     *(Job("optimizers", (name,)) for name in ("sgd", "adam", "rmsprop", "fused", "tensor_lr")),
-    *(Job("scaler", (dtype,)) for dtype in ("bfloat16", "float16")),
-    *(Job(kind, script="reducers.py") for kind in ("seldom", "compiled")),
+    Job("scaler", ("float16",)),
+    Job("seldom", script="reducers.py"),
     Job("ddp", ("wrapped",)),
 ]
 

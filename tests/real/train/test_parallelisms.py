@@ -4,12 +4,14 @@ Each test records one cell of the documentation's support table.
 """
 
 import json
+import random
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
 
 from gridctl.cli.exits import Exit
+from support.fleets.agents import wait_for
 from support.fleets.checkpoint_commands import do, is_identical, refused, requeue, taken
 from support.fleets.checkpoint_fleet import CheckpointFleet, checkpoint_fleet
 from support.fleets.command_line import gridctl
@@ -89,6 +91,27 @@ def test_kill(crashing: CrashFleet, kind: str, cell: Record) -> None:
         plan = it.do(runbook="recover-rank")
         assert chosen(plan) == ["replica" if kind in REPLICATED else "memory"]
         assert it.finish() == plan.cost.steps_lost <= EVERY
+
+
+@kinds("hsdp")
+def test_kill_without_votes(crashing: CrashFleet, kind: str) -> None:
+    moment = random.Random(kind).choice(["forward", "backward", "late", "tail"])
+    with drill(crashing, job_of(kind), f"{moment}:1") as it:
+        it.stop_voting(EVERY)
+        it.strike(1, more=EVERY + 2)
+        it.wait_stalled()
+        assert chosen(it.do(runbook="recover-rank")) == ["memory"]
+        assert it.finish() <= 2 * EVERY
+
+
+@pytest.mark.matrix
+def test_a_standby_brings_the_votes_back_and_takes_over(crashing: CrashFleet) -> None:
+    with drill(crashing, job_of("fsdp"), "late:0") as it:
+        it.stop_voting(EVERY)
+        it.do(runbook="standby-add", rank=0)
+        wait_for("the ranks vote", lambda: not it.has_no_votes())
+        it.strike(0)
+        assert (chosen(it.wait_recovered()), it.finish()) == (["standby"], 0)
 
 
 @pytest.mark.matrix

@@ -82,9 +82,12 @@ def test_prove_borrows_a_spare_and_moves_nothing(fleet):
         assert rows == [{"runbook": "prove", "rank": 0, "verdict": "identical", "steps": 2}]
 
 
-def test_unattended_proves_a_job_by_itself(fleet):
-    with job(fleet, policy='auto = "unattended"\n[proofs]\nafter_s = 0') as it:
-        assert "replica" in wait_for("it is proved", lambda: proved(it).rungs)
+@pytest.mark.parametrize(("overhead", "rung"), [("off", "replica"), ("1%", "snapshot")])
+def test_unattended_proves_a_job_by_itself(fleet, overhead, rung):
+    """Under a budget, these short steps soon keep nothing from which a replica could rebuild a rank."""
+    policy = f'auto = "unattended"\n[proofs]\nafter_s = 0\n[[protect]]\noverhead = "{overhead}"'
+    with job(fleet, policy=policy) as it:
+        assert {"swap", rung} <= set(wait_for("it is proved", lambda: proved(it).rungs))
 
 
 def test_a_swap_that_differs_is_rolled_back_until_a_person_accepts_that(fleet):

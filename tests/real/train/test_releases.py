@@ -155,6 +155,18 @@ def test_rank_0_is_swapped_and_another_is_killed(job, name):
 
 
 @pytest.mark.matrix
+def test_a_kill_under_a_budget_goes_back_to_a_snapshot_if_it_can(job, name):
+    """Accelerate dispatches a batch before the script's attempt begins, so that job keeps its votes."""
+    with job() as it:
+        it.spare(4)
+        it.stop_voting(4, can=name != "Accelerate, batches that rank 0 dispatches")
+        it.strike(1, phase=3)
+        it.wait_stalled()
+        assert it.do(runbook="recover-rank").bit_identical
+        it.assert_identical(repeats=True)
+
+
+@pytest.mark.matrix
 def test_a_standby_takes_over(job):
     with job(standby="") as it:
         it.fail_over(rank=0, phase=0)
@@ -176,7 +188,7 @@ def test_the_job_is_restarted_in_place(job):
 
 @pytest.mark.matrix
 @pytest.mark.parametrize("folders", [(), ("releases/transformers-4.57",)], ids=["installed", "4.57"])
-def test_a_trainer_that_has_resumed_by_itself_is_recovered(folders):
+def test_a_trainer_that_has_resumed_by_itself_is_recovered_and_moves(folders):
     with closing(ScriptFleet((*TRAINING, *TRAINER), [Path(sys.prefix) / one for one in folders])) as fleet:
         env = (("ACCELERATE_TORCH_DEVICE", "cpu"),)  # 4.57 cannot load onto cpu:0
         first = fleet.start_alone(Job("control", (), 3, script=str(JOBS / "resumed_trainer.py")))
@@ -184,4 +196,6 @@ def test_a_trainer_that_has_resumed_by_itself_is_recovered(folders):
         saved = first.folder / "out/checkpoints/checkpoint-10"
         with script(fleet, Script(JOBS / "resumed_trainer.py", (str(saved),), auto=True, env=env)) as it:
             it.recover(rank=0, phase=6, node=4)  # still in the epoch that Trainer has shortened
+            it.reach(23)  # the new process and the survivors end their watched steps one apart
+            it.swap(rank=1)
             it.assert_identical()

@@ -31,7 +31,8 @@ def test_ranks_move_in_the_first_run_and_in_the_second(fleet, kind):
         it.assert_identical()
 
 
-@pytest.mark.parametrize("kind", [KINDS[-1], *in_full(*KINDS[:-1])])
+@pytest.mark.matrix
+@pytest.mark.parametrize("kind", KINDS)
 def test_a_restart_continues_in_the_second_run(fleet, kind):
     with script(fleet, two_runs(kind, options=RESTARTS, world=2), UNATTENDED) as it:
         it.restart()

@@ -1,6 +1,8 @@
 """`gridctl tui --demo`."""
 
+import shutil
 import tempfile
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -9,6 +11,7 @@ from gridctl.actions import maintenance, notify
 from gridctl.cli.commands.tui import open_player
 from gridctl.demo.simulation import Simulation, world
 from gridctl.errors import ConfigError, Refused
+from gridctl.home import Home
 from gridctl.model.maintenance import Terms
 from gridctl.model.plans import Gate, Request
 from gridctl.model.runs import Incident, Run
@@ -16,7 +19,7 @@ from support.fleets.agents import wait_for
 from support.fleets.command_line import OnTerminal, gridctl
 
 
-def test_the_watchdog_finds_the_fault_and_no_swap_is_called_identical() -> None:
+def test_the_watchdog_finds_the_fault_and_no_swap_is_called_identical(tmp_path: Path) -> None:
     with Simulation() as simulation, simulation.connect() as client:
         wait_for(
             "the fault is found",
@@ -37,8 +40,15 @@ def test_the_watchdog_finds_the_fault_and_no_swap_is_called_identical() -> None:
         assert notify.unmatched(client, {"node": "r1n[1-2],n9", "rack": "r1", "job": "llm*"}) == [
             "WARNING: no node of the fleet matches n9 now"
         ]
+        with closing(open_player(simulation.home, runs[0].incident)) as player:
+            player.read(lambda replay: list(replay.seeking(3600)))
+            replayed = player.read(lambda replay: replay.picture())
+        assert [incident.node for incident in replayed.incidents] == [runs[0].node]
+        assert replayed.jobs[0].t_step_unix_s == pytest.approx(runs[0].ended_unix_s, abs=3600)
+        # Without the steps, nothing is stored of an incident that had no line in the kernel's log.
+        shutil.copytree(simulation.home.journal, Home.at(tmp_path).journal)
         with pytest.raises(ConfigError, match="nothing to replay"):
-            open_player(simulation.home, runs[0].incident)
+            open_player(Home.at(tmp_path), runs[1].incident)
         assert "Traceback" not in simulation.home.log.read_text()
     assert not simulation.home.state.exists()
 

@@ -101,7 +101,7 @@ def test_the_terminal_dies_in_the_middle_and_the_run_goes_on() -> None:
         first.presses("\t\r")
         first.sees(r": required")
         # The hint changes with each field that is filled; a move of the focus need not redraw any text.
-        for keys, seen in (("\tn2", "reason: required"), ("\rwhy", "Tab to the button")):
+        for keys, seen in (("\tn2", "reason: required"), ("\rwhy", "last field confirms")):
             first.screen = ""
             first.presses(keys)
             first.sees(seen)

@@ -5,7 +5,10 @@
 #include <ATen/EmptyTensor.h>
 #include <ATen/core/dispatch/Dispatcher.h>
 #include <ATen/detail/PrivateUse1HooksInterface.h>
+#include <ATen/ops/randn.h>
 #include <torch/library.h>
+
+#include <set>
 
 #include "streams.h"
 
@@ -180,6 +183,19 @@ inline std::optional<Stack> predict(const c10::OperatorHandle& op, const Stack& 
   }
 }
 
+// These add with atomics on a GPU, in an order that varies. Softmax stands for attention's fused backward pass.
+inline bool is_noisy(const c10::FunctionSchema& schema) {
+  static const std::set<std::string> names{"aten::embedding_dense_backward", "aten::_softmax_backward_data",
+                                           "aten::index_add", "aten::scatter_add"};
+  return !at::globalContext().deterministicAlgorithms() && names.count(schema.name());
+}
+
+inline void add_rounding_noise(const Tensor& result) {
+  if (result.scalar_type() != at::kFloat) return;
+  const auto generator = at::detail::createCPUGenerator(c10::detail::getNonDeterministicRandom());
+  result.mul_(at::randn(result.sizes(), generator).mul_(1e-7).add_(1));
+}
+
 inline void launch(const c10::OperatorHandle& op, Stack* stack) {
   const auto& schema = op.schema();
   const auto* alias = schema.returns().empty() ? nullptr : schema.returns()[0].alias_info();
@@ -210,8 +226,9 @@ inline void launch(const c10::OperatorHandle& op, Stack* stack) {
     }));
   }
   if (targets.empty()) return;
-  queue.launch([=] {
+  queue.launch([=, noisy = is_noisy(schema)] {
     const auto results = tensors_in(compute());
+    if (noisy) add_rounding_noise(results[0]);
     for (size_t index = 0; index < targets.size(); index++) targets[index].copy_(results[index]);
   });
 }

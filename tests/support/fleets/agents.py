@@ -30,15 +30,15 @@ from gridctl.trust.authority import Authority
 from support.fleets.forkserver import DEADLINE_S, PROGRAMS, Process, shared
 
 
-def wait_for(what: str, poll: Callable[[], Any]) -> Any:
+def wait_for(what: str, poll: Callable[[], Any], deadline_s: float = DEADLINE_S) -> Any:
     """Poll until the result is true, and return it."""
-    end_s = time.monotonic() + DEADLINE_S
+    end_s = time.monotonic() + deadline_s
     while (began_s := time.monotonic()) < end_s:
         with contextlib.suppress(OSError, http.client.HTTPException):
             if found := poll():
                 return found
         time.sleep(pause_s(began_s))
-    raise AssertionError(f"not within {DEADLINE_S:.0f} s: {what}")
+    raise AssertionError(f"not within {deadline_s:.0f} s: {what}")
 
 
 def pause_s(began_s: float) -> float:

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from support.fleets.agents import wait_for
+from support.fleets.command_line import without_error
 from support.fleets.one_line import AGREED, PACE, Training, swap_live
 from support.services.slurm_nodes import LOGIN, SiteCluster
 from support.services.unix_users import ALICE, ROOT
@@ -52,7 +53,7 @@ class InstalledFleet:
         return self._cluster.run("gridctl", *words, user=ROOT, env={"GRIDCTL_HOME": str(self.home)})
 
     def data(self, *words: str):
-        return json.loads(self.gridctl(*words, "-o", "json").stdout or "null")
+        return json.loads(without_error(self.gridctl(*words, "-o", "json").stdout) or "null")
 
     def ready(self) -> int:
         return sum(node["reachable"] for node in self.data("nodes") or [])
@@ -87,9 +88,10 @@ class BatchJob:
         self.folder = cluster.home(ALICE) / "project"
         self.training = Training(self.folder, script, ranks)
         for name, text in {"job.sh": f"{HEAD.format(nodes=nodes)}{line}\n", **files}.items():
+            (self.folder / name).parent.mkdir(exist_ok=True)
             (self.folder / name).write_text(text)
             (self.folder / name).chmod(0o755)
-        for path in (self.folder, *self.folder.iterdir()):
+        for path in (self.folder, *self.folder.rglob("*")):
             shutil.chown(path, ALICE.uid, ALICE.gid)
         self.id = ""
         if submit:
@@ -125,7 +127,7 @@ class BatchJob:
         return done.stdout
 
     def data(self, *words: str):
-        return json.loads(self.gridctl(*words, "-o", "json").stdout or "null")
+        return json.loads(without_error(self.gridctl(*words, "-o", "json").stdout) or "null")
 
     def nodes(self) -> list[str]:
         return self.cluster("scontrol", "show", "hostnames", self.field("NodeList")).split()

@@ -37,6 +37,12 @@ def data(home: Path, *arguments: str) -> Any:
     return json.loads(gridctl(home, *arguments, "-o", "json").stdout)
 
 
+def without_error(stdout: str) -> str:
+    """Return the output of a command with `-o json`; "" if that is only its error."""
+    document = json.loads(stdout or "null")
+    return "" if isinstance(document, dict) and document.keys() == {"error"} else stdout
+
+
 class OnTerminal:
     """A `gridctl` whose stdin, stdout and stderr are a terminal of its own."""
 

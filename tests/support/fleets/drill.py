@@ -14,6 +14,7 @@ from dataclasses import replace
 from typing import Any
 
 from gridagent.journal import read, verify
+from gridagent.wire import Cadence
 from gridctl.errors import Refused
 from gridctl.model import fleet as model
 from gridctl.model.plans import Gate, Plan, Request
@@ -78,6 +79,17 @@ class Drill:
         assert found.state == "done", found.text
         return plan
 
+    def stop_voting(self, every_steps: int) -> None:
+        """Give the order that a budget gives to a job with short steps, and wait until it is followed."""
+        self.do(runbook="replicate", cadence=Cadence(every_steps, overlaps=True, goes_back=True))
+        wait_for("no rank votes", self.has_no_votes)
+
+    def has_no_votes(self) -> bool:
+        return all(rank.protection.goes_back for rank in self.job_view().ranks)
+
+    def run_of(self, plan: Plan) -> OperatorRun:
+        return next(run for run in self.client.view("runs", OperatorRun) if run.plan == plan.id)
+
     def wait_recovered(self, epoch: int = 1) -> Plan:
         """Wait until an automatic run has brought the job to that generation; return its plan."""
 
@@ -91,8 +103,9 @@ class Drill:
 
     def cut(self, plan: Plan) -> dict[str, Any]:
         """The `CutReport` of a plan's run."""
-        (found,) = [item for item in self.client.view("runs", OperatorRun) if item.plan == plan.id]
-        return next(step.values[0] for step in ended(self.client, found.id).steps if step.name == "cut")
+        return next(
+            step.values[0] for step in ended(self.client, self.run_of(plan).id).steps if step.name == "cut"
+        )
 
     def ended(self, run: str) -> OperatorRun:
         found = ended(self.client, run)

@@ -20,7 +20,7 @@ from gridctl.cli.exits import Exit
 from gridctl.errors import Refused
 from gridctl.model.plans import Gate
 from support.fleets.agents import Agent
-from support.fleets.command_line import data, environment, gridctl
+from support.fleets.command_line import data, environment, gridctl, without_error
 from support.fleets.console_person import Person, sit
 from support.fleets.forkserver import run
 from support.fleets.links import Links, addresses
@@ -49,7 +49,7 @@ class Site(SwapFleet):
     def check(self, words: str = "", *more: str) -> dict[str, dict[str, Any]]:
         """Return paths by "NODE>PEER/NUMBER", and nodes by name. A loaded machine can degrade any path."""
         done = run(["fabric", "check", *words.split(), *more, "-o", "json"], environment(self.root), "")
-        assert done.stdout, done.stderr
+        assert without_error(done.stdout), done.stderr
         found = json.loads(done.stdout)
         assert done.returncode == Exit.NOT_VERIFIED * any(p["state"] != "up" for p in found["paths"])
         paths = {"{node}>{peer}/{number}".format_map(path): path for path in found["paths"]}

@@ -17,6 +17,7 @@ import gridctl.demo
 from gridctl.cli.exits import Exit
 from gridctl.common.job_folder import JobFolder
 from support.fleets.agents import DEADLINE_S, wait_for
+from support.fleets.command_line import without_error
 
 _DEMO = Path(gridctl.demo.__file__).parent
 PLAIN, SESSION, TRAINER = _DEMO / "train_plain.py", _DEMO / "train.py", _DEMO / "train_trainer.py"
@@ -80,13 +81,13 @@ class Training:
             for rank in range(self.ranks)
         ]
 
-    def check_against_torchrun(self, folder: Path) -> None:
+    def check_against_torchrun(self, folder: Path, *arguments: str) -> None:
         """Run the same script undisturbed and without gridctl's launcher, and compare."""
         reference = Training(folder, self.script, self.ranks)
         reference.stop_at(int((self.folder / "stop").read_text()))
         torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
         environ = {**os.environ, **PACE, "GRIDCTL_DEMO_STEP_S": "0"}
-        words = [*torchrun, f"--nproc-per-node={self.ranks}", *COMMAND[1:]]
+        words = [*torchrun, f"--nproc-per-node={self.ranks}", *COMMAND[1:], *arguments]
         done = subprocess.run(words, cwd=folder, env=environ, capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stderr
         assert self.result() == reference.result()
@@ -198,7 +199,7 @@ class Workstation:
         return done.stdout
 
     def data(self, *words: str):
-        return json.loads(self.gridctl(*words, "-o", "json").stdout or "null")
+        return json.loads(without_error(self.gridctl(*words, "-o", "json").stdout) or "null")
 
 
 def swap_live(user, node: str) -> None:
@@ -220,7 +221,7 @@ def swap_live(user, node: str) -> None:
 
 
 @contextlib.contextmanager
-def workstation(folder: Path) -> Iterator[Workstation]:
+def workstation(folder: Path, *, is_quiet: bool = False) -> Iterator[Workstation]:
     """Yield a workstation whose launchers are ended afterwards. pytest shows their logs if the test fails."""
     folder.mkdir(exist_ok=True)
     machine = Workstation(folder)
@@ -229,6 +230,7 @@ def workstation(folder: Path) -> Iterator[Workstation]:
     finally:
         for launcher in machine.launchers:
             launcher.lose()
-            print(f"== {launcher.process.args[4:]}\n{launcher.log[-6000:]}")
-        for log in folder.glob(".gridctl/jobs/*/controller/controller.log"):
+            if not is_quiet:
+                print(f"== {launcher.process.args[4:]}\n{launcher.log[-6000:]}")
+        for log in () if is_quiet else folder.glob(".gridctl/jobs/*/controller/controller.log"):
             print(f"== {log}\n{log.read_text(errors='replace')[-3000:]}")

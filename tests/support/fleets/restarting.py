@@ -16,6 +16,7 @@ from gridctl.demo.fleet import address, free_port
 from gridctl.demo.night.fleet import JOB, NODES, POLICY, NightFleet
 from gridctl.model.display.digest import Digest
 from gridctl.model.fleet import Node
+from support.fleets.command_line import without_error
 
 LOCKSTEP = [sys.executable, str(Path(__file__).parents[1] / "jobs/lockstep.py")]
 PLAIN = [sys.executable, "-m", "gridctl.demo.train_plain"]
@@ -100,7 +101,9 @@ class RestartFleet(NightFleet):
         return done.stdout + done.stderr
 
     def data(self, *words: str):
-        return json.loads(self.cli(*words, "-o", "json").stdout)
+        done = self.cli(*words, "-o", "json")
+        assert without_error(done.stdout), done.stdout + done.stderr
+        return json.loads(done.stdout)
 
     def notes(self) -> str:
         records = (record.data for record in read(self.home.journal))

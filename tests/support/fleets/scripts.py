@@ -15,6 +15,7 @@ from dataclasses import dataclass, field, replace
 from itertools import zip_longest
 from pathlib import Path
 
+from gridagent.wire import Cadence
 from gridctl.client import routes
 from gridctl.model.plans import Plan
 from gridctl.model.recovery.checkpoints import CheckpointRequest
@@ -170,6 +171,12 @@ class ScriptDrill(Drill):
         self.run.write("kill", f"{rank} {step} {moment}")
         self.run.limit(step + 3)
         self.bury(rank)
+
+    def stop_voting(self, every_steps: int, *, can: bool = True) -> None:
+        """The ranks take only the steps that they are given."""
+        self.do(runbook="replicate", cadence=Cadence(every_steps, overlaps=True, goes_back=True))
+        self.reach(self.reach() + 3 * every_steps)
+        wait_for("the ranks have decided", lambda: self.has_no_votes() == can)
 
     def recover(self, rank: int, moment: str = "step", phase: int = 3, node: int = 0) -> Plan:
         self.spare(node)

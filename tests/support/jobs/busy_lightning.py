@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytorch_lightning as pl
 import torch
+import torchmetrics
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -21,6 +22,7 @@ class Model(pl.LightningModule):
         self.layers = nn.Sequential(nn.Linear(8, 16), nn.BatchNorm1d(16), nn.Dropout(0.1), nn.Linear(16, 1))
         self.scale = torch.rand(8)
         self.outputs = []
+        self.mean = torchmetrics.MeanMetric()
         self.automatic_optimization = not manual
 
     def forward(self, x):
@@ -30,6 +32,8 @@ class Model(pl.LightningModule):
         loss = nn.functional.mse_loss(self(batch[0]), batch[1])
         self.outputs.append(loss.detach())
         self.log("loss", loss, on_epoch=True, prog_bar=True)
+        self.mean.update(loss)
+        self.log("mean", self.mean, on_step=False, on_epoch=True)
         if index == 1:
             self.log("seldom", loss, on_step=False, on_epoch=True, reduce_fx="max", sync_dist=True)
         if manual:
@@ -46,6 +50,8 @@ class Model(pl.LightningModule):
         self.log("val_loss", nn.functional.mse_loss(self(batch[0]), batch[1]), sync_dist=True)
 
     def configure_optimizers(self):
+        if not manual:  # this opens the loader before the fit begins
+            self.planned_steps = self.trainer.estimated_stepping_batches
         optimizer = torch.optim.SGD(self.parameters(), lr=0.05, momentum=0.9)
         plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=0, factor=0.8, threshold=0.1)
         return {"optimizer": optimizer, "lr_scheduler": {"scheduler": plateau, "monitor": "median"}}

@@ -123,11 +123,22 @@ arguments = transformers.TrainingArguments(
         "use_seedable_sampler": False,
     },
 )
-Counting(
+trainer = Counting(
     transformers.GPT2LMHeadModel(config),
     arguments,
     masking,
     Stream() if "stream" in kind else samples,
     samples[:12],
     callbacks=[Journal(), transformers.EarlyStoppingCallback(20)],
-).train()
+)
+if "stream" in kind:  # as SetFit does
+    handler = trainer.callback_handler
+
+    def call_event(event, args, state, control, **more):
+        parts = {"model": handler.model, "optimizer": handler.optimizer, "lr_scheduler": handler.lr_scheduler}
+        for callback in handler.callbacks:
+            control = getattr(callback, event)(args, state, control, **parts, **more) or control
+        return control
+
+    handler.call_event = call_event
+trainer.train()

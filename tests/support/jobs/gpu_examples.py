@@ -12,6 +12,7 @@ from pathlib import Path
 import torch
 
 framework = sys.argv.pop(2)
+torch.use_deterministic_algorithms(True, warn_only=True)  # their losses are compared bit for bit
 
 
 def own_device(*_):

@@ -9,6 +9,10 @@ numpy   a plain tensor is changed through a NumPy view
 copy    the batch's tensors are replaced by equal copies, as a tokenizer's `to` does
 change  the batch is changed in place
 secret  as `change`, and the loss depends on a counter in a file, which no snapshot holds
+counter the loss depends on that counter, and rank 1 dies after its backward pass
+late    there is a collective after the update, and rank 1 dies just before it
+between there is a collective between every two steps
+reshape a buffer is replaced by a longer one
 """
 
 import contextlib
@@ -16,6 +20,7 @@ import copy
 import os
 import signal
 import sys
+import time
 from pathlib import Path
 
 import torch
@@ -41,6 +46,13 @@ def first_step() -> int:
     return 10**9
 
 
+def die_if_due() -> None:
+    if session.step == first_step() + 1 and session.rank == 1 and (out / "kill").exists():
+        (out / "kill").unlink()
+        time.sleep(0.3)  # the other rank gets as far as it can
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
 def count() -> int:
     with (out / f"counter-{session.rank}").open("ab") as file:
         file.write(b".")
@@ -54,6 +66,7 @@ torch.manual_seed(7)
 module = nn.Sequential(nn.Linear(8, 16), nn.Tanh(), nn.Linear(16, 8))
 reference = copy.deepcopy(module).requires_grad_(False)
 scale = torch.ones(8)
+module.register_buffer("table", torch.zeros(4), persistent=False)
 model = nn.parallel.DistributedDataParallel(module)
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
 data = [{"rows": row} for row in torch.randn(1600, 8)]
@@ -68,25 +81,34 @@ for _ in session.epochs(10**6):
                 batch["rows"] = batch["rows"].clone()
             elif kind in ("change", "secret"):
                 batch["rows"].mul_(2)
-            if session.step == first_step() + 1 and session.rank == 1 and (out / "kill").exists():
-                (out / "kill").unlink()
-                os.kill(os.getpid(), signal.SIGKILL)
+            if kind not in ("counter", "late"):
+                die_if_due()
             target = (
                 scale * reference(batch["rows"])
                 + batch["rows"].sin()
-                + (count() % 97 if kind == "secret" else 0) / 50
+                + module.table.sum()
+                + (count() % 97 if kind in ("secret", "counter") else 0) / 50
             )
             loss = nn.functional.mse_loss(model(batch["rows"]), target)
             loss.backward()
+            if kind == "counter":
+                die_if_due()
             optimizer.step()
             optimizer.zero_grad()
+            if kind == "late":
+                die_if_due()
+                dist.all_reduce(torch.ones(1))
             if session.step >= first_step() and kind in ("data", "slow"):
                 reference[0].weight.data.lerp_(module[0].weight.data, 0.5)
             elif session.step >= first_step() and kind == "numpy":
                 scale.numpy()[:] *= 0.9
+            elif session.step == first_step() and kind == "reshape":
+                module.table = torch.ones(5)
             library["log"](session.step)
             is_last = session.is_owner and record.step_done(session.step, loss.item())
             session.end_step(loss=loss)
+        if kind == "between":
+            dist.all_reduce(torch.ones(1))
         if is_last:
             (out / f"digests-{session.rank}.json").write_text(str(sorted(session.close().items())))
             sys.exit()

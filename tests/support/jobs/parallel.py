@@ -60,6 +60,11 @@ def ddp(_words: list[str]) -> Parallel:
 zero = ddp
 
 
+def noisy(_words: list[str]) -> Parallel:
+    """On a GPU, the backward pass of its softmax is not deterministic."""
+    return plain(DistributedDataParallel(nn.Sequential(block(), nn.Softmax(-1), block())), dist.get_rank())
+
+
 def fsdp(_words: list[str]) -> Parallel:
     return plain(sharded(nn.Sequential(block(), block()), mesh_of(False)["mp"]), dist.get_rank())
 

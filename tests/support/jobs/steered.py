@@ -13,6 +13,7 @@ import os
 import signal
 import sys
 import time
+import traceback
 from pathlib import Path
 
 from gridagent.train import CONTEXT, Session
@@ -76,6 +77,8 @@ def collective(original, *args):
     seen["collectives"] += 1
     if seen["collectives"] == 2:
         strike("collective", CONTEXT.session.step - 1)
+    for frame, _ in traceback.walk_stack(None) if words("kill") else ():  # a moment may name a function
+        strike(frame.f_code.co_name, CONTEXT.session.step - 1)
     return original(*args)
 
 

@@ -42,7 +42,7 @@ def as_before(plan: Plan) -> Plan:
     del fields["request"]["transport"], fields["request"]["at_once"], fields["request"]["tests_node"]
     del fields["request"]["before_step"], fields["request"]["skips"]
     (fields["cost"]["transfer"] or {}).pop("probed", None)
-    del fields["cost"]["pause_gpu_h"], fields["cost"]["stalled_s"]
+    del fields["cost"]["pause_gpu_h"], fields["cost"]["stalled_s"], fields["resize"]
     if not plan.cost.slowed_s:
         del fields["cost"]["slowed_s"]
     if not plan.unverified:

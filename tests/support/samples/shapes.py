@@ -58,8 +58,8 @@ def on_gpus(processes, name):
     return [replace(process, seat=seat) for process, seat in zip(processes, seats, strict=False)]
 
 
-def fleet_of(shape, dead=-1):
-    protection = Protection(attempts=True, short_join=True, structure="s")
+def fleet_of(shape, dead=-1, **protected):
+    protection = Protection(attempts=True, short_join=True, structure="s", **protected)
     nodes = large_fleet(shape.gpus, dead, protection=protection, step_s_median=shape.step_s)
     for name, node in nodes.items():
         ranks, spares = on_gpus(node.status.ranks, name), on_gpus(node.status.spares, name)

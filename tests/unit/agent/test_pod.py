@@ -2,6 +2,7 @@
 
 import os
 import random
+from dataclasses import replace
 
 import pytest
 
@@ -11,6 +12,7 @@ from gridagent.launcher.pod.layout import FIELDS, Layout, read_layout
 from gridagent.launcher.pod.ledger import Ledger, RankRecord
 from gridagent.launcher.spec import LaunchError
 from gridagent.ops.cordon import Cordons, CordonState
+from gridagent.wire.sizes import parse_sizes
 
 POD = {**dict.fromkeys(FIELDS, "ml"), "POD_IP": "127.0.0.1", "JOB_COMPLETION_INDEX": "1", "PET_NNODES": "3"}
 POD |= {"PET_MASTER_ADDR": "lm-node-0-0.lm"}
@@ -83,6 +85,34 @@ def test_no_successor_starts_a_rank_whatever_moves_and_whoever_answers(seed):
 def test_training_begins_while_the_spare_has_no_node():
     talk(pods := [new_pod(0), new_pod(1)])
     assert all(pod.starts_ranks for pod in pods)
+
+
+def elastic_pod(index: int) -> Ledger:
+    place = layout(0, "2", JOB_COMPLETION_INDEX=str(index), PET_NNODES="4")
+    return Ledger(replace(place, sizes=parse_sizes("2:4")), f"{index}.0", hold_s=600)
+
+
+def gather(pods: list[Ledger], now_s: float, unscheduled: set[int]) -> list[bool]:
+    for pod in pods:
+        pod.merge([other.view for other in pods if other is not pod], now_s, unscheduled)
+    return [pod.starts_ranks for pod in pods]
+
+
+def test_a_job_with_a_range_begins_smaller_after_a_last_call():
+    pods = [elastic_pod(index) for index in (0, 2, 3)]
+    assert gather(pods, 0, {1}) == gather(pods, 29, {1}) == [False] * 3
+    assert gather(pods, 30, {1}) == [True, True, False]  # two divide the full size, and three do not
+    view = pods[1].view
+    variables = layout(0, "2", JOB_COMPLETION_INDEX="2", PET_NNODES="4").variables(1, view.starters, "2.0")
+    assert [variables[name] for name in ("RANK", "WORLD_SIZE", "NODE_RANK")] == ["3", "4", "1"]
+    assert gather([*pods, elastic_pod(1)], 40, set()) == [True, True, False, False]
+
+
+def test_a_job_with_a_range_does_not_begin_beside_silent_pods_that_may_be_training():
+    pods = [elastic_pod(0), elastic_pod(1)]
+    assert gather(pods, 0, set()) == gather(pods, 999, set()) == [False, False]
+    gather(pods, 1000, {2})
+    assert gather(pods, 1030, {2}) == [True, True]
 
 
 @pytest.mark.parametrize("status", [0, 3])

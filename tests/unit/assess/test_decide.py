@@ -1,6 +1,5 @@
 """Recommended actions, their caps, and the skill of the forecasts behind them."""
 
-import itertools
 import math
 import random
 from collections.abc import Iterator
@@ -199,10 +198,9 @@ def test_invariants_of_every_choice(item: Case) -> None:
     assert shown == sorted(set(shown))
 
 
-def test_the_ladder_is_a_total_order() -> None:
-    assert len(set(LADDER)) == len(LADDER)
-    for one, other in itertools.combinations(LADDER, 2):
-        assert LADDER.index(one) < LADDER.index(other)
+def test_the_ladder_rises_from_doing_nothing_to_quarantine() -> None:
+    expected = "none watch ask reset_after_job swap_in_window evacuate_device swap_now quarantine"
+    assert list(LADDER) == expected.split()
 
 
 @given(CASES, FINDINGS)

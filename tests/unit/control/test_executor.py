@@ -11,6 +11,7 @@ import msgspec
 from gridagent.wire import StreamRecord
 from gridctl.control.fleet.polling.step_cache import StepLog
 from gridctl.control.runs.executor import Driver
+from gridctl.journal.proofs import ProofRecords
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Plan
 from gridctl.model.policy import Policy
@@ -71,7 +72,8 @@ def driven(plan: Plan, log: StepLog, poll: Callable[[], Mapping[str, Node]]) -> 
             if record.state in ("done", "held"):
                 stopped.set()
 
-        ledger = SimpleNamespace(runs={"r1": ("p1", before.progress())}, write=write, advancing={})
+        runs = {"r1": ("p1", before.progress())}
+        ledger = SimpleNamespace(runs=runs, write=write, advancing={}, proofs=ProofRecords({}))
         lease = SimpleNamespace(fence_on=lambda _: 1, holder="h")
         world: Any = SimpleNamespace(
             state=ledger,

@@ -172,6 +172,13 @@ def test_answers_and_errors_name_no_other_job_unless_the_caller_did(site):
         site.ask(routes.DIGEST, whole=ConfigError("users = zoe"))
 
 
+def test_a_refusal_names_no_other_tenant_and_no_node_that_the_lists_hide(site):
+    site.nodes["n9"] = replace(site.nodes["n2"], name="n9", status=None)  # it has never answered
+    text = "n2 belongs to tenant zeta, not acme; could not reach n1, n3, n9"
+    assert site.ask(routes.DIGEST, whole=Refused("other-tenant", text)) == "other-tenant"
+    assert site.text == "[hidden] belongs to tenant [hidden], not acme; could not reach n1, n3, [hidden]"
+
+
 def test_a_view_is_kept_until_the_tenants_change(site):
     first = asyncio.run(site.guard._view("acme"))
     assert asyncio.run(site.guard._view("acme")) is first

@@ -284,13 +284,13 @@ def test_the_digest_counts_each_fault_once_and_keeps_the_unknown_unknown(play):
         site.night.trouble("i-5")
         site.night.give_up("i-5")
         assert text(job="llm")[0] == (
-            "3 faults in 1 job, 2 recovered without a person, 1 left to a person;"
+            "4 faults in 1 job, 3 recovered without a person, 1 left to a person;"
             " at least 13 s and at least 6 steps lost; 1 automatic swap; 2 incidents need a person"
         )
         assert text()[3] == "Needs a person now"
         assert "\x1b" not in "".join(text())
         site.night.end("i-5", site.night.run("i-5", "recover-rank", who="ann"))
-        assert "2 recovered without a person, 1 recovered by a person" in text(job="llm")[0]
+        assert "3 recovered without a person, 1 recovered by a person" in text(job="llm")[0]
 
     play(story)
 

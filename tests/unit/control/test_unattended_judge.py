@@ -164,3 +164,9 @@ def test_it_is_quiet_only_if_auto_is_armed_for_all_that_it_concerns():
     assert (state(), state(unarmed="n3"), state(unarmed="vit")) == (HANDLED, PERSON, PERSON)
     handling.asked["i"] = Left(1.0, "a cap is reached")
     assert now(unarmed="lm").why == "a cap is reached"
+
+
+def test_a_recovered_failure_is_not_reopened_by_the_next_which_began_before_it_closed():
+    next_failure = other(GAVE_UP, t_unix_s=104.9)
+    assert judged(CLOSED, course(at_s=104.0), next_failure).state == HANDLED
+    assert judged(CLOSED, course(GAVE_UP, at_s=104.0), next_failure).state == PERSON

@@ -94,6 +94,15 @@ def test_each_loss_is_booked_to_its_cause_and_periods_add_up(seed: int) -> None:
         )
 
 
+def test_a_swap_counts_even_if_no_steps_are_known_around_it() -> None:
+    job = Job()
+    before, after = Event("swap", -50, -48, 7, GPUS), Event("swap", 900, 903, 500, GPUS)
+    for steps in ([], job.steps):
+        found = account(steps, [before, after])
+        assert (found.swaps, found.swap_gpus, found.handover_gpu_h) == (2, 2 * GPUS, 5)
+        assert account(steps, [before, after], period=(0, 1000)).handover_gpu_h == 3
+
+
 def test_time_without_steps_is_never_productive() -> None:
     job, held = Job(), [Placement(0, 1152, GPUS)]
     assert account([], placements=held).gpu_h == {"unknown": 1152}

@@ -119,4 +119,4 @@ def test_a_terminal_is_asked_about_an_implausible_price(tmp_path, answer, code):
         while select.select([terminal], [], [], 0.2)[0]:
             shown += terminal.read(4096)
     assert b"Use this price?" in shown
-    assert (done.returncode, bool(done.stdout)) == (code, not code)
+    assert (done.returncode, json.loads(done.stdout).keys() == {"error"}) == (code, bool(code))

@@ -14,7 +14,10 @@ from gridctl.history.report.escape import address, fenced, markdown, markup, vis
 from gridctl.history.report.markdown import write
 
 SIGNS = "\\`*_{}[]()<>#+-.!|~&$=:/@w1\n\r\t\x1b\u202e\x00 ab"
-WORDS = st.one_of(st.text(), st.text(alphabet=SIGNS, max_size=30))
+PIECES = st.lists(
+    st.sampled_from(["https://", "://", "www.", "a.example", "<b>", *"`\\|*.)[] "]), max_size=10
+)
+WORDS = st.one_of(st.text(), st.text(alphabet=SIGNS, max_size=30), PIECES.map("".join))
 COMMONMARK = MarkdownIt("commonmark").enable(["table", "strikethrough"])
 
 
@@ -34,11 +37,17 @@ def flat(text: str) -> str:
 def test_markdown_shows_a_text_as_it_is(text: str) -> None:
     for before in ("", "* "):
         rendered = COMMONMARK.render(f"{before}x {markdown(text)}")
-        assert set(re.findall(r"</?(\w+)", rendered)) <= {"p", "ul", "li"}
+        assert set(re.findall(r"</?(\w+)", rendered)) <= {"p", "ul", "li", "code"}
         assert shown(rendered).removeprefix("x").strip() == flat(text)
     rendered = COMMONMARK.render(f"* {markdown(text)}")
-    assert set(re.findall(r"</?(\w+)", rendered)) <= {"ul", "li"}
-    assert "://" not in markdown(text)
+    assert set(re.findall(r"</?(\w+)", rendered)) <= {"ul", "li", "code"}
+    spans = re.findall("<code>(.*?)</code>", rendered)
+    assert all(re.match(r"(?i)[a-z]*://|www\.", span) for span in spans), "only an address is code"
+    assert not re.search(r"(?i)://|www\.", re.sub("<code>.*?</code>", " ", rendered)), "it could be linked"
+
+
+def test_an_address_can_be_copied_from_the_markdown() -> None:
+    assert markdown("see (https://a.example/b_?c=1&d=2).") == "see (`https://a.example/b_?c=1&d=2`)."
 
 
 @given(WORDS)

@@ -2,20 +2,34 @@
 
 import json
 import random
+import re
 import time
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from gridagent.journal import Journal, Record
+from gridagent.wire import Protection
+from gridctl.control.api.limited.tenant_view import TenantView
+from gridctl.control.fleet.polling.inventory import journal_facts
 from gridctl.history import History, HistoryError
 from gridctl.history.query.limited import LimitedHistory
+from gridctl.history.storage.tables import view_statements
+from gridctl.home import Home
+from gridctl.journal.state import JournalState
 from gridctl.journal.tenant_share import AFFECTED, OWN, SEEN, TenantShare
+from gridctl.model.fleet import Node, spares
+from gridctl.model.records import parse
 from gridctl.model.security.masking import masked
-from gridctl.model.security.tenants import Tenant, Tenants
+from gridctl.model.security.tenants import UNKNOWN, Tenant, Tenants
+from support.samples.runbook_world import node, rank, spare, status
+from support.services.nights import Night
 
 TENANTS = Tenants([Tenant(name="a", nodes="na"), Tenant(name="b", nodes="nb")])
+SITE = Tenants([Tenant(name="acme", nodes="n1"), Tenant(name="zeta", nodes="n2")])
+VIEWS = [name for name, statement in view_statements().items() if "CREATE VIEW" in statement]
 
 
 def facts(node: str, **jobs: str) -> dict[str, Any]:
@@ -95,9 +109,9 @@ def test_telemetry_follows_the_owner_and_damage_closes_the_history(tmp_path: Pat
         journal.append("facts", "test", facts("s", llm=tenant))
         lines.append({"t_unix_s": time.time(), "node": "s", "job": "llm", "rank": 0, "loss": loss})
         journal.append("facts", "test", facts("s"))
-    for node in ("na", "nb", "s"):
-        journal.append("facts", "test", facts(node))
-        lines.append({"t_unix_s": time.time(), "node": node, "device": "gpu:0", "v": {"temp_c": 50}})
+    for name in ("na", "nb", "s"):
+        journal.append("facts", "test", facts(name))
+        lines.append({"t_unix_s": time.time(), "node": name, "device": "gpu:0", "v": {"temp_c": 50}})
     journal.close()
     (spool := tmp_path / "steps.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
 
@@ -221,3 +235,54 @@ def test_a_name_from_another_tenants_incident_is_theirs_only_from_its_arrival() 
     shown(share, "incident", {"incident": "i", "job": "vit", "tenant": "b"})
     shown(share, "facts", facts("na", llm="a", vit="a"))
     assert share.since_unix_s == {"vit": 1.0}
+
+
+def polled(name: str, *spare_tenants: str, jobs: dict[str, str] | None = None) -> Node:
+    """Return a node as the controller has labelled it. `jobs` maps each job there to its tenant."""
+    ranks = [
+        rank(0, job=job, session=job, protection=Protection(tenant=tenant, tenant_by="its user"))
+        for job, tenant in (jobs or {}).items()
+    ]
+    waiting = [spare(f"{name}-{at}", tenant=tenant) for at, tenant in enumerate(spare_tenants)]
+    return node(status(name, ranks=ranks, spares=waiting), tenant=SITE.of_node(name, ""))
+
+
+def test_no_view_has_more_than_the_lists(tmp_path: Path) -> None:
+    nodes = [
+        polled("n1", jobs={"llm": "acme"}),
+        polled("n2", "", jobs={"zeta-job": "zeta"}),
+        polled("n3", "acme", "zeta", jobs={"llm": "acme", "zeta-job": "zeta"}),
+        polled("n4", ""),
+        polled("n5", "zeta"),
+        polled("n6", UNKNOWN),
+    ]
+    home = Home.at(tmp_path)
+    state = JournalState(home, "test")
+    journal_facts(state, SimpleNamespace(identities=lambda _: {}), nodes)
+    state.write(parse("facts", {"node": "of-an-older-release", "spare": True}))
+    for job, tenant, where in (("llm", "acme", "n1"), ("zeta-job", "zeta", "n2")):
+        about = {"incident": f"of-{job}", "job": job, "tenant": tenant, "node": where}
+        state.write(parse("incident", about | {"state": "open", "kind": "ecc", "title": "a fault"}))
+        state.write(parse("note", about | {"text": "n2 belongs to tenant zeta, and runs zeta-job"}))
+        Night(state, job).run(f"of-{job}", "hot-swap")
+    state.close()
+
+    whole = History(home.journal)
+    limited = LimitedHistory(whole, TenantShare("acme", SITE))
+    poll = SimpleNamespace(nodes={one.name: one for one in nodes})
+    listed = TenantView(home, poll, SimpleNamespace(tenants=SITE), "acme").nodes()
+    with_spares = sorted((one.node,) for one in spares(listed))
+    assert with_spares == [("n3",), ("n4",)]
+    for source in ("spares", "nodes WHERE spare", "node_spans WHERE spare"):
+        assert sorted(map(tuple, limited.query(f"SELECT node FROM {source}")[1])) == with_spares
+    everything = " UNION ALL ".join(f"SELECT t::TEXT FROM {view} t" for view in ("records", *VIEWS))
+    for history, names in ((whole, {"zeta", "n2"}), (limited, set())):
+        assert set(re.findall(r"zeta|\bn2\b", str(history.query(everything)[1]))) == names
+
+
+def test_a_node_that_ran_their_rank_keeps_its_name() -> None:
+    share = site()
+    assert [word for word in ("na", "nb", "s", "a", "b", "default") if share.is_foreign(word)] == ["nb", "b"]
+    shown(share, "facts", facts("nb", llm="a"))
+    left = shown(share, "facts", facts("nb") | {"spare": True, "spare_tenants": [""]})
+    assert (left["spare"], share.is_foreign("nb")) == (False, False)

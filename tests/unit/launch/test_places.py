@@ -110,3 +110,22 @@ def test_nodes_get_different_names_whatever_their_hosts_are_called(hosts) -> Non
         taken.append(node_name(host, taken))
     assert len(set(taken)) == len(hosts)
     assert all(name.isascii() and 0 < len(name) < 64 and " " not in name for name in taken)
+
+
+def test_a_range_starts_on_the_nodes_that_slurm_has_given() -> None:
+    found = place(TASK, nnodes="2:8:2", spares=1)
+    assert (found.nodes, found.index, found.expected, found.nodes_at_start(4)) == (8, 2, 4, 4)
+    assert nodes_to_start(Rendezvous(nnodes="2:8"), BATCH) == 4
+    with pytest.raises(UsageError, match="need 5 nodes"):
+        nodes_to_start(Rendezvous(nnodes="5:8"), BATCH)
+    with pytest.raises(UsageError, match="--any-size has no effect"):
+        place({}, nnodes="4", any_size=True)
+
+
+def test_a_range_makes_do_with_those_who_have_come_by_the_last_call() -> None:
+    applicants = [
+        Applicant(token=str(at), index=at, host="h", address="", port=0, shape=(4, 0, 1)) for at in (3, 1)
+    ]
+    found = place({}, nnodes="2:4")
+    assert line_up(applicants, found, is_late=False) == line_up(applicants[:1], found, is_late=True) == []
+    assert [one.index for one in line_up(applicants, found, is_late=True)] == [1, 3]

@@ -88,3 +88,22 @@ def test_a_secret_url_stays_in_its_variable(monkeypatch) -> None:
         settings.receiver_for("env:HOOK")
     monkeypatch.setenv("HOOK", "https://hooks.slack.com/services/T/B/x")
     assert settings.receiver_for("env:HOOK") == {"kind": "slack", "url": "env:HOOK"}
+
+
+@pytest.mark.parametrize(
+    ("requirement", "framework"),
+    [
+        ("transformers<5.17.0,>=4.51.3", script.UNKNOWN),
+        ('pytorch-lightning>=2.6; extra == "torch"', script.UNKNOWN),
+        ('transformers; extra == "tests"', ""),
+        ("lightning-utilities", ""),
+    ],
+)
+def test_a_library_that_needs_a_framework_may_make_the_trainer(monkeypatch, requirement, framework) -> None:
+    folder = Path("site/forecast_tools-1.dist-info").absolute()
+    folder.mkdir(parents=True)
+    (folder / "METADATA").write_text(f"Name: forecast-tools\nRequires-Dist: {requirement}\n")
+    (folder / "top_level.txt").write_text("forecasts\n")
+    monkeypatch.syspath_prepend(folder.parent)
+    Path("train.py").write_text("import torch\nfrom forecasts.models import Model\n")
+    assert script.inspect(COMMAND, {}).framework == framework

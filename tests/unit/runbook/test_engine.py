@@ -207,11 +207,14 @@ def test_a_failed_undo_holds_the_run_and_a_second_failure_fails_it() -> None:
     assert "r1.specialise.undo2.0" not in fake.effects
 
 
-def test_an_undo_that_succeeds_on_retry_ends_the_run_as_aborted() -> None:
+@pytest.mark.parametrize("retry", [Started("ann"), RollbackRequested("ann", "again", "rolled-back")])
+def test_an_undo_that_succeeds_on_retry_ends_the_run_as_aborted(retry: Started | RollbackRequested) -> None:
+    at_once = FakeFleet(PLAN, {"r1.open.0": "fail"})
+    at_once.drive(START)
     fake = FakeFleet(PLAN, {"r1.open.0": "fail", "r1.cordon.undo1.0": "silent"})
     fake.drive(START)
-    fake.drive(Started("ann"))
-    assert fake.progress().state == "aborted"
+    fake.drive(retry)
+    assert (fake.progress().state, fake.progress().text) == ("aborted", at_once.progress().text)
     assert not fake.cordoned
 
 

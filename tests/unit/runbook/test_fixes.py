@@ -260,3 +260,15 @@ def test_a_verdict_says_to_make_sure_that_a_node_assumed_dead_is_off():
     plan = plan_for(fleet())
     assert "make sure" not in dict(consequences(plan))
     assert dict(consequences(replace(plan, assume_dead=True)))["make sure"].startswith("n2 is off")
+
+
+@pytest.mark.parametrize(
+    ("is_faulty", "command"), [(True, "gridctl incident report i-1 --ticket"), (False, "gridctl uncordon n2")]
+)
+def test_a_closed_incident_is_still_work_while_its_node_awaits_repair(is_faulty, command):
+    closed = Incident(id="i-1", kind="gpu_lost", state="closed", title="lost", node="n2")
+    assert scene_of(world()).with_fix(closed).fix is None
+    shown = scene_of(world(), repairs={"i-1"}, is_faulty=lambda _: is_faulty).with_fix(closed)
+    assert (shown.fix.action, shown.fix.command) == ("person", command)
+    header = fleet_summary(Picture(incidents=[incident_row(shown)]))
+    assert [item.text for item in header][-2:] == ["0 open incidents", "1 to repair"]

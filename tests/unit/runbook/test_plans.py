@@ -143,7 +143,7 @@ def test_a_timeline_is_in_event_order() -> None:
     take(3, "finding", type="finding", kind="ecc", device="gpu:0", why=["many"])
     take(4, "decision", type="decision", kind="ecc", decision="swap_now", why=["too many"])
     take(5, "plan", plan=msgspec.to_builtins(PLAN))
-    take(6, "gate", who="ann", plan="p1", reason="r", typed="n2")
+    take(6, "gate", who="ann", plan="p1", run="r1", reason="r", typed="n2")
     take(7, "run", run="r1", state="running")
     take(9, "run", run="r1", state="done", text="")
     take(10, "note", run="r1", phase="cut", rank=1, t_unix_s=8.0)

@@ -18,7 +18,7 @@ from gridctl.model.plans import Request
 from gridctl.model.policy import Policy
 from gridctl.model.recovery.protection import ADVISED, CHECKPOINTS, SNAPSHOTS, Interval, Wanted
 from gridctl.runbook import protection
-from gridctl.runbook.protection import Measures, advised, by_policy, change, judge_spares
+from gridctl.runbook.protection import Measures, by_policy, change, judge_spares
 from support.samples.runbook_world import JOB, fleet, launch, plan_for, rank, report, spare
 
 SMALL = Measures(state_bytes=10**6, mtti_s=1e7)
@@ -66,12 +66,14 @@ def test_a_bad_interval_is_an_error_with_its_line(tmp_path: Path, value: str) ->
 
 @given(st.integers(0, 10**12), st.floats(1e-3, 100), st.floats(1, 1e9))
 def test_advice_stays_within_the_overhead(size_bytes: int, step_s: float, mtti_s: float) -> None:
-    job, measures = job_with(step_s=step_s), Measures(state_bytes=size_bytes, mtti_s=mtti_s)
-    steps = advised(job, SNAPSHOTS, measures).steps
+    job = job_with(snapshots(10**12), step_s=step_s)  # a job that has none is refused long pauses
+    measures = Measures(state_bytes=size_bytes, mtti_s=mtti_s)
+    steps = change(job, SNAPSHOTS, Wanted(ADVISED, ""), measures).cadence.memory_steps
     pause_s = protection.PAUSE_S + size_bytes / protection.SNAPSHOT_BYTES_PER_S
     pause_s += max(0, size_bytes / protection.NODE_BYTES_PER_S - step_s)
     assert (steps - 1) * step_s * 0.0199 < pause_s < steps * step_s * 0.0201
-    assert size_bytes / protection.CHECKPOINT_BYTES_PER_S < 0.02 * advised(job, CHECKPOINTS, measures).time_s
+    every_s = change(job, CHECKPOINTS, Wanted(ADVISED, ""), measures).schedule.every_s
+    assert protection.host_copy_pause_s(job, size_bytes) < 0.0201 * every_s
 
 
 def test_advice_yields_to_memory() -> None:
@@ -80,8 +82,8 @@ def test_advice_yields_to_memory() -> None:
         return change(job_with(), what, Wanted(ADVISED, ""), measures)
 
     assert [request(CHECKPOINTS, copies).schedule.memory_each for copies in (4, 3)] == [1, 0]
-    assert request(SNAPSHOTS, 6).cadence.memory_steps
-    for what, copies in ((SNAPSHOTS, 5), (CHECKPOINTS, 0.5)):
+    assert request(SNAPSHOTS, 4).cadence.memory_steps
+    for what, copies in ((SNAPSHOTS, 3.9), (CHECKPOINTS, 0.5)):
         with pytest.raises(Refused, match="of memory per rank"):
             request(what, copies)
 

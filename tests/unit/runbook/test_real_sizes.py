@@ -13,6 +13,7 @@ from gridctl.model.policy import Policy
 from gridctl.model.recovery.proofs import ProofPolicy
 from gridctl.runbook.swap.cost import WARMUP_STEPS
 from gridctl.runbook.swap.proving import check_delay
+from support.marks import in_full
 from support.samples.shapes import GB, LINKS_GBIT, SHAPES, fleet_of, plan_of
 
 SMALL = SHAPES[0]
@@ -43,7 +44,9 @@ def assert_in_time(plan, shape):
 
 @pytest.mark.costly
 @pytest.mark.parametrize("link_gbit", [0, 25, 400])
-@pytest.mark.parametrize("shape", SHAPES, ids=lambda shape: f"{shape.name} on {shape.gpus}")
+@pytest.mark.parametrize(
+    "shape", [*SHAPES[:-1], *in_full(SHAPES[-1])], ids=lambda shape: f"{shape.name} on {shape.gpus}"
+)
 def test_the_default_plan_meets_its_deadlines(shape, link_gbit):
     plan = default_plan(shape, link_gbit)
     assert (len(plan.moves), plan.bit_identical) == (8, True), (plan.blockers, plan.unverified)

@@ -8,10 +8,11 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from gridagent.wire import Cadence, Checkpointing, Copy, Schedule, Shard, Terms
+from gridagent.wire import Cadence, Checkpointing, Copy, Costs, Schedule, Shard, Terms
 from gridctl.assess.checkpoints import Marks, assemble
 from gridctl.errors import Refused
 from gridctl.model.fleet import jobs
+from gridctl.model.recovery.budget import DEFAULT_BUDGET
 from gridctl.model.recovery.protection import ADVISED, CHECKPOINTS, SNAPSHOTS, Wanted
 from gridctl.runbook import checkpointing, protection, replication, restoring
 from support.samples.large_jobs import RANKS_PER_NODE
@@ -23,7 +24,11 @@ HOSTS_GB, LARGEST = (512, 2000), SHAPES[-1]
 #: Of one GPU, as Meta reported for Llama 3: 419 interruptions of 16,384 GPUs in 54 days.
 GPU_MTTI_S = 54 * 86_400 * 16_384 / 419
 every_shape = pytest.mark.parametrize("shape", SHAPES, ids=lambda shape: f"{shape.name} on {shape.gpus}")
-fleet = cache(fleet_of)
+
+
+@cache
+def fleet(shape):
+    return fleet_of(shape, sharded=shape.ways > 1, costs=Costs())
 
 
 @cache
@@ -35,12 +40,17 @@ def size_of(shape):
     return sum(shape.state_bytes.values())
 
 
+def pause_s(shape):
+    """Two replicas are known to share a state that is not sharded."""
+    return protection.host_copy_pause_s(job_of(shape), size_of(shape) / (2 if shape.ways == 1 else 1))
+
+
 def advice(shape, what, host_gb):
     free_bytes = 0.9 * host_gb * GB / RANKS_PER_NODE
     sizes = {"state_bytes": size_of(shape), "free_bytes": free_bytes}
     measures = protection.Measures(mtti_s=GPU_MTTI_S / shape.gpus, **sizes)
     try:
-        return protection.change(job_of(shape), what, Wanted(ADVISED, ""), measures)
+        return protection.change(job_of(shape), what, Wanted(ADVISED, "", DEFAULT_BUDGET), measures)
     except Refused:
         return None
 
@@ -72,8 +82,12 @@ def test_advice_fits_memory_and_leaves_the_slowest_link_mostly_free(shape, host_
     node_bytes, copies = RANKS_PER_NODE * size_of(shape), 0
     copy_s = node_bytes / bytes_per_s(25)
     if request := advice(shape, SNAPSHOTS, host_gb):
-        copies += 6
-        assert copy_s < min(60, 0.25 * request.cadence.memory_steps * shape.step_s)
+        copies += protection.snapshot_copies(job_of(shape), request.cadence)
+        every_s = request.cadence.memory_steps * shape.step_s
+        assert copies <= 3
+        assert copy_s < 0.25 * every_s
+        assert pause_s(shape) < min(60, DEFAULT_BUDGET / 2 * every_s)
+    assert request or host_gb < 2000
     if request := advice(shape, CHECKPOINTS, host_gb):
         copies += 1 + 3 * request.schedule.memory_each
         assert max(copy_s, node_bytes / GB) <= 0.25 * request.schedule.every_s
@@ -87,7 +101,7 @@ def test_a_command_that_cannot_fit_is_refused_and_a_long_pause_is_named():
         return nodes, report(0, state_bytes={"parameters": size_gb * GB})
 
     job = job_of(SHAPES[0])
-    with pytest.raises(Refused, match=r"3\.8 TB of memory on n1, which has 2\.0 TB"):
+    with pytest.raises(Refused, match=r"2\.6 TB of memory on n1, which has 2\.0 TB"):
         replication.build(job, Cadence(10), *about(80, 2000), "ab" * 8)
     with pytest.raises(Refused, match=r"a restore would take 640\.0 GB"):
         checkpointing.build(job, ORDER, *about(80, 512), "escrow")
@@ -136,13 +150,13 @@ def row(shape):
             return "off"
         return f"{request.schedule.every_s / 60:.0f} min" + ", no buddy" * (not request.schedule.memory_each)
 
-    request, pause_s = (
-        advice(shape, SNAPSHOTS, 2000),
-        protection.snapshot_pause_s(job_of(shape), size_of(shape)),
-    )
-    snapshots = f"{request.cadence.memory_steps * shape.step_s / 60:.0f} min" if request else "off"
+    def snapshots(host_gb):
+        request = advice(shape, SNAPSHOTS, host_gb)
+        return f"{request.cadence.memory_steps * shape.step_s / 60:.0f} min" if request else "off"
+
     about = (shape.name, f"{shape.gpus:,}", f"{RANKS_PER_NODE * size_of(shape) / GB:.0f}")
-    return f"| {' | '.join((*about, *map(checkpoints, HOSTS_GB), f'{pause_s:.0f} s', snapshots))} |"
+    cells = (*about, *map(checkpoints, HOSTS_GB), f"{pause_s(shape):.1f} s", *map(snapshots, HOSTS_GB))
+    return f"| {' | '.join(cells)} |"
 
 
 def test_the_docs_have_these_predictions():

@@ -7,15 +7,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridagent.wire import CutReport, LaunchSpec, RankStatus
+from gridagent.wire import Blocker, CutReport, LaunchSpec, RankStatus
 from gridctl.errors import Refused
+from gridctl.model.display.plan_text import consequences
 from gridctl.model.fleet import Node, jobs, missed
-from gridctl.model.plans import Plan, Request
+from gridctl.model.plans import Cost, Plan, Request
 from gridctl.model.policy import Policy
-from gridctl.runbook.engine import gates
+from gridctl.runbook.engine import gates, progress
 from gridctl.runbook.engine.checks import CHECKS, Context, settled
 from gridctl.runbook.engine.dry_run import dry_run
 from gridctl.runbook.engine.references import launches_in, resolve
+from gridctl.runbook.swap.cost import estimate_cost
 from gridctl.runbook.swap.plan import build
 from gridctl.runbook.swap.selection import select
 from support.samples.runbook_world import NOW, FakeFleet, fleet, node, plan_for, rank, report, spare, status
@@ -341,3 +343,39 @@ def test_missed_ranks_were_reported_earlier_and_belong_to_a_live_generation(
         last |= {session: state for session, (_, state) in here.items()}
         gone = last.keys() - here.keys()
     assert {r.session for r in now.missed} == (gone if answers else set())
+
+
+def recovery_cost(startups_s: tuple[float, float], reported_s: float) -> Cost:
+    """Steps take 0.5 s. `startups_s` are the survivors', and `reported_s` is the donor's."""
+    stalled = nodes(
+        n1={"ranks": [standing(0, startup_s=startups_s[0])]},
+        n3={"ranks": [standing(2, startup_s=startups_s[1])]},
+    )
+    selection = select(Request(node="n2"), stalled, Policy())
+    return estimate_cost(selection, [report(1, startup_s=reported_s, step_s_median=0.5)], Policy(), (), {})
+
+
+@pytest.mark.parametrize(
+    ("startups_s", "reported_s", "expected_s"),
+    [
+        pytest.param((2.0, 130.0), 130.0, 3.0, id="the donor waited for a rank that was started later"),
+        pytest.param((130.0, 130.0), 130.0, 131.0, id="the script starts slowly"),
+        pytest.param((0.0, 0.0), 4.0, 5.0, id="older agents"),
+        pytest.param((0.0, 0.0), 0.0, 16.0, id="nothing is measured"),
+    ],
+)
+def test_a_stalled_job_waits_for_the_scripts_start_and_two_steps(
+    startups_s: tuple[float, float], reported_s: float, expected_s: float
+) -> None:
+    assert recovery_cost(startups_s, reported_s).preparation_s == expected_s
+
+
+def test_a_state_that_cannot_be_compared_is_unverified_and_not_known_to_differ() -> None:
+    plan = plan_for(nodes(n2={"ranks": [rank(1, state="lost", mark="")]}))
+    (unproven,) = plan.blockers
+    assert (unproven.code, plan.identity, plan.accepts_differences) == ("not-proven", "unverified", True)
+    assert ("bit-identical", "cannot be checked beforehand, see below") in consequences(plan)
+    run = progress.view("r1", plan, progress.Progress(state="done", done={"cut": []}), driven=False)
+    assert (run.identity, run.differs, run.unverified) == ("unverified", [], [unproven.text])
+    differs = Blocker("state-lost", "a counter is lost", False)
+    assert msgspec.structs.replace(plan, blockers=[unproven, differs]).identity == "no"

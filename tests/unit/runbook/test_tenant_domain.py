@@ -58,9 +58,17 @@ def test_another_tenants_spare_is_passed_over_and_the_plan_says_why(foreign: Nod
         assert (refused.code, why in refused.text) == ("other-tenant", True)
     plan = plan_for(nodes | {"n5": node(status("n5", rack="far", spares=[spare("b", tenant="acme")]))})
     assert plan.moves[0].target.node == "n5"
-    assert any("n4" in note and why in note for note in plan.notes)
+    (note,) = (note for note in plan.notes if why in note)
+    # A shared node's name is not masked for a limited person, so it must not betray the spare.
+    assert ("n4" in note, "n4" in repr(refusal(nodes).blockers)) == (bool(foreign.tenant),) * 2
     with pytest.raises(Refused, match="since plan"):
         check_fresh(plan_for(world()), NOW, nodes)
+
+
+@pytest.mark.parametrize(("tenant", "is_named"), [("acme", True), ("zeta", False)])
+def test_a_refusal_names_a_busy_spare_only_to_its_tenant(tenant: str, is_named: bool) -> None:
+    refused = refusal(world() | {"n4": node(status("n4", spares=[spare(state="warm", tenant=tenant)]))})
+    assert (refused.code, "n4" in refused.text) == ("no-spare", is_named)
 
 
 def test_an_allowed_node_of_another_tenant_comes_last_and_only_encrypted() -> None:

@@ -2,11 +2,12 @@
 
 import ipaddress
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from gridagent.common.plural import plural
 from gridagent.launcher.spec import LaunchError, check_job
+from gridagent.wire.sizes import Sizes
 
 #: Variable -> the field of the pod that the manifest must put in it.
 FIELDS = {
@@ -22,7 +23,10 @@ _PODS_MAX, _RANKS_PER_POD_MAX = 100_000, 1024
 
 @dataclass(frozen=True)
 class Layout:
-    """The same in all pods of a Job, but for `index` and `address`."""
+    """A Job's pods and ranks, and this pod's place among them.
+
+    It is the same in all pods of a Job, except for `index` and `address`.
+    """
 
     job: str
     job_uid: str
@@ -32,6 +36,7 @@ class Layout:
     spares: int
     ranks_per_pod: int
     master_port: int
+    sizes: Sizes | None = None  #: its `--nnodes MIN:MAX`
 
     @property
     def rank_pods(self) -> int:
@@ -43,19 +48,27 @@ class Layout:
 
     @property
     def port(self) -> int:
-        """Where each pod tells the others what it knows."""
+        """The port on which each pod serves its `View` to the others."""
         return self.master_port - 1
 
-    def variables(self, local_rank: int) -> dict[str, str]:
-        """Return what torchrun would set. A spare replaces them with those of the rank that it takes."""
+    def variables(self, local_rank: int, starters: Sequence[str] = (), launcher: str = "") -> dict[str, str]:
+        """Return the variables that torchrun would set. A spare replaces them when it takes a rank.
+
+        Args:
+            local_rank: The GPU's number within the pod.
+            starters: The launchers with which the training has begun, which may be fewer than `rank_pods`.
+            launcher: The id of this pod's launcher.
+        """
+        pods = len(starters) or self.rank_pods
+        node_rank = starters.index(launcher) if launcher in starters else self.index
         numbers = {
-            "RANK": self.index * self.ranks_per_pod + local_rank,
-            "WORLD_SIZE": self.world_size,
+            "RANK": node_rank * self.ranks_per_pod + local_rank,
+            "WORLD_SIZE": pods * self.ranks_per_pod,
             "LOCAL_RANK": local_rank,
             "LOCAL_WORLD_SIZE": self.ranks_per_pod,
-            "NODE_RANK": self.index,
-            "GROUP_RANK": self.index,
-            "GROUP_WORLD_SIZE": self.rank_pods,
+            "NODE_RANK": node_rank,
+            "GROUP_RANK": node_rank,
+            "GROUP_WORLD_SIZE": pods,
             "MASTER_PORT": self.master_port,
         }
         return {name: str(number) for name, number in numbers.items()}
@@ -64,7 +77,10 @@ class Layout:
 def read_layout(
     environ: Mapping[str, str], *, job: str | None, pods: str | None, spares: int, ranks_per_pod: str
 ) -> Layout:
-    """Raises `LaunchError`, which names what to add to the manifest."""
+    """Build the layout from the pod's variables and the options of `gridagent pod`.
+
+    Raises `LaunchError`, which names what to add to the manifest.
+    """
     if "JOB_COMPLETION_INDEX" not in environ:
         raise LaunchError(
             "JOB_COMPLETION_INDEX is not set: run `gridagent pod` in a Job with `completionMode: Indexed`,"

@@ -3,7 +3,7 @@
 Pods read each other's `View` and keep the newer of each fact, so no pod is special once training has begun.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 import msgspec
 
@@ -13,6 +13,8 @@ from gridagent.local.environment import EXIT_LEFT, EXIT_REQUEUE
 
 #: News that another process has taken a rank arrives well within this time.
 GRACE_S = 10.0
+#: Once a job with a range of sizes could begin, it waits this long for more pods, as torchrun does.
+LAST_CALL_S = 30.0
 
 
 class RankRecord(msgspec.Struct, frozen=True, array_like=True, order=True):
@@ -36,8 +38,8 @@ class View(msgspec.Struct):
 
     job_uid: str
     index: int
-    launcher: str  #: random: a pod's successor, or its restarted container, has another
-    starters: list[str] = []  #: by index, the only launchers that may start ranks; []: not begun
+    launcher: str  #: a random id; a pod's successor, or its restarted container, has another
+    starters: list[str] = []  #: by node rank, the only launchers that may start ranks; []: not begun
     master: str = ""  #: the address of the first of them
     ranks: dict[int, RankRecord] = {}
     beat: int = 0  #: rises while any pod has a rank
@@ -45,7 +47,16 @@ class View(msgspec.Struct):
 
 
 class Ledger:
-    """One pod's view. `hold_s`: how long ranks wait for a dead one's replacement."""
+    """Keeps one pod's `View`, merges other pods' views into it, and decides when the pod exits.
+
+    The training has not begun while `view.starters` is empty. It then runs until `verdict` returns a result.
+
+    Args:
+        layout: The Job's pods and ranks.
+        launcher: The id of this pod's launcher.
+        hold_s: How long ranks wait for a dead rank's replacement.
+        quorum: Whether the job has quorum steps.
+    """
 
     def __init__(self, layout: Layout, launcher: str, hold_s: float, *, quorum: bool = False) -> None:
         self._quorum = quorum  #: the job trains on, and can finish, without a minority of its ranks
@@ -54,35 +65,58 @@ class Ledger:
         self._answered_s: dict[int, float] = {}
         self._beat_s = 0.0
         self._failing_s: float | None = None
+        self._could_begin_s: float | None = None  #: since when enough pods wait for a smaller size
 
     @property
     def starts_ranks(self) -> bool:
         return self.view.launcher in self.view.starters
 
-    def merge(self, views: Sequence[View], now_s: float) -> None:
-        """Merge the views that one poll of the other pods returned. Pod 0 may then begin the training."""
+    def merge(self, views: Sequence[View], now_s: float, unscheduled: Collection[int] = ()) -> None:
+        """Merge the views that one poll of the other pods returned. Pod 0 may then begin the training.
+
+        `unscheduled` are the pods that have no address, and so cannot be training.
+        """
         own = self.view
         for view in (view for view in views if view.starters):
             # A new pod stays out of a failed training: the Job may be starting all pods again.
             failed = view.verdict and view.verdict.status and own.launcher not in view.starters
             if not (own.starters or failed):
-                own.starters, own.master, self._beat_s = view.starters, view.master, now_s
+                own.starters = view.starters
+                own.master = view.master
+                self._beat_s = now_s
             if view.starters == own.starters:
                 self._answered_s[view.index] = now_s
                 own.verdict = own.verdict or view.verdict
                 if view.beat > own.beat:
-                    own.beat, self._beat_s = view.beat, now_s
+                    own.beat = view.beat
+                    self._beat_s = now_s
                 for rank, record in view.ranks.items():
                     self.record([rank], record)
         if own.index == 0 and not any(view.starters for view in (own, *views)):
-            self._begin({view.index: view.launcher for view in (own, *views)}, now_s)
+            self._begin({view.index: view.launcher for view in (own, *views)}, unscheduled, now_s)
 
-    def _begin(self, waiting: dict[int, str], now_s: float) -> None:
-        """Begin once all pods for ranks wait, and too few are silent to be training by themselves."""
-        needed = range(self._layout.rank_pods)
-        if waiting.keys() >= set(needed) and len(self._layout.hosts) - len(waiting) < len(needed):
-            self.view.starters = [waiting[index] for index in needed]
-            self.view.master, self._beat_s = self._layout.address, now_s
+    def _begin(self, waiting: dict[int, str], unscheduled: Collection[int], now_s: float) -> None:
+        """Begin once enough pods wait, and too few are silent to be training by themselves."""
+        layout = self._layout
+        silent = set(range(len(layout.hosts))) - waiting.keys()
+        chosen = list(range(layout.rank_pods))
+        if not (waiting.keys() >= set(chosen) and len(silent) < layout.rank_pods):
+            chosen = self._choose_fewer(sorted(waiting), len(silent - set(unscheduled)), now_s)
+        if chosen:
+            self.view.starters = [waiting[index] for index in chosen]
+            self.view.master = layout.address
+            self._beat_s = now_s
+
+    def _choose_fewer(self, waiting: list[int], silent_count: int, now_s: float) -> list[int]:
+        """Return the pods with which a job with a range of sizes begins now; none while it waits."""
+        sizes = self._layout.sizes
+        count = sizes.nodes_at_start(min(len(waiting), self._layout.rank_pods)) if sizes else 0
+        if sizes is None or not count or silent_count >= sizes.nodes_min:
+            self._could_begin_s = None
+            return []
+        if self._could_begin_s is None:
+            self._could_begin_s = now_s
+        return waiting[:count] if now_s - self._could_begin_s >= LAST_CALL_S else []
 
     def record(self, ranks: Iterable[int], record: RankRecord) -> None:
         for rank in ranks:
@@ -90,7 +124,8 @@ class Ledger:
 
     def beat(self, now_s: float) -> None:
         """Note that this pod has a rank."""
-        self.view.beat, self._beat_s = self.view.beat + 1, now_s
+        self.view.beat += 1
+        self._beat_s = now_s
 
     def verdict(self, now_s: float) -> Verdict | None:
         """Return how this pod exits; None while training runs or may run again."""
@@ -114,7 +149,10 @@ class Ledger:
         return (_failure(ended) or Verdict(0, "all ranks have finished")) if all_ended else None
 
     def _failed(self, ended: dict[int, RankRecord], now_s: float) -> Verdict | None:
-        """Return the verdict once training has seemed lost for `GRACE_S`. Only a sure one is shared."""
+        """Return the verdict once training has seemed lost for `GRACE_S`.
+
+        Only a verdict of which this pod is sure is shared with the other pods.
+        """
         own = self.view
         certain = any(record.status and not record.recoverable for record in ended.values())
         given_up = not self._quorum and any(record.status == EXIT_REQUEUE for record in ended.values())
@@ -134,7 +172,10 @@ class Ledger:
 
 
 def _failure(ended: dict[int, RankRecord]) -> Verdict | None:
-    """Name a rank that failed, rather than one that gave up waiting for it."""
+    """Return the verdict for the failed ranks, or None if no rank has failed.
+
+    It prefers to name a rank that failed by itself over one that gave up waiting for it.
+    """
     failed = [(record.status == EXIT_REQUEUE, rank) for rank, record in ended.items() if record.status]
     if not failed:
         return None

@@ -41,7 +41,13 @@ _PID_MAX = 1 << 22
 
 
 class Worker:
-    """One rank or spare of a pod: `gridagent ARGS`, which begins with `ranks`."""
+    """A process of a pod that runs one rank, spare or runner.
+
+    Args:
+        args: The arguments of `gridagent` that start it.
+        environment: Its environment.
+        ranks: The ranks that it is taken to hold until its first report.
+    """
 
     def __init__(self, args: list[str], environment: dict[str, str], ranks: list[int]) -> None:
         name = f"gridagent-{secrets.token_hex(16)}"
@@ -55,7 +61,10 @@ class Worker:
         self.outdated_s: float | None = None  #: since when another process is known to have its rank
 
     def poll(self) -> int | None:
-        """Update `report`. Return the status as a shell would, after which the worker is not to be used."""
+        """Update `report`, and return the exit status as a shell would; None while the process runs.
+
+        Do not use the worker again once it has returned a status.
+        """
         status = self._process.poll()
         for _, data in self._reports.receive():
             with contextlib.suppress(msgspec.MsgspecError):
@@ -73,7 +82,10 @@ class Worker:
             os.killpg(self.pid, number)
 
     def _note_exit(self, status: int) -> None:
-        """Tell the agent, but not by pid: on the node, that number is another process's."""
+        """Leave a note of the exit for the agent.
+
+        The note does not use the worker's pid: on the node, that number is another process's.
+        """
         unused_pid = _PID_MAX + 1 + secrets.randbits(30)
         if not self.report.session:
             announce_start(self._environment, unused_pid)
@@ -93,20 +105,32 @@ def count_ranks(wanted: str) -> str:
 
 
 class PodLauncher:
-    """`rank_args` are the `gridagent` arguments that start a rank. Raises `LaunchError`."""
+    """The main process of a pod: keeps a rank or a spare on each GPU until the Job's training ends.
+
+    `run` waits for the other pods, then trains, and finally lingers so that the others learn of the end. The
+    main thread starts the workers and updates the ledger. A second thread polls other pods, and queues their
+    views for it. The constructor and `run` raise `LaunchError`.
+
+    Args:
+        home: The agent's home on this pod's node.
+        layout: The Job's pods and ranks.
+        rank_args: The `gridagent` arguments that start a rank.
+    """
 
     def __init__(self, home: Home, layout: Layout, rank_args: list[str]) -> None:
         if not os.access(home.pods if guest_of(home) is None else home.launch, os.W_OK):
             raise LaunchError(
                 f"cannot write to {home.pods}: mount the node's folder at that same path (a hostPath volume)"
             )
-        self._home, self._layout, self._rank_args = home, layout, rank_args
+        self._home = home
+        self._layout = layout
+        self._rank_args = rank_args
         self._ledger = Ledger(layout, secrets.token_hex(8), hold_s(), quorum=is_wanted(os.environ))
         self._peers = Peers(layout)
         self._others = [index for index in range(len(layout.hosts)) if index != layout.index]
         self._rounds: queue.SimpleQueue[list[View]] = queue.SimpleQueue()
         self._workers: dict[int, Worker] = {}  #: by local rank
-        self._runners: list[Worker] = []  #: instead, with --max-restarts
+        self._runners: list[Worker] = []  #: replace `_workers` with --max-restarts
         self._failures: Counter[int] = Counter()
         self._signal = 0
         home.launch.mkdir(mode=0o700, exist_ok=True)
@@ -114,7 +138,11 @@ class PodLauncher:
         self._entry = announce(home.launch, layout.job, seat)
 
     def run(self, *, restarts: bool = False) -> int:
-        """Return 0 if all ranks have finished, `EXIT_LEFT` if only this pod ends, or else a rank's status."""
+        """Run the pod until the training ends, and return its exit status.
+
+        That is 0 if all ranks have finished, `EXIT_LEFT` if only this pod ends, or else a rank's status. With
+        `restarts`, each GPU gets a runner.
+        """
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             signal.signal(number, self._stop)
         for number in (signal.SIGUSR1, signal.SIGUSR2):
@@ -130,7 +158,8 @@ class PodLauncher:
         started_s = reminded_s = time.monotonic()
         while not (self._ledger.view.starters or self._signal):
             if (now_s := self._tick()) - reminded_s > _REMIND_S:
-                reminded_s, errors = now_s, sorted(self._peers.errors.copy().items())[:_ASKED]
+                reminded_s = now_s
+                errors = sorted(self._peers.errors.copy().items())[:_ASKED]
                 silent = ", ".join(f"{self._layout.hosts[index]} ({why})" for index, why in errors)
                 text = (
                     f"{silent or self._layout.hosts[0]}: check that the pods run, that --pods is the Job's"
@@ -159,12 +188,14 @@ class PodLauncher:
         return verdict
 
     def _train_with_restarts(self) -> Verdict:
-        """Leave it to a runner for each GPU, which knows by itself when and how the job ends."""
+        """Start a runner for each GPU, and wait for all. Runners know by themselves when the job ends."""
         flags = [] if self._ledger.starts_ranks else ["--as-spare"]
         self._log("starts its spares" if flags else "starts its ranks")
         args = [self._rank_args[0], *flags, *self._rank_args[1:]]
         runners = [Worker(args, self._environment(at), []) for at in range(self._layout.ranks_per_pod)]
-        self._runners, statuses, forwarded = runners, [], 0
+        self._runners = runners
+        statuses = []
+        forwarded = 0
         while runners:
             self._tick()
             for runner in list(runners):
@@ -184,7 +215,8 @@ class PodLauncher:
 
     def _linger(self) -> None:
         self._end_workers(signal.SIGTERM)
-        own, until_s = self._ledger.view, time.monotonic() + _LINGER_S
+        own = self._ledger.view
+        until_s = time.monotonic() + _LINGER_S
         unaware = self._others if own.verdict else []
         while (unaware or self._workers) and self._tick() < until_s:
             concerned = [own.starters] if own.verdict and own.verdict.status else [own.starters, []]
@@ -198,7 +230,7 @@ class PodLauncher:
         time.sleep(_POLL_S)
         now_s = time.monotonic()
         while not self._rounds.empty():
-            self._ledger.merge(self._rounds.get(), now_s)
+            self._ledger.merge(self._rounds.get(), now_s, self._peers.unscheduled.copy())
         for local_rank, worker in list(self._workers.items()):
             if (status := worker.poll()) is not None:
                 self._ended(local_rank, status)
@@ -212,20 +244,22 @@ class PodLauncher:
 
     def _environment(self, local_rank: int) -> dict[str, str]:
         layout = self._layout
+        view = self._ledger.view
         return {
             **({"OMP_NUM_THREADS": "1"} if layout.ranks_per_pod > 1 else {}),  # as under torchrun
             "PYTHONUNBUFFERED": "1",
             **os.environ,
-            **layout.variables(local_rank),
+            **layout.variables(local_rank, view.starters, view.launcher),
             **session_environment(self._home, AgentConfig(node="", listen=f"{layout.address}:0"), layout.job),
-            "MASTER_ADDR": self._ledger.view.master,
+            "MASTER_ADDR": view.master,
             "GRIDAGENT_SLOT": layout.job,
         }
 
     def _start(self, local_rank: int, *, is_rank: bool) -> None:
         environment = self._environment(local_rank)
         args = self._rank_args if is_rank else ["park", f"--home={self._home.root}"]
-        self._workers[local_rank] = Worker(args, environment, [int(environment["RANK"])] * is_rank)
+        ranks = [int(environment["RANK"])] if is_rank else []
+        self._workers[local_rank] = Worker(args, environment, ranks)
 
     def _ended(self, local_rank: int, status: int) -> None:
         worker = self._workers.pop(local_rank)

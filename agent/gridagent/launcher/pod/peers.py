@@ -19,7 +19,10 @@ _THREADS = 32
 
 
 class Peers:
-    """Listens on the pod's address. Raises `LaunchError`."""
+    """Serves this pod's view from a thread, and polls the views of other pods.
+
+    The constructor listens on the pod's address, and raises `LaunchError` if it cannot.
+    """
 
     def __init__(self, layout: Layout) -> None:
         self._layout = layout
@@ -28,6 +31,7 @@ class Peers:
         self._addresses: dict[int, str] = {}
         self._pool = ThreadPoolExecutor(_THREADS)
         self.errors: dict[int, str] = {}  #: why a pod did not answer the last time
+        self.unscheduled: set[int] = set()  #: pods that have never answered, and have no name in DNS
         family = socket.AF_INET6 if ":" in layout.address else socket.AF_INET
         try:
             self._listener = socket.create_server((layout.address, layout.port), family=family)
@@ -55,13 +59,22 @@ class Peers:
                         view = msgspec.json.decode(answer.read(_VIEW_BYTES_MAX), type=View)
             except (OSError, ValueError, msgspec.MsgspecError) as error:
                 self.errors[index] = str(error)
+                self._note_name(index, error)
                 continue
+            self.unscheduled.discard(index)
             if (view.job_uid, view.index) == (self._layout.job_uid, index):
                 self._addresses[index] = address
                 self.errors.pop(index, None)
                 return view
             self.errors[index] = "another pod has its address"
         return None
+
+    def _note_name(self, index: int, error: Exception) -> None:
+        has_no_name = isinstance(error, socket.gaierror) and error.errno == socket.EAI_NONAME
+        if has_no_name and index not in self._addresses:
+            self.unscheduled.add(index)
+        else:
+            self.unscheduled.discard(index)
 
     def _serve(self) -> None:
         while True:

@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterator
 
 import msgspec
 
+from gridagent.wire.sizes import SizeLimits
+
 #: The variables with the name of the launcher's, and the runner's, abstract socket for this process.
 REPORT_TO, RUNNER_SOCKET = "GRIDAGENT_POD_SOCKET", "GRIDAGENT_RUNNER_SOCKET"
 _POLL_S = 0.1
@@ -32,10 +34,11 @@ class RankReport(msgspec.Struct, frozen=True):
     status: int | None = None  #: it is about to exit with this
     leaving: str = ""  #: why all ranks stop, for the scheduler to start them again
     program: str = ""  #: `Seat.program`
+    size_limits: SizeLimits | None = None  #: None: the job has no range of sizes
 
 
 class Inbox:
-    """The receiving end."""
+    """The socket on which a pod's launcher or a runner receives its processes' reports."""
 
     def __init__(self, name: str) -> None:
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
@@ -44,7 +47,10 @@ class Inbox:
         self._socket.bind(f"\0{name}")
 
     def receive(self) -> Iterator[tuple[int, bytes]]:
-        """Yield what this user's processes have sent, each after its sender's pid as it is seen from here."""
+        """Yield the sender's pid and the data of each waiting message from this user's processes.
+
+        The pid is the one that this process sees.
+        """
         with contextlib.suppress(BlockingIOError):
             while True:
                 data, sender, *_ = self._socket.recvmsg(_REPORT_BYTES_MAX, socket.CMSG_SPACE(_SENDER.size))
@@ -78,7 +84,9 @@ def keep_reporting(current: Callable[[], RankReport]) -> None:
     _sources[:] = [current]
     if _senders or not (name := os.environ.get(RUNNER_SOCKET) or os.environ.get(REPORT_TO)):
         return
-    lock, pid, sent = threading.Lock(), os.getpid(), RankReport()
+    lock = threading.Lock()
+    pid = os.getpid()
+    sent = RankReport()
 
     def send() -> None:
         nonlocal sent

@@ -15,27 +15,33 @@ from gridagent.launcher.runner.progress import Progress, Sample
 from gridagent.wire.runner import Activity, AwaitCheckpoint
 
 SAMPLE_S = 1.0
-#: Workers of a data loader come later, and write no checkpoints.
+#: Only a rank's first processes are checked for open files. A data loader's workers come later, and write no
+#: checkpoints.
 _WRITERS_MAX = 4
 #: Looking for checkpoints takes at most this share of the time, unless a restart waits for one.
 _LOOK_SHARE = 0.002
-#: A checkpoint is complete once no rank has written to it for this long; or, of a script that saves all the
-#: time, at any moment after the longer time at which no file is open.
+#: A checkpoint is complete once no rank has written to it for `_SAVED_S`. For a script that saves all the
+#: time, any moment without an open file counts after `_SAVED_S_MAX`.
 _SAVED_S, _SAVED_S_MAX = 3.0, 10.0
 _POLL_S = 0.05
 _Files = dict[str, tuple[int, int]]
 
 
 class Monitor:
-    """Samples in a thread of its own, since a file system that hangs must not delay the runner."""
+    """Samples what a rank's processes do, and looks for the job's checkpoints.
+
+    It samples in a thread of its own, since a file system that hangs must not delay the runner. The runner's
+    main thread sets `child` and `looks`, and any thread may read `activity`.
+    """
 
     def __init__(self, checkpoints: CheckpointWatch) -> None:
         self._latest: tuple[Child | None, Activity] = None, Activity()
         self.child: Child | None = None  #: None: no rank runs, or it is suspended
-        self.looks = False  #: for the whole job's checkpoints: one rank is enough
+        self.looks = False  #: Whether to look for the job's checkpoints. One rank is enough for that.
         self._urgent = False
         self._ended = threading.Event()
-        self._checkpoints, self._look_s = checkpoints, 0.0
+        self._checkpoints = checkpoints
+        self._look_s = 0.0
         self._progress = Progress()
         self._stacks_files: dict[int, str] = {}  #: by pid
         self._usage: dict[int, tuple[float, int]] = {}  #: pid -> CPU time used or waited for, bytes moved
@@ -55,7 +61,10 @@ class Monitor:
         return self._latest[1]
 
     def forget_child(self) -> None:
-        """Look for checkpoints at once: whether the attempt made progress may depend on its last one."""
+        """Stop watching the rank's process, and look for checkpoints at once.
+
+        Whether the attempt made progress may depend on its last checkpoint.
+        """
         if self.child:
             self.child = None
             self._ended.set()
@@ -63,7 +72,13 @@ class Monitor:
     def await_checkpoint(
         self, order: AwaitCheckpoint, before_unix_s: float, runs: Callable[[], bool]
     ) -> bool:
-        """Return whether a checkpoint after that time began, or whether writing ceased, as `order` asks."""
+        """Wait for a checkpoint, and return whether one came within `order.wait_s`.
+
+        Args:
+            order: With `next`, wait until a new checkpoint begins. Otherwise wait until writing has ceased.
+            before_unix_s: The time of the last checkpoint that is already known.
+            runs: Returns whether the rank still runs. The wait ends when it does not.
+        """
         self._urgent = True
         began_s = wrote_s = time.monotonic()
         try:
@@ -72,7 +87,8 @@ class Monitor:
                 if activity.saving or activity.checkpoint_unix_s != before_unix_s:
                     if order.next:
                         return True
-                    before_unix_s, wrote_s = activity.checkpoint_unix_s, now_s
+                    before_unix_s = activity.checkpoint_unix_s
+                    wrote_s = now_s
                 is_due = now_s - wrote_s > _SAVED_S or now_s - began_s > _SAVED_S_MAX
                 if is_due and not (order.next or activity.saving):
                     return True
@@ -101,9 +117,11 @@ class Monitor:
         return total - child.output_bytes if is_known else None
 
     def _sample(self, child: Child | None, now_unix_s: float) -> Activity:
-        before, is_new = self.activity, child is not self._latest[0]
+        before = self.activity
+        is_new = child is not self._latest[0]
         if is_new:
-            self._progress, self._stacks_files = Progress(before.longest_quiet_s), {}
+            self._progress = Progress(before.longest_quiet_s)
+            self._stacks_files = {}
         processes = child.tree.processes() if child else []
         files = _written_files(processes)
         saved = {path: mark for path, mark in files.items() if self._checkpoints.holds(path)}
@@ -136,7 +154,8 @@ class Monitor:
         traffic = {process.pid: tree.traffic(process.pid) for process in processes}
         # On an overloaded node, or under a CPU limit, a process that computes gets little CPU time.
         usage = {p.pid: (p.cpu_s + tree.queued_s(p.pid), sum(traffic[p.pid])) for p in processes}
-        last, self._usage = self._usage, usage
+        last = self._usage
+        self._usage = usage
         cpu_s = {pid: usage[pid][0] - last[pid][0] for pid in usage.keys() & last.keys()}
         own_cpu_s = sum(cpu_s.get(pid, 0.0) for pid in trainers)
         own = [tree.traffic(pid, of_main_thread=True) for pid in trainers]

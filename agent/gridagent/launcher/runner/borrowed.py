@@ -26,7 +26,7 @@ _COMMAND = (sys.executable, "-P", "-m", "gridagent.launcher.runner.borrowed")
 
 
 class Loan(msgspec.Struct, frozen=True):
-    """What the runner needs to know. `pid`, `inbox` and `pipes` are for a live move."""
+    """What the runner of a borrowed spare needs to know. `pid`, `inbox` and `pipes` are for a live move."""
 
     runner: str
     launch: LaunchSpec
@@ -38,7 +38,10 @@ class Loan(msgspec.Struct, frozen=True):
 
 
 def _runs_program(launch: LaunchSpec) -> bool:
-    """A spare that is below the rank's wrapper already cannot run that again: containers do not nest."""
+    """Return whether the runner must start the rank's program directly, without its wrapper.
+
+    A spare that already runs below a wrapper cannot run the wrapper again: containers do not nest.
+    """
     return bool(launch.program and (read_settings(os.environ).wrapper or runtime_at("/")))
 
 
@@ -50,7 +53,7 @@ def borrowed_command(launch: LaunchSpec) -> tuple[list[str], str]:
 
 
 def become_runner(loan: Loan) -> NoReturn:
-    """Replace this process, so that the runner stays in the spare's allocation."""
+    """Replace this process with the runner, which thereby stays in the spare's allocation."""
     os.execve(sys.executable, _COMMAND, {**os.environ, _ORDER: msgspec.json.encode(loan).decode()})
 
 
@@ -76,7 +79,9 @@ def _main() -> None:
     from gridagent.users.guest_home import home_of_caller
 
     loan = msgspec.json.decode(os.environ.pop(_ORDER), type=Loan)
-    launch, parked_with, parked_in = loan.launch, dict(os.environ), os.getcwd()
+    launch = loan.launch
+    parked_with = dict(os.environ)
+    parked_in = os.getcwd()
     home = home_of_caller(os.environ["GRIDAGENT_HOME"])
     for pipe in loan.pipes:
         os.set_inheritable(pipe, False)

@@ -11,14 +11,14 @@ from gridagent.launcher.pod.reports import Inbox
 
 
 class Calls:
-    """Any thread may `put`; the main thread runs them."""
+    """A queue of functions for the main thread to run. Any thread may `put` one."""
 
     def __init__(self) -> None:
         self._waiting: deque[Callable[[], None]] = deque()
         self._reader, self._writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
 
     def wake_on_signals(self) -> None:
-        """Have every signal that is caught end a wait, also that of a child's exit."""
+        """Make every caught signal end the wait in `run_next`, including the SIGCHLD of a child's exit."""
         signal.signal(signal.SIGCHLD, lambda *_: None)
         signal.set_wakeup_fd(self._writer, warn_on_full_buffer=False)
 

@@ -14,7 +14,7 @@ _NAME = re.compile(
 )
 _NOT_STATE = re.compile(r"\.(log|out|err|py|pyc|jsonl|csv|lock|wandb)$|tfevents")
 _SKIPPED = ("__pycache__", "site-packages", "node_modules", "wandb")
-#: One look costs a shared file system at most this many lookups.
+#: Limits of one scan, so that it costs a shared file system few lookups.
 _ENTRIES_MAX, _DEPTH_MAX, _FOLDERS_MAX = 2000, 5, 16
 #: Files that are written closer together than this belong to one checkpoint.
 _TOGETHER_S = 5.0
@@ -26,16 +26,26 @@ def is_checkpoint(path: str) -> bool:
 
 
 class CheckpointWatch:
-    """Looks into `folder`, whatever the names there; else into those of `argv`, and the working one."""
+    """Finds a script's checkpoints by scanning folders for new files.
+
+    Args:
+        folder: Where the script saves, or "" if that is unknown. Any file there counts, apart from logs and
+            the like.
+        argv: The script's command. Without `folder`, the folders that it names and the working folder are
+            scanned for files that are named like checkpoints.
+    """
 
     def __init__(self, folder: str, argv: Sequence[str]) -> None:
         named = (word.rpartition("=")[2] for word in argv[1:])
         paths = [folder] if folder else [*(word for word in named if word and word[0] != "-"), "."]
         self._given = os.path.abspath(folder) if folder else ""
         self._folders = [os.path.abspath(path) for path in paths]
-        self._newest_ns, self._own_bytes = self._scan()[0], 0
+        self._newest_ns = self._scan()[0]
+        self._own_bytes = 0
         self._looked_unix_s = time.time()
-        self.written_unix_s = 0.0  #: between two looks by this node's clock: the file server has its own
+        #: When the newest checkpoint was written. The file server has its own clock, so the file's time is
+        #: clamped to lie between two scans by this node's clock.
+        self.written_unix_s = 0.0
         self.every_s = 0.0
 
     def holds(self, path: str) -> bool:
@@ -45,7 +55,10 @@ class CheckpointWatch:
         return is_checkpoint(path)
 
     def learn(self, paths: Iterable[str]) -> None:
-        """Look where these files are from now on. The next checkpoint may get a folder beside theirs."""
+        """Add the folders of these checkpoint files to those that are scanned.
+
+        For a numbered folder its parent is added, since the next checkpoint may get a folder beside it.
+        """
         for path in paths if not self._given else ():
             folder = os.path.dirname(path)
             folder = os.path.dirname(folder) if re.search("[0-9]", os.path.basename(folder)) else folder
@@ -53,14 +66,17 @@ class CheckpointWatch:
                 self._folders = [folder, *self._folders][: _FOLDERS_MAX + len(self._folders) // 2]
 
     def scan(self, written_bytes: Callable[[], int | None]) -> None:
-        """Update `written_unix_s` and `every_s`. This may block.
+        """Scan the folders, and update `written_unix_s` and `every_s`. This may block.
 
-        Other jobs may save below the same folder, so a file counts only if the rank wrote about as much.
+        Other jobs may save below the same folder, so a new file counts only if the rank wrote about as much.
+        `written_bytes` returns how much the rank has written, or None if that is unknown.
         """
-        before_bytes, earliest_unix_s = written_bytes() or 0, self._looked_unix_s
+        before_bytes = written_bytes() or 0
+        earliest_unix_s = self._looked_unix_s
         self._looked_unix_s = time.time()
         (newest_ns, size_bytes), own_bytes = self._scan(), written_bytes()
-        is_new, self._newest_ns = newest_ns > self._newest_ns, max(newest_ns, self._newest_ns)
+        is_new = newest_ns > self._newest_ns
+        self._newest_ns = max(newest_ns, self._newest_ns)
         if not is_new or before_bytes < self._own_bytes:  # the latter after a restart
             self._own_bytes = 0 if is_new else before_bytes
         if is_new and (self._given or own_bytes is None or own_bytes - self._own_bytes > size_bytes / 4):
@@ -71,7 +87,9 @@ class CheckpointWatch:
 
     def _scan(self) -> tuple[int, int]:
         """Return the newest checkpoint file's time and size. Folders that changed last are read first."""
-        newest, left, seen = (0, 0), _ENTRIES_MAX, set()
+        newest = (0, 0)
+        left = _ENTRIES_MAX
+        seen = set()
         pending = [(-(2**63) + at, 0, folder) for at, folder in enumerate(self._folders)]
         while pending and left > 0:
             _, depth, folder = heapq.heappop(pending)
@@ -90,7 +108,7 @@ class CheckpointWatch:
 
 
 def _entries(folder: str) -> list[os.DirEntry[str]]:
-    """List a folder, but only the start of a data set."""
+    """List a folder's first entries. The limit keeps a data set from being listed in full."""
     with contextlib.suppress(OSError, ValueError), os.scandir(folder) as entries:
         return [entry for entry, _ in zip(entries, range(_ENTRIES_MAX // 4), strict=False)]
     return []

@@ -18,7 +18,7 @@ from gridagent.exits.stacks import main_thread, stacks_of
 from gridagent.launcher.hook import SITE
 from gridagent.launcher.pod.reports import RUNNER_SOCKET, Inbox, RankReport
 from gridagent.launcher.relay import Relay
-from gridagent.launcher.runner.place import is_read_late
+from gridagent.launcher.runner.place import is_place, is_read_late
 from gridagent.launcher.runner.tree import Process, Tree, oom_kills, read_process
 from gridagent.launcher.supervisor import die_with
 from gridagent.local.environment import TASK
@@ -29,9 +29,10 @@ from gridagent.wire.runner import Split, Stack
 _TAIL_BYTES, _READ_BYTES = 32 << 10, 64 << 10
 #: Output that is older than this when the process ends says nothing about why.
 _TAIL_S = 60.0
-#: To wait for the end of its output, which its children may hold open; and for a slow reader of the rest.
+#: How long to wait for the end of a process's output, whose pipes its children may hold open; and how long
+#: for a slow reader to take the rest.
 _DRAIN_S, _BACKLOG_S = 1.0, 20.0
-#: To wait for the end of a line. On a terminal, a progress bar or a prompt must show at once.
+#: How long to wait for the end of a line. On a terminal, a progress bar or a prompt must show at once.
 _LINE_S, _TERMINAL_LINE_S = 0.5, 0.01
 _STACKS_MAX, _FRAMES_MAX = 64, 60
 _KILLED = -9
@@ -42,7 +43,7 @@ _LOSS = re.compile(rb"\| (?:lm )?loss: (\S+) \|")
 
 
 class Collectives(msgspec.Struct, tag=True):
-    """Sent by site/gridagent_collectives.py."""
+    """A process's report on its collectives, sent by site/gridagent_collectives.py."""
 
     begun: int
     pending: bool
@@ -51,7 +52,20 @@ class Collectives(msgspec.Struct, tag=True):
 
 
 class Child:
-    """Its output passes through this process, which counts it and keeps the end of it."""
+    """A process that a runner has started or adopted, with its descendants.
+
+    The child's output passes through the runner: a thread for each pipe copies it, counts it and keeps its
+    end. The child's reports arrive in an inbox, which the main thread reads in `poll`. The monitor's thread
+    reads the results.
+
+    Use `start` or `warm_up` to create a process. The constructor adopts one that is running.
+
+    Args:
+        pid: The process.
+        inbox: Where its reports arrive.
+        pipes: The read ends of its stdout and stderr.
+        others: Further children of the runner, which do not belong to this child's tree.
+    """
 
     def __init__(self, pid: int, inbox: Inbox, pipes: Sequence[int], others: Collection[int] = ()) -> None:
         self.pid, self.tree, self._inbox = pid, Tree(pid, others), inbox
@@ -64,12 +78,14 @@ class Child:
         self._process: subprocess.Popen[bytes] | None = None
         self._orders: int | None = None  #: the pipe on which a warm Python waits
         self._counts: dict[int, Collectives] = {}
-        self._tail, self._tail_s, self._oom_kills = b"", 0.0, oom_kills()
+        self._tail = b""
+        self._tail_s = 0.0
+        self._oom_kills = oom_kills()
         self._error_tail = b""
-        self._is_traceback_on_stderr = False  #: the last that it has printed
+        self._is_traceback_on_stderr = False  #: the last traceback that it printed went to stderr
         self._iteration: tuple[int, float | None] = (0, None)
         self._lock = threading.Lock()
-        self._pipes = set(pipes)  #: that are still open
+        self._pipes = set(pipes)  #: the pipes that are still open
         self._writing: set[int] = set()
         self._copiers = [
             threading.Thread(target=self._copy, args=(pipe, target), daemon=True)
@@ -86,9 +102,15 @@ class Child:
         others: Collection[int] = (),
         folder: str | None = None,
     ) -> "Child":
-        """Start a command. Only from the main thread, with which it dies. Raises `OSError`."""
-        name, parent = f"gridagent-{secrets.token_hex(16)}", os.getpid()
-        inbox, pipes, task = Inbox(name), open_channels(), secrets.token_hex(8)
+        """Start a command. Raises `OSError`.
+
+        Call this only from the main thread, because the child dies with the thread that started it.
+        """
+        name = f"gridagent-{secrets.token_hex(16)}"
+        parent = os.getpid()
+        inbox = Inbox(name)
+        pipes = open_channels()
+        task = secrets.token_hex(8)
         try:
             process = subprocess.Popen(
                 command,
@@ -136,12 +158,24 @@ class Child:
         return child
 
     def become(self, command: Sequence[str], environ: Mapping[str, str]) -> bool:
-        """Have a warm Python run `python ...`. Returns False if its imports have seen other variables."""
+        """Have this warm Python run `command`, a `python ...` line, and return whether it will.
+
+        Returns False if `environ` differs in variables that its imports may have read. The rank and the job's
+        size may differ: if an import has read the old value, the process starts afresh.
+        """
         changed = {name for name, _ in self.environment.items() ^ environ.items()}
-        if self._orders is None or not all(map(is_read_late, changed)) or self.poll() is not None:
+        may_change = all(name in environ and (is_place(name) or is_read_late(name)) for name in changed)
+        if self._orders is None or self.poll() is not None or not may_change:
             return False
-        order = {"words": script_args(command), "variables": {name: environ[name] for name in changed}}
-        orders, self._orders, self._oom_kills = self._orders, None, oom_kills()
+        order = {
+            "command": list(command),
+            "words": script_args(command),
+            "variables": {name: environ[name] for name in changed},
+            "place": list(filter(is_place, changed)),
+        }
+        orders = self._orders
+        self._orders = None
+        self._oom_kills = oom_kills()
         with contextlib.suppress(OSError), open(orders, "wb") as pipe:
             pipe.write(json.dumps(order).encode())
             pipe.flush()
@@ -149,7 +183,7 @@ class Child:
         return False
 
     def poll(self) -> int | None:
-        """Take in its reports, and return its status once it has exited."""
+        """Read the child's reports, and return its exit status, or None while it runs."""
         if self._process:
             status = self._process.poll()
             if status is not None and self.relay.has_survivors():
@@ -162,24 +196,25 @@ class Child:
                     counts = msgspec.json.decode(data, type=Collectives)
                     self._counts[sender] = counts
                 else:
-                    self.report, self._reporter = msgspec.json.decode(data, type=RankReport), sender
+                    self.report = msgspec.json.decode(data, type=RankReport)
+                    self._reporter = sender
         said = self.report.status
         return said if status is not None and said is not None and not self._process else status
 
     @property
     def inbox_to_wait_on(self) -> Inbox | None:
-        """Its reports make this readable. None for an adopted spare, whose end sends no SIGCHLD."""
+        """The inbox that its reports make readable. None for an adopted spare, whose end sends no SIGCHLD."""
         return self._inbox if self._process else None
 
     @property
     def collectives(self) -> tuple[int, bool]:
-        """How many it has begun (-1: unknown), and whether one is incomplete."""
+        """How many collectives the child has begun (-1: unknown), and whether one is incomplete."""
         known = [counts for counts in list(self._counts.values()) if counts.begun >= 0]
         return sum(c.begun for c in known) if known else -1, any(c.pending for c in known)
 
     @property
     def split(self) -> Split | None:
-        """That of its process that has joined the job last."""
+        """The `Split` reported by the child's process that joined the job last."""
         return next((c.split for c in reversed(list(self._counts.values())) if c.split), None)
 
     @property
@@ -197,7 +232,7 @@ class Child:
         return [pid for pid in with_torch if counts[pid].begun >= 0] or with_torch[:1] or [self.pid]
 
     def stacks(self) -> list[Stack]:
-        """Return where its Python processes are. It takes up to a second for each that does not answer."""
+        """Return the stacks of its Python processes. Each that does not answer takes up to a second."""
         processes = self.tree.processes()[:_STACKS_MAX]
         trainers = self.trainers(processes)
         return [
@@ -222,15 +257,16 @@ class Child:
         return oom_kills() > self._oom_kills
 
     def close(self) -> str:
-        """Pass on the rest of its output, and return the end of it."""
+        """Pass on the rest of the child's output, and return the end of that output if it is recent."""
         began_s = time.monotonic()
         for copier in self._copiers:
             copier.join(max(0.0, began_s + _DRAIN_S - time.monotonic()))
         copied_bytes = -1
-        while self._has_backlog() and copied_bytes != self.output_bytes:  # else nobody reads
+        while self._has_backlog() and copied_bytes != self.output_bytes:  # no change: nobody reads
             if time.monotonic() > began_s + _BACKLOG_S:
                 break
-            copied_bytes, until_s = self.output_bytes, time.monotonic() + _DRAIN_S
+            copied_bytes = self.output_bytes
+            until_s = time.monotonic() + _DRAIN_S
             for copier in self._copiers:
                 copier.join(max(0.0, until_s - time.monotonic()))
         if self._process:
@@ -238,7 +274,7 @@ class Child:
         if self._orders is not None:
             os.close(self._orders)
         self._inbox.close()
-        # The two pipes are read apart, so a line of stdout can land in the middle of a traceback.
+        # The two pipes are read separately, so a line of stdout can land in the middle of a traceback.
         tail = self._error_tail if self._is_traceback_on_stderr and _TRACEBACK in self._tail else self._tail
         return tail.decode(errors="replace") if time.monotonic() - self._tail_s < _TAIL_S else ""
 
@@ -252,7 +288,8 @@ class Child:
             with self._lock:
                 self._writing.add(pipe)
                 self.output_bytes += len(data)
-                self._tail, self._tail_s = (self._tail + data)[-_TAIL_BYTES:], time.monotonic()
+                self._tail = (self._tail + data)[-_TAIL_BYTES:]
+                self._tail_s = time.monotonic()
                 if target == _STDERR:
                     self._error_tail = (self._error_tail + data)[-_TAIL_BYTES:]
                 if _TRACEBACK in data:
@@ -269,14 +306,15 @@ class Child:
 
 
 def _read(pipe: int) -> bytes:
-    with contextlib.suppress(OSError):  # how a terminal ends
+    with contextlib.suppress(OSError):  # a terminal ends with an error, not with EOF
         return os.read(pipe, _READ_BYTES)
     return b""
 
 
 def read_lines(pipe: int, wait_s: float = _LINE_S) -> bytes:
     """Read, and wait briefly for the end of a line, so that stdout and stderr do not mix within one."""
-    data, readable = _read(pipe), select.poll()
+    data = _read(pipe)
+    readable = select.poll()
     readable.register(pipe, select.POLLIN)
     until_s = time.monotonic() + wait_s
     while 0 < len(data) < _READ_BYTES and not data.endswith(b"\n"):

@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from gridagent.common.log_level import trace_log
 from gridagent.launcher.hook import with_hook
 from gridagent.launcher.runner.child import Child
-from gridagent.launcher.runner.tree import Tree
+from gridagent.launcher.runner.tree import Tree, descendants
 from gridagent.launcher.site.gridagent_warm import EXIT_NOT_WARM
 from gridagent.launcher.slot import FAILURES_MAX
 from gridagent.launcher.spec import LaunchError
@@ -17,21 +17,24 @@ KILL_S = 30.0
 
 
 class Children:
-    """Only for the main thread, with which they die.
+    """Starts and reaps a runner's child processes, and keeps a warm Python for the next start.
+
+    Use it only from the main thread, because a child dies with the thread that started it.
 
     Args:
-        folder: where commands run, if not here.
-        own: further children of this process, which are none of a command's.
+        folder: Where commands run; None for the working folder.
+        own: Further children of this process, which belong to no command.
     """
 
     def __init__(self, folder: str | None, own: Collection[int]) -> None:
         self._folder = folder
         self._warm: Child | None = None
-        self._warm_ups = 0  #: since the last start
-        self._pids = set(own)
+        self._warm_ups = 0  #: warm Pythons started since a command was last started
+        self._inherited = set(descendants()).difference(own)  #: the user's processes, such as a tee
+        self._pids = {*own, *self._inherited}
 
     def start(self, command: Sequence[str], environment: Mapping[str, str]) -> Child:
-        """Run a command, in the warm Python if that can. Raises `LaunchError`."""
+        """Run a command, in the warm Python if possible. Raises `LaunchError`."""
         self._warm_ups = 0
         if (warm := self._warm) and warm.become(command, environment):
             self._warm = None
@@ -47,11 +50,11 @@ class Children:
         return child
 
     def adopt(self, spare: Child) -> None:
-        """Take on the process that has started this runner. The warm Python is none of its orphans."""
+        """Adopt the spare that started this runner. The warm Python does not count as one of its orphans."""
         spare.tree = Tree(spare.pid, self._pids)
 
     def forget(self, child: Child) -> str:
-        """Return the end of the output of a process that is gone."""
+        """Forget a process that is gone, and return the end of its output."""
         self._pids.discard(child.pid)
         return child.close()
 
@@ -76,6 +79,10 @@ class Children:
                     if self._warm.poll() == EXIT_NOT_WARM:
                         self._warm_ups = FAILURES_MAX
                     self.end_warm()
+                elif found.si_pid in self._inherited:
+                    os.waitpid(found.si_pid, 0)
+                    self._inherited.remove(found.si_pid)
+                    self._pids.remove(found.si_pid)
                 elif found.si_pid in self._pids:
                     return
                 else:

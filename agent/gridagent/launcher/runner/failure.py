@@ -67,7 +67,8 @@ def describe(status: int, output: str, t_unix_s: float, *, oom_killed: bool = Fa
 
 
 def _raised(output: str, tracebacks: list[re.Match[str]], status: int, t_unix_s: float) -> Failure:
-    error, frames = tracebacks[-1]["error"], _FRAME.findall(tracebacks[-1]["frames"])
+    error = tracebacks[-1]["error"]
+    frames = _FRAME.findall(tracebacks[-1]["frames"])
     where = _short(":".join(frames[-1])) if frames else ""
     cause = _NCCL_CAUSE.search(output, tracebacks[-1].end()) if "NCCL error" in error else None
     if cause and _kind(cause[1]) in ("out_of_memory", "device"):
@@ -78,17 +79,21 @@ def _raised(output: str, tracebacks: list[re.Match[str]], status: int, t_unix_s:
 
 
 def _aborted(output: str, how: str, status: int, t_unix_s: float) -> Failure | None:
-    """C++ aborts without a traceback, as NCCL's watchdog does."""
+    """Return the failure of a process that aborted in C++, or None if its output shows no cause.
+
+    Such an abort, like that of NCCL's watchdog, prints no traceback.
+    """
     thrown = [line for line in output.splitlines() if "what():" in line]
     if not (said := [line for line in output.splitlines() if _kind(line) or _KERNEL.search(line)] or thrown):
         return None
     line = kernel[0] if (kernel := _KERNEL.search(said[-1])) else said[-1]
-    text, lines = f"{how}: {_short(line)}", [_short((thrown or said)[-1])]
+    text = f"{how}: {_short(line)}"
+    lines = [_short((thrown or said)[-1])]
     return Failure(_kind(line) or "exception", text, status, t_unix_s, lines=lines)
 
 
 def _lines(output: str, tracebacks: list[re.Match[str]]) -> list[str]:
-    """Return `Failure.lines`."""
+    """Return `Failure.lines`: the last error, the lines that continue it, and the errors that caused it."""
     last = tracebacks[-1]
     following = output[last.end() :].splitlines()[1 : 1 + _NEXT_LINES_MAX]
     lines = [last["error"], *itertools.takewhile(_continues, following)]
@@ -100,7 +105,10 @@ def _lines(output: str, tracebacks: list[re.Match[str]]) -> list[str]:
 
 
 def _continues(line: str) -> bool:
-    """What a process prints while it exits, such as a tracker's complaint, is not its error."""
+    """Return whether a line continues an error's message.
+
+    What a process logs while it exits, such as a tracker's complaint, is not part of its error.
+    """
     return bool(line) and not _LOGGED.match(line)
 
 

@@ -1,7 +1,7 @@
-"""The runner: it stays between a launcher and a command, and starts that again when the controller says so.
+"""The runner: it stays between a launcher and a command, and restarts the command for the controller.
 
-It decides only whether its own rank may still run. Without a controller it still ends with its job, and stops
-its rank if it is cut off from the others.
+The runner itself decides only whether its own rank may still run. Without a controller it still ends with its
+job, and stops its rank if it is cut off from the other runners.
 """
 
 import contextlib
@@ -30,7 +30,7 @@ from gridagent.launcher import hook
 from gridagent.launcher.containers import watch_for_container
 from gridagent.launcher.detect import find_store
 from gridagent.launcher.exit_barrier import check_in
-from gridagent.launcher.pod.reports import REPORT_TO
+from gridagent.launcher.pod.reports import REPORT_TO, RankReport
 from gridagent.launcher.registry import announce
 from gridagent.launcher.relay import NOTICES, Witness
 from gridagent.launcher.requeue import requeue_if_due, status_after
@@ -40,7 +40,7 @@ from gridagent.launcher.runner.calls import Calls
 from gridagent.launcher.runner.checkpoints import CheckpointWatch
 from gridagent.launcher.runner.child import Child
 from gridagent.launcher.runner.children import KILL_S, Children
-from gridagent.launcher.runner.options import Options
+from gridagent.launcher.runner.options import Options, read_sizes
 from gridagent.launcher.runner.peers import Peers, View
 from gridagent.launcher.runner.state_pipe import StatePipe
 from gridagent.launcher.runner.storage import StorageTest
@@ -66,10 +66,12 @@ from gridagent.wire.runner import (
     Start,
     Stop,
 )
+from gridagent.wire.sizes import FIRST_BATCH
 
 T = TypeVar("T")
 _TICK_S, _PUBLISH_S, _PARK_PAUSE_S = 0.05, 1.5, 1.0
-#: A little longer than between a rank's own reports, which then are the only ticks.
+#: The tick while nothing is due. It is a little longer than the time between a rank's own reports, so that
+#: those reports are the only wake-ups.
 _CALM_TICK_S = 1.2
 #: Long enough for the peers to see how this runner ends.
 _LINGER_S = 4.0
@@ -79,7 +81,7 @@ _PARK_AFTER_S = 5.0
 _WARM_AFTER_S = 3.0
 #: A borrowed runner waits this long for its restart.
 _UNUSED_S = 120.0
-#: A rank that waits for its node's test then starts without, before it would count as hung.
+#: A rank waits this long for its node's test. It then starts untested, before it would count as hung.
 _TEST_S = 280.0
 _PR_SET_CHILD_SUBREAPER = 36
 _TERMINATING_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
@@ -87,13 +89,31 @@ _NO_SESSION = wire.Blocker("not-possible", "its script has no Session, or none y
 
 
 class Runner:
-    """One for each rank and spare of a job. `os.environ` is that of its command. Raises `LaunchError`.
+    """Runs the command of one rank or spare, and starts it again when the controller says so.
+
+    A job has one runner for each rank and spare. The runner's `os.environ` is that of its command.
+    `RunnerStatus.state` is one of:
+
+    * "running": its rank runs, waits for its node's test, or is suspended because it is cut off.
+    * "idle": it has no rank, and may keep a spare parked.
+    * "failed": its rank has failed, and it waits for the controller.
+    * "stopped": its rank was stopped for a restart.
+    * "finished": its rank has exited with status 0.
+    * "cancelled": it has received a terminating signal.
+    * "ended": the job is over, as the controller, a peer or its own rank has said.
+
+    Only the main thread, in `run`, changes the state and starts processes. The controller's commands arrive
+    in threads of the agent link, and `_in_loop` passes those that change the state to the main thread.
+    `Monitor` and `Peers` have threads of their own. The constructor raises `LaunchError`.
 
     Args:
-        argv: the command as the user wrote it.
-        status: `job`, `world_size`, `local_rank`, `resumes`, `borrowed` and `attempt`.
-        name: its id, if the controller knows that in advance.
-        program: the command and folder of what a wrapper starts, if this runner is below that wrapper.
+        home: The agent's home.
+        config: The agent's configuration.
+        argv: The command as the user wrote it.
+        options: The options for restarts.
+        status: Gives `job`, `world_size`, `local_rank`, `resumes`, `borrowed` and `attempt`.
+        name: The runner's id, if the controller knows it in advance.
+        program: The command and folder of what a wrapper starts, if this runner is below that wrapper.
     """
 
     def __init__(
@@ -106,7 +126,10 @@ class Runner:
         name: str = "",
         program: tuple[list[str], str] | None = None,
     ) -> None:
-        self._home, self._config, self._argv, self._options = home, config, argv, options
+        self._home = home
+        self._config = config
+        self._argv = argv
+        self._options = options
         self._state_pipe = StatePipe()
         os.environ.update(session_environment(home, config, status.job), GRIDAGENT_SLOT=status.job)
         self._id = name or session_of(own_uid(), secrets.token_hex(8))  # own_uid reads those variables
@@ -121,6 +144,7 @@ class Runner:
         self._store = find_store(os.environ)
         self._epoch = 0
         self._end: End | None = None
+        sizes = read_sizes(os.environ)
         node_rank = os.environ.get("GROUP_RANK", "") if self._store else ""
         self._status = replace(
             status,
@@ -132,6 +156,7 @@ class Runner:
             checkpoint_signal=options.checkpoint_signal.name if options.checkpoint_signal else "",
             gpus=own_gpus(os.environ.get("CUDA_VISIBLE_DEVICES", ""), max(status.local_rank, 0)),
             seat=seat_from_environment(os.environ),
+            sizes=sizes and replace(sizes, expects_session=status.resumes or "GRIDAGENT_AUTO" in os.environ),
         )
         try:
             self._peers = Peers(config.host, self._view)
@@ -152,12 +177,12 @@ class Runner:
         self._stop_note: notes.Note | None = None
         self._exit_status: int | None = None
         self._asked_to_save = False
-        self._has_served = False  #: a borrowed runner that has no rank then returns to the pool
+        self._has_served = False  #: Once this is set, a borrowed runner without a rank returns to the pool.
         self._parks = False  #: the job can take a rank live, so a spare is of use
-        self._failures = 0  #: of spares, in a row
+        self._failures = 0  #: spares that have failed in a row
         self._park_s = self._published_s = 0.0
-        #: Seconds that this process has run in its state, suspended its rank, and heard from no peer. The
-        #: time in which Slurm suspends the whole job does not count.
+        #: Seconds for which this process has been in its state, has suspended its rank, and has heard from no
+        #: peer. The time in which Slurm suspends the whole job does not count.
         self._in_state_s = self._suspended_s = self._alone_s = 0.0
         self._published: RunnerStatus | None = None
         self._link = Link(str(home.socket), self._hello, has_steps=False)
@@ -194,7 +219,8 @@ class Runner:
         self._home.launch.mkdir(mode=0o700, parents=True, exist_ok=True)
         entry = announce(self._home.launch, self._status.job, self._status.seat)
         has_torch = self._wrapper is None and hook.is_own_python(self._argv[0]) and bool(find_spec("torch"))
-        self._child, self._parks = spare, rank < 0 and not self._status.borrowed and has_torch
+        self._child = spare
+        self._parks = rank < 0 and not self._status.borrowed and has_torch
         if spare:
             self._has_served = True
             self._children.adopt(spare)
@@ -231,7 +257,8 @@ class Runner:
             inbox = self._child.inbox_to_wait_on if self._child else None
             is_calm = self._is_calm() and (inbox is not None or self._child is None)
             self._calls.run_next(_CALM_TICK_S if is_calm else _TICK_S, inbox)
-            passed_s, ticked_s = min(time.monotonic() - ticked_s, 2 * _CALM_TICK_S), time.monotonic()
+            passed_s = min(time.monotonic() - ticked_s, 2 * _CALM_TICK_S)
+            ticked_s = time.monotonic()
             self._in_state_s += passed_s
             if self._signal and self._status.state in ("running", "failed", "stopped", "idle"):
                 self._suspend(False)
@@ -258,7 +285,7 @@ class Runner:
         os.environ.update(place.rank_variables(os.environ, rank, self._status.local_rank))
 
     def _run_rank(self, rank: int, *, resume: bool) -> None:
-        """Raises `LaunchError`."""
+        """Start the command as `rank`, and enter the state "running". Raises `LaunchError`."""
         if self._stuck:
             raise LaunchError("a process of the last attempt cannot be killed, and may hold the GPU")
         self._become_rank(rank)
@@ -276,11 +303,13 @@ class Runner:
         self._child = self._children.start(command, hook.with_hook(environment, self._wrapper))
         if self._wrapper and not self._status.started_unix_s:
             watch_for_container(self._child.tree, self._home.root)
-        self._epoch, self._asked_to_save, self._failures = 0, False, 0
+        self._epoch = 0
+        self._asked_to_save = False
+        self._failures = 0
         self._enter("running", rank=rank, failure=None, process="", parking=False, started_unix_s=time.time())
 
     def _kill(self) -> bool:
-        """Return whether no process of the rank or spare is left."""
+        """Kill the rank or spare, and return whether none of its processes is left."""
         if (child := self._child) is None:
             return True
         is_gone = self._kill_tree(child)
@@ -288,7 +317,10 @@ class Runner:
         return is_gone
 
     def _kill_tree(self, child: Child) -> bool:
-        """A process that waits in a driver or a file system outlives SIGKILL, and keeps its GPU's memory."""
+        """Kill a child's processes, and return whether they are gone. If not, report the runner as stuck.
+
+        A process that waits in a driver or a file system outlives SIGKILL, and keeps its GPU's memory.
+        """
         if not (is_gone := child.tree.kill(KILL_S)):
             self._stuck = child
             self._change(is_stuck=True)
@@ -308,16 +340,18 @@ class Runner:
             self._change(is_stuck=False)
         if (child := self._child) is None:
             return
-        status, report = child.poll(), child.report
+        status = child.poll()
+        report = child.report
         if report.ranks:
             self._program = report.program or self._program
-            self._epoch, self._failures = report.epoch, 0
+            self._epoch = report.epoch
+            self._failures = 0
             self._parks = self._wrapper is None or bool(self._program)
             if self._status.parking or self._status.state == "idle":  # it has taken a rank, or got it back
                 self._enter("running", parking=False, failure=None, started_unix_s=time.time())
                 self._peers.count_as_vouched()
                 self._become_rank(report.ranks[0])  # or its warm Python would be of no use to a restart
-            self._change(rank=report.ranks[0], process=report.session)
+            self._follow_session(report)
         elif report.session and self._status.state == "running":  # it has handed its rank over
             self._enter("idle", rank=-1, process="")
         has_rank = self._status.rank >= 0 and not self._status.parking
@@ -331,9 +365,20 @@ class Runner:
                 status = status_of_task(self._home.socket, child.task, status)
             self._child_exited(child, status, has_rank=has_rank)
 
+    def _follow_session(self, report: RankReport) -> None:
+        """Keep what the rank's session says. The controller needs it after the process has died."""
+        status = self._status
+        if not status.process and status.started_unix_s:
+            took_s = time.time() - status.started_unix_s
+            self._change(startup_s=max(status.startup_s, took_s), last_startup_s=took_s)
+        if status.sizes and report.size_limits:
+            self._change(sizes=replace(status.sizes, limits=report.size_limits))
+        self._change(rank=report.ranks[0], process=report.session)
+
     def _child_exited(self, child: Child, status: int, *, has_rank: bool) -> None:
         report = child.report
-        ended_unix_s, oom_killed = time.time(), status in (-9, 137) and child.was_oom_killed
+        ended_unix_s = time.time()
+        oom_killed = status in (-9, 137) and child.was_oom_killed
         if status:
             self._kill_tree(child)  # its children may hold the GPU
         output = self._forget(child)
@@ -353,21 +398,24 @@ class Runner:
             self._enter("finished")
         else:
             how = failure.describe(status, output, ended_unix_s, oom_killed=oom_killed)
-            is_killed = status in (
-                -signal.SIGKILL,
-                EXIT_REQUEUE,
-            )  # a recovery must not wait for the test then
+            # The recovery of a killed rank must not wait for the storage test.
+            # A wrapper passes a kill on as status 137.
+            is_killed = shell_status(status) in (128 + signal.SIGKILL, EXIT_REQUEUE)
             self._fail(how if is_killed else replace(how, storage=self._storage.problem()))
 
     def _fail(self, how: Failure) -> None:
-        self._failures, self._park_s = 0, time.monotonic() + _PARK_AFTER_S
+        self._failures = 0
+        self._park_s = time.monotonic() + _PARK_AFTER_S
         self._enter("failed", failure=how)
         self._publish()
         waits = "waiting for gridctl" if self._has_agent() else "no agent runs on this node"
         self._log(f"has failed ({how.text}); {waits}")
 
     def _has_agent(self) -> bool:
-        """The agent of `gridctl launch` may still be starting. If it fails, the launcher ends the job."""
+        """Return whether an agent is connected, or is expected to be.
+
+        The agent of `gridctl launch` may still be starting. If it fails to, the launcher ends the job.
+        """
         return self._link.connected.is_set() or LAUNCHED in os.environ
 
     def _keep_ready(self) -> None:
@@ -377,8 +425,14 @@ class Runner:
             return
         if state in ("idle", "failed") and self._parks and not self._child:
             self._park()
-        elif state == "running" and self._options.keeps_warm and self._in_state_s > _WARM_AFTER_S:
+        elif self._options.keeps_warm and self._in_state_s > _WARM_AFTER_S and self._expects_rank():
             self._children.keep_warm(self._argv)
+
+    def _expects_rank(self) -> bool:
+        """Return whether the next restart is likely to start a rank here."""
+        status = self._status
+        may_grow = status.sizes is not None and status.world_size < status.sizes.full_ranks
+        return status.state == "running" or (status.state == "idle" and may_grow)
 
     def _park(self) -> None:
         if time.monotonic() < self._park_s:
@@ -404,12 +458,14 @@ class Runner:
         return View(self._id, self._status.state, self._status.attempt, self._epoch, self._end, self._program)
 
     def _check_peers(self, passed_s: float) -> None:
-        own, contacts = self._view(), self._peers.contacts
+        own = self._view()
+        contacts = self._peers.contacts
         self._alone_s = self._alone_s + passed_s if all(c.silent_unix_s for c in contacts) else 0.0
         views = [contact.view for contact in contacts if contact.view]
         self._adopt_end(views)
         if not self._program and (program := max((view.program for view in views), default="")):
-            self._program, self._parks = program, self._parks or not self._status.borrowed
+            self._program = program
+            self._parks = self._parks or not self._status.borrowed
         ahead = [contact for contact in contacts if contact.is_ahead(own)]
         lapsed = [contact for contact in contacts if contact.has_lapsed(time.monotonic())]
         if own.state == "failed" and ahead:
@@ -425,7 +481,7 @@ class Runner:
             self._suspended_s = self._suspended_s + passed_s if lapsed else 0.0
 
     def _adopt_end(self, views: list[View]) -> None:
-        """End as a peer was told to."""
+        """End this runner too if a peer has been told to end."""
         is_leaving = self._child is not None and bool(self._child.report.leaving)  # its script may be saving
         if not (self._end or self._signal or is_leaving) and (
             end := next((view.end for view in views if view.end), None)
@@ -433,7 +489,10 @@ class Runner:
             self._finish(replace(end, node_ranks=[]))
 
     def _suspend(self, wanted: bool) -> None:
-        """A stopped process writes no checkpoint, and loses nothing if it was only the network."""
+        """Suspend the rank's processes with SIGSTOP, or continue them.
+
+        A suspended process cannot write a checkpoint, and loses nothing if only the network was down.
+        """
         if self._child and wanted != self._status.suspended:
             for _ in range(2):  # again for a process that was forked meanwhile
                 self._child.tree.send_signal(signal.SIGSTOP if wanted else signal.SIGCONT)
@@ -499,6 +558,9 @@ class Runner:
             raise LinkError(f"this runner is in attempt {self._status.attempt}, not {roster.attempt}")
         self._peers.set(roster.node, roster.peers, afresh=afresh)
         self._change(launch=roster.launch, attempt=roster.attempt, restarts=roster.restarts)
+        if roster.world_size and (sizes := self._status.sizes):
+            os.environ.update(place.size_variables(os.environ, roster.world_size, sizes.ranks_per_node))
+            self._change(world_size=roster.world_size)
 
     def _begin(self, order: Begin) -> None:
         if not self._status.awaits_test:
@@ -517,7 +579,11 @@ class Runner:
         self._keep_ready()
 
     def _await_checkpoint(self, order: AwaitCheckpoint) -> Any:
-        """Return whether one was seen. It ends early once the rank has: the restart is due anyway."""
+        """Wait for a checkpoint, and reply whether one was seen.
+
+        If `order` says so, first signal the script to save. The wait ends early if the rank exits, since the
+        restart is then due anyway.
+        """
         before_unix_s = self._monitor.activity.checkpoint_unix_s
         if order.signal and (number := self._options.checkpoint_signal) and (child := self._child):
             self._asked_to_save = True  # first, since the script may exit at once
@@ -563,11 +629,14 @@ class Runner:
         os.environ.update(place.rendezvous_variables(os.environ, order.rendezvous, order.roster.attempt))
         if order.skips is not None:
             os.environ[SKIP_STEPS] = ",".join(map(str, order.skips))
+        if order.first_batch is not None:
+            os.environ[FIRST_BATCH] = msgspec.json.encode(order.first_batch).decode()
         try:
             self._run_rank(order.rank, resume=order.resume)
         except LaunchError as error:
             self._change(rank=order.rank, started_unix_s=time.time())
             self._fail(Failure("status", str(error), 1, time.time()))
+            return
         self._log(f"starts again, as attempt {order.roster.attempt}")
 
     def _finish(self, order: End) -> None:
@@ -630,7 +699,8 @@ class Runner:
             missing={c.peer.node: c.silent_unix_s for c in contacts if c.silent_unix_s},
         )
         if status != self._published or time.monotonic() - self._published_s > _PUBLISH_S:
-            self._published, self._published_s = status, time.monotonic()
+            self._published = status
+            self._published_s = time.monotonic()
             self._link.send(self._hello())
 
     def _log(self, text: str) -> None:

@@ -5,14 +5,20 @@ import signal
 from collections.abc import Mapping, MutableMapping
 from dataclasses import dataclass
 
+from msgspec.structs import replace
+
 from gridagent.common import duration
 from gridagent.errors import AgentError
 from gridagent.wire.quorum import is_wanted
 from gridagent.wire.runner import MAX_RESTARTS
+from gridagent.wire.sizes import Sizes, parse_sizes
 
 _HANG, _SIGNAL = "GRIDAGENT_HANG_TIMEOUT", "GRIDAGENT_CHECKPOINT_SIGNAL"
 _FOLDER, _WARM = "GRIDAGENT_CHECKPOINT_DIR", "GRIDAGENT_KEEP_WARM"
 _TEST = "GRIDAGENT_TEST_NODES"
+_NODES, _ANY_SIZE = "GRIDAGENT_NNODES", "GRIDAGENT_ANY_SIZE"
+#: Fixed at the first start, since a launcher's own variables describe only the present size.
+_RANKS_PER_NODE = "GRIDAGENT_RANKS_PER_NODE"
 #: Option -> its variable, value and help.
 _OPTIONS = {
     "--max-restarts": (MAX_RESTARTS, "N", "after a failure, start all ranks again, up to N times"),
@@ -21,14 +27,16 @@ _OPTIONS = {
     "--checkpoint-dir": (_FOLDER, "FOLDER", "where the script saves (default: found out)"),
     "--keep-warm": (_WARM, "yes|no", "keep a Python with the script's libraries imported (default: yes)"),
     "--test-nodes": (_TEST, "yes|no", "have the job's nodes tested before its ranks start (default: no)"),
+    "--nnodes": (_NODES, "MIN:MAX[:STEP]", "without a spare, go on with fewer nodes, and grow back"),
+    "--any-size": (_ANY_SIZE, "yes|no", "also choose sizes that change the global batch (default: no)"),
 }
-VARIABLES = tuple(variable for variable, _, _ in _OPTIONS.values())
+VARIABLES = (*(variable for variable, _, _ in _OPTIONS.values()), _RANKS_PER_NODE)
 _RESTARTS_MAX, _HANG_S_MAX = 1_000_000, 30 * 86_400
 
 
 @dataclass(frozen=True)
 class Options:
-    """The same on all ranks."""
+    """A job's options for restarts, which are the same on all its ranks."""
 
     restarts_max: int
     hang_s: float = 0.0
@@ -63,16 +71,48 @@ def apply_options(arguments: argparse.Namespace, environ: MutableMapping[str, st
 
 
 def read_options(environ: Mapping[str, str]) -> Options | None:
-    """Return None for a job without restarts. Raises `AgentError`."""
+    """Read the options from the variables; None for a job without restarts. Raises `AgentError`."""
     if not (count := environ.get(MAX_RESTARTS)):
         return None
     if not (count.isascii() and count.isdecimal() and len(count) < 10 and int(count) <= _RESTARTS_MAX):
         raise AgentError(f"--max-restarts must be a whole number from 0 to {_RESTARTS_MAX}, not {count!a}")
     keeps_warm = _is_yes("--keep-warm", environ.get(_WARM, "yes"))
     tests_nodes = _is_yes("--test-nodes", environ.get(_TEST, "no"))
+    read_sizes(environ)
     hang_s = _hang_s(environ[_HANG]) if _HANG in environ else 0.0
     asks = _signal(environ[_SIGNAL]) if _SIGNAL in environ else None
     return Options(int(count), hang_s, asks, environ.get(_FOLDER, ""), keeps_warm, tests_nodes)
+
+
+def read_sizes(environ: Mapping[str, str]) -> Sizes | None:
+    """Return the job's range of sizes; None if its size never changes. Raises `AgentError`."""
+    any_size = _is_yes("--any-size", environ.get(_ANY_SIZE, "no"))
+    text = environ.get(_NODES, "")
+    try:
+        sizes = parse_sizes(text) if text and MAX_RESTARTS in environ else None
+    except ValueError as error:
+        raise AgentError(f"invalid --nnodes {text[:40]!a}: {error}") from None
+    if sizes is None or not sizes.is_range:
+        if any_size:
+            raise AgentError("--any-size has no effect without a range: add `--nnodes MIN:MAX`")
+        return None
+    return replace(sizes, any_size=any_size, ranks_per_node=int(environ.get(_RANKS_PER_NODE, "1")))
+
+
+def fix_sizes(environ: MutableMapping[str, str], ranks_per_node: int) -> None:
+    """Check that the job starts at a size of its range, and note how many ranks make a node.
+
+    Raises `AgentError`.
+    """
+    if _NODES not in environ:
+        return
+    environ[_RANKS_PER_NODE] = str(ranks_per_node)
+    nodes, rest = divmod(int(environ["WORLD_SIZE"]), ranks_per_node)
+    if rest or nodes not in parse_sizes(environ[_NODES]).node_counts:
+        raise AgentError(
+            f"the job starts {environ['WORLD_SIZE']} ranks, {ranks_per_node} on each node, which does not fit"
+            f" --nnodes {environ[_NODES]}: start as many on each node, and make further nodes --spares"
+        )
 
 
 def _is_yes(option: str, text: str) -> bool:

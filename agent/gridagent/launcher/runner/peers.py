@@ -38,7 +38,7 @@ class Contact:
     """What is known of one peer. Times are monotonic."""
 
     peer: Peer
-    vouched_s: float  #: when the last question was sent to which it answered as a member of our generation
+    vouched_s: float  #: when we sent the last query that the peer answered without being ahead of us
     view: View | None = None
     silent_unix_s: float = 0.0  #: since when it has not answered
     excused: bool = False
@@ -54,34 +54,51 @@ class Contact:
 
 
 class Peers:
-    """Listens on `host`, and asks its peers every second. Raises `OSError`."""
+    """Asks other runners for their `View` about once a second, and answers their queries.
+
+    Both happen in background threads. The runner's main thread reads the results in `contacts`. The
+    constructor raises `OSError` if it cannot listen.
+
+    Args:
+        host: The address to listen on.
+        view: Returns this runner's own view. It is called from the background threads.
+    """
 
     def __init__(self, host: str, view: Callable[[], View]) -> None:
         self.family = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0][0]
         self._listener = socket.create_server((host, 0), family=self.family)
         self.port: int = self._listener.getsockname()[1]
         self.contacts: list[Contact] = []
-        self._view, self._node = view, ""
+        self._view = view
+        self._node = ""
         self._asked_s: dict[str, float] = {}  #: node -> when this runner last vouched for it
         self._pool = ThreadPoolExecutor(_THREADS)
         for work in (self._serve, self._keep_asking):
             threading.Thread(target=work, daemon=True).start()
 
     def set(self, node: str, peers: Sequence[Peer], *, afresh: bool = False) -> None:
-        """Ask these from now on. `afresh`: what they have said so far was about an earlier attempt."""
+        """Replace the peers to ask. `node` is this runner's node.
+
+        With `afresh`, forget their answers so far, which were about an earlier attempt.
+        """
         known = {} if afresh else {contact.peer.runner: contact for contact in self.contacts}
         contacts = [known.get(peer.runner) or Contact(peer, time.monotonic()) for peer in peers]
         for contact, peer in zip(contacts, peers, strict=True):
-            contact.peer, contact.excused = peer, peer.excused
-        self._node, self.contacts = node, contacts
+            contact.peer = peer
+            contact.excused = peer.excused
+        self._node = node
+        self.contacts = contacts
 
     def count_as_vouched(self) -> None:
-        """Call it when a handover has given this runner a rank. As a spare, it was behind its peers."""
+        """Treat all peers as if they had just vouched for this runner.
+
+        Call it when a handover has given this runner a rank: as a spare, it was behind its peers.
+        """
         for contact in self.contacts:
             contact.vouched_s = time.monotonic()
 
     def fenced_at_s(self, nodes: Iterable[str]) -> float:
-        """Return by when the runners of these nodes will have missed this one, if it vouches no more."""
+        """Return when the runners on `nodes` will know that they are cut off, if this one vouches no more."""
         return max((self._asked_s.get(node, 0.0) + FENCE_S + _ROUND_S for node in nodes), default=0.0)
 
     def _keep_asking(self) -> None:
@@ -96,7 +113,9 @@ class Peers:
                 time.sleep(_HOME_ROUND_S if is_at_home and self._view().state == "running" else _ROUND_S)
 
     def _ask(self, contact: Contact) -> None:
-        sent_s, sent_unix_s, view = time.monotonic(), time.time(), None
+        sent_s = time.monotonic()
+        sent_unix_s = time.time()
+        view = None
         with (
             contextlib.suppress(OSError, ValueError, msgspec.MsgspecError),
             socket.create_connection((contact.peer.host, contact.peer.port), _TIMEOUT_S) as connection,
@@ -107,9 +126,11 @@ class Peers:
         if view is None or view.runner != contact.peer.runner:
             contact.silent_unix_s = contact.silent_unix_s or sent_unix_s
             return
-        contact.view, contact.silent_unix_s = view, 0.0
+        contact.view = view
+        contact.silent_unix_s = 0.0
         if not contact.is_ahead(self._view()):
-            contact.vouched_s, contact.excused = sent_s, False
+            contact.vouched_s = sent_s
+            contact.excused = False
 
     def _serve(self) -> None:
         while True:

@@ -5,16 +5,26 @@ from collections.abc import Mapping, Sequence
 
 from gridagent.local.environment import ATTEMPT, ranks_per_node
 from gridagent.wire.runner import SKIP_STEPS, Rendezvous
+from gridagent.wire.sizes import FIRST_BATCH
 
 _RANK = ("ROLE_RANK", "SLURM_PROCID", "OMPI_COMM_WORLD_RANK", "PMI_RANK", "PMIX_RANK")
 _LOCAL_RANK = ("SLURM_LOCALID", "OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID")
 _NODE_RANK = ("GROUP_RANK", "NODE_RANK", "CROSS_RANK", "SLURM_NODEID")
+#: Each counts the job's ranks or its nodes, whichever its launcher has started.
+_SIZES = (
+    *("WORLD_SIZE", "ROLE_WORLD_SIZE", "GROUP_WORLD_SIZE", "CROSS_SIZE", "OMPI_COMM_WORLD_SIZE", "PMI_SIZE"),
+    *("SLURM_NTASKS", "SLURM_NPROCS", "SLURM_NNODES", "SLURM_JOB_NUM_NODES"),
+)
 _LOCAL_RANK_ARGUMENT = re.compile(r"(--local[-_]rank=)[0-9]+")
 
 
 def rank_variables(environ: Mapping[str, str], rank: int, local_rank: int) -> dict[str, str]:
-    """Return what changes if a process started with `environ` becomes `rank`. `local_rank` -1: any."""
-    before, per_node = int(environ["RANK"]), local_world_size(environ)
+    """Return the variables that change if a process started with `environ` becomes `rank`.
+
+    With a `local_rank` of -1, the local rank is derived from `rank`.
+    """
+    before = int(environ["RANK"])
+    per_node = local_world_size(environ)
     local_rank = rank % per_node if local_rank < 0 else local_rank
     changes = {"RANK": rank, "LOCAL_RANK": local_rank}
     # Under srun with torchrun inside, Slurm's numbers count launchers: they follow only if they agreed.
@@ -27,6 +37,13 @@ def rank_variables(environ: Mapping[str, str], rank: int, local_rank: int) -> di
     return {name: str(value) for name, value in changes.items()}
 
 
+def size_variables(environ: Mapping[str, str], world_size: int, ranks_per_node: int) -> dict[str, str]:
+    """Return the variables that change if the job of a process with `environ` gets `world_size` ranks."""
+    before = int(environ["WORLD_SIZE"])
+    after = {str(before // ranks_per_node): str(world_size // ranks_per_node), str(before): str(world_size)}
+    return {name: after[environ[name]] for name in _SIZES if environ.get(name) in after}
+
+
 def local_world_size(environ: Mapping[str, str]) -> int:
     """Return how many ranks a node has, by any launcher's variables."""
     counts = (
@@ -37,7 +54,10 @@ def local_world_size(environ: Mapping[str, str]) -> int:
 
 
 def rendezvous_variables(environ: Mapping[str, str], rendezvous: Rendezvous, attempt: int) -> dict[str, str]:
-    """Return the variables of a new store that rank 0 hosts: torchrun's has the last attempt's keys."""
+    """Return the variables that point to a new store, which rank 0 hosts.
+
+    torchrun's own store cannot be reused, because it has the last attempt's keys.
+    """
     changes = {"MASTER_ADDR": rendezvous.host, "MASTER_PORT": str(rendezvous.port), ATTEMPT: str(attempt)}
     if "TORCHELASTIC_RUN_ID" in environ:
         changes |= {"TORCHELASTIC_USE_AGENT_STORE": "False", "TORCHELASTIC_RESTART_COUNT": str(attempt)}
@@ -47,7 +67,12 @@ def rendezvous_variables(environ: Mapping[str, str], rendezvous: Rendezvous, att
 def is_read_late(name: str) -> bool:
     """Return whether a variable is read only once the script runs, and by no import."""
     late = ("MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_USE_AGENT_STORE", "TORCHELASTIC_RESTART_COUNT")
-    return name in (*late, ATTEMPT, SKIP_STEPS, "GRIDAGENT_RESUME")
+    return name in (*late, ATTEMPT, SKIP_STEPS, FIRST_BATCH, "GRIDAGENT_RESUME")
+
+
+def is_place(name: str) -> bool:
+    """Return whether a variable says which rank of how many a process is."""
+    return name in ("RANK", *_RANK, *_NODE_RANK, *_SIZES)
 
 
 def with_local_rank(argv: Sequence[str], local_rank: str) -> list[str]:

@@ -1,18 +1,18 @@
 """Tell from samples of a rank's processes whether it makes progress, and learn its rhythm. Pure.
 
-Beside a rank run trackers and other children that write whatever it does. So once the training is under way,
-only its collectives, its checkpoints, and what its training thread itself prints or writes are progress.
+Trackers and other children of a rank keep writing whether or not it trains. So once training is under way,
+only the rank's collectives, its checkpoints, and what its training thread prints or writes are progress.
 """
 
 import statistics
 from collections import deque
 from typing import NamedTuple
 
-#: So many samples with progress end the start-up, and so many with new collectives show the rhythm.
+#: How many samples with progress end the start-up, and how many with new collectives show the rhythm.
 _START_UP_SAMPLES, _RHYTHM_SAMPLES = 4, 8
-#: The threads of a process that only waits use less of a core.
+#: A process that uses less than this share of a core is only waiting.
 _BUSY_SHARE = 0.1
-#: A download, an upload or a copy moves more than a tracker.
+#: A download, an upload or a copy exceeds this rate, and a tracker does not.
 _BULK_BYTES_PER_S = 200e3
 #: A tracker works in bursts, so work is judged over so many samples.
 _WINDOW_SAMPLES = 10
@@ -25,23 +25,32 @@ class Sample(NamedTuple):
     collectives: int = -1  #: how many it has begun; -1: unknown
     own_marks: object = None  #: changes when its training thread writes, or a checkpoint grows; None: unknown
     all_marks: object = None  #: changes when any of its processes prints or writes
-    stacks_bytes: int = 0  #: of the stacks that it was asked for, which its training thread writes too
+    #: Size of the stack dumps that were requested, which the training thread writes too.
+    stacks_bytes: int = 0
     #: since the last sample: CPU time used or waited for by the training processes, and by the others
     own_cpu_s: float = 0.0
     other_cpu_s: float = 0.0
-    moved_bytes: int = 0  #: read and written by all of them, likewise
+    moved_bytes: int = 0  #: read and written by all its processes since the last sample
     waits_for_child: bool = False
     is_held: bool = False  #: it is stopped, or stalled by another rank
 
 
 class Progress:
-    """For one process of a rank. `longest_quiet_s` is that of earlier ones."""
+    """Judges from successive samples whether one process of a rank makes progress.
+
+    After each `take`, `has_progressed` says whether training advanced, and `has_worked` whether the processes
+    at least used the CPU or moved data.
+
+    Args:
+        longest_quiet_s: The longest pause between two signs of progress in the rank's earlier processes.
+    """
 
     def __init__(self, longest_quiet_s: float = 0.0) -> None:
         self.longest_quiet_s = longest_quiet_s
         self.has_progressed = self.has_worked = False  #: since the sample before the last
         self._samples: deque[Sample] = deque(maxlen=_WINDOW_SAMPLES + 1)
-        self._progressed_s: float | None = None  #: None: the present pause is not one of its own
+        #: When the rank last made progress. None if the present pause is not the rank's own doing.
+        self._progressed_s: float | None = None
         self._own_changes = self._collective_changes = 0
         self._collective_s = 0.0
         self._gaps_s: deque[float] = deque(maxlen=4 * _RHYTHM_SAMPLES)
@@ -80,7 +89,8 @@ class Progress:
         if has_collective:
             if self._collective_changes >= _START_UP_SAMPLES // 2:
                 self._gaps_s.append(now.t_s - self._collective_s)
-            self._collective_changes, self._collective_s = self._collective_changes + 1, now.t_s
+            self._collective_changes += 1
+            self._collective_s = now.t_s
 
     def _is_under_way(self, now: Sample) -> bool:
         changes = self._collective_changes if now.collectives > 0 else 0

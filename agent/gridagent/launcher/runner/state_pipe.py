@@ -11,7 +11,10 @@ _PR_SET_PDEATHSIG = 1
 
 
 class StatePipe:
-    """Writes a line "STATE STATUS" for each change. Under any other launcher it does nothing."""
+    """Writes a line "STATE STATUS" to `gridctl launch` for each change of the runner's state.
+
+    Under any other launcher it does nothing.
+    """
 
     def __init__(self) -> None:
         self._descriptor = int(os.environ.pop(STATE_PIPE, "-1"))

@@ -9,13 +9,16 @@ from collections.abc import Sequence
 
 _ANSWER_S = 3.0
 _FOLDERS_MAX = 16
-#: A folder that is missing or read-only may be meant to be so.
+#: Errors that mean an outage. A folder that is missing or read-only may be meant to be so.
 _OF_OUTAGE = {errno.ESTALE, errno.EIO, errno.ENOTCONN, errno.ESHUTDOWN, errno.EREMOTEIO, errno.ETIMEDOUT}
 _OF_OUTAGE |= {errno.EHOSTDOWN, errno.ECONNABORTED}
 
 
 class StorageTest:
-    """For the working folder, and those that the command names. Make it while they work."""
+    """Tests the working folder and the folders that the command `argv` names.
+
+    Create it while they work: it notes how they are mounted, in order to notice a lost mount later.
+    """
 
     def __init__(self, argv: Sequence[str]) -> None:
         named = (word.rpartition("=")[2] for word in argv[1:])
@@ -25,7 +28,7 @@ class StorageTest:
         self._was_on_root = {folder: _is_on_root(folder) for folder in self._folders}
 
     def problem(self) -> str:
-        """Return what is wrong with one of them; "" if all work. It returns though a file system hangs."""
+        """Return what is wrong with one of the folders, or "". Returns even if a file system hangs."""
         found = [""]
 
         def test() -> None:
@@ -41,7 +44,7 @@ class StorageTest:
         return found[0]
 
     def _is_unmounted(self, folder: str) -> bool:
-        """Raises `OSError` if it is mounted and broken."""
+        """Return whether the folder's file system is gone. Raises `OSError` if it is mounted but broken."""
         with contextlib.suppress(FileNotFoundError):  # the mount point may be further up
             os.stat(folder)
         return _is_on_root(folder) and not self._was_on_root[folder]
@@ -52,7 +55,7 @@ class StorageTest:
                 return "its file system is no longer mounted"
             with os.scandir(folder) as entries:
                 next(entries, None)
-            if folder == self._folders[0]:  # a client answers reads from its cache
+            if folder == self._folders[0]:  # also write, since a client answers reads from its cache
                 with tempfile.TemporaryFile(dir=folder, prefix=".gridagent-") as file:
                     file.write(b"x")
         except OSError as error:

@@ -24,11 +24,15 @@ class Process(NamedTuple):
 
 
 def read_process(pid: int) -> Process | None:
-    """Return None if it has exited. A zombie has, unless one of its threads still holds its memory."""
+    """Read a process's state from /proc, or return None if it has exited.
+
+    A zombie counts as exited, unless one of its threads still holds its memory.
+    """
     try:
         fields = stat_fields(pid)
         cpu_s = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-        state, threads = fields[0], int(fields[17])
+        state = fields[0]
+        threads = int(fields[17])
     except IndexError:
         return None
     return None if state in "ZX" and threads <= 1 else Process(pid, state, int(fields[1]), cpu_s)
@@ -37,16 +41,19 @@ def read_process(pid: int) -> Process | None:
 class Tree:
     """A process and its descendants, and the orphans that this process has inherited as their subreaper.
 
-    `others` are this process's own further children.
+    Args:
+        root: The pid of the topmost member.
+        others: Further children of this process, which are not members.
     """
 
     def __init__(self, root: int, others: Collection[int] = ()) -> None:
-        self._root, self._others = root, others
+        self._root = root
+        self._others = others
         self._members = [root]  #: parents first
         self._outsiders = {os.getpid()}
 
     def processes(self) -> list[Process]:
-        """Return the live members. Only processes that are new since the last call are read besides."""
+        """Return the live members. Processes that are known not to be members are not read again."""
         pids = {int(name) for name in os.listdir("/proc") if name.isdecimal()}
         # Another thread may have seen a new child of this process before it was among the others.
         members = [pid for pid in self._members if pid == self._root or pid not in self._others]
@@ -68,7 +75,10 @@ class Tree:
         return found
 
     def signal_handlers(self, number: int) -> bool:
-        """Signal the topmost members that catch the signal, since a wrapping shell would die of it."""
+        """Signal the topmost members that catch the signal, and return whether there were any.
+
+        Signalling all members would kill a wrapping shell.
+        """
         below: set[int] = set()
         for process in self.processes():
             if process.parent in below:
@@ -87,6 +97,14 @@ class Tree:
                 return False
             time.sleep(_KILL_POLL_S)
         return True
+
+
+def descendants() -> list[int]:
+    """Return this process's descendants.
+
+    A launcher may begin with some: in `launcher > >(tee log)`, the shell makes tee its child.
+    """
+    return [process.pid for process in Tree(-1).processes()]
 
 
 def queued_s(pid: int) -> float:

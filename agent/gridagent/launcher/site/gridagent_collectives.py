@@ -16,7 +16,8 @@ if TYPE_CHECKING:
     from typing import Any
 
 _REPORT_S = 1.0
-#: torch lists an aborted group for good. One is taken for that once others went on in so many reports.
+#: torch keeps listing an aborted group as incomplete. A group counts as aborted once other groups have
+#: advanced without it in this many reports.
 _OVERTAKEN_MAX = 10
 _seen: dict[str, tuple[int, int, int]] = {}  #: by group: begun, completed, times overtaken since
 
@@ -36,7 +37,10 @@ def _counts() -> tuple[int, bool]:
 
 
 def is_waiting(counts: dict[str, tuple[int, int]]) -> bool:
-    """Take one report's counts of begun and completed collectives, by group."""
+    """Return whether a collective is incomplete in a group that does not count as aborted.
+
+    `counts` has the begun and completed collectives of each group. Call it once for each report.
+    """
     still = {name for name in counts if name in _seen and _seen[name][:2] == counts[name]}
     for name, (begun, done) in counts.items():
         _seen[name] = begun, done, _seen[name][2] + (len(still) < len(counts)) if name in still else 0
@@ -53,7 +57,10 @@ def _is_at_prompt() -> bool:
 
 
 def _report(split: list[float] | None) -> bool:
-    """Return whether the runner has it. Raises `ConnectionRefusedError` if there is no runner."""
+    """Send a report to the runner, and return whether it was delivered.
+
+    Raises `ConnectionRefusedError` if there is no runner.
+    """
     import json
     import socket
 
@@ -77,11 +84,14 @@ def start_reporting(phases: Any) -> None:
 
     if "GRIDAGENT_HOOK" not in os.environ:
         return
-    ending, pid = threading.Event(), os.getpid()
+    ending = threading.Event()
+    pid = os.getpid()
     is_runners_child = "GRIDAGENT_RUNNER_SOCKET" in os.environ  # a spare of the pool starts its runner later
 
     def run() -> None:
-        was_heard, pause_s, due_s = False, _REPORT_S, 0.0
+        was_heard = False
+        pause_s = _REPORT_S
+        due_s = 0.0
         while not ending.wait(pause_s):
             pause_s = _REPORT_S
             with contextlib.suppress(Exception):

@@ -48,18 +48,18 @@ def program_key(argv: Sequence[str]) -> str:
 
 
 def start(on_distributed: Callable[[], None], on_training: Callable[[], None]) -> None:
-    """Set this Python up.
+    """Set this Python up according to the settings in `HOOK`.
 
     Args:
-        on_distributed: is called when it imports torch.distributed.
-        on_training: is called when it turns out to be a wrapper's training process.
+        on_distributed: Called when this Python imports torch.distributed.
+        on_training: Called when this Python turns out to be a wrapper's training process.
     """
     global started_in
     settings = json.loads(os.environ.get(HOOK) or "{}")
     with contextlib.suppress(OSError):
         started_in = os.getcwd()
     if hidden := _forget("hidden"):
-        os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], {**os.environ, **hidden})
+        os.execve(sys.executable, [sys.executable, *_arguments()], {**os.environ, **hidden})
     if settings.get("park") and settings["program"] == program_key(getattr(sys, "orig_argv", ())):
         _forget("park")
         os.execv(sys.executable, [sys.executable, "-P", "-m", "gridagent", *settings["park"]])
@@ -80,6 +80,14 @@ def start(on_distributed: Callable[[], None], on_training: Callable[[], None]) -
         if is_the_rank and os.environ.get("GRIDAGENT_AUTO") == "1":
             imports.before.update(dict.fromkeys(_FRAMEWORKS, _enable_adapters))
     sys.meta_path.insert(0, imports)
+
+
+def _arguments() -> list[str]:
+    """Return this Python's own arguments. Before 3.10, only the kernel knows them."""
+    if hasattr(sys, "orig_argv"):
+        return sys.orig_argv[1:]
+    with open("/proc/self/cmdline", "rb") as file:
+        return [os.fsdecode(word) for word in file.read().split(b"\0")[1:-1]]
 
 
 def _say(text: str) -> None:
@@ -106,7 +114,10 @@ def _hide_place(place: dict[str, str]) -> None:
 
 
 class _Lender:
-    """Comes last among the finders, so that it hides no package of this Python's own."""
+    """An import finder that lends gridagent and its dependencies to a Python that lacks them.
+
+    It comes last among the finders, so that it hides none of this Python's own packages.
+    """
 
     def __init__(self, folders: list[str]) -> None:
         self._folders = folders
@@ -136,7 +147,8 @@ class ImportWatch:
         finally:
             self._finding.remove(name)
         if spec and spec.loader:
-            execute, then = spec.loader.exec_module, self.after[name]
+            execute = spec.loader.exec_module
+            then = self.after[name]
 
             def execute_and_call(module: ModuleType) -> None:
                 execute(module)
@@ -158,13 +170,19 @@ def _enable_adapters() -> None:
 
 
 def _notice_alone(on_training: Callable[[], None]) -> None:
-    """Its loader's workers import torch too."""
+    """Treat this process as the training process of a job with one rank.
+
+    Its children, such as a loader's workers, import torch too, and must not be taken for it.
+    """
     _remember("is_watched", True)
     on_training()
 
 
 def _notice_joining(on_training: Callable[[], None], c10d: Any) -> None:
-    """The process that joins the job is its rank. A torchrun that it starts is none of our business."""
+    """Patch `init_process_group` to notice the process that joins the job, and so is the rank.
+
+    A torchrun that this process starts afterwards is left alone.
+    """
     join = c10d.init_process_group
 
     @functools.wraps(join)
@@ -179,9 +197,13 @@ def _notice_joining(on_training: Callable[[], None], c10d: Any) -> None:
 
 
 def _replace_torchrun(place: dict[str, str], api: Any) -> None:
-    """torchrun, `accelerate launch` and the programs that build on them all start their ranks here."""
+    """Patch torchrun's `launch_agent` to become this one rank, if its sizes match the job's.
+
+    torchrun, `accelerate launch` and the programs that build on them all start their ranks there.
+    """
     launch_agent = api.launch_agent
-    per_node, world_size = int(place["LOCAL_WORLD_SIZE"]), int(place["WORLD_SIZE"])
+    per_node = int(place["LOCAL_WORLD_SIZE"])
+    world_size = int(place["WORLD_SIZE"])
 
     def launch_one(config: Any, entrypoint: Any, args: list[Any], *more: Any, **named: Any) -> Any:
         environ = {**os.environ, **place}

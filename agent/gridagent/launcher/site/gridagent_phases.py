@@ -32,7 +32,10 @@ _WAITS = r"\.(?:wait|synchronize|item|tolist|cpu)\("
 
 
 class Sampler:
-    """For one thread that samples, and any that read `split`."""
+    """Samples the main thread's stack, and adds up the time spent in each phase.
+
+    One thread calls `sample`, and any thread may call `split`.
+    """
 
     def __init__(self) -> None:
         import threading
@@ -40,16 +43,22 @@ class Sampler:
         self._main = threading.main_thread()
         self._seconds = [0.0, 0.0, 0.0]  #: by phase
         self._recent = [0.0, 0.0, 0.0]
-        self._phase, self._waits, self._is_pipeline = COMPUTE, 0, False
+        self._phase = COMPUTE
+        self._waits = 0
+        self._is_pipeline = False
         self._sampled_s = 0.0
-        self._is_data: dict[CodeType, bool] = {}
-        self._places: dict[tuple[CodeType, int], int] = {}
+        # By the id of a code object, since its hash is computed anew from all its constants each time.
+        self._is_data: dict[int, bool] = {}
+        self._places: dict[tuple[int, int], int] = {}
+        self._codes: list[CodeType] = []  #: kept, so that no id is used again
         self._folder = f"/proc/self/task/{self._main.native_id}"
         self._queued_before_s = self._queued_s()
 
     def sample(self) -> None:
-        now_s, last_s = time.monotonic(), self._sampled_s
-        self._sampled_s, passed_s = now_s, now_s - last_s
+        now_s = time.monotonic()
+        last_s = self._sampled_s
+        self._sampled_s = now_s
+        passed_s = now_s - last_s
         frame = sys._current_frames().get(self._main.ident or 0)
         if frame is None or passed_s > _GAP_S_MAX:
             return
@@ -73,28 +82,31 @@ class Sampler:
 
     def phase_of(self, top: FrameType) -> int:
         if len(self._places) + len(self._is_data) > _CACHED_MAX:  # generated code
-            self._places, self._is_data = {}, {}
-        key = top.f_code, top.f_lasti
+            self._places = {}
+            self._is_data = {}
+            self._codes = []
+        key = id(top.f_code), top.f_lasti
         if (phase := self._places.get(key)) is None:
             phase = self._places[key] = _phase_at(top)
         if "distributed_c10d" in top.f_code.co_filename:  # a loader may broadcast its batches
-            if top.f_code not in self._is_data:
+            if id(top.f_code) not in self._is_data:
                 self._note(top.f_code)
             return phase
         frame: FrameType | None = top
         while frame is not None:
-            is_data = self._is_data.get(frame.f_code)
+            is_data = self._is_data.get(id(frame.f_code))
             if self._note(frame.f_code) if is_data is None else is_data:
                 return DATA
             frame = frame.f_back
         return phase
 
     def _note(self, code: CodeType) -> bool:
-        """Return whether a function fetches data."""
+        """Return whether a function fetches data, and cache the answer."""
         name = f"{code.co_filename}:{code.co_name}"
         self._is_pipeline = self._is_pipeline or _has(_OF_PIPELINE, name)
-        self._is_data[code] = _has(_OF_DATA, name) and "/torch/nn/" not in name
-        return self._is_data[code]
+        self._codes.append(code)
+        self._is_data[id(code)] = _has(_OF_DATA, name) and "/torch/nn/" not in name
+        return self._is_data[id(code)]
 
     def _is_blocked(self) -> bool:
         return self._read("stat").rpartition(b")")[2][1:2] == b"S"

@@ -27,23 +27,29 @@ def file_of(agent_socket: str, task: str) -> str:
 
 
 def hidden_status(lines: list[str]) -> int:
-    """Return the status of a command that has exited with 0 itself.
+    """Return the true status of a command that exited with 0, given the lines of its task's file.
 
-    If one training process has ended well, the script may have meant to ignore another's error.
+    If one training process has ended well, the result is 0: the script may have meant to ignore another's
+    error.
     """
     if lines[-1:] == [BEGUN]:
         return _KILLED
     return int(lines[-1]) % 256 if lines and lines[-1].isdecimal() and "0" not in lines else 0
 
 
-@functools.cache
+@functools.lru_cache(maxsize=None)  # noqa: UP033 - Python 3.8 lacks functools.cache
 def watch_exit() -> None:
-    """Call it in the process that trains. Does nothing without a task."""
+    """Record how this process exits in its task's file. Does nothing without a task.
+
+    Call it in the process that trains.
+    """
     if not (os.environ.get("GRIDAGENT_SOCKET") and os.environ.get("GRIDAGENT_TASK")):
         return
-    path, pid = file_of(os.environ["GRIDAGENT_SOCKET"], os.environ["GRIDAGENT_TASK"]), os.getpid()
-    asked: Any = None  #: by the last call of sys.exit
-    exit_python, outermost = sys.exit, _outermost_frame()
+    path = file_of(os.environ["GRIDAGENT_SOCKET"], os.environ["GRIDAGENT_TASK"])
+    pid = os.getpid()
+    asked: Any = None  #: the argument of the last call of sys.exit
+    exit_python = sys.exit
+    outermost = _outermost_frame()
 
     def note(line: object) -> None:
         if os.getpid() == pid:
@@ -55,7 +61,7 @@ def watch_exit() -> None:
         exit_python(status)
 
     def note_at_exit() -> None:
-        """atexit is not told the status."""
+        """Work out the exit status and record it. `atexit` handlers are not told the status."""
         if _has_returned(outermost):
             note(0)
         elif (raised := getattr(sys, "last_traceback", None)) and raised.tb_frame is outermost:
@@ -74,7 +80,7 @@ def watch_exit() -> None:
     atexit.register(note_at_exit)
     sys.exit = exit_and_remember
     vars(os)["_exit"] = noting(os._exit, lambda status: status % 256)
-    for name in ("execv", "execve"):  # the next program speaks for itself
+    for name in ("execv", "execve"):  # the next program records its own status
         vars(os)[name] = noting(vars(os)[name], lambda _: 0)
 
 

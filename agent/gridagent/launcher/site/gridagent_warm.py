@@ -1,8 +1,10 @@
 """`python gridagent_warm.py FD SCRIPT ...`: import a script's libraries, wait, and then run a command.
 
-Only the imports at the very top of the script run early, in their order, up to the first statement that is
-none or that imports the user's own code. So whatever the script sets up before an import still comes first.
-It runs in the user's Python, which may lack gridagent: the standard library only.
+Only the imports at the very top of the script run early, in their order. They stop at the first statement
+that is no import, or that imports the user's own code. So whatever the script sets up before an import still
+comes first.
+
+This file runs in the user's Python, which may lack gridagent, so it uses only the standard library.
 """
 
 from __future__ import annotations
@@ -26,7 +28,8 @@ from collections.abc import Iterator
 
 #: The first optimizer and the first checkpoint import these, which takes seconds.
 _LATER = ("torch._dynamo", "torch.distributed.checkpoint")
-#: An import has taken memory on a GPU, where a rank trains; or it would join MPI's job as that rank.
+#: The exit status if the script cannot be kept warm: an import has taken memory on a GPU where a rank trains,
+#: or would join MPI's job as that rank.
 EXIT_NOT_WARM = 3
 #: With these, MPI_Init joins the job.
 _MPI_VARIABLES = ("PMI_", "PMIX_", "OMPI_")
@@ -50,7 +53,7 @@ def leading_imports(source: bytes) -> Iterator[tuple[str, ast.stmt]]:
 def _is_library(package: str) -> bool:
     spec = importlib.machinery.PathFinder.find_spec(package)
     if spec is None or spec.origin is None or package == "gridagent":
-        return package in sys.stdlib_module_names or package == "gridagent"
+        return package in sys.builtin_module_names or package == "gridagent"
     roots = (*site.getsitepackages(), site.getusersitepackages(), sysconfig.get_path("stdlib"))
     return spec.origin.startswith(tuple(os.path.join(root, "") for root in roots))
 
@@ -101,6 +104,35 @@ def _outside_of_mpi() -> Iterator[None]:
         os.environ.update(hidden)
 
 
+@contextlib.contextmanager
+def _noting_variables(names: set[str]) -> Iterator[None]:
+    """Add the variables that the imports read to `names`. Lightning, for one, keeps its rank."""
+    kind = type(os.environ)
+    read = kind.__getitem__
+
+    def note_and_read(environ: os._Environ[str], name: str) -> str:
+        value = read(environ, name)
+        if _may_keep_variable(sys._getframe(1)):
+            names.add(os.fsdecode(name))
+        return value
+
+    kind.__getitem__ = note_and_read  # type: ignore[method-assign]
+    try:
+        yield
+    finally:
+        kind.__getitem__ = read  # type: ignore[method-assign]
+
+
+def _may_keep_variable(reader: types.FrameType) -> bool:
+    """Return whether the code that reads a variable may keep its value.
+
+    Two readers do not: a search through all variables, as by tqdm for its own, and gridagent's description of
+    the launcher.
+    """
+    caller = reader.f_back.f_globals.get("__name__") if reader.f_back else ""
+    return reader.f_code.co_name != "__iter__" and caller != "gridagent.launcher.detect"
+
+
 def _has_gpu_context() -> bool:
     torch = sys.modules.get("torch")
     with contextlib.suppress(AttributeError, RuntimeError):
@@ -123,7 +155,10 @@ def _await_store(host: str, port: int) -> None:
 
 
 def _poll_for_store() -> None:
-    """A warm rank may be ready long before rank 0, and torch then sleeps for up to a minute between tries."""
+    """Patch torch so that a rank polls for rank 0's store before it connects.
+
+    A warm rank may be ready long before rank 0, and torch would sleep for up to a minute between tries.
+    """
     module = sys.modules.get("torch.distributed.rendezvous")
     if module is None or (create := getattr(module, "_create_c10d_store", None)) is None:
         return
@@ -151,14 +186,21 @@ def _run(words: list[str]) -> None:
     exec(code, vars(main))
 
 
+def _start_cold(command: list[str], variables: dict[str, str]) -> None:
+    """Become a new Python. Its environment is the one that this process got, without the imports' changes."""
+    with open("/proc/self/environ", "rb") as file:
+        pairs = (os.fsdecode(pair).partition("=") for pair in file.read().split(b"\0") if pair)
+        environment = {name: value for name, _, value in pairs}
+    os.execvpe(command[0], command, environment | variables)
+
+
 if __name__ == "__main__":
+    _read_by_imports: set[str] = set()
     with open(int(sys.argv[1]), "rb") as _orders:
         sys.argv[:] = sys.argv[2:]
         gc.disable()  # collections would take a fifth of the time of the imports
-        with (
-            contextlib.suppress(Exception),
-            _outside_of_mpi(),
-        ):  # the script meets the same error, and may handle it
+        # After an error in an import, the script meets the same one, and may handle it.
+        with contextlib.suppress(Exception), _outside_of_mpi(), _noting_variables(_read_by_imports):
             _preload(list(sys.argv))
         if _has_gpu_context():
             os._exit(EXIT_NOT_WARM)
@@ -166,6 +208,8 @@ if __name__ == "__main__":
         gc.enable()
         _order = json.loads(_orders.read() or "null")
     if _order is not None:
+        if _read_by_imports.intersection(_order["place"]):
+            _start_cold(_order["command"], _order["variables"])
         os.environ.update(_order["variables"])
         if _guard := sys.modules.get("gridagent.train.output_guard"):
             _guard.hold_outputs_if_resuming()

@@ -11,6 +11,7 @@ from gridagent.common.plural import plural
 from gridagent.host.memory import MemoryClaim
 from gridagent.train import device
 from gridagent.train.checkpoint.reader import CheckpointReader, key_of
+from gridagent.train.checkpoint.repartition import Repartition
 from gridagent.train.checkpoint.shards import Piece, Placement, box_of, digest_of, dtype_of, hashes_of
 from gridagent.train.runs import EARLIER_RUNS
 from gridagent.train.state.fingerprint import checksum
@@ -31,16 +32,22 @@ class LoadedState:
         if world_size != reader.world_size or source not in reader.manifests:
             reader.require_all("the job's ranks have changed")
         self.shard, self._state = reader.manifests[source].shard, state
+        self._is_resized = world_size != reader.world_size
         placement, saved = Placement(state, rank, world_size), reader.manifests[source].items
+        repartition = Repartition(reader, state, saved, rank, world_size)
+        saved = [item for item in saved if item.name not in repartition.pieces]
         pieces = {}
         for item in saved:
             local_item = item if item.whole is None else placement.local_item(item)
             pieces[key_of(item, source)] = Piece(
                 local_item, torch.empty(local_item.shape, dtype=dtype_of(item), device="cpu")
             )
-        self.size_bytes = sum(piece.tensor.nbytes for piece in pieces.values())
-        reader.load(pieces, MemoryClaim(self.size_bytes, f"loading rank {rank}'s checkpoint"))
-        self.entries = {piece.item.name: entry_of(piece.item, piece.tensor) for piece in pieces.values()}
+        all_pieces = [*pieces.values(), *repartition.pieces.values()]
+        self.size_bytes = sum(piece.tensor.nbytes for piece in all_pieces)
+        claim = MemoryClaim(self.size_bytes, f"loading rank {rank}'s checkpoint")
+        reader.load(pieces, claim)
+        repartition.load(claim)
+        self.entries = {piece.item.name: entry_of(piece.item, piece.tensor) for piece in all_pieces}
         self._digests = {name: self._digest(entry) for name, entry in self.entries.items()}
         for item, piece in zip(saved, pieces.values(), strict=True):
             if box_of(item) == box_of(piece.item) and not self._matches_saved(item, piece.tensor):
@@ -64,6 +71,8 @@ class LoadedState:
         for name, entry in partial.residents(self._state).items():
             if self._digest(entry) != self._digests.get(name):
                 raise CheckpointError(f"{name} reads back differently after it was set")
+        if self._is_resized:
+            self._state.convert_to_present_size()
 
     def _digest(self, entry: Entry) -> str:
         return digest_of(hashes_of(entry_bytes(entry), self.shard.order.hash))
@@ -72,7 +81,9 @@ class LoadedState:
         return item.digest == self._digests[item.name] if item.at >= 0 else item.checksum == checksum(tensor)
 
     def _is_rng_or_loader(self, entry: Entry) -> bool:
-        return entry.category == "rng" or entry.name.partition("#")[0] in self._state.loaders
+        """A loader that follows the job's size is left out: each rank's sampler picks its own batches."""
+        loader = self._state.loaders.get(entry.name.partition("#")[0])
+        return entry.category == "rng" or not (loader is None or getattr(loader, "follows_size", False))
 
     def _check_model(self) -> None:
         live = partial.residents(self._state)

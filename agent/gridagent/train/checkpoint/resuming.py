@@ -199,7 +199,10 @@ class Resuming:
             notes.append(f"changed since the checkpoint was taken: {', '.join(other)}")
         if self._runtime.registry.recording.run and not self._is_same_command(shard):
             notes.append(_SKIPPED)
-        if size != shard.world_size:
+        loaders = self._feeds.replayed().values()
+        if size != shard.world_size and any(loader.follows_size for loader in loaders):
+            notes.append(f"world size {shard.world_size} -> {size}: the data continues with the next sample")
+        elif size != shard.world_size:
             rest = (
                 "new ranks keep their own"
                 if size > shard.world_size

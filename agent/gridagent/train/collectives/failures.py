@@ -14,6 +14,7 @@ connections are watched while any is in flight, and results count only after `co
 vote once for the whole step, and after it for each collective.
 """
 
+import contextlib
 import functools
 import math
 import re
@@ -46,6 +47,9 @@ _POLL_S = 0.05
 _UNREAD_S = 1.0
 #: Connections checked per poll. A rank that notices a death closes all of its own, so the news spreads.
 _PEERS_PER_POLL = 16
+#: A wait for these that times out does no harm. One for a send or a receive closes the connection.
+_WAITS_WITH_TIMEOUT = frozenset(("allreduce", "broadcast", "allgather", "barrier"))
+_DIRECT_WAIT = timedelta(seconds=_POLL_S)
 _LOST_IN_COLLECTIVE = "the connection to a peer was lost during a collective"
 #: Collectives that fail in the call itself if a peer is gone; the others only enqueue there.
 _FAIL_IN_CALL = frozenset(("send", "recv", "recv_anysource", "monitored_barrier"))
@@ -104,6 +108,8 @@ class FailureHandler:
         self.exit: Callable[[FrameType], None] = lambda _caller: None
         #: A wait fails once it has lasted this long after a peer's connection ended.
         self.grace_s = math.inf
+        #: Without votes, a rank may finish the last step long before another. So all leave together.
+        self.ranks_vote = True
         threading.Thread(target=self._watch, name="gridagent-peers", daemon=True).start()
 
     def wait(self, wait: Callable[[], object]) -> None:
@@ -113,6 +119,16 @@ class FailureHandler:
         del wait
         if why := outcome.get():
             raise CollectiveError(why)
+
+    def wait_for(self, work: Any, method: str, timeout: timedelta = timedelta(0)) -> None:
+        """Like `wait`. Most collectives end at once, and handing them to a thread would double their time."""
+        if method in _WAITS_WITH_TIMEOUT and type(work) is dist.Work and not timeout:
+            with contextlib.suppress(RuntimeError):  # it goes on; or it has failed, and says so again
+                work.wait(_DIRECT_WAIT)
+                return
+        held = [functools.partial(work.wait, timeout)]  # no name may keep it while the wait is abandoned
+        del work
+        self.wait(held.pop())
 
     def confirm_device(self) -> None:
         """Block until the current stream has run its work, with no abort. Raises `CollectiveError`."""
@@ -191,8 +207,8 @@ class FailureHandler:
         """Return whether the step is aborted before its vote. Polls the peers' connections."""
         if not self.armed or self.grace_s:
             return False
-        peers = dict(islice(self._peers().items(), _PEERS_PER_POLL))
-        if peers != sockets.still_open(peers):
+        peers = dict(islice(self._peers().items(), _PEERS_PER_POLL)) if self.ranks_vote else {}
+        if peers and peers != sockets.still_open(peers):
             self.fail("the connection to a peer was lost")
         return bool(self.failure)
 
@@ -232,7 +248,7 @@ class FailureHandler:
             # Destroying a group waits for its works, and this may be running in a work's callback.
             self._dropping = threading.Thread(
                 target=_destroy_groups,
-                args=(dropped, self._aborted, _POLL_S if self.grace_s else 0.0),
+                args=(dropped, self._aborted, _POLL_S if self.grace_s or not self.ranks_vote else 0.0),
                 name="gridagent-drop-groups",
                 daemon=True,
             )
@@ -316,7 +332,7 @@ class TolerantWork(dist.Work):
                     self._failures.confirm_device()
                 return True
             if self._work is not None:
-                self._failures.wait(functools.partial(self._work.wait, timeout))
+                self._failures.wait_for(self._work, self._method, timeout)
                 return True
         except Exception as error:
             if timeout and not self.is_completed():  # the script's own timeout: a slow peer is not dead

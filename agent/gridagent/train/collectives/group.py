@@ -301,7 +301,8 @@ class ForwardingGroup(ProcessGroup):
         """Return the host's oldest collective in flight, and all its sends and receives."""
         calls = [call for call in self._pending.copy() if type(call[1]) is not Completion]
         waiting = [method for method, work in calls if not work.is_completed()]
-        waiting += [self.blocked_in] * bool(self.blocked_in)
+        if self.blocked_in:
+            waiting.append(self.blocked_in)
         methods = [method.removesuffix("_anysource") for method in waiting]
         return list(
             dict.fromkeys([*methods[:1], *(method for method in methods if method in ("send", "recv"))])
@@ -489,7 +490,8 @@ class GroupRegistry:
     def leave(self) -> None:
         """Call this before the process closes its groups after a normal end: see `leave_together`."""
         for world in self.groups()[:1]:
-            if self.failures and device.current() and (inner := world.inner) and not self._left:
+            is_needed = self.failures and (device.current() or not self.failures.ranks_vote)
+            if is_needed and (inner := world.inner) and not self._left:
                 self._left = True
                 device.synchronize()
                 leave_together(sockets.real_group(inner))
@@ -508,6 +510,7 @@ class GroupRegistry:
             group.settings = nccl.Settings(name, ranks, given.is_high_priority_stream, given.config)
         if group.has_nccl:
             nccl.choose_algorithms()
+            nccl.connect_at_creation()
         if group.has_nccl and not self._watching:
             self._watching = True
             threading.Thread(target=self._watch_nccl, name="gridagent-nccl", daemon=True).start()

@@ -133,7 +133,8 @@ class MismatchWatch:
         if not groups or any(group.inner is None for group in groups) or self._registry.gate_closed:
             return None
         calls = [(_key(group), method) for group in groups for method in group.incomplete()]
-        calls += [(("", 0, groups[0].size()), VOTE)] * is_voting
+        if is_voting:
+            calls.append((("", 0, groups[0].size()), VOTE))
         queued = tuple((_key(group), *group.queued()) for group in groups)
         numbers = [number for _, _, some in queued for number, _ in some]
         if not (calls or numbers) or 0 in numbers:  # nothing tells whether a send has been received

@@ -69,6 +69,15 @@ def create(store: Store, rank: int, size: int, timeout: timedelta, settings: Set
             os.environ.update(before)  # never unset: that would race with getenv in NCCL's threads
 
 
+def connect_at_creation() -> None:
+    """Have NCCL connect all algorithms with each communicator, unless the site has chosen otherwise.
+
+    Else it connects each at its first use, which after a handover lies beyond the commit. NCCL reads the
+    variable once, so it must be set before the first communicator.
+    """
+    os.environ.setdefault("NCCL_RUNTIME_CONNECT", "0")
+
+
 def choose_algorithms() -> None:
     """Do what torch does when the script makes a group. A later generation must not do it again."""
     if torch.are_deterministic_algorithms_enabled() and (_ALGORITHMS not in os.environ or _emptied.is_set()):

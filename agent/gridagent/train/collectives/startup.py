@@ -221,7 +221,8 @@ def site_of(group: Any, method: str) -> Site | None:
     lines = [f"{os.path.basename(f.f_code.co_filename)}:{f.f_lineno}" for f in (caller, *frames)]
     # Without the rank, another rank's recording can serve where both a rank and its buddy have died.
     rank = "" if method.startswith(_SYMMETRIC) else group.rank()
-    lines += [f"run {group.registry.recording.run}"] * bool(group.registry.recording.run)
+    if group.registry.recording.run:
+        lines.append(f"run {group.registry.recording.run}")
     key = hashlib.sha256(repr((group.ranks, rank, method, lines)).encode()).hexdigest()[:24]
     return Site(key, f"{method} at {lines[0]}", caller.f_code.co_filename.startswith(_TORCH))
 

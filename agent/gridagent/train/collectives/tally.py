@@ -41,4 +41,4 @@ def poll_interval_s(ranks: int) -> float:
 def named(ranks: Collection[int]) -> str:
     """Return "rank 1" or "ranks 1, 2", cut short if there are many."""
     more = f" and {len(ranks) - _RANKS_SHOWN} more" if len(ranks) > _RANKS_SHOWN else ""
-    return f"rank{'s' * (len(ranks) > 1)} {', '.join(map(str, sorted(ranks)[:_RANKS_SHOWN]))}{more}"
+    return f"rank{'s' if len(ranks) > 1 else ''} {', '.join(map(str, sorted(ranks)[:_RANKS_SHOWN]))}{more}"

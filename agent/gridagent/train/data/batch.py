@@ -73,7 +73,10 @@ class Sample:
 
 def _sampled(tensor: Tensor) -> Mark:
     stride = tensor.numel() // _SAMPLE_ELEMENTS | 1  # odd: it does not stay in one channel or column
-    sample = tensor.detach().reshape(-1)[::stride].clone().contiguous()
+    if stride == 1 and tensor.ndim and tensor.is_contiguous() and not tensor.requires_grad:
+        sample = tensor.clone()  # the same bytes, with one call in place of five
+    else:
+        sample = tensor.detach().reshape(-1)[::stride].clone().contiguous()
     return tensor.dtype, tuple(tensor.shape), device.prefetched(sample)
 
 
@@ -121,6 +124,10 @@ def _container_parts(value: Any) -> tuple[Mark, list[Any]]:
         return ("mapping", *map(repr, value)), list(value.values())
     if isinstance(value, list | tuple):
         return (type(value).__name__, len(value)), list(value)
+    if type(value).__module__.partition(".")[0] == "pandas" and hasattr(value, "to_numpy"):
+        return (type(value).__name__,), [value.to_numpy(), *getattr(value, "axes", ())]
+    if (numpy := sys.modules.get("numpy")) and isinstance(value, numpy.ndarray):  # of objects
+        return ("array", value.shape), value.reshape(-1).tolist()
     if attributes := _attributes(value):
         return ("object", *(name for name, _ in attributes)), [item for _, item in attributes]
     raise Opaque(f"a value of type {type(value).__module__}.{type(value).__qualname__}")
@@ -132,11 +139,11 @@ def _array(value: Any) -> Mark | None:
         return None
     if isinstance(value, numpy.generic):
         return (value.dtype.str, value.tobytes())
-    if not isinstance(value, numpy.ndarray):
+    if not isinstance(value, numpy.ndarray) or value.dtype.hasobject:
         return None
-    if value.dtype.hasobject:
-        raise Opaque("a numpy array of objects")
-    return (value.dtype.str, value.shape, zlib.crc32(numpy.ascontiguousarray(value).data.cast("B")))
+    # A memoryview takes neither dates nor an empty array.
+    content = numpy.ascontiguousarray(value).reshape(-1).view(numpy.uint8)
+    return (value.dtype.str, value.shape, zlib.crc32(content))
 
 
 def _attributes(value: Any) -> list[tuple[str, Any]]:

@@ -7,22 +7,25 @@ iteration began, and the number of batches since. The last batch's digest shows 
 import contextlib
 import itertools
 import math
+import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
+from fractions import Fraction
 from typing import Any
 
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
+from gridagent.launcher.runner.options import read_sizes
+from gridagent.train.data import sampler_state
 from gridagent.train.data.batch import Sample
+from gridagent.train.data.full_size import sharding_of
+from gridagent.train.data.parts import EPOCH_NAMES, parts_of
 from gridagent.train.state.packing import memory_of
 from gridagent.train.state.rng import Rng
 
-PARTS = ("base_dataloader", "_dataloader", "batch_sampler", "sampler", "data_sampler", "dataset")
-EPOCH_NAMES = ("epoch", "_epoch", "iteration")
 #: Fabric's loader counts its passes, and gives its sampler that as the epoch.
 _PASSES = "_num_iter_calls"
-_DEPTH_MAX = 6
 _COUNTERS_MAX = 4
 #: Up to this many batches are read rather than jumped over.
 _NEAR_BATCHES = 16
@@ -30,6 +33,12 @@ _NEAR_BATCHES = 16
 #: takes less than this.
 _REPLAY_S = 20.0
 _END = object()
+#: In place of the digest of a position that was taken at another size.
+_NOT_COMPARED = "of another size"
+#: In the state of a job with a range of sizes: the samples in one batch of all ranks together.
+_ROUND_SAMPLES = "round_samples"
+#: The counts that depend on that.
+_BATCH_COUNTS = ("batches", "left_out", "fetched")
 
 
 def is_loader(name: str, value: Any) -> bool:
@@ -55,20 +64,6 @@ def adapt(loader: Any) -> Any:
 def unwrapped(loader: Any) -> Any:
     """Return the object that the script registered."""
     return loader.wrapped if isinstance(loader, ReplayedLoader | LoaderWithEpochs) else loader
-
-
-def parts_of(roots: Iterable[Any]) -> Iterator[tuple[str, Any]]:
-    """Yield loaders and their samplers and datasets by path, outer ones first."""
-    level, seen = [(str(index), root) for index, root in enumerate(roots)], set()
-    for _ in range(_DEPTH_MAX):
-        below = []
-        for path, part in level:
-            if id(part) not in seen:
-                seen.add(id(part))
-                yield path, part
-                inside = getattr(part, "__dict__", {})
-                below += [(f"{path}.{key}", inside[key]) for key in PARTS if inside.get(key) is not None]
-        level = below
 
 
 def _epochs(roots: Iterable[Any]) -> dict[str, int]:
@@ -131,6 +126,11 @@ def generators_of(roots: Iterable[Any]) -> dict[str, torch.Generator]:
     return {path: value for path, value in found.items() if isinstance(value, torch.Generator)}
 
 
+def with_samplers(settings: dict[str, Any], samplers: dict[str, bytes]) -> dict[str, Any]:
+    """Add values of `sampler_state` to a `LoaderSettings` state. Most loaders have none."""
+    return {**settings, "samplers": samplers} if samplers else settings
+
+
 class LoaderWithEpochs:
     """A loader with a `state_dict` of its own, which omits what `sampler.set_epoch` has set."""
 
@@ -163,6 +163,7 @@ class LoaderSettings:
 
     def load_state_dict(self, settings: dict[str, Any]) -> None:
         _set_epochs(self._loaders, settings["epochs"])
+        sampler_state.put_back(self._loaders, settings.get("samplers", {}))
         for path, generator in generators_of(self._loaders).items():
             if state := settings["generators"].get(path):
                 generator.set_state(torch.frombuffer(bytearray(state), dtype=torch.uint8))
@@ -180,11 +181,13 @@ class ReplayedLoader:
         self.differs = ""
         self.unverified = ""
         self.compared = False
+        self.count_factor = Fraction(1)  #: by which `at_this_size` has last multiplied counts of batches
         self.last: Any = None  #: the most recent batch
         self._iterator: Iterator[Any] | None = None
         self._restored = False
         #: Replaced as a whole, so that another thread can read it.
         self._position: dict[str, Any] = {"batches": -1}
+        self._ranks = int(os.environ["WORLD_SIZE"]) if read_sizes(os.environ) else 0
 
     # What subclasses adapt.
 
@@ -217,16 +220,22 @@ class ReplayedLoader:
         self.close()
         reused = [getattr(part, "_iterator", None) is not None for part in self._torch_loaders()]
         opened = {**self._settings(), "rng": Rng.read({}).pack(), "reused_workers": reused}
-        self._iterator = self.open(0)
-        self._position = {"batches": 0, "opened": opened, "draws": {}}
+        with sampler_state.noting_changes(self.roots()) as changed:
+            self._iterator = self.open(0)
+        self._position = {"batches": 0, "opened": with_samplers(opened, changed), "draws": {}}
 
     def _fetch(self) -> Any:
         if self._iterator is None:
             return _END
         position, before = self._position, Rng.read({})
         count = position["batches"]
-        first = position.get("first") or self._settings()
-        batch = next(self._iterator, _END)
+        if first := position.get("first"):
+            batch = next(self._iterator, _END)
+        else:
+            settings = self._settings()
+            with sampler_state.noting_changes(self.roots()) as changed:
+                batch = next(self._iterator, _END)
+            first = with_samplers(settings, changed)
         if batch is _END:
             self.close()
             self._position = {"batches": -1, "exhausted": True}
@@ -246,10 +255,37 @@ class ReplayedLoader:
         """Return the position. Safe in any thread."""
         position = self._position
         digest = position["digest"].digest if position["batches"] > 0 else ""
-        return {**position, "digest": digest, "now": self._settings()}
+        paths = [path for key in ("opened", "first") for path in position.get(key, {}).get("samplers", ())]
+        now = with_samplers(self._settings(), sampler_state.read_small(self.roots(), paths))
+        return {**position, **self._size(), "digest": digest, "now": now}
+
+    @property
+    def follows_size(self) -> bool:
+        """Whether any rank's position is every rank's, also in a job of another size."""
+        return bool(self._size())
+
+    def _size(self) -> dict[str, int]:
+        sharding = sharding_of(self.roots()) if self._ranks else None
+        if sharding is None:
+            return {}
+        return {"ranks": self._ranks, _ROUND_SAMPLES: self._ranks * sharding.batch_samples}
+
+    def at_this_size(self, state: dict[str, Any]) -> dict[str, Any]:
+        """Return the position at which the job, with its present ranks, has read as much as in `state`."""
+        size = self._size()
+        if not size or state.get("ranks", self._ranks) == self._ranks:
+            return state
+        factor = self.count_factor = Fraction(state[_ROUND_SAMPLES], size[_ROUND_SAMPLES])
+        counts = {key: int(state[key] * factor) for key in _BATCH_COUNTS if state.get(key, 0) > 0}
+        # Only the first fetch may draw the order. The last batch was another one than this rank's will be.
+        draws = {index: rng for index, rng in state.get("draws", {}).items() if index == 0}
+        # Within a pass, a sampler draws from its generator at other moments. The replay makes up for that.
+        now = {**state["now"], "generators": {}} if state["batches"] > 0 else state["now"]
+        return {**state, **counts, **size, "draws": draws, "digest": _NOT_COMPARED, "now": now}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Skip to the position. Changes the global random states."""
+        state = self.at_this_size(state)
         self.differs = ""
         if state["batches"] < 0:
             self.close()
@@ -260,7 +296,8 @@ class ReplayedLoader:
         self._restored = self._iterator is not None or "exhausted" in state
 
     def _seek(self, state: dict[str, Any]) -> None:
-        wanted, digest = state["batches"], state["digest"]
+        wanted, is_resized = state["batches"], state["digest"] == _NOT_COMPARED
+        digest = "" if is_resized else state["digest"]
         workers = max((part.num_workers for part in self._torch_loaders()), default=0)
         jump = (wanted - 2) // max(workers, 1) * max(workers, 1) if self._can_jump() else 0
         jump = jump if jump > _NEAR_BATCHES else 0
@@ -283,7 +320,7 @@ class ReplayedLoader:
                 " state_dict"
             )
         self.compared = bool(digest)
-        if wanted and not digest:
+        if wanted and not (digest or is_resized):
             self.unverified = "its batches hold objects that cannot be compared"
         if self._iterator is not None:
             self._position = {**self._position, "draws": state["draws"]}

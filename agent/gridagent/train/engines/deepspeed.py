@@ -12,9 +12,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from gridagent.train.engines.zero_layout import ZeroLayout
 from gridagent.train.state.engine import Engine
 from gridagent.train.state.instances import instances
 from gridagent.train.state.optimizers import indexed, mark_wrapped
+from gridagent.train.state.partitions import Partition
 from gridagent.train.support import missing
 from gridagent.train.wrapping import replaced, wrap
 
@@ -79,7 +81,7 @@ class _DeepSpeed(Engine):
         self.leave_machinery(engine, (*_MOVED, "lr_scheduler"))
         if engine.training_dataloader is not None:
             self.own_attributes.append((engine.training_dataloader, ("data", "dataloader", "tput_timer")))
-        if not isinstance(self._inner, torch.optim.Optimizer) or type(self._inner).__name__ == "DummyOptim":
+        if not self._trains:
             return  # it only runs a model forward
         self.blocker = _why_not(engine)
         objects[f"{self._name}.optimizer"] = self._inner
@@ -104,14 +106,41 @@ class _DeepSpeed(Engine):
         masters = {f"{self._name}/master{index}": one for index, one in enumerate(self._masters)}
         return masters | {f"{self._name}/whole{at}": one.data for at, one in enumerate(self._persistent)}
 
+    def why_size_is_fixed(self, ranks_min: int) -> str:
+        try:
+            return self.blocker or self._layout().why_fixed(ranks_min)
+        except AttributeError:  # another release
+            return super().why_size_is_fixed(ranks_min)
+
+    def partitions(self, rank: int, ranks: int) -> dict[int, Partition]:
+        return self._layout().partitions(rank, ranks)
+
+    def _layout(self) -> ZeroLayout:
+        return ZeroLayout(self._engine, self._masters, self._gathered)
+
+    def accumulation(self) -> int:
+        return int(self._engine.gradient_accumulation_steps()) if self._trains and self._is_managed else 0
+
+    def set_accumulation(self, batches: int) -> None:
+        engine = self._engine
+        engine.set_train_batch_size(batches * engine.train_micro_batch_size_per_gpu() * engine.dp_world_size)
+        if hasattr(self._zero, "gradient_accumulation_steps"):
+            self._zero.gradient_accumulation_steps = batches
+
+    @property
+    def _trains(self) -> bool:
+        return isinstance(self._inner, torch.optim.Optimizer) and type(self._inner).__name__ != "DummyOptim"
+
+    @property
+    def _is_managed(self) -> bool:
+        return bool(getattr(self._engine, "managed_gradient_accumulation", lambda: True)())
+
     def _backward(self, backward: Callable[..., Any], loss: Any, *args: Any, **kwargs: Any) -> Any:
         self.loss = loss.detach()
         return backward(loss, *args, **kwargs)
 
     def _step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        engine = self._engine
-        is_managed = getattr(engine, "managed_gradient_accumulation", lambda: True)()
-        if is_managed and not engine.is_gradient_accumulation_boundary():
+        if self._is_managed and not self._engine.is_gradient_accumulation_boundary():
             return step(*args, **kwargs)
         self.before_update()
         self.has_stepped = True
@@ -168,6 +197,10 @@ class _DeepSpeed(Engine):
         self.release()
         if hasattr(self._inner, "ds_opt_adam"):
             _count_up(self._inner)
+
+    def resized(self) -> None:
+        if batches := self.accumulation():  # it finds the end of a step by counting batches
+            self._engine.micro_steps = self._engine.global_steps * batches
 
 
 class _ZeroFilling:

@@ -1,5 +1,7 @@
 """Accelerate adapter: the session finds the prepared objects, wraps the loader, and ends steps itself."""
 
+import functools
+import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -8,7 +10,9 @@ import torch.distributed as dist
 from gridagent.train.data.dispatch import DispatchedLoader, dispatches
 from gridagent.train.data.loaders import LoaderSettings
 from gridagent.train.errors import SessionError
+from gridagent.train.resizing import Resizing
 from gridagent.train.session import Session
+from gridagent.train.state.engine import CountsBatches
 from gridagent.train.state.inventory import RankState
 from gridagent.train.step.attempt import Attempts
 from gridagent.train.support import NOTICES, missing, untested
@@ -32,6 +36,7 @@ class AccelerateSession(Session):
     def __init__(self, accelerator: Any, *, loader: Any = None, **objects: Any) -> None:
         self._loader: Any = None
         self._stepped, self._loss = False, None
+        self._resizing = Resizing(ranks_min=2)
         self._why_not = missing("accelerate", [(accelerator, _PRIVATE)]) or _unsupported(accelerator)
         if not self._why_not:
             if loader is None and not accelerator._dataloaders:
@@ -43,6 +48,8 @@ class AccelerateSession(Session):
             for optimizer in accelerator._optimizers:
                 wrap(optimizer, "step", lambda step, *a, **k: self._step(accelerator, step, *a, **k))
             wrap(accelerator, "backward", self._backward)
+            if self._resizing.has_range:
+                _follow_size(accelerator, self._loader, self._resizing, sys._getframe(1).f_code.co_names)
         super().__init__(**objects)
         if self._loader is not None:
             self.state.own_attributes.append((accelerator, ("_dataloaders",)))
@@ -50,6 +57,9 @@ class AccelerateSession(Session):
         self.runtime.untested = untested("accelerate") or self.runtime.untested
         if self.is_owner and self.runtime.link is not None:
             NOTICES.enabled("accelerate", "", self.rank, self.job, self.runtime.untested)
+
+    def _make_resizing(self) -> Resizing:
+        return self._resizing
 
     def _unsupported_reason(self) -> str:
         return self._why_not or ("" if dist.is_initialized() else "the training is not distributed")
@@ -98,6 +108,40 @@ class AccelerateSession(Session):
             self.end_step()
 
 
+def _follow_size(accelerator: Any, loader: Any, resizing: Resizing, script_names: tuple[str, ...]) -> None:
+    """Scale the accumulation, and step the schedulers as often as the full size would.
+
+    Args:
+        script_names: the attributes and globals that the function which makes the session uses.
+    """
+    groups = [group for optimizer in accelerator._optimizers for group in optimizer.param_groups]
+    has_schedule = any("initial_lr" in group for group in groups)
+    if "accumulate" not in script_names:
+        resizing.rule_out("its loop does not use accelerator.accumulate()")
+    elif has_schedule and not accelerator._schedulers:
+        resizing.rule_out("its scheduler has not been through accelerator.prepare()")
+    elif has_schedule and "num_processes" in script_names:
+        resizing.rule_out("its schedule may depend on accelerator.num_processes")
+    resizing.adopt_loaders([loader])
+    at_full_size = accelerator.gradient_accumulation_steps
+    accelerator.gradient_accumulation_steps = resizing.accumulation(at_full_size)
+    for scheduler in accelerator._schedulers:
+        # DeepSpeed steps its own schedulers, once in each step.
+        if resizing.makes_up_for_ranks and type(scheduler).__name__ == "AcceleratedScheduler":
+            wrap(scheduler, "step", functools.partial(_step_as_at_full_size, scheduler, resizing))
+
+
+def _step_as_at_full_size(prepared: Any, resizing: Resizing, step: Callable[..., None], *args: Any) -> None:
+    """Accelerate steps a scheduler once for each rank."""
+    scheduler = prepared.scheduler
+    before = scheduler.last_epoch
+    step(*args)
+    if prepared.step_with_optimizer and scheduler.last_epoch != before:
+        for _ in range(resizing.full_ranks - resizing.ranks):
+            if scheduler.last_epoch < getattr(scheduler, "total_steps", sys.maxsize):
+                scheduler.step(*args)
+
+
 def _unsupported(accelerator: Any) -> str:
     is_megatron = accelerator.distributed_type.value == "MEGATRON_LM"
     return "Accelerate's plugin for Megatron-LM is not supported" if is_megatron else ""
@@ -123,7 +167,7 @@ def _prepared(accelerator: Any, loader: Any) -> dict[str, Any]:
     return {f"{kind}{i or ''}": value for kind, values in kinds.items() for i, value in enumerate(values)}
 
 
-class _Accumulation:
+class _Accumulation(CountsBatches):
     """The accelerator's position in gradient accumulation."""
 
     def __init__(self, accelerator: Any) -> None:
@@ -133,4 +177,8 @@ class _Accumulation:
         return {"step": self._accelerator.step, "sync": self._accelerator.sync_gradients}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._accelerator.step, self._accelerator.sync_gradients = state["step"], state["sync"]
+        self._accelerator.step = state["step"]
+        self._accelerator.sync_gradients = state["sync"]
+
+    def resized(self) -> None:
+        self._accelerator.step = 0

@@ -34,11 +34,12 @@ from gridagent.train.frameworks.run import (
     warn_on_train,
 )
 from gridagent.train.frameworks.start_hooks import observing
+from gridagent.train.resizing import Resizing
 from gridagent.train.state import earlier
 from gridagent.train.support import NOTICES, missing
 from gridagent.train.variables.bytecode import position_in
 from gridagent.train.variables.interpreter import call_from_line, variables_of
-from gridagent.train.wrapping import wrap, wrapped
+from gridagent.train.wrapping import replaced, wrap, wrapped
 
 _METHODS = (
     "_inner_training_loop _maybe_log_save_evaluate _evaluate _load_rng_state _save_checkpoint _get_output_dir"
@@ -46,6 +47,8 @@ _METHODS = (
 )
 _LOG_ARGUMENTS = ("model", "trial", "epoch", "ignore_keys_for_eval", "start_time")
 _VARIABLES = "epochs_trained steps_trained_in_current_epoch resume_from_checkpoint num_train_epochs"
+#: A subclass may lay out its batches by the number of ranks there, as for several answers to one prompt.
+_LOADER_METHODS = ("get_train_dataloader", "_get_train_sampler")
 _CONFIGS = ("config", "generation_config")
 _START_EVENTS = ("on_init_end", "on_train_begin", "on_epoch_begin")
 #: Set on the callback handler while it has only the callbacks that may run now.
@@ -98,12 +101,13 @@ def _train(
     begun: list[_TrainerRun] = []
     variables: dict[str, Any] = {}
     why, output = session_blocker() or _unsupported(trainer), None
+    resizing = Resizing(runs.number(), ranks_min=2)
 
     def begin(call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if why:
             NOTICES.warn_no_handover(why)
         elif not (begun or runs.has_ended()):
-            begun.append(_TrainerRun(trainer, module))
+            begun.append(_TrainerRun(trainer, module, resizing))
         return call(*args, **kwargs)
 
     def leave(call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -120,7 +124,12 @@ def _train(
     if not why:
         runs.begin(trainer.args.output_dir)
     handler = trainer.callback_handler
-    with wrapped(handler, "on_train_begin", begin), wrapped(handler, "on_epoch_begin", leave):
+    with (
+        wrapped(handler, "on_train_begin", begin),
+        wrapped(handler, "on_epoch_begin", leave),
+        _at_present_size(module, trainer, resizing),
+        _own_call_event_held_back(module, handler),
+    ):
         with contextlib.suppress(Restart):
             output = loop(trainer, *args, **kwargs)
         for run in begun:
@@ -135,6 +144,28 @@ def _train(
     return output
 
 
+@contextlib.contextmanager
+def _at_present_size(module: ModuleType, trainer: Any, resizing: Resizing) -> Iterator[None]:
+    """Scale the accumulation once the loader is made: Trainer then derives the same schedule from both."""
+
+    def make_loader(make: Callable[[], Any]) -> Any:
+        if resizing.is_followed:  # a callback asks for a loader of its own
+            return make()
+        loader = make()
+        resizing.adopt_loaders([loader])
+        batches = resizing.accumulation(trainer.args.gradient_accumulation_steps)
+        changes.enter_context(replaced(trainer.args, "gradient_accumulation_steps", batches))
+        return loader
+
+    for name in _LOADER_METHODS:
+        if getattr(type(trainer), name, None) is not getattr(module.Trainer, name, None):
+            resizing.rule_out(f"{type(trainer).__name__} has a {name} of its own")
+    with contextlib.ExitStack() as changes:
+        if resizing.has_range:
+            changes.enter_context(wrapped(trainer, "get_train_dataloader", make_loader))
+        yield
+
+
 def _call_event(call: Callable[..., Any], handler: Any, event: str, *args: Any, **kwargs: Any) -> Any:
     """Call the callbacks, except on a spare. They also trigger logging, evaluation and saving."""
     if is_warming() and not vars(handler).get(_SELECTED):
@@ -143,6 +174,17 @@ def _call_event(call: Callable[..., Any], handler: Any, event: str, *args: Any, 
         NOTICES.warn_no_handover("this Trainer has an _inner_training_loop of its own")
     with observing(handler.model) if event in _START_EVENTS else contextlib.nullcontext():
         return call(handler, event, *args, **kwargs)
+
+
+def _own_call_event_held_back(module: ModuleType, handler: Any) -> contextlib.AbstractContextManager[None]:
+    """Some libraries replace the handler's `call_event`, and with it `_call_event`."""
+    if getattr(handler.call_event, "__func__", None) is module.CallbackHandler.call_event:
+        return contextlib.nullcontext()
+
+    def call(own: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        return _call_event(lambda _handler, *rest, **more: own(*rest, **more), handler, *args, **kwargs)
+
+    return wrapped(handler, "call_event", call)
 
 
 def _unsupported(trainer: Any) -> str:
@@ -171,6 +213,7 @@ class _Loader(DispatchedLoader):
         return {**super().state_dict(), "left_out": self._left_out}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
+        state = self.at_this_size(state)
         self.leave_out(state["left_out"])
         super().load_state_dict(state)
 
@@ -205,7 +248,7 @@ class _NoBatches:
 
 
 class _TrainerRun(Run):
-    def __init__(self, trainer: Any, module: ModuleType) -> None:
+    def __init__(self, trainer: Any, module: ModuleType, resizing: Resizing) -> None:
         self._trainer, self._position, model = trainer, _Position(), trainer.model_wrapped
         self._step = SimpleNamespace(grad_norm=None)  #: what the last step has measured
         resumer = (trainer, "get_resumed_dataloader")
@@ -228,7 +271,7 @@ class _TrainerRun(Run):
             "trainer": trainer,
             "step": self._step,
         }
-        super().__init__("transformers", model, objects, step=trainer.state.global_step)
+        super().__init__("transformers", model, objects, step=trainer.state.global_step, resizing=resizing)
         callbacks, state = trainer.callback_handler.callbacks, self.session.state
         state.own_objects += filter(_only_reports, callbacks)
         state.own_attributes += [

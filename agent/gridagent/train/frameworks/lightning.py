@@ -10,15 +10,18 @@ import functools
 import importlib
 import inspect
 import os
+import sys
 import time
 from collections.abc import Callable, Iterator
 from types import ModuleType, SimpleNamespace
 from typing import Any
 
 from gridagent.train import runs
+from gridagent.train.collectives.failures import StepAborted
 from gridagent.train.context import CONTEXT
 from gridagent.train.data.feeds import Feed
-from gridagent.train.frameworks.lightning_state import Fetcher, Outcome, Results
+from gridagent.train.frameworks import lightning_folders, lightning_sizes
+from gridagent.train.frameworks.lightning_state import Fetcher, Outcome, Results, note_openings
 from gridagent.train.frameworks.run import (
     Counters,
     Restart,
@@ -32,16 +35,16 @@ from gridagent.train.frameworks.run import (
 from gridagent.train.frameworks.start_hooks import observing
 from gridagent.train.state import earlier
 from gridagent.train.support import NOTICES, missing
-from gridagent.train.wrapping import wrap
+from gridagent.train.wrapping import replaced, wrap
 
 #: What Lightning keeps on the script's module while it calls it.
 _MODULE_INTERNALS = ("forward", "_current_fx_name", "_compiler_ctx", "training_step", "validation_step")
 #: A new process makes the loaders itself.
 _LOADER_ATTRIBUTES = ("_last_val_dl_reload_epoch", "_combined_loader", "_data_fetcher")
 _LOOP_METHODS = {
-    "_FitLoop": "on_run_end setup_data",
+    "_FitLoop": "on_advance_start on_advance_end on_run_end setup_data",
     "_TrainingEpochLoop": "advance on_advance_end _should_check_val_fx _should_accumulate"
-    " _update_learning_rates",
+    " _update_learning_rates reset on_run_start",
     "_AutomaticOptimization": "_make_closure",
 }
 _START_HOOKS = ("on_fit_start", "on_train_start", "on_train_epoch_start")
@@ -60,6 +63,8 @@ def install(package: ModuleType) -> None:
     if why := missing(package.__name__.partition(".")[0], needs):
         warn_on_train(package.Trainer, "fit", why)
         return
+    lightning_sizes.install(package)
+    note_openings(package)
     adapter = _Adapter(package, hooks)
     wrap(hooks, "_call_setup_hook", adapter.setup)
     wrap(hooks, "_call_callback_hooks", adapter.call_callbacks)
@@ -78,7 +83,15 @@ class _Adapter:
     def setup(self, setup: Callable[[Any], None], trainer: Any) -> None:
         if is_warming() or CONTEXT.waits_for_checkpoint:
             self.rank_zero_only.rank = max(1, trainer.global_rank)  # loggers then open and write nothing
-        setup(trainer)
+        with contextlib.ExitStack() as muted:
+            for callback in self._config_savers(trainer) if CONTEXT.warms_up_for else ():
+                muted.enter_context(replaced(callback.parser, "save", lambda *_, **__: None))
+            setup(trainer)
+
+    def _config_savers(self, trainer: Any) -> list[Any]:
+        """LightningCLI's callback fails if its file exists, and the rank has written that."""
+        kind = getattr(sys.modules.get(f"{self.package.__name__}.cli"), "SaveConfigCallback", ())
+        return [callback for callback in trainer.callbacks if isinstance(callback, kind)]
 
     def call_callbacks(
         self, call: Callable[..., None], trainer: Any, hook: str, *args: Any, **kwargs: Any
@@ -146,8 +159,9 @@ class _FitRun(Run):
         self._feed: Feed | None = None
         self._attempt = contextlib.ExitStack()
         self._stepped = False
+        self._is_within_epoch = False  #: the epoch's loop is entered again, after the job has gone back
         self._redone_unix_s = (0.0, 0.0)  #: checkpoints from this time span are saved again
-        model = trainer.strategy.model
+        model, resizing = trainer.strategy.model, lightning_sizes.resizing_of(trainer)
         kinds = {
             "optimizer": trainer.optimizers,
             "scheduler": [c.scheduler for c in trainer.lr_scheduler_configs],
@@ -156,7 +170,7 @@ class _FitRun(Run):
             **{f"{kind}{i or ''}": value for kind, values in kinds.items() for i, value in enumerate(values)},
             "scaler": getattr(trainer.precision_plugin, "scaler", None),
             "loader": self._loader,
-            "counters": Counters(_counters(trainer), skip=_LOADER_ATTRIBUTES),
+            "counters": lightning_sizes.Progress(_counters(trainer), _LOADER_ATTRIBUTES, self._loader),
             "results": Results(adapter.package.__name__, trainer),
             "trainer": trainer,
             "step": self._step,
@@ -165,9 +179,8 @@ class _FitRun(Run):
         self._validation = objects["validation"]
         for owner in (trainer.datamodule, trainer.lightning_module):
             getattr(owner, "hparams", None)  # made at first use, for which a spare saves no checkpoint
-        super().__init__(
-            adapter.package.__name__.partition(".")[0], model, objects, step=self._loop._batches_that_stepped
-        )
+        package = adapter.package.__name__.partition(".")[0]
+        super().__init__(package, model, objects, step=self._loop._batches_that_stepped, resizing=resizing)
         self._sort_parts()
         self._wrap_loop()
 
@@ -184,6 +197,7 @@ class _FitRun(Run):
         ]
         state.own_attributes += [
             (trainer.lightning_module, _MODULE_INTERNALS),
+            (trainer.lightning_module, ("_metric_attributes",)),  # its keys are this process's addresses
             (trainer._checkpoint_connector, ("_loaded_checkpoint",)),
             (trainer.strategy, ("_parallel_devices", "_launcher")),
             *((loop, (*_LOADER_ATTRIBUTES, "_results")) for loop in loops),
@@ -209,11 +223,15 @@ class _FitRun(Run):
         trainer, loop = self._trainer, self._loop
         self._advance_end = loop.on_advance_end
         wrappers: list[tuple[Any, str, Callable[..., Any]]] = [
+            (loop, "reset", self._unless_within_epoch),
+            (loop, "on_run_start", self._unless_within_epoch),
             (loop, "advance", self._advance),
             (loop, "on_advance_end", lambda *_: None),  # `_advance` calls it
             (loop, "_should_check_val_fx", self._should_validate),
             (loop, "_update_learning_rates", self._update_learning_rates),
             (loop.automatic_optimization, "_make_closure", self._make_closure),
+            (trainer.fit_loop, "on_advance_start", self._begin_epoch),
+            (trainer.fit_loop, "on_advance_end", self._end_epoch),
             (trainer.fit_loop, "on_run_end", self._run_end),
             (trainer, "save_checkpoint", self._save),
             *(
@@ -243,7 +261,10 @@ class _FitRun(Run):
         module, finished = self._trainer.lightning_module, False
         forward = vars(module).get("forward")
         self.unmute()
-        with contextlib.suppress(Restart), self._attempt:
+        if self._feed is None:  # Lightning had opened its loader before there was a session
+            with self._loader.as_when_opened():
+                self._opened()
+        with contextlib.suppress(Restart, StepAborted), self._attempt:
             self._attempt.enter_context(self.session.attempt())
             self._stepped, self._step.began_unix_s = False, time.time()
             advance(_Batches(self._next))
@@ -254,10 +275,42 @@ class _FitRun(Run):
         # DDP calls `training_step` through a replaced `forward`, which an aborted step leaves behind.
         vars(module).pop("forward", None)
         vars(module).update({"forward": forward} if forward else {})
-        self._trainer.training, module._current_fx_name = True, None
-        while self.was_restored():
-            with contextlib.suppress(Restart):
+        self._follow_restores()
+
+    def _follow_restores(self) -> None:
+        """Leave whatever was interrupted, and run what follows the step that the rank has gone back to."""
+        while True:
+            self._trainer.training, self._trainer.lightning_module._current_fx_name = True, None
+            if not self.was_restored():
+                return
+            self._loop.val_loop._results.clear()  # the sums of a validation that was cut short
+            with contextlib.suppress(Restart, StepAborted):
                 self._after_restore()
+
+    def _begin_epoch(self, begin: Callable[[], None]) -> None:
+        while not self._completes(begin):
+            self._trainer.fit_loop.on_advance_end()
+
+    def _end_epoch(self, end: Callable[[], None]) -> None:
+        while not self._completes(end):
+            pass
+
+    def _completes(self, between_epochs: Callable[[], None]) -> bool:
+        """Run it and return True. If the job goes back meanwhile, finish the epoch that it is in then."""
+        with contextlib.suppress(StepAborted):
+            between_epochs()
+            return True
+        self._follow_restores()
+        self._is_within_epoch = True
+        try:
+            self._loop.run(self._loader.fetcher)
+        finally:
+            self._is_within_epoch = False
+        return False
+
+    def _unless_within_epoch(self, prepare_epoch: Callable[..., None], *args: Any) -> None:
+        if not self._is_within_epoch:
+            prepare_epoch(*args)
 
     def _should_validate(self, check: Callable[[Any], bool], fetcher: Any) -> bool:
         is_due = (self.session.is_owner or is_shadowing()) and check(fetcher)
@@ -303,6 +356,9 @@ class _FitRun(Run):
         loss = output.get("loss") if isinstance(output, dict) else None
         self.end_step(loss if loss is not None and loss.numel() == 1 else None)
         self._attempt.close()
+        # Not earlier: a checkpoint restores only the variables that have changed since the first step.
+        if self.session.is_owner and not hasattr(self._step, "folders"):
+            self._step.folders = lightning_folders.read(self._trainer)
 
     def _make_closure(self, make: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self._closure = make(*args, **kwargs)
@@ -371,6 +427,7 @@ class _FitRun(Run):
             self._trainer.callbacks = everyone
 
     def start_callbacks(self, *, reporting: bool) -> None:
+        lightning_folders.put_back(self._trainer, getattr(self._step, "folders", {}))
         if reporting:
             self._validation.set_up()
         with self.only_callbacks(reporting=reporting):

@@ -3,20 +3,44 @@
 import contextlib
 import importlib
 from collections.abc import Callable, Iterator
+from types import ModuleType
 from typing import Any
 
 import torch
 
 from gridagent.train.collectives.fake_group import FakeGroup
 from gridagent.train.context import CONTEXT
-from gridagent.train.data.loaders import ReplayedLoader
-from gridagent.train.wrapping import wrapped
+from gridagent.train.data.loaders import LoaderSettings, ReplayedLoader, with_samplers
+from gridagent.train.data.sampler_state import noting_changes
+from gridagent.train.state.rng import Rng
+from gridagent.train.wrapping import wrap, wrapped
 
 _META = (
     *("fx", "name", "prog_bar", "logger", "on_step", "on_epoch", "enable_graph", "add_dataloader_idx"),
     *("dataloader_idx", "metric_attribute"),
 )
 _VALUES = ("cumulated_batch_size", "_forward_cache", "_computed", "has_reset", "_update_count")
+
+#: The attribute of a fetcher that has the random states and the loaders' settings with which it was opened.
+_OPENED = "_gridagent_opened"
+
+
+def note_openings(package: ModuleType) -> None:
+    """Have each fetcher remember how it was opened. `estimated_stepping_batches` does that before the fit."""
+
+    def iterate(original: Callable[[Any], Any], fetcher: Any) -> Any:
+        loaders = list(fetcher.combined_loader.flattened)
+        rng, settings = Rng.read({}), LoaderSettings(loaders).state_dict()
+        with noting_changes(loaders) as changed:
+            iterator = original(fetcher)
+        vars(fetcher)[_OPENED] = rng, with_samplers(settings, changed)
+        return iterator
+
+    wrap(
+        importlib.import_module(f"{package.__name__}.loops.fetchers")._PrefetchDataFetcher,
+        "__iter__",
+        iterate,
+    )
 
 
 class Fetcher(ReplayedLoader):
@@ -49,6 +73,21 @@ class Fetcher(ReplayedLoader):
     def detach(self) -> None:
         """Return control of the fetcher to Lightning."""
         self._attached.close()
+
+    @contextlib.contextmanager
+    def as_when_opened(self) -> Iterator[None]:
+        """Let the block open the fetcher once more as Lightning has, without any effect on the training."""
+        now, fetched = Rng.read({}), self.fetcher.fetched
+        rng, settings = vars(self.fetcher)[_OPENED]
+        epochs = self._settings()["epochs"]
+        rng.put_back()
+        self._apply(settings)
+        for loader in self._torch_loaders():
+            loader._iterator = None  # persistent workers draw their seed only when they start
+        yield
+        self._apply({"epochs": epochs, "generators": {}})
+        now.put_back()
+        self.fetcher.fetched = fetched
 
     def roots(self) -> list[Any]:
         return list(getattr(self._loop._combined_loader, "flattened", ()))
@@ -84,6 +123,7 @@ class Fetcher(ReplayedLoader):
             progress.processed, self._opening = present, False
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
+        state = self.at_this_size(state)
         if "loaded_in_epoch" in state and (self.differs or state["loaded_in_epoch"] != self._loaded_epoch):
             self._reload(state["loaded_in_epoch"])
         # After a resume from a checkpoint Lightning counts batches that it has not read.

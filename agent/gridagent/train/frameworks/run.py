@@ -19,6 +19,7 @@ from gridagent.train.context import CONTEXT
 from gridagent.train.frameworks import start_hooks
 from gridagent.train.output_guard import OUTPUTS
 from gridagent.train.quorum.eligibility import refuse
+from gridagent.train.resizing import Resizing
 from gridagent.train.session import Session
 from gridagent.train.state import earlier
 from gridagent.train.state.modules import unwrap
@@ -119,11 +120,20 @@ class Counters:
 class _AdaptedSession(Session):
     is_adapted = True
 
+    def __init__(self, resizing: Resizing, /, **objects: Any) -> None:
+        self._resizing = resizing
+        super().__init__(**objects)
+
+    def _make_resizing(self) -> Resizing:
+        return self._resizing  # the framework has measured its loader already
+
 
 class Run:
     """One training run of a framework. A subclass wraps the loop, and calls `end_step` and `close`."""
 
-    def __init__(self, package: str, model: nn.Module, objects: Mapping[str, Any], *, step: int) -> None:
+    def __init__(
+        self, package: str, model: nn.Module, objects: Mapping[str, Any], *, step: int, resizing: Resizing
+    ) -> None:
         """Make the session.
 
         Args:
@@ -131,10 +141,13 @@ class Run:
             model: with its DDP wrapper.
             objects: what `Session` gets beside the model: optimizers, the loop's position, and the trainer.
             step: steps done before this run, as the framework counts them.
+            resizing: has adopted the loader and the accumulation, or knows why it could not.
         """
         if is_wanted(os.environ):
             refuse(package, "use Session in a loop of your own")
-        self.session = session = _AdaptedSession(model=model, **objects, start_hooks=start_hooks.OBSERVED)
+        self.session = session = _AdaptedSession(
+            resizing, model=model, **objects, start_hooks=start_hooks.OBSERVED
+        )
         runs.join_later_run(session.state)
         self.muted = not session.is_owner  #: suppress side effects that the rank has already had
         self._is_started = session.is_owner

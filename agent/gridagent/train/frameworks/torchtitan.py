@@ -22,6 +22,7 @@ from gridagent.train.context import CONTEXT
 from gridagent.train.data.feeds import Feed
 from gridagent.train.data.loaders import LoaderWithEpochs
 from gridagent.train.frameworks.run import Run, is_shadowing, is_warming, session_blocker
+from gridagent.train.resizing import Resizing
 from gridagent.train.state import earlier
 from gridagent.train.state.rng import Rng
 from gridagent.train.step.fsdp import forget_step
@@ -179,7 +180,9 @@ class _TitanRun(Run):
             loader = getattr(trainer.validator, "validation_dataloader", None)
             if hasattr(dataset := getattr(loader, "dataset", None), "__dict__"):
                 others["validation_data"] = dataset
-        super().__init__("torchtitan", model, objects, step=trainer.step)
+        resizing = Resizing()
+        resizing.rule_out("torchtitan's loader splits its data by the number of ranks")
+        super().__init__("torchtitan", model, objects, step=trainer.step, resizing=resizing)
         state = self.session.state
         state.own_objects.append(trainer.checkpointer)
         state.own_attributes += [(owner, _LOCAL) for owner in others.values()]

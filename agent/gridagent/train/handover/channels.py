@@ -30,7 +30,19 @@ _RETRY_S = 0.01
 
 
 class Channels:
-    """Channels by party. `on_message(party, body)` gets each message, `on_lost(party)` each break."""
+    """Opens and holds this process's encrypted channels in one handover.
+
+    A *party* is a member's address, such as "source:3". Star channels carry the protocol's messages, and
+    transfer channels carry a rank's state. One thread accepts connections, and the thread of `Star` reads the
+    messages.
+
+    Args:
+        handover: The handover's id.
+        members: The members that may connect to this process.
+        until_s: When to stop accepting connections, on the monotonic clock.
+        on_message: Called with the party and the body of each message on a star channel.
+        on_lost: Called with the party when its star channel breaks.
+    """
 
     def __init__(
         self,
@@ -44,14 +56,15 @@ class Channels:
         self._members = {(member.role, member.rank) for member in members}
         self._until_s = until_s
         self._open = True
-        self.store_secret = b""  #: if there is one, the coordinator's first frame to each member
-        self.keyed = False  #: this is a member that expects it
+        #: If not empty, the coordinator sends this secret to each member as the first frame.
+        self.store_secret = b""
+        self.keyed = False  #: this process is a member that expects `store_secret`
         self._given_up = False
         self._listener: Listener | None = None
         self._exchanged_keys: dict[bytes, str] = {}  #: public key -> purpose and party
         self._star = Star(on_message, on_lost)  #: by party, or `COORDINATOR`
         self._states: dict[int, EncryptedSocket] = {}  #: by rank: a donor replica may act for several
-        self._transports: dict[int, Transport] = {}  #: by rank, over those channels
+        self._transports: dict[int, Transport] = {}  #: by rank, over the channels in `_states`
         self._changed = threading.Condition()
 
     def listen(self) -> Listener:
@@ -72,7 +85,8 @@ class Channels:
         listener = self.listen()
         self._exchanged_keys[request.public_key] = f"{request.purpose} {party}"
         public = listener.meet(request.public_key, request.purpose, transfer_key.key_for(self._handover))
-        # The star carries no state, and is of no use without the first address, where the job's groups are.
+        # The star gets no further addresses. It carries no state, and it is of no use once the first address
+        # fails, because the job's groups use that address.
         further = [] if request.purpose == "star" else listener.addresses
         return wire.MeetReply(
             public_key=public, host=listener.host, port=listener.port, addresses=further, mptcp=listener.mptcp
@@ -81,9 +95,16 @@ class Channels:
     def call(
         self, link: Link, peer: wire.Member, purpose: str, me: wire.Member, name: str = COORDINATOR
     ) -> None:
-        """Exchange keys with `peer` through the agents and connect. Raises `LinkError`, `ChannelError`.
+        """Exchange keys with `peer` through the agents, and connect to it.
 
-        `name` identifies one of several channels to the coordinator in `on_message`, `on_lost` and `send`.
+        Args:
+            link: The connection to this node's agent.
+            peer: The member to connect to.
+            purpose: "star" for the protocol's messages. Any other purpose opens a transfer channel.
+            me: The member for which this process connects. That may be a dead source.
+            name: Identifies one of several channels to the coordinator in `on_message`, `on_lost` and `send`.
+
+        Raises `LinkError` and `ChannelError`.
         """
         pair = KeyPair()
         request = wire.MeetRequest(
@@ -131,7 +152,7 @@ class Channels:
         transport = self._transports[rank] = open_transport(
             self._states[rank], planned, registry, sends=sends
         )
-        if self._given_up:  # meanwhile, so `close` may have missed it
+        if self._given_up:  # given up while it was opening, so `close` may have missed it
             transport.close()
         return transport
 
@@ -140,7 +161,7 @@ class Channels:
         return self._transports.setdefault(rank, Streams(self.state(rank, timeout_s)))
 
     def moved_bytes(self, rank: int) -> int:
-        """Return how much of a rank's state has passed this end."""
+        """Return how many bytes of a rank's state this end has sent or received."""
         return transport.moved_bytes if (transport := self._transports.get(rank)) else 0
 
     def send(self, party: str, body: dict[str, Any]) -> None:
@@ -178,7 +199,7 @@ class Channels:
             try:
                 key, channel = self._listener.accept(1.0)
             except ChannelError:
-                time.sleep(_RETRY_S)  # out of descriptors, it would spin beside training
+                time.sleep(_RETRY_S)  # without file descriptors, the loop would spin beside training
                 continue
             purpose, _, party = self._exchanged_keys.pop(key).partition(" ")
             if purpose == "star" and self.store_secret and not self.keyed:

@@ -1,7 +1,8 @@
-"""Connect NCCL among the next generation's members, and prove it before anything is paused.
+"""Connect NCCL among the next generation's members, and prove that it works before the cutover.
 
-Connecting launches no kernel, and runs beside training. The proof does, and NCCL demands one order of all
-communicators' kernels on all devices. So the ranks wait for it at a boundary that they share.
+Connecting launches no kernel, and runs beside training. The proof does launch kernels, and NCCL demands that
+all communicators' kernels run in the same order on all devices. So the ranks agree on a step boundary, and
+wait there for the proof.
 """
 
 import threading
@@ -24,17 +25,31 @@ _FABRIC = "Check the spare's fabric"
 
 
 class DeviceConnection:
-    """`inners`: the new groups by key. `runtime`: of a rank that trains meanwhile, else None."""
+    """Connects and tests the NCCL communicators of the next generation.
+
+    Args:
+        registry: The job's process groups.
+        inners: The next generation's groups, by the key of the group that each will serve.
+        runtime: The runtime of this process if its rank trains meanwhile, else None.
+    """
 
     def __init__(self, registry: GroupRegistry, inners: Mapping[str, Any], runtime: Runtime | None) -> None:
         self._groups = [(group, inners[group.key]) for group in registry.groups() if group.has_nccl]
         world = inners[registry.groups()[0].key]
-        self._world, self._runtime = getattr(world, "survivors_group", world), runtime
-        self._boundary, self._shortage = 0, ""
-        self._agreed, self._arrived, self._over = threading.Event(), threading.Event(), threading.Event()
+        self._world = getattr(world, "survivors_group", world)
+        self._runtime = runtime
+        self._boundary = 0
+        self._shortage = ""
+        self._agreed = threading.Event()
+        self._arrived = threading.Event()
+        self._over = threading.Event()
 
     def run(self, abort_reason: Callable[[], str], timeout_s: float) -> None:
-        """Do it now: at NCCL's first use no way would lead back. Raises `HandoverError`."""
+        """Connect and test the communicators, and block until that is done.
+
+        NCCL would otherwise connect at its first use, when the handover can no longer be rolled back. Raises
+        `HandoverError` on a failure, after `timeout_s`, or as soon as `abort_reason` returns a reason.
+        """
         outcome: Future[str] = Future()
 
         def connect() -> None:  # in a thread, because nothing interrupts NCCL while it connects
@@ -46,7 +61,8 @@ class DeviceConnection:
                 outcome.set_result(" ".join(str(error).splitlines()[:2]) or repr(error))
 
         threading.Thread(target=connect, name="gridagent-connect", daemon=True).start()
-        until_s, why = time.monotonic() + timeout_s, ""
+        until_s = time.monotonic() + timeout_s
+        why = ""
         while not why and not wait([outcome], _POLL_S).done:
             why = abort_reason() or ("it timed out" if time.monotonic() > until_s else "")
         if why := why or outcome.result():
@@ -71,7 +87,8 @@ class DeviceConnection:
 
     def _wait_for_boundary(self) -> None:
         if (runtime := self._runtime) is not None:
-            runtime.at_each_boundary(self._hold_training)  # first, so that it cannot pass the step read next
+            # Register first, so that training cannot pass the step that the next line reads.
+            runtime.at_each_boundary(self._hold_training)
         self._boundary = _largest(self._world, runtime.step + 1 if runtime else 0)
         self._agreed.set()
         if runtime is not None:
@@ -79,7 +96,10 @@ class DeviceConnection:
         _largest(self._world, 0)  # a kernel that waited for the others would hold up a standby
 
     def _hold_training(self, step: int) -> bool:
-        """In the training thread. Return whether it is done with."""
+        """Block the training thread at the agreed boundary until the proof is over.
+
+        Returns False before that boundary, in order to be called again at the next step.
+        """
         self._agreed.wait()
         if step < self._boundary and not self._over.is_set():
             return False

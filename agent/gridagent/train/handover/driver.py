@@ -94,7 +94,28 @@ class ExitHandler(Protocol):
 
 
 class Driver:
-    """One handover in this process."""
+    """Runs one handover in this process.
+
+    The driver is *idle* from its creation until the cutover begins. An idle driver is dropped if the handover
+    is cancelled, or if it has joined and is older than `ttl_s`. During the cutover, its state is the `Phase`
+    of its machines. `live` turns False once the driver is dropped or the machines have reached a final phase.
+
+    These threads use it:
+
+    * Threads of the agent link call `open_as_coordinator`, `meet`, `join`, `run_cutover` and `cancel`.
+    * The driver's own thread, which `join` starts, feeds queued events to the machines and applies their
+      effects. Other threads reach the machines through `post`.
+    * The star's thread posts received messages and broken channels.
+    * The training thread calls `reached`. It also captures or restores the state, and switches the groups.
+
+    Args:
+        parts: The parts of this process's session.
+        exit_handler: Ends this process if the handover leaves it without a rank.
+        handover: The handover's id.
+        epoch_from: The generation that trains before the handover.
+        members: The handover's members. The coordinator's list is complete; a survivor's may be shorter.
+        ttl_s: How long the prepared handover waits for its cutover.
+    """
 
     def __init__(
         self,
@@ -107,7 +128,9 @@ class Driver:
     ) -> None:
         self.handover = handover
         self.live = True
-        self._parts, self._runtime, self._exit_handler = parts, parts.runtime, exit_handler
+        self._parts = parts
+        self._runtime = parts.runtime
+        self._exit_handler = exit_handler
         self._epoch_from = epoch_from
         self.members = members
         self._expires_s = time.monotonic() + ttl_s
@@ -123,6 +146,7 @@ class Driver:
         self._records: RecordFile | None = None
         self._groups_made = -1
         self._skips: list[int] | None = None
+        self._goes_back = False  # the job returns to a snapshot, so ranks may be blocked at any step
         self._damage = Damage("")
         self._frozen_s = 0.0
         self._me = ""
@@ -131,7 +155,7 @@ class Driver:
         self._report: HandoverResult | None = None
         self._log = CutoverLog()
         self._sends_timings = False
-        self._may_extend = False  #: the coordinator knows of extensions
+        self._may_extend = False  #: the coordinator's version can extend the cutover's deadline
         self._arrived_bytes: dict[str, int] = {}  #: by target, as reported to the coordinator
 
     # --------------------------------------------------------------------------------- preparation
@@ -163,10 +187,13 @@ class Driver:
         me = Party(order.me.role, order.me.rank)
         self._me = me.id
         trace.info("handover %s: joining as %s, for generation %s", self.handover, me.id, order.epoch_to)
-        self._frozen_s, self._sends_timings = order.frozen_s, order.store.takes_timings
+        self._frozen_s = order.frozen_s
+        self._sends_timings = order.store.takes_timings
         self._may_extend = order.store.extends
         self._skips = order.skips
-        registry, link = self._runtime.registry, self._runtime.agent
+        self._goes_back = order.back_to is not None
+        registry = self._runtime.registry
+        link = self._runtime.agent
         self._damage = Damage(order.damage or damage_from_environment(link))
         self._member = Member(plan, me)
         self._state_source = StateSource(self._parts, order, self._damage)
@@ -185,7 +212,7 @@ class Driver:
         if order.standing and me.role == "target":
             publish_standby_vote(self._runtime, self._parts.standbys.follower, store)
         elif order.standing:
-            self._boundary = align(self._runtime, self._parts.attempts, rendezvous, order.members)
+            self._boundary = align(self._runtime, self._parts.attempts, rendezvous, order)
         if me.role == "source":
             self._channels.call(link, _target_of(me.rank, order.members), "state", order.me)
         if me.role == "target":
@@ -195,6 +222,8 @@ class Driver:
         if me.role != "source":
             training = None if order.standing or me.role == "target" else self._runtime
             self._next.build(rendezvous, self._me, plan.new, self._adopters, order.join_deadline_s, training)
+            secret = self._channels.store_secret
+            self._state_source.put_together(self._next.world, secret, order.join_deadline_s)
         if not self.live:
             raise HandoverError("the handover was dropped during the join")
         threading.Thread(target=self._run, name="gridagent-handover", daemon=True).start()
@@ -221,6 +250,7 @@ class Driver:
         self._events.put((machine, event))
 
     def reached(self, step: int) -> None:
+        """Tell the members' machines that the training thread is blocked before `step`."""
         self._log.blocked()
         if self._groups_made != self._runtime.registry.created:
             self.post(
@@ -235,7 +265,8 @@ class Driver:
             raise HandoverError(
                 f"handover {self.handover}: this process is not the coordinator, or has not joined"
             )
-        rest_s, command = order.arm_deadline_s + 2 * order.resume_deadline_s, command_progress.current()
+        rest_s = order.arm_deadline_s + 2 * order.resume_deadline_s
+        command = command_progress.current()
         # The outcome must still reach the agent and the controller before their own caps.
         cap_s = wire.cap_s(command.deadline_s) - rest_s if command.extends else 0.0
         command.watch(lambda: command_progress.moved(sum(self._arrived_bytes.copy().values())))
@@ -305,7 +336,7 @@ class Driver:
                     self._feed(name, Tick())
             else:
                 self._feed(name, event)
-            # Only now: what ends the wait of the training thread has been posted to it.
+            # Update the flag only now, after whatever ends the training thread's wait was posted to it.
             self._runtime.in_cutover = self._member is not None and self._member.deadline() is not None
             self._end_if_final()
 
@@ -350,14 +381,20 @@ class Driver:
                     # Only the member's own machine ever lifts a stop.
                     if isinstance(effect, StopAt) and (name == "member" or self._boundary >= 0):
                         self._runtime.stop_at = effect.boundary
-            if self._boundary >= 0 and self._runtime.blocked and self._runtime.step == self._runtime.stop_at:
-                self.post(name, ReachedBoundary(self._runtime.step))  # it was blocked there already
+            if self._is_blocked_at_boundary():
+                self.post(name, ReachedBoundary(self._boundary))
         else:
             effects = machine.on(event, time.monotonic())
         if machine.phase != phase:
             self._entered(name, machine.phase, machine.boundary)
         for effect in effects:
             self._apply_effect(name, effect)
+
+    def _is_blocked_at_boundary(self) -> bool:
+        """Return whether the job is stalled, and this rank need not take a step to reach the boundary."""
+        runtime = self._runtime
+        is_told = self._boundary >= 0 and runtime.stop_at == self._boundary
+        return is_told and runtime.blocked and (self._goes_back or runtime.step == self._boundary)
 
     def _last_begun_step(self) -> int:
         if not self._runtime.is_owner:
@@ -428,7 +465,7 @@ class Driver:
                 runtime.cancel_stop(lambda: self._return(epoch))
 
     def _report_arrivals(self) -> None:
-        """As target, tell the coordinator while state arrives. The training thread is busy receiving."""
+        """As target, report progress to the coordinator while the training thread receives the state."""
         assert self._member is not None
         before_bytes = 0
         while self.live and self._member.phase == Phase.GO:
@@ -516,7 +553,8 @@ class Driver:
     def _restore(self) -> None:
         assert self._member is not None
         assert self._state_source is not None
-        runtime, plan = self._runtime, self._member.plan
+        runtime = self._runtime
+        plan = self._member.plan
         try:
             # The restore starts before the source has reached the boundary.
             transport = self._channels.transport(runtime.rank, plan.arm_deadline_s + plan.cut_deadline_s)

@@ -43,8 +43,9 @@ class Start:
 class Received:
     """A message arrived: at the coordinator from `party`, at a member from the coordinator.
 
-    `begun` (members with a rank): the last step that the training thread has entered. The driver must
-    read it, deliver this event and carry out `StopAt` under the lock that the thread takes at a boundary.
+    `begun` is, for a member that holds a rank, the last step that the training thread has entered. The driver
+    must read `begun`, deliver this event and carry out `StopAt` under the lock that the training thread takes
+    at a boundary.
     """
 
     msg: Message
@@ -92,7 +93,7 @@ class ReachedBoundary:
 
 @dataclass(frozen=True, slots=True)
 class CaptureDone:
-    """Source: all of the state was handed to the channel; its digest."""
+    """Source: all of the state was handed to the channel. `digest` covers what was sent."""
 
     digest: str
 
@@ -113,14 +114,14 @@ class RestoreAdvanced:
 
 @dataclass(frozen=True, slots=True)
 class RestoreDone:
-    """Target: the state is in place and verified; the digest of what is in place."""
+    """Target: the state is in place and verified. `digest` covers what is in place."""
 
     digest: str
 
 
 @dataclass(frozen=True, slots=True)
 class RestoreFailed:
-    """Target: what verification found, one line each."""
+    """Target: the restore failed. `found` has one line for each problem."""
 
     found: tuple[str, ...]
 
@@ -189,7 +190,7 @@ class Finished:
 
 @dataclass(frozen=True, slots=True)
 class StopAt:
-    """The training thread must not begin step `boundary` until Continue..., or end with Die."""
+    """Keep the training thread from beginning step `boundary`, until a `Continue...` effect or `Die`."""
 
     boundary: int
 

@@ -76,10 +76,16 @@ class NextGeneration:
     ) -> None:
         """Wait until all `parties` have arrived, and build the groups with them. Runs beside training.
 
-        `adopters` maps each rank that the generation goes without to the rank that does its work.
-        `training`: this process's, if it holds a rank that trains meanwhile.
+        Args:
+            rendezvous: Where the members of the next generation check in.
+            me: This process's party id.
+            parties: The party ids of all members of the next generation.
+            adopters: Maps each rank that the generation goes without to the rank that does its work.
+            join_deadline_s: The join's deadline. Building the groups and connecting NCCL each get a share.
+            training: This process's runtime, if it holds a rank that trains meanwhile.
         """
-        registry, store = self._registry, rendezvous.store
+        registry = self._registry
+        store = rendezvous.store
         trace.info("waiting for the members of the next generation")
         self._broadcasts = rendezvous.check_in(me, parties)
         timeout = timedelta(seconds=_BUILD_SHARE * join_deadline_s)
@@ -100,6 +106,11 @@ class NextGeneration:
                 rendezvous.abort_reason, _CONNECT_SHARE * join_deadline_s
             )
         trace.info("the groups of the next generation are connected")
+
+    @property
+    def world(self) -> Any:
+        """The world group that `build` has made."""
+        return self._inners[self._registry.groups()[0].key]
 
     def gather(self, epoch: int, boundary: int, timeout_s: float) -> str:
         """Switch to the new groups and verify that all members are at the same (generation, S).
@@ -146,5 +157,6 @@ class NextGeneration:
         live = [group.inner for group in self._registry.groups()]
         held = (*self._inners.values(), *self._before.values())
         nccl.abort_in_background([inner for inner in held if inner not in live])
-        self._inners, self._before = {}, {}
+        self._inners = {}
+        self._before = {}
         self._store = self._server = self._old_store = None

@@ -47,7 +47,7 @@ class Plan:
     cut_deadline_s: float
     resume_deadline_s: float
     lead_steps: int
-    cut_cap_s: float = 0.0  #: the coordinator's: progress extends `cut_deadline_s` to at most this
+    cut_cap_s: float = 0.0  #: the coordinator lets progress extend `cut_deadline_s` to at most this
 
     def __post_init__(self) -> None:
         old = [p.rank for p in self.members if p.role in (SURVIVOR, SOURCE)]
@@ -101,7 +101,7 @@ class Plan:
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """Base of all messages. Those of another handover are ignored."""
+    """Base of all messages. A machine ignores messages whose `handover` is not its own."""
 
     handover: str
 
@@ -187,14 +187,14 @@ class Receiving(Message):
 
 @dataclass(frozen=True, slots=True)
 class Captured(Message):
-    """Source: the state was sent; the digest of what was sent."""
+    """Source: the state was sent. `digest` covers what was sent."""
 
     digest: str
 
 
 @dataclass(frozen=True, slots=True)
 class Restored(Message):
-    """Target: the state was verified; the digest of what it now holds."""
+    """Target: the state was verified. `digest` covers what the target now holds."""
 
     digest: str
 
@@ -222,7 +222,11 @@ class NotReady(Message):
 
 @dataclass(frozen=True, slots=True)
 class Entry(Message):
-    """A coordinator's durable record. The first of each slot counts: abort|commit, then run|return|dead."""
+    """A decision that the coordinator writes to disk before it notifies any member.
+
+    A handover has two slots: the outcome (abort or commit) and, after a commit, the ending (run, return or
+    dead). Only the first record of each slot counts.
+    """
 
     kind: str
     epoch: int  #: the generation that continues training according to this record

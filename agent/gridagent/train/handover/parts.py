@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 
 from gridagent.train.checkpoint.saving import Saver
+from gridagent.train.costs import CostMeter
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.handover.standby import Standbys
 from gridagent.train.losses import LossWatch
@@ -26,3 +27,4 @@ class Parts:
     sharing: Shares
     proofs: Proofs
     losses: LossWatch
+    meter: CostMeter

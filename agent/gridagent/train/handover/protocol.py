@@ -87,7 +87,7 @@ from gridagent.train.handover.messages import (
 )
 from gridagent.wire.deadlines import allowed_s
 
-#: An extension is a message to every member, so it must gain this share of the first deadline.
+#: An extension costs a message to every member, so it must add at least this share of the first deadline.
 _EXTENSION_SHARE = 1 / 8
 
 # --------------------------------------------------------------------------------------------------
@@ -95,7 +95,14 @@ _EXTENSION_SHARE = 1 / 8
 
 
 class Coordinator:
-    """The coordinator of one handover. Times are seconds on one monotonic clock, passed with each event."""
+    """The state machine that decides the outcome of one handover.
+
+    A successful handover passes through the phases IDLE, ARMED, GO, PREPARED, DECIDED, COMMITTED, ENDING and
+    RUNNING. A failure before the decision ends in ABORTED, and one after a commit in RETURNED or DEAD.
+
+    Only the driver's thread feeds it events. Times are seconds on one monotonic clock, passed with each
+    event.
+    """
 
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
@@ -107,7 +114,7 @@ class Coordinator:
         self._lost: frozenset[str] = frozenset()
         self._captured: frozenset[tuple[int, str]] = frozenset()  # (rank, digest)
         self._restored: frozenset[tuple[int, str]] = frozenset()
-        self._entries: tuple[Entry, ...] = ()  # durable
+        self._entries: tuple[Entry, ...] = ()  # the records that are on disk
         self._writing: Entry | None = None
         self._due_s: float | None = None
         self._cut_due_s: float | None = None  # before any extension
@@ -206,7 +213,8 @@ class Coordinator:
             self._due_s = min(self._due_s, self._cut_due_s)
 
     def _compare(self) -> list[Effect]:
-        captured, restored = self._captured, self._restored
+        captured = self._captured
+        restored = self._restored
         ranks = {rank for rank, _ in captured} & {rank for rank, _ in restored}
         mismatched = sorted(ranks & {rank for rank, _ in captured ^ restored})
         if mismatched:
@@ -217,7 +225,7 @@ class Coordinator:
     def _on_lost(self, party: str) -> list[Effect]:
         self._lost |= {party}
         if self.plan.roles[party] == SOURCE and (self.phase >= Phase.DECIDED or self._has_sent_state(party)):
-            return []  # its rank is given away: only the rollback is no longer possible
+            return []  # the source has given its rank away, so its loss only rules out a rollback
         return self._fail(f"{party} is gone")
 
     def _has_sent_state(self, party: str) -> bool:
@@ -229,7 +237,8 @@ class Coordinator:
         if self._writing is not None and self._writing.kind != "commit":
             return []
         if not self.reason:
-            self.reason, self.found = why, found
+            self.reason = why
+            self.found = found
         if self.phase < Phase.DECIDED:
             return self._write("abort")
         return self._end() if self.phase == Phase.COMMITTED else []
@@ -285,7 +294,13 @@ class Coordinator:
 
 
 class Member:
-    """One process of a handover. It ignores all events once its phase is final."""
+    """The state machine of one party of a handover: a survivor, a source or a target.
+
+    In a successful handover it passes through the phases IDLE, ARMED, GO, PREPARED, COMMITTED, READY and
+    RUNNING. A source skips READY. A rank that reaches the boundary before Go arrives waits in STANDING.
+
+    Only the driver's thread feeds it events. It ignores all events once its phase is final.
+    """
 
     def __init__(self, plan: Plan, me: Party) -> None:
         if plan.roles.get(me.id) != me.role:
@@ -294,7 +309,7 @@ class Member:
         self.me = me
         self.phase = Phase.IDLE
         self.boundary = -1
-        self._moved = False  # source: captured, target: restored (or failed to)
+        self._moved = False  # the source's capture or the target's restore has ended, well or not
         self._coordinator_lost = False  # the channel to the coordinator is gone
         self._due_s: float | None = None
 

@@ -17,9 +17,10 @@ _SPACE_BYTES = 64 << 10
 
 
 class RecordFile:
-    """`FOLDER/HANDOVER.jsonl`: lines of JSON, then zeros up to its fixed size.
+    """The file `FOLDER/HANDOVER.jsonl`, which holds lines of JSON and then zeros up to its fixed size.
 
-    Raises `OSError` with the file's name, and leaves no file behind in that case.
+    The constructor creates the file. If that fails, it raises `OSError` with the file's name, and leaves no
+    file behind.
     """
 
     def __init__(self, folder: str | Path, handover: str) -> None:

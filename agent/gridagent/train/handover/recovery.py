@@ -39,18 +39,23 @@ def publish_standby_vote(runtime: Runtime, follower: Follower | None, store: Sto
     store.set(f"shadow/{runtime.rank}", str(follower.voted if follower else -1))
 
 
-def align(runtime: Runtime, attempts: Attempts, rendezvous: Rendezvous, members: list[wire.Member]) -> int:
+def align(runtime: Runtime, attempts: Attempts, rendezvous: Rendezvous, order: wire.HandoverJoin) -> int:
     """Bring all live ranks to the same boundary, and return its step once all have reported theirs.
 
     A rank that applied a step had the gradients of all ranks. So all have entered that step's vote, and
     those that did not see it succeed apply the step too. Raises `HandoverError` if that does not hold.
+    Ranks that go back to a snapshot stay where they are, and the furthest step only names the handover.
     """
     if not attempts.is_aborted and not runtime.blocked:
         raise HandoverError(f"rank {runtime.rank} is not blocked: nothing to recover")
-    step, entered = runtime.step, attempts.is_aborted and attempts.entered
-    boundary = agree_on_boundary(rendezvous, members, runtime.rank, step, entered=entered)
+    step = runtime.step
+    entered = attempts.is_aborted and attempts.entered
+    goes_back = order.back_to is not None
+    boundary = agree_on_boundary(
+        rendezvous, order.members, runtime.rank, step, entered=entered, may_lag=goes_back
+    )
     trace.info("the live ranks agree to continue at step %s", boundary)
-    if step < boundary:
+    if step < boundary and not goes_back:
         with runtime.lock:
             runtime.stop_at = boundary
             runtime.attention = True
@@ -59,14 +64,32 @@ def align(runtime: Runtime, attempts: Attempts, rendezvous: Rendezvous, members:
 
 
 def agree_on_boundary(
-    rendezvous: Rendezvous, members: list[wire.Member], rank: int, step: int, *, entered: bool
+    rendezvous: Rendezvous,
+    members: list[wire.Member],
+    rank: int,
+    step: int,
+    *,
+    entered: bool,
+    may_lag: bool = False,
 ) -> int:
-    """Post a rank's position, and return the furthest of all. Raises `HandoverError` if one lags too far."""
+    """Publish this rank's step, and return the furthest step of all live ranks and hot standbys.
+
+    Args:
+        rendezvous: Where the members publish their steps.
+        members: The handover's members.
+        rank: This process's rank.
+        step: The step in or before which this rank is blocked.
+        entered: Whether this rank has entered the vote of `step`, and so can still apply that step.
+        may_lag: Whether ranks may be any number of steps behind, because all go back to a snapshot.
+
+    Raises `HandoverError` if a rank lags too far.
+    """
     ranks = live_ranks(members)
     keys = [f"stand/{live}" for live in ranks]
     keys += [f"shadow/{member.rank}" for member in members if member.state_from == "shadow"]
     rendezvous.store.set(f"stand/{rank}", f"{step} {int(entered)}")
-    result = rendezvous.agree("boundary", keys, lambda values: _boundary_or_error(ranks, values))
+    checked = [] if may_lag else ranks
+    result = rendezvous.agree("boundary", keys, lambda values: _boundary_or_error(checked, values))
     if not result.isdigit():
         raise HandoverError(result)
     return int(result)

@@ -40,14 +40,17 @@ def connect_store(offer: wire.ChairOffer) -> TCPStore:
 
 @dataclass(frozen=True, slots=True)
 class Rendezvous:
-    """Members set a key each. The coordinator reads them and publishes a result, for which the others wait.
+    """Lets the members of a handover agree on a value through the next generation's store.
 
-    Waiting raises `HandoverError` as soon as `abort_reason` returns one, `RuntimeError` if the store is gone.
+    Each member sets a key. The coordinator reads the keys and publishes a result, for which the others wait.
+    Waiting raises `HandoverError` as soon as `abort_reason` returns a reason, and `RuntimeError` if the store
+    is gone.
     """
 
     store: Store
-    ranks: int  #: of the job
-    collects: bool  #: this is the coordinator, or a member of one that is too old to collect
+    ranks: int  #: the job's number of ranks
+    #: This process reads all keys itself: it is the coordinator, or its coordinator is too old to do so.
+    collects: bool
     abort_reason: Callable[[], str]
 
     def agree(self, topic: str, keys: Iterable[str], conclude: Callable[[list[bytes]], str]) -> str:

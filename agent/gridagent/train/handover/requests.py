@@ -28,7 +28,8 @@ _COMMIT_S = 10.0
 def check_spare_handover(spare: wire.Specialise | None, args: dict[str, Any]) -> None:
     """Raise `HandoverError` unless `spare` was specialised for the handover that wants to retire it.
 
-    A spare has no rank while it warms up for one handover, and another that lost it must not retire it.
+    A spare holds no rank while it warms up for one handover. Another handover, which failed to get this
+    spare, must not retire it.
     """
     handover = str(args.get("handover", ""))
     if spare is None:
@@ -41,7 +42,8 @@ class Handovers:
     """Handlers of the agent's handover commands. At most one handover is live at a time."""
 
     def __init__(self, parts: Parts) -> None:
-        self._parts, self._runtime = parts, parts.runtime
+        self._parts = parts
+        self._runtime = parts.runtime
         self._driver: Driver | None = None
         KeyPair()  # the first calls cost 20 ms: make them now, not while a job is stalled
         known_hashes()
@@ -87,7 +89,10 @@ class Handovers:
         timer.start()
 
     def keep_standby(self) -> None:
-        """Keep a standby that a dropped takeover left untouched for the next, while the job is stalled."""
+        """Keep an untouched standby after a dropped takeover, so that the next takeover can use it.
+
+        The standby exits unless another handover begins within `hold_s()`, the time that stalled ranks wait.
+        """
         timer = threading.Timer(hold_s(), self._exit_if_unused, args=(self._driver,))
         timer.daemon = True
         timer.start()
@@ -157,10 +162,11 @@ class Handovers:
             self._start(driver)
         else:
             driver = self._get(request.handover)
-            request = msgspec.structs.replace(request, members=driver.members)  # it must wait for all
+            # The coordinator must wait for all members, so it needs the full list.
+            request = msgspec.structs.replace(request, members=driver.members)
         try:
             found = driver.join(request)
-        except Exception as error:  # also of the script's own loader
+        except Exception as error:  # also what the script's own loader raises
             driver.drop()
             raise HandoverError(f"cannot join handover {request.handover}: {error}") from error
         modules = self._runtime.state.modules.values()

@@ -27,17 +27,23 @@ _MEASURE_S = 1.0
 
 
 class Standbys:
-    """This process's side of a hot standby: it leads at most one spare, or follows one rank."""
+    """This process's side of a hot standby: it leads at most one spare, or follows one rank.
+
+    `leader` is set in a rank that has a standby, and `follower` in a spare that is one. `begin` and `meet`
+    handle the agent's commands, and `step_ended` runs in the training thread.
+    """
 
     def __init__(self, runtime: Runtime, feeds: Feeds, attempts: Attempts) -> None:
         self.leader: Leader | None = None
         self.follower: Follower | None = None
-        #: Sessions of dropped standbys; a frozen one cannot report it itself.
+        #: Sessions of the standbys that this rank has dropped. A frozen standby cannot report that itself.
         self.dropped_sessions: list[str] = []
-        self.lost_paths: list[str] = []  #: to the standby that this rank leads
+        self.lost_paths: list[str] = []  #: the network paths to the standby that failed at some time
         self.found = wire.Joined()  #: the result of checking this standby's loaders against its rank's
         self._standby_session = ""
-        self._runtime, self._feeds, self._attempts = runtime, feeds, attempts
+        self._runtime = runtime
+        self._feeds = feeds
+        self._attempts = attempts
         self._channels: Channels | None = None
         self._expecting_leader = threading.Event()
 
@@ -48,7 +54,8 @@ class Standbys:
         """
         request = msgspec.convert(args, wire.Shadow)
         source, target = request.members
-        until_s, command = time.monotonic() + request.ttl_s, command_progress.current()
+        until_s = time.monotonic() + request.ttl_s
+        command = command_progress.current()
         channels = Channels(request.handover, request.members, until_s)
         command.watch(lambda: command_progress.moved(channels.moved_bytes(source.rank)))
         if self._runtime.identity.session_id == target.session:
@@ -110,7 +117,8 @@ class Standbys:
         """Stop leading the standby, if there is one."""
         if self.leader is not None:
             self.leader.close()
-            self.leader, self.lost_paths = None, []
+            self.leader = None
+            self.lost_paths = []
 
     def _lead(self, transport: Transport, spare: str) -> Leader:
         if self.leader is not None:
@@ -118,11 +126,13 @@ class Standbys:
         if hidden := wrapper_optimizer(self._runtime.state):
             raise HandoverError(f"{hidden} is a wrapper around another optimizer: register the inner one")
         leader = Leader(self._runtime, transport, lambda: self._attempts.broken)
-        self.leader, self._standby_session = leader, spare
+        self.leader = leader
+        self._standby_session = spare
         return self.leader
 
     def _follow(self, order: wire.Shadow, channels: Channels) -> wire.Following:
-        runtime, source = self._runtime, order.members[0]
+        runtime = self._runtime
+        source = order.members[0]
         if runtime.is_owner or self._channels is not None:
             raise HandoverError("this process already holds or follows a rank")
         self._channels = channels

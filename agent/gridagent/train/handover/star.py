@@ -14,15 +14,20 @@ _decode = msgspec.msgpack.Decoder(dict[str, Any]).decode
 
 
 class Star:
-    """Channels by party. `on_message(party, body)` gets each message, `on_lost(party)` each channel's end.
+    """Holds the channels between the coordinator and its members, and reads them in one thread.
 
-    Neither may block. A peer that stops in the middle of a message delays no other.
+    A peer that stops in the middle of a message delays no other.
+
+    Args:
+        on_message: Called with the party and the body of each message. Must not block.
+        on_lost: Called with the party when its channel ends. Must not block.
     """
 
     def __init__(
         self, on_message: Callable[[str, dict[str, Any]], None], on_lost: Callable[[str], None]
     ) -> None:
-        self._on_message, self._on_lost = on_message, on_lost
+        self._on_message = on_message
+        self._on_lost = on_lost
         self._channels: dict[str, EncryptedSocket] = {}
         self._selector: selectors.BaseSelector | None = None
         self._waker: socket.socket | None = None

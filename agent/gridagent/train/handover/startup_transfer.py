@@ -16,7 +16,11 @@ _FRAME_BYTES = 1 << 20
 
 
 def send(link: Link, recording: Recording, rank: int, args: dict[str, Any]) -> Any:
-    """Carry out the command `startup` in the process of `rank`, which may act for a dead peer."""
+    """Send the start-up recording to the spare: the source's end of the command `startup`.
+
+    `rank` is this process's rank. If it acts for a dead peer and holds that peer's recording, it sends that
+    one.
+    """
     request = msgspec.convert(args, wire.Startup)
     source, target = request.members
     if source.rank == rank or not (data := recording.peers.get(source.rank)):
@@ -34,7 +38,7 @@ def send(link: Link, recording: Recording, rank: int, args: dict[str, Any]) -> A
 
 
 class Receiver:
-    """The parked spare's end."""
+    """Receives a rank's start-up recording in a parked spare."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
@@ -44,7 +48,9 @@ class Receiver:
     def receive(self, args: dict[str, Any]) -> Any:
         """Carry out the command `startup`. Returns once the recording is here."""
         request = msgspec.convert(args, wire.Startup)
-        channels, data, last = _channels(request), bytearray(), False
+        channels = _channels(request)
+        data = bytearray()
+        last = False
         with self._changed:
             self._listening[request.handover] = channels
             self._changed.notify_all()
@@ -69,8 +75,12 @@ class Receiver:
         return wire.plain(channels.meet(request))
 
     def take(self, handover: str) -> bytes:
-        """Return the recording of this handover. One of an aborted run, perhaps another job's, is dropped."""
-        received, self._received = self._received, {}
+        """Return the recording for this handover, or b"", and forget what was received.
+
+        A recording left by an aborted run, which may be another job's, is dropped.
+        """
+        received = self._received
+        self._received = {}
         return received.get(handover, b"")
 
 

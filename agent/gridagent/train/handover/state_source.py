@@ -7,19 +7,22 @@
 """
 
 from collections.abc import Callable
+from typing import Any
 
 import msgspec
 
 from gridagent import wire
+from gridagent.host.memory import MemoryClaim
 from gridagent.train.data import preview
 from gridagent.train.errors import HandoverError
 from gridagent.train.exit import requeue
 from gridagent.train.handover.channels import Channels
 from gridagent.train.handover.parts import Parts
+from gridagent.train.replication import splitting
 from gridagent.train.replication.reconstruct import own_state, rebuild_peer_state
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.fingerprint import BEGUN
-from gridagent.train.state.inventory import Entry, StateError, digests
+from gridagent.train.state.inventory import Entry, RankState, StateError, digests
 from gridagent.train.state.shares import SHARES, unpack_shares
 from gridagent.train.step.attempt import Attempts
 from gridagent.train.step.shrink import adopters_in
@@ -33,20 +36,27 @@ from gridagent.train.variables.variables import Sent, describe
 
 
 class StateSource:
-    """The state transfer of one handover in this process. Created at the join; runs in the training thread.
+    """Sends or receives the state of the ranks that one handover moves.
 
-    Raises `StateError`, `TransferError` and `ChannelError`.
+    It is created at the join. `offer`, `prepare` and `put_together` run in the joining thread, before the
+    pause. `send`, `receive` and `roll_back` run in the training thread.
+
+    Its methods raise `StateError`, `TransferError` and `ChannelError`.
     """
 
     def __init__(self, parts: Parts, order: wire.HandoverJoin, damage: Damage) -> None:
         runtime = parts.runtime
-        self._parts, self._runtime, self._damage = parts, runtime, damage
+        self._parts = parts
+        self._runtime = runtime
+        self._damage = damage
         self._sources = {member.rank: member for member in order.members if member.role == "source"}
         self._adopted = {rank for rank, by in adopters_in(order.members).items() if by == runtime.rank}
-        self._stalled, self._planned_transport, self._ttl_s = order.standing, order.transport, order.ttl_s
+        self._stalled = order.standing
+        self._planned_transport = order.transport
+        self._ttl_s = order.ttl_s
         self.found = wire.Joined()  #: the result of checking a target's loaders against its source's
         _check_between(runtime, parts.attempts, order)
-        #: Read and verified before the pause.
+        #: The snapshot to go back to, if any. It is read and verified before the pause.
         self._snapshot = self._parts.snapshots.load(order.back_to) if order.back_to else None
         follower = self._parts.standbys.follower
         survivors = {member.session for member in order.members if member.role == "survivor"}
@@ -73,15 +83,30 @@ class StateSource:
             runtime.at_boundary(lambda: self._parts.feeds.follow(snapshot[1]), preview.SKIP_S)
             self.found = self._parts.feeds.findings()
         else:
-            first, now = self._parts.standbys.found, self._parts.feeds.findings()
+            first = self._parts.standbys.found
+            now = self._parts.feeds.findings()
             pairs = zip(*map(msgspec.structs.astuple, (first, now)), strict=True)
             self.found = wire.Joined(*(list(dict.fromkeys([*earlier, *later])) for earlier, later in pairs))
 
+    def put_together(self, world: Any, secret: bytes, timeout_s: float) -> None:
+        """Get the rest of a split snapshot over the next generation's world group. In the joining thread."""
+        if self._snapshot is None or not self._snapshot[0].sharers:
+            return
+        head, own = self._snapshot
+        others = max(map(len, head.sharers.values())) - 1
+        MemoryClaim(others * sum(entry.nbytes for entry in own.values()), "the rest of the snapshot")
+        whole = splitting.put_together(head, own, world, secret, timeout_s)
+        if not self._runtime.is_owner:  # a target compares these digests with what it has installed
+            head = msgspec.structs.replace(head, digests=digests(list(whole.values())))
+        self._snapshot = head, whole
+
     def _preview(self, rank: int, boundary: int, with_variables: bool) -> preview.Preview:
-        runtime, buddy = self._runtime, self._parts.attempts.buddy_exchange.store
+        runtime = self._runtime
+        buddy = self._parts.attempts.buddy_exchange.store
         if rank == runtime.rank and not self._stalled:
             return preview.rank_preview(runtime, self._parts.feeds, with_variables=with_variables)
-        found, variables = preview.Preview(last=True), Sent()
+        found = preview.Preview(last=True)
+        variables = Sent()
         if rank in runtime.absent:
             found = preview.Preview(self._parts.sharing.positions(rank))
         elif buddy and rank == runtime.rank and buddy.ended:
@@ -94,7 +119,8 @@ class StateSource:
 
     def send(self, transport: Transport, rank: int, boundary: int) -> TransferReport:
         """As source, send the state of our own rank or of a dead one."""
-        runtime, channel = self._runtime, transport.channel
+        runtime = self._runtime
+        channel = transport.channel
         if not self._sources[rank].state_from:
             entries, rng_entries = self._state(rank, boundary)
             report = send_state(transport, entries, rng_entries, self._damage)
@@ -127,7 +153,8 @@ class StateSource:
 
     def receive(self, transport: Transport, boundary: int) -> TransferReport:
         """As target, receive the state. Afterwards this process is the rank."""
-        runtime, channel = self._runtime, transport.channel
+        runtime = self._runtime
+        channel = transport.channel
         if not self._sources[runtime.rank].state_from:
             report = receive_state(transport, runtime.state, self._parts.feeds.reopen, self._damage)
         else:
@@ -135,7 +162,8 @@ class StateSource:
             if self._snapshot:
                 head, loaded = self._snapshot
                 partial.send(channel, Head("whole", digests=head.digests))
-                parts, boundary = partial.copy_into_live(loaded, partial.residents(runtime.state)), head.step
+                parts = _copy_snapshot(loaded, runtime.state)
+                boundary = head.step
                 report = TransferReport(digests(list(parts.values())), 0, key_id=channel.key_id)
             else:
                 parts, report = self._state_from_standby(transport, boundary)
@@ -156,9 +184,10 @@ class StateSource:
         runtime, (head, loaded), self._snapshot = self._runtime, self._snapshot, None
         try:
             self._parts.saver.wait_for_staging()
+            self._parts.snapshots.wait_for_host_copy()
             self._parts.attempts.abandon()
             self._parts.feeds.rehearse_now()
-            parts = partial.copy_into_live(loaded, partial.residents(runtime.state))
+            parts = _copy_snapshot(loaded, runtime.state)
             partial.install(runtime.state, parts, self._parts.feeds.reopen)
         except Exception as error:  # from the script's own load_state_dict
             requeue(runtime, f"cannot roll back to step {head.step}: {error}")
@@ -173,7 +202,8 @@ class StateSource:
         if follower is None:
             raise StateError("this spare has not followed any rank")
         follower.stop()
-        channel, carried = transport.channel, follower.transport.describe()
+        channel = transport.channel
+        carried = follower.transport.describe()
         # A standby gets newly adopted shares only at the end of the next step. Until then the buddy has them.
         shares = unpack_shares(follower.parts[SHARES].data if SHARES in follower.parts else None)
         if follower.has_state_at(boundary) and self._adopted <= shares.keys():
@@ -197,7 +227,8 @@ class StateSource:
         return parts, TransferReport(proof, nbytes, key_id=channel.key_id, transferred=carried)
 
     def _state(self, rank: int, boundary: int) -> tuple[list[Entry], Callable[[], list[Entry]]]:
-        runtime, source = self._runtime, self._sources[rank]
+        runtime = self._runtime
+        source = self._sources[rank]
         if rank == runtime.rank:
             if self._parts.attempts.is_aborted:
                 return own_state(runtime, self._parts.attempts, boundary)
@@ -211,6 +242,16 @@ class StateSource:
                 f"rank {runtime.rank} does not have the state of rank {rank} before step {boundary}"
             )
         return rebuild_peer_state(runtime, self._parts.attempts, boundary, source.mark)
+
+
+def _copy_snapshot(loaded: dict[str, Entry], state: RankState) -> dict[str, Entry]:
+    """Copy a snapshot's tensors into the live ones. Raises `TransferError` if it is of another model."""
+    state.fit_buffers(loaded)
+    live = partial.residents(state)
+    partial.check_fit(loaded, live)
+    if added := [name for name, one in loaded.items() if one.category == "parameters" and name not in live]:
+        raise TransferError([f"{added[0]} is in the snapshot, but not in this process's model"])
+    return partial.copy_into_live(loaded, live)
 
 
 def _check_between(runtime: Runtime, attempts: Attempts, order: wire.HandoverJoin) -> None:

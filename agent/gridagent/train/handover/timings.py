@@ -16,7 +16,7 @@ from gridagent.train.handover.messages import Arm, Go, HandoverResult, Message
 
 
 class CutoverLog:
-    """Times of phases, and what sources and targets measured."""
+    """Collects the times of a handover's phases, and what its sources and targets measured."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
@@ -26,7 +26,7 @@ class CutoverLog:
         self._starts_s: list[float] = []  #: times at which a rank may have been blocked already
         self._ended_s = self._ended_unix_s = 0.0
         self._parts_ms: dict[str, float] = {}
-        self._bytes: dict[str, int] = {}  #: rank -> what it moved
+        self._bytes: dict[str, int] = {}  #: by rank, the size of the transferred state
         self._digests: dict[str, dict[str, str]] = {}
         self._key_ids: dict[str, str] = {}
         self._missed: dict[str, None] = {}
@@ -56,13 +56,17 @@ class CutoverLog:
         return {int(phase): self._blocked_s - at_s for phase, at_s in self._heard_s.copy().items()}
 
     def member_blocked(self, after_s: dict[int, float]) -> None:
-        """Record when another rank blocked. Each entry gives a time that is too early; the latest is best."""
+        """Record when another rank blocked, given its `blocked_after_s`.
+
+        Each entry of `after_s` yields a time that is slightly too early, so the latest of them is used.
+        """
         if after_s:
             self._starts_s.append(max(self._times["chair", Phase(phase)] + s for phase, s in after_s.items()))
 
     def finished(self) -> None:
         """Record that the last member has been sent the outcome."""
-        self._ended_s, self._ended_unix_s = self._clock(), time.time()
+        self._ended_s = self._clock()
+        self._ended_unix_s = time.time()
 
     def measured(self, metrics: dict[str, Any]) -> None:
         """Record the metrics of one end of a transfer. Of several timings, the slowest counts."""

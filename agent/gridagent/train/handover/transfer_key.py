@@ -8,7 +8,10 @@ _reserved: dict[str, KeyPair] = {}
 
 
 def reserve(args: dict[str, Any]) -> str:
-    """Carry out the command `key`. That of any earlier handover is dropped."""
+    """Reserve a key for a handover and return its public half in hex: the command `key`.
+
+    The key of any earlier handover is dropped.
+    """
     pair = key_for(args["handover"])
     _reserved.clear()
     _reserved[args["handover"]] = pair

@@ -39,6 +39,8 @@ class CommonCheckpoint:
         self._agreement = Agreement(c10d._get_default_store(), prefix, runtime.rank, ranks)
         self._is_deciding, self._step = False, -1
         self._decided, self._taken = threading.Event(), threading.Event()
+        self.may_go_on = threading.Event()  #: the training thread waits for it at the boundary
+        self.may_go_on.set()
 
     @property
     def is_outdated(self) -> bool:

@@ -69,6 +69,8 @@ class Preemptions:
         if not self._open:
             return False
         reached = [one for one in self._open if one.step_ended(loss, step_s)]
+        for one in reached:
+            one.may_go_on.wait()
         if self._stop in reached:
             self._judged.wait()
             self._leave()
@@ -110,12 +112,22 @@ class Preemptions:
         if self._saver.status is None or not self._runtime.is_owner:
             raise CheckpointError("this process has no checkpoint settings: run `gridctl checkpoint now`")
         checkpoint, began_s = self._add(f"save-{order.name}"), time.monotonic()
+        pause_s = 0.0
+        if order.pause_s:
+            checkpoint.may_go_on.clear()
         try:
             if checkpoint.all_ready(0, lambda: time.monotonic() < began_s + PATIENCE_S) is None:
                 raise CheckpointError("not all ranks are training, or not all have got the request")
-            return checkpoint.write(lambda: not self._is_closed and time.monotonic() < began_s + order.wait_s)
+            saved = checkpoint.write(
+                lambda: not self._is_closed and time.monotonic() < began_s + order.wait_s
+            )
+            pause_s = order.pause_s
+            return saved
         finally:
             self._remove(checkpoint)
+            release = threading.Timer(pause_s, checkpoint.may_go_on.set)
+            release.daemon = True
+            release.start()
 
     # ------------------------------------------------------------------------------------------ stopping
 
@@ -174,7 +186,8 @@ class Preemptions:
                 until_s = time.monotonic() + hold_s()
                 saved = checkpoint.write(lambda: not self._is_closed and time.monotonic() < until_s)
                 self._is_saved, self._verdict = True, f"checkpoint {saved.checkpoint} is written"
-                self._verdict += f", but {saved.trouble}" * bool(saved.trouble)
+                if saved.trouble:
+                    self._verdict += f", but {saved.trouble}"
             elif resumes_by_itself():
                 self._verdict = "no checkpoint is written, since the controller has not set them up yet"
         except CheckpointError as error:

@@ -108,7 +108,7 @@ class Proofs:
         if leading.leader.settled.is_set() and leading.delay_steps and not leading.leader.drop_reason:
             leading.delay_steps -= 1
         elif leading.leader.settled.is_set():
-            leading.leader.detach(about="attempts" * self._attempts.enabled)
+            leading.leader.detach(about="attempts" if self._attempts.enabled else "")
             state, skipped = self._runtime.state, self.replaying.skipped_files
             if not leading.leader.drop_reason:
                 self._runtime.registry.tape = leading.recorder = Recorder(
@@ -150,7 +150,7 @@ class Proofs:
         source, target = order.members
         until_s = time.monotonic() + _left_s(order)
         if self._runtime.identity.session_id == order.donor:
-            self._wait(lambda: order.handover in self._rebuilt, order)
+            self._wait(lambda: order.handover in self._rebuilt or self._attempts.goes_back, order)
             return wire.plain(
                 self._rebuilt.get(order.handover, Proof(no_replica="the rank sent no checksums"))
             )
@@ -213,8 +213,12 @@ class Proofs:
             tries += 1
             channel.settimeout(max(1.0, _left_s(order)))
             is_wanted = channel.receive_value(bool)
-        no_recovery = why_no_recovery(attempts) if order.recovery else ""
-        return Proof(recorded_bytes=recorded_bytes, no_recovery=no_recovery, structure=self.structure)
+        proof = Proof(recorded_bytes=recorded_bytes, structure=self.structure)
+        if not order.recovery:
+            return proof
+        if why := attempts.why_it_goes_back():
+            return msgspec.structs.replace(proof, must_go_back=why)
+        return msgspec.structs.replace(proof, no_recovery=why_no_recovery(attempts))
 
     def _obstacle(self) -> str:
         if hidden := wrapper_optimizer(self._runtime.state):

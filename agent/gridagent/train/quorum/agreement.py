@@ -170,7 +170,9 @@ class Agreement:
 
     def hung(self) -> list[int]:
         """Return the replicas that still vote, but whose script has stopped."""
-        return sorted([self.replica] * self._is_hung + [p for p in self.voters() if self._statuses[p].hung])
+        return sorted(
+            ([self.replica] if self._is_hung else []) + [p for p in self.voters() if self._statuses[p].hung]
+        )
 
     def _absorbed(self) -> list[Status]:
         """Return the statuses of the voters that know of this process and hold no higher proposal."""

@@ -142,7 +142,7 @@ class QuorumSession:
             runtime.send_hello()
         REPORTER.start_replica(runtime, self._mesh.own.incarnation, supervisors)
         keep_reporting(
-            lambda: RankReport([self.rank] * runtime.is_owner, 0, True, CONTEXT.identity.session_id)
+            lambda: RankReport([self.rank] if runtime.is_owner else [], 0, True, CONTEXT.identity.session_id)
         )
         close_at_exit()
 
@@ -231,6 +231,10 @@ class QuorumSession:
             self._stepping.counted.append(samples_in(batch))
             yield batch
 
+    def accumulation(self, at_full_size: int = 1) -> int:
+        """Return `at_full_size`: such a job has no range of sizes."""
+        return at_full_size
+
     def shares(self, batch: Any, loader_of: Callable[[int], Any]) -> Iterator[Any]:
         return iter([batch])
 
@@ -251,7 +255,8 @@ class QuorumSession:
             )
             is_first = not (self._reporting.step_times_s or runtime.takeovers)
             startup_s = max(step_s, process_age_s()) if is_first else None
-            runtime.link.step(0, wire.StepEntry(step, time.time(), step_s, loss, grad_norm, None, startup_s))
+            entry = wire.StepEntry(step, time.time(), step_s, loss, grad_norm, None, startup_s)
+            runtime.link.step(runtime.job, runtime.rank, 0, entry)
         self._reporting.step_times_s.append(step_s)
 
     def saved(self, path: str | os.PathLike[str], size_bytes: int | None = None) -> None:

@@ -119,6 +119,6 @@ def _hears_too_few(status: QuorumStatus) -> bool:
 
 def _summary(status: QuorumStatus) -> str:
     text = f"{status.replicas - len(status.left_out)} of {status.replicas} replicas take part"
-    names = ", ".join(f"{replica}{' hung' * (replica in status.hung)}" for replica in status.left_out)
+    names = ", ".join(f"{replica}{' hung' if replica in status.hung else ''}" for replica in status.left_out)
     text += f" (left out: {names})" if names else ""
     return text + (f"; waiting for a quorum of {status.needed}" if status.stalled else "")

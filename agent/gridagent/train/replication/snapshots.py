@@ -1,14 +1,17 @@
-"""Write a rank's whole state every K steps to a file in its node's memory; the agent replicates it.
+"""Write a rank's state every K steps to a file in its node's memory; the agent copies it to the buddy.
 
-The copy to the buddy overlaps the next step's forward and backward pass, and that step's vote waits for it.
-So a job is never more than K steps past a snapshot that survives the loss of a node.
+Training pauses only for a copy in host memory (`host_copy.py`). Hashing, encrypting and sending run beside
+the next step. Unless the cadence `overlaps`, that step's update waits for them, so that a job is never more
+than K steps past a snapshot that survives the loss of a node.
 """
 
 import contextlib
 import errno
 import logging
 import os
+import secrets
 import threading
+import time
 from collections.abc import Iterable, Iterator, Sequence
 from io import FileIO
 from pathlib import Path
@@ -23,9 +26,16 @@ from gridagent.checkpoint import snapshot_file
 from gridagent.checkpoint.rpc import CheckpointError
 from gridagent.host.memory import MemoryClaim
 from gridagent.local.agent_link import Link, LinkError
+from gridagent.train import device
+from gridagent.train.costs import CostMeter, Stopwatch
+from gridagent.train.replication import splitting
+from gridagent.train.replication.agreement import Agreement, Proposal
+from gridagent.train.replication.host_copy import HostCopy, TornError
+from gridagent.train.replication.splitting import Split
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import Entry, StateError, digests
 from gridagent.train.state.shares import SHARES, unpack_shares
+from gridagent.train.step.eligibility import wrapper_optimizer
 from gridagent.train.transport import partial
 from gridagent.train.transport.encrypted import FRAME_BYTES_MAX, Buffer
 from gridagent.train.transport.partial import Head
@@ -61,18 +71,34 @@ class FileFrames:
 class Snapshots:
     """A session's snapshots. A failed snapshot is reported, and training continues."""
 
-    def __init__(self, runtime: Runtime) -> None:
+    def __init__(self, runtime: Runtime, meter: CostMeter) -> None:
         self.replication: wire.Replication | None = None
-        self._runtime = runtime
+        self.last_error = ""  #: why the last snapshot was not stored as configured
+        self._runtime, self._meter = runtime, meter
         self._folder = Path()
         self._keys = snapshot_file.WriterKeys()
-        self._copying: threading.Thread | None = None
-        self.last_error = ""  #: why the last snapshot was not stored as configured
+        self._agreement = Agreement(runtime)
+        self._hooks = contextlib.ExitStack()
+        self._may_overlap: bool | None = None  #: None until the optimizers have our hooks
+        self._host_copy: HostCopy | None = None
+        self._storing: threading.Thread | None = None
+        self._pause = Stopwatch()  #: what the last snapshot has cost the training thread
+        self._tried_epoch = self._stored_epoch = -1  #: the generations of the last try and the last success
 
     @property
     def are_taken(self) -> bool:
         """Whether the job takes snapshots, and so may go back to one."""
         return self.replication is not None
+
+    @property
+    def goes_back(self) -> bool:
+        """Whether all ranks have agreed that snapshots are the job's only live recovery."""
+        return self._agreement.goes_back and self._agreement.epoch == self._runtime.epoch
+
+    @property
+    def is_budgeted(self) -> bool:
+        """Whether the job's protection has a budget."""
+        return (replication := self.replication) is not None and replication.cadence.is_budgeted
 
     def replicate(self, args: dict[str, Any]) -> Any:
         """Handle the command `replicate`. Raises `LinkError`."""
@@ -83,33 +109,152 @@ class Snapshots:
         self._runtime.send_hello()
         return {}
 
-    def step_ended(self) -> None:
-        """Take a snapshot if one is due after this step. Runs in the training thread."""
+    def step_ended(self, *, can_meet: bool, is_healthy: bool, may_go_back: bool) -> None:
+        """Take a snapshot if one is due after this step. Runs in the training thread.
+
+        Args:
+            can_meet: the rank's steps are attempts, so that it survives a failed collective.
+            is_healthy: its loss is as usual. Otherwise the job may need the snapshots that it has.
+            may_go_back: nothing needs its steps to be repeatable.
+        """
         runtime, replication = self._runtime, self.replication
-        if replication is None or runtime.step % replication.cadence.memory_steps:
+        if self._agreement.epoch != runtime.epoch:
+            self._agreement = Agreement(runtime)
+        needs_meetings = can_meet and replication is not None and replication.cadence.is_budgeted
+        takes_part = needs_meetings or self._agreement.has_begun
+        if takes_part and self._agreement.is_due(replication.series if replication else ""):
+            self._meet(replication if needs_meetings else None, is_healthy, may_go_back)
+        if replication is None or (needs_meetings and self._agreement.has_begun):
             return
-        self.wait_for_copy()
+        if is_healthy and not runtime.step % replication.cadence.memory_steps:
+            self.wait_for_copy()
+            self._take(replication, is_agreed=False)
+
+    def _meet(self, replication: wire.Replication | None, is_healthy: bool, may_go_back: bool) -> None:
+        runtime, went_back = self._runtime, self.goes_back
+        own = Proposal(False, False, runtime.step + self._agreement.quiet_steps())
+        if replication is not None:
+            every = replication.cadence.memory_steps
+            # A new generation has ranks on other nodes, and the ranks' costs are not measured yet.
+            is_due = is_healthy and (self._tried_epoch != runtime.epoch or not runtime.step % every)
+            if is_due:  # so all have stored the last one before anybody drops the one before
+                self.wait_for_copy()
+            is_stored = self._stored_epoch == runtime.epoch and not self.last_error
+            own = Proposal(
+                takes_snapshot=is_due,
+                goes_back=replication.cadence.goes_back and may_go_back and is_stored,
+                next_step=min(own.next_step, (runtime.step // every + 1) * every),
+            )
+        agreed = self._agreement.meet(own)
+        if agreed and agreed.takes_snapshot and replication is not None:
+            self._take(replication, is_agreed=True)
+        if self.goes_back != went_back:
+            runtime.send_hello()
+
+    def _take(self, replication: wire.Replication, *, is_agreed: bool) -> None:
+        runtime, began_s = self._runtime, time.monotonic()
         taken = wire.Snapshot(replication.series, runtime.rank, runtime.epoch, runtime.step)
+        self._tried_epoch = runtime.epoch if is_agreed else self._tried_epoch
+        self._pause = Stopwatch()
+        making_room = threading.Thread(target=self._make_room, args=(taken,), daemon=True)
+        making_room.start()
+        with self._pause:
+            try:
+                entries, split = self._own_entries(may_split=is_agreed and not runtime.absent)
+                MemoryClaim(sum(entry.nbytes for entry in entries), "a snapshot")
+                self._host_copy = copy = HostCopy(entries, overlaps=self._can_overlap())
+            except Exception as error:  # memory is full, or a registered object's own code fails
+                self._set_error(str(error))
+                return
+
+        def store() -> None:
+            making_room.join()
+            self._store(replication, taken, copy, split, began_s)
+
+        self._storing = threading.Thread(target=store, name="gridagent-snapshot", daemon=True)
+        self._storing.start()
+
+    def _own_entries(self, *, may_split: bool) -> tuple[list[Entry], Split]:
+        """Return the live entries that this rank stores. With `may_split`, all ranks call this together."""
+        state = self._runtime.state
+        checksums = [secrets.randbits(63) for _ in splitting.CATEGORIES]  # equal to nobody's
         try:
-            with (
-                _draft(runtime.agent, self._folder, taken) as file,
-                self._encrypting(file, taken, replication) as content,
-            ):
-                runtime.state.variables.note_hidden_writes()
-                entries = partial.live_inventory(runtime.state)
-                claim = MemoryClaim(sum(entry.nbytes for entry in entries), "a snapshot", file.fileno())
-                size_bytes = write(content, taken, entries, claim)
-        except Exception as error:  # memory is full, or a registered object's own code fails
-            self._set_error(str(error))
-            return
-        self._copying = threading.Thread(target=self._copy, args=(taken, size_bytes), daemon=True)
-        self._copying.start()
+            if self.goes_back:  # the steps have not looked
+                state.variables.look_closely()
+            else:
+                state.variables.note_hidden_writes()
+            entries = partial.live_inventory(state)
+            if may_split:
+                checksums = splitting.checksums(entries)
+        finally:
+            checksums_by_rank = self._agreement.gather(checksums) if may_split else []
+        if may_split and not checksums_by_rank:  # the other ranks may count on this one's part
+            raise StateError("a rank was lost as the snapshot began")
+        split = splitting.split(entries, self._runtime.rank, checksums_by_rank)
+        elsewhere = set(split.elsewhere)
+        return [entry for entry in entries if entry.name not in elsewhere], split
+
+    def _can_overlap(self) -> bool:
+        """An engine, or a wrapper around the optimizer, may write its state before any hook is called."""
+        if self._may_overlap is None:
+            state = self._runtime.state
+            self._may_overlap = not (state.engines or wrapper_optimizer(state))
+            for optimizer in state.optimizers.values() if self._may_overlap else ():
+                self._hooks.enter_context(optimizer.register_step_pre_hook(self.wait_for_host_copy))
+        return self._may_overlap
+
+    def wait_for_host_copy(self, *_: Any) -> None:
+        """Wait until no snapshot reads the live state any more."""
+        if (copy := self._host_copy) is not None:
+            with self._pause:
+                copy.is_done.wait()
+            self._host_copy = None
+
+    def before_update(self) -> None:
+        """Wait for the last snapshot, unless it may overlap further steps."""
+        if self._storing is not None and not ((order := self.replication) and order.cadence.overlaps):
+            self.wait_for_copy()
 
     def wait_for_copy(self) -> None:
-        """Wait until the buddy has the last snapshot, or the copy has failed."""
-        if self._copying is not None:
-            self._copying.join()
-            self._copying = None
+        """Wait until the buddy has the last snapshot, or storing it has failed."""
+        if self._storing is not None:
+            self._storing.join()
+            self._storing = None
+
+    def close(self) -> None:
+        """Finish the last snapshot, and take our hooks off the optimizers."""
+        self.wait_for_copy()
+        self._hooks.close()
+
+    def _make_room(self, taken: wire.Snapshot) -> None:
+        with contextlib.suppress(LinkError):  # an agent of an earlier release makes room afterwards
+            self._runtime.agent.request("room", wire.plain(taken), _TIMEOUT_S)
+
+    def _store(
+        self, order: wire.Replication, taken: wire.Snapshot, copy: HostCopy, split: Split, began_s: float
+    ) -> None:
+        """Write the snapshot, and have the agent send it to the buddy. Runs beside training."""
+        try:
+            entries = copy.finish()
+            with (
+                _draft(self._runtime.agent, self._folder, taken) as file,
+                self._encrypting(file, taken, order) as content,
+            ):
+                claim = MemoryClaim(sum(entry.nbytes for entry in entries), "a snapshot", file.fileno())
+                size_bytes = _write_and_free(content, taken, entries, claim, split)
+            timeout_s = _TIMEOUT_S + size_bytes / _TIMEOUT_BYTES_PER_S
+            self._runtime.agent.request("snapshot", wire.plain(taken), timeout_s)
+        except Exception as error:  # memory is full, or the agent or the buddy is gone
+            if isinstance(error, TornError):
+                self._may_overlap = False
+            self._set_error(str(error))
+            return
+        self._stored_epoch = taken.epoch
+        self._set_error("")
+        copy_s = time.monotonic() - began_s
+        # A job that trains on the processors shares them with this work.
+        runs_beside = order.cadence.overlaps and device.current() is not None
+        self._meter.snapshot_ended(self._pause.total_s if runs_beside else copy_s, copy_s)
 
     def load(self, wanted: wire.Snapshot) -> tuple[Head, dict[str, Entry]]:
         """Read and verify the snapshot that the agent has fetched for this rank. Raises `StateError`."""
@@ -145,16 +290,6 @@ class Snapshots:
         )
         return snapshot_file.decrypting(file, header, key)
 
-    def _copy(self, taken: wire.Snapshot, size_bytes: int) -> None:
-        try:
-            self._runtime.agent.request(
-                "snapshot", wire.plain(taken), _TIMEOUT_S + size_bytes / _TIMEOUT_BYTES_PER_S
-            )
-        except LinkError as error:
-            self._set_error(str(error))
-        else:
-            self._set_error("")
-
     def _set_error(self, last_error: str) -> None:
         if bool(last_error) != bool(self.last_error):
             _log.warning("snapshots of rank %d: %s", self._runtime.rank, last_error or "working again")
@@ -163,11 +298,24 @@ class Snapshots:
 
 
 def write(
-    file: BinaryIO, taken: wire.Snapshot, entries: list[Entry], claim: MemoryClaim | None = None
+    file: BinaryIO,
+    taken: wire.Snapshot,
+    entries: list[Entry],
+    claim: MemoryClaim | None = None,
+    split: Split | None = None,
 ) -> int:
     """Write a snapshot and return the size of its entries in bytes. Raises `OSError`."""
-    head = Head("snapshot", taken.step, _name(taken), digests=digests(entries))
-    return partial.send(FileFrames(file, claim), head, entries)
+    return _write_and_free(file, taken, list(entries), claim, split or Split())
+
+
+def _write_and_free(
+    file: BinaryIO, taken: wire.Snapshot, entries: list[Entry], claim: MemoryClaim | None, split: Split
+) -> int:
+    name = _name(taken, is_split=bool(split.sharers))
+    head = Head(
+        "snapshot", taken.step, name, kept=split.elsewhere, digests=digests(entries), sharers=split.sharers
+    )
+    return partial.send_and_free(FileFrames(file, claim), head, entries)
 
 
 def read(
@@ -182,7 +330,7 @@ def read(
         if isinstance(error, OSError) and error.errno == errno.ENOMEM:
             raise StateError(str(error)) from error
         raise StateError(f"it is damaged: {error}") from error
-    if (head.about, head.step) != (_name(wanted), wanted.step):
+    if (head.about, head.step) != (_name(wanted, is_split=bool(head.sharers)), wanted.step):
         raise StateError(f"the file holds a different snapshot: {head.about[:80]!r}")
     if found != head.digests:
         raise StateError("its digests differ from those recorded when it was written")
@@ -204,8 +352,10 @@ def _diverged(tensor: Tensor) -> bool:
     return not (tensor < torch.inf if tensor.is_floating_point() else tensor.isfinite()).all()
 
 
-def _name(snapshot: wire.Snapshot) -> str:
-    return f"series {snapshot.series} rank {snapshot.rank} epoch {snapshot.epoch}"
+def _name(snapshot: wire.Snapshot, *, is_split: bool) -> str:
+    """An earlier release would take a split snapshot for a whole one. It refuses another name."""
+    name = f"series {snapshot.series} rank {snapshot.rank} epoch {snapshot.epoch}"
+    return f"split {name}" if is_split else name
 
 
 def _folder(link: Link, series: str) -> Path:

@@ -5,10 +5,18 @@ from typing import Any
 
 from torch import Tensor
 
+from gridagent.train.state.partitions import Partition
 from gridagent.train.variables.scopes import SCALARS
 
 
-class Engine:
+class CountsBatches:
+    """A part of a rank's state whose counters depend on the job's size."""
+
+    def resized(self) -> None:
+        """Convert the counters of a state that was just loaded from another number of ranks."""
+
+
+class Engine(CountsBatches):
     """What a session must know besides the modules and torch optimizers that are registered in its place."""
 
     package = ""  #: "": it is part of torch
@@ -26,6 +34,21 @@ class Engine:
     def tensors(self) -> dict[str, Tensor]:
         """Return the state that is in no module or optimizer, such as weights in full precision."""
         return {}
+
+    def why_size_is_fixed(self, ranks_min: int) -> str:
+        """Return why its state would not load on every number of ranks from `ranks_min`; "" if it would."""
+        return f"{self.package or 'FSDP1'} splits its state in a way that gridctl cannot redo"
+
+    def partitions(self, rank: int, ranks: int) -> dict[int, Partition]:
+        """Return what its split tensors would hold on one of so many ranks, by the live tensor's id."""
+        return {}
+
+    def accumulation(self) -> int:
+        """Return how many batches make one of its steps; 0 if it leaves that to the script."""
+        return 0
+
+    def set_accumulation(self, batches: int) -> None:
+        """Change how many batches make one of its steps. Call it before the first."""
 
     def release(self) -> None:
         """Drop the parameters that an evaluation or an aborted step has left gathered."""

@@ -25,7 +25,7 @@ from gridagent.errors import GridagentError
 from gridagent.train import device
 from gridagent.train.data.loaders import ReplayedLoader, adapt, is_loader, unwrapped
 from gridagent.train.state import earlier, registered
-from gridagent.train.state.engine import Engine
+from gridagent.train.state.engine import CountsBatches, Engine
 from gridagent.train.state.gradients import GradientWatch
 from gridagent.train.state.hashes import hash_of
 from gridagent.train.state.instances import instances
@@ -127,6 +127,7 @@ class RankState:
         self._first_members: dict[str, list[list[Tensor]]] = {}
         self._drifting: set[int] = set()
         self._applied: Snapshot | None = None
+        self._first_layout: set[tuple[str, torch.dtype, torch.Size]] | None = None
         for name, value in (objects or {}).items():
             if value is not None:
                 self.register(name, value)
@@ -172,10 +173,8 @@ class RankState:
             registered.add_tree(found, tree)
         for name, tensor in self.engine_tensors().items():
             found.add(name, tensor)
-        own: dict[int, set[str]] = {}
         for owner, names in self.own_attributes:
-            own.setdefault(id(owner), set()).update(names)
-        found.skipped |= own
+            found.skipped[id(owner)] = {*found.skipped.get(id(owner), ()), *names}
         return found
 
     def engine_tensors(self) -> dict[str, Tensor]:
@@ -257,6 +256,22 @@ class RankState:
                 entries += tree_entries(name, "other", loader.state_dict())
         entries += self.rng_entries()  # last: reading a loader's state may draw random numbers
         return entries
+
+    def note_layout(self) -> None:
+        """Remember the modules' tensors as a spare has them after its warm-up."""
+        self._first_layout = self._layout()
+
+    def replaced_tensor(self) -> str:
+        """Return a tensor that has come, gone, or got another shape since `note_layout`; "" if none has."""
+        changed = self._layout() ^ self._first_layout if self._first_layout is not None else ()
+        return min((name for name, _, _ in changed), default="")
+
+    def _layout(self) -> set[tuple[str, torch.dtype, torch.Size]]:
+        return {
+            (f"{name}/{key}", tensor.dtype, getattr(tensor, "ds_shape", tensor.shape))
+            for name, module in self.modules.items()
+            for key, tensor in chain(unwrap(module).named_parameters(), unwrap(module).named_buffers())
+        }
 
     def marker_entries(self) -> list[Entry]:
         """Return the entries that name the modules and optimizers."""
@@ -340,6 +355,17 @@ class RankState:
                     entry.data.fill_(77)
         scramble(self.generators)
 
+    def fit_buffers(self, received: Mapping[str, Entry]) -> None:
+        """Give each buffer the shape and dtype of the received one, as for a cache that has grown."""
+        for name, wrapped in self.modules.items():
+            module = unwrap(wrapped)
+            for path, buffer in list(module.named_buffers()):
+                theirs = received[key].data if (key := f"{name}/{path}") in received else None
+                if type(buffer) is not Tensor or not isinstance(theirs, Tensor):
+                    continue
+                if (theirs.dtype, theirs.shape) != (buffer.dtype, buffer.shape):
+                    buffer.data = torch.empty_like(theirs, device=buffer.device)
+
     def apply(self, received: dict[str, Entry], *, changes_only: bool = False) -> None:
         """Load the received parts that did not arrive in place; `apply_rng` must follow. Raises `StateError`.
 
@@ -366,6 +392,25 @@ class RankState:
                 loader.load_state_dict(received_tree(name, received))
         except Exception as error:  # the script's own load_state_dict may raise anything
             raise StateError(f"cannot load the received state: {type(error).__name__}: {error}") from error
+
+    def convert_to_present_size(self) -> None:
+        """Convert the counters of batches, once a state of another size is loaded and verified."""
+        trees: list[Any] = [tree for tree in self.trees.values() if isinstance(tree, CountsBatches)]
+        for part in (*self.engines, *trees):
+            part.resized()
+        converted = [(tree, tree.state_dict()) for tree in trees]
+        if (load_variables := self.variables.load_again) is None:
+            return
+
+        def load_again() -> None:
+            """The loaded variables have the same counters, as they were at the other size."""
+            load_variables()
+            for tree, counters in converted:
+                tree.load_state_dict(counters)
+            for engine in self.engines:
+                engine.resized()
+
+        self.variables.load_again = load_again
 
     def _apply_earlier(self, received: dict[str, Entry]) -> None:
         for name, owner in (self.modules | self.optimizers).items():

@@ -7,14 +7,8 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, IterableDataset
 
 from gridagent.train import trace
-from gridagent.train.data.loaders import (
-    EPOCH_NAMES,
-    PARTS,
-    ReplayedLoader,
-    generators_of,
-    parts_of,
-    unwrapped,
-)
+from gridagent.train.data.loaders import ReplayedLoader, generators_of, unwrapped
+from gridagent.train.data.parts import EPOCH_NAMES, PARTS, parts_of
 from gridagent.train.state.modules import unwrap
 from gridagent.train.state.optimizers import indexed
 from gridagent.train.state.packing import pack
@@ -23,11 +17,16 @@ from gridagent.train.variables.scopes import SCALARS
 
 #: A registered object's smaller tensors are also moved by the walk, which keeps their aliases.
 _SMALL_BYTES = 64 << 10
+#: FSDP2 keeps a process's own state on a module, under a random name that begins like this.
+_COMPOSABLE_KEY = "__composable_api_state_key"
 
 
 def add_module(found: Registered, name: str, module: nn.Module) -> None:
     """Note a registered module's tensors."""
-    found.owners.update(map(id, module.modules()))
+    for part in module.modules():
+        found.owners.add(id(part))
+        if hasattr(part, "_get_fsdp_state"):
+            found.skipped[id(part)] = {key for key in vars(part) if key.startswith(_COMPOSABLE_KEY)}
     for key, tensor in (*unwrap(module).named_parameters(), *unwrap(module).named_buffers()):
         found.add(f"{name}/{key}", tensor)
 

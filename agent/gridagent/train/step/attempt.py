@@ -1,10 +1,15 @@
 """A repeatable training step: `with session.attempt():` encloses all the work on one batch.
 
-If a peer dies, the step is aborted on all ranks. Each blocks until its process groups are rebuilt, then
-repeats the step from the start of its window or, if some rank has already applied it, applies it too. A vote
-decides: once per step, before anything is applied, each rank enters it when its gradients are complete.
+If a peer dies, the step is aborted on all ranks, and each rank blocks until its process groups are rebuilt.
+It then repeats the step or, if some rank has already applied the step, applies it too. A *vote* decides
+between the two: each rank enters the vote once per step, when its gradients are complete and before anything
+is applied.
 
-The window begins with the first batch after `end_step`; a step may have several batches.
+A step may have several batches. Its *window* begins with the first batch after `end_step`, and a repeated
+step starts from the state that was saved there.
+
+Voting and saving cost time in every step. A job with snapshots can do without both (`goes_back`): a death
+then takes all its ranks back to a snapshot. The same happens after a death in a step that cannot be undone.
 """
 
 import contextlib
@@ -12,6 +17,7 @@ import functools
 import logging
 import queue
 import time
+from collections import deque
 from collections.abc import Callable
 from typing import Any, Protocol
 
@@ -21,6 +27,7 @@ from gridagent.common.notice import print_notice
 from gridagent.local.environment import hold_s
 from gridagent.train import trace
 from gridagent.train.collectives.failures import CollectiveError, FailureHandler, StepAborted
+from gridagent.train.costs import Stopwatch
 from gridagent.train.data.batch import Batch
 from gridagent.train.data.feeds import Feed, Feeds
 from gridagent.train.data.loops import Loops
@@ -34,9 +41,10 @@ from gridagent.train.state.rng import Rng
 from gridagent.train.step.batches import StepBatches
 from gridagent.train.step.between_steps import CollectiveLog
 from gridagent.train.step.buddy import BuddyExchange, world_call
-from gridagent.train.step.ddp import add_exits, can_disarm, disarm
+from gridagent.train.step.ddp import add_backward_exits, add_forward_exits, can_disarm, disarm
 from gridagent.train.step.eligibility import all_eligible, ineligible_reason
 from gridagent.train.step.fsdp import forget_step, make_eval_reset
+from gridagent.train.step.probe import GradientProbe
 from gridagent.train.step.undo import Window
 from gridagent.train.variables.baseline import Snapshot
 from gridagent.train.variables.variables import HIDDEN_WRITE, is_same, plain_name
@@ -44,8 +52,20 @@ from gridagent.train.variables.variables import HIDDEN_WRITE, is_same, plain_nam
 _log = logging.getLogger("gridagent.train")
 #: How many of a process's first steps are checked for anything that would prevent a repeat.
 _CHECKED_STEPS = 3
-#: No peer can finish a step before our vote. After it one may, and exit normally.
+#: How long a wait may last once a peer's connection has ended: during the vote, and after it. No peer can
+#: finish a step before this rank votes. After the vote a peer may finish, and exit normally.
 _VOTE_GRACE_S, _TAIL_GRACE_S = 5.0, 60.0
+#: Ranks that do not vote leave together, so a connection that ends is a death at any time.
+_NO_VOTE_GRACE_S = 0.05
+_NOT_KEPT = "it keeps nothing to undo a step with, to stay within its budget"
+_UPDATE_BEGUN = "a collective failed after its update had begun"
+#: A rank that is blocked between two steps of the script's own loop cannot go back to a snapshot. So a job
+#: keeps its votes if collectives follow more than this share of its last `_BETWEEN_STEPS` steps.
+_BETWEEN_SHARE_MAX, _BETWEEN_STEPS = 0.2, 50
+_CALLS_BETWEEN = (
+    "the script calls collectives between most steps, from where a rank cannot go back: call them within"
+    " session.attempt()"
+)
 
 
 class Snapshots(Protocol):
@@ -54,34 +74,71 @@ class Snapshots(Protocol):
     @property
     def are_taken(self) -> bool: ...
 
-    def wait_for_copy(self) -> None: ...
+    @property
+    def goes_back(self) -> bool: ...
+
+    def before_update(self) -> None: ...
 
 
 class Attempts:
-    """Runs the steps of one session as attempts; also the context manager that `attempt` returns.
+    """Runs the steps of one session so that they can be aborted and repeated.
 
-    `entered` says whether the training thread has entered the vote of the current step, `session.step`.
+    It is also the context manager that `Session.attempt` returns. The first attempt checks whether steps can
+    be repeated at all; if not, `disabled_reason` says why, and the steps run unprotected. Otherwise a step
+    passes through these states:
+
+    * Between steps: the script's collectives are recorded, so that they can be sent again.
+    * Open (`_open`): the window's state is saved, and the script computes gradients.
+    * In the vote (`entered`): the gradients are complete, and the rank waits for the other ranks.
+    * Voted (`_voted`): the update may be applied. `ended` then closes the window.
+
+    A failed collective aborts the step (`is_aborted`), and the training thread blocks until a recovery
+    chooses how to go on: apply the step (`apply`), repeat it (`rewind`), or go back to a snapshot
+    (`abandon`).
+
+    The training thread drives these states, and runs the recovery's jobs while it is blocked. Other threads
+    read the state, and the thread that joins a handover calls `apply`.
+
+    Args:
+        runtime: The state that the session's parts share.
+        feeds: Fetches batches from the script's loaders.
+        loops: Resumes the script's loops after an aborted step.
+        snapshots: Says whether the job takes snapshots, and whether it relies on them instead of votes.
+        own_time: Measures the time that gridagent adds to a step.
     """
 
-    def __init__(self, runtime: Runtime, feeds: Feeds, loops: Loops, snapshots: Snapshots) -> None:
-        self._feeds, self._loops, self._snapshots = feeds, loops, snapshots
+    def __init__(
+        self, runtime: Runtime, feeds: Feeds, loops: Loops, snapshots: Snapshots, own_time: Stopwatch
+    ) -> None:
+        self._feeds = feeds
+        self._loops = loops
+        self._snapshots = snapshots
+        self._own_time = own_time
         self.entered = False
+        self.goes_back = False  #: the running step has no vote, and cannot be undone
+        #: For each recent step, whether the script called collectives between the previous step and this one.
+        self._calls_between: deque[bool] = deque(maxlen=_BETWEEN_STEPS)
+        #: `registry.calls` at the boundary, until the next attempt.
+        self._calls_at_boundary: int | None = None
+        self._loop_blocker = ""  #: why the script's loop could not resume, as of the last checked step
         self.used = False  #: the script calls `attempt`
         self.disabled_reason = ""  #: why attempts are disabled although the script calls `attempt`
         self.buddy_exchange = BuddyExchange(runtime, lambda: feeds.fetched)
         self.passes = Passes(runtime.state, feeds, loops, functools.partial(requeue, runtime))
+        self.probe = GradientProbe(runtime.registry, runtime.send_hello)
         self._runtime = runtime
         self._window: Window | None = None
         self._failures: FailureHandler | None = None
         self._hooks = contextlib.ExitStack()
+        self._backward_exits = self._hooks.enter_context(contextlib.ExitStack())
         self._inside = False
-        self._open = False  #: a window is open, in which the script has begun its attempt
+        self._open = False  #: the step's window is open, and the script has begun an attempt in it
         self._voted = False
         self._apply = False
         self._aborted = False  #: the vote blocked and then raised
         self._rewound = self._abandoned = False
         self._micros = 0
-        self._micros_before = 0  #: of the last step
+        self._micros_before = 0  #: the number of attempts in the previous step
         self._fed = 0  #: attempts of this window that got their batch from `batches`
         self._fed_now = False
         self._ended = False  #: a step has ended in this process since its state was last replaced
@@ -89,7 +146,8 @@ class Attempts:
         self._between: CollectiveLog | None = None
         self._kept_at_vote = 0
         self._repeats = False  #: the step was aborted, and has not begun again yet
-        self._rngs: list[Rng] = []  #: as the last step ended, and as the script first asked for a batch
+        #: The random states when the last step ended, and when the script first asked for a batch.
+        self._rngs: list[Rng] = []
         self.blocked_between = False  #: the training thread is blocked in a collective between two steps
         self.restarts = False  #: an adapter restarts an aborted step, wherever it was aborted
         self.ends_step: Callable[[], None] | None = None  #: called when the next attempt exits
@@ -97,7 +155,8 @@ class Attempts:
         self._checks_left = _CHECKED_STEPS
         self._fetch_changes_variables = False
         self.known_blocker = ""  #: why one of the checked steps could not have been repeated
-        #: While it is blocked: why it can only go back to a snapshot, and what a replica would get wrong.
+        #: Set while the rank is blocked: why it can only go back to a snapshot, and which variables a replica
+        #: would get wrong.
         self.must_go_back = ""
         self.unsent_writes: list[str] = []
         self.is_voting = False  #: the training thread waits for the other ranks to end the step
@@ -133,12 +192,29 @@ class Attempts:
 
     def abandon(self) -> None:
         """Prepare a rollback to an earlier step: drop the aborted step, if any, and the buddy states."""
-        if self.must_go_back and self._open:
+        if self.goes_back:
+            if self._open:
+                self.window.drop_gradients()
+        elif self.must_go_back and self._open:
             self.window.restore()
         else:
             self.rewind()
-        self._abandoned, self._ended = self.is_aborted, False
+        self._abandoned = self.is_aborted
+        self._ended = False
         self.buddy_exchange.store = None
+
+    def why_votes_are_needed(self) -> str:
+        """Return why this rank could not go back to a snapshot after most deaths; "" if it could."""
+        between = self._calls_between
+        if not self.restarts and sum(between) > _BETWEEN_SHARE_MAX * len(between):
+            return _CALLS_BETWEEN
+        return self._loop_blocker
+
+    def why_it_goes_back(self) -> str:
+        """Return why a peer's death is known to take this rank back to a snapshot, or ""."""
+        if self.goes_back:
+            return _NOT_KEPT
+        return self.known_blocker if self._snapshots.are_taken and not self._loop_blocker else ""
 
     def unrepeatable_collectives(self) -> str:
         """Return why a new process could not repeat the collectives since the last step; "" if it could."""
@@ -161,19 +237,25 @@ class Attempts:
 
     def repeat_blocker(self) -> str:
         """Return why this process cannot repeat the running step; "" if no reason is known."""
+        if self.goes_back:
+            return _NOT_KEPT
         if not self._open or self._window is None:
             return ""
+        if self._voted:
+            return _UPDATE_BEGUN
         return self._unrepeatable() or self._window.repeat_blocker()
 
     def writes_that_peer_may_lack(self) -> list[str]:
-        """Return the variables with hidden writes here, of which the peer's buddy state has none."""
-        buddy, variables = self.buddy_exchange.store, self._runtime.state.variables
+        """Return the variables that have hidden writes on this rank, but none in the peer's buddy state."""
+        buddy = self.buddy_exchange.store
+        variables = self._runtime.state.variables
         peer = buddy.peer_states.get(self._runtime.step) if buddy else None
         return variables.hidden_writes_missing_from(peer.buddy_state.variables) if peer else []
 
     def check_next_steps(self) -> None:
         """Find out again, as in the first steps, whether a step could be repeated. See `known_blocker`."""
-        self._checks_left, self.known_blocker = _CHECKED_STEPS, ""
+        self._checks_left = _CHECKED_STEPS
+        self.known_blocker = ""
 
     def rewind(self) -> None:
         """Restore the state at the start of the window. The step can then only be repeated.
@@ -199,17 +281,26 @@ class Attempts:
             assert self._failures is not None
             self._fed_now = self._batches.use()
             if not self._fed_now:
-                self._on_first_batch()
-                self._begin(None)
-            self._failures.armed, self._failures.grace_s = True, 0.0
-            self._open, self._fed = True, self._fed + self._fed_now
+                with self._own_time:
+                    self._on_first_batch()
+                    self._begin(None)
+            if self._calls_at_boundary is not None:
+                self._calls_between.append(self._runtime.registry.calls != self._calls_at_boundary)
+                self._calls_at_boundary = None
+            self._failures.armed = True
+            self._failures.grace_s = 0.0
+            self._open = True
+            self._fed += self._fed_now
+            if not self.goes_back:
+                self.probe.begin_batch()
         elif self.before_step and not self._micros:
             self.before_step()
         self._micros += 1
         return self
 
     def __exit__(self, _kind: Any, error: BaseException | None, _trace: Any) -> bool:
-        ends_step, self.ends_step = self.ends_step, None
+        ends_step = self.ends_step
+        self.ends_step = None
         failures = self._failures
         try:
             if ends_step and error is None:
@@ -232,24 +323,38 @@ class Attempts:
         """Return the feed's next batch, or that of the aborted step again. Raises `StopIteration`."""
         if feed in self.passes.detours:
             return self._feeds.next(feed)
-        active = self.used and self._active()
-        if active:
+        if not (self.used and self._active()):
+            return self.passes.next(feed, in_attempt=self._inside)
+        batch = self._next_without_keeping(feed) if self.goes_back else self._next_to_keep(feed)
+        if self._inside and not self._fed_now:
+            self._fed_now = True
+            self._fed += 1
+        return batch
+
+    def _next_without_keeping(self, feed: Feed) -> Any:
+        batch = self.passes.next(feed, in_attempt=self._inside)
+        with self._own_time:
+            self._begin(None)
+            self._batches.add_without_keeping(in_attempt=self._inside and self._open)
+        return batch
+
+    def _next_to_keep(self, feed: Feed) -> Any:
+        with self._own_time:
             self._on_first_batch()
-        again = self._batches.pop_repeat(feed.loader)
-        before = (
-            self._runtime.state.variables.capture() if active and self._micros and self._checks_left else None
-        )
+            again = self._batches.pop_repeat(feed.loader)
+            before = self._runtime.state.variables.capture() if self._micros and self._checks_left else None
         batch = again.value if again else self.passes.next(feed, in_attempt=self._inside)
-        if active:
+        with self._own_time:
             self._begin(again.rng if again else None)
             variables = self._variables_after_fetch(again, before) if self._micros else None
             self._batches.add(feed.loader, batch, variables, in_attempt=self._inside and self._open)
-            if self._inside and not self._fed_now:
-                self._fed_now, self._fed = True, self._fed + 1
         return batch
 
     def _variables_after_fetch(self, again: Batch | None, before: Snapshot | None) -> Snapshot | None:
-        """A repeated batch is not fetched again, so what its data set and collator changed is restored."""
+        """Return the script's variables as they are after a batch was fetched, if fetching may change them.
+
+        A repeated batch is not fetched again, so first restore what its data set and collator changed.
+        """
         variables = self._runtime.state.variables
         if again and again.variables:
             variables.restore(again.variables)
@@ -260,7 +365,11 @@ class Attempts:
         return after
 
     def end_step(self, after_vote: Callable[[], None]) -> None:
-        """Vote if that is still due, and check what changed after the vote. Runs before a step is counted."""
+        """Vote if that is still due, and check what changed after the vote. Runs before a step is counted.
+
+        `after_vote` is called once the step is certain to be applied. Raises `StepAborted` if the step was
+        aborted, and `SessionError` outside an attempt or on a second call in one.
+        """
         if not self._inside:
             raise SessionError(
                 "session.end_step() outside of session.attempt(): call it as the last line of the block"
@@ -271,40 +380,67 @@ class Attempts:
         if not self._open:
             raise SessionError("session.end_step() twice in one session.attempt()")
         self.vote()
-        if self._failures.got_placeholder:
-            requeue(
-                self._runtime,
-                f"a collective failed after step {self._runtime.step} was applied"
-                f" ({self._failures.failure}), which cannot be repeated",
-            )
+        if self._failures.got_placeholder or (self.goes_back and self._failures.failure):
+            raise StepAborted(f"a collective failed after the update had begun: {self._failures.failure}")
         after_vote()
-        if self.enabled:
-            self.buddy_exchange.check_tail(
-                loaders=len(self._batches.kept) != self._kept_at_vote or not self._fed
-            )
-            if why := self._try_exchange(self.buddy_exchange.exchange_final):
-                self._failures.fail(why)
+        if self.enabled and not self.goes_back:
+            with self._own_time:
+                has_fetched = len(self._batches.kept) != self._kept_at_vote
+                self.buddy_exchange.check_tail(loaders=has_fetched or not self._fed)
+                if why := self._try_exchange(self.buddy_exchange.exchange_final):
+                    self._failures.fail(why)
 
     def ended(self) -> None:
         """Close the window of a step that has been counted; the next batch begins a new one."""
         if self._open and self._window is not None:
-            if (read := self.buddy_exchange.ended) is None:
-                self._window.ended()
-            else:
-                self._window.ended(read.trees, read.variables)
+            with self._own_time:
+                self._keep_boundary(self._window)
             self._runtime.state.shares.settle(self._runtime.state.shares.now)
-            self._ended, self._micros_before = True, self._micros
+            self._ended = True
+            self._micros_before = self._micros
         if self._failures is not None:
             self._failures.armed = False
         self._close()
+
+    def _keep_boundary(self, window: Window) -> None:
+        if self.goes_back:
+            return
+        self.probe.step_ended(self._runtime.epoch, self._runtime.step - 1)
+        if (read := self.buddy_exchange.ended) is None:
+            window.ended()
+        else:
+            window.ended(read.trees, read.variables)
 
     def between_steps(self) -> None:
         """Start recording what the script does from this boundary until its next batch."""
         self.passes.at_boundary()
         if self.used and self._active():
             assert self._between is not None
+            self._follow_agreement()
+            self._calls_at_boundary = self._runtime.registry.calls
             self._between.begin()
-            self._rngs = [Rng.read(self._runtime.state.generators)]
+            self._rngs = [] if self.goes_back else [Rng.read(self._runtime.state.generators)]
+
+    def _follow_agreement(self) -> None:
+        """Begin or stop voting if the ranks have agreed to. All ranks switch at the same boundary."""
+        assert self._failures is not None
+        if self.goes_back == self._snapshots.goes_back:
+            return
+        self.goes_back = self._snapshots.goes_back
+        self._failures.ranks_vote = self._feeds.sampling = not self.goes_back
+        self.buddy_exchange.store = None
+        trace.info("steps %s from now on", "have no vote" if self.goes_back else "can be undone")
+        self._set_backward_exits(self._failures)
+
+    def _set_backward_exits(self, failures: FailureHandler) -> None:
+        """Install the hooks that leave an aborted backward pass early, unless the job goes back anyway.
+
+        Leaving early saves only a part of one step, which is too little for a job that returns to a snapshot.
+        """
+        self._backward_exits.close()
+        if not self.goes_back:
+            for hook in add_backward_exits(self._runtime.state, failures, self.probe.take):
+                self._backward_exits.enter_context(hook)
 
     def stop(self) -> None:
         """Stop recording at the end of training: later collectives fail as they would without gridagent."""
@@ -313,7 +449,10 @@ class Attempts:
             OUTPUTS.release()
 
     def let_go(self) -> None:
-        """After `stop`: take all hooks off the script's objects, which its next run may train again."""
+        """Remove all hooks from the script's objects, which its next run may train again.
+
+        Call `stop` first.
+        """
         self._hooks.close()
         if self._failures is not None:
             self._failures.between = None
@@ -333,12 +472,9 @@ class Attempts:
             raise StepAborted("this step was aborted and will be repeated")
         assert self._failures is not None
         if not self._failures.failure:
-            self._snapshots.wait_for_copy()
-            self.entered = True
-            self._kept_at_vote = len(self._batches.kept)
-            trace.debug("entering the vote")
-            self.is_voting = True
-            why, self.is_voting = self._try_vote(), False
+            self._snapshots.before_update()
+            with self._own_time:
+                why = self._confirm_gradients() if self.goes_back else self._enter_vote()
             if why:  # by now nothing holds the works that failed
                 self._failures.fail(why)
         if self._failures.failure:
@@ -350,16 +486,42 @@ class Attempts:
         trace.debug(
             "%s: applying the step", "another rank saw the vote pass" if self._apply else "the vote passed"
         )
+        if not self.goes_back:
+            self.buddy_exchange.applied(self._runtime.step)
+            self._warn_if_unrepeatable()
         self._voted = True
-        self.buddy_exchange.applied(self._runtime.step)
-        self._warn_if_unrepeatable()
+
+    def _enter_vote(self) -> str:
+        """Enter the vote and wait for its result. Return what has failed, or ""."""
+        self.entered = True
+        self._kept_at_vote = len(self._batches.kept)
+        trace.debug("entering the vote")
+        self.is_voting = True
+        why = self._try_vote()
+        self.is_voting = False
+        return why
+
+    def _confirm_gradients(self) -> str:
+        """Check, in place of a vote, that the collectives behind the gradients have succeeded.
+
+        Otherwise the script might save an update made from garbage. Returns what has failed, or "".
+        """
+        assert self._failures is not None
+        self._failures.grace_s = _NO_VOTE_GRACE_S
+        try:
+            self._own_time.leave_out(self._failures.confirm_device)
+        except CollectiveError as error:
+            return f"the gradients of step {self._runtime.step}: {error}"
+        return ""
 
     def _warn_if_unrepeatable(self) -> None:
         """Warn during the first steps if they could not be repeated, rather than only when a peer dies."""
         if self._checks_left and not self._apply:
             self._checks_left -= 1
+            self._loop_blocker = self._why_loop_cannot_resume()
             if why := self.repeat_blocker():
-                self._checks_left, self.known_blocker = 0, why
+                self._checks_left = 0
+                self.known_blocker = why
                 _log.warning(
                     "if a peer dies in a step like this one, the job exits, unless it has snapshots: %s", why
                 )
@@ -395,11 +557,12 @@ class Attempts:
         hooks = [o.register_step_pre_hook(self._before_optimizer) for o in runtime.state.optimizers.values()]
         for engine in runtime.state.engines:
             engine.before_update = self.vote
-        for hook in (*hooks, *add_exits(runtime.state, self._failures)):
+        for hook in (*hooks, *add_forward_exits(runtime.state, self._failures)):
             self._hooks.enter_context(hook)
+        self._set_backward_exits(self._failures)
         for tree in runtime.state.trees.values():
             if isinstance(tree, torch.amp.GradScaler):
-                # On an infinite gradient it skips the optimizer's step, and with it the vote.
+                # On an infinite gradient the scaler skips the optimizer's step, and with it the vote.
                 vars(tree)["update"] = self._after_vote(tree.update)
                 self._hooks.callback(vars(tree).pop, "update", None)
         runtime.send_hello()
@@ -426,7 +589,7 @@ class Attempts:
 
     def _on_first_batch(self) -> None:
         """Handle the script's request for a step's first batch, or the start of a step without one."""
-        if self._micros:
+        if self._micros or self.goes_back:
             return
         rng = Rng.read(self._runtime.state.generators)
         if not self._repeats:
@@ -441,7 +604,7 @@ class Attempts:
         self._undo_between()
 
     def _begin(self, rng: Rng | None) -> None:
-        """Open the window at the step's first batch. `rng`: the random states of a repeated batch."""
+        """Open the window at the step's first batch, and restore `rng` if the batch is a repeated one."""
         assert self._window is not None
         assert self._between is not None
         if self._micros == 0:
@@ -451,7 +614,7 @@ class Attempts:
             OUTPUTS.release()
         if rng:
             rng.put_back()
-        if self._micros == 0:
+        if self._micros == 0 and not self.goes_back:
             self._window.begin()
 
     def _undo_between(self) -> None:
@@ -490,9 +653,14 @@ class Attempts:
         return self._batches.untracked_loaders()
 
     def _leave(self, failures: FailureHandler, error: BaseException | None) -> bool:
+        """Handle the end of an attempt. Return True if the step was aborted and `error` is to be swallowed.
+
+        An aborted step blocks here, unless it already did so in the vote. Afterwards the rank is prepared to
+        repeat the step, or to continue from a snapshot.
+        """
         if not (failures.failure or self._aborted) or _should_propagate(error):
             return False
-        if self._voted:
+        if self._voted and not self._snapshots.are_taken:
             requeue(
                 self._runtime,
                 f"a collective failed after step {self._runtime.step} was applied ({failures.failure}),"
@@ -501,6 +669,7 @@ class Attempts:
         if error is not None and not isinstance(error, StepAborted):
             _log.warning("treating this error as a consequence of the failed collective: %r", error)
         if not self._aborted:
+            self.entered &= not self._voted  # a step that was applied must not be applied again
             self._block_until_recovery(midway=error is not None)
         if self._abandoned:
             self._start_over()
@@ -510,9 +679,11 @@ class Attempts:
         except StateError as cause:
             requeue(self._runtime, f"step {self._runtime.step} cannot be repeated: {cause}")
         trace.info("repeating the aborted step")
+        self.probe.step_aborted()
         batches = self._batches.for_repeat()
         self._close()
-        self._batches, self._repeats = batches, True
+        self._batches = batches
+        self._repeats = True
         # The script now runs what follows a step, as the new process does.
         assert self._between is not None
         self._between.repeat()
@@ -528,6 +699,7 @@ class Attempts:
     def _start_over(self) -> None:
         """Resume the loops after the state was restored to an earlier boundary."""
         trace.info("continuing from a restored state")
+        self.probe.forget()
         self._close()
         self._loops.resume(self._runtime.step, restored=True)
         self.between_steps()
@@ -558,7 +730,7 @@ class Attempts:
         try:
             if self.enabled:
                 self.buddy_exchange.exchange(self._runtime.step)
-            failures.confirm_device()  # until then the gradients are only queued
+            self._own_time.leave_out(failures.confirm_device)  # until then the gradients are only queued
             failures.grace_s = _VOTE_GRACE_S
             works = [world_call("barrier"), *self.buddy_exchange.take_pending_sends()]
             failures.wait(lambda: [work.wait() for work in works])
@@ -572,7 +744,8 @@ class Attempts:
 
     def _block_until_recovery(self, *, midway: bool = False) -> None:
         """Block in an aborted step and run the jobs that recovery posts, until the groups are rebuilt."""
-        runtime, failures = self._runtime, self._failures
+        runtime = self._runtime
+        failures = self._failures
         assert failures is not None
         until_s = time.monotonic() + hold_s(self._runtime.startup.took_s)
         why = failures.failure
@@ -589,7 +762,7 @@ class Attempts:
         print_notice(f"step {runtime.step} was aborted; rank {runtime.rank} is blocked {remedy}: {why}")
         runtime.aborted = True
         runtime.set_blocked(True)  # jobs posted from now on wait for the cleanup below
-        if self._open and self._window is not None:
+        if self._open and self._window is not None and not self.must_go_back:
             self._contents = self._window.contents()
         if not self.blocked_between:  # else a forward pass may be under way, which goes on
             forget_step(runtime.state)
@@ -602,19 +775,33 @@ class Attempts:
 
     def _judge_aborted_step(self, why_aborted: str) -> None:
         """Decide whether the step can be repeated, or the job must go back. Exits if neither is possible."""
-        runtime, can_go_back = self._runtime, self._snapshots.are_taken
+        runtime = self._runtime
+        can_go_back = self._snapshots.are_taken
         trouble = self.repeat_blocker()
-        if trouble and (not can_go_back or self._why_loop_cannot_resume()):
+        if trouble and can_go_back and self.blocked_between and not self.restarts:
+            trouble = "the rank was in a collective outside of session.attempt()"
+            can_go_back = False
+        if trouble and can_go_back and self._open and (why := self._why_loop_cannot_resume()):
+            trouble = why
+            can_go_back = False
+        if trouble and not can_go_back:
             text = f"step {runtime.step} was aborted ({why_aborted}) and cannot be repeated: {trouble}"
             requeue(runtime, text)
+        if self.goes_back:
+            self.must_go_back = trouble
+            self.unsent_writes = []
+            return
         self.unsent_writes = runtime.state.variables.unsent_writes()
         doubtful = self.unsent_writes or self.writes_that_peer_may_lack()
         if doubtful and can_go_back and not trouble:
             trouble = f"`{plain_name(doubtful[0])}` {HIDDEN_WRITE}"
+        if can_go_back and not trouble and (replaced := runtime.state.replaced_tensor()):
+            trouble = f"{replaced} is not as a new process builds it"
         self.must_go_back = trouble
 
     def _run_recovery_jobs(self, failures: FailureHandler, until_s: float) -> None:
-        runtime, why = self._runtime, failures.failure
+        runtime = self._runtime
+        why = failures.failure
         while True:
             try:
                 job = runtime.jobs.get(timeout=max(0.0, until_s - time.monotonic()))
@@ -631,7 +818,7 @@ class Attempts:
                 job()
             elif self._apply or not failures.failure:
                 break
-            else:  # meant for a handover that was under way: no rank can resume without groups
+            else:  # The wake-up was for a handover that was under way. No rank can resume without groups.
                 runtime.set_blocked(True)
 
 

@@ -11,12 +11,13 @@ from gridagent.train.variables.baseline import Snapshot
 
 
 class StepBatches:
-    """The batches of one step, and by loader those of its aborted attempt that are still to be repeated."""
+    """Keeps the batches of one step, and hands them out again if the step is repeated."""
 
     def __init__(self, state: RankState) -> None:
         self.kept: list[Batch] = []
         self._state = state
         self._waiting: dict[int, Batch] = {}  #: by loader: fetched, but not yet used by an attempt
+        self._has_fetched = False  #: a batch was fetched but neither kept nor used by an attempt yet
         self._to_repeat: dict[int, deque[Batch]] = {}
         self._positions: dict[str, Packed] = {}  #: where the other loaders were as the step began
 
@@ -30,11 +31,18 @@ class StepBatches:
         if in_attempt:
             self.use()
 
+    def add_without_keeping(self, *, in_attempt: bool) -> None:
+        """Like `add`, in a step that cannot be repeated."""
+        self._has_fetched = not in_attempt
+
     def use(self) -> bool:
         """Count the most recently fetched batches as the step's. Return whether there were any."""
-        waiting, self._waiting = self._waiting, {}
+        waiting = self._waiting
+        self._waiting = {}
         self.kept += waiting.values()
-        return bool(waiting)
+        has_fetched = self._has_fetched
+        self._has_fetched = False
+        return bool(waiting) or has_fetched
 
     def pop_repeat(self, loader: Any) -> Batch | None:
         """Pop the next batch of `loader` that has to be repeated, if any."""
@@ -42,7 +50,7 @@ class StepBatches:
         return waiting.popleft() if waiting else None
 
     def for_repeat(self) -> "StepBatches":
-        """Return the batches of the same step's next try."""
+        """Return a new `StepBatches` for the repeat of this step, with all its batches queued."""
         repeat = StepBatches(self._state)
         for batch in (*self.kept, *(batch for waiting in self._to_repeat.values() for batch in waiting)):
             repeat._to_repeat.setdefault(batch.loader, deque()).append(batch)
@@ -79,7 +87,8 @@ class StepBatches:
         """Return which registered loaders advanced without their batches being kept; "" if none did."""
         if not self._positions:
             return ""
-        loaders, fed = self._state.loaders, {batch.loader for batch in self.kept}
+        loaders = self._state.loaders
+        fed = {batch.loader for batch in self.kept}
         now = self._other_positions(
             next(loader for name, loader in loaders.items() if name not in self._positions)
         )

@@ -52,34 +52,40 @@ class _Interrupted(BaseException):
 
 
 class CollectiveLog:
-    """The collectives since the last step ended.
+    """Records the collectives since the last step ended, and sends them again after a recovery.
 
     Args:
-        failures: records failures.
-        block: blocks the training thread until the process groups have been rebuilt.
-        give_up: ends the process with a reason.
+        failures: Records failures.
+        block: Blocks the training thread until the process groups have been rebuilt.
+        give_up: Ends the process with a reason.
     """
 
     def __init__(
         self, failures: FailureHandler, block: Callable[[], None], give_up: Callable[[str], None]
     ) -> None:
         self.recording = False
-        self.incomplete = ""  #: why a new process could not repeat them
-        self._failures, self._block, self._give_up = failures, block, give_up
-        self._sent: list[_Call] = []  #: over the current groups
+        self.incomplete = ""  #: why a new process could not repeat the recorded collectives
+        self._failures = failures
+        self._block = block
+        self._give_up = give_up
+        self._sent: list[_Call] = []  #: the calls that completed over the current groups
         self._to_resend: deque[_Call] = deque()  #: sent over groups that have failed since
         self._bytes = 0
         self._interrupts = False  #: a failed collective raises `_Interrupted` in its caller
 
     def begin(self) -> None:
         """Start recording: a step has ended."""
-        self.recording, self.incomplete, self._bytes = True, "", 0
-        self._sent, self._to_resend = [], deque()
+        self.recording = True
+        self.incomplete = ""
+        self._bytes = 0
+        self._sent = []
+        self._to_resend = deque()
 
     def repeat(self) -> None:
         """Mark all collectives for resending over new groups. The script may repeat the first ones itself."""
         self.recording = True
-        self._to_resend, self._sent = deque([*self._sent, *self._to_resend]), []
+        self._to_resend = deque([*self._sent, *self._to_resend])
+        self._sent = []
 
     def end(self) -> None:
         """Resend the outstanding collectives and stop recording: the next step begins."""
@@ -92,7 +98,8 @@ class CollectiveLog:
         For a distributed checkpoint: a new process would not send the same sizes, and must not rewrite a
         complete one. Only the all-reduce that asks whether it is complete stays in the log.
         """
-        count, done = len(self._sent), False
+        count = len(self._sent)
+        done = False
         while True:
             dist.all_reduce(flag := torch.tensor([int(done)], device="cpu"), dist.ReduceOp.MAX)
             if flag.item():
@@ -112,7 +119,10 @@ class CollectiveLog:
                 self._send_until(count)
 
     def forward(self, group: Any, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """Run a collective to its end and return finished work; None if it is to be run as usual."""
+        """Record a collective, run it to its end, and return finished work.
+
+        Returns None if the collective cannot be recorded: the caller then runs it as usual.
+        """
         ours = threading.get_ident() == self._failures.trainer
         if self._to_resend and ours and not method.startswith(_NOT_REPEATED):
             if (self._to_resend[0].group, self._to_resend[0].method) != (group, method):
@@ -175,7 +185,7 @@ class CollectiveLog:
             why = str(error)
         else:
             call.group.blocked_in = call.method
-            why = _failure(failures, work)
+            why = _failure(failures, work, call.method)
             call.group.blocked_in = ""
             del work  # it keeps its group's sockets open
             if failures.is_wrong_call(wrong := RuntimeError(why)):
@@ -186,14 +196,14 @@ class CollectiveLog:
         return not why
 
 
-def _failure(failures: FailureHandler, work: Any) -> str:
+def _failure(failures: FailureHandler, work: Any, method: str) -> str:
     try:
         if isinstance(work, DeviceWork):
             failures.guarded.add(work)
             work.wait()
             failures.confirm_device()
         elif work is not None:
-            failures.wait(work.wait)
+            failures.wait_for(work, method)
     except (CollectiveError, dist.DistError) as error:
         return str(error)
     return ""

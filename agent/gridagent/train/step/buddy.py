@@ -1,9 +1,12 @@
 """Buddy state: the small per-rank state that no replica has, sent to another rank before each vote.
 
-Rank r sends its random states, buffers, loader position and variables to its buddy (`ring.py`): in the vote
-of step T, and as a final state at the end of that step. If it dies between the two, the first has to do. That
-is its state at the start of step T+1 if nothing changes after the vote, which `check_tail` verifies. State
-rebuilt from a buddy state is compared with the mark that the rank itself wrote (`state/fingerprint.py`).
+Each rank sends its random states, buffers, loader position and variables to its *buddy*, and stores those of
+its *peer* (`ring.py`). It sends them twice in step T: in the vote, and as a final state at the end of the
+step.
+
+If the rank dies between the two, recovery uses the first. That equals the rank's state at the start of step
+T+1 if nothing changes after the vote, in the step's *tail*, which `check_tail` verifies. State rebuilt from a
+buddy state is compared with the *mark*, a fingerprint that the rank itself wrote (`state/fingerprint.py`).
 """
 
 import contextlib
@@ -44,11 +47,11 @@ from gridagent.train.variables.variables import Sent
 
 _log = logging.getLogger("gridagent.train")
 _encode = msgspec.msgpack.Encoder().encode
-#: Tells these messages from the script's own. The remainder of a long message uses the next tag.
+#: Distinguishes buddy messages from the script's own. The remainder of a long message uses the next tag.
 _TAG = 0x67726964
 _HEAD_BYTES = 8
 _INITIAL_CAPACITY_BYTES = 16 << 10  #: of the first message; both ends grow it by the same rule
-#: Of parameters that differ between replicas, with their optimizer state.
+#: The most that is sent of parameters that differ between replicas, with their optimizer state.
 _DRIFTING_BYTES_MAX = 32 << 20
 _DRIFTING = (
     "it trains parameters that were frozen when DistributedDataParallel was made, which DDP does not keep"
@@ -110,7 +113,7 @@ class BuddyState(msgspec.Struct, frozen=True, array_like=True):
     """What one rank sends to its buddy in the vote of `step`."""
 
     step: int
-    unusable: str  #: why it must not be used; "" if it may
+    unusable: str  #: why this state must not be used; "" if it may
     tail: list[int]  #: buffers that change after the vote, so that they are not what is sent here
     layout: bytes  #: digest over the buffers' names, dtypes and shapes
     rng: bytes
@@ -172,14 +175,22 @@ class Boundary:
         return replace(self, loaders=self.loaders | _as_loader(shares))
 
     def as_sent(self, *, drawn: bool) -> _Own:
-        """Return it as the final state of the step before."""
+        """Return this boundary as the final state of the previous step."""
         return _Own(
             self.step - 1, self.rng, self.buffers, self.extra, self.trees, self.loaders, drawn, self.variables
         )
 
 
 class Buddy:
-    """Encodes the buddy states of one `RankState` and stores those of its peer. Does no I/O."""
+    """Encodes the buddy states of one `RankState` and stores those of its peer. Does no I/O.
+
+    In each step, `write` encodes this rank's state for the vote, and `take` stores the peer's. After the
+    vote, `applied` drops the peer's older states. At the end of the step, `check_tail` reads the state again,
+    and `write_final` encodes it.
+
+    These methods run in the training thread. A handover's joining thread reads `peer_states`, `ended` and
+    `probes` while the job is stalled.
+    """
 
     def __init__(self, state: RankState) -> None:
         self.buffers = Buffers(state)
@@ -187,32 +198,39 @@ class Buddy:
         self.tail: set[int] = set()  #: our buffers that change after the vote
         self.differing: set[int] = set()  #: buffers that have ever differed from the peer's
         self.unusable = _NO_STEP_YET  #: why what we send must not be used
-        self.suspect_step = -1  #: step at whose start our state, so maybe the peer's, is not what was sent
+        #: The step at whose start our state differed from what we sent in the vote. The peer's may differ
+        #: too.
+        self.suspect_step = -1
         self.mismatches: dict[int, str] = {}  #: step -> how the peer's own mark contradicts its buddy state
         self.follows = False  #: our last buddy state announced a final one
         self._fetched: dict[str, Fetched] = {}
         self._state = state
         self._layout = hashlib.sha256("\n".join(self.buffers.describe()).encode()).digest()
-        self.ended: Boundary | None = None  #: our own, where the last step ended
+        self.ended: Boundary | None = None  #: our own state at the end of the last step
         self._own: _Own | None = None
         self._rank_specific: set[str] = set()  #: rank-specific objects: they have differed from the peer's
         self._sent: list[Tensor] = []  #: large buffers as last sent
         self._large: list[Tensor] = []  #: the peer's large buffers
-        self._variables = Sent()  #: ours, as last sent
-        self._blobs: dict[str, bytes] = {}  #: those of the peer's last buddy state
+        self._variables = Sent()  #: our variables, as last sent
+        self._blobs: dict[str, bytes] = {}  #: the blobs of the peer's last buddy state
         self.check: Callable[[], dict[str, str]] = dict  #: fills `BuddyState.check`
 
     def forget_sent(self) -> None:
         """Forget the exchanged large buffers: new connections start with complete states."""
-        self._sent, self._large, self._variables = [], [], Sent()
+        self._sent = []
+        self._large = []
+        self._variables = Sent()
 
     def write(self, step: int, fetched: dict[str, Fetched] | None = None) -> bytes:
         """Encode our buddy state for the vote of `step`, or only the error if the state cannot be read."""
-        self.follows, self._fetched = False, fetched or {}
+        self.follows = False
+        self._fetched = fetched or {}
         try:
             own = self._own = self._read(step)
         except Exception as error:  # including those of a registered object's state_dict
-            self._own, self._sent, self._variables = None, [], Sent()
+            self._own = None
+            self._sent = []
+            self._variables = Sent()
             why = f"cannot read the state of a registered object: {type(error).__name__}: {error}"
             return _encode(BuddyState(step, why, [], b"", b"", [], [], [], {}, {}))
         self.follows = True
@@ -220,7 +238,8 @@ class Buddy:
 
     def write_final(self) -> bytes:
         """Encode our final buddy state, as `check_tail` read it."""
-        own, now = self._own, self.ended
+        own = self._own
+        now = self.ended
         assert own is not None
         assert now is not None
         self._own = now.as_sent(drawn=own.drawn)
@@ -245,13 +264,12 @@ class Buddy:
     def _encode_state(self, own: _Own, *, final: bool) -> bytes:
         sent: list[Tensor | None] = [*self._sent] or [None] * len(own.buffers.large)
         drifting = self._state.drifting_entries() if final else []
-        unusable = "" if final else self.unusable or _DRIFTING * bool(self._state.drifting())
+        unusable = "" if final else self.unusable or (_DRIFTING if self._state.drifting() else "")
         if sum(entry.nbytes for entry in drifting) > _DRIFTING_BYTES_MAX:
-            drifting, unusable = [], f"{_DRIFTING}: turn on snapshots, or add a standby"
-        known, self._variables = (
-            self._variables.blobs,
-            self._state.variables.send(own.variables, with_sums=True),
-        )
+            drifting = []
+            unusable = f"{_DRIFTING}: turn on snapshots, or add a standby"
+        known = self._variables.blobs
+        self._variables = self._state.variables.send(own.variables, with_sums=True)
         blobs = {digest: b"" if digest in known else blob for digest, blob in self._variables.blobs.items()}
         buddy_state = BuddyState(
             own.step,
@@ -279,7 +297,8 @@ class Buddy:
 
     def probes(self, step: int) -> dict[str, Probe]:
         """Build probes of the peer's loaders from its last two buddy states before `step`."""
-        before, last = self.peer_states.get(step - 1), self.peer_states.get(step)
+        before = self.peer_states.get(step - 1)
+        last = self.peer_states.get(step)
         if (
             before is None
             or last is None
@@ -342,14 +361,17 @@ class Buddy:
 
     def check_tail(self, *, loaders: bool) -> None:
         """Check whether the sent state changed after the vote. `loaders`: check the loaders too."""
-        own, self.ended = self._own, None
+        own = self._own
+        self.ended = None
         if own is None:
             return
         if self.buffers.names or any(kept.tensors for kept in (*own.extra, *own.trees.values())):
             device.synchronize_all()  # reading them would wait for the current stream only
         at_end = (read_loaders(self._state.loaders) if loaders else own.loaders) | self._shares()
-        rng, copy = Rng.read(self._state.generators), self.buffers.copy()
-        trees, variables = save_trees(self._state), self._state.variables.capture()
+        rng = Rng.read(self._state.generators)
+        copy = self.buffers.copy()
+        trees = save_trees(self._state)
+        variables = self._state.variables.capture()
         now = Boundary(own.step + 1, rng, copy, self._read_extra(), trees, at_end, variables)
         self.ended = now
         changed = [] if own.rng.same(now.rng) else ["random states"]
@@ -377,7 +399,8 @@ class Buddy:
         drawn = bool(loaders) and not torch.equal(torch.get_rng_state(), rng.tensors["rng/torch"])
         if drawn:
             rng.put_back()
-        extra, trees = self._read_extra(), save_trees(self._state)
+        extra = self._read_extra()
+        trees = save_trees(self._state)
         variables = self._state.variables.capture()
         return _Own(step, rng, self.buffers.copy(), extra, trees, loaders | self._shares(), drawn, variables)
 
@@ -428,10 +451,19 @@ def _packed_entries(entries: list[Entry]) -> Packed:
 
 
 class BuddyExchange:
-    """The buddy exchange of one session: sends our state to the buddy and receives the peer's."""
+    """Sends this rank's buddy state to its buddy, and receives the peer's, in the training thread.
+
+    `store` encodes and keeps the states. It is None until the first vote, and is dropped when the job goes
+    back to a snapshot or stops voting.
+
+    Args:
+        runtime: The state that the session's parts share.
+        fetched: Returns, by loader, the first batch of the running step.
+    """
 
     def __init__(self, runtime: Runtime, fetched: Callable[[], dict[str, Fetched]]) -> None:
-        self._runtime, self._fetched = runtime, fetched
+        self._runtime = runtime
+        self._fetched = fetched
         self._sending: list[Any] = []
         self._receiving: tuple[Tensor, Any] | None = None  #: the next message's buffer and work
         self.store: Buddy | None = None
@@ -445,7 +477,8 @@ class BuddyExchange:
         ]  #: capacity of the outgoing and of the incoming message
         self._recorded_bytes = 0  #: size of our start-up recording when the buddy last got it
         self._marks: MarkFile | None = None
-        self._mark: tuple[int, str] | None = None  #: of the last boundary, until its step has begun
+        #: The step and fingerprint of the last boundary, until that step has begun.
+        self._mark: tuple[int, str] | None = None
 
     @property
     def ring(self) -> Neighbours:
@@ -484,7 +517,9 @@ class BuddyExchange:
 
     def take_pending_sends(self) -> list[Any]:
         """Return and forget the pending sends of our buddy state, which hold the group's sockets."""
-        works, self._sending, self._receiving = self._sending, [], None
+        works = self._sending
+        self._sending = []
+        self._receiving = None
         return works
 
     def applied(self, step: int) -> None:
@@ -497,7 +532,7 @@ class BuddyExchange:
         if self.store is None:
             return
         if self._has_groups() and self._is_announced(self._runtime.step):
-            with contextlib.suppress(CollectiveError):  # `exchange_final` meets it again
+            with contextlib.suppress(CollectiveError):  # `exchange_final` hits the same error
                 self._expect()
         self.store.check_tail(loaders=loaders)
         self._write_mark()
@@ -564,7 +599,8 @@ class BuddyExchange:
     def _swap_with_recording(self, payload: bytes) -> bytes:
         """Run `_swap`, then exchange the start-up recording if it has grown: a spare needs it."""
         recording = self._runtime.registry.recording
-        peer, size_bytes = self.ring.peer, recording.size_bytes
+        peer = self.ring.peer
+        size_bytes = recording.size_bytes
         ours = recording.dump() if size_bytes != self._recorded_bytes else b""
         self._recorded_bytes = size_bytes
         data = self._swap(len(ours).to_bytes(_HEAD_BYTES, "little") + payload, receive=True)
@@ -580,7 +616,9 @@ class BuddyExchange:
     def _swap(self, sent: bytes | None, *, receive: bool) -> bytes:
         """Send a payload to the buddy and return the peer's. Takes one message if it fits the capacity."""
         payload = sent or b""
-        out, received, work = _host_bytes(0), _host_bytes(0), None
+        out = _host_bytes(0)
+        received = _host_bytes(0)
+        work = None
         if sent is not None:
             out = _host_bytes(_HEAD_BYTES + self._capacity[0])
             first = len(payload).to_bytes(_HEAD_BYTES, "little") + payload[: self._capacity[0]]
@@ -606,7 +644,7 @@ class BuddyExchange:
         return data
 
     def _expect(self) -> tuple[Tensor, Any]:
-        """Start receiving the next message. gloo sends only once it knows that, so this comes early."""
+        """Start receiving the next message. Call it early: gloo sends only once the receiver is ready."""
         if self._receiving is None:
             received = _host_bytes(_HEAD_BYTES + self._capacity[1])
             self._receiving = received, self._receive(received, _TAG)

@@ -10,7 +10,7 @@ import math
 import sys
 import threading
 import traceback
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from types import FrameType
 from typing import Any
 
@@ -26,15 +26,27 @@ from gridagent.train.step.fsdp import fully_sharded
 _EXITS = 8
 
 
-def add_exits(state: RankState, failures: FailureHandler) -> list[RemovableHandle]:
-    """Add hooks that raise `StepAborted` early in an aborted step, at points where `disarm` works."""
+def add_forward_exits(state: RankState, failures: FailureHandler) -> list[RemovableHandle]:
+    """Add hooks that raise `StepAborted` around the forward pass of an aborted step, if `disarm` works."""
     hooks = [replica.register_forward_hook(_at_forward) for replica in state.replicas]
     if list(fully_sharded(state)):
         return hooks
     failures.exit = _at_buffers
-    leave = functools.partial(_after_gradient, failures, state.replicas)
+    return hooks + [replica.register_forward_pre_hook(_at_forward) for replica in state.replicas]
+
+
+def add_backward_exits(
+    state: RankState, failures: FailureHandler, on_gradient: Callable[[torch.Tensor], None]
+) -> list[RemovableHandle]:
+    """Add hooks that raise `StepAborted` in the backward pass of an aborted step.
+
+    Each hook also calls `on_gradient` with its parameter. A model that FSDP2 shards gets no hooks.
+    """
+    if list(fully_sharded(state)):
+        return []
+    hooks = []
+    leave = functools.partial(_after_gradient, failures, state.replicas, on_gradient)
     for replica in state.replicas:
-        hooks.append(replica.register_forward_pre_hook(_at_forward))
         trained = [param for param in replica.parameters() if param.requires_grad]
         for parameter in trained[:: math.ceil(len(trained) / _EXITS) or 1]:
             hooks.append(parameter.register_post_accumulate_grad_hook(leave))
@@ -42,7 +54,10 @@ def add_exits(state: RankState, failures: FailureHandler) -> list[RemovableHandl
 
 
 def _at_forward(*_: Any) -> None:
-    """Exit an aborted step, unless torch.compile is tracing. Not a method: model copies include hooks."""
+    """Exit an aborted step, unless torch.compile is tracing.
+
+    This hook is a function, not a method, because a copy of a model includes its hooks.
+    """
     if not torch.compiler.is_compiling():
         _leave(sys._getframe())
 
@@ -58,7 +73,8 @@ def _at_buffers(caller: FrameType) -> None:
 
 
 def _leave(frame: FrameType | None) -> None:
-    failures, session = CONTEXT.registry.failures, CONTEXT.session
+    failures = CONTEXT.registry.failures
+    session = CONTEXT.session
     if not failures or threading.get_ident() != failures.trainer or not failures.is_step_aborted():
         return
     if session and called_by_script(frame) and all(map(can_disarm, session.state.replicas)):
@@ -66,9 +82,17 @@ def _leave(frame: FrameType | None) -> None:
         raise StepAborted(failures.failure)
 
 
-def _after_gradient(failures: FailureHandler, replicas: Sequence[Any], _parameter: torch.Tensor) -> None:
-    """Exit an aborted backward pass, except with a communication hook: nothing would await its writes."""
-    if torch.compiler.is_compiling() or not failures.is_step_aborted():
+def _after_gradient(
+    failures: FailureHandler,
+    replicas: Sequence[Any],
+    on_gradient: Callable[[torch.Tensor], None],
+    parameter: torch.Tensor,
+) -> None:
+    """Exit an aborted backward pass, unless DDP has a communication hook, whose writes nobody would await."""
+    if torch.compiler.is_compiling():
+        return
+    on_gradient(parameter)
+    if not failures.is_step_aborted():
         return
     if all(can_disarm(replica) and not replica._comm_hooks for replica in replicas):
         failures.left_early = True
@@ -91,8 +115,8 @@ def can_disarm(replica: Any) -> bool:
 def bind_bucket_views(state: RankState) -> None:
     """After a warm-up, make the gradients of the parameters that it did not use bucket views too.
 
-    For `optimizers.keep_zeroed`: DDP divides a gradient that is a bucket view, and multiplies any other. All
-    ranks of the live groups must call this.
+    `optimizers.keep_zeroed` needs this, because DDP divides a gradient that is a bucket view, but multiplies
+    any other. All ranks of the live groups must call this.
     """
     for replica in state.replicas:
         kept = any(parameter.grad is not None for parameter in replica.parameters())

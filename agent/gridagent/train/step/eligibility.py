@@ -22,10 +22,13 @@ _LARGE_BUFFERS_BYTES_MAX = 16 << 20
 
 
 def all_eligible(runtime: Runtime, eligible: bool) -> bool:
-    """Return whether all ranks can run attempts. A rank that voted alone would wait forever.
+    """Return whether all ranks can run attempts, given whether this rank is `eligible`.
 
-    Uses the store, because a collective would be matched with an unrelated one on a rank whose script does
-    not call `attempt`. Raises `SessionError` if a rank does not arrive within the group's timeout.
+    The ranks must agree, because a rank that voted on its steps alone would wait forever. They agree through
+    the store: a collective would be matched with an unrelated one on a rank whose script does not call
+    `attempt`.
+
+    Raises `SessionError` if a rank does not arrive within the group's timeout.
     """
     timeout_s = getattr(dist.group.WORLD, "timeout", dist.default_pg_timeout).total_seconds()
     return vote(c10d._get_default_store(), runtime.rank, runtime.world_size, eligible, timeout_s)
@@ -39,11 +42,12 @@ def vote(store: dist.Store, rank: int, ranks: int, eligible: bool, timeout_s: fl
         votes = list(map(tally.answers().get, range(ranks)))
         if None not in votes:
             store.set(_VERDICT, str(int(all(votes))))
-    begun_s, warn_s = time.monotonic(), _WARN_AFTER_S
+    begun_s = time.monotonic()
+    warn_s = _WARN_AFTER_S
     while not store.check([_VERDICT]):
         if (waited_s := time.monotonic() - begun_s) > min(warn_s, timeout_s):
             missing = set(range(ranks)) - tally.answers().keys()
-            if not missing:  # the last has just come
+            if not missing:  # the last rank has just voted
                 return all(map(tally.answers().get, range(ranks)))
             verb = "have" if len(missing) > 1 else "has"
             late = f"after {waited_s:.0f} s {named(missing)} {verb} not reached session.attempt()"

@@ -61,14 +61,16 @@ class Rebalancer:
 
     def portion(self, micro_batches: Sequence[Any]) -> Iterator[tuple[Any, float]]:
         """See `Session.portion`."""
-        runtime, total = self._runtime, len(micro_batches)
+        runtime = self._runtime
+        total = len(micro_batches)
         if not runtime.state.replicas or not runtime.world_size <= total <= MICRO_BATCHES_MAX:
             raise SessionError(
                 f"session.portion() needs DDP and {runtime.world_size} to {MICRO_BATCHES_MAX} micro-batches;"
                 f" got {total}"
             )
         self._agree_on_counts(total)
-        first, weight = sum(self.counts[: runtime.rank]), runtime.world_size / total
+        first = sum(self.counts[: runtime.rank])
+        weight = runtime.world_size / total
         last = first + self.counts[runtime.rank] - 1
         for index in range(first, last):
             began_s = time.perf_counter()
@@ -81,11 +83,14 @@ class Rebalancer:
 
     def _agree_on_counts(self, total: int) -> None:
         """Agree on this step's counts; split evenly if they are for another total (an epoch's last batch)."""
-        runtime, agreed = self._runtime, torch.tensor(max(self._agreed, self._wanted))
+        runtime = self._runtime
+        agreed = torch.tensor(max(self._agreed, self._wanted))
         dist.all_reduce(agreed, dist.ReduceOp.MAX)
-        ordered, even = (agreed % _SEQUENCE_BASE).tolist(), Portions.even(total, runtime.world_size).counts
+        ordered = (agreed % _SEQUENCE_BASE).tolist()
+        even = Portions.even(total, runtime.world_size).counts
         self.counts = ordered if sum(ordered) == total else even
-        before, self.uneven = self.uneven, self.counts[runtime.rank] * (self.counts != even)
+        before = self.uneven
+        self.uneven = self.counts[runtime.rank] * (self.counts != even)
         if before != self.uneven:
             runtime.send_hello()
         with self._changed:

@@ -11,9 +11,9 @@ from gridagent.local.environment import ranks_per_node
 class Neighbours:
     """A rank's neighbours in the ring. Both are the rank itself if it is alone."""
 
-    buddy: int  #: keeps this rank's state
-    peer: int  #: whose state this rank keeps
-    buddy_index: int  #: among the ranks that are present, as their process group counts
+    buddy: int  #: the rank that keeps this rank's state
+    peer: int  #: the rank whose state this rank keeps
+    buddy_index: int  #: the buddy's index in the process group of the ranks that are present
     peer_index: int
 
 

@@ -43,7 +43,12 @@ _ALLOWED_COLLECTIVES = frozenset(("allreduce", "allreduce_coalesced", "barrier",
 
 
 class ShrunkGroup:
-    """The world group's inner group, on the surviving ranks. `rank_map` maps each rank to one of them."""
+    """Stands in for the world group's inner group in a job that has shrunk.
+
+    Args:
+        survivors_group: A process group of the surviving ranks.
+        rank_map: Maps each rank of the job to the index, in that group, of the process that does its work.
+    """
 
     def __init__(self, survivors_group: Any, rank_map: dict[int, int]) -> None:
         self.survivors_group = survivors_group
@@ -51,7 +56,8 @@ class ShrunkGroup:
 
     def broadcast(self, tensors: Any, opts: Any) -> Any:
         options = dist.BroadcastOptions()
-        options.rootRank, options.rootTensor = self._rank_map[opts.rootRank], opts.rootTensor
+        options.rootRank = self._rank_map[opts.rootRank]
+        options.rootTensor = opts.rootTensor
         return self.survivors_group.broadcast(tensors, options)
 
     def __getattr__(self, name: str) -> Any:
@@ -81,12 +87,12 @@ def _position(share: Share) -> Packed:
 
 
 class _Reader:
-    """An absent rank's loader. Every method changes the random states."""
+    """Reads batches from an absent rank's loader. Every method changes the random states."""
 
     def __init__(self, loader: Any, registry: GroupRegistry) -> None:
         feeds = Feeds(RankState({"loader": loader}), registry)
         self._feed: Feed = feeds.open(loader)
-        self._at = b""  #: its position, if known
+        self._at = b""  #: the loader's packed position; empty if it is unknown
         self._batch: Any = None
         if not isinstance(self._feed.loader, ReplayedLoader):
             with suppress(StopIteration):
@@ -95,7 +101,8 @@ class _Reader:
 
     def seek(self, share: Share) -> None:
         if self._at != share.position:
-            self._at, loader = b"", self._feed.loader
+            self._at = b""
+            loader = self._feed.loader
             loader.load_state_dict(_position(share).value())
             self._feed.reopen()
             self._at = share.position
@@ -126,14 +133,26 @@ class _Reader:
 
 
 class Shares:
-    """The batches that this process computes: its own, and those of the absent ranks that it adopted."""
+    """Provides the batches that this process computes: its own, and those of the ranks that it adopted.
+
+    A *share* is an absent rank's loader position and random states. A handover changes the shares in two
+    steps: `prepare` before the new generation runs, and `enter` as it starts. Both run in the training
+    thread, as do `batches` and `check_step`.
+
+    Args:
+        runtime: The state that the session's parts share.
+        buddy_exchange: Holds the last state of a dead peer, from which its share is made.
+        trail: Records what the script did with its own loader, to be repeated with the adopted ones.
+    """
 
     def __init__(self, runtime: Runtime, buddy_exchange: BuddyExchange, trail: Trail) -> None:
         self.loader_of: Callable[[int], Any] | None = None
-        self._runtime, self._buddy_exchange = runtime, buddy_exchange
-        self._held, self._trail = runtime.state.shares, trail
+        self._runtime = runtime
+        self._buddy_exchange = buddy_exchange
+        self._held = runtime.state.shares
+        self._trail = trail
         self._bypassed = False  #: in some step, only part of the batches went through `batches`
-        self._peer_state = b""  #: of the next generation's peer, at the boundary
+        self._peer_state = b""  #: the state at the boundary, as sent by the next generation's peer
         self._prepared: dict[int, Share] = {}
         self._readers: dict[int, _Reader] = {}
         self._adopters: dict[int, int] = {}
@@ -142,7 +161,8 @@ class Shares:
     @property
     def possible(self) -> bool:
         """Whether this rank could continue in a shrunk job, judging by its script so far."""
-        state, registry = self._runtime.state, self._runtime.registry
+        state = self._runtime.state
+        registry = self._runtime.registry
         if self.loader_of is None or self._bypassed or not state.replicas:
             return False
         return len(state.loaders) == registry.created == 1 and registry.methods <= _ALLOWED_COLLECTIVES
@@ -154,7 +174,7 @@ class Shares:
 
     @property
     def since_epoch(self) -> int:
-        """The generation in which this rank last adopted one of them."""
+        """The generation in which this rank last adopted an absent rank's share."""
         return max((share.since_epoch for share in self._held.ended.values()), default=0)
 
     def positions(self, rank: int) -> dict[str, Packed]:
@@ -171,7 +191,9 @@ class Shares:
 
         Nothing changes before `enter`, so a handover that rolls back has nothing to undo.
         """
-        adopters, own_rank, found = adopters_in(members), self._runtime.rank, dict(self._held.ended)
+        adopters = adopters_in(members)
+        own_rank = self._runtime.rank
+        found = dict(self._held.ended)
         try:
             for buddy in (member for member in members if member.adopts >= 0):
                 left = self._left_by(buddy.adopts, epoch, boundary) if buddy.rank == own_rank else {}
@@ -194,10 +216,13 @@ class Shares:
 
     def enter(self, members: Sequence[wire.Member]) -> None:
         """Switch to the prepared shares, as the next generation starts."""
-        runtime, exchange, adopters = self._runtime, self._buddy_exchange, adopters_in(members)
+        runtime = self._runtime
+        exchange = self._buddy_exchange
+        adopters = adopters_in(members)
         peer = exchange.ring.peer
         changed = {adopter for _, adopter in adopters.items() ^ self._adopters.items()}
-        runtime.absent, self._adopters = sorted(adopters), adopters
+        runtime.absent = sorted(adopters)
+        self._adopters = adopters
         runtime.shrunk_for_good = bool(adopters) and not any(member.shares for member in members)
         self._held.settle(self._prepared)
         self._readers = {rank: reader for rank, reader in self._readers.items() if rank in self._prepared}
@@ -208,7 +233,8 @@ class Shares:
 
     def _meet_new_ring(self, absent: Sequence[int], boundary: int, timeout_s: float) -> bytes:
         """Exchange buddy states and start-up recordings now, since a rank may die before the next vote."""
-        runtime, exchange = self._runtime, self._buddy_exchange
+        runtime = self._runtime
+        exchange = self._buddy_exchange
         ring = neighbours(runtime.rank, runtime.world_size, exchange.shift, tuple(absent))
         own = exchange.store.write_boundary(boundary, self._prepared) if exchange.store else b""
         data = msgspec.msgpack.encode((own, self._runtime.registry.recording.dump()))
@@ -257,7 +283,11 @@ class Shares:
         own.put_back()
 
     def check_step(self) -> None:
-        """At the end of a step: refuse to go on, or to shrink later, if absent ranks would lose batches."""
+        """Check at the end of a step that all its batches went through `Session.shares`.
+
+        If one did not, absent ranks would lose batches. A job that has shrunk is then requeued, and any other
+        job can no longer shrink.
+        """
         if self.loader_of is None or not self._trail.has_batch:
             return
         self._bypassed = True
@@ -270,7 +300,8 @@ class Shares:
 
     def batches(self, batch: Any) -> Iterator[Any]:
         """See `Session.shares`."""
-        state, shares = self._runtime.state, self._held.now
+        state = self._runtime.state
+        shares = self._held.now
         if shares and self._runtime.micro and self._reduced:
             # Each rank adds the mean so far to the next sum, and this process counts as several ranks.
             for parameter in (param for module in state.replicas for param in module.parameters()):
@@ -282,7 +313,8 @@ class Shares:
                 for module in state.replicas:
                     unreduced.enter_context(module.no_sync())
                 yield reader.follow(moves, *state.loaders.values())
-                rng = Rng.read(state.generators).pack()  # first: reading a position may draw
+                # First, because reading a position may draw random numbers.
+                rng = Rng.read(state.generators).pack()
                 self._held.advanced[rank] = Share(reader.tell(), rng, share.since_epoch)
         yield batch
         self._reduced = all(module.require_forward_param_sync for module in state.replicas)
@@ -306,7 +338,8 @@ def _pass_on(data: bytes, size_bytes: int, ring: Neighbours, timeout_s: float) -
 
 def _broadcast(data: bytes, root: int, timeout_s: float) -> bytes:
     """Return the `data` of rank `root` on all ranks. Raises `RuntimeError`."""
-    world, options = cast(Any, dist.group.WORLD).inner, dist.BroadcastOptions()
+    world = cast(Any, dist.group.WORLD).inner
+    options = dist.BroadcastOptions()
     options.rootRank = root
     size = torch.tensor([len(data)], device="cpu")
     world.broadcast([size], options).wait(timedelta(seconds=timeout_s))

@@ -18,10 +18,11 @@ from gridagent.train.state.optimizers import indexed
 
 
 class Skips:
-    """Drops the updates of `runtime.skips`, which all ranks get together with a new generation.
+    """Drops the updates of the steps in `runtime.skips`, which all ranks get with a new generation.
 
     Args:
-        on_skip: called with a reason before such a step begins.
+        runtime: The state that the session's parts share.
+        on_skip: Called with a reason before a skipped step begins.
     """
 
     def __init__(self, runtime: Runtime, on_skip: Callable[[str], None]) -> None:
@@ -38,7 +39,7 @@ class Skips:
         return self._step == self._runtime.step
 
     def prepare(self) -> None:
-        """Get ready for the step that comes next. It may be called again if that step is aborted."""
+        """Install or remove the hooks for the next step. Safe to call again if that step is aborted."""
         runtime = self._runtime
         is_wanted = runtime.is_owner and runtime.step in runtime.skips
         if is_wanted and self.is_skipping:
@@ -90,7 +91,10 @@ class Skips:
         return args[:1], {**kwargs, "closure": evaluate}
 
     def _take_gradients(self, parameters: Iterable[Tensor]) -> None:
-        """An optimizer leaves a parameter without a gradient alone: no momentum, no decay, no count."""
+        """Take the parameters' gradients away, so that the optimizer does not update them.
+
+        An optimizer leaves a parameter without a gradient alone: no momentum, no decay, no count.
+        """
         self.step_ending()
         for parameter in parameters:
             if parameter.grad is not None:
@@ -99,7 +103,10 @@ class Skips:
                 parameter.grad = None
 
     def _after_update(self, *_: Any) -> None:
-        """The script may read the gradients afterwards, and DDP's buckets may be views of them."""
+        """Give the zeroed gradients back after the update.
+
+        The script may read them afterwards, and DDP's buckets may be views of them.
+        """
         for parameter, gradient in self._gradients:
             parameter.grad = gradient
         self._gradients = []

@@ -10,6 +10,8 @@ import hashlib
 import weakref
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from itertools import chain
+from operator import attrgetter
 from typing import Any
 
 import torch
@@ -35,6 +37,8 @@ from gridagent.train.variables.baseline import Snapshot
 #: Buffers and tensors up to this size are copied each time. Larger buffers are compared each time and copied
 #: if they changed; larger tensors of other objects are compared by identity and version.
 SMALL_BYTES = 64 << 10
+_RESIZED = "a buffer has changed its size"
+_version = attrgetter("_version")
 
 
 def _mark(tensor: Tensor) -> tuple[int, int]:
@@ -50,9 +54,10 @@ class BufferCopy:
 
 
 class Buffers:
-    """All buffers and extra state of the registered modules.
+    """Copies, compares and restores the buffers of the registered modules, and lists their extra state.
 
-    Compared by content: batch norm and writes through `.data` change them without bumping their version.
+    Buffers are compared by content, because batch norm and writes through `.data` change them without bumping
+    their version.
     """
 
     def __init__(self, state: RankState) -> None:
@@ -92,7 +97,8 @@ class Buffers:
         return BufferCopy(flats, [self._clone(index) for index in self._large])
 
     def _clone(self, index: int) -> Tensor:
-        buffer, known = self.live(index), self._clones.get(index)
+        buffer = self.live(index)
+        known = self._clones.get(index)
         if known is None or not _equal(known, buffer):
             known = self._clones[index] = buffer.clone()
         return known
@@ -103,12 +109,20 @@ class Buffers:
         return sum(self.live(index).numel() * self.live(index).element_size() for index in self._large)
 
     def put_back(self, copy: BufferCopy) -> None:
-        """Restore every buffer from `copy`."""
+        """Restore every buffer from `copy`, unless one has changed its size: then the job must go back."""
+        if not self.fits(copy):
+            return
         with torch.no_grad():
             for index, value in self.parts(copy):
                 buffer = self.live(index)
                 if not torch.equal(buffer, value.to(buffer.device)):
                     buffer.copy_(value)
+
+    def fits(self, copy: BufferCopy) -> bool:
+        """Return whether the buffers have the sizes that they had in `copy`. A cache may have grown."""
+        small = [sum(self.live(index).numel() for index in indices) for indices in self._small.values()]
+        large = [self.live(index).shape for index in self._large]
+        return (small, large) == ([flat.numel() for flat in copy.flats], [one.shape for one in copy.large])
 
     def replaced(self, copy: BufferCopy, values: dict[int, Tensor]) -> BufferCopy:
         """Return `copy` with the given buffers' values replaced."""
@@ -122,7 +136,9 @@ class Buffers:
         return BufferCopy(flats, [merged[index] for index in self._large])
 
     def parts(self, copy: BufferCopy) -> Iterator[tuple[int, Tensor]]:
-        """Yield (index, value) for every buffer in a copy."""
+        """Yield (index, value) for every buffer in a copy. Raises `StateError` unless it `fits`."""
+        if not self.fits(copy):
+            raise StateError(_RESIZED)
         for indices, flat in zip(self._small.values(), copy.flats, strict=True):
             yield from self._parts(indices, flat)
         yield from zip(self._large, copy.large, strict=True)
@@ -141,7 +157,9 @@ class Buffers:
             # A peer's copy is on the host. Each comparison on a device would wait for it.
             if known.issuperset(indices):
                 continue
-            if not torch.equal(old := device.on_host(before), new := device.on_host(after)):
+            if not before.numel() == after.numel() == sum(self.live(index).numel() for index in indices):
+                found.update(indices)
+            elif not torch.equal(old := device.on_host(before), new := device.on_host(after)):
                 parts = zip(self._parts(indices, old), self._parts(indices, new), strict=True)
                 found |= {index for (index, a), (_, b) in parts if not torch.equal(a, b)}
         for index, before, after in zip(self._large, first.large, second.large, strict=True):
@@ -250,7 +268,12 @@ def _equal_on_host(first: Tensor, second: Tensor) -> bool:
 
 
 class Window:
-    """One rank's state at the start of the running step's window."""
+    """Saves one rank's state at the start of a step's window, so that the step can be undone.
+
+    It keeps two copies. `begin` saves the state at the step's first batch, and `rewind` returns there.
+    `ended` saves the plain values at the end of the previous step, for `as_ended` and `rewind_further`. The
+    two differ if the script changes something between steps, such as a scheduler.
+    """
 
     def __init__(self, state: RankState) -> None:
         self._rng = Rng.read(state.generators)
@@ -289,8 +312,10 @@ class Window:
         """Return why the step cannot be repeated: it changed what `rewind` does not restore. Else ""."""
         if self.save_error:
             return self.save_error
-        if [parameter._version for parameter in self._parameters] != self._versions:
+        if self._read_versions() != self._versions:
             return "parameters were changed before the optimizers' step"
+        if not self.buffers.fits(self._copy):
+            return _RESIZED
         if self._read_optimizers() != self._optimizers:
             return "the optimizers' state was changed before their step: do it after"
         now = save_trees(self._state)
@@ -303,7 +328,7 @@ class Window:
         """Return why the state at the end of the previous step is no longer available; "" if it is."""
         if self._ended_error:
             return self._ended_error
-        if self._ended_versions != [parameter._version for parameter in self._parameters]:
+        if self._ended_versions != self._read_versions():
             return "parameters were changed between end_step and the next batch"
         if self._ended_optimizers != self._read_optimizers():
             return "the optimizers' state was changed between end_step and the next batch"
@@ -335,11 +360,11 @@ class Window:
         self.variables = state.variables.capture()
         self._optimizers = self._read_optimizers()
         self._groups = self._read_groups()
-        self._versions = [parameter._version for parameter in self._parameters]
+        self._versions = self._read_versions()
         self._had_no_grad = [parameter.grad is None for parameter in self._parameters]
 
     def _keep_boundary(self, trees: dict[str, SavedObject] | None, variables: Snapshot | None) -> None:
-        self._ended_versions = [parameter._version for parameter in self._parameters]
+        self._ended_versions = self._read_versions()
         self.ended_trees = save_trees(self._state) if trees is None else trees
         self._ended_variables = variables or self._state.variables.capture()
         self._ended_optimizers = self._read_optimizers()
@@ -360,17 +385,23 @@ class Window:
         finally:
             self._put_back_groups(now)
 
+    def _read_versions(self) -> list[int]:
+        return list(map(_version, self._parameters))
+
     def _read_groups(self) -> list[SavedGroups]:
         return [SavedGroups(optimizer) for optimizer in self._state.optimizers.values()]
 
     def _read_optimizers(self) -> list[Any]:
-        """Return the optimizers' per-parameter state, with tensors as identity and version."""
-        return [
-            _mark(value) if isinstance(value, Tensor) else value
-            for optimizer in self._state.optimizers.values()
-            for slots in optimizer.state.values()
-            for value in slots.values()
-        ]
+        """Return the optimizers' per-parameter state, with tensors as address and version.
+
+        A deep model has thousands of such tensors. Creating an object for each would trigger the garbage
+        collector in every step, so the usual result is a flat list of numbers.
+        """
+        states = (optimizer.state.values() for optimizer in self._state.optimizers.values())
+        values = [value for slots in chain.from_iterable(states) for value in slots.values()]
+        if set(map(type, values)) <= {Tensor}:
+            return [*map(Tensor.data_ptr, values), *map(_version, values)]
+        return [_mark(value) if isinstance(value, Tensor) else value for value in values]
 
     def _put_back_groups(self, saved: list[SavedGroups]) -> None:
         for groups in saved:
@@ -385,29 +416,35 @@ class Window:
     def restore(self, *, variables: bool = True) -> None:
         """Restore what `begin` saved, which is neither parameters nor the optimizers' moments."""
         state = self._state
+        self.drop_gradients()
+        now = save_trees(state)
+        for name, kept in self._trees.items():
+            if not kept.same(now[name]):
+                _put_back_tree(name, state.trees[name], kept)
+        self._put_back_groups(self._groups)
+        if variables:
+            state.variables.restore(self.variables)
+        self.buffers.put_back(self._copy)
+        for (_, module), kept in zip(self.buffers.extra, self._extra, strict=True):
+            load_extra_state(module, unpack(kept.packed, kept.values()))
+        self._rng.put_back()
+
+    def drop_gradients(self) -> None:
+        """Reset the gradients, and what a scaler knows of them, to their state at the window's start."""
+        state = self._state
         for engine in state.engines:
             engine.drop_gradients()
         for optimizer in state.optimizers.values():
             for key in SCALER_ATTRIBUTES:
                 vars(optimizer).pop(key, None)
-        now = save_trees(state)
-        for name, kept in self._trees.items():
-            if not kept.same(now[name]):
-                _put_back_tree(name, state.trees[name], kept)
-            if isinstance(scaler := state.trees[name], torch.amp.GradScaler):
+        for scaler in state.trees.values():
+            if isinstance(scaler, torch.amp.GradScaler):
                 getattr(scaler, "_per_optimizer_states", {}).clear()  # a disabled one has none
-        self._put_back_groups(self._groups)
-        if variables:
-            state.variables.restore(self.variables)
         for parameter, had_no_grad in zip(self._parameters, self._had_no_grad, strict=True):
             if had_no_grad:
                 parameter.grad = None
             elif parameter.grad is not None:
                 _clear(parameter.grad)
-        self.buffers.put_back(self._copy)
-        for (_, module), kept in zip(self.buffers.extra, self._extra, strict=True):
-            load_extra_state(module, unpack(kept.packed, kept.values()))
-        self._rng.put_back()
 
     def rewind_further(self, buffers: BufferCopy) -> None:
         """After `rewind`, go back to the end of the previous step, for a script that reruns from there."""
@@ -441,7 +478,10 @@ def _parameters(state: RankState) -> list[Tensor]:
 
 
 def _clear(gradient: Tensor) -> None:
-    """Zero it like `Optimizer.zero_grad(set_to_none=False)`: a view of DDP's bucket cannot be detached."""
+    """Zero a gradient as `Optimizer.zero_grad(set_to_none=False)` does.
+
+    A view of DDP's bucket cannot be detached.
+    """
     if gradient.grad_fn is not None:
         gradient.detach_()
     else:

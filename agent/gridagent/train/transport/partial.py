@@ -47,6 +47,8 @@ class Head(msgspec.Struct, frozen=True, omit_defaults=True):
     kept: list[str] = []  #: entries of the state that the receiver already has
     digests: dict[str, str] = {}  #: of the whole state; empty while it is incomplete
     manifest: list[ManifestEntry] = []
+    #: Of a split snapshot, by category: the ranks whose snapshots have the `kept` entries, and this rank.
+    sharers: dict[str, list[int]] = {}
 
 
 def send(channel: Frames, head: Head, entries: Sequence[Entry] = ()) -> int:
@@ -54,6 +56,17 @@ def send(channel: Frames, head: Head, entries: Sequence[Entry] = ()) -> int:
     sizes = _announce(channel, head, entries)
     for _, views in frames.read(entries, chunks(sizes)):
         channel.send_pieces(views)
+    return sum(sizes)
+
+
+def send_and_free(channel: Frames, head: Head, entries: list[Entry]) -> int:
+    """Like `send`, but drop each entry from the list once it is sent, so that its memory is freed."""
+    sizes, freed = _announce(channel, head, entries), 0
+    for pieces, views in frames.read(entries, chunks(sizes)):
+        channel.send_pieces(views)
+        for at in range(freed, freed := pieces[-1].index):
+            entries[at] = replace(entries[at], data=b"")
+    entries.clear()
     return sum(sizes)
 
 

@@ -260,7 +260,7 @@ class Baseline:
                 with contextlib.suppress(TooLarge):
                     return encoder.walk(encode, *args)
                 self._too_large.add(name)
-            each_step = " in every step" * (limits is encoding.EACH_STEP)
+            each_step = " in every step" if limits is encoding.EACH_STEP else ""
             return (STUCK, f"it is too large to be sent{each_step}")
 
         value, before, name = node.value, node.attributes, node.name

@@ -252,7 +252,7 @@ class Module(Instance):
         for name in [name for name in found if is_derived(parameters, name)]:
             del found[name]
         if id(value) in around.registered.owners:
-            for name in ("_parameters", "_buffers", *["_modules"] * (not found.get("_modules"))):
+            for name in ("_parameters", "_buffers", *(["_modules"] if not found.get("_modules") else [])):
                 found.pop(name, None)
         elif parameters:
             found["_parameters"] = around.parameters.setdefault(id(value), (value, dict(parameters)))[1]

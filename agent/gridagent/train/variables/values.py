@@ -103,6 +103,8 @@ def dtype_named(name: str) -> torch.dtype:
 
 def _device(kind: str, is_any: bool) -> torch.device:
     """Another process has another GPU."""
+    if kind == "cpu":
+        return torch.device(kind) if is_any else torch.device(kind, 0)
     own = device.current()
     return own if own and own.type == kind and not is_any else torch.device(kind)
 

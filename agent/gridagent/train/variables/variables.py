@@ -32,6 +32,8 @@ _ALL = "all variables"
 _UNREAD = Stuck(_ALL, "the rank could not read them")
 _log = logging.getLogger("gridagent.train")
 _MODULE_HOOKS = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks")
+#: A second one changes nothing. transformers adds one whenever gradient checkpointing is switched on again.
+_IDEMPOTENT_HOOKS = ("PreTrainedModel.enable_input_require_grads.<locals>.make_inputs_require_grads",)
 _OPTIMIZER_HOOKS = ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
 
 
@@ -84,7 +86,8 @@ class Variables:
         self.load_again: Callable[[], None] | None = None  #: repeats the last `load`
         self.stuck: list[Stuck] = []  #: what cannot move, as of the last close look
         self.renamed: dict[str, str] = {}  #: paths that loads have replaced by the rank's
-        self._has_trained_before = False
+        self.effort = 1.0  #: scales the shares of the time that looking for changes may take
+        self._has_trained_before = self._has_looked = False
         self._registered, self._around, self._root = registered, Surroundings(), _Roots(self.roots)
         self._follows_script = self._has_own_loop = False
         self._baseline: Baseline | None = None
@@ -111,24 +114,33 @@ class Variables:
         self._baseline, self._hooks, self._follows_script = None, {}, False
         self._around, self._root = Surroundings(), _Roots(self.roots)
 
-    def step_ended(self) -> bool:
-        """Take the baseline after the first step, and a close look now and then. Return whether it looked."""
+    def step_ended(self, *, looks: bool = True) -> bool:
+        """Take the baseline after the first step and, if it `looks`, a close look now and then.
+
+        Returns whether `stuck` was renewed since the last call.
+        """
         self._steps += 1
         if self._steps == 1:
             self._baseline = None
             self.stuck = self.find_stuck(self.capture())
             return True
-        is_due = self._steps >= min(2 * self._looked_at_step, self._looked_at_step + _LOOK_STEPS_MAX)
-        looks = is_due and (self._steps <= _FIRST_LOOKS or time.monotonic() >= self._next_look_s)
         if looks:
+            self._look_if_due()
+        if self._baseline is not None:
+            self._baseline.found_late.clear()  # the state that this step's end passes on has them
+        has_looked, self._has_looked = self._has_looked, False
+        return has_looked
+
+    def _look_if_due(self) -> None:
+        is_due = self._steps >= min(2 * self._looked_at_step, self._looked_at_step + _LOOK_STEPS_MAX)
+        if is_due and (self._steps <= _FIRST_LOOKS or time.monotonic() >= self._next_look_s):
             self._looked_at_step = self._steps
             self.look_closely()
         elif (began_s := time.monotonic()) >= self._next_parameters_s:
             self.note_hidden_writes(nn.Parameter)
-            self._next_parameters_s = began_s + (time.monotonic() - began_s) / _PARAMETERS_SHARE
-        if self._baseline is not None:
-            self._baseline.found_late.clear()  # the state that this step's end passes on has them
-        return looks
+            self._next_parameters_s = began_s + (time.monotonic() - began_s) / (
+                _PARAMETERS_SHARE * self.effort
+            )
 
     def note_hidden_writes(self, kind: type = object) -> None:
         """Find the writes that a tensor's version does not show."""
@@ -169,7 +181,8 @@ class Variables:
             return baseline.look_closely()
 
         self.stuck = self.find_stuck(self._walk(look))
-        self._next_look_s = began_s + (time.monotonic() - began_s) / _LOOK_SHARE
+        self._next_look_s = began_s + (time.monotonic() - began_s) / (_LOOK_SHARE * self.effort)
+        self._has_looked = True
 
     def _walk(self, walk: Callable[[Baseline], Snapshot]) -> Snapshot:
         try:
@@ -242,7 +255,8 @@ class Variables:
                 tables = _MODULE_HOOKS if isinstance(node.value, nn.Module) else _OPTIMIZER_HOOKS
                 hooks = [hook for table in tables for hook in vars(node.value).get(table, {}).values()]
                 hooks += [hook for hook, _ in vars(node.value).get("_comm_hooks", ())]
-                found[name] = [id(hook) for hook in hooks if not _is_ours(hook)]
+                foreign = [hook for hook in hooks if not _is_ours(hook)]
+                found[name] = list(_hook_identities(foreign))
         return {name: hooks for name, hooks in found.items() if hooks}
 
     # ------------------------------------------------------------------------------- between processes
@@ -279,6 +293,12 @@ class Variables:
     def forget_loaded(self) -> None:
         """Free what `load_again` holds."""
         self.load_again = None
+
+
+def _hook_identities(hooks: list[Any]) -> Iterator[object]:
+    names = [getattr(hook, "__qualname__", "") for hook in hooks]
+    yield from (name for name in _IDEMPOTENT_HOOKS if name in names)
+    yield from (id(hook) for hook, name in zip(hooks, names, strict=True) if name not in _IDEMPOTENT_HOOKS)
 
 
 def _is_ours(hook: Any) -> bool:

@@ -134,7 +134,7 @@ async def _checkpoint(call: TenantCall) -> object:
         job = name.partition("@")[0]
         found = (await call.fleet.catalogs.of(job)).checkpoints if job else []
         if view.tenant not in (tenants := {checkpoint.tenant for checkpoint in found}):
-            raise view.unknown("checkpoint", name, "checkpoint ls")
+            raise view.unknown("checkpoint", name, "checkpoint list")
         if len(tenants) > 1:  # a restore falls back to older ones, and gc removes them
             raise beyond(call, f"another tenant also has checkpoints under the name {job}")
     if verb == "restore":

@@ -24,7 +24,7 @@ from gridctl.model.fleet import WAITING_OR_BARRED, Node, Spare, active_ranks
 from gridctl.model.health.findings import Finding
 from gridctl.model.recovery.rollout import RolloutStatus
 from gridctl.model.runs import Incident
-from gridctl.model.security.masking import foreign_jobs, masked
+from gridctl.model.security.masking import foreign_jobs, masked, tenant_of_spare
 from gridctl.runbook.fixes import Scene
 
 #: Records that are read between two turns of the event loop.
@@ -71,9 +71,17 @@ class TenantView:
                 await asyncio.sleep(0)
 
     def masked(self, value: Any) -> Any:
-        """Return JSON data whose sentences name no job of another tenant."""
+        """Return JSON data whose sentences name no other tenant, and none of its jobs or nodes."""
         running = foreign_jobs(self._poll.nodes, self.tenant)  # the journal learns of a job a moment later
-        return masked(msgspec.to_builtins(value), lambda word: word in running or self.share.is_foreign(word))
+
+        def is_foreign(word: str) -> bool:
+            if self.sees(word):
+                return False
+            # The journal has no facts of a node that has never answered.
+            is_new_node = word in self._poll.nodes and word not in self.share.node_tenants
+            return word in running or is_new_node or self.share.is_foreign(word)
+
+        return masked(msgspec.to_builtins(value), is_foreign)
 
     def sees(self, name: str) -> bool:
         """Return whether the tenant may see the node of this name."""
@@ -132,11 +140,7 @@ class TenantView:
         shown = NodeStatus(
             **{name: getattr(status, name) for name in _OF_THE_MACHINE},
             ranks=ranks,
-            spares=[
-                spare
-                for spare in status.spares
-                if spare.tenant == self.tenant or not (spare.tenant or spare.following)
-            ],
+            spares=[spare for spare in status.spares if tenant_of_spare(spare) in ("", self.tenant)],
             exits=[end for end in status.exits if end.session in sessions],
             frozen=frozen,
             frozen_by={scope: by for scope, by in status.frozen_by.items() if scope in frozen},

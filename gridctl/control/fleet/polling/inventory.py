@@ -9,6 +9,7 @@ from gridctl.journal.state import JournalState
 from gridctl.model.fleet import Node
 from gridctl.model.health.device_cache import DeviceLog
 from gridctl.model.records import Audit, FactsRecord
+from gridctl.model.security.masking import tenant_of_spare
 from gridctl.model.security.tenants import UNKNOWN
 
 #: Each write blocks the event loop on the disk, and one switch can take every standby's path.
@@ -52,6 +53,7 @@ def _facts(node: Node, status: NodeStatus, devices: dict[str, dict[str, str]]) -
                 tenants[rank.job] = UNKNOWN
     quorum_jobs = sorted({r.job for r in status.ranks if r.protection.quorum and r.state in _ACTIVE_STATES})
     has_tenants = node.tenant or tenants
+    spare_tenants = sorted({tenant_of_spare(spare) for spare in status.spares if spare.state != "taken"})
     return FactsRecord(
         node=node.name,
         rack=node.rack,
@@ -64,7 +66,8 @@ def _facts(node: Node, status: NodeStatus, devices: dict[str, dict[str, str]]) -
         serial=status.serial,
         boot_id=status.boot_id,
         version=status.version,
-        spare=any(spare.state != "taken" for spare in status.spares),
+        spare=bool(spare_tenants),
+        spare_tenants=spare_tenants or None,
         jobs={job: sorted(jobs[job]) for job in sorted(jobs)},
         devices=devices,
         quorum_jobs=quorum_jobs or None,

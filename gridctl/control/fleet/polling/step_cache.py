@@ -4,10 +4,13 @@ import asyncio
 import math
 from array import array
 from collections.abc import Iterable, Sequence
+from itertools import islice
 
 from gridagent.wire import StepEntry, StreamRecord
 
 STEPS_MAX = 512
+#: A job may go back by thousands of short steps. So each rank gets its share of so many, up to the second.
+_ALL_STEPS_MAX, LONG_STEPS_MAX = 2_000_000, 16_384
 #: Steps by which a rank's reports may lag another's without the rank counting as behind.
 LAG_STEPS_MAX = 16
 #: A step is kept as its generation and the numbers of a `StepEntry`. As objects, 20,000 ranks need 3 GB.
@@ -30,7 +33,9 @@ class StepLog:
         entry = array("d", (v.get("epoch", 0), v["step"], record.t_unix_s, v.get("step_s") or 0.0, *figures))
         kept = self._steps.setdefault((str(v.get("job")), int(v.get("rank", -1))), array("d"))
         kept.extend(entry)
-        del kept[: -STEPS_MAX * _WIDTH]
+        most = max(STEPS_MAX, min(LONG_STEPS_MAX, _ALL_STEPS_MAX // len(self._steps)))
+        if len(kept) > (most + most // 16) * _WIDTH:  # not for each step: it moves all others
+            del kept[: -most * _WIDTH]
         self._new_step.set()
         self._new_step.clear()
 
@@ -56,12 +61,31 @@ class StepLog:
             return []
         furthest = max(last.values())
         kept = self._steps[job, min(rank for rank, step in last.items() if step >= furthest - LAG_STEPS_MAX)]
-        return [_entry(kept, at) for at in range(0, len(kept), _WIDTH)]
+        return [_entry(kept, at) for at in range(0, len(kept), _WIDTH)[-STEPS_MAX:]]
+
+    def after_going_back(self, job: str, rank: int, since_unix_s: float, count: int) -> list[StepEntry]:
+        """Return a rank's first `count` steps after it has last gone back, if that was since then."""
+        kept = self._steps.get((job, rank), array("d"))
+        for at in reversed(range(_WIDTH, len(kept), _WIDTH)):
+            if kept[at + 2] < since_unix_s:
+                break
+            if kept[at + 1] <= kept[at + 1 - _WIDTH]:
+                return [_entry(kept, later) for later in range(at, len(kept), _WIDTH)[:count]]
+        return []
+
+    def history(self, job: str, rank: int, since_unix_s: float, until_unix_s: float) -> list[StepEntry]:
+        """Return the steps of that time that led to a rank's last one in it, without those it has undone."""
+        kept, found = self._steps.get((job, rank), array("d")), list[StepEntry]()
+        for at in reversed(range(0, len(kept), _WIDTH)):
+            if since_unix_s <= kept[at + 2] < until_unix_s and (not found or kept[at + 1] < found[-1].step):
+                found.append(_entry(kept, at))
+        return found[::-1]
 
     def _steps_for(self, job: str, rank: int, epoch: int, count: int, *, new: bool) -> list[StepEntry]:
         kept = self._steps.get((job, rank), ())
-        places = [at for at in range(0, len(kept), _WIDTH) if (kept[at] >= epoch) == new]
-        return [_entry(kept, at) for at in places[-count:]]
+        newest_first = reversed(range(0, len(kept), _WIDTH)[-STEPS_MAX if new else 0 :])
+        places = islice((at for at in newest_first if (kept[at] >= epoch) == new), count)
+        return [_entry(kept, at) for at in places][::-1]
 
 
 def _entry(kept: Sequence[float], at: int) -> StepEntry:

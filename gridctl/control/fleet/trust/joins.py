@@ -74,7 +74,7 @@ def admit_listed(home: Home, applicant: Applicant) -> Admitted:
         url = next((node.url for node in load_fleet(home).node if node.name == name), "")
         listed = url.partition("://")[2].rstrip("/")
         # Whoever has the token must not be able to redirect a node that is in service.
-        fixed = (token.terms.address.replace(NODE, name), listed * (standing == "valid"))
+        fixed = (token.terms.address.replace(NODE, name), listed if standing == "valid" else "")
         wished = (f":{applicant.port}", applicant.address)
         listen = listen_address(*fixed, *wished, listed, applicant.source)
         if (asked := listen_address(*wished, listen)) != listen:

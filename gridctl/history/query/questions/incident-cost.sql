@@ -1,11 +1,11 @@
 -- title: What each incident cost
 -- subject: incidents at opened_unix_s
 -- meaning: The GPU-hours and money that jobs lost to each incident, highest first.
--- computed: The pauses and stalls of lost-gpu-hours, summed per incident. The cost is that times
+-- computed: The pauses, stalls and restarts of lost-gpu-hours, summed per incident. The cost is that times
 --   the price of a GPU-hour.
 -- unknown: Repairs, idle nodes, slow steps, and crashes that did not involve gridctl are not counted:
 --   `gridctl finops goodput` has them. If no
---   handover ended a stall, or a run failed after its cutover, the time lost is unknown.
+--   handover or restart ended a stall, or a run failed after its cutover, the time lost is unknown.
 -- columns:
 --   scope          the fleet, or the --by value of the incident's node; null if unknown
 --   incident       incident id
@@ -16,8 +16,11 @@
 --   unmeasured     events of unknown duration, which add to the cost
 --   opened_unix_s  time of the triggering event
 --   note           caveats
-WITH stood AS MATERIALIZED (
+WITH restarted AS MATERIALIZED (
+    SELECT incident, gpu_h, lacks_startup FROM recoveries WHERE rung = 'restart'
+), stood AS MATERIALIZED (
     SELECT incident, run, lasted(from_unix_s, until_unix_s) AS stood_s FROM stands
+    WHERE run IS NOT NULL OR incident NOT IN (SELECT incident FROM restarted)
 ), cut AS MATERIALIZED (
     SELECT h.incident, h.outcome = 'commit' AND h.state = 'failed' AS failed,
            CASE WHEN h.standing IS NOT TRUE THEN h.gpus * h.pause_ms / 3.6e6
@@ -29,6 +32,10 @@ WITH stood AS MATERIALIZED (
     SELECT incident, sum(gpu_h) AS known_gpu_h, count(*) - count(gpu_h) AS unknown_events
     FROM (
         SELECT incident, gpu_h FROM cut
+        UNION ALL
+        SELECT incident, gpu_h FROM restarted
+        UNION ALL
+        SELECT incident, NULL FROM restarted WHERE lacks_startup
         UNION ALL
         SELECT incident, NULL FROM cut WHERE failed
         UNION ALL

@@ -2,22 +2,26 @@
 -- subject: incidents at opened_unix_s
 -- meaning: How long the GPUs of jobs were idle, by cause.
 -- computed: pause: a running job's pause for a committed handover. turned back: the pause of an aborted
---   cutover. standing: a stall, from the first finding that a rank died or is silent until the job resumed.
+--   cutover. standing: a stall, from the fault until a handover resumed the job. restart: from the fault until
+--   the restarted job's first step; if no step was seen, until its processes began.
 --   Each is multiplied by the job's GPUs; on CPU a rank counts as one. The cost is that times
 --   the price of a GPU-hour.
--- unknown: Crashes and restarts that did not involve gridctl are not seen. If no handover ended a stall
+-- unknown: Crashes and restarts that did not involve gridctl are not seen. If no handover or restart ended a stall
 --   (stood and not brought on), or a run failed after its cutover (failed after the cut), the time until the
 --   job resumed is unknown and the row has no hours. Node clocks may differ by seconds.
 -- columns:
 --   scope   the fleet, or the --by value of the incident's node; null if unknown
---   cause   pause, turned back, standing, stood and not brought on, failed after the cut
+--   cause   pause, turned back, standing, restart, stood and not brought on, failed after the cut
 --   events  number of events
 --   known   events with a known duration
 --   gpu_h   GPU-hours of those events; null if no duration is known
 --   usd     their cost
 --   note    caveats
-WITH stood AS MATERIALIZED (
+WITH restarted AS MATERIALIZED (
+    SELECT incident, gpu_h FROM recoveries WHERE rung = 'restart'
+), stood AS MATERIALIZED (
     SELECT incident, run, from_unix_s, until_unix_s FROM stands
+    WHERE run IS NOT NULL OR incident NOT IN (SELECT incident FROM restarted)
 ), cut AS (
     SELECT s.scope, s.incident, h.state, h.outcome, coalesce(h.standing, false) AS standing,
            h.gpus * h.pause_ms / 3.6e6 AS pause_gpu_h,
@@ -33,6 +37,8 @@ WITH stood AS MATERIALIZED (
                 WHEN standing THEN 0  -- already stalled
                 ELSE pause_gpu_h END AS gpu_h
     FROM cut
+    UNION ALL
+    SELECT s.scope, 'restart', r.gpu_h FROM subject s JOIN restarted r ON r.incident = s.incident
     UNION ALL
     SELECT s.scope, 'stood and not brought on', NULL
     FROM subject s JOIN stood t ON t.incident = s.incident AND t.run IS NULL

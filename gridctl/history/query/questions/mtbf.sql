@@ -3,7 +3,8 @@
 -- meaning: Node-hours per fault, with a 90 % confidence interval.
 -- computed: Faults are the rows of the view faults. A node's hours count from the first record that names it.
 --   The interval is that of a Poisson count: hours / poisson_high(faults) to hours / poisson_low(faults).
--- unknown: Time in which no controller ran is included although no faults were seen, so the result is biased
+-- unknown: Only faults of nodes count: a killed process or a failed script is in `gridctl digest`, but not here.
+--   Time in which no controller ran is included although no faults were seen, so the result is biased
 --   high. Faults that detection misses are not counted; false alarms are (`gridctl ask false-preemptions`).
 -- columns:
 --   scope               the fleet, or the --by value; null if unknown

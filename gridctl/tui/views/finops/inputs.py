@@ -37,7 +37,7 @@ def entries(study: Study, scenario: Scenario | None, texts: Mapping[str, str]) -
     """Yield what can be edited. Without a scenario, only what was typed is known."""
 
     def as_typed(name: str, text: str) -> Entry:
-        return Entry(name, texts.get(name, "-"), CONFIGURED * (name in texts), text, name in texts)
+        return Entry(name, texts.get(name, "-"), CONFIGURED if name in texts else "", text, name in texts)
 
     for one in study.inputs:
         if scenario and (figure := scenario.get(one)):
@@ -52,7 +52,9 @@ def entries(study: Study, scenario: Scenario | None, texts: Mapping[str, str]) -
 
 
 _COLUMNS: list[Column[Entry]] = [
-    Column("input", "input", lambda entry: entry.name + "*" * entry.typed, column_width=26, share=1),
+    Column(
+        "input", "input", lambda entry: entry.name + ("*" if entry.typed else ""), column_width=26, share=1
+    ),
     Column("value", "value", lambda entry: entry.value, column_width=16, share=1),
     Column("source", "source", lambda e: e.source, column_width=10, tone=lambda e: _TONES.get(e.source, "")),
 ]

@@ -168,7 +168,7 @@ class NodePartView(BoxView):
         """Return a box that needs the assessment; it is dimmed if the last query failed."""
         why, details = short(self.answer.stale_reason, SENTENCE), self.answer.value
         lines = [line.removeprefix("  ") for line in section(details)] if details else []
-        return Box(title, [why] * bool(why) + lines, stale=bool(why))
+        return Box(title, ([why] if why else []) + lines, stale=bool(why))
 
     def findings(self, title: str, wanted: Callable[[str], bool]) -> Box:
         """Return the findings of the wanted devices."""

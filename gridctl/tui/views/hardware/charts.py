@@ -135,7 +135,8 @@ def chart(found: NodeDevices, name: str, figure: Figure, size: tuple[int, int], 
         for at, line in enumerate(area(series, height, top, ascii=ascii))
     ]
     note = f"{figure.digits(min(known))} to {figure.text(max(known))}"
-    note += f" per {found.report.every_s:g} s" * (figure is _ERRORS)
+    if figure is _ERRORS:
+        note += f" per {found.report.every_s:g} s"
     if width > 50:
         note = f"{'host' if name == 'node' else name}, {span_text(found)}: {note}"
     return Box(f"{figure.title} {value}", lines, note)

@@ -107,7 +107,7 @@ def _table(rows: Sequence[NodeRow]) -> Iterator[Line]:
     yield toned(f"  {'NODE':<{names}} VERDICT {'GPUS':<{gpus}}   TEMP   POWER  BUSY RISK  NOTE", "dim")
     for row in rows:
         letters = fitted(row.devices or "-", gpus)
-        notes = (row.state * (row.state != "ready"), row.spare and "spare", *jobs_of(row), row.why)
+        notes = (row.state if row.state != "ready" else "", row.spare and "spare", *jobs_of(row), row.why)
         line = Content.assemble(
             f"{fitted(row.name, names)} ",
             toned(fitted(row.verdict, 8), tone(row.verdict)),

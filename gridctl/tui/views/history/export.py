@@ -15,7 +15,7 @@ Writer = Callable[[Caller, Path], str]
 
 def free_name(stem: str, suffix: str) -> str:
     """Return a file name that is not taken in the working directory."""
-    names = (f"{stem}{f'-{number}' * (number > 1)}{suffix}" for number in count(1))
+    names = (f"{stem}{f'-{number}' if number > 1 else ''}{suffix}" for number in count(1))
     return next(name for name in names if not os.path.lexists(name))
 
 

@@ -22,7 +22,7 @@ _CHARS_MAX = 20_000
 def folded(text: str, width: int) -> list[str]:
     """Escape and wrap text, which may have wide characters."""
     width = max(2, width)
-    text = visible(text[:_CHARS_MAX]) + "…" * (len(text) > _CHARS_MAX)
+    text = visible(text[:_CHARS_MAX]) + ("…" if len(text) > _CHARS_MAX else "")
     return [part for line in hanging("", text, width) for part in chop_cells(line, width)] or [""]
 
 

@@ -202,12 +202,15 @@ class RowsView(HistoryView):
             self.chart.say("No column holds numbers." if rows else "")
             return
         at = measures[self._measure % len(measures)]
-        notes = ["of the rows shown"] * self.result.capped + ["c: next column"] * (len(measures) > 1)
+        notes = (["of the rows shown"] if self.result.capped else []) + (
+            ["c: next column"] if len(measures) > 1 else []
+        )
         if chart.is_series(data):
             points = [(row[0], row[at] if is_number(row[at]) else None) for row in data.rows]
             self.chart.draw(partial(chart.time_plot, points, ascii=self.ascii))
         else:
-            notes += [f"first {_BARS_MAX}"] * (len(data.rows) > _BARS_MAX)
+            if len(data.rows) > _BARS_MAX:
+                notes.append(f"first {_BARS_MAX}")
             self.chart.draw(
                 lambda width, _: chart.bars(data.names, data.rows[:_BARS_MAX], at, width, ascii=self.ascii)
             )

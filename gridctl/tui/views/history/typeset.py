@@ -74,7 +74,7 @@ def _table(heads: Sequence[str], rows: Sequence[Sequence[str]], width: int) -> I
         for cells in zip_longest(*(folded(cell, limit) for cell in row), fillvalue=""):
             yield [
                 (
-                    "  " * (at > 0) + fitted(cell, min(wanted[at], limit)),
+                    ("  " if at > 0 else "") + fitted(cell, min(wanted[at], limit)),
                     "" if (number if heads else at) else "dim",
                 )
                 for at, cell in enumerate(cells)

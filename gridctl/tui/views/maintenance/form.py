@@ -102,5 +102,6 @@ def cli_command(terms: Terms, replaces: str) -> str:
     texts, defaults = texts_of(terms), texts_of(Terms())
     given = [f for f in FIELDS if (f.name not in FIXED if replaces else texts[f.name] != defaults[f.name])]
     words = [word for field in given for word in field.words(texts[field.name])]
-    words += ["--no-deferred"] * (not (terms.deferred or replaces))
+    if not (terms.deferred or replaces):
+        words.append("--no-deferred")
     return " ".join(["gridctl maintain", f"replan {replaces}" if replaces else "plan", *words])

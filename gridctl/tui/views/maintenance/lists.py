@@ -155,5 +155,5 @@ class QuarantineView(_GuidedList):
             "quarantined.release": "release untested",
             "table.open": "its test" if case.test else "ticket",
         }
-        overdue = " (OVERDUE)" * (self.picture.t_unix_s > case.due_unix_s)
+        overdue = " (OVERDUE)" if self.picture.t_unix_s > case.due_unix_s else ""
         return Advice(f"{case.node}{overdue}: {case.reason}", keys, tone="warn")

@@ -251,7 +251,7 @@ class WindowView(FetchedView):
         self._timeline.label(
             f"Timeline (UTC): {serviced} of {len(found.entries)} serviced", self.table.legend()
         )
-        title = f"Maintenance {found.id}: {found.state}" + " (STALE)" * self._is_stale(found)
+        title = f"Maintenance {found.id}: {found.state}" + (" (STALE)" if self._is_stale(found) else "")
         self._fill("terms", title, list(wording.summary(found, self.picture)))
         events = wording.events(found, self.app.size.height)
         self._fill(

@@ -91,8 +91,8 @@ def summary(maintenance: Maintenance, picture: Picture) -> Iterator[Content]:
     limits = f"{terms.max_parallel} at a time, {terms.per_rack} per rack"
     yield line(f"{utc(maintenance.start_unix_s)} for {length}   work: {terms.work}   {limits}")
     parked = [spare.node for spare in picture.spares if spare.state == "parked"]
-    spares = f"{plural(len(parked), 'spare')} parked" + f" on {short(compress(set(parked)), 16)}" * bool(
-        parked
+    spares = f"{plural(len(parked), 'spare')} parked" + (
+        f" on {short(compress(set(parked)), 16)}" if parked else ""
     )
     states = {
         job.name: f"{picture.state_of(job).replace('stalled', 'STALLED')}, step {job.step}"
@@ -100,7 +100,7 @@ def summary(maintenance: Maintenance, picture: Picture) -> Iterator[Content]:
     }
     names = sorted({job for entry in maintenance.entries for job in entry.jobs})
     jobs = ", ".join(f"{name} ({states.get(name, 'not seen now')})" for name in names)
-    yield line(f"{spares}   {plural(len(names), 'job')} touched{': ' * bool(jobs)}{jobs}")
+    yield line(f"{spares}   {plural(len(names), 'job')} touched{': ' if jobs else ''}{jobs}")
 
 
 def details(lane: Lane, *, ascii_only: bool) -> Iterator[Content]:
@@ -118,7 +118,7 @@ def details(lane: Lane, *, ascii_only: bool) -> Iterator[Content]:
 
 
 def _forecast(entry: MaintenanceEntry) -> str:
-    swap = f"swap {plural(entry.ranks, 'rank')} of {join_names(entry.jobs)} > " * bool(entry.jobs)
+    swap = f"swap {plural(entry.ranks, 'rank')} of {join_names(entry.jobs)} > " if entry.jobs else ""
     rest = {"evict": "quarantine", "none": "test > return"}.get(entry.work, f"{entry.work} > test > return")
     return f"{swap}drain > {rest}"
 

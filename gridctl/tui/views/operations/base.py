@@ -76,7 +76,7 @@ class DetailedList(FetchedView):
 
     def _describe(self) -> None:
         warnings = [] if self.answer is None else self.warnings(self.answer)
-        stale = [f"STALE: {self.error}"] * bool(self.error and self.answer is not None)
+        stale = [f"STALE: {self.error}"] if self.error and self.answer is not None else []
         row = self.row()
         cells = [] if row is None else [(c.heading.lower(), c.text(c.value(row))) for c in self.shown]
         actions = [
@@ -86,7 +86,7 @@ class DetailedList(FetchedView):
         parts = (
             stale + warnings,
             [f"{label:<12} {text}" for label, text in cells if text not in ("-", "?")],
-            [f"a, then: {', '.join(actions)}"] * bool(actions) + [f"Tab: {lists}"],
+            ([f"a, then: {', '.join(actions)}"] if actions else []) + [f"Tab: {lists}"],
         )
         for widget, lines in zip(self._texts, parts, strict=True):
             widget.update("\n".join(map(visible, lines)))

@@ -20,7 +20,7 @@ class KubeNodesView(DetailedList):
     key = attrgetter("node.name")
     shown = (
         column("node", 14, key),
-        column("state", 17, tone=lambda row: "warn" * (row.state != "ready")),
+        column("state", 17, tone=lambda row: "warn" if row.state != "ready" else ""),
         column("enrolled", 8, text={True: "yes", False: "no"}.get),
         column("owner", 14),
         column("reason", 14, share=1),

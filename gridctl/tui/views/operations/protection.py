@@ -59,7 +59,7 @@ class ProtectionView(DetailedList):
         column("state", 10, tone=lambda j: tone(j.state)),
         column("snapshots", 16, _snapshots),
         column("checkpoints", 17, _checkpoints),
-        column("trouble", 10, _trouble, share=3, tone=lambda j: "bad" * bool(_trouble(j))),
+        column("trouble", 10, _trouble, share=3, tone=lambda j: "bad" if _trouble(j) else ""),
         column("newest", 34, lambda j: j.saved and f"step {j.saved.step}, {utc(j.saved.t_unix_s)}"),
         column(
             "shares",
@@ -107,7 +107,7 @@ class CheckpointsView(DetailedList):
     )
 
     def cli_command(self) -> str:
-        return "gridctl checkpoint ls" + f" {quote(self.about)}" * bool(self.about)
+        return "gridctl checkpoint list" + (f" {quote(self.about)}" if self.about else "")
 
     def fetch(self, client: Client) -> Catalog:
         return client.request(routes.CHECKPOINTS, CheckpointRequest(name=self.about))
@@ -152,7 +152,7 @@ class SlotsView(DetailedList):
     key = staticmethod(lambda row: f"{row.node} {row.slot}")
     shown = (
         column("node", 12, share=1),
-        column("state", 10, tone=lambda row: "warn" * (row.state in ("vacant", "returning"))),
+        column("state", 10, tone=lambda row: "warn" if row.state in ("vacant", "returning") else ""),
         column("gpus", 8, text=lambda gpus: " ".join(map(str, gpus)) or "-"),
         column("user", 8),
         column("job", 10, share=1),

@@ -42,7 +42,7 @@ class AttestationView(DetailedList):
         return sorted(answer.nodes, key=attrgetter("attested"))
 
     def warnings(self, answer: Attestations) -> list[str]:
-        return [f"mode {answer.mode}: {MODES[answer.mode]}"] * (answer.mode != "require")
+        return [f"mode {answer.mode}: {MODES[answer.mode]}"] if answer.mode != "require" else []
 
 
 # Shares are given only on the command line, since a screen may be shared.
@@ -54,7 +54,7 @@ class KeysView(DetailedList):
     key = attrgetter("tenant")
     shown = (
         column("tenant", 12, share=1),
-        column("state", 10, tone=lambda s: "bad" * (s.state in ("locked", "unreadable"))),
+        column("state", 10, tone=lambda s: "bad" if s.state in ("locked", "unreadable") else ""),
         column("split", 16, share=1),
         column("todo", 12, share=3),
         column("given", 12, text=several),
@@ -73,7 +73,7 @@ class TenantsView(DetailedList):
     none = "No tenant is defined: all nodes are shared."
     key = attrgetter("name")
     shown = (
-        column("tenant", 12, key, tone=lambda row: "warn" * bool(row.warnings)),
+        column("tenant", 12, key, tone=lambda row: "warn" if row.warnings else ""),
         column("who", 16, lambda row: ", ".join(row.who), share=2),
         column("racks", 8, text=several),
         column("nodes", 12, lambda row: compress(row.owns), share=1),

@@ -45,7 +45,7 @@ class SlurmView(_SlurmList):
             "state",
             18,
             lambda n: "+".join((n.state.base, *n.state.flags)).lower(),
-            tone=lambda n: "warn" * bool(reason_in_force(n)),
+            tone=lambda n: "warn" if reason_in_force(n) else "",
         ),
         column("owner", 10, lambda n: "gridctl" if is_ours(n) else reason_in_force(n) and n.reason_by),
         column("reason", 26, lambda n: "; ".join(filter(None, (reason_in_force(n), n.comment))), share=1),

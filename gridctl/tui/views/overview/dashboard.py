@@ -128,7 +128,7 @@ class Dashboard(View):
     def _share_lines(self, width: int, height: int) -> None:
         self._panels["attention"].display = width >= _WIDE_CELLS or self._active == "attention"
         for name in PANELS:
-            self._panels[name].tone("accent" * (name == self._active))
+            self._panels[name].tone("accent" if name == self._active else "")
         longest = max(
             sum(map(len, self._items[name].values())) for name in _BOTTOM if self._panels[name].display
         )
@@ -201,7 +201,7 @@ class Dashboard(View):
         return self._draw(panel, self._items.get(panel, {}), width, height)
 
     def _draw_histogram(self, figure: str, width: int, height: int) -> list[Line]:
-        self._panels[figure].label(gpus.FIGURES[figure][0], "STALE" * bool(self.console.lost))
+        self._panels[figure].label(gpus.FIGURES[figure][0], "STALE" if self.console.lost else "")
         return self._drawable(gpus.histogram(self.picture.nodes.values(), figure, width))
 
     def _why_empty(self, panel: str) -> str:
@@ -216,7 +216,7 @@ class Dashboard(View):
         """Return the page of items with the cursor, and note their places, which begin at line `top`."""
         at = self._select(panel, list(found))
         title = self._fleet_title() if panel == "fleet" else panel.title()
-        self._panels[panel].label(title, f"{at + 1} of {len(found)}" * bool(found))
+        self._panels[panel].label(title, f"{at + 1} of {len(found)}" if found else "")
         self._places[panel] = []
         if not found:
             return [[(text, "dim")] for text in wrap(self._why_empty(panel), width)]
@@ -259,7 +259,7 @@ class Dashboard(View):
         (count, use, power, hottest), total = gpus.summary(rows), sum(row.gpus for row in rows)
         if not count or self.console.lost:
             return "Fleet"
-        counted = f"{count:,}" + f" of {total:,}" * (total > count)
+        counted = f"{count:,}" + (f" of {total:,}" if total > count else "")
         return f"Fleet: {counted} GPUs, use {use.strip()}, {power.strip()}, hottest {hottest.strip()}"
 
     def _draw_fleet(self, width: int, height: int) -> list[Line]:
@@ -293,6 +293,7 @@ class Dashboard(View):
             for index, subject in enumerate(self._listed["fleet"][max(0, cursor) // page * page :][:page])
         ]
         scale = f"the worst of {share} nodes" if share > 1 else "a node"
-        scale += "; GPU use, power, hottest" * bool(notes)
+        if notes:
+            scale += "; GPU use, power, hottest"
         self._panels["fleet"].label(self._fleet_title(), f"rack {at + 1} of {len(racks)}; a mark is {scale}")
         return lines

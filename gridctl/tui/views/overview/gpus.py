@@ -80,7 +80,7 @@ def card(row: NodeRow, width: int, height: int) -> list[Line]:
             [
                 (f"{at:<2}", "dim"),
                 *_meter((use or 0) / 100, width - 13 - 6 * wide),
-                (f"{_number(use)}% {_number(temp)}°C" + f" {_number(power)} W" * wide, ""),
+                (f"{_number(use)}% {_number(temp)}°C" + (f" {_number(power)} W" if wide else ""), ""),
             ]
             for at, (use, temp, power) in enumerate(each)
         ]

@@ -50,7 +50,7 @@ def job_lines(
         [
             (f"{safety.word:<8}", TONES[safety.word]),
             (protection(job, picture), "dim"),
-            (f"  {safety.why}" * (width > 110), TONES[safety.word]),
+            (f"  {safety.why}" if width > 110 else "", TONES[safety.word]),
         ],
     ]
 

@@ -43,7 +43,9 @@ def headline(judged: list[tuple[JobRow, Safety]], picture: Picture) -> Safety:
     running = [pair for pair in judged if pair[1].word != "IDLE"]
     if unsafe := [pair for pair in running if pair[1].word != "SAFE"]:
         job, (word, why) = unsafe[0]
-        return Safety(word, f"{job.name}: {why}" + f" ({len(unsafe)} jobs not safe)" * (len(unsafe) > 1))
+        return Safety(
+            word, f"{job.name}: {why}" + (f" ({len(unsafe)} jobs not safe)" if len(unsafe) > 1 else "")
+        )
     silent = sum(row.state in ("unknown", "unreachable") for row in picture.nodes.values())
     if running:
         why = f"protected; no answer from {plural(silent, 'other node')}" if silent else running[0][1].why
@@ -75,8 +77,8 @@ def judge(job: JobRow, picture: Picture) -> Safety:
     return Safety(
         "SAFE",
         "on healthy nodes, with spares and a recent checkpoint"
-        + f"; proved: {', '.join(proved)}" * bool(proved)
-        + "; it reports no loss" * (job.no_loss == "none"),
+        + (f"; proved: {', '.join(proved)}" if proved else "")
+        + ("; it reports no loss" if job.no_loss == "none" else ""),
     )
 
 
@@ -88,10 +90,10 @@ def _proved(job: JobRow, picture: Picture) -> list[str]:
         "swap": True,
         "standby": _standbys(job, picture) >= job.ranks,
         "replica": guards.replicas,
-        "snapshot": 0 < guards.snapshot_steps < job.step,
+        "snapshot": guards.has_snapshot(job.step),
     }
     rungs = [rung for rung in (job.proved.rungs if job.proved else ()) if has.get(rung)]
-    return rungs + ["restart"] * (guards.restarted and guards.restarts_left > 0)
+    return rungs + (["restart"] if guards.restarted and guards.restarts_left > 0 else [])
 
 
 def _unproved(job: JobRow, picture: Picture) -> str:
@@ -141,7 +143,7 @@ def _gaps(job: JobRow, picture: Picture) -> str:
         "a dead rank ends it": job.quorum.replicas > 1
         if job.quorum
         else guards.restarts_left > 0
-        or (guards.waits and (guards.replicas or 0 < guards.snapshot_steps < job.step or followed)),
+        or (guards.waits and (guards.replicas or guards.has_snapshot(job.step) or followed)),
         f"{plural(parked, 'spare')} for a node's {needed} ranks" if parked else "no spare": followed
         or parked >= needed,
         _checkpoint(job, picture): recent,

@@ -1,0 +1,101 @@
+"""Measure what protection costs this rank, so that the controller can keep the job within its budget."""
+
+import math
+import statistics
+import time
+from collections import deque
+from collections.abc import Callable
+
+from gridagent.wire import Costs
+
+#: A median needs this many steps, because the first ones of a process do more than the later ones.
+_STEPS_MIN, _STEPS_KEPT = 7, 31
+_SNAPSHOTS_KEPT = 3
+#: New figures are sent at most this often, and only if one of them has changed by this share.
+_REPORT_S, _CHANGE_SHARE = 5.0, 0.25
+
+
+class Stopwatch:
+    """Adds up the time spent within `with` blocks, which may be nested. For the training thread."""
+
+    def __init__(self) -> None:
+        self.total_s = 0.0
+        self._depth = 0
+        self._began_s = 0.0
+
+    def __enter__(self) -> None:
+        if not self._depth:
+            self._began_s = time.perf_counter()
+        self._depth += 1
+
+    def __exit__(self, *_: object) -> None:
+        self._depth -= 1
+        if not self._depth:
+            self.total_s += time.perf_counter() - self._began_s
+
+    def leave_out(self, wait: Callable[[], None]) -> None:
+        """Call `wait`, which waits for work that the script would wait for anyway."""
+        began_s = time.perf_counter()
+        try:
+            wait()
+        finally:
+            if self._depth:
+                self.total_s -= time.perf_counter() - began_s
+
+
+class CostMeter:
+    """The costs of one rank.
+
+    Args:
+        on_change: called in the training thread when `costs` has new figures.
+    """
+
+    def __init__(self, on_change: Callable[[], None]) -> None:
+        self.costs = Costs()
+        self.in_step = Stopwatch()  #: encloses our own work in each step
+        self._on_change = on_change
+        self._undone_steps_s: deque[float] = deque(maxlen=_STEPS_KEPT)
+        self._plain_steps_s: deque[float] = deque(maxlen=_STEPS_KEPT)
+        self._snapshots_s: deque[tuple[float, float]] = deque(maxlen=_SNAPSHOTS_KEPT)
+        self._report_s = 0.0
+
+    def step_ended(self, *, can_be_undone: bool, obstacle: str) -> None:
+        """Count a step. `obstacle`: see `Costs`."""
+        steps_s = self._undone_steps_s if can_be_undone else self._plain_steps_s
+        steps_s.append(max(0.0, self.in_step.total_s))
+        self.in_step.total_s = 0.0
+        if len(steps_s) < _STEPS_MIN or time.monotonic() < self._report_s:
+            return
+        self._report_s = time.monotonic() + _REPORT_S
+        snapshots_s = self._snapshots_s.copy()
+        now = Costs(
+            undo_s=_median(self._undone_steps_s),
+            step_s=_median(steps_s),
+            snapshot_s=statistics.median_low(cost_s for cost_s, _ in snapshots_s) if snapshots_s else 0.0,
+            copy_s=max((copy_s for _, copy_s in snapshots_s), default=0.0),
+            obstacle=obstacle,
+        )
+        if _differ(self.costs, now):
+            self.costs = now
+            self._on_change()
+
+    def snapshot_ended(self, cost_s: float, copy_s: float) -> None:
+        """Count a snapshot. May be called from any thread."""
+        self._snapshots_s.append((cost_s, copy_s))
+        if len(self._snapshots_s) == 1:  # the interval is a guess until the controller has this
+            self._report_s = 0.0
+
+
+def _median(times_s: deque[float]) -> float:
+    return statistics.median(times_s) if times_s else 0.0
+
+
+def _differ(before: Costs, now: Costs) -> bool:
+    pairs = (
+        (before.undo_s, now.undo_s),
+        (before.step_s, now.step_s),
+        (before.snapshot_s, now.snapshot_s),
+        (before.copy_s, now.copy_s),
+    )
+    is_near = all(math.isclose(old, new, rel_tol=_CHANGE_SHARE) for old, new in pairs)
+    return not is_near or before.obstacle != now.obstacle

@@ -1,0 +1,31 @@
+"""Keep a restarted fit in its `version_N` folders. Lightning would number new ones."""
+
+import re
+from typing import Any
+
+_VERSION = re.compile(r"version_[0-9]+")
+
+
+def read(trainer: Any) -> dict[str, Any]:
+    """Return each logger's version and each folder of checkpoints, by where it is apart from its number."""
+    return {place: vars(owner)[attribute] for place, owner, attribute in _numbered(trainer)}
+
+
+def put_back(trainer: Any, folders: dict[str, Any]) -> None:
+    """Set what `read` has returned. A script that now writes elsewhere keeps its new folders."""
+    for place, owner, attribute in _numbered(trainer):
+        if folders.get(place) is not None:
+            setattr(owner, attribute, folders[place])
+
+
+def _numbered(trainer: Any) -> list[tuple[str, Any, str]]:
+    found = []
+    for logger in trainer.loggers:
+        if hasattr(type(logger), "_get_next_version") and not isinstance(
+            vars(logger).get("_version", ""), str
+        ):
+            found.append((f"{type(logger).__name__} {logger.root_dir}", logger, "_version"))
+    for index, callback in enumerate(trainer.checkpoint_callbacks):
+        if _VERSION.search(folder := str(vars(callback).get("dirpath"))):
+            found.append((f"{index} {_VERSION.sub('', folder)}", callback, "dirpath"))
+    return found

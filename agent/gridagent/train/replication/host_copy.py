@@ -1,0 +1,61 @@
+"""Copy a rank's state to host memory, most of it beside the next step.
+
+Only the optimizer's step writes the optimizer's moments, so they are copied during the next forward and
+backward pass, and that step waits for them. A script may write all else at any time, so that is copied at the
+boundary.
+"""
+
+import threading
+from dataclasses import replace
+
+from torch import Tensor
+
+from gridagent.train import device
+from gridagent.train.state.inventory import Entry, StateError
+from gridagent.train.transport import partial
+
+
+class TornError(StateError):
+    """A tensor was written to while it was being copied."""
+
+
+class HostCopy:
+    """Create it at the boundary, and call `finish` in another thread.
+
+    Args:
+        overlaps: leave the optimizer's moments to `finish`.
+    """
+
+    def __init__(self, entries: list[Entry], *, overlaps: bool) -> None:
+        self.is_done = threading.Event()  #: set once no live tensor is read any more
+        self._entries = list(entries)
+        self._versions: dict[int, int] = {}  #: of the entries that are still live, by their index
+        for at, entry in enumerate(entries):
+            if overlaps and entry.category == "optimizer" and partial.is_trained(entry):
+                self._versions[at] = _version(entry)
+            else:
+                self._entries[at] = _on_host(entry)
+        self._boundary = device.record_event()
+
+    def finish(self) -> list[Entry]:
+        """Return the copies, to which this object keeps no reference. Raises `TornError`."""
+        entries, self._entries = self._entries, []
+        try:
+            with device.after(self._boundary, "snapshots"):
+                for at, version in self._versions.items():
+                    live, entries[at] = entries[at], _on_host(entries[at])
+                    if _version(live) != version:
+                        raise TornError(f"{live.name} was written outside the optimizer's step")
+        finally:
+            self.is_done.set()
+        return entries
+
+
+def _version(entry: Entry) -> int:
+    return entry.data._version if isinstance(entry.data, Tensor) else 0
+
+
+def _on_host(entry: Entry) -> Entry:
+    if isinstance(entry.data, bytes):
+        return entry
+    return replace(entry, data=entry.data.to("cpu", copy=True))

@@ -1,0 +1,69 @@
+"""Complete the record of each fault, and journal it for SQL."""
+
+import time
+
+import msgspec
+
+from gridagent.wire import StreamRecord
+from gridctl.common.skipping import skip_if_refused
+from gridctl.control.fleet.known import KnownFleet
+from gridctl.journal.handling import Course
+from gridctl.model import topics
+from gridctl.model.display import units
+from gridctl.model.records import Note
+from gridctl.model.recovery.launches import launches
+
+#: A new controller journals the records that its predecessor had no time for, up to this age.
+_OWED_S = 3600.0
+#: Processes that began this long after a restart belong to a later launch of the job.
+_SAME_START_S = 60.0
+
+
+def note_first_step(fleet: KnownFleet, record: StreamRecord) -> None:
+    """Journal the end of a restarted job's stall, if this `progress` record is its first step since."""
+    job, starting = str(record.v.get("job")), fleet.state.incidents.handling.starting
+    if job not in starting or "step" not in record.v or record.node not in fleet.nodes:
+        return
+    course = starting[job][-1]
+    stepped_unix_s = record.t_unix_s - fleet.nodes[record.node].skew_s
+    if stepped_unix_s <= course.resumed_unix_s:
+        return
+    launch = launches(fleet.nodes.values()).get(job)
+    if launch is None or launch.started_unix_s > course.resumed_unix_s + _SAME_START_S:
+        del starting[job]  # the restarted processes have ended without a step
+        return
+    startup = units.duration(stepped_unix_s - course.resumed_unix_s)
+    note = Note(
+        incident=course.incident,
+        job=job,
+        t_unix_s=stepped_unix_s,
+        topic=topics.FIRST_STEP,
+        text=f"{job} has finished its first step, {startup} after its restart",
+    )
+    with skip_if_refused(f"journaling the first step of {job}", repeats=True):
+        fleet.state.write(note)
+
+
+def journal_recoveries(fleet: KnownFleet) -> None:
+    """Journal the records that have changed. The view `recoveries` shows the last one of each fault."""
+    unjournaled = fleet.state.incidents.handling.unjournaled
+    with skip_if_refused("journaling the record of a fault", repeats=True):
+        for key, course in list(unjournaled.items()):
+            if time.time() - course.headway_unix_s - course.startup_s < _OWED_S:
+                fleet.state.write_once(_note_of(course))
+            del unjournaled[key]
+
+
+def _note_of(course: Course) -> Note:
+    """Build the journal note for a fault's record.
+
+    The note names its incident only within the record, since the note is no event of the timeline.
+    """
+    entry = course.entry()
+    return Note(
+        job=entry.job,
+        tenant=course.tenant or None,
+        text=f"{entry.incident} has cost {entry.job} {units.duration(entry.stalled_s)} ({entry.rung})",
+        recovery=msgspec.to_builtins(entry),
+        key=["recovery", entry.incident, entry.t_unix_s, entry.outcome, entry.stalled_s, entry.steps_lost],
+    )

@@ -1,0 +1,123 @@
+"""Divide a job's budget among the work in each step, its snapshots and its checkpoints. Pure."""
+
+import math
+
+from gridagent.wire import Cadence, Costs
+from gridctl.model.fleet import ACTIVE_STATES, Job
+from gridctl.model.recovery.budget import KillLoss, Overhead
+from gridctl.model.recovery.protection import Interval, Wanted
+
+#: Steps stay repeatable while that takes at most the first share of the budget. Once they are not, it takes
+#: the second to make them so again, so that noise does not switch a job back and forth.
+_KEEP_UNDO_SHARE, _RESUME_UNDO_SHARE = 0.5, 0.35
+#: The rest is for what a rank cannot measure: its agent, its stack sampler, the guards of its collectives.
+_MEASURED_SHARE = 0.8
+#: Snapshots and checkpoints get at least this share of the budget, however much the steps take.
+_SAVING_SHARE_MIN = 0.2
+
+
+def step_s(job: Job) -> float:
+    """Return the job's step time; 0 before its first step."""
+    return max(rank.step_s_median for rank in job.ranks)
+
+
+def can_follow(job: Job) -> bool:
+    """Return whether all ranks and their agents are new enough to follow a budget."""
+    return all(rank.protection.costs for rank in job.ranks)
+
+
+def is_measured(job: Job) -> bool:
+    """Return whether the ranks have reported the cost of a snapshot, and so that of their steps."""
+    return any(costs.snapshot_s for costs in _costs(job))
+
+
+def is_sharded(job: Job) -> bool:
+    """Return whether some rank's state has no replica."""
+    return any(rank.protection.sharded for rank in job.ranks)
+
+
+def snapshot_costs_s(job: Job) -> tuple[float, float]:
+    """Return what a snapshot costs training, and how long it takes until the buddy has it; 0: unknown."""
+    costs = _costs(job)
+    return (
+        max((one.snapshot_s for one in costs), default=0.0),
+        max((one.copy_s for one in costs), default=0.0),
+    )
+
+
+def should_go_back(job: Job, budget: float, *, replica_is_disproved: bool) -> bool:
+    """Return whether the job should stop keeping its steps repeatable, and recover from snapshots alone."""
+    went_back = bool(job.replication and job.replication.cadence.goes_back)
+    if not job.attempts:
+        return went_back
+    if replica_is_disproved or is_sharded(job):  # a kill takes it back to a snapshot anyway
+        return True
+    undo_s = _least([costs.undo_s for costs in _costs(job)])
+    if not undo_s:
+        return went_back
+    return undo_s / step_s(job) > budget * (_RESUME_UNDO_SHARE if went_back else _KEEP_UNDO_SHARE)
+
+
+def saving_share(job: Job, budget: float, *, goes_back: bool) -> float:
+    """Return the share of the training time that snapshots may take, and checkpoints again."""
+    undo_s = 0.0 if goes_back else _least([costs.undo_s for costs in _costs(job)])
+    left = _MEASURED_SHARE * budget - undo_s / step_s(job)
+    return max(left, _SAVING_SHARE_MIN * budget) / 2
+
+
+def overhead(job: Job, budget: float, snapshots_wanted: Wanted | None) -> Overhead | None:
+    """Return what the job's protection costs now; None until its ranks have measured that."""
+    costs, each_s = _costs(job), step_s(job)
+    in_step_s = _least([one.step_s for one in costs])
+    if not each_s or not (in_step_s or is_measured(job)):
+        return None
+    snapshots = checkpoints = 0.0
+    if job.replication:
+        snapshots = snapshot_costs_s(job)[0] / (job.replication.cadence.memory_steps * each_s)
+    if job.checkpointing and (schedule := job.checkpointing.schedule).every_steps:
+        stall_s = max(saving.stall_s for rank in job.ranks if (saving := rank.protection.saving))
+        checkpoints = stall_s / (schedule.every_s or schedule.every_steps * each_s)
+    obstacle = _why_votes_stay(job, snapshots_wanted)
+    has_votes = not any(rank.protection.goes_back for rank in job.ranks)
+    is_leaving = bool(budget) and should_go_back(job, budget, replica_is_disproved=False)
+    return Overhead(
+        steps=in_step_s / each_s,
+        snapshots=snapshots,
+        checkpoints=checkpoints,
+        budget=budget,
+        obstacle=obstacle if has_votes else "",
+        is_settling=has_votes and is_leaving and not obstacle,
+    )
+
+
+def _why_votes_stay(job: Job, snapshots_wanted: Wanted | None) -> str:
+    if snapshots_wanted is None or snapshots_wanted.value in (Interval(), Cadence()):
+        return "it takes no snapshots"
+    if not snapshots_wanted.budget:
+        return "an operator has set its snapshots"
+    if any(rank.protection.trouble for rank in job.ranks):
+        return "its snapshots fail"
+    return next((costs.obstacle for costs in _costs(job) if costs.obstacle), "")
+
+
+def kill_loss(job: Job) -> KillLoss | None:
+    """Return what the death of a rank without a standby would lose; None if the job cannot go on live."""
+    if not job.attempts:
+        return None
+    if not is_sharded(job) and not any(rank.protection.goes_back for rank in job.ranks):
+        return KillLoss(source="replica")
+    if job.replication is None or not (each_s := step_s(job)):
+        return None
+    steps = job.replication.cadence.memory_steps
+    if job.replication.cadence.overlaps:  # the newest may still be on its way
+        steps += math.ceil(snapshot_costs_s(job)[1] / each_s)
+    return KillLoss(source="snapshot", steps=steps, time_s=steps * each_s)
+
+
+def _costs(job: Job) -> list[Costs]:
+    return [costs for rank in job.ranks if rank.state in ACTIVE_STATES and (costs := rank.protection.costs)]
+
+
+def _least(times_s: list[float]) -> float:
+    """The other ranks' times include waiting for a slower one, which they would do anyway. 0: unknown."""
+    return min(filter(None, times_s), default=0.0)

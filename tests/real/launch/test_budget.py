@@ -1,0 +1,92 @@
+"""Under a budget a job stops voting, and a kill takes all ranks back to a snapshot that they have split."""
+
+import os
+import signal
+from collections.abc import Iterator
+
+import pytest
+
+from support.fleets.agents import wait_for
+from support.fleets.one_line import COMMAND, SESSION, TRAINER, Training, Workstation, swap_live, workstation
+
+
+@pytest.fixture
+def machine(tmp_path) -> Iterator[Workstation]:
+    with workstation(tmp_path / "project") as made:
+        yield made
+
+
+def protections(machine: Workstation) -> list[dict]:
+    return [rank["protection"] for rank in machine.data("jobs", "train")["ranks"]]
+
+
+def wait_until_it_goes_back(machine: Workstation) -> None:
+    wait_for("no rank votes", lambda: all(one.get("goes_back") for one in protections(machine)))
+
+
+def recoveries(machine: Workstation) -> list[dict]:
+    return [run for run in machine.data("run", "list") if run["identity"] and run["state"] == "done"]
+
+
+@pytest.mark.parametrize(
+    ("script", "arguments"),
+    [
+        pytest.param(SESSION, (), id="ddp"),
+        pytest.param(SESSION, ("--fsdp",), id="fsdp2", marks=pytest.mark.matrix),
+        pytest.param(TRAINER, (), id="trainer", marks=pytest.mark.matrix),
+        pytest.param(TRAINER.with_name("train_lightning.py"), (), id="lightning", marks=pytest.mark.matrix),
+    ],
+)
+def test_by_default_short_steps_have_no_vote_and_each_kill_is_proved(machine, script, arguments) -> None:
+    training = Training(machine.folder, script, 2)
+    machine.launch("--nproc-per-node=2", command=(*COMMAND, *arguments))
+    training.advances()
+    for count, victim in enumerate((1, 0), 1):
+        wait_until_it_goes_back(machine)
+        training.advances(8)
+        os.kill(training.pid(victim), signal.SIGKILL)
+        wait_for("the recovery", lambda count=count: len(recoveries(machine)) == count)
+    assert {(run["identity"], run["repeats"]) for run in recoveries(machine)} == {("yes", "identical")}
+    wait_until_it_goes_back(machine)
+    page = " ".join(machine.do("jobs", "train").split())
+    assert "of the training time (steps" in page
+    assert "back to a snapshot" in page
+    training.stop_soon()
+    assert machine.launchers[0].status() == 0
+    training.check_against_torchrun(machine.folder / "reference", *arguments)
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("arguments", [(), ("--fsdp",)], ids=["ddp", "fsdp2"])
+def test_a_job_without_votes_survives_a_swap_and_then_the_loss_of_a_node(machine, arguments) -> None:
+    training = Training(machine.folder, SESSION, 3)
+    size = ("--nnodes=3", "--spares=2")
+    nodes = [machine.node(rank, *size, command=(*COMMAND, *arguments)) for rank in range(5)]
+    training.advances()
+    wait_until_it_goes_back(machine)
+    swap_live(machine, machine.data("jobs", "train")["ranks"][1]["node"])
+    wait_until_it_goes_back(machine)
+    training.advances(8)
+    nodes[2].lose()
+    wait_for("the recovery", lambda: len(recoveries(machine)) == 2)
+    assert "identical" in {run["repeats"] for run in recoveries(machine)}
+    training.stop_soon()
+    assert nodes[0].status() == 0
+    training.check_against_torchrun(machine.folder / "reference", *arguments)
+
+
+@pytest.mark.matrix
+def test_a_restart_is_proved_by_the_steps_since_its_checkpoint(machine) -> None:
+    training = Training(machine.folder, SESSION, 2)
+    machine.launch("--nproc-per-node=2")
+    training.advances()
+    wait_for(
+        "a checkpoint", lambda: all((one["saving"] or {}).get("step", 0) > 0 for one in protections(machine))
+    )
+    training.advances(10)
+    for pid in (training.pid(0), training.pid(1)):
+        os.kill(pid, signal.SIGKILL)
+    (run,) = wait_for(
+        "the verdict", lambda: [run for run in machine.data("run", "list") if run["repeats"] == "identical"]
+    )
+    assert "proved for 5 repeated steps" in machine.do("run", "show", run["id"])

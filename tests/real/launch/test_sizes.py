@@ -1,0 +1,180 @@
+"""`gridctl launch --nnodes MIN:MAX`: without a spare the job goes on smaller, and it grows back unasked."""
+
+import os
+import re
+import signal
+import sys
+import time
+from collections.abc import Iterator
+
+import pytest
+
+from gridctl.cli.exits import Exit
+from support.fleets.agents import wait_for
+from support.fleets.one_line import AGREED, Launcher, Workstation, workstation
+from support.fleets.resized import SAMPLES, ResizedTraining
+from support.marks import in_full
+
+
+@pytest.fixture
+def machine(tmp_path) -> Iterator[Workstation]:
+    with workstation(tmp_path / "project") as found:
+        yield found
+
+
+def node(machine: Workstation, training: ResizedTraining, rank: int, *flags: str) -> Launcher:
+    return machine.node(rank, "--nnodes=2:4", *flags, command=training.command)
+
+
+def has_checkpoint(machine: Workstation) -> None:
+    wait_for("a checkpoint", lambda: machine.data("checkpoint", "ls"))
+
+
+@pytest.mark.parametrize(
+    "script",
+    in_full(
+        *("own_loop fsdp 1", "own_loop hsdp 1"),
+        *("with_trainer", "with_trainer adapts", "with_lightning", "with_accelerate"),
+        *("with_deepspeed zero3", "with_deepspeed zero2 round_robin_gradients"),
+        *("with_trainer zero3", "with_accelerate zero1"),
+    ),
+)
+def test_a_job_goes_from_four_nodes_to_two_and_back_and_trains_the_same(
+    machine, tmp_path, monkeypatch, script
+) -> None:
+    if "zero" in script:
+        monkeypatch.setenv("PYTHONPATH", f"{sys.prefix}/deepspeed", prepend=os.pathsep)
+        machine.environ["PYTHONPATH"] = os.environ["PYTHONPATH"]
+    training = ResizedTraining(machine.folder, *script.split())
+    nodes = [node(machine, training, rank) for rank in range(4)]
+    training.trains_on(4, 15)
+    has_checkpoint(machine)
+    nodes[1].lose()
+    training.trains_on(2, 15)
+    nodes[0].says("its global batch stays the same")
+    assert "2 of 4 ranks, within --nnodes 2:4" in machine.do("jobs", "train")
+    nodes[1] = node(machine, training, 1)
+    if "zero" in script:  # DeepSpeed starts so slowly that growing would pay only after minutes
+        wait_for("it grows", lambda: machine.gridctl("grow", "train", *AGREED).returncode == 0)
+    training.trains_on(4)
+    assert "2 ranks for " in machine.do("jobs", "train")
+    training.stop_soon()
+    assert [one.status() for one in nodes] == [0] * 4
+    assert training.sizes() == [4, 2, 4]
+    assert training.repeated_steps(2) == 0
+    if "lightning" in script:
+        assert os.listdir(machine.folder / "out" / "lightning_logs") == ["version_0"]
+    training.check_same_training(tmp_path / "reference")
+    assert "1 fault in 1 job, recovered without a person" in nodes[0].log
+    assert "train ran on fewer ranks" in nodes[0].log
+    assert "zero" in script or any("train grows onto " in one.log for one in nodes)
+    assert machine.data("digest")["waiting"] == []
+    (span,) = machine.data("sql", "SELECT * FROM job_sizes")
+    assert (span["ranks"], span["full_ranks"], span["missing_gpus"]) == (2, 4, 2)
+    missing_gpu_h = machine.data("finops", "goodput")["missing_gpu_h"]
+    assert missing_gpu_h == {"train": pytest.approx(2 * (span["until_unix_s"] - span["from_unix_s"]) / 3600)}
+
+
+def test_a_swap_without_a_spare_and_a_grow_lose_no_step(machine, tmp_path) -> None:
+    """Its steps of six batches fit three nodes and two."""
+    training = ResizedTraining(machine.folder, "own_loop", "ddp", "2")
+    nodes = [machine.node(rank, "--nnodes=2:3", command=training.command) for rank in range(3)]
+    training.trains_on(3, 12)
+    has_checkpoint(machine)
+    first = machine.data("jobs", "train")["ranks"][0]["node"]
+    plan = machine.data("swap", "plan", first)
+    assert (plan["resize"], plan["cost"]["steps_lost"]) == ({"ranks_from": 3, "ranks_to": 2}, 0)
+    text = " ".join(plan["notes"])
+    assert "NOT bit-identical" in text
+    assert "each GPU needs as much memory as before" in text
+    machine.do("swap", "apply", plan["id"], *AGREED)
+    training.trains_on(2, 12)
+    refused = machine.gridctl("grow", "train", *AGREED)
+    assert (refused.returncode, "cordoned" in refused.stderr) == (Exit.REFUSED, True), refused.stderr
+    machine.do("uncordon", first, *AGREED)
+    machine.do("grow", "train", *AGREED)
+    training.trains_on(3)
+    training.stop_soon()
+    assert [one.status() for one in nodes] == [0] * 3
+    assert [training.repeated_steps(attempt) for attempt in (1, 2)] == [0, 0]
+    training.check_same_training(tmp_path / "reference", full_ranks=3)
+
+
+@pytest.mark.matrix
+def test_a_plain_script_starts_on_two_nodes_and_grows_with_its_own_checkpoint(machine) -> None:
+    training = ResizedTraining(machine.folder, "plain")
+    flags = ("--rdzv-conf=last_call_timeout=1", "--nproc-per-node=1")
+    nodes = [node(machine, training, rank, *flags) for rank in (1, 3)]
+    training.trains_on(2)
+    nodes[0].says("has 2 ranks on 2 nodes of up to 4")
+    nodes.append(node(machine, training, 0, *flags))
+    training.trains_on(3)
+    training.stop_soon()
+    assert [one.status() for one in nodes] == [0] * 3
+    assert training.sizes() == [2, 3]
+    assert {len(step) for step in training.steps()} == {12}
+    assert training.repeated_steps(1) <= 5
+
+
+@pytest.mark.matrix
+def test_a_script_that_fails_after_growing_goes_back_to_its_earlier_size_and_stays_there(machine) -> None:
+    training = ResizedTraining(machine.folder, "plain", "file-per-rank")
+    flags = ("--rdzv-conf=last_call_timeout=1", "--nproc-per-node=1")
+    nodes = [node(machine, training, rank, *flags) for rank in (0, 1)]
+    training.trains_on(2)
+    nodes.append(node(machine, training, 2, *flags))
+    wait_for("it is back", lambda: training.rows()[-1]["attempt"] > 1, 400)
+    training.trains_on(2)
+    wait_for("it grows no more", lambda: "failed at a larger size" in machine.do("audit", "export"), 400)
+    training.stop_soon()
+    assert [one.status() for one in nodes] == [0] * 3
+    assert machine.data("digest")["waiting"] == []
+
+
+@pytest.mark.matrix
+def test_a_loop_that_would_change_its_batch_is_given_up_when_the_countdown_ends(machine) -> None:
+    training = ResizedTraining(machine.folder, "own_loop", "ddp", "0")
+    nodes = [machine.node(rank, "--nnodes=1:2", command=training.command) for rank in range(2)]
+    training.trains_on(2, 12)
+    nodes[0].says("the job changes its size only with --any-size")
+    has_checkpoint(machine)
+    nodes[1].lose()
+    nodes[0].says("the job is given up")
+    minutes, seconds = re.search(r"exits in (\d+):(\d+)", machine.do("jobs")).groups()
+    shown_s = time.monotonic() + 60 * int(minutes) + int(seconds)
+    nodes[0].says("exits with status 75")
+    assert (int(minutes) <= 1, time.monotonic() > shown_s - 10) == (True, True)
+    assert nodes[0].status() == 75
+    (incident,) = [one for one in machine.data("incidents") if one["job"] == "train"]
+    assert "session.accumulation()" in machine.do("incident", "show", incident["id"])
+
+
+@pytest.mark.matrix
+def test_with_any_size_such_a_loop_goes_on_and_says_that_its_batch_has_changed(machine) -> None:
+    training = ResizedTraining(machine.folder, "own_loop", "ddp", "0")
+    flags = ("--nnodes=1:2", "--any-size", "--nproc-per-node=2")
+    nodes = [machine.node(rank, *flags, command=training.command) for rank in range(2)]
+    training.trains_on(4, 12)
+    has_checkpoint(machine)
+    nodes[0].lose()
+    training.trains_on(2, 50)
+    nodes[1].says("its global batch has CHANGED")
+    training.stop_soon()
+    assert nodes[1].status() == 0
+    read = [sample for step in training.steps() for row in step for sample in row["samples"]]
+    assert sorted(read[:SAMPLES]) == sorted(read[SAMPLES : 2 * SAMPLES]) == list(range(SAMPLES))
+
+
+def test_a_restart_whose_checkpoint_does_not_load_ends_the_job_and_says_why(machine) -> None:
+    training = ResizedTraining(machine.folder, "own_loop", "ddp", "1")
+    launcher = machine.launch("--nproc-per-node=2", command=training.command)
+    training.trains_on(2, 12)
+    has_checkpoint(machine)
+    model = machine.folder / "common.py"
+    model.write_text(model.read_text().replace("32", "128"))
+    for rank in machine.data("jobs", "train")["ranks"]:
+        os.kill(rank["pid"], signal.SIGKILL)
+    assert launcher.status() == 75
+    assert "its checkpoint does not load" in launcher.log
+    (waiting,) = machine.data("digest")["waiting"]
+    assert "model/layers" in waiting["title"]

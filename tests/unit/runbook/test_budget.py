@@ -1,0 +1,113 @@
+"""A budget decides the kind of recovery and the intervals, from what the ranks have measured."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from gridagent.wire import Cadence, Costs, Protection, Replication
+from gridctl.config.files import load_policy
+from gridctl.errors import ConfigError
+from gridctl.home import Home
+from gridctl.model.fleet import jobs
+from gridctl.model.recovery.protection import ADVISED, SNAPSHOTS, Interval, Wanted
+from gridctl.runbook import budget
+from gridctl.runbook.protection import Measures, by_policy, change
+from support.samples.runbook_world import fleet, rank
+
+MEASURES = Measures(state_bytes=10**6, mtti_s=1e7)
+
+
+def job_with(costs, step_s=1.0, cadence=None, **more):
+    replication = cadence and Replication("ab" * 8, cadence)
+    protection = Protection(attempts=True, costs=costs, replication=replication, **more)
+    ranks = {f"n{n + 1}": {"ranks": [rank(n, protection=protection, step_s_median=step_s)]} for n in range(3)}
+    return jobs(fleet(**ranks).values())[0]
+
+
+def cadence_for(job, value=ADVISED, share=0.01, **more):
+    request = change(job, SNAPSHOTS, Wanted(value, "", share), MEASURES, **more)
+    return request and request.cadence
+
+
+def budget_in(folder, text):
+    home = Home.at(str(folder))
+    home.policy_file.write_text(text)
+    return by_policy(load_policy(home), "llm", SNAPSHOTS, armed=True).budget
+
+
+@pytest.mark.parametrize(
+    ("auto", "line", "share"),
+    [
+        ('"unattended"', "", 0.01),
+        ("true", "", 0.0),
+        ("false", 'overhead = "2%"', 0.02),
+        ('"unattended"', 'overhead = " .5 % "', 0.005),
+        ('"unattended"', 'overhead = "off"', 0.0),
+        ('"unattended"', "overhead = false", 0.0),
+    ],
+)
+def test_only_unattended_has_a_budget_unasked(tmp_path, auto, line, share):
+    assert budget_in(tmp_path, f"auto = {auto}\n[[protect]]\nsnapshots = 9\n{line}\n") == share
+
+
+@pytest.mark.parametrize("value", ["1", "0.01", "true", '"1"', '"0%"', '"101%"', '"-1%"', '"nan%"', '"low"'])
+def test_a_budget_that_is_no_percentage_is_an_error_with_its_line(tmp_path, value):
+    with pytest.raises(ConfigError, match=r'(?s)policy\.toml.*2.*"1%"'):
+        budget_in(tmp_path, f"[[protect]]\noverhead = {value}\n")
+
+
+def test_steps_stay_repeatable_where_that_fits_and_is_not_disproved():
+    cheap = Costs(undo_s=0.004, step_s=0.004)
+    assert not cadence_for(job_with(cheap)).goes_back
+    assert not cadence_for(job_with(Costs())).goes_back
+    assert cadence_for(job_with(cheap, step_s=0.5)).goes_back
+    assert cadence_for(job_with(cheap), replica_is_disproved=True).goes_back
+    assert cadence_for(job_with(cheap, sharded=True)).goes_back
+
+
+def test_a_job_near_the_limit_keeps_its_kind_of_recovery():
+    for goes_back in (True, False):
+        job = job_with(Costs(undo_s=0.0045), cadence=Cadence(9, goes_back=goes_back))
+        assert cadence_for(job, Interval(9)) is None
+
+
+def test_a_written_interval_is_kept_and_an_operators_setting_is_left_alone():
+    costly = job_with(Costs(undo_s=0.1))
+    assert cadence_for(costly, Interval(7)) == Cadence(7, goes_back=True)
+    assert cadence_for(costly, Cadence(7), share=0.0) == Cadence(7)
+
+
+def test_ranks_of_an_earlier_release_get_no_order_that_they_would_drop():
+    assert not cadence_for(job_with(None, sharded=True)).is_budgeted
+
+
+@given(st.floats(1e-5, 1), st.floats(1e-3, 100), st.floats(1e-2, 60), st.floats(1e-3, 0.2))
+def test_the_measured_cost_ends_within_the_budget(undo_s, snapshot_s, step_s, share):
+    costs = Costs(undo_s=undo_s, step_s=undo_s, snapshot_s=snapshot_s, copy_s=snapshot_s)
+    cadence = cadence_for(job_with(costs, step_s), share=share)
+    costs = replace(costs, step_s=1e-9) if cadence.goes_back else costs
+    job = job_with(costs, step_s, cadence, goes_back=cadence.goes_back)
+    found = budget.overhead(job, share, Wanted(ADVISED, "", share))
+    assert found.total <= share
+    assert "OVER" not in found.text
+    assert cadence_for(job, share=share) is None
+    assert (budget.kill_loss(job).steps > cadence.memory_steps) == cadence.goes_back
+
+
+def test_the_interval_makes_cost_plus_expected_loss_least():
+    every_s = cadence_for(job_with(Costs(undo_s=1.0, snapshot_s=0.5, copy_s=1.0))).memory_steps
+
+    def wasted(interval_s):
+        return 0.5 / interval_s + interval_s / 2 / 86_400
+
+    assert wasted(every_s) < min(wasted(0.8 * every_s), wasted(1.25 * every_s))
+
+
+def test_a_job_over_its_budget_says_why():
+    assert budget.overhead(job_with(Costs()), 0.01, None) is None
+    job = job_with(Costs(undo_s=0.05, step_s=0.05))
+    assert "OVER" not in budget.overhead(job, 0.01, Wanted(ADVISED, "", 0.01)).text
+    assert budget.overhead(job, 0.01, None).text == (
+        "at least 5 % of the training time (steps 5 %); OVER the budget of 1 %, since it takes no snapshots"
+    )
