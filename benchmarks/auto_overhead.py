@@ -1,4 +1,4 @@
-"""What `gridagent exec --auto` adds to a step of an unchanged script, with and without recovery from kills.
+"""What `gridagent exec --framework` adds to a step of an unchanged script, with and without recovery.
 
     python benchmarks/auto_overhead.py [ROUNDS]
 
@@ -26,7 +26,7 @@ from support.fleets.agents import Fleet, fleet, free_port
 RANKS = 2
 TURN_S = 2.0
 WARM_STEPS = 8
-VARIANTS = {"without gridctl": None, "--auto, GRIDAGENT_RECOVERY=0": "0", "--auto": "1"}
+VARIANTS = {"without gridctl": None, "--framework, GRIDAGENT_RECOVERY=0": "0", "--framework": "1"}
 
 
 class Job:
@@ -49,7 +49,7 @@ class Job:
             variables = {**place, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port, "OMP_NUM_THREADS": 1}
             if recovery is not None:
                 variables["GRIDAGENT_RECOVERY"] = recovery
-                words = ["exec", "--home", str(agent.home), "--job", self.folder.name, "--auto", "--"]
+                words = ["exec", "--home", str(agent.home), "--job", self.folder.name, "--framework", "--"]
                 command = [sys.executable, "-m", "gridagent", *words, *command]
             environment = {**os.environ, **{name: str(value) for name, value in variables.items()}}
             with (self.folder / f"{rank}.log").open("w") as log:

@@ -9,7 +9,7 @@
 time of a step, and GRIDCTL_DEMO_SAVE_STEPS the interval of the plain script's checkpoints.
 
 usage: python benchmarks/endurance.py [night|torchrun] [--scripts ddp fsdp trainer plain] [--faults 100]
-                                      [--only KIND ...] [--launch]
+                                      [--only KIND ...] [--launch] [--overhead 1%|off]
 """
 
 import argparse
@@ -30,7 +30,7 @@ from gridctl.client.queries import fetch_digest
 from gridctl.demo import DemoError, in_temporary_folder
 from gridctl.demo.fleet import read_log
 from gridctl.demo.night.faults import FAULTS, Outcome, suffer
-from gridctl.demo.night.fleet import JOB, SCRIPTS, NightFleet
+from gridctl.demo.night.fleet import JOB, POLICY, SCRIPTS, NightFleet
 
 #: Beside torchrun, short steps keep those that are redone from hiding the rest. In a night, longer ones leave
 #: the cores to the recoveries, as training on a GPU does.
@@ -50,17 +50,29 @@ def footprint(fleet: NightFleet) -> dict[str, tuple[float, int]]:
     return found
 
 
-def night(kind: type[NightFleet], script: str, count: int, seed: int, only: list[str]) -> bool:
+def with_overhead(overhead: str) -> str:
+    return f'{POLICY}[[protect]]\noverhead = "{overhead}"\n'
+
+
+def has_no_votes(fleet: NightFleet) -> bool:
+    return all(rank.protection.goes_back for rank in fleet.job().ranks)
+
+
+def night(kind: type[NightFleet], script: str, count: int, seed: int, only: list[str], overhead: str) -> bool:
     """Return whether the job needed no person, and computed what an undisturbed one does."""
     rng, outcomes, sizes = Random(seed), defaultdict(list), []
     kinds = FAULTS | troubles_of(script)
     names = [name for name in kinds if name in only or not only]
     faults = [name for _ in range(count) for name in rng.sample(names, len(names))]
     with in_temporary_folder(partial(kind, script=script, step_s=NIGHT_STEP_S)) as fleet:
-        fleet.start()
+        fleet.start(with_overhead(overhead))
         fleet.launch()
         for number, fault in enumerate(faults[:count], 1):
             try:
+                if (
+                    overhead != "off" and script != "plain" and number % 4
+                ):  # each generation begins with votes
+                    fleet.until(partial(has_no_votes, fleet), "the ranks to stop voting")
                 outcome = suffer(fleet, fault, rng, kinds)
             except DemoError as error:
                 print(f"{script}: fault {number} needed a person: {error}")
@@ -116,7 +128,7 @@ def beside_torchrun(count: int, seed: int) -> None:
             if system == "torchrun":
                 fleet.launch_by_torchrun()
             else:
-                fleet.start(spare_nodes=())
+                fleet.start(with_overhead("off"), spare_nodes=())
                 fleet.launch()
             rng = Random(seed)
             kills = [(rng.randrange(3), rng.randrange(1, fleet.save_steps - 2)) for _ in range(count)]
@@ -138,13 +150,15 @@ def main() -> None:
     parser.add_argument("--kills", type=int, default=5)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--launch", action="store_true", help="a night with `gridctl launch` on each node")
+    parser.add_argument("--overhead", default="1%", help='the budget; "off" recovers step by step')
     options = parser.parse_args()
     if options.part != "night":
         beside_torchrun(options.kills, options.seed)
     if options.part != "torchrun":
         kind = LaunchedNight if options.launch else NightFleet
         passed = [
-            night(kind, script, options.faults, options.seed, options.only) for script in options.scripts
+            night(kind, script, options.faults, options.seed, options.only, options.overhead)
+            for script in options.scripts
         ]
         sys.exit(not all(passed))
 

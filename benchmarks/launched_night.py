@@ -65,7 +65,7 @@ class LaunchedNight(NightFleet):
             str(self.root / job),
             f"{self.root / job}/stop",
         ]
-        return words + ["--fsdp"] * (self.script == "fsdp")
+        return words + (["--fsdp"] if self.script == "fsdp" else [])
 
     def signal_node(self, node: str, number: int) -> None:
         """`node` may also be the controller's name for it."""

@@ -51,7 +51,9 @@ def move(
 ) -> tuple[float, bool]:
     """Return the seconds of one transfer, and whether it reported a lost path."""
     links.use_mptcp(mechanism == "mptcp")
-    os.environ.update(GRIDAGENT_ADDR=addresses(1)[0], GRIDAGENT_ADDRESSES=addresses(1)[1] * bool(mechanism))
+    os.environ.update(
+        GRIDAGENT_ADDR=addresses(1)[0], GRIDAGENT_ADDRESSES=addresses(1)[1] if mechanism else ""
+    )
     keys, (host, *further) = KeyPair(), addresses(2)
     pipe.send(keys.public)
     port, public, mptcp = pipe.recv()

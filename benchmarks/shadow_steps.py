@@ -49,7 +49,7 @@ def pause_ms(it: ScriptDrill, *, proves: bool) -> float:
             renice(spare.process.pid, 19 * is_low)
         time.sleep(0.05)
     ended = it.ended(run.id)
-    assert (ended.state, ended.proof) == ("done", "identical" * proves), ended.text
+    assert (ended.state, ended.proof) == ("done", "identical" if proves else ""), ended.text
     it.client.request(routes.UNCORDON, Gate(who="ann", reason="benchmark", yes=True), origin)
     return float(it.cut(plan)["cut_ms"])
 

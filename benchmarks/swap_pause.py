@@ -117,9 +117,9 @@ class Gridctl:
         words = [sys.executable, "-c", "from gridctl.cli import main; main()", "demo"]
         words += ["--yes", "--reason", "benchmark", "-o", "json"]
         done = subprocess.run(words, capture_output=True, text=True)
-        if not done.stdout:
+        report: dict[str, Any] = json.loads(done.stdout or "{}")
+        if "pause" not in report:  # it has printed only its error
             raise SystemExit(f"gridctl demo ended with {done.returncode}\n{done.stderr[-3000:]}")
-        report: dict[str, Any] = json.loads(done.stdout)
         pause, steps = report["pause"], report["steps"]
         same = [*report["ranks"], *report["digests"].values()]
         parts = {"cut": pause["cut_ms"], "prepare": pause["prepare_excess_ms"], **pause["parts_ms"]}

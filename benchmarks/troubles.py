@@ -85,7 +85,8 @@ def trials(part: str, job: str, count: int, step_s: float) -> None:
                 rank = random.Random(seed).randrange(RANKS)
                 after, titles = trial(training, rank)
                 is_right = any(f"rank {rank} on" in title for title in titles)
-                right += [after] * is_right
+                if is_right:
+                    right.append(after)
                 wrong += bool(titles) and not is_right
                 print(f"seed {seed}, rank {rank}: {after:.0f} {unit}: {titles}", file=sys.stderr, flush=True)
     usual = f"median {statistics.median(right):.0f} {unit}, at most {max(right):.0f}" if right else "never"
