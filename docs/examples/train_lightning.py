@@ -1,6 +1,6 @@
 """Train a classifier with Lightning. It has no gridctl-specific code.
 
-usage: gridagent exec --auto -- python train_lightning.py FOLDER
+usage: gridagent exec --framework -- python train_lightning.py FOLDER
 """
 
 import os

@@ -74,7 +74,7 @@ while session.step < steps:
             if session.is_owner:  # no side effects while a spare warms up
                 print(session.step, float.hex(loss.item()), file=log, flush=True)
                 if rank == 0 and session.step % 500 == 499:
-                    checkpoint = folder / f"step-{session.step}-epoch-{session.epoch}.pt"
+                    checkpoint = folder / f"step-{session.step}-epoch-{session.generation}.pt"
                     torch.save(model.module.state_dict(), checkpoint)
                     session.saved(checkpoint)
             session.end_step(loss=loss)  # the step boundary: last in the step, on every rank

@@ -1,6 +1,6 @@
 """Fine-tune a language model with transformers.Trainer. It has no gridctl-specific code.
 
-usage: gridagent exec --auto -- python train_trainer.py FOLDER [MODEL]
+usage: gridagent exec --framework -- python train_trainer.py FOLDER [MODEL]
 
 MODEL is a name such as distilbert/distilgpt2; without one a tiny GPT-2 is trained from scratch.
 """

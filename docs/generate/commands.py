@@ -38,6 +38,10 @@ nodes. Data goes to stdout, everything else to stderr.
 * `-o wide` is the table with all its columns, never truncated.
 * `-o jsonpath=` takes kubectl's templates, such as `'{{range .items[*]}}{{.name}}{{"\\n"}}{{end}}'`, and
   applies them to what `-o json` prints. A list is also `.items`; a missing key prints nothing.
+* With `-o json`, a command that fails before it has printed data prints its error on stdout too:
+  `{{"error": {{"code": "no-spare", "text": "...", "exit_code": 3, "blockers": []}}}}`.
+  Each blocker has a `code` and a `text`. The error's code is a [refusal's](refusal-codes.md), or else
+  `usage`, `config`, `unknown` (no answer), `not-verified`, `internal` or `error`.
 * `gridctl help schema` prints the JSON Schema of nodes, jobs, spares, incidents, plans, runs, checks and
   settings. Its `$id` ends in a version, within which keys are only added.
 * `gridctl help man ~/.local/share/man` writes the man pages.

@@ -222,7 +222,7 @@ def _input(one: Input) -> tuple[str, ...]:
         ""
         if prior is None
         else _number(prior.value)
-        + f" ({_number(prior.low)} to {_number(prior.high)})" * (prior.low != prior.high)
+        + (f" ({_number(prior.low)} to {_number(prior.high)})" if prior.low != prior.high else "")
     )
     return f"`{one.name}`", one.unit, default, prose(one.help)
 

@@ -45,6 +45,7 @@ nav:
       - train/frameworks.md
       - train/own-loop.md
       - train/launchers.md
+      - train/sizes.md
       - train/containers.md
       - train/gpus.md
       - train/checkpoints.md

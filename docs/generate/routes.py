@@ -158,7 +158,11 @@ def _row(*cells: str) -> str:
 
 
 def _access(route: routes.Route[Any, Any]) -> tuple[str, str, str]:
-    return f"`{route.method} {route.path}`", route.role + ", leader" * route.leader, "yes" * (route in RULES)
+    return (
+        f"`{route.method} {route.path}`",
+        route.role + (", leader" if route.leader else ""),
+        "yes" if route in RULES else "",
+    )
 
 
 def _type(kind: Any) -> str:

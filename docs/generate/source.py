@@ -21,7 +21,7 @@ def prose(text: str) -> str:
     text = "`".join(parts)
     if re.match(r"[a-z]+[ ,:;]", text + " ") and not text.startswith(("gridctl", "gridagent")):
         text = text[0].upper() + text[1:]
-    return text + "." * (text[-1:] not in ".?")
+    return text + ("." if text[-1:] not in ".?" else "")
 
 
 def comments(kind: type) -> dict[str, str]:

@@ -82,13 +82,15 @@ A script may read these. Do not set them.
 | `GRIDAGENT_HOOK` | The settings of the hook that runs in each Python below a rank's command. |
 | `GRIDAGENT_TASK` | By which a task or the agent knows a process that it has started through a wrapper. |
 | `GRIDAGENT_LAUNCHED` | Tells a runner that `gridctl launch` has started it, and will requeue the job. |
+| `GRIDAGENT_FIRST_BATCH` | After a restart: the batch size and accumulation with which a job of `--nnodes MIN:MAX` began. |
+| `GRIDAGENT_RANKS_PER_NODE` | How many ranks make one node of `--nnodes`, as of the job's start. |
 | `GRIDAGENT_STATE_PIPE` | Where a runner reports to `gridctl launch`. |
 | `GRIDAGENT_LIFELINE` | The pipe whose closing stops a job's own agent or controller. |
 | `GRIDCTL_DEMO` | Marks the processes of `gridctl demo`, and names its temporary folder. |
 """
 
 _SWITCHES = {
-    "--auto": ("GRIDAGENT_AUTO", "1", "support an unchanged transformers.Trainer or Lightning script"),
+    "--framework": ("GRIDAGENT_AUTO", "1", "support an unchanged Trainer, Lightning or torchtitan script"),
     "--resume": ("GRIDAGENT_RESUME", "1", "wait for `gridctl checkpoint restore`"),
     "--auto-resume": ("GRIDAGENT_AUTO_RESUME", "1", "take checkpoints, and restore the newest at each start"),
     "--tenant": ("GRIDAGENT_TENANT", "NAME", "whose key encrypts the state, until the site defines tenants"),

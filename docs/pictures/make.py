@@ -206,14 +206,11 @@ async def stalls(fleet: NightFleet, folders: dict[Size, Path]) -> None:
             await camera.presses("a")
             await camera.takes(f"{name}-menu")
             await camera.presses("escape", "f")
-            await camera.until(lambda: "To apply" in camera.page("runbook"))
-            await camera.presses("a", "a")
             await camera.asked()
-            await camera.presses("tab")
             await camera.types(fix.node or JOB)
             await camera.presses("enter")
             await camera.types(name)
-            await camera.presses("enter", "tab", "enter")
+            await camera.presses("enter")
             await camera.until(lambda: "DONE" in camera.page("runbook") and not app.picture.stalls)
 
 
