@@ -16,7 +16,7 @@ from textual.widgets import DataTable, Static
 
 from gridctl.control import connect
 from gridctl.home import Home
-from gridctl.model.display.live import Live, Picture
+from gridctl.model.display.live import FleetPicture, Live
 from gridctl.tui.views.columns import NODES
 
 FILTER = "r003"
@@ -40,7 +40,7 @@ class Plain(App[None]):
 
     def __init__(self) -> None:
         super().__init__()
-        self.picture = Picture()
+        self.picture = FleetPicture()
         self.cells: dict[str, list[str]] = {}
         self.only, self.down = "", False
 

@@ -187,10 +187,10 @@ def print_stages(home: Path, nodes: int) -> None:
 def stages(home: Path, nodes: int, times: int) -> dict[str, float]:
     """Return the CPU ms of each stage from controller state to console state, and the update's size."""
     from gridctl.control.api.live import LIVE_S, PictureBuilder
-    from gridctl.model.display.live import Live, Picture, update_between
+    from gridctl.model.display.live import FleetPicture, Live, update_between
 
     fleet = Fleet(home, nodes)
-    pictures, reported, shown = PictureBuilder(fleet.controller), None, Picture()
+    pictures, reported, shown = PictureBuilder(fleet.controller), None, FleetPicture()
     spent: dict[str, float] = {}
 
     def spend(name: str, begun_s: float) -> float:

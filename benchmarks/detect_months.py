@@ -23,7 +23,7 @@ from typing import Any
 
 import msgspec
 
-from gridctl.assess.brier_score import Outcome, skills
+from gridctl.assess.brier_score import ForecastOutcome, skills
 from gridctl.assess.rates import tables
 from gridctl.cli.commands.detect import as_row
 from gridctl.detect.node import NodeWatch
@@ -112,7 +112,7 @@ class Month:
         return lines[0].v if all(line.v == lines[0].v for line in lines) else None
 
 
-def month(nodes: int, days: float, seed: int, times: float) -> tuple[Score, list[Outcome]]:
+def month(nodes: int, days: float, seed: int, times: float) -> tuple[Score, list[ForecastOutcome]]:
     who = fleet(nodes, str(seed))
     hours = days * 24.0
     story = life(who, hours, times)
@@ -143,7 +143,7 @@ def by_class(score: Score) -> list[str]:
     return lines
 
 
-def forecasts(outcomes: list[Outcome]) -> list[str]:
+def forecasts(outcomes: list[ForecastOutcome]) -> list[str]:
     """Return a row for each class with faults, comparing the daily forecasts with the base rate."""
     lines = [
         "| class | forecasts | faults | Brier | Brier of the base rate | skill | verdict |",
@@ -162,7 +162,7 @@ def forecasts(outcomes: list[Outcome]) -> list[str]:
     return [*lines, "", f"{heading}: {'; '.join(calibration)}."]
 
 
-def summary(score: Score, outcomes: list[Outcome], command: str, cpu_s: float) -> list[str]:
+def summary(score: Score, outcomes: list[ForecastOutcome], command: str, cpu_s: float) -> list[str]:
     row: dict[str, Any] = as_row(score)
     bound = row["unnecessary_share_bound_95"]
     most = "-" if bound is None else f"{100 * bound:.2f} %"
@@ -204,7 +204,7 @@ def run_seed(arguments: argparse.Namespace) -> None:
         sys.stdout.buffer.write(encoded)
 
 
-def one_seed(arguments: argparse.Namespace, seed: int) -> tuple[Score, list[Outcome], float]:
+def one_seed(arguments: argparse.Namespace, seed: int) -> tuple[Score, list[ForecastOutcome], float]:
     """Run one seed in its own process, so that no state carries over to the next."""
     words = ["--nodes", arguments.nodes, "--days", arguments.days, "--times", arguments.times, "--seed", seed]
     command = [sys.executable, __file__, *map(str, words)]
@@ -214,7 +214,7 @@ def one_seed(arguments: argparse.Namespace, seed: int) -> tuple[Score, list[Outc
         output = kept.read_bytes()
     else:
         output = subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout
-    return msgspec.json.decode(output, type=tuple[Score, list[Outcome], float])
+    return msgspec.json.decode(output, type=tuple[Score, list[ForecastOutcome], float])
 
 
 def report(seed: int, score: Score, used_s: float) -> None:

@@ -16,7 +16,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 
-from gridctl.model.recovery.transfers import Outcome
+from gridctl.model.recovery.transfers import TransferOutcome
 from support.fleets.command_line import gridctl
 from support.fleets.crash_fleet import CrashFleet
 from support.fleets.drill import Drill, drill
@@ -27,7 +27,7 @@ POLICY = "allow_unencrypted_transport = true\nwatch_steps = 1\n"
 KINDS = (("tcp", False), ("backend", False), ("backend", True))
 
 
-def swap(it: Drill, transport: str, shadow: bool) -> Outcome:
+def swap(it: Drill, transport: str, shadow: bool) -> TransferOutcome:
     """Move rank 1 between n2 and n3."""
     node = it.run.ranks[1].agent.name
     it.park(3 if node == "n2" else 2)
@@ -38,7 +38,7 @@ def swap(it: Drill, transport: str, shadow: bool) -> Outcome:
     return run.transfer
 
 
-def show(name: str, field: str, outcomes: list[Outcome]) -> None:
+def show(name: str, field: str, outcomes: list[TransferOutcome]) -> None:
     measured_s = [getattr(outcome.measured, field) for outcome in outcomes]
     first, *later = (getattr(o.predicted, field) / s for o, s in zip(outcomes, measured_s, strict=True))
     spread = f"{statistics.median(later):.2f} ({min(later):.2f} to {max(later):.2f})" if later else ""

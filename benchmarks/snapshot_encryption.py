@@ -9,14 +9,14 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from gridagent.checkpoint import keys, snapshot_file
 from gridagent.train.replication import snapshots
-from gridagent.train.state.inventory import Entry
+from gridagent.train.state.inventory import StateEntry
 from gridagent.wire.protection import EscrowKey, Snapshot, SnapshotKey
 
 ROUNDS = 7
 TAKEN = Snapshot("0123abcd", 0, 0, 5)
 
 
-def round_s(entries: list[Entry], *, encrypted: bool) -> tuple[float, float]:
+def round_s(entries: list[StateEntry], *, encrypted: bool) -> tuple[float, float]:
     """Return the time to write, and to read."""
     writer = snapshot_file.WriterKeys()
     about = SnapshotKey(EscrowKey("default", keys.public_key_hex(X25519PrivateKey.generate())), TAKEN.name, 0)
@@ -34,7 +34,7 @@ def round_s(entries: list[Entry], *, encrypted: bool) -> tuple[float, float]:
 
 def main() -> None:
     torch.set_num_threads(1)
-    entries = [Entry(f"model/{layer}", "parameters", torch.randn(1 << 20)) for layer in range(12)]
+    entries = [StateEntry(f"model/{layer}", "parameters", torch.randn(1 << 20)) for layer in range(12)]
     rounds = [[round_s(entries, encrypted=on) for on in (False, True)] for _ in range(ROUNDS)]
     for at, what in enumerate(("write", "read")):
         plain_s, encrypted_s = (statistics.median(pair[on][at] for pair in rounds) for on in (0, 1))

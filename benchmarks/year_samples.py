@@ -17,7 +17,7 @@ from gridctl.history.storage.telemetry import ORDERS
 from gridctl.home import Home
 from gridctl.model.policy import Retention
 from gridctl.simulate.machine import NIC
-from gridctl.simulate.values import Sound
+from gridctl.simulate.values import HealthyReadings
 
 METRICS = ("temp_c", "power_w")
 SPAN_S = 3600
@@ -74,7 +74,7 @@ def _usual(nodes: int, seed: str) -> list[tuple[str, str, str, int, int]]:
     """Return (node, device, metric, lowest value, number of distinct values) for each series."""
     found = []
     for who, node in [(hall, node) for hall in year.halls(nodes, seed) for node in hall.nodes]:
-        sound, idle = Sound(node, who.chance(node.name)), not who.job_of(node.name)
+        sound, idle = HealthyReadings(node, who.chance(node.name)), not who.job_of(node.name)
         for gpu in range(node.gpus):
             least, most = sound.gpu(gpu, 0, idle), sound.gpu(gpu, 0xFFFF, idle)
             found += [(node.name, f"gpu:{gpu}", m, least[m], most[m] - least[m] + 1) for m in METRICS]

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from gridctl.actions.planning import planned
 from gridctl.client.queries import repairs_of, stalls_of
 from gridctl.errors import Refused, UsageError
-from gridctl.model.display.live import IncidentRow, Picture
+from gridctl.model.display.live import FleetPicture, IncidentRow
 from gridctl.model.display.rows import incident_row
 from gridctl.model.fleet import ACTIVE_STATES, Job, Node, join_names, state_of
 from gridctl.model.plans import Gate, Request
@@ -40,7 +40,7 @@ def fixes_for(
     return sorted(found.values(), key=lambda fix: order.get(fix.action, 1))
 
 
-def shown_fix(picture: Picture, kind: str, name: str) -> Fix | None:
+def shown_fix(picture: FleetPicture, kind: str, name: str) -> Fix | None:
     """Return the most pressing fix that the console knows for a subject."""
     nodes = next((job.nodes for job in picture.jobs if job.name == name), [])
     found = fixes_for(kind, name, nodes, picture.stalls, picture.incidents) if kind in _KINDS else []

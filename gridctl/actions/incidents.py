@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 from gridctl.actions.verb import REVERSIBLE, Param, Verb
 from gridctl.client import routes
-from gridctl.model.display.live import Picture
+from gridctl.model.display.live import FleetPicture
 from gridctl.model.plans import Gate
 from gridctl.model.runs import Incident, IncidentAction
 
@@ -23,7 +23,7 @@ def _verb(
             routes.UPDATE_INCIDENT, IncidentAction(who=gate.who, reason=gate.reason, value=value), name, verb
         )
 
-    def unless(picture: Picture, name: str) -> str:
+    def unless(picture: FleetPicture, name: str) -> str:
         found = next((row for row in picture.incidents if row.id == name), None)
         return f"{name} is {found.state}" if found and state and found.state != state else ""
 

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from gridctl.actions.verb import DISRUPTIVE, REVERSIBLE, Param, Verb
 from gridctl.client import routes
 from gridctl.model.cluster.hostlist import expand
-from gridctl.model.display.live import Picture
+from gridctl.model.display.live import FleetPicture
 from gridctl.model.fleet import Node
 from gridctl.model.health.evidence import CollectedEvidence, EvidenceRequest
 from gridctl.model.health.node_tests import NodeResult, NodeTestRequest
@@ -19,19 +19,19 @@ if TYPE_CHECKING:
     from gridctl.client.api import Client
 
 
-def unknown_node(picture: Picture, name: str) -> str:
+def unknown_node(picture: FleetPicture, name: str) -> str:
     """Return why `name` is not a node, or ""."""
     return "" if name in picture.nodes else f"the fleet has no node {name}"
 
 
-def _cordoned(picture: Picture, name: str) -> str:
+def _cordoned(picture: FleetPicture, name: str) -> str:
     row = picture.nodes.get(name)
     if row is not None and row.state in ("cordoned", "quarantined"):
         return f"{name} is already {row.state}"
     return unknown_node(picture, name)
 
 
-def _uncordoned(picture: Picture, name: str) -> str:
+def _uncordoned(picture: FleetPicture, name: str) -> str:
     row = picture.nodes.get(name)
     if row is not None and row.state not in ("cordoned", "quarantined"):
         return f"{name} is {row.state}, not cordoned"

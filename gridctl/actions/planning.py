@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from gridagent.wire import Cadence
 from gridctl.actions.nodes import unknown_node
 from gridctl.actions.verb import READ_ONLY, Param, Verb, optional, whole
-from gridctl.model.display.live import Picture
+from gridctl.model.display.live import FleetPicture
 from gridctl.model.plans import Gate, Request
 from gridctl.model.runbooks import GROW, PROVE, ROLLBACK
 from gridctl.model.runs import ENDS
@@ -25,7 +25,7 @@ def planned(
     command: str,
     call: Callable[..., Request],
     *params: Param,
-    unless: Callable[[Picture, str], str] | None = None,
+    unless: Callable[[FleetPicture, str], str] | None = None,
 ) -> Verb[Request]:
     """Return an action whose `call` builds the request for a plan."""
     unless = unless or (unknown_node if on == "node" else lambda _, __: "")
@@ -76,7 +76,7 @@ def _replicate(
     )
 
 
-def _swappable(picture: Picture, name: str) -> str:
+def _swappable(picture: FleetPicture, name: str) -> str:
     row = picture.nodes.get(name)
     if row is None:
         return unknown_node(picture, name)

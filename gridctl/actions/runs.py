@@ -3,34 +3,34 @@
 from collections.abc import Callable
 
 from gridctl.actions.verb import DISRUPTIVE, Verb
-from gridctl.model.display.live import Picture
+from gridctl.model.display.live import FleetPicture
 from gridctl.model.runs import Run
 
 
-def _run(picture: Picture, name: str) -> Run | None:
+def _run(picture: FleetPicture, name: str) -> Run | None:
     return next((run for run in picture.runs if run.id == name), None)
 
 
-def _abortable(picture: Picture, name: str) -> str:
+def _abortable(picture: FleetPicture, name: str) -> str:
     run = _run(picture, name)
     if run is None or run.state == "running":
         return ""
     return f"{name} is {run.state}: nothing to abort"
 
 
-def _undoable(picture: Picture, name: str) -> str:
+def _undoable(picture: FleetPicture, name: str) -> str:
     run = _run(picture, name)
     return f"{name} is running: abort it" if run is not None and run.state == "running" else ""
 
 
-def _held(picture: Picture, name: str) -> str:
+def _held(picture: FleetPicture, name: str) -> str:
     run = _run(picture, name)
     if run is None or run.state in ("held", "interrupted"):
         return ""
     return f"{name} is {run.state}: only held or interrupted runs can be resumed"
 
 
-def _unapplied(picture: Picture, name: str) -> str:
+def _unapplied(picture: FleetPicture, name: str) -> str:
     run = next((run for run in picture.runs if run.plan == name), None)
     return f"already applied by run {run.id}" if run else ""
 
@@ -49,7 +49,7 @@ def _apply(on: str, command: str, warning: str = "") -> Verb[Run]:
     )
 
 
-def _control(verb: str, key: str, text: str, unless: Callable[[Picture, str], str]) -> Verb[Run]:
+def _control(verb: str, key: str, text: str, unless: Callable[[FleetPicture, str], str]) -> Verb[Run]:
     return Verb(
         verb,
         key,

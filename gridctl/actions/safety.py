@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING
 
 from gridctl.actions.verb import BLAST, DISRUPTIVE, FLEET, REVERSIBLE, Verb
 from gridctl.client import routes
-from gridctl.model.display.live import Picture
+from gridctl.model.display.live import FleetPicture
 from gridctl.model.plans import Gate
 from gridctl.model.recovery.rollout import RolloutStatus
 from gridctl.model.security.team import Approval
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from gridctl.client.api import Client
 
 
-def _disarmed(picture: Picture, _: str) -> str:
+def _disarmed(picture: FleetPicture, _: str) -> str:
     return "" if picture.rollout and picture.rollout.state == "disarmed" else "auto has not disarmed itself"
 
 
@@ -46,7 +46,7 @@ def _answering(verb: str, text: str, level: str) -> Verb[Approval]:
 
         return answer(client, name, verb, gate)
 
-    def unless(picture: Picture, name: str) -> str:
+    def unless(picture: FleetPicture, name: str) -> str:
         team = picture.team
         if team is None or (found := team.find(name)) is None:
             return f"{name} does not wait for approval"

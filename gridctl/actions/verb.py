@@ -11,7 +11,7 @@ from gridctl.model.plans import Gate
 
 if TYPE_CHECKING:
     from gridctl.client.api import Client
-    from gridctl.model.display.live import Picture
+    from gridctl.model.display.live import FleetPicture
 
 T = TypeVar("T")
 
@@ -110,7 +110,7 @@ class Verb(Generic[T]):
     call: Callable[..., T] = _no_call
     #: (subject's name, result of `call`) -> what to tell the operator. Several lines open a report.
     result: Callable[[str, T], str] = lambda name, _: f"{name}: done"
-    unless: "Callable[[Picture, str], str]" = lambda _, __: ""  #: why it is unavailable now, or ""
+    unless: "Callable[[FleetPicture, str], str]" = lambda _, __: ""  #: why it is unavailable now, or ""
     params: tuple[Param, ...] = ()
     #: Takes what `call` takes, changes nothing, and returns lines for the confirmation.
     preview: Callable[..., Sequence[str]] | None = None

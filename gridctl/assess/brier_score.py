@@ -18,7 +18,7 @@ EVENTS_MIN = 10
 BINS = (0.0, 0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0)
 
 
-class Outcome(msgspec.Struct, frozen=True, kw_only=True):
+class ForecastOutcome(msgspec.Struct, frozen=True, kw_only=True):
     """A forecast and its outcome."""
 
     name: str  #: the class of fault
@@ -56,9 +56,9 @@ class Skill(msgspec.Struct, frozen=True, kw_only=True):
     calibration: list[Bin]
 
 
-def skills(outcomes: Iterable[Outcome]) -> list[Skill]:
+def skills(outcomes: Iterable[ForecastOutcome]) -> list[Skill]:
     """Return the scores of each class, sorted by name. Raises `ValueError` for an invalid probability."""
-    by_class: dict[str, list[Outcome]] = {}
+    by_class: dict[str, list[ForecastOutcome]] = {}
     for outcome in outcomes:
         if not (0 <= outcome.p <= 1 and 0 <= outcome.base <= 1):
             raise ValueError(f"invalid probability in {outcome}")
@@ -66,7 +66,7 @@ def skills(outcomes: Iterable[Outcome]) -> list[Skill]:
     return [_skill(name, found) for name, found in sorted(by_class.items())]
 
 
-def _skill(name: str, found: list[Outcome]) -> Skill:
+def _skill(name: str, found: list[ForecastOutcome]) -> Skill:
     count = len(found)
     events = sum(o.happened for o in found)
     brier = _mean(((o.p - o.happened) ** 2 for o in found), count)
@@ -77,7 +77,7 @@ def _skill(name: str, found: list[Outcome]) -> Skill:
     gain_low = mean_gain - _Z95 * error
     claims = any(not math.isclose(o.p, o.base, rel_tol=1e-9) for o in found)
     rate = events / count
-    groups: dict[float, list[Outcome]] = {}
+    groups: dict[float, list[ForecastOutcome]] = {}
     for o in found:
         groups.setdefault(o.p, []).append(o)
     shares = [(p, len(group), sum(o.happened for o in group) / len(group)) for p, group in groups.items()]
@@ -108,9 +108,9 @@ def _verdict(events: int, claims: bool, gain: float, gain_low: float) -> str:
     return "not shown to be better than the base rate" if gain > 0 else "worse than the base rate"
 
 
-def _bins(found: list[Outcome]) -> list[Bin]:
+def _bins(found: list[ForecastOutcome]) -> list[Bin]:
     last = len(BINS) - 2
-    placed: dict[int, list[Outcome]] = {}
+    placed: dict[int, list[ForecastOutcome]] = {}
     for o in found:
         index = next((i for i in range(last) if o.p < BINS[i + 1]), last)
         placed.setdefault(index, []).append(o)

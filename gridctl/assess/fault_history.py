@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from gridctl.assess.brier_score import Outcome
+from gridctl.assess.brier_score import ForecastOutcome
 from gridctl.assess.forecast import DAY_H, NodeHistory, forecast
 from gridctl.assess.rates import (
     GPUS_PER_NODE,
@@ -36,7 +36,7 @@ LEAD_MIN_S = 60.0
 _UNREACHABLE = "peer_unreachable"
 
 
-class Entry(msgspec.Struct, frozen=True, kw_only=True):
+class FaultFields(msgspec.Struct, frozen=True, kw_only=True):
     """The fields of a journal record that are used here."""
 
     t_unix_s: float
@@ -226,11 +226,11 @@ FaultsBetween = Callable[[str, float, float], set[str]]
 
 
 def hindcast(
-    entries: Iterable[Entry],
+    entries: Iterable[FaultFields],
     known: Tables,
     gpus: Mapping[str, int],
     faults_between: FaultsBetween | None = None,
-) -> Iterator[Outcome]:
+) -> Iterator[ForecastOutcome]:
     """Yield each day's forecast, made from the records up to its start, with its outcome.
 
     Skips an unfinished last day and nodes that had already failed. `faults_between` gives the ground truth;
@@ -253,7 +253,7 @@ def hindcast(
 
 def _day_outcomes(
     then: FleetRecord, faults_between: FaultsBetween, known: Tables, gpus: Mapping[str, int], now: float
-) -> Iterator[Outcome]:
+) -> Iterator[ForecastOutcome]:
     base = base_of(known, then.fleet(now, gpus))
     for name in then.nodes():
         history, live = then.node(name, now), then.live(name)
@@ -262,7 +262,7 @@ def _day_outcomes(
             continue
         happened = faults_between(name, now, now + DAY_H * HOUR_S)
         for by_class in found.classes:
-            yield Outcome(
+            yield ForecastOutcome(
                 name=by_class.name,
                 p=by_class.p_24h,
                 base=by_class.base_24h,

@@ -20,7 +20,7 @@ _GPU_SETTINGS = {
 }
 
 
-class Outcome:
+class TrialOutcome:
     """What all processes of a trial computed."""
 
     def __init__(self, traces: Iterable[Trace], world_size: int, steps: int) -> None:
@@ -36,18 +36,18 @@ class Outcome:
         self.has_all_states = all(("parameters", rank) in self.digests for rank in range(world_size))
 
 
-def differing_parts(baseline: Outcome, other: Outcome) -> set[str]:
+def differing_parts(baseline: TrialOutcome, other: TrialOutcome) -> set[str]:
     """Return the parts of the final state that differ on any rank."""
     return {part for (part, _), _ in baseline.digests.items() ^ other.digests.items()}
 
 
-def unused_generators(baseline: Outcome, repeat: Outcome) -> set[str]:
+def unused_generators(baseline: TrialOutcome, repeat: TrialOutcome) -> set[str]:
     """Return the global generators that are unseeded, if two undisturbed runs differ in nothing else."""
     parts = differing_parts(baseline, repeat)
     return parts if parts <= _SEEDS.keys() and baseline.losses == repeat.losses else set()
 
 
-def _compare_losses(baseline: Outcome, other: Outcome) -> tuple[str, str]:
+def _compare_losses(baseline: TrialOutcome, other: TrialOutcome) -> tuple[str, str]:
     for step, rank in sorted(baseline.losses.keys() & other.losses.keys()):
         if len((baseline.losses[step, rank] | other.losses[step, rank]) - {""}) > 1:
             return "different", f"the loss first differs at step {step} on rank {rank}"
@@ -61,14 +61,14 @@ def _compare_losses(baseline: Outcome, other: Outcome) -> tuple[str, str]:
     return "identical", ""
 
 
-def _compare_states(baseline: Outcome, other: Outcome, ignored: Collection[str]) -> tuple[str, str]:
+def _compare_states(baseline: TrialOutcome, other: TrialOutcome, ignored: Collection[str]) -> tuple[str, str]:
     if not (baseline.has_all_states and other.has_all_states):
         return "unknown", "not every rank has digests of its parameters"
     parts = differing_parts(baseline, other).difference(ignored)
     return ("different", f"the final state differs in {join_names(parts)}") if parts else ("identical", "")
 
 
-def judge(trial: TrialResult, outcomes: Mapping[str, Outcome]) -> TrialResult:
+def judge(trial: TrialResult, outcomes: Mapping[str, TrialOutcome]) -> TrialResult:
     """Return the trial with its identity. Without the repeat's outcome, a difference leaves it unjudged."""
     if "repeat" not in outcomes:
         judged = judge(trial, {**outcomes, "repeat": outcomes["baseline"]})
@@ -76,7 +76,7 @@ def judge(trial: TrialResult, outcomes: Mapping[str, Outcome]) -> TrialResult:
     baseline, repeat = outcomes["baseline"], outcomes["repeat"]
     ignored = unused_generators(baseline, repeat)
 
-    def compare(other: Outcome) -> list[tuple[str, str]]:
+    def compare(other: TrialOutcome) -> list[tuple[str, str]]:
         return [_compare_losses(baseline, other), _compare_states(baseline, other, ignored)]
 
     found = compare(outcomes[trial.name])
@@ -100,7 +100,7 @@ def judge(trial: TrialResult, outcomes: Mapping[str, Outcome]) -> TrialResult:
     )
 
 
-def differs(outcomes: Mapping[str, Outcome]) -> bool:
+def differs(outcomes: Mapping[str, TrialOutcome]) -> bool:
     """Return whether any trial has computed something else than the baseline."""
     baseline = outcomes["baseline"]
     return any(one.losses != baseline.losses or differing_parts(baseline, one) for one in outcomes.values())
@@ -131,7 +131,7 @@ def pause_s(traces: Iterable[Trace]) -> float | None:
     return max(pauses, default=None)
 
 
-def missing_settings(facts: Mapping[str, str], outcomes: Mapping[str, Outcome]) -> list[str]:
+def missing_settings(facts: Mapping[str, str], outcomes: Mapping[str, TrialOutcome]) -> list[str]:
     """Return the settings for reproducibility that the job lacks, the likeliest cause first."""
     baseline, repeat, found = outcomes["baseline"], outcomes["repeat"], []
     parts = differing_parts(baseline, repeat) - unused_generators(baseline, repeat)

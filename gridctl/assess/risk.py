@@ -47,7 +47,7 @@ class Weights(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     unseen: _Unmonitored
 
 
-class Part(msgspec.Struct, frozen=True, kw_only=True):
+class RiskPart(msgspec.Struct, frozen=True, kw_only=True):
     """A contribution to an index: it closes the share `weight` of the remaining gap to 100."""
 
     device: str
@@ -61,7 +61,7 @@ class Index(msgspec.Struct, frozen=True, kw_only=True):
 
     device: str
     index: int
-    parts: list[Part]
+    parts: list[RiskPart]
 
 
 class Known(msgspec.Struct, frozen=True, kw_only=True):
@@ -84,29 +84,31 @@ def indices(findings: Iterable[Finding], known: Known, by: Weights) -> list[Inde
     return [_index(NODE, parts), *(_index(d, [p for p in parts if p.device == d]) for d in devices)]
 
 
-def _index(device: str, parts: list[Part]) -> Index:
+def _index(device: str, parts: list[RiskPart]) -> Index:
     left = math.prod(1 - part.weight for part in sorted(parts, key=lambda part: part.weight))
     shown = sorted(parts, key=lambda part: (-part.weight, part.device, part.what, part.rule))
     return Index(device=device, index=round(100 * (1 - left)), parts=shown)
 
 
-def _finding_part(finding: Finding, by: Weights) -> Part:
+def _finding_part(finding: Finding, by: Weights) -> RiskPart:
     if finding.fault in NOT_THE_NODE:
         why = f"{finding.kind}: not a node fault ({finding.fault})"
-        return Part(device=finding.device, weight=0.0, what=why, rule=finding.rule)
+        return RiskPart(device=finding.device, weight=0.0, what=why, rule=finding.rule)
     weight: float = getattr(by.severity, "decisive" if finding.preempt_job else finding.severity)
     what = f"{finding.kind} ({finding.severity}{', decisive' if finding.preempt_job else ''})"
-    return Part(device=finding.device, weight=weight, what=what, rule=finding.rule)
+    return RiskPart(device=finding.device, weight=weight, what=what, rule=finding.rule)
 
 
-def _history_parts(known: Known, by: Weights) -> list[Part]:
+def _history_parts(known: Known, by: Weights) -> list[RiskPart]:
     parts = []
     if counted := min(known.faults_30d, by.history.faults_max):
         weight = 1 - (1 - by.history.fault) ** counted
-        parts.append(Part(device=NODE, weight=weight, what=f"{plural(known.faults_30d, 'fault')} in 30 days"))
+        parts.append(
+            RiskPart(device=NODE, weight=weight, what=f"{plural(known.faults_30d, 'fault')} in 30 days")
+        )
     if known.repaired_h_ago is not None and known.repaired_h_ago <= _WEEK_H:
         what = f"repaired {known.repaired_h_ago:.0f} h ago"
-        parts.append(Part(device=NODE, weight=by.history.repaired_7d, what=what))
+        parts.append(RiskPart(device=NODE, weight=by.history.repaired_7d, what=what))
     if known.verdict == "blind":
-        parts.append(Part(device=NODE, weight=by.unseen.blind, what="unmonitored: state unknown"))
+        parts.append(RiskPart(device=NODE, weight=by.unseen.blind, what="unmonitored: state unknown"))
     return parts

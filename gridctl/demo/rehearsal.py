@@ -129,7 +129,7 @@ def _environ(scratch: Scratch, gpus: Sequence[Gpu]) -> dict[str, str]:
     return {**inherited, **own, "CUDA_VISIBLE_DEVICES": visible}
 
 
-def _wait_for(part: parts.Part, name: str, is_ready: Callable[[], bool]) -> None:
+def _wait_for(part: parts.SupervisedDaemon, name: str, is_ready: Callable[[], bool]) -> None:
     until_s = time.monotonic() + READY_S
     while not is_ready():
         part.keep_running()

@@ -13,7 +13,7 @@ import msgspec
 from gridagent.common.plural import plural
 from gridagent.signals.bursts import Bursts
 from gridagent.signals.nvidia import KernelParser, Xid
-from gridctl.diagnose.input.fields import Row, rows_of
+from gridctl.diagnose.input.fields import TelemetryRow, rows_of
 from gridctl.diagnose.input.text import understood
 from gridctl.model.health.diagnosis import Diagnosis, InputText
 from gridctl.rules.cluster import limits
@@ -123,7 +123,7 @@ def read(inputs: Sequence[InputText]) -> tuple[list[Error], int]:
     return sorted(found, key=lambda error: error.t_s), lines
 
 
-def _text_and_xid(row: Row) -> tuple[str, float | None]:
+def _text_and_xid(row: TelemetryRow) -> tuple[str, float | None]:
     """Return a record's own error fields; else its log line, if that shows an error."""
     text, xid = row.text(*_ERROR_FIELDS), row.number("xid")
     placed = row.get(*_DOMAIN_FIELDS, *_RACK_FIELDS) is not None
@@ -135,7 +135,7 @@ def _text_and_xid(row: Row) -> tuple[str, float | None]:
     return line if bad or (placed and _BAD.search(line)) else "", None
 
 
-def _error(row: Row) -> Error | None:
+def _error(row: TelemetryRow) -> Error | None:
     host, t_s = row.text("host"), row.time_s()
     if not host or t_s is None:
         return None

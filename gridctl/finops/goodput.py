@@ -406,7 +406,9 @@ def _chart(parts: list[Part]) -> list[Block]:
     if sum(part.share >= 0.01 for part in parts) < 2:
         return []
     return [
-        charts.Stack("GPU-hours by use", GPU_H, [charts.Part(_label(p.name), p.gpu_h.value) for p in parts])
+        charts.Stack(
+            "GPU-hours by use", GPU_H, [charts.ChartShare(_label(p.name), p.gpu_h.value) for p in parts]
+        )
     ]
 
 

@@ -16,7 +16,7 @@ from gridctl.finops.inputs import Input, catalogue
 from gridctl.finops.inputs.common import GPUS_PER_NODE, NODE_USD, USD_PER_GPU_H
 from gridctl.finops.plausible import CONFIRMED, is_plausible, likely_mark
 from gridctl.finops.scenario import Scenario, checked, per_node
-from gridctl.finops.sheet import Row, Sheet, is_blank, read_sheet
+from gridctl.finops.sheet import Sheet, SheetRow, is_blank, read_sheet
 
 #: A column's role -> words of its heading. The first role that fits wins: "low price" is `low`.
 _HEADINGS = {
@@ -127,16 +127,16 @@ class _Reader:
         #: of a price that names none
         self.implied = set(map(currency, (*sheet.titles, *written))) - {""}
 
-    def cell(self, row: Row, role: str) -> str:
+    def cell(self, row: SheetRow, role: str) -> str:
         return row.cells[self.columns[role]] if role in self.columns else ""
 
-    def where(self, row: Row) -> str:
+    def where(self, row: SheetRow) -> str:
         return f"{self.sheet.where(row)}: {self.cell(row, 'item')[:60]!r}"
 
     def heading(self, at: int) -> str:
         return repr(self.sheet.heads[at][:40]) if self.sheet.heads[at] else f"column {at + 1}"
 
-    def add(self, row: Row, item: _Item) -> None:
+    def add(self, row: SheetRow, item: _Item) -> None:
         try:
             self._check_commas(row)
             price = _Price(self, row, item)
@@ -152,7 +152,7 @@ class _Reader:
         read_as = f"{self.where(row)} is read as {figure.value:,.10g} {figure.unit}"
         self.notes += [f"{read_as}: {'; '.join(price.notes)}"] if price.notes else []
 
-    def _check_commas(self, row: Row) -> None:
+    def _check_commas(self, row: SheetRow) -> None:
         numbers = {self.columns.get(role) for role in ("low", "price", "high", "gpus")}
         for at in sorted(self.columns[role] for role in self.columns.keys() & {"low", "price", "high"}):
             joined = self.sheet.delimiter.join(row.cells[at : at + 2])
@@ -183,7 +183,7 @@ class _Reader:
 class _Price:
     """One row. Its value, unit column and headings state its unit; any other cell may add to that."""
 
-    def __init__(self, reader: _Reader, row: Row, item: _Item) -> None:
+    def __init__(self, reader: _Reader, row: SheetRow, item: _Item) -> None:
         self.reader, self.row, self.wanted = reader, row, item.wanted
         self.cell = partial(reader.cell, row)
         self.remark = self.cell("item").partition("(")[2]

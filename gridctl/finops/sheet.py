@@ -20,7 +20,7 @@ _WORKBOOKS = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
 _UNKNOWN = {"", "-", "–", "—", "?", "n/a", "na", "#n/a", "none", "null", "unknown", "tbd"}
 
 
-class Row(NamedTuple):
+class SheetRow(NamedTuple):
     """A row, with a cell for each heading."""
 
     line: int
@@ -32,13 +32,13 @@ class Sheet:
 
     def __init__(self, path: Path, heads: list[str], delimiter: str) -> None:
         self.path, self.heads, self.delimiter = path, heads, delimiter
-        self.rows: list[Row] = []
+        self.rows: list[SheetRow] = []
         self.titles: list[str] = []  #: the rows above the header
 
-    def where(self, row: Row) -> str:
+    def where(self, row: SheetRow) -> str:
         return f"{self.path}, line {row.line}"
 
-    def number(self, row: Row, column: int, text: str | None = None, mark: str = "") -> float | None:
+    def number(self, row: SheetRow, column: int, text: str | None = None, mark: str = "") -> float | None:
         """Return the number in a cell, or in `text` of it; None if there is none. Raises `ConfigError`."""
         text = row.cells[column] if text is None else text
         try:
@@ -82,7 +82,7 @@ def read_sheet(path: Path, is_header: Callable[[list[str]], bool], expected: str
                 f"{sheet.where(row)}: more cells than headings; quote a value that has {delimiter!r} in it"
             )
         elif row.cells != header.cells:
-            sheet.rows.append(Row(row.line, row.cells + [""] * missing))
+            sheet.rows.append(SheetRow(row.line, row.cells + [""] * missing))
     if not sheet.rows:
         raise ConfigError(f"{sheet.where(header)}: there are no rows under this header")
     if text.count('"') % 2 and any("\n" in cell for cell in sheet.rows[-1].cells):
@@ -90,7 +90,7 @@ def read_sheet(path: Path, is_header: Callable[[list[str]], bool], expected: str
     return sheet
 
 
-def _rows(path: Path, text: str, delimiter: str) -> Iterator[Row]:
+def _rows(path: Path, text: str, delimiter: str) -> Iterator[SheetRow]:
     reader = csv.reader(io.StringIO(text, newline=None), delimiter=delimiter, skipinitialspace=True)
     line = 1
     try:
@@ -100,7 +100,7 @@ def _rows(path: Path, text: str, delimiter: str) -> Iterator[Row]:
             while cells and not cells[-1]:
                 cells.pop()
             if any(cell.strip("-:") for cell in cells) and not cells[0].startswith("# "):
-                yield Row(line, cells)
+                yield SheetRow(line, cells)
             line = reader.line_num + 1
     except csv.Error as error:
         raise ConfigError(f"{path}, line {line}: cannot read it as CSV: {error}") from None

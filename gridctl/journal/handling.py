@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from gridctl.model import topics
-from gridctl.model.display.digest import ENDED, FAILED_AGAIN, GAVE_UP, RECOVERED, RUNNING, Entry
+from gridctl.model.display.digest import ENDED, FAILED_AGAIN, GAVE_UP, RECOVERED, RUNNING, FaultRecord
 from gridctl.model.health.actions import RECOVER
 from gridctl.model.records import (
     Audit,
@@ -35,7 +35,7 @@ _TOGETHER_S = 1.0
 _ONE_FAULT_S = 3600.0
 
 
-class Course(Entry, kw_only=True):
+class Recovery(FaultRecord, kw_only=True):
     """An entry of the digest, with what paging needs to know. Its times are the controller's."""
 
     tenant: str = ""
@@ -57,9 +57,9 @@ class Course(Entry, kw_only=True):
             self.reached.add(point)
             self.headway_unix_s = t_unix_s
 
-    def entry(self) -> Entry:
+    def entry(self) -> FaultRecord:
         """Return the record that every screen shows."""
-        found = Entry(**{name: getattr(self, name) for name in Entry.__struct_fields__})
+        found = FaultRecord(**{name: getattr(self, name) for name in FaultRecord.__struct_fields__})
         if self.has_failed_again:
             found.outcome = FAILED_AGAIN
         if found.stalled_s is not None:
@@ -67,7 +67,7 @@ class Course(Entry, kw_only=True):
         return found
 
 
-class Left(NamedTuple):
+class Escalation(NamedTuple):
     """A record that leaves an incident to a person."""
 
     t_unix_s: float
@@ -93,29 +93,31 @@ class Handling:
     """Tracks each incident's faults and recovery attempts. Feed it journal records in order."""
 
     def __init__(self) -> None:
-        self.courses: list[Course] = []  #: oldest first, as are the next three
-        self.by_incident: dict[str, list[Course]] = defaultdict(list)
-        self.by_job: dict[str, list[Course]] = defaultdict(list)
-        self.by_node: dict[str, list[Course]] = defaultdict(list)
+        self.recoveries: list[Recovery] = []  #: oldest first, as are the next three
+        self.by_incident: dict[str, list[Recovery]] = defaultdict(list)
+        self.by_job: dict[str, list[Recovery]] = defaultdict(list)
+        self.by_node: dict[str, list[Recovery]] = defaultdict(list)
         #: The watchdog's faults of nodes, oldest first. One has a `rung` once a job is moved off for it.
-        self.node_faults: list[Course] = []
-        self.last_fault_of: dict[str, Course] = {}  #: by node
-        self.starting: dict[str, list[Course]] = {}  #: by job: it was restarted, and no step is seen yet
-        self.unjournaled: dict[int, Course] = {}  #: by `id`: faults that have changed; the reader empties it
+        self.node_faults: list[Recovery] = []
+        self.last_fault_of: dict[str, Recovery] = {}  #: by node
+        self.starting: dict[str, list[Recovery]] = {}  #: by job: it was restarted, and no step is seen yet
+        self.unjournaled: dict[
+            int, Recovery
+        ] = {}  #: by `id`: faults that have changed; the reader empties it
         # These four are by incident.
         self.symptom_unix_s: dict[str, float] = {}  #: when it opened, or its last symptom was journaled
-        self.gave_up: dict[str, Left] = {}  #: by the ladder
-        self.asked: dict[str, Left] = {}  #: an operator is needed
-        self.refused: dict[str, Left] = {}  #: a plan was refused, or its run has stopped
-        self._recovering: dict[str, Course] = {}  #: by job
+        self.gave_up: dict[str, Escalation] = {}  #: by the ladder
+        self.asked: dict[str, Escalation] = {}  #: an operator is needed
+        self.refused: dict[str, Escalation] = {}  #: a plan was refused, or its run has stopped
+        self._recovering: dict[str, Recovery] = {}  #: by job
         self._plans: dict[str, _Plan] = {}  #: not yet applied
-        self._runs: dict[str, tuple[Course, _Plan]] = {}  #: not yet ended
-        self._evacuations: dict[str, tuple[Course, _Plan]] = {}  #: likewise, with the node's fault
+        self._runs: dict[str, tuple[Recovery, _Plan]] = {}  #: not yet ended
+        self._evacuations: dict[str, tuple[Recovery, _Plan]] = {}  #: likewise, with the node's fault
         self._decided_unix_s: dict[str, float] = {}  #: by node: when the watchdog last gave it up
 
     def recovering(self) -> set[str]:
         """Return the incidents whose recovery has not ended."""
-        return {course.incident for course in self._recovering.values()}
+        return {recovery.incident for recovery in self._recovering.values()}
 
     def take(self, record: RecordData, t_unix_s: float, incident: Incident) -> None:
         """Fold in one record of `incident`."""
@@ -136,17 +138,17 @@ class Handling:
         elif isinstance(record, Note) and record.ladder is not None:
             self._take_ladder(record, t_unix_s, incident)
         elif isinstance(record, Note) and (record.divergence or {}).get("event") == "found":
-            for course in self.by_incident.get(name, [])[-1:]:
-                course.has_failed_again = course.outcome == RECOVERED
-                self._changed(course)
+            for recovery in self.by_incident.get(name, [])[-1:]:
+                recovery.has_failed_again = recovery.outcome == RECOVERED
+                self._changed(recovery)
         elif topics.topic_of(record) == topics.OPERATOR_NEEDED or (
             isinstance(record, DrainWaitAudit) and record.state == "expired"
         ):
-            self.asked[name] = Left(t_unix_s, text)
+            self.asked[name] = Escalation(t_unix_s, text)
         elif record.run is not None and record.run in self._runs:
             self._take_progress(record, record.run, t_unix_s)
         elif isinstance(record, Note) and record.code is not None:
-            self.refused[name] = Left(t_unix_s, text)
+            self.refused[name] = Escalation(t_unix_s, text)
 
     def _take_account(self, record: RecordData, t_unix_s: float, incident: Incident) -> None:
         """Fold in what only the fault's record needs. Paging depends on none of it."""
@@ -154,10 +156,10 @@ class Handling:
             if record.type == "decision" and record.node and record.action != RECOVER:
                 self._take_node_fault(record.node, record.happened_unix_s(t_unix_s), incident)
         elif record.topic == topics.FIRST_STEP:
-            for course in self.starting.pop(given(record.job), ()):
-                course.startup_s = max(0.0, record.happened_unix_s(t_unix_s) - course.resumed_unix_s)
-                course.has_first_step = True
-                self._changed(course)
+            for recovery in self.starting.pop(given(record.job), ()):
+                recovery.startup_s = max(0.0, record.happened_unix_s(t_unix_s) - recovery.resumed_unix_s)
+                recovery.has_first_step = True
+                self._changed(recovery)
         elif record.run is not None and record.run in self._evacuations:
             self._take_evacuation(record, record.run, t_unix_s)
 
@@ -197,27 +199,27 @@ class Handling:
         elif record.KIND == "run":
             fault.outcome = GAVE_UP if record.state == "held" else RUNNING
 
-    def _measure(self, course: Course, plan: _Plan, step: StepRecord, t_unix_s: float) -> None:
+    def _measure(self, recovery: Recovery, plan: _Plan, step: StepRecord, t_unix_s: float) -> None:
         """Take a stall's end from the step after which the job goes on: the run's checks take longer."""
-        if plan.restarts and (step.step, step.state) == ("stop", "started") and course.stood_unix_s is None:
-            course.stood_unix_s = t_unix_s
-        if course.stood_unix_s is None and step.pause_s is not None:
-            course.stalled_s = step.pause_s
+        if plan.restarts and (step.step, step.state) == ("stop", "started") and recovery.stood_unix_s is None:
+            recovery.stood_unix_s = t_unix_s
+        if recovery.stood_unix_s is None and step.pause_s is not None:
+            recovery.stalled_s = step.pause_s
         if step.step != ("start" if plan.restarts else "cut") or step.state != "done" or step.code:
             return
-        course.run = step.run
-        course.gpus = plan.gpus
-        course.resumed_unix_s = t_unix_s
-        if course.stood_unix_s is not None:
-            course.stalled_s = max(0.0, t_unix_s - course.stood_unix_s)
+        recovery.run = step.run
+        recovery.gpus = plan.gpus
+        recovery.resumed_unix_s = t_unix_s
+        if recovery.stood_unix_s is not None:
+            recovery.stalled_s = max(0.0, t_unix_s - recovery.stood_unix_s)
         if plan.restarts:
             # An evacuation and its swap are two records of one restart.
-            same_run = [other for other in self.starting.get(course.job, ()) if other.run == step.run]
-            self.starting[course.job] = [*same_run, course]
+            same_run = [other for other in self.starting.get(recovery.job, ()) if other.run == step.run]
+            self.starting[recovery.job] = [*same_run, recovery]
 
-    def _changed(self, course: Course) -> None:
-        if course.outcome == RECOVERED and not course.is_swap:
-            self.unjournaled[id(course)] = course
+    def _changed(self, recovery: Recovery) -> None:
+        if recovery.outcome == RECOVERED and not recovery.is_swap:
+            self.unjournaled[id(recovery)] = recovery
 
     def _take_plan(self, record: PlanRecord) -> None:
         plan = record.plan
@@ -241,95 +243,103 @@ class Handling:
         if (plan := self._plans.pop(record.plan, None)) is None:
             return
         person = "" if record.who == _POLICY else given(record.who)
-        course = self._recovering.get(plan.job) or self._given_up(incident.id, plan.job)
-        if course is None:
+        recovery = self._recovering.get(plan.job) or self._given_up(incident.id, plan.job)
+        if recovery is None:
             is_fault = plan.standing or plan.repeats_steps
             if not is_fault:
                 self._begin_evacuation(record.run, plan, person, incident)
             if person and not is_fault:
                 return
-            course = self._begin(incident, plan.job, plan.node, plan.tenant, t_unix_s)
-            course.is_swap = not is_fault
-            course.t_unix_s = incident.opened_unix_s if plan.standing else t_unix_s
-            course.stood_unix_s = incident.opened_unix_s if plan.standing else None
-        if not course.by_ladder or person:
-            course.rung = plan.runbook
-        if not course.is_swap:
-            self._recovering[plan.job] = course
-        course.outcome, course.person, course.tried_unix_s = RUNNING, person or course.person, t_unix_s
-        course.advance(t_unix_s, plan.runbook)
-        course.is_loss |= plan.assume_dead
-        self._add_nodes(course, plan.origins)
-        self._runs[record.run] = course, plan
+            recovery = self._begin(incident, plan.job, plan.node, plan.tenant, t_unix_s)
+            recovery.is_swap = not is_fault
+            recovery.t_unix_s = incident.opened_unix_s if plan.standing else t_unix_s
+            recovery.stood_unix_s = incident.opened_unix_s if plan.standing else None
+        if not recovery.by_ladder or person:
+            recovery.rung = plan.runbook
+        if not recovery.is_swap:
+            self._recovering[plan.job] = recovery
+        recovery.outcome, recovery.person, recovery.tried_unix_s = (
+            RUNNING,
+            person or recovery.person,
+            t_unix_s,
+        )
+        recovery.advance(t_unix_s, plan.runbook)
+        recovery.is_loss |= plan.assume_dead
+        self._add_nodes(recovery, plan.origins)
+        self._runs[record.run] = recovery, plan
 
-    def _given_up(self, incident: str, job: str) -> Course | None:
+    def _given_up(self, incident: str, job: str) -> Recovery | None:
         """Return the incident's fault if it is still to be recovered from."""
         last = next((c for c in reversed(self.by_incident.get(incident, ())) if c.job == job), None)
         return last if last and last.outcome == GAVE_UP and not last.is_swap else None
 
     def _take_progress(self, record: RecordData, run: str, t_unix_s: float) -> None:
         kind, state, text = record.KIND, record.state, str(record.text or "")
-        course, plan = self._runs[run]
+        recovery, plan = self._runs[run]
         if isinstance(record, Audit) and record.who is not None and record.who != _POLICY:
-            course.person = record.who
-        elif isinstance(record, StepRecord) and course.outcome == RUNNING:
-            course.advance(t_unix_s, plan.runbook, record.step, record.state)
-            self._measure(course, plan, record, t_unix_s)
+            recovery.person = record.who
+        elif isinstance(record, StepRecord) and recovery.outcome == RUNNING:
+            recovery.advance(t_unix_s, plan.runbook, record.step, record.state)
+            self._measure(recovery, plan, record, t_unix_s)
         elif kind == "run" and state in ENDS:
             del self._runs[run]
             if state == "done":
-                course.steps_lost = plan.steps_lost
-                self._changed(course)
-        if course.by_ladder and not course.person:  # it goes on to the next rung, and reports the end itself
+                recovery.steps_lost = plan.steps_lost
+                self._changed(recovery)
+        if (
+            recovery.by_ladder and not recovery.person
+        ):  # it goes on to the next rung, and reports the end itself
             return
         if kind == "run" and state == "done":
-            if not course.is_swap and course.stalled_s is None:  # no step has told when the job went on
-                course.stalled_s = max(0.0, t_unix_s - course.t_unix_s)
-            self._end(course, RECOVERED, t_unix_s)
+            if not recovery.is_swap and recovery.stalled_s is None:  # no step has told when the job went on
+                recovery.stalled_s = max(0.0, t_unix_s - recovery.t_unix_s)
+            self._end(recovery, RECOVERED, t_unix_s)
         elif kind == "run" and state in (*ENDS, "held"):
-            self.refused[course.incident] = Left(t_unix_s, f"run {run} is {state}: {text}".removesuffix(": "))
-            self._end(course, GAVE_UP, t_unix_s)
+            self.refused[recovery.incident] = Escalation(
+                t_unix_s, f"run {run} is {state}: {text}".removesuffix(": ")
+            )
+            self._end(recovery, GAVE_UP, t_unix_s)
         elif kind == "run" and state == "running":
-            course.outcome, course.tried_unix_s = RUNNING, t_unix_s
+            recovery.outcome, recovery.tried_unix_s = RUNNING, t_unix_s
         elif topics.topic_of(record) == topics.RUN_INTERRUPTED:
-            self.asked[course.incident] = Left(t_unix_s, text)
+            self.asked[recovery.incident] = Escalation(t_unix_s, text)
 
     def _take_ladder(self, record: Note, t_unix_s: float, incident: Incident) -> None:
         event, job = (
             msgspec.convert(record.ladder, LadderEvent),
             incident.job if record.job is None else record.job,
         )
-        course = self._recovering.get(job)
+        recovery = self._recovering.get(job)
         if event.event != "trouble":
-            course = course or next(reversed(self.by_incident.get(incident.id, ())), None)
-        elif course and course.incident != incident.id:
-            self._end(course, ENDED, t_unix_s)
-            course = None
-        if course is None:
+            recovery = recovery or next(reversed(self.by_incident.get(incident.id, ())), None)
+        elif recovery and recovery.incident != incident.id:
+            self._end(recovery, ENDED, t_unix_s)
+            recovery = None
+        if recovery is None:
             tenant = incident.tenant if incident.job == job else ""
-            course = self._begin(incident, job, record.node or "", tenant, t_unix_s)
-        if event.trouble and not course.by_ladder:
-            course.t_unix_s, course.what = event.trouble.since_unix_s, event.trouble.text
-            course.trouble = event.trouble
-            course.stood_unix_s = event.trouble.since_unix_s
+            recovery = self._begin(incident, job, record.node or "", tenant, t_unix_s)
+        if event.trouble and not recovery.by_ladder:
+            recovery.t_unix_s, recovery.what = event.trouble.since_unix_s, event.trouble.text
+            recovery.trouble = event.trouble
+            recovery.stood_unix_s = event.trouble.since_unix_s
             self.starting.pop(job, None)  # its next step follows this stall, and not the last
             self._judge_last_restart(job, event.trouble)
-        course.by_ladder = True
-        course.is_loss |= bool(event.trouble and event.trouble.kind == "lost")
-        self._add_nodes(course, {record.node or ""})
+        recovery.by_ladder = True
+        recovery.is_loss |= bool(event.trouble and event.trouble.kind == "lost")
+        self._add_nodes(recovery, {record.node or ""})
         if event.rung and event.event in ("tried", RECOVERED):
-            course.rung = event.rung
+            recovery.rung = event.rung
         if event.event in (RECOVERED, GAVE_UP, ENDED):
-            course.stalled_s = event.stalled_s or None
+            recovery.stalled_s = event.stalled_s or None
             if event.event == RECOVERED:
-                course.run = event.run or course.run
-            self._end(course, event.event, t_unix_s)
+                recovery.run = event.run or recovery.run
+            self._end(recovery, event.event, t_unix_s)
             if event.event == GAVE_UP:
                 lines = incident.findings[-1].get("why", ()) if incident.findings else ()
-                self.gave_up[incident.id] = Left(t_unix_s, str(record.text or ""), lines)
+                self.gave_up[incident.id] = Escalation(t_unix_s, str(record.text or ""), lines)
         elif event.event not in ("refused", "doubts", "stuck"):
-            course.outcome, course.tried_unix_s, self._recovering[job] = RUNNING, t_unix_s, course
-            course.advance(t_unix_s, event.event, event.rung)
+            recovery.outcome, recovery.tried_unix_s, self._recovering[job] = RUNNING, t_unix_s, recovery
+            recovery.advance(t_unix_s, event.event, event.rung)
 
     def _judge_last_restart(self, job: str, trouble: Trouble) -> None:
         for last in self.by_job[job][-2:-1]:
@@ -338,8 +348,8 @@ class Handling:
                 last.has_failed_again = is_same_run and not trouble.has_progressed(last.trouble)
                 self._changed(last)
 
-    def _begin(self, incident: Incident, job: str, node: str, tenant: str, t_unix_s: float) -> Course:
-        course = Course(
+    def _begin(self, incident: Incident, job: str, node: str, tenant: str, t_unix_s: float) -> Recovery:
+        recovery = Recovery(
             t_unix_s=t_unix_s,
             incident=incident.id,
             job=job,
@@ -348,21 +358,21 @@ class Handling:
             tenant=tenant,
             headway_unix_s=t_unix_s,
         )
-        for courses in (self.courses, self.by_incident[incident.id], self.by_job[job]):
-            courses.append(course)
-        self._add_nodes(course, {node})
-        return course
+        for recoveries in (self.recoveries, self.by_incident[incident.id], self.by_job[job]):
+            recoveries.append(recovery)
+        self._add_nodes(recovery, {node})
+        return recovery
 
-    def _add_nodes(self, course: Course, nodes: set[str]) -> None:
-        for node in nodes - course.nodes - {""}:
-            course.nodes.add(node)
-            self.by_node[node].append(course)
+    def _add_nodes(self, recovery: Recovery, nodes: set[str]) -> None:
+        for node in nodes - recovery.nodes - {""}:
+            recovery.nodes.add(node)
+            self.by_node[node].append(recovery)
 
-    def _end(self, course: Course, outcome: str, t_unix_s: float) -> None:
-        course.outcome, course.headway_unix_s, course.reached = outcome, t_unix_s, set()
-        if self._recovering.get(course.job) is course:
-            del self._recovering[course.job]
-        self._changed(course)
+    def _end(self, recovery: Recovery, outcome: str, t_unix_s: float) -> None:
+        recovery.outcome, recovery.headway_unix_s, recovery.reached = outcome, t_unix_s, set()
+        if self._recovering.get(recovery.job) is recovery:
+            del self._recovering[recovery.job]
+        self._changed(recovery)
 
 
 def _what(incident: Incident, tenant: str) -> str:
@@ -370,8 +380,8 @@ def _what(incident: Incident, tenant: str) -> str:
     return incident.title if incident.tenant in ("", tenant) else incident.kind
 
 
-def _node_fault(node: str, t_unix_s: float, incident: Incident) -> Course:
-    return Course(
+def _node_fault(node: str, t_unix_s: float, incident: Incident) -> Recovery:
+    return Recovery(
         t_unix_s=t_unix_s,
         incident=incident.id,
         job=incident.job,

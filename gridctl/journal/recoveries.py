@@ -17,7 +17,7 @@ _EARLIER_MAX = 64
 
 
 @dataclass
-class Recovery:
+class LadderRecovery:
     """From a job's trouble until it trains again or has ended."""
 
     incident: str
@@ -63,7 +63,7 @@ class Recoveries:
     """A controller that starts goes on from here, so no cap begins anew."""
 
     def __init__(self) -> None:
-        self.open: dict[str, Recovery] = {}  #: by job
+        self.open: dict[str, LadderRecovery] = {}  #: by job
         self.restarted_unix_s: dict[str, float] = {}  #: job -> when its ranks were last started again
         self.growth_undone_unix_s: dict[str, float] = {}  #: job -> when it last failed by growing
         self._troubles: dict[str, deque[Trouble]] = {}
@@ -76,7 +76,7 @@ class Recoveries:
         if event.trouble:
             known = self._troubles.setdefault(job, deque(maxlen=_EARLIER_MAX))
             earlier = [found for found in known if found.launch == event.trouble.launch]
-            self.open[job] = Recovery(given(note.incident), event.trouble, t_unix_s, earlier)
+            self.open[job] = LadderRecovery(given(note.incident), event.trouble, t_unix_s, earlier)
             known.append(event.trouble)
         elif (recovery := self.open.get(job)) is None:
             return

@@ -61,7 +61,7 @@ from gridctl.model.records import (
 )
 from gridctl.model.recovery.protection import CHECKPOINTS, SNAPSHOTS, Wanted
 from gridctl.model.recovery.rehearsals import Rehearsal
-from gridctl.model.recovery.transfers import Outcome
+from gridctl.model.recovery.transfers import TransferOutcome
 from gridctl.model.runs import ENDS, Incident, Run
 from gridctl.notify.schedule import NoticeHistory
 from gridctl.runbook.engine import progress
@@ -307,7 +307,7 @@ class JournalState:
             [p for p in self.plans.values() if p.id not in used and p.expires_unix_s > now_unix_s],
         )
 
-    def transfer_outcomes(self) -> list[Outcome]:
+    def transfer_outcomes(self) -> list[TransferOutcome]:
         """Return what the newest 50 runs that moved state have measured, oldest first."""
         runs = ((self.plans.get(plan), state) for plan, state in reversed(self.runs.values()))
         # The fixed costs of a rehearsal's small state would pass for a slow link.

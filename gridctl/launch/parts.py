@@ -21,7 +21,7 @@ _REST_S = 60.0
 _STOP_S = 15.0
 
 
-class Part:
+class SupervisedDaemon:
     """A daemon that `keep_running` starts, and starts again. `start` may raise `OSError`."""
 
     def __init__(self, start: Callable[[], Daemon]) -> None:
@@ -66,7 +66,7 @@ class Part:
             self.problem = why or "it exits without a word"
 
 
-class Agent(Part):
+class Agent(SupervisedDaemon):
     """The agent of one node, with its home in `scratch`. Raises `OSError`.
 
     Args:
@@ -115,7 +115,7 @@ class Agent(Part):
         return Daemon(["gridagent", "serve", f"--home={self.home}"], self.log, self._environ)
 
 
-class Controller(Part):
+class Controller(SupervisedDaemon):
     """The controller of one term. `home` reaches it from this machine."""
 
     def __init__(

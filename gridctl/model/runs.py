@@ -10,7 +10,7 @@ from gridctl.model.health.actions import RECOVER
 from gridctl.model.recovery.fixes import Fix
 from gridctl.model.recovery.ladder import STACKS_RULE
 from gridctl.model.recovery.proofs import RankProof
-from gridctl.model.recovery.transfers import Outcome
+from gridctl.model.recovery.transfers import TransferOutcome
 
 ENDS = ("done", "aborted", "rolled-back", "failed")
 
@@ -62,7 +62,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
         False  #: two spares contradict the rank; another rank is tested before it is accused
     )
     conclusion: str = ""  #: who computes wrongly, if that was decided
-    transfer: Outcome | None = None  #: once ranks have moved, or a standby is hot
+    transfer: TransferOutcome | None = None  #: once ranks have moved, or a standby is hot
     targets: list[str] = []  #: the nodes that its plan moves ranks to, or puts standbys on
     replanning: bool = False  #: its spare failed attestation, and the controller is looking for another
     next_run: str = ""  #: the run that then tries the next spare

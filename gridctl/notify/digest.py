@@ -13,7 +13,7 @@ from gridctl.model.display.digest import (
     RECOVERED,
     RUNNING,
     Digest,
-    Entry,
+    FaultRecord,
     Repair,
     Waiting,
 )
@@ -36,12 +36,12 @@ _OUTCOMES = {
 
 
 def summary(
-    faults: Sequence[Entry],
-    swaps: Sequence[Entry],
+    faults: Sequence[FaultRecord],
+    swaps: Sequence[FaultRecord],
     waiting: Sequence[Waiting],
     skipped: Mapping[str, Sequence[int]] | None = None,
     smaller: Sequence[SmallerSpan] = (),
-    other_faults: Sequence[Entry] = (),
+    other_faults: Sequence[FaultRecord] = (),
     repairs: Sequence[Repair] = (),
 ) -> str:
     """Return the digest in one line."""
@@ -68,20 +68,20 @@ def summary(
     return "; ".join(parts)
 
 
-def _outcome(fault: Entry) -> str:
+def _outcome(fault: FaultRecord) -> str:
     if fault.outcome == RECOVERED:
         return "recovered by a person" if fault.person else "recovered without a person"
     return _OUTCOMES.get(fault.outcome, fault.outcome)
 
 
-def _outcomes(faults: Sequence[Entry]) -> str:
+def _outcomes(faults: Sequence[FaultRecord]) -> str:
     texts = [_outcome(fault) for fault in faults]
     if len(set(texts)) == 1:
         return ("all " if len(texts) > 1 else "") + texts[0]
     return ", ".join(f"{texts.count(text)} {text}" for text in sorted(set(texts), reverse=True))
 
 
-def _losses(faults: Sequence[Entry]) -> str:
+def _losses(faults: Sequence[FaultRecord]) -> str:
     times_s = [fault.stalled_s for fault in faults if fault.stalled_s is not None]
     steps = [fault.steps_lost for fault in faults if fault.steps_lost is not None]
     if not (times_s or steps):
@@ -124,7 +124,7 @@ def sections(digest: Digest) -> Iterator[tuple[str, list[str]]]:
             yield heading, ["  " + "  ".join(map(str.ljust, row, widths)).rstrip() for row in cells]
 
 
-def _faults_heading(faults: Sequence[Entry]) -> str:
+def _faults_heading(faults: Sequence[FaultRecord]) -> str:
     of_nodes = sum(fault.is_node_fault for fault in faults)
     return f"Faults ({of_nodes} of a node, which `gridctl ask mtbf` counts)" if of_nodes else "Faults"
 
@@ -139,7 +139,7 @@ def _waiting_text(waiting: Waiting) -> str:
     return "; ".join(filter(None, (waiting.title, acked, waiting.why)))
 
 
-def _row(entry: Entry, outcome: str) -> list[str]:
+def _row(entry: FaultRecord, outcome: str) -> list[str]:
     steps = "?" if entry.steps_lost is None else str(entry.steps_lost)
     return [
         _time(entry.t_unix_s),

@@ -7,8 +7,8 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from gridagent.wire import StreamRecord
-from gridctl.assess.brier_score import Outcome
-from gridctl.assess.fault_history import DAY_S, Entry, hindcast
+from gridctl.assess.brier_score import ForecastOutcome
+from gridctl.assess.fault_history import DAY_S, FaultFields, hindcast
 from gridctl.assess.rates import Tables
 from gridctl.model.health.findings import WatchedNode
 from gridctl.model.health.truth import Truth
@@ -28,23 +28,24 @@ class ForecastScorer:
         self.warnings: list[str] = []  #: complete after `outcomes`
         self._gpus = {node.name: node.gpus for node in nodes}
         self._entries = [
-            Entry(t_unix_s=0.0, kind="audit", data={"node": name, "t_unix_s": 0.0}) for name in self._gpus
+            FaultFields(t_unix_s=0.0, kind="audit", data={"node": name, "t_unix_s": 0.0})
+            for name in self._gpus
         ]
 
     def record(self, record: StreamRecord) -> None:
         """Consume a record; only operators' notes about a node are used."""
         if record.kind == "note" and record.v.get("action") in _UNCORDON_ACTIONS:
             data = {"what": "uncordon", "node": record.node, "t_unix_s": record.t_unix_s}
-            self._entries.append(Entry(t_unix_s=record.t_unix_s, kind="audit", data=data))
+            self._entries.append(FaultFields(t_unix_s=record.t_unix_s, kind="audit", data=data))
 
     def line(self, line: Mapping[str, Any]) -> None:
         """Consume a line as `gridctl replay` prints it."""
         if line["type"] in ("finding", "verdict", "decision") and line["node"]:
             data = {"layer": "", "fault": "", **line, "t_unix_s": line["t"]}
             kind = "decision" if line["type"] == "decision" else "finding"
-            self._entries.append(Entry(t_unix_s=line["t"], kind=kind, data=data))
+            self._entries.append(FaultFields(t_unix_s=line["t"], kind=kind, data=data))
 
-    def outcomes(self, truth: Truth) -> list[Outcome]:
+    def outcomes(self, truth: Truth) -> list[ForecastOutcome]:
         """Return every forecast with its outcome; none for a recording shorter than two days.
 
         Forecasts are per node, so a fault that spans several nodes (a job, a location) counts for none.

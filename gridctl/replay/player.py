@@ -21,7 +21,7 @@ from gridctl.assess.forecast import Forecast, forecast
 from gridctl.assess.rates import FleetHistory, base_of, tables
 from gridctl.assess.risk import Index, Known, indices, weights
 from gridctl.errors import ConfigError
-from gridctl.model.display.live import Health, IncidentRow, Picture
+from gridctl.model.display.live import FleetPicture, Health, IncidentRow
 from gridctl.model.display.rows import STALE_S, incident_row, job_row, node_row
 from gridctl.model.fleet import Node, jobs, spares
 from gridctl.model.health.actions import RECOVER
@@ -219,7 +219,7 @@ class SeekableReplay:
             self._quiet_risks[verdict, gpus] = risk
         return risk
 
-    def picture(self) -> Picture:
+    def picture(self) -> FleetPicture:
         """Return the fleet's state at the current position. Raises `ConfigError` once a limit was met."""
         if self._refusal:
             raise self._refusal  # or the console would show the refused rest as the recording's end
@@ -248,7 +248,7 @@ class SeekableReplay:
             if not node.polled and row.verdict in ("healthy", "blind"):
                 row = msgspec.structs.replace(row, verdict="unknown", why=NO_DATA, risk=None, p_24h=None)
             rows[node.name] = msgspec.structs.replace(row, **since) if since else row
-        return Picture(
+        return FleetPicture(
             t_unix_s=self.start_unix_s + self.t_s,
             health=Health(
                 fleet=self.header.name or self._path.name, pid=0, version=__version__, mode="replay"

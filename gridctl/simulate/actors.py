@@ -5,7 +5,7 @@ import random
 from gridctl.model.health.findings import WatchedNode
 from gridctl.simulate.layout import uptime_s
 from gridctl.simulate.story import Patch, Silence
-from gridctl.simulate.values import Sound
+from gridctl.simulate.values import HealthyReadings
 
 _CHECKPOINT_STEPS = 50
 
@@ -17,7 +17,7 @@ class Actor:
         self.index = index
         self.name = facts.name
         self.gpus = [f"gpu:{number}" for number in range(facts.gpus)]
-        self.sound = Sound(facts, chance)
+        self.sound = HealthyReadings(facts, chance)
         self.boot = f"{chance.getrandbits(32):08x}"
         self.beats = 0
         self.dense = 0

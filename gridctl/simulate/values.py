@@ -17,7 +17,7 @@ _IDLE = {
 }
 
 
-class Sound:
+class HealthyReadings:
     """A healthy node's values: a baseline per node, plus noise."""
 
     def __init__(self, node: WatchedNode, chance: random.Random) -> None:

@@ -21,7 +21,7 @@ from textual.widget import Widget
 from gridagent.common.plural import plural
 from gridctl.actions.catalog import HOME, PLACES
 from gridctl.errors import UsageError
-from gridctl.model.display.live import Live, Picture
+from gridctl.model.display.live import FleetPicture, Live
 from gridctl.tui.actions.commands import Commands
 from gridctl.tui.actions.flow import ActionFlow
 from gridctl.tui.actions.palette import PaletteProvider
@@ -241,7 +241,7 @@ class ConsoleApp(LiveApp, inherit_bindings=False):
             if view is self.current_view:
                 self._show_current()
             if self.picture.health:
-                view.apply_change(Change.between(Picture(), self.picture))
+                view.apply_change(Change.between(FleetPicture(), self.picture))
             if self.lost:
                 view.lost()
             self.show_footer()

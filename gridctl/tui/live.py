@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, TypeVar
 
 from gridctl.errors import GridctlError, Refused, UsageError
-from gridctl.model.display.live import Live, Picture
+from gridctl.model.display.live import FleetPicture, Live
 from gridctl.tui.data.feed import Feed, KeyPriority, Lost, Received, in_thread
 from gridctl.tui.data.replay import Player
 from gridctl.tui.frame.header import Header
@@ -36,9 +36,9 @@ class LiveApp(ScreenDiffApp, inherit_bindings=False):
     ) -> None:
         super().__init__()
         self.client, self.preferences, self.player, self.clock = client, preferences, player, clock
-        self.picture = Picture()  #: what the views show
+        self.picture = FleetPicture()  #: what the views show
         self.lost = ""  #: why updates have stopped
-        self._withheld: Picture | None = None  #: the latest state, while the views are paused
+        self._withheld: FleetPicture | None = None  #: the latest state, while the views are paused
         self._opening: object = None  #: stands for the replay that was last asked for, until it is open
         self._updated_s = self._paused_at_s = 0.0
         self._listen, self._key_priority = listen, KeyPriority()
@@ -77,7 +77,7 @@ class LiveApp(ScreenDiffApp, inherit_bindings=False):
     def _follow(self, player: Player | None) -> None:
         """Take all further updates from this player, or (None) from the controller."""
         self._end_feed()
-        self.player, self.picture, self.lost, self._withheld = player, Picture(), "", None
+        self.player, self.picture, self.lost, self._withheld = player, FleetPicture(), "", None
         self._feed = self._new_feed()
         self._feed.start()
 

@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 
 from gridagent.train import CONTEXT, Session
-from gridagent.train.state.inventory import Entry, digests
+from gridagent.train.state.inventory import StateEntry, digests
 from gridagent.train.transport import partial
 from gridagent.train.variables.variables import describe
 
@@ -95,7 +95,7 @@ def move(folder, text, step=12):
             )
             for entry in partial.live_inventory(session.state):
                 data = entry.data if isinstance(entry.data, bytes) else entry.data.clone()
-                sent[entry.name] = Entry(entry.name, entry.category, data)
+                sent[entry.name] = StateEntry(entry.name, entry.category, data)
 
     def as_spare(session):
         if session.step == WARMUP_STEPS:

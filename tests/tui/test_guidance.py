@@ -5,7 +5,7 @@ from textual.events import Key
 from textual.keys import _character_to_key
 from textual.pilot import Pilot
 
-from gridctl.model.display.live import IncidentRow, JobRow, Live, NodeRow, Picture
+from gridctl.model.display.live import FleetPicture, IncidentRow, JobRow, Live, NodeRow
 from gridctl.model.plans import Plan, Step
 from gridctl.model.runs import Run
 from gridctl.tui.actions.confirm import Confirm
@@ -263,7 +263,7 @@ def test_colours_by_job_and_by_step_time() -> None:
         JobRow(name=name, state="training", world_size=3, ranks=3, epoch=0, step=1, nodes=list(nodes))
         for name, nodes in (("x", "abc"), ("y", "ce"))
     ]
-    picture = Picture(nodes={row.name: row for row in rows}, jobs=jobs)
+    picture = FleetPicture(nodes={row.name: row for row in rows}, jobs=jobs)
 
     def signs(mode: str) -> list[str]:
         return ["".join(letter for _, letter in colours(picture, mode)(row.name)) for row in rows]

@@ -13,7 +13,7 @@ REQUEUES_MAX, REQUEUES_MAX_RESUMING = 5, 100
 _FIELDS = "JobID State RestartCnt StartTime EndTime PreemptTime Requeue BatchFlag BatchHost Partition".split()
 
 
-class Row(NamedTuple):
+class QueuedJob(NamedTuple):
     """A job. Times are 0 where it has none."""
 
     id: str
@@ -33,14 +33,14 @@ def command(ids: Iterable[str]) -> list[str]:
     return ["squeue", "--all", "--noheader", "--states=all", f"--jobs={','.join(ids)}", f"--Format={form}"]
 
 
-def parse(output: str) -> dict[str, Row]:
+def parse(output: str) -> dict[str, QueuedJob]:
     """Return the rows by the job's id. Raises `ValueError`."""
     rows = {}
     for line in filter(str.strip, output.splitlines()):
         job, state, requeues, *times, requeue, batch, host, partition, _ = map(str.strip, line.split("|"))
         start, end, preempted = (int(text) if text.isdecimal() else 0 for text in times)
         is_batch = batch not in ("", "0")
-        rows[job] = Row(
+        rows[job] = QueuedJob(
             job,
             state,
             int(requeues),

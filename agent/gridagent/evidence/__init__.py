@@ -1,7 +1,7 @@
 """Collect a node's diagnostics into an archive before anything destroys them.
 
 A collection runs in a child process (`python -m gridagent.evidence`), so that a driver hang or high memory
-use cannot harm the agent. The child reads an `Order` from stdin and prints an `Outcome`.
+use cannot harm the agent. The child reads an `Order` from stdin and prints an `CollectionResult`.
 """
 
 from typing import Any
@@ -43,7 +43,7 @@ class Order(msgspec.Struct, frozen=True, kw_only=True):
     bytes_max: int = BYTES_MAX
 
 
-class Outcome(msgspec.Struct, frozen=True, kw_only=True):
+class CollectionResult(msgspec.Struct, frozen=True, kw_only=True):
     """The result of a collection; `error` says why there is no archive."""
 
     bytes: int = 0

@@ -20,7 +20,7 @@ import msgspec
 
 from gridagent.common.log_level import trace_log
 from gridagent.common.redact import redacted, redacted_argv, redacted_text
-from gridagent.evidence import Order, Outcome, RankProcess, files, tools
+from gridagent.evidence import CollectionResult, Order, RankProcess, files, tools
 from gridagent.exits.stacks import stacks_of
 from gridagent.users.rights import guest_uid
 from gridagent.users.untrusted import runs_as
@@ -52,7 +52,7 @@ class Item(msgspec.Struct, frozen=True):
     gather: Callable[[int, float], Collected]
 
 
-def collect(order: Order) -> Outcome:
+def collect(order: Order) -> CollectionResult:
     """Write the archive. Bad or missing data on the node never raises."""
     folder = Path(order.folder)
     part = folder / f"{order.id}.part"
@@ -62,7 +62,9 @@ def collect(order: Order) -> Outcome:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
-                return Outcome(error="another collection is running on this node; wait for it to finish")
+                return CollectionResult(
+                    error="another collection is running on this node; wait for it to finish"
+                )
             _remove_leftovers(folder)
             with tempfile.TemporaryDirectory(prefix="work-", dir=folder, ignore_cleanup_errors=True) as work:
                 outcome = _pack(order, part, work)
@@ -72,10 +74,12 @@ def collect(order: Order) -> Outcome:
         trace_log.debug("the collection of evidence failed", exc_info=True)
         with contextlib.suppress(OSError):
             part.unlink(missing_ok=True)
-        return Outcome(error=f"cannot write {error.filename or folder}: {error.strerror}; nothing was kept")
+        return CollectionResult(
+            error=f"cannot write {error.filename or folder}: {error.strerror}; nothing was kept"
+        )
 
 
-def _pack(order: Order, part: Path, work: str) -> Outcome:
+def _pack(order: Order, part: Path, work: str) -> CollectionResult:
     end_s = time.monotonic() + order.deadline_s
     left = order.bytes_max
     found: list[EvidenceItem] = []
@@ -97,7 +101,7 @@ def _pack(order: Order, part: Path, work: str) -> Outcome:
         digest = hashlib.file_digest(packed, "sha256").hexdigest()
         size = os.fstat(packed.fileno()).st_size
     part.rename(part.with_suffix(".tar.gz"))
-    return Outcome(bytes=size, sha256=digest, items=found)
+    return CollectionResult(bytes=size, sha256=digest, items=found)
 
 
 def _gather_with_limits(item: Item, bytes_max: int, seconds: float) -> Collected:

@@ -39,7 +39,7 @@ _WITHOUT_COMMANDS = (
 _IGNORING_SIGNALS = ("/bin/sh", "-c", 'trap "" TERM; exec "$@"', "sh")
 
 
-def why_not_requeue(job: squeue.Row, now_unix_s: float, *, resumes: bool, was_terminated: bool) -> str:
+def why_not_requeue(job: squeue.QueuedJob, now_unix_s: float, *, resumes: bool, was_terminated: bool) -> str:
     """Return why a running job is left to end; "" if it is requeued. Pure."""
     if not job.may_requeue:
         return "it was not submitted with `sbatch --requeue`"
@@ -154,7 +154,7 @@ def requeue(
     return not why
 
 
-def _exclude(job: squeue.Row, bad_nodes: Collection[str]) -> str:
+def _exclude(job: squeue.QueuedJob, bad_nodes: Collection[str]) -> str:
     """Exclude `bad_nodes` from the job's next start, and return a line that says whether that worked.
 
     Slurm allows this only for a pending job. A requeued job cannot start before this task has ended.
@@ -190,7 +190,7 @@ def batch_host() -> str:
     return job.batch_host if job else ""
 
 
-def _own_job() -> squeue.Row | None:
+def _own_job() -> squeue.QueuedJob | None:
     """Return this task's Slurm job while this start of it runs, else None.
 
     A job that was cancelled is thus never requeued.

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from gridagent.errors import OpFailed, Refused
-from gridagent.evidence import BYTES_MAX, Order, Outcome, RankProcess
+from gridagent.evidence import BYTES_MAX, CollectionResult, Order, RankProcess
 from gridagent.home import AgentConfig, Home
 from gridagent.launcher.spec import LaunchError, Launches
 from gridagent.ops import arguments
@@ -143,7 +143,7 @@ class CollectEvidence:
         )
 
 
-async def _run_collector(order: Order, deadline_s: float) -> Outcome:
+async def _run_collector(order: Order, deadline_s: float) -> CollectionResult:
     """Run the collector process. Raises `OpFailed` if it times out or its output is unreadable."""
     child = await asyncio.create_subprocess_exec(
         sys.executable,
@@ -156,7 +156,7 @@ async def _run_collector(order: Order, deadline_s: float) -> Outcome:
     try:
         async with asyncio.timeout(deadline_s):
             output, _ = await child.communicate(msgspec.json.encode(order))
-        return msgspec.json.decode(output, type=Outcome)
+        return msgspec.json.decode(output, type=CollectionResult)
     except TimeoutError as error:
         raise OpFailed(f"the collection timed out after {deadline_s:.0f} s; nothing was kept") from error
     except msgspec.MsgspecError as error:

@@ -29,7 +29,7 @@ from gridctl.client.queries import repairs_of, stalls_of
 from gridctl.errors import UsageError
 from gridctl.model.cluster.hostlist import compress
 from gridctl.model.display import units
-from gridctl.model.display.digest import AWAITING_REPAIR, Entry
+from gridctl.model.display.digest import AWAITING_REPAIR, FaultRecord
 from gridctl.model.display.units import AT_ASSUMED, dollars
 from gridctl.model.recovery.fixes import Stall
 from gridctl.model.runs import Incident
@@ -229,7 +229,7 @@ def digest(
     swaps = set(map(id, found.swaps))
     columns = [
         Column("type", lambda entry: "swap" if id(entry) in swaps else "fault"),
-        *attribute_columns(*Entry.__struct_fields__),
+        *attribute_columns(*FaultRecord.__struct_fields__),
     ]
     present(
         Page(to_full_builtins(found), columns, [*found.faults, *found.other_faults, *found.swaps]), output

@@ -68,7 +68,7 @@ def report(
 
 def compare(context: typer.Context, incident: Id, other: Other, output: Output = Format.table) -> None:
     """Compare two incidents side by side."""
-    from gridctl.history.report.compare import Row
+    from gridctl.history.report.compare import ComparisonRow
     from gridctl.history.report.compare import compare as rows
 
     found = rows(*_reports(Console.of(context).home, incident, other))
@@ -77,8 +77,8 @@ def compare(context: typer.Context, incident: Id, other: Other, output: Output =
         Column(incident, lambda row: row.a),
         Column(other, lambda row: row.b),
     )
-    data = [dict(zip(Row._fields, row, strict=True)) for row in found]
-    items = [Row(*row.texts()) for row in found] if output.is_table else found
+    data = [dict(zip(ComparisonRow._fields, row, strict=True)) for row in found]
+    items = [ComparisonRow(*row.texts()) for row in found] if output.is_table else found
     present(Page(data=data, columns=columns, items=items), output)
 
 

@@ -1,4 +1,4 @@
-"""Build the live view of the fleet: one `Picture` per second, shared by all consoles."""
+"""Build the live view of the fleet: one `FleetPicture` per second, shared by all consoles."""
 
 import math
 import os
@@ -11,7 +11,7 @@ from gridctl.control.incidents.repairs import awaiting_repair
 from gridctl.control.runs.placement import judged_spares
 from gridctl.control.runs.rollout import rollout_status
 from gridctl.detect.job.ended_jobs import listed_jobs
-from gridctl.model.display.live import Health, JobRow, NodeRow, Picture
+from gridctl.model.display.live import FleetPicture, Health, JobRow, NodeRow
 from gridctl.model.display.rows import incident_row, job_row, maintenance_rows, node_row
 from gridctl.model.fleet import WAITING_OR_BARRED, Node, Spare, state_of
 from gridctl.model.health.findings import Finding
@@ -47,21 +47,21 @@ class PictureBuilder:
 
     def __init__(self, controller: "Controller") -> None:
         self._controller = controller
-        self._picture = Picture()
+        self._picture = FleetPicture()
         self._built_s = float("-inf")
         self._row_keys: dict[str, _RowKey] = {}
         self._risk: dict[str, tuple[int, float | None, str]] = {}
         self._ticks = 0
         self._jobs_due_s = float("-inf")
 
-    def current(self) -> Picture:
+    def current(self) -> FleetPicture:
         """Return a picture of the fleet that is less than a second old."""
         if time.monotonic() - self._built_s >= LIVE_S / 2:
             self._picture = self._build()
             self._built_s = time.monotonic()
         return self._picture
 
-    def _build(self) -> Picture:
+    def _build(self) -> FleetPicture:
         controller, state = self._controller, self._controller.fleet.state
         controller.fleet.refresh()
         now_unix_s = time.time()
@@ -73,7 +73,7 @@ class PictureBuilder:
         scene = controller.scenes.now()
         unended = set(state.unfinished_runs())
         hidden = set([run for run in state.runs if run not in unended][:-RUNS_ENDED_MAX])
-        return Picture(
+        return FleetPicture(
             t_unix_s=now_unix_s,
             health=self._health(),
             nodes=self._rows(nodes, parked, now_unix_s),

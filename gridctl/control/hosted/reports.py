@@ -58,10 +58,12 @@ def review(home: Home, week: str, from_unix_s: float, until_unix_s: float) -> Re
 @hosted
 def skills(home: Home, gpus: dict[str, int]) -> list[brier_score.Skill]:
     """Score the forecasts over the whole journal. `gpus` has each node's number of GPUs."""
-    from gridctl.assess.fault_history import Entry, hindcast
+    from gridctl.assess.fault_history import FaultFields, hindcast
     from gridctl.assess.rates import tables
 
-    entries = [Entry(t_unix_s=r.t_unix_s, kind=r.kind, data=r.data) for r in journal.read(journal_of(home))]
+    entries = [
+        FaultFields(t_unix_s=r.t_unix_s, kind=r.kind, data=r.data) for r in journal.read(journal_of(home))
+    ]
     return brier_score.skills(hindcast(entries, tables(), gpus))
 
 

@@ -12,7 +12,7 @@ from gridctl.control.incidents.repairs import awaiting_repair
 from gridctl.control.incidents.unattended import TAKE_UP_S, judge_now, out_of_service
 from gridctl.detect.job.dead_jobs import JOB_DIED
 from gridctl.detect.job.dead_ranks import KINDS as STALLS
-from gridctl.journal.handling import Course
+from gridctl.journal.handling import Recovery
 from gridctl.journal.incidents import Incidents
 from gridctl.model.display.digest import (
     ENDED,
@@ -20,7 +20,7 @@ from gridctl.model.display.digest import (
     RECOVERED,
     RUNNING,
     Digest,
-    Entry,
+    FaultRecord,
     NodeOut,
     Repair,
     Waiting,
@@ -51,19 +51,19 @@ def gather(
     """Return the digest of a period: of one job, of one tenant's jobs and nodes, or by default of all."""
     incidents = fleet.state.incidents
 
-    def is_chosen(about: Course | Incident) -> bool:
+    def is_chosen(about: Recovery | Incident) -> bool:
         return job in ("", about.job) and tenant in ("", about.tenant) and not is_rehearsal(about.job)
 
-    handled = [*incidents.handling.courses, *_not_taken_up(fleet, since_unix_s, now_unix_s)]
-    courses = [
-        course
-        for course in _with_node_faults(fleet, handled, since_unix_s, now_unix_s)
-        if since_unix_s <= course.t_unix_s < until_unix_s and is_chosen(course)
+    handled = [*incidents.handling.recoveries, *_not_taken_up(fleet, since_unix_s, now_unix_s)]
+    recoveries = [
+        recovery
+        for recovery in _with_node_faults(fleet, handled, since_unix_s, now_unix_s)
+        if since_unix_s <= recovery.t_unix_s < until_unix_s and is_chosen(recovery)
     ]
-    courses.sort(key=lambda course: course.t_unix_s)
-    faults: list[Entry] = [c.entry() for c in courses if c.job and not c.is_swap]
-    other_faults = [course.entry() for course in courses if not course.job]
-    swaps = [course.entry() for course in courses if course.is_swap]
+    recoveries.sort(key=lambda recovery: recovery.t_unix_s)
+    faults: list[FaultRecord] = [c.entry() for c in recoveries if c.job and not c.is_swap]
+    other_faults = [recovery.entry() for recovery in recoveries if not recovery.job]
+    swaps = [recovery.entry() for recovery in recoveries if recovery.is_swap]
     waiting = _waiting(
         fleet, list(filter(is_chosen, incidents.open())), now_unix_s, whole=not (job or tenant)
     )
@@ -73,7 +73,7 @@ def gather(
         for name, incident in awaiting_repair(fleet).items()
         if is_chosen(incident)
     ]
-    skipped = _skipped(fleet, since_unix_s, job, courses if tenant else None)
+    skipped = _skipped(fleet, since_unix_s, job, recoveries if tenant else None)
     smaller = _smaller(fleet, (since_unix_s, min(until_unix_s, now_unix_s)), job, tenant)
     digest = Digest(
         since_unix_s=since_unix_s,
@@ -86,7 +86,7 @@ def gather(
         faults=faults,
         other_faults=other_faults,
         swaps=swaps,
-        nodes_out=_nodes_out(fleet, {course.node for course in courses}, job, tenant),
+        nodes_out=_nodes_out(fleet, {recovery.node for recovery in recoveries}, job, tenant),
     )
     return _for_tenant(fleet, digest, tenant) if tenant else digest
 
@@ -94,7 +94,7 @@ def gather(
 def _for_tenant(fleet: KnownFleet, digest: Digest, tenant: str) -> Digest:
     """Mask the names of other tenants' jobs, even of ended ones: a cordon's reason may still name one."""
     handling = fleet.state.incidents.handling
-    known = [*handling.courses, *(fault for fault in handling.node_faults if fault.rung)]
+    known = [*handling.recoveries, *(fault for fault in handling.node_faults if fault.rung)]
     foreign = {c.job for c in known if c.tenant != tenant} - {c.job for c in known if c.tenant == tenant}
     foreign = (foreign - fleet.nodes.keys()) | foreign_jobs(fleet.nodes, tenant)
     return msgspec.convert(masked(msgspec.to_builtins(digest), foreign.__contains__), Digest)
@@ -112,11 +112,13 @@ def _nodes_out(fleet: KnownFleet, concerned: set[str], job: str, tenant: str) ->
 
 
 def _skipped(
-    fleet: KnownFleet, since_unix_s: float, job: str, tenants_courses: list[Course] | None
+    fleet: KnownFleet, since_unix_s: float, job: str, tenants_recoveries: list[Recovery] | None
 ) -> dict[str, list[int]]:
-    """Return the steps that jobs have skipped. A tenant sees only those of the jobs in its courses."""
+    """Return the steps that jobs have skipped. A tenant sees only those of the jobs in its recoveries."""
     found = fleet.state.divergences.skips_by_job(since_unix_s)
-    visible = found.keys() if tenants_courses is None else {course.job for course in tenants_courses}
+    visible = (
+        found.keys() if tenants_recoveries is None else {recovery.job for recovery in tenants_recoveries}
+    )
     return {name: steps for name, steps in found.items() if name in visible and job in ("", name)}
 
 
@@ -130,11 +132,11 @@ def _why_out(node: Node, state: str) -> str:
     return node.status.cordon_reason if node.status and state != "unreachable" else node.error
 
 
-def _not_taken_up(fleet: KnownFleet, since_unix_s: float, now_unix_s: float) -> list[Course]:
+def _not_taken_up(fleet: KnownFleet, since_unix_s: float, now_unix_s: float) -> list[Recovery]:
     """Return the stalls and deaths of jobs for which no recovery was begun."""
     incidents = fleet.state.incidents
     return [
-        Course(
+        Recovery(
             t_unix_s=incident.opened_unix_s,
             incident=incident.id,
             job=incident.job,
@@ -151,15 +153,15 @@ def _not_taken_up(fleet: KnownFleet, since_unix_s: float, now_unix_s: float) -> 
 
 
 def _with_node_faults(
-    fleet: KnownFleet, handled: list[Course], since_unix_s: float, now_unix_s: float
-) -> list[Course]:
+    fleet: KnownFleet, handled: list[Recovery], since_unix_s: float, now_unix_s: float
+) -> list[Recovery]:
     """Add the watchdog's faults of nodes. One that has stalled a job counts once, as that stall."""
-    stalls: dict[str, list[Course]] = defaultdict(list)  # by incident, and by node
-    for course in handled:
-        if not course.is_swap and course.t_unix_s >= since_unix_s - _STALL_MAX_S:
-            for name in {course.incident, course.node, *course.nodes}:
-                stalls[name].append(course)
-    marked: dict[int, Course] = {}
+    stalls: dict[str, list[Recovery]] = defaultdict(list)  # by incident, and by node
+    for recovery in handled:
+        if not recovery.is_swap and recovery.t_unix_s >= since_unix_s - _STALL_MAX_S:
+            for name in {recovery.incident, recovery.node, *recovery.nodes}:
+                stalls[name].append(recovery)
+    marked: dict[int, Recovery] = {}
     added = []
     for fault in fleet.state.incidents.handling.node_faults:
         if fault.t_unix_s < since_unix_s - _DECIDED_WITHIN_S:
@@ -172,10 +174,10 @@ def _with_node_faults(
         else:
             outcome = _outcome(fleet, fleet.state.incident(fault.incident), now_unix_s)
             added.append(replace(fault, job="", outcome=outcome))
-    return [*(marked.get(id(course), course) for course in handled), *added]
+    return [*(marked.get(id(recovery), recovery) for recovery in handled), *added]
 
 
-def _is_meanwhile(stall: Course, fault: Course) -> bool:
+def _is_meanwhile(stall: Recovery, fault: Recovery) -> bool:
     until_unix_s = max(stall.t_unix_s, stall.headway_unix_s) + _DECIDED_WITHIN_S
     return stall.t_unix_s - _DECIDED_WITHIN_S <= fault.t_unix_s <= until_unix_s
 
@@ -212,10 +214,10 @@ def _is_covered(incidents: Incidents, incident: Incident) -> bool:
     """Return whether a recovery of its job tells of it, as when the ranks of two nodes died together."""
     opened_unix_s = incident.opened_unix_s
     return incident.id in incidents.handling.by_incident or any(
-        not course.is_swap
-        and course.t_unix_s - TAKE_UP_S <= opened_unix_s
-        and (course.outcome == RUNNING or opened_unix_s <= course.headway_unix_s)
-        for course in incidents.handling.by_job.get(incident.job, ())
+        not recovery.is_swap
+        and recovery.t_unix_s - TAKE_UP_S <= opened_unix_s
+        and (recovery.outcome == RUNNING or opened_unix_s <= recovery.headway_unix_s)
+        for recovery in incidents.handling.by_job.get(incident.job, ())
     )
 
 

@@ -9,7 +9,7 @@ from gridctl.control.fleet.known import KnownFleet
 from gridctl.detect.fleet.grouping import SILENT_HANG
 from gridctl.detect.job.dead_jobs import JOB_DIED
 from gridctl.detect.job.dead_ranks import KINDS as STALLS
-from gridctl.journal.handling import Course, Handling, Left
+from gridctl.journal.handling import Escalation, Handling, Recovery
 from gridctl.model.cluster.drains import NODE_DRAINED
 from gridctl.model.display.digest import GAVE_UP, RECOVERED, RUNNING
 from gridctl.model.fleet import JobIndex, Node, Rank, jobs_on
@@ -25,8 +25,8 @@ _SILENCE_LAG_S = 300.0
 _OF_JOB = {*STALLS, ladder.JOB_FAILED, ladder.JOB_HUNG, ladder.NODE_LOST, SILENT_HANG}
 _OF_JOB |= {"collective_timeout", "watchdog_stuck"}  # what the other ranks log meanwhile
 _OF_LOST_NODE = {"peer_unreachable", "missing_data"}
-#: Of a job's or a node's courses, only so many of the newest can matter.
-_COURSES_MAX = 50
+#: Of a job's or a node's recoveries, only so many of the newest can matter.
+_RECOVERIES_MAX = 50
 #: Ranks report a bad loss within this time of the steps by which detection finds it.
 _RANKS_REPORT_S = 10.0
 _BACK = "the loss is as usual again"
@@ -57,9 +57,14 @@ def judge_now(fleet: KnownFleet, incident: Incident, now_unix_s: float) -> Judge
     found = judge(incident, handling, jobs, now_unix_s, is_out=bool(node and out_of_service(node)))
     if not found.is_quiet:
         return found
-    courses = _courses(incident, handling, ())
-    nodes = {incident.node, *(course.node for course in courses if course.incident == incident.id)} - {""}
-    for job in jobs | {course.job for course in courses if course.headway_unix_s >= incident.opened_unix_s}:
+    recoveries = _recoveries(incident, handling, ())
+    nodes = {
+        incident.node,
+        *(recovery.node for recovery in recoveries if recovery.incident == incident.id),
+    } - {""}
+    for job in jobs | {
+        recovery.job for recovery in recoveries if recovery.headway_unix_s >= incident.opened_unix_s
+    }:
         if _is_held_back(fleet, job, nodes):
             return Judgement()
     return found
@@ -117,18 +122,20 @@ def judge(
 ) -> Judgement:
     """Judge an incident of armed `jobs`. `is_out`: its node is out of service. Pure."""
     symptoms = _Symptoms(incident)
-    courses = _since_last_symptom(incident, symptoms, handling, jobs)
-    tried_unix_s = max((course.tried_unix_s for course in courses), default=0.0)
+    recoveries = _since_last_symptom(incident, symptoms, handling, jobs)
+    tried_unix_s = max((recovery.tried_unix_s for recovery in recoveries), default=0.0)
     for left in (handling.gave_up.get(incident.id), handling.asked.get(incident.id)):
         if left and left.t_unix_s >= tried_unix_s:
             return _left(left)
-    if _is_for_people(incident, symptoms) or any(course.person for course in courses):
+    if _is_for_people(incident, symptoms) or any(recovery.person for recovery in recoveries):
         return Judgement()
     latest = list(
-        {course.job: course for course in courses if _can_cure(course, incident, symptoms)}.values()
+        {
+            recovery.job: recovery for recovery in recoveries if _can_cure(recovery, incident, symptoms)
+        }.values()
     )
     refused = handling.refused.get(incident.id)
-    if found := _by_courses(latest, refused, now_unix_s) or _by_result(incident, symptoms, latest, is_out):
+    if found := _by_recoveries(latest, refused, now_unix_s) or _by_result(incident, symptoms, latest, is_out):
         return found
     if incident.state == "closed" or not (jobs or latest):
         return Judgement()
@@ -148,50 +155,52 @@ def _is_for_people(incident: Incident, symptoms: _Symptoms) -> bool:
 
 def _since_last_symptom(
     incident: Incident, symptoms: _Symptoms, handling: Handling, jobs: Collection[str]
-) -> list[Course]:
+) -> list[Recovery]:
     lag_s = _SILENCE_LAG_S if symptoms.is_lost and not symptoms.is_hardware else 0.0
     from_unix_s = handling.symptom_unix_s.get(incident.id, 0.0) - lag_s
-    courses = _courses(incident, handling, jobs if symptoms.of_job else ())
-    about = [course for course in courses if _is_about(course, incident, from_unix_s)]
-    own = [course for course in about if course.incident == incident.id]
+    recoveries = _recoveries(incident, handling, jobs if symptoms.of_job else ())
+    about = [recovery for recovery in recoveries if _is_about(recovery, incident, from_unix_s)]
+    own = [recovery for recovery in about if recovery.incident == incident.id]
     if incident.state == "closed" and incident.kind == ladder.JOB_FAILED and own:
         # A restarted job may fail again before this incident has closed. That failure has its own incident.
         return own if own[-1].outcome == RECOVERED and not symptoms.is_hardware else about
     return about
 
 
-def _can_cure(course: Course, incident: Incident, symptoms: _Symptoms) -> bool:
+def _can_cure(recovery: Recovery, incident: Incident, symptoms: _Symptoms) -> bool:
     """Return False for another node's recovery, which does nothing about a faulty or lost one."""
-    if course.incident == incident.id or not (symptoms.is_hardware or symptoms.is_lost):
+    if recovery.incident == incident.id or not (symptoms.is_hardware or symptoms.is_lost):
         return True
-    return incident.node in course.nodes and (symptoms.is_hardware or course.is_loss)
+    return incident.node in recovery.nodes and (symptoms.is_hardware or recovery.is_loss)
 
 
-def _is_about(course: Course, incident: Incident, from_unix_s: float) -> bool:
-    """Return whether a course was under way between the incident's last symptom and its close."""
-    if incident.state == "closed" and course.incident == incident.id:
+def _is_about(recovery: Recovery, incident: Incident, from_unix_s: float) -> bool:
+    """Return whether a recovery was under way between the incident's last symptom and its close."""
+    if incident.state == "closed" and recovery.incident == incident.id:
         return True
-    if incident.state == "closed" and course.t_unix_s > incident.closed_unix_s:
+    if incident.state == "closed" and recovery.t_unix_s > incident.closed_unix_s:
         return False
-    return course.outcome == RUNNING or course.headway_unix_s >= from_unix_s
+    return recovery.outcome == RUNNING or recovery.headway_unix_s >= from_unix_s
 
 
-def _by_courses(latest: list[Course], refused: Left | None, now_unix_s: float) -> Judgement | None:
-    """Judge by the courses that have failed or are running; None if all have ended well."""
-    for course in latest:
-        if course.outcome == GAVE_UP:
-            why = refused.why if refused else f"gridctl has given up on {course.job}: see {course.incident}"
-            return Judgement(PERSON, why, course.headway_unix_s)
-        if course.outcome == RUNNING and now_unix_s >= course.headway_unix_s + HEADWAY_S:
-            why = f"gridctl has made no headway with {course.job} for {HEADWAY_S / 60:.0f} minutes"
-            return Judgement(PERSON, why, course.headway_unix_s + HEADWAY_S)
+def _by_recoveries(latest: list[Recovery], refused: Escalation | None, now_unix_s: float) -> Judgement | None:
+    """Judge by the recoveries that have failed or are running; None if all have ended well."""
+    for recovery in latest:
+        if recovery.outcome == GAVE_UP:
+            why = (
+                refused.why if refused else f"gridctl has given up on {recovery.job}: see {recovery.incident}"
+            )
+            return Judgement(PERSON, why, recovery.headway_unix_s)
+        if recovery.outcome == RUNNING and now_unix_s >= recovery.headway_unix_s + HEADWAY_S:
+            why = f"gridctl has made no headway with {recovery.job} for {HEADWAY_S / 60:.0f} minutes"
+            return Judgement(PERSON, why, recovery.headway_unix_s + HEADWAY_S)
     return next((Judgement(HANDLED, describe(c)) for c in latest if c.outcome == RUNNING), None)
 
 
 def _by_result(
-    incident: Incident, symptoms: _Symptoms, ended: list[Course], is_out: bool
+    incident: Incident, symptoms: _Symptoms, ended: list[Recovery], is_out: bool
 ) -> Judgement | None:
-    """Judge by the courses that have ended well; None if there are none, or more is to be done."""
+    """Judge by the recoveries that have ended well; None if there are none, or more is to be done."""
     if not ended:
         return None
     # The end of a recovery closes its incident, and with it a fault of the node that was found meanwhile.
@@ -209,26 +218,32 @@ def _by_result(
 
 
 def _while_waiting(
-    incident: Incident, handling: Handling, jobs: Collection[str], refused: Left | None, now_unix_s: float
+    incident: Incident,
+    handling: Handling,
+    jobs: Collection[str],
+    refused: Escalation | None,
+    now_unix_s: float,
 ) -> Judgement:
     """Give gridctl time to begin. A job has one run at a time, so that counts from the end of its last."""
     busy = [c for job in jobs for c in handling.by_job.get(job, [])[-1:]]
-    times = [now_unix_s if course.outcome == RUNNING else course.headway_unix_s for course in busy]
+    times = [now_unix_s if recovery.outcome == RUNNING else recovery.headway_unix_s for recovery in busy]
     symptom_unix_s = handling.symptom_unix_s.get(incident.id, 0.0)
     # Symptoms that keep coming must not put the page off for ever.
-    last_unix_s = max([incident.opened_unix_s, *(c.headway_unix_s for c in _courses(incident, handling, ()))])
+    last_unix_s = max(
+        [incident.opened_unix_s, *(c.headway_unix_s for c in _recoveries(incident, handling, ()))]
+    )
     due_unix_s = min(max([symptom_unix_s, *times]) + TAKE_UP_S, last_unix_s + HEADWAY_S)
     if now_unix_s < due_unix_s:
         return Judgement(EXPECTED)
     return Judgement(PERSON, refused.why if refused else "gridctl has not taken it up", due_unix_s)
 
 
-def describe(course: Course) -> str:
+def describe(recovery: Recovery) -> str:
     """Return what gridctl does or did, in a line."""
-    how = f" ({course.rung})" if course.rung else ""
-    if course.outcome == RUNNING:
+    how = f" ({recovery.rung})" if recovery.rung else ""
+    if recovery.outcome == RUNNING:
         return f"gridctl is handling it{how}; nobody is needed"
-    return f"gridctl has handled it{how}" if course.outcome == RECOVERED else "no recovery was needed"
+    return f"gridctl has handled it{how}" if recovery.outcome == RECOVERED else "no recovery was needed"
 
 
 def out_of_service(node: Node) -> str:
@@ -240,21 +255,21 @@ def out_of_service(node: Node) -> str:
     return "cordoned" if node.status and node.status.cordoned else ""
 
 
-def _left(left: Left) -> Judgement:
+def _left(left: Escalation) -> Judgement:
     return Judgement(PERSON, left.why or "gridctl has given up", left.t_unix_s)
 
 
-def _courses(incident: Incident, handling: Handling, jobs: Collection[str]) -> list[Course]:
+def _recoveries(incident: Incident, handling: Handling, jobs: Collection[str]) -> list[Recovery]:
     """Return those of the incident, of its node, and the recoveries of `jobs`; by their last attempt."""
-    own = handling.by_incident.get(incident.id, [])[-_COURSES_MAX:]
+    own = handling.by_incident.get(incident.id, [])[-_RECOVERIES_MAX:]
     if incident.node:
-        own += [c for c in handling.by_node.get(incident.node, [])[-_COURSES_MAX:] if _fits(c, incident)]
-    own += [c for job in jobs for c in handling.by_job.get(job, [])[-_COURSES_MAX:] if not c.is_swap]
-    return sorted(own, key=lambda course: course.tried_unix_s)
+        own += [c for c in handling.by_node.get(incident.node, [])[-_RECOVERIES_MAX:] if _fits(c, incident)]
+    own += [c for job in jobs for c in handling.by_job.get(job, [])[-_RECOVERIES_MAX:] if not c.is_swap]
+    return sorted(own, key=lambda recovery: recovery.tried_unix_s)
 
 
-def _fits(course: Course, incident: Incident) -> bool:
-    return incident.job in ("", course.job)
+def _fits(recovery: Recovery, incident: Incident) -> bool:
+    return incident.job in ("", recovery.job)
 
 
 def _jobs_of(node: Node | None) -> set[str]:

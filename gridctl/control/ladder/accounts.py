@@ -7,7 +7,7 @@ import msgspec
 from gridagent.wire import StreamRecord
 from gridctl.common.skipping import skip_if_refused
 from gridctl.control.fleet.known import KnownFleet
-from gridctl.journal.handling import Course
+from gridctl.journal.handling import Recovery
 from gridctl.model import topics
 from gridctl.model.display import units
 from gridctl.model.records import Note
@@ -24,17 +24,17 @@ def note_first_step(fleet: KnownFleet, record: StreamRecord) -> None:
     job, starting = str(record.v.get("job")), fleet.state.incidents.handling.starting
     if job not in starting or "step" not in record.v or record.node not in fleet.nodes:
         return
-    course = starting[job][-1]
+    recovery = starting[job][-1]
     stepped_unix_s = record.t_unix_s - fleet.nodes[record.node].skew_s
-    if stepped_unix_s <= course.resumed_unix_s:
+    if stepped_unix_s <= recovery.resumed_unix_s:
         return
     launch = launches(fleet.nodes.values()).get(job)
-    if launch is None or launch.started_unix_s > course.resumed_unix_s + _SAME_START_S:
+    if launch is None or launch.started_unix_s > recovery.resumed_unix_s + _SAME_START_S:
         del starting[job]  # the restarted processes have ended without a step
         return
-    startup = units.duration(stepped_unix_s - course.resumed_unix_s)
+    startup = units.duration(stepped_unix_s - recovery.resumed_unix_s)
     note = Note(
-        incident=course.incident,
+        incident=recovery.incident,
         job=job,
         t_unix_s=stepped_unix_s,
         topic=topics.FIRST_STEP,
@@ -48,21 +48,21 @@ def journal_recoveries(fleet: KnownFleet) -> None:
     """Journal the records that have changed. The view `recoveries` shows the last one of each fault."""
     unjournaled = fleet.state.incidents.handling.unjournaled
     with skip_if_refused("journaling the record of a fault", repeats=True):
-        for key, course in list(unjournaled.items()):
-            if time.time() - course.headway_unix_s - course.startup_s < _OWED_S:
-                fleet.state.write_once(_note_of(course))
+        for key, recovery in list(unjournaled.items()):
+            if time.time() - recovery.headway_unix_s - recovery.startup_s < _OWED_S:
+                fleet.state.write_once(_note_of(recovery))
             del unjournaled[key]
 
 
-def _note_of(course: Course) -> Note:
+def _note_of(recovery: Recovery) -> Note:
     """Build the journal note for a fault's record.
 
     The note names its incident only within the record, since the note is no event of the timeline.
     """
-    entry = course.entry()
+    entry = recovery.entry()
     return Note(
         job=entry.job,
-        tenant=course.tenant or None,
+        tenant=recovery.tenant or None,
         text=f"{entry.incident} has cost {entry.job} {units.duration(entry.stalled_s)} ({entry.rung})",
         recovery=msgspec.to_builtins(entry),
         key=["recovery", entry.incident, entry.t_unix_s, entry.outcome, entry.stalled_s, entry.steps_lost],

@@ -11,7 +11,7 @@ from gridctl.control.ladder import records
 from gridctl.control.maintenance.node_tests import NodeTests
 from gridctl.detect.job import repeats, troubles
 from gridctl.detect.job.troubles import JobObservation
-from gridctl.journal.recoveries import Recovery
+from gridctl.journal.recoveries import LadderRecovery
 from gridctl.model.fleet import spares
 from gridctl.model.health.node_tests import PASSED, UNKNOWN
 from gridctl.model.recovery.ladder import Trouble
@@ -37,7 +37,7 @@ class Blame:
         self._tests = tests
         self._job = job
 
-    async def test_if_due(self, recovery: Recovery, trouble: Trouble, observed: JobObservation) -> bool:
+    async def test_if_due(self, recovery: LadderRecovery, trouble: Trouble, observed: JobObservation) -> bool:
         """Test the job's nodes if that is due, and return whether they were tested.
 
         A test is due once in a series of failures. If its result is unknown, it is repeated before the script
@@ -78,7 +78,7 @@ class Blame:
 
     def doubts_node(
         self,
-        recovery: Recovery,
+        recovery: LadderRecovery,
         trouble: Trouble,
         observed: JobObservation,
         verdict: tuple[str, Trouble] | None,
@@ -103,7 +103,7 @@ class Blame:
         records.note(self._state, self._job, "doubts", text, node=node)
         return True
 
-    def bad_node(self, recovery: Recovery, now: Trouble, observed: JobObservation) -> str:
+    def bad_node(self, recovery: LadderRecovery, now: Trouble, observed: JobObservation) -> str:
         """Return a node that still answers but that the ranks must leave, or ""."""
         if stuck := next((r.node.name for r in observed.holders.values() if r.answers and r.of.is_stuck), ""):
             why = f"a process of {self._job} cannot be killed on {stuck}"

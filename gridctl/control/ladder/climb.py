@@ -28,7 +28,7 @@ from gridctl.detect.job.dead_ranks import KINDS as DEAD_RANKS
 from gridctl.detect.job.dead_ranks import RESUMED
 from gridctl.detect.job.troubles import JobObservation
 from gridctl.errors import Refused
-from gridctl.journal.recoveries import Recovery
+from gridctl.journal.recoveries import LadderRecovery
 from gridctl.journal.state import POLICY, close_incident
 from gridctl.model import topics
 from gridctl.model.fleet import ACTIVE_STATES
@@ -168,7 +168,7 @@ class Climb:
             return True
         return await self._decide(recovery, trouble, observed, armed=armed)
 
-    async def _begin(self, trouble: Trouble, observed: JobObservation) -> Recovery:
+    async def _begin(self, trouble: Trouble, observed: JobObservation) -> LadderRecovery:
         """Return the job's open recovery, and begin one if necessary. For a hang, take the stacks first."""
         known = self._state.recoveries.open.get(self._job)
         if known and (known.tried or known.has_waited or self._is_located):
@@ -186,7 +186,7 @@ class Climb:
         return self._state.recoveries.open[self._job]
 
     async def _decide(
-        self, recovery: Recovery, trouble: Trouble, observed: JobObservation, *, armed: bool
+        self, recovery: LadderRecovery, trouble: Trouble, observed: JobObservation, *, armed: bool
     ) -> bool:
         """End the job, wait, or take the next rung. Returns whether there may be more to do."""
         first = self._as_known_now(recovery, trouble, observed)
@@ -215,7 +215,7 @@ class Climb:
             return True
         return await self._next_rung(recovery, replace(trouble, is_shared=first.is_shared), observed)
 
-    def _undoes_growth(self, recovery: Recovery, trouble: Trouble, observed: JobObservation) -> bool:
+    def _undoes_growth(self, recovery: LadderRecovery, trouble: Trouble, observed: JobObservation) -> bool:
         """Return whether the job is to restart at the size that it had before it grew, and journal that."""
         if recovery.ranks_before_growth or observed.launch is None or observed.launch.sizes is None:
             return bool(recovery.ranks_before_growth)
@@ -224,7 +224,7 @@ class Climb:
             records.note(self._state, self._job, UNDOES_GROWTH, text, ranks=ranks)
         return bool(ranks)
 
-    def _note_wait(self, recovery: Recovery, text: str) -> None:
+    def _note_wait(self, recovery: LadderRecovery, text: str) -> None:
         if not recovery.has_waited:
             records.note(self._state, self._job, "waits", text)
 
@@ -300,7 +300,7 @@ class Climb:
                     )
                 return
 
-    def _close(self, recovery: Recovery, observed: JobObservation) -> None:
+    def _close(self, recovery: LadderRecovery, observed: JobObservation) -> None:
         """End a recovery that is no longer needed. After a failure, the incident waits for the next run."""
         runs_now = any(r.answers and r.of.state == "running" for r in observed.holders.values())
         stepped = [r.t_step_unix_s > recovery.began_unix_s for r in observed.ranks if r.state == "training"]
@@ -320,7 +320,7 @@ class Climb:
 
     # ------------------------------------------------------------------------------------------ rungs
 
-    def _as_known_now(self, recovery: Recovery, trouble: Trouble, observed: JobObservation) -> Trouble:
+    def _as_known_now(self, recovery: LadderRecovery, trouble: Trouble, observed: JobObservation) -> Trouble:
         """Return the recovery's trouble, with the checkpoints and the failures that were reported since."""
         first = recovery.trouble
         saved_unix_s = observed.launch.checkpoint_unix_s if observed.launch else 0.0
@@ -332,7 +332,7 @@ class Climb:
 
     def _gives_up_on_script(
         self,
-        recovery: Recovery,
+        recovery: LadderRecovery,
         trouble: Trouble,
         observed: JobObservation,
         verdict: tuple[str, Trouble] | None,
@@ -364,7 +364,7 @@ class Climb:
         records.give_up(self._state, self._job, lines, by_script=bool(verdict), status=status)
         return True
 
-    async def _propose(self, recovery: Recovery, observed: JobObservation) -> None:
+    async def _propose(self, recovery: LadderRecovery, observed: JobObservation) -> None:
         """Keep a restart planned, for a person to confirm."""
         if (
             observed.launch is None
@@ -392,7 +392,7 @@ class Climb:
             self._evicted.add(trouble.node)
         return why
 
-    async def _next_rung(self, recovery: Recovery, trouble: Trouble, observed: JobObservation) -> bool:
+    async def _next_rung(self, recovery: LadderRecovery, trouble: Trouble, observed: JobObservation) -> bool:
         self._fleet.checks.may_start(self._job)
         if why := self._holds_node(trouble):  # the ranks may well go on once the network is back
             if not recovery.gave_up and time.time() - recovery.began_unix_s > _LAST_CHANCE_S:
@@ -416,7 +416,7 @@ class Climb:
             self._requeue(recovery, "no rung is left", NO_RUNG)
         return True
 
-    async def _tries_rung(self, recovery: Recovery, trouble: Trouble, observed: JobObservation) -> bool:
+    async def _tries_rung(self, recovery: LadderRecovery, trouble: Trouble, observed: JobObservation) -> bool:
         """Begin the best rung that is possible. Returns whether there is one, or may be in a moment."""
         rungs = Rungs(
             self._fleet.poll,
@@ -447,7 +447,7 @@ class Climb:
         return False
 
     def _ways(
-        self, rungs: Rungs, recovery: Recovery, trouble: Trouble, observed: JobObservation
+        self, rungs: Rungs, recovery: LadderRecovery, trouble: Trouble, observed: JobObservation
     ) -> list[tuple[str, _Rung]]:
         named: dict[str, tuple[str, _Rung]] = {
             "fence": ("fence", rungs.fence),
@@ -478,7 +478,7 @@ class Climb:
             await self._runs.wait(run.id, _PASSING_S)
             await asyncio.sleep(_PAUSE_S)
 
-    def _note_refusal(self, recovery: Recovery, way: str, error: Refused) -> None:
+    def _note_refusal(self, recovery: LadderRecovery, way: str, error: Refused) -> None:
         rung = "replica" if way == "live" else way
         is_repeat = (recovery.incident, way, error.code) in self._noted
         self._noted.add((recovery.incident, way, error.code))
@@ -488,7 +488,7 @@ class Climb:
 
     # -------------------------------------------------------------------------------------- giving up
 
-    def _requeue(self, recovery: Recovery, why: str, code: str = "") -> None:
+    def _requeue(self, recovery: LadderRecovery, why: str, code: str = "") -> None:
         failed = [self._state.run(run) for _, run in recovery.tried]
         lines = [recovery.trouble.text, f"{why}, so its ranks exit with status 75 to be requeued"]
         lines += [
@@ -498,7 +498,7 @@ class Climb:
         records.give_up(self._state, self._job, lines, status=EXIT_REQUEUE, code=code)
 
     async def _after_giving_up(
-        self, recovery: Recovery, trouble: Trouble, observed: JobObservation, *, armed: bool
+        self, recovery: LadderRecovery, trouble: Trouble, observed: JobObservation, *, armed: bool
     ) -> bool:
         """Recover a given-up job after all if a rung has become possible. Otherwise end its processes.
 

@@ -1,12 +1,14 @@
 """Find out whether a job fails because it has grown. It then goes back to the size at which it trained."""
 
-from gridctl.journal.recoveries import Recovery
+from gridctl.journal.recoveries import LadderRecovery
 from gridctl.journal.state import JournalState
 from gridctl.model.recovery.ladder import NOT_RESTORED, Trouble
 from gridctl.model.recovery.launches import Launch
 
 
-def ranks_to_return_to(state: JournalState, recovery: Recovery, trouble: Trouble, launch: Launch) -> int:
+def ranks_to_return_to(
+    state: JournalState, recovery: LadderRecovery, trouble: Trouble, launch: Launch
+) -> int:
     """Return the job's size before its last change, if growing has broken the job; otherwise 0.
 
     Growing has broken the job if its checkpoint does not load, or if its script has failed twice and saved

@@ -13,7 +13,14 @@ import msgspec
 from msgspec.structs import replace
 
 from gridagent.wire.rehearsal import Begin, Order
-from gridctl.assess.rehearsal import Outcome, differs, judge, missing_settings, unused_generators, verdict
+from gridctl.assess.rehearsal import (
+    TrialOutcome,
+    differs,
+    judge,
+    missing_settings,
+    unused_generators,
+    verdict,
+)
 from gridctl.common.skipping import skip_if_refused
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.rehearsals.folder import FolderCopy
@@ -192,7 +199,7 @@ class RehearsalManager:
             program, rehearsal = copy.relocate(program), replace(rehearsal, notes=[*rehearsal.notes, *notes])
         begin = Begin(name, program, rehearsal.deadline_s + _NODE_GRACE_S)
         await job.operate([call(node, "begin", begin) for node in job.nodes])
-        outcomes: dict[str, Outcome] = {}
+        outcomes: dict[str, TrialOutcome] = {}
         timeout_s, began_s = None, time.monotonic()
         for planned in rehearsal.trials:
             if copy and outcomes:
@@ -229,7 +236,7 @@ class RehearsalManager:
         trial.result = replace(trial.result, state="failed", text=text)
         await self._discard_runs(name)
 
-    def _judged(self, rehearsal: Rehearsal, trial: Trial, outcomes: dict[str, Outcome]) -> Rehearsal:
+    def _judged(self, rehearsal: Rehearsal, trial: Trial, outcomes: dict[str, TrialOutcome]) -> Rehearsal:
         """Return the rehearsal with what the trial has shown, and add that to `outcomes`."""
         result, notes, combinations = (
             trial.result,
@@ -246,7 +253,9 @@ class RehearsalManager:
                     "the job trained on the CPU although there are GPUs: it proves nothing about them"
                 )
         if result.state == "done":
-            outcomes[result.name] = Outcome((t for _, t in traces), rehearsal.world_size, rehearsal.steps)
+            outcomes[result.name] = TrialOutcome(
+                (t for _, t in traces), rehearsal.world_size, rehearsal.steps
+            )
         if "repeat" in outcomes:
             rehearsal = replace(rehearsal, settings=missing_settings(rehearsal.facts, outcomes))
             if unused := unused_generators(outcomes["baseline"], outcomes["repeat"]):

@@ -18,7 +18,7 @@ from gridctl.history.storage.spool import Spool
 from gridctl.history.storage.tables import BOUNDARY_STEPS
 from gridctl.journal.state import POLICY
 from gridctl.model.plans import Cost, Move, Plan, Step
-from gridctl.model.recovery.transfers import Outcome, Transfer
+from gridctl.model.recovery.transfers import Transfer, TransferOutcome
 from gridctl.model.titles import title_of
 from gridctl.runbook.engine.outcome import outcome_of
 from gridctl.runbook.swap.prediction import Predictor
@@ -39,7 +39,7 @@ def write(folder: Path, now_unix_s: float) -> None:
     entries: list[_Entry] = [(begin_unix_s, "facts", _first_facts(node)) for node in world.NODES]
     launches = [timeline.earlier(job) for job in world.JOBS]
     swaps = [(launch, swap) for launch in launches for swap in launch.swaps]
-    outcomes: list[Outcome] = []
+    outcomes: list[TransferOutcome] = []
     for launch, swap in sorted(swaps, key=lambda pair: pair[1].fault_s):
         plan = _plan(launch, swap, outcomes, now_unix_s)
         cut = msgspec.to_builtins(_cut(swap, plan, now_unix_s))
@@ -149,12 +149,12 @@ def _run(launch: Launch, swap: Swap, plan: Plan, cut: dict[str, Any], now_unix_s
     yield started_unix_s, "gate", gate
     yield started_unix_s, "run", run | {"state": "running"}
     # For each step of the plan: its start, its end, and the replies to it.
-    courses: list[tuple[float, float, list[dict[str, Any]]]] = [
+    recoveries: list[tuple[float, float, list[dict[str, Any]]]] = [
         (started_unix_s, started_unix_s + 0.1, []),
         (started_unix_s + 0.1, resume_unix_s, [cut]),
         (resume_unix_s, ended_unix_s, [watched]),
     ]
-    for index, (begin_unix_s, end_unix_s, values) in enumerate(courses):
+    for index, (begin_unix_s, end_unix_s, values) in enumerate(recoveries):
         step = about | {"step": plan.steps[index].name, "index": index}
         yield begin_unix_s, "step", step | {"state": "started"}
         yield end_unix_s, "step", step | {"state": "done", "values": values}
@@ -178,7 +178,7 @@ def _cut(swap: Swap, plan: Plan, now_unix_s: float) -> CutReport:
     )
 
 
-def _cost(job: world.Job, swap: Swap, outcomes: list[Outcome]) -> Cost:
+def _cost(job: world.Job, swap: Swap, outcomes: list[TransferOutcome]) -> Cost:
     """Return what the planner would have predicted from the swaps before this one."""
     predictor = Predictor(outcomes=outcomes, job=job.name, state_bytes=_STATE_BYTES)
     pause_s, basis = predictor.pause("tcp")
@@ -194,7 +194,7 @@ def _cost(job: world.Job, swap: Swap, outcomes: list[Outcome]) -> Cost:
     )
 
 
-def _plan(launch: Launch, swap: Swap, outcomes: list[Outcome], now_unix_s: float) -> Plan:
+def _plan(launch: Launch, swap: Swap, outcomes: list[TransferOutcome], now_unix_s: float) -> Plan:
     job = launch.job
     key = random.Random(swap.node).randbytes(4).hex()
     created_unix_s = now_unix_s + swap.fault_s + _PLANNING_S

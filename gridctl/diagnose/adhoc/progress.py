@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 import msgspec
 
 from gridagent.common.plural import plural
-from gridctl.diagnose.input.fields import Row, log_lines, rows_in_order
+from gridctl.diagnose.input.fields import TelemetryRow, log_lines, rows_in_order
 from gridctl.diagnose.input.pieces import Line
 from gridctl.diagnose.input.text import pieces_of, sought_form, understood
 from gridctl.diagnose.job.messages import SOURCE_CODE
@@ -108,7 +108,7 @@ class Job(msgspec.Struct):
     bad_at: str = ""
     nulls: dict[str, int] = {}  #: (rank, name) -> consecutive nulls after a value
 
-    def feed(self, row: Row) -> None:
+    def feed(self, row: TelemetryRow) -> None:
         """Process one reading."""
         t_s, step = row.time_s(), row.number("step")
         self._numbers(row)
@@ -135,7 +135,7 @@ class Job(msgspec.Struct):
         self.still_power_w.add(row.number(*_POWER))
         self.still_util_pct.add(row.number(*_UTIL))
 
-    def _numbers(self, row: Row) -> None:
+    def _numbers(self, row: TelemetryRow) -> None:
         for name in _LOSSES:
             key = name.replace("_", "")
             if key not in row.values:

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 
 from gridagent.common.plural import plural
 from gridctl.diagnose.adhoc.resume import DIGESTS, LOADED, SAVED
-from gridctl.diagnose.input.fields import Row, leaves, rows_of, words_of
+from gridctl.diagnose.input.fields import TelemetryRow, leaves, rows_of, words_of
 from gridctl.diagnose.input.text import understood
 from gridctl.model.health.diagnosis import Diagnosis, InputText
 from gridctl.rules.diagnosis import diagnosis_for_rule
@@ -35,7 +35,7 @@ def replicas(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
     yield from _diagnose(values)
 
 
-def _row(values: _Values, row: Row) -> None:
+def _row(values: _Values, row: TelemetryRow) -> None:
     replica = row.text("replica")
     rank = replica or row.text("rank")
     if len(values) > _KEYS_MAX:

@@ -13,7 +13,7 @@ import msgspec
 
 from gridagent.common.plural import plural
 from gridagent.signals.values import number
-from gridctl.diagnose.input.fields import Row, key_of, leaves, rows_of, words_of
+from gridctl.diagnose.input.fields import TelemetryRow, key_of, leaves, rows_of, words_of
 from gridctl.diagnose.input.text import understood
 from gridctl.model.health.diagnosis import Diagnosis, InputText
 from gridctl.rules.cluster import limits
@@ -94,7 +94,7 @@ def side_of(words: Sequence[str]) -> str:
     return "" if saved == loaded else "saved" if saved else "loaded"
 
 
-def _row(pairs: _Pairs, row: Row, waiting: _Open) -> None:
+def _row(pairs: _Pairs, row: TelemetryRow, waiting: _Open) -> None:
     """Pair the two sides of each value, whether they are in one record or in two."""
     phases = (words_of(row.text(name)) for name in _PHASES)
     phase_words: tuple[str, ...] = next((words for words in phases if side_of(words)), ())
@@ -112,7 +112,7 @@ def _row(pairs: _Pairs, row: Row, waiting: _Open) -> None:
             pairs.alone[stem] = "saved" if "loaded" in values else "loaded"
 
 
-def _sides(pairs: _Pairs, row: Row, phase: str) -> tuple[dict[str, dict[str, object]], bool]:
+def _sides(pairs: _Pairs, row: TelemetryRow, phase: str) -> tuple[dict[str, dict[str, object]], bool]:
     """Return a record's values by name and side, and whether its fields name two points in time."""
     sides: dict[str, dict[str, object]] = {}
     around = False

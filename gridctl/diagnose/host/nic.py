@@ -15,7 +15,7 @@ from gridagent.signals.values import number
 from gridctl.diagnose.host.nic_text import read_text
 from gridctl.diagnose.host.port_states import judge, name_of
 from gridctl.diagnose.host.port_tools import PortState, read_states
-from gridctl.diagnose.input.fields import Row, key_of, rows_in_order
+from gridctl.diagnose.input.fields import TelemetryRow, key_of, rows_in_order
 from gridctl.diagnose.input.text import understood
 from gridctl.model.health.diagnosis import Diagnosis, InputText
 from gridctl.rules.cluster import limits
@@ -181,7 +181,7 @@ def _meaning(name: str) -> str | None:
     return _MEANING.get(key_of(name.removesuffix("_total")))
 
 
-def _row(ports: dict[tuple[str, str, str], Port], row: Row) -> None:
+def _row(ports: dict[tuple[str, str, str], Port], row: TelemetryRow) -> None:
     counters = {name: value for name, raw in _named(row) if (value := number(raw)) is not None}
     device = row.text(*_DEVICE)
     given = row.text("device")
@@ -201,7 +201,7 @@ def _row(ports: dict[tuple[str, str, str], Port], row: Row) -> None:
         understood(row.input)
 
 
-def _named(row: Row) -> Iterator[tuple[str, object]]:
+def _named(row: TelemetryRow) -> Iterator[tuple[str, object]]:
     for key, value in row.values.items():
         name = key.removesuffix("total")
         if name in _MEANING:

@@ -76,7 +76,7 @@ def bare(line: str) -> str:
     return line
 
 
-class Row:
+class TelemetryRow:
     """One telemetry record. Values in nested objects are found by their leaf names."""
 
     def __init__(self, record: Mapping[str, object], around: Mapping[str, object] | None = None) -> None:
@@ -161,7 +161,7 @@ def _unwrapped(value: object) -> object:
     return value
 
 
-def rows_of(input_text: InputText, roots: str = "") -> Iterator[Row]:
+def rows_of(input_text: InputText, roots: str = "") -> Iterator[TelemetryRow]:
     """Yield the records of an input: JSON lines, arrays, objects around a list of objects, or CSV.
 
     With `roots`, skip a JSON input that mentions none of them.
@@ -169,14 +169,14 @@ def rows_of(input_text: InputText, roots: str = "") -> Iterator[Row]:
     return (row for row, _ in _sized_rows(input_text, roots))
 
 
-def rows_in_order(inputs: Iterable[InputText], roots: str = "") -> Iterator[Row]:
+def rows_in_order(inputs: Iterable[InputText], roots: str = "") -> Iterator[TelemetryRow]:
     """Yield the records of all inputs, stably sorted by time.
 
     Records without a time come first, in their original order. Records beyond a limit on number or size are
     not sorted.
     """
     rows = (pair for input_text in inputs for pair in _sized_rows(input_text, roots))
-    first: list[Row] = []
+    first: list[TelemetryRow] = []
     chars = 0
     for row, size in rows:
         first.append(row)
@@ -194,7 +194,7 @@ def rows_in_order(inputs: Iterable[InputText], roots: str = "") -> Iterator[Row]
     yield from (row for row, _ in rows)
 
 
-def _sized_rows(input_text: InputText, roots: str) -> Iterator[tuple[Row, int]]:
+def _sized_rows(input_text: InputText, roots: str) -> Iterator[tuple[TelemetryRow, int]]:
     """Yield each record with a size: the characters of its JSON value or line for the first, else 0."""
     if looks_like_json(input_text):
         for value, chars, read in sized_documents(input_text, roots):
@@ -206,7 +206,7 @@ def _sized_rows(input_text: InputText, roots: str) -> Iterator[tuple[Row, int]]:
         yield from _csv(input_text)
 
 
-def _rows(value: object, around: Mapping[str, object], depth: int) -> Iterator[Row]:
+def _rows(value: object, around: Mapping[str, object], depth: int) -> Iterator[TelemetryRow]:
     if isinstance(value, list):
         for item in value:
             if isinstance(item, dict | list) and depth < _DEPTH_MAX:
@@ -217,10 +217,10 @@ def _rows(value: object, around: Mapping[str, object], depth: int) -> Iterator[R
             rest = {name: v for name, v in value.items() if not isinstance(v, list)}
             yield from _rows(lists[0], {**around, **rest}, depth + 1)
         else:
-            yield Row(value, around)
+            yield TelemetryRow(value, around)
 
 
-def _csv(input_text: InputText) -> Iterator[tuple[Row, int]]:
+def _csv(input_text: InputText) -> Iterator[tuple[TelemetryRow, int]]:
     first = next(pieces_of(input_text), "")[:LINE_CHARS_MAX].partition("\n")[0]
     heading = [cell.strip().strip('"') for cell in first.lstrip("#").split(",")]
     if len(heading) < 2 or not all(re.fullmatch(r"[A-Za-z_@][\w .()/%-]{0,60}", cell) for cell in heading):
@@ -228,7 +228,7 @@ def _csv(input_text: InputText) -> Iterator[tuple[Row, int]]:
     for line in islice(all_lines(input_text), 1, None):
         cells = [cell.strip().strip('"') for cell in line.split(",")]
         if len(cells) == len(heading):
-            row = Row(dict(zip(heading, cells, strict=True)))
+            row = TelemetryRow(dict(zip(heading, cells, strict=True)))
             row.input = input_text
             yield row, len(line)
 

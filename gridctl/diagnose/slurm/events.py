@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from gridagent.common.plural import plural
-from gridctl.diagnose.input.fields import Row, rows_in_order, words_of
+from gridctl.diagnose.input.fields import TelemetryRow, rows_in_order, words_of
 from gridctl.diagnose.input.text import understood
 from gridctl.model.health.diagnosis import Diagnosis, InputText
 from gridctl.rules.cluster import limits
@@ -113,7 +113,7 @@ def slurm_events(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
             yield _ownership(node, people)
 
 
-def _verb(row: Row) -> str:
+def _verb(row: TelemetryRow) -> str:
     """Return the key of `_VERBS` that a record's event matches, or ""."""
     for name in ("event", "action", "verb", "transition", "new_state", "what"):
         value = row.values.get(name.replace("_", ""))
@@ -124,7 +124,7 @@ def _verb(row: Row) -> str:
     return ""
 
 
-def _actor(row: Row, verb: str) -> tuple[str, bool]:
+def _actor(row: TelemetryRow, verb: str) -> tuple[str, bool]:
     """Return who acted, and whether that is a node monitor."""
     by, reason = row.text("by"), row.text("reason")
     words = set(words_of(by))
@@ -138,7 +138,7 @@ def _actor(row: Row, verb: str) -> tuple[str, bool]:
     return by, bool(words & _MONITORS)
 
 
-def _feed(node: _Node, row: Row, verb: str) -> None:
+def _feed(node: _Node, row: TelemetryRow, verb: str) -> None:
     owner, monitor = _actor(row, verb)
     reason = row.text("reason")
     held = any(not by_monitor for _, by_monitor in node.holds.values())
@@ -166,7 +166,7 @@ def _feed(node: _Node, row: Row, verb: str) -> None:
             _record_relapse(node, row)
 
 
-def _record_relapse(node: _Node, row: Row) -> None:
+def _record_relapse(node: _Node, row: TelemetryRow) -> None:
     node.returned = False
     node.cycles.append(row.time_s() or 0.0)
 

@@ -11,7 +11,7 @@ from gridagent.common.quantity import Unit
 from gridctl.errors import ConfigError
 from gridctl.finops.figure import CONFIGURED, Figure, exact
 from gridctl.finops.inputs.scorecard import CHECKPOINT, ENCRYPTION, FIRMWARE, HANDOFF, METRICS, POWER, Metric
-from gridctl.finops.sheet import Row, Sheet, is_blank, read_sheet
+from gridctl.finops.sheet import Sheet, SheetRow, is_blank, read_sheet
 
 _NAMES = ("name", "candidate", "node class", "class", "model", "node", "offer", "product", "vendor")
 #: A heading is one of these and perhaps a unit. "Firmware version" and "node power" are something else.
@@ -100,7 +100,7 @@ def _meaning(head: str) -> tuple[str, Unit] | None:
     return None
 
 
-def _value(sheet: Sheet, row: Row, column: int, metric: Metric, unit: Unit) -> float:
+def _value(sheet: Sheet, row: SheetRow, column: int, metric: Metric, unit: Unit) -> float:
     cell = row.cells[column]
     where = f"{sheet.where(row)}, column {sheet.heads[column][:40]!r}"
     if metric is ENCRYPTION:

@@ -10,7 +10,7 @@ import msgspec
 from gridctl.errors import ConfigError
 from gridctl.finops.scorecard.candidates import words
 from gridctl.finops.scorecard.evidence import Evidence, Swap
-from gridctl.finops.sheet import Row, Sheet, read_sheet
+from gridctl.finops.sheet import Sheet, SheetRow, read_sheet
 
 _HEADS = {
     "job": "job",
@@ -53,7 +53,7 @@ def _columns(heads: list[str]) -> dict[str, int]:
     }
 
 
-def _loss(sheet: Sheet, row: Row, column: int) -> float | None:
+def _loss(sheet: Sheet, row: SheetRow, column: int) -> float | None:
     try:
         return float(row.cells[column])  # 2.345 is no loss of two thousand, and nan is a result
     except ValueError:

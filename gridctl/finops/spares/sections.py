@@ -17,7 +17,7 @@ from gridctl.finops.spares.plan import (
     Option,
     Plan,
 )
-from gridctl.history.report.charts import Bar, Bars, Part, Stack
+from gridctl.history.report.charts import Bar, Bars, ChartShare, Stack
 from gridctl.history.report.document import Section, Table, Text
 
 _TESTED_NODES = 400
@@ -77,7 +77,7 @@ def sections(plan: Plan) -> list[Section]:
     sizes.sort(key=lambda named: named[1].nodes[OWN])
     kinds = [(one.name, one) for one in plan.kinds]
     cheapest = options[plan.cheapest]
-    parts = [Part(item, usd.value) for item, usd in cheapest.items.items() if usd.value]
+    parts = [ChartShare(item, usd.value) for item, usd in cheapest.items.items() if usd.value]
     return [
         Section("Spare pool", [Text(" ".join(summary(plan))), Text(" ".join(notes))]),
         Section("Own spares: how many", [_table(sizes)]),

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import msgspec
 
 
-class Part(msgspec.Struct, frozen=True):
+class ChartShare(msgspec.Struct, frozen=True):
     """One share of a whole."""
 
     label: str
@@ -17,7 +17,7 @@ class Stack(msgspec.Struct, frozen=True):
 
     title: str
     unit: str
-    parts: Sequence[Part]
+    parts: Sequence[ChartShare]
 
 
 class Bar(msgspec.Struct, frozen=True):

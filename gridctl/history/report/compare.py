@@ -11,7 +11,7 @@ UNKNOWN = "unknown"
 _UNITS = {"_s": units.duration, "_gpu_h": units.gpu_time, "_usd": units.money}
 
 
-class Row(NamedTuple):
+class ComparisonRow(NamedTuple):
     """One attribute of both incidents. Numbers are seconds, GPU-hours or USD, by name; None is unknown."""
 
     what: str
@@ -24,17 +24,19 @@ class Row(NamedTuple):
         return ["-" if value is None else value if isinstance(value, str) else show(value) for value in self]
 
 
-def compare(a: IncidentReport, b: IncidentReport) -> list[Row]:
+def compare(a: IncidentReport, b: IncidentReport) -> list[ComparisonRow]:
     """Compare the attributes, durations, costs and signals of two incidents."""
     clock = Clock(None)
     return [
-        Row("opened", clock.format(a.incident.opened_unix_s), clock.format(b.incident.opened_unix_s)),
+        ComparisonRow(
+            "opened", clock.format(a.incident.opened_unix_s), clock.format(b.incident.opened_unix_s)
+        ),
         *(
-            Row(name, first, other)
+            ComparisonRow(name, first, other)
             for (name, first), (_, other) in zip(_attributes(a), _attributes(b), strict=True)
         ),
         *(
-            Row(name, first, other)
+            ComparisonRow(name, first, other)
             for (name, first), (_, other) in zip(_measurements(a), _measurements(b), strict=True)
         ),
         *_signals(a, b),
@@ -67,10 +69,12 @@ def _measurements(report: IncidentReport) -> Iterator[tuple[str, float | None]]:
     yield "cost_usd", cost.usd if cost else None
 
 
-def _signals(a: IncidentReport, b: IncidentReport) -> Iterator[Row]:
+def _signals(a: IncidentReport, b: IncidentReport) -> Iterator[ComparisonRow]:
     """Compare signals by kind only; devices and messages are specific to each incident."""
     kinds_a, other = ({found.kind for found in report.evidence} for report in (a, b))
-    yield Row("signals in common", *[", ".join(sorted(kinds_a & other)) or "none"] * 2)
-    yield Row("unique signals", ", ".join(sorted(kinds_a - other)), ", ".join(sorted(other - kinds_a)))
+    yield ComparisonRow("signals in common", *[", ".join(sorted(kinds_a & other)) or "none"] * 2)
+    yield ComparisonRow(
+        "unique signals", ", ".join(sorted(kinds_a - other)), ", ".join(sorted(other - kinds_a))
+    )
     suppressing_rules = [", ".join(sorted({found.rule for found in report.suppressed})) for report in (a, b)]
-    yield Row("suppressed by", suppressing_rules[0] or "nothing", suppressing_rules[1] or "nothing")
+    yield ComparisonRow("suppressed by", suppressing_rules[0] or "nothing", suppressing_rules[1] or "nothing")

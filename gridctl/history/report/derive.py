@@ -12,7 +12,7 @@ from gridctl.history.report.follow_ups import follow_ups
 from gridctl.history.report.opening import opening
 from gridctl.history.report.plots import plots
 from gridctl.history.report.source import Source
-from gridctl.journal.handling import Course
+from gridctl.journal.handling import Recovery
 from gridctl.journal.incidents import Incidents
 from gridctl.model.display import units
 from gridctl.model.display.digest import RECOVERED
@@ -55,7 +55,7 @@ def report(source: Source) -> facts.IncidentReport:
         summary=[],
         times=times,
         cost=_cost(cutovers, choices, folded.stalls, source.usd_per_gpu_h),
-        faults=[course.entry() for course in folded.faults],
+        faults=[recovery.entry() for recovery in folded.faults],
         evidence=evidence,
         archives=[_archive(found) for found in incident.evidence],
         suppressed=sorted(suppressed, key=lambda found: (found.t_unix_s, found.seq)),
@@ -102,10 +102,10 @@ class _IncidentState:
             except _MALFORMED:
                 self.unread += 1
         handling = incidents.handling
-        self.faults = [course for course in handling.courses if not course.is_swap]
+        self.faults = [recovery for recovery in handling.recoveries if not recovery.is_swap]
         self.faults += [fault for fault in handling.node_faults if fault.rung]
         #: The faults in which the job stood still for a known time, rather than paused.
-        self.stalls = [course for course in self.faults if _has_stalled(course)]
+        self.stalls = [recovery for recovery in self.faults if _has_stalled(recovery)]
         known = incidents.get(source.incident)
         self.incident = known or Incident(id=source.incident, kind="", state="", title="", node="")
         self.runs: list[Run] = [
@@ -132,10 +132,10 @@ class _IncidentState:
             return None
 
 
-def _has_stalled(course: Course) -> bool:
-    has_stood = course.by_ladder or course.stood_unix_s is not None
-    has_resumed = course.outcome == RECOVERED or bool(course.run)
-    return has_stood and has_resumed and course.stalled_s is not None
+def _has_stalled(recovery: Recovery) -> bool:
+    has_stood = recovery.by_ladder or recovery.stood_unix_s is not None
+    has_resumed = recovery.outcome == RECOVERED or bool(recovery.run)
+    return has_stood and has_resumed and recovery.stalled_s is not None
 
 
 def _event_time(record: Record) -> float:
@@ -314,7 +314,7 @@ def _phases(records: Iterable[Record]) -> list[facts.Phase]:
 def _times(folded: _IncidentState, evidence: list[facts.Evidence], cutovers: list[facts.Cut]) -> facts.Times:
     begin = min((found.t_unix_s for found in evidence), default=None)
     pause_s = sum(cutover.pause_s for cutover in cutovers) if cutovers else None
-    stood_s = sum(course.entry().stalled_s or 0.0 for course in folded.stalls) if folded.stalls else None
+    stood_s = sum(recovery.entry().stalled_s or 0.0 for recovery in folded.stalls) if folded.stalls else None
     if begin is None:
         return facts.Times(pause_s=pause_s, stood_s=stood_s)
     seen = next(r.t_unix_s for r in folded.records if r.data.get("type") == "finding")
@@ -343,7 +343,7 @@ def _is_decision(record: Record) -> bool:
 
 
 def _cost(
-    cutovers: list[facts.Cut], choices: list[facts.Choice], stalls: list[Course], price: float | None
+    cutovers: list[facts.Cut], choices: list[facts.Choice], stalls: list[Recovery], price: float | None
 ) -> facts.Cost | None:
     waited = [(stall.gpus, stall.entry().stalled_s or 0.0) for stall in stalls if stall.gpus]
     if len(waited) < len(stalls):

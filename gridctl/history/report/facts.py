@@ -2,7 +2,7 @@
 
 import msgspec
 
-from gridctl.model.display.digest import Entry
+from gridctl.model.display.digest import FaultRecord
 from gridctl.model.runs import Incident, Run, TimelineEntry
 
 
@@ -218,7 +218,7 @@ class IncidentReport(msgspec.Struct, frozen=True, kw_only=True):
     node: Facts
     times: Times
     cost: Cost | None
-    faults: list[Entry] = []  #: the records of its faults, as in the digest
+    faults: list[FaultRecord] = []  #: the records of its faults, as in the digest
     evidence: list[Evidence]
     archives: list[Archive]
     suppressed: list[Suppressed]

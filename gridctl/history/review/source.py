@@ -10,7 +10,7 @@ import msgspec
 
 from gridctl.assess.fault_history import FleetRecord
 from gridctl.assess.rates import tables
-from gridctl.assess.risk import NODE, Known, Part, indices, weights
+from gridctl.assess.risk import NODE, Known, RiskPart, indices, weights
 from gridctl.history import History
 from gridctl.history.query.ask import QueryOptions, compose, questions
 from gridctl.history.review.facts import Mover, Moves, Open, Override, Repeat, Review, Spares, Target
@@ -36,7 +36,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
 def movers(entries: Iterable[Entry], from_unix_s: float, until_unix_s: float) -> list[Mover]:
     """Return the nodes whose index changed in the period, largest change first. `entries` are in order."""
     record = FleetRecord(tables())
-    before: dict[str, tuple[int, list[Part]]] | None = None
+    before: dict[str, tuple[int, list[RiskPart]]] | None = None
     for entry in entries:
         if before is None and entry.t_unix_s >= from_unix_s:
             before = _indices(record, from_unix_s)
@@ -48,17 +48,17 @@ def movers(entries: Iterable[Entry], from_unix_s: float, until_unix_s: float) ->
     return sorted(changed, key=lambda mover: (-abs(mover.after - mover.before), mover.node))
 
 
-def _mover(name: str, before: tuple[int, list[Part]], after: tuple[int, list[Part]]) -> Mover:
+def _mover(name: str, before: tuple[int, list[RiskPart]], after: tuple[int, list[RiskPart]]) -> Mover:
     had, has = Counter(map(_describe_part, before[1])), Counter(map(_describe_part, after[1]))
     gone = [f"no longer: {what}" for what in had - has]
     return Mover(node=name, before=before[0], after=after[0], why=[*(has - had), *gone])
 
 
-def _describe_part(part: Part) -> str:
+def _describe_part(part: RiskPart) -> str:
     return part.what if part.device == NODE else f"{part.device}: {part.what}"
 
 
-def _indices(record: FleetRecord, now_unix_s: float) -> dict[str, tuple[int, list[Part]]]:
+def _indices(record: FleetRecord, now_unix_s: float) -> dict[str, tuple[int, list[RiskPart]]]:
     found = {}
     for name in record.nodes():
         faults = [t for t, _ in record.faults_since(name, now_unix_s - _MONTH_S) if t <= now_unix_s]

@@ -25,7 +25,7 @@ class DigestPolicy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
             raise ValueError('digest: at must be a time of day such as "08:00", or "" for no digest')
 
 
-class Entry(msgspec.Struct, kw_only=True):
+class FaultRecord(msgspec.Struct, kw_only=True):
     """The record of a fault and its recovery, or of an automatic swap. `journal/handling.py` derives it."""
 
     t_unix_s: float
@@ -85,9 +85,9 @@ class Digest(msgspec.Struct, frozen=True, kw_only=True):
     summary: str
     waiting: list[Waiting] = []
     repairs: list[Repair] = []
-    faults: list[Entry] = []  #: those that stalled a job, or made it leave a node
-    other_faults: list[Entry] = []  #: faults of nodes that did neither
-    swaps: list[Entry] = []  #: a swap for a node's fault is in `faults` too
+    faults: list[FaultRecord] = []  #: those that stalled a job, or made it leave a node
+    other_faults: list[FaultRecord] = []  #: faults of nodes that did neither
+    swaps: list[FaultRecord] = []  #: a swap for a node's fault is in `faults` too
     nodes_out: list[NodeOut] = []
     skipped_steps: dict[str, list[int]] = {}  #: by job, which is thereby not bit-identical
     smaller: list[SmallerSpan] = []  #: by job, and then by time

@@ -206,7 +206,7 @@ class Live(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     team: TeamStatus | None = msgspec.field(default=None, name="seat")  #: in every line; None: no team
 
 
-class Picture(msgspec.Struct, frozen=True, kw_only=True):
+class FleetPicture(msgspec.Struct, frozen=True, kw_only=True):
     """A fleet at one moment."""
 
     t_unix_s: float = 0.0  #: by the controller's clock; 0: nothing received yet
@@ -229,9 +229,9 @@ class Picture(msgspec.Struct, frozen=True, kw_only=True):
         """The rollout of `auto`; None if no controller has reported it."""
         return self.health.rollout if self.health else None
 
-    def updated(self, line: Live) -> "Picture":
+    def updated(self, line: Live) -> "FleetPicture":
         """Return the state after applying an update."""
-        before = Picture() if line.whole else self
+        before = FleetPicture() if line.whole else self
         gone = set(line.gone)
         changed = {row.name: row for row in line.nodes}
         nodes = before.nodes
@@ -250,7 +250,7 @@ class Picture(msgspec.Struct, frozen=True, kw_only=True):
             nodes = nodes | changed
             for name in gone - changed.keys():
                 nodes.pop(name, None)
-        return Picture(
+        return FleetPicture(
             t_unix_s=line.t_unix_s,
             team=line.team,
             health=before.health if line.health is None else line.health,
@@ -264,9 +264,9 @@ class Picture(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
-def update_between(before: Picture | None, now: Picture) -> Live:
+def update_between(before: FleetPicture | None, now: FleetPicture) -> Live:
     """Return the update from `before` to `now`; a complete one if `before` is None."""
-    known = before or Picture()
+    known = before or FleetPicture()
     rows, figures = [], []
     for name, row in now.nodes.items():
         if (was := known.nodes.get(name)) is None or (was is not row and steady(was) != steady(row)):

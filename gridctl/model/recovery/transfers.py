@@ -39,7 +39,7 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
     standby_step_s: float | None = None
 
 
-class Outcome(msgspec.Struct, frozen=True, kw_only=True):
+class TransferOutcome(msgspec.Struct, frozen=True, kw_only=True):
     """A run's prediction beside its measurement. Later plans predict from these."""
 
     job: str

@@ -85,7 +85,7 @@ class Commands:
             found[int(job)][step.rpartition(".")[2]] = _nodes(expand, nodes, "steps")
         return found
 
-    async def job_rows(self, ids: list[str]) -> dict[str, squeue.Row]:
+    async def job_rows(self, ids: list[str]) -> dict[str, squeue.QueuedJob]:
         """Return those of these jobs that Slurm still knows. Asking for a few is quick on any cluster."""
         try:
             return squeue.parse((await self._run(*squeue.command(ids))).decode(errors="replace"))

@@ -8,12 +8,12 @@ import msgspec
 
 from gridagent.wire import CutReport, Transferred
 from gridctl.model.plans import Plan
-from gridctl.model.recovery.transfers import Figures, Outcome
+from gridctl.model.recovery.transfers import Figures, TransferOutcome
 
 _T = TypeVar("_T")
 
 
-def outcome_of(plan: Plan, done: Mapping[str, Sequence[Any]]) -> Outcome | None:
+def outcome_of(plan: Plan, done: Mapping[str, Sequence[Any]]) -> TransferOutcome | None:
     """Return the outcome, given the replies of the finished steps; None before a commit or a hot standby."""
     cut = next(understood(done.get("cut", ()), CutReport), None)
     sent = list(cut.transfers.values() if cut else understood(done.get("shadow", ()), Transferred))
@@ -24,7 +24,7 @@ def outcome_of(plan: Plan, done: Mapping[str, Sequence[Any]]) -> Outcome | None:
         sent_s = cut.parts_ms.get("send_total", cut.cut_ms) / 1e3
         sent = [Transferred(transport="tcp", sent_bytes=cut.state_bytes, sent_s=sent_s)]
     planned, used = plan.cost.transfer, {rank.transport for rank in sent}
-    return Outcome(
+    return TransferOutcome(
         job=plan.job,
         transport="mixed" if len(used) > 1 else "".join(used),
         backend=planned.backend if planned else "",

@@ -78,7 +78,7 @@ def workload(job: SlurmJob) -> Workload:
 
 def allocation(
     number: str,
-    row: squeue.Row | None,
+    row: squeue.QueuedJob | None,
     before: Allocation | None,
     graces_s: Mapping[str, float],
     preemptions_max: int = 0,

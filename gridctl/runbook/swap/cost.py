@@ -14,7 +14,7 @@ from gridctl.model.cluster.fabric import FabricPath
 from gridctl.model.display import units
 from gridctl.model.plans import Cost
 from gridctl.model.policy import Policy
-from gridctl.model.recovery.transfers import Outcome, Transfer
+from gridctl.model.recovery.transfers import Transfer, TransferOutcome
 from gridctl.runbook.swap.prediction import Predictor
 from gridctl.runbook.swap.selection import Selection
 
@@ -91,7 +91,7 @@ def estimate_cost(
     selection: Selection,
     reports: Sequence[SessionReport],
     policy: Policy,
-    outcomes: Sequence[Outcome],
+    outcomes: Sequence[TransferOutcome],
     forecasts: Mapping[str, Forecast],
     paths: Sequence[FabricPath] = (),
 ) -> Cost:

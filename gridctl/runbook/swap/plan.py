@@ -29,7 +29,7 @@ from gridctl.model.display import units
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Cost, Move, Plan
 from gridctl.model.policy import Policy
-from gridctl.model.recovery.transfers import Outcome
+from gridctl.model.recovery.transfers import TransferOutcome
 from gridctl.runbook import attestation, lifetimes
 from gridctl.runbook.drains.course import describe_batch_host
 from gridctl.runbook.engine import preconditions
@@ -54,7 +54,7 @@ def build(
     *,
     ids: tuple[str, str, str],
     now_unix_s: float,
-    outcomes: Sequence[Outcome] = (),
+    outcomes: Sequence[TransferOutcome] = (),
     forecasts: Mapping[str, Forecast] | None = None,
     warnings: Sequence[str] = (),
     paths: Sequence[FabricPath] = (),

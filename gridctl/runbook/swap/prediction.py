@@ -8,7 +8,7 @@ from statistics import median
 from gridagent.common.plural import plural
 from gridctl.assess.fabric import Reach
 from gridctl.model.display import units
-from gridctl.model.recovery.transfers import Outcome
+from gridctl.model.recovery.transfers import TransferOutcome
 
 #: Until a fleet has measurements: encrypting and hashing on one core, plain TCP, and half of 100 Gbit/s.
 ASSUMED_BYTES_PER_S = {"tcp": 0.5e9, "gloo": 1e9, "fabric": 6e9}
@@ -27,7 +27,7 @@ _RUNS_MAX = 5
 class Predictor:
     """Predictions for moving `state_bytes` in all, of `ranks` ranks. `outcomes` are oldest first."""
 
-    outcomes: Sequence[Outcome]
+    outcomes: Sequence[TransferOutcome]
     job: str
     state_bytes: int
     ranks: int = 1
@@ -87,11 +87,11 @@ class Predictor:
         checksums_s = self.state_bytes / self.ranks / read_bytes_per_s
         return _ROUNDS_S + step_bytes / self.bandwidth(transport)[0] + checksums_s
 
-    def _share(self, run: Outcome) -> float:
+    def _share(self, run: TransferOutcome) -> float:
         """Assume the worse: that fewer ranks get only their share of a run's rate, and more ranks no more."""
         return min(1.0, self.ranks / run.ranks)
 
-    def _telling(self, transport: str) -> list[Outcome]:
+    def _telling(self, transport: str) -> list[TransferOutcome]:
         runs = [
             run
             for run in self.outcomes
@@ -102,9 +102,9 @@ class Predictor:
         # A lost path says nothing about the next run, unless such runs are all there is.
         return [run for run in runs if not run.lost_paths] or runs
 
-    def _nearest(self, runs: Iterable[Outcome]) -> list[Outcome]:
+    def _nearest(self, runs: Iterable[TransferOutcome]) -> list[TransferOutcome]:
         """Return the newest runs among those most like this one: in size, then in kind, then of this job."""
-        by_distance: dict[tuple[int, bool, bool], list[Outcome]] = {}
+        by_distance: dict[tuple[int, bool, bool], list[TransferOutcome]] = {}
         for run in runs:
             sizes_apart = int(abs(math.log((run.state_bytes + 1) / (self.state_bytes + 1), 4)))
             distance = (sizes_apart, run.in_pause != self.in_pause, run.job != self.job)
@@ -112,7 +112,7 @@ class Predictor:
         return by_distance[min(by_distance)][-_RUNS_MAX:] if by_distance else []
 
 
-def _fixed_s(run: Outcome) -> float:
+def _fixed_s(run: TransferOutcome) -> float:
     """Return the part of a run's pause in which no state travelled."""
     bytes_per_s = run.measured.bytes_per_s
     sent_s = run.state_bytes / bytes_per_s if run.in_pause and bytes_per_s else 0.0

@@ -9,7 +9,7 @@ from gridctl.actions.registry import VERBS, find
 from gridctl.actions.verb import FLEET, Verb
 from gridctl.errors import UsageError
 from gridctl.model.cluster import hostlist
-from gridctl.model.display.live import Picture
+from gridctl.model.display.live import FleetPicture
 from gridctl.tui.views.base import Subject
 
 #: Kinds that the console knows all of, or that must be on screen. The controller checks other names.
@@ -18,7 +18,7 @@ _HOSTS = ("node", slurm.NODE, slurm.POOL_NODE)
 
 
 def resolve(
-    word: str, rest: list[str], picture: Picture, selected: Sequence[Subject]
+    word: str, rest: list[str], picture: FleetPicture, selected: Sequence[Subject]
 ) -> tuple[Verb[Any], list[Subject], list[str]]:
     """Return the action, subjects and values of `WORD [NAME] [VALUE ...]`. Raises `UsageError`."""
     verbs = [verb for verb in VERBS if verb.name == word]
@@ -38,7 +38,7 @@ def resolve(
 
 
 def _by_name(
-    verbs: Sequence[Verb[Any]], name: str, picture: Picture, selected: Sequence[Subject]
+    verbs: Sequence[Verb[Any]], name: str, picture: FleetPicture, selected: Sequence[Subject]
 ) -> tuple[Verb[Any], list[Subject]]:
     first, word = verbs[0], verbs[0].name
     known = [*(subject for subject in selected if subject.name == name), *_named(name, picture)]
@@ -58,7 +58,7 @@ def _by_name(
     raise UsageError(f"unknown name {name[:40]!a}")
 
 
-def _named(name: str, picture: Picture) -> Iterator[Subject]:
+def _named(name: str, picture: FleetPicture) -> Iterator[Subject]:
     if name == FLEET:
         yield Subject(FLEET, FLEET)
     if name in picture.nodes:
@@ -80,7 +80,7 @@ def _hosts(verb: Verb[Any], words: Sequence[str]) -> list[Subject]:
         raise UsageError(f"{verb.name}: {error}") from None
 
 
-def describe(subject: Subject, picture: Picture) -> list[str]:
+def describe(subject: Subject, picture: FleetPicture) -> list[str]:
     """Describe the subject's location and state."""
     name = subject.typed if subject.kind in ("plan", "reset", "run") else subject.name
     if subject.kind == "approval" and picture.team and (approval := picture.team.find(name)):

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from gridagent.common import duration
 from gridctl.errors import UsageError
-from gridctl.model.display.live import Live, Picture, update_between
+from gridctl.model.display.live import FleetPicture, Live, update_between
 from gridctl.tui.data.times import utc
 
 if TYPE_CHECKING:  # imports all of detection, which only a replay needs
@@ -107,7 +107,7 @@ class Player:
 
     def listen(self) -> Iterator[Live]:
         """Yield updates until `end`. A slow machine falls behind the set speed rather than skip any."""
-        before: Picture | None = None
+        before: FleetPicture | None = None
         try:
             for _ in self._moments():
                 now = self.read(lambda timeline: timeline.picture())

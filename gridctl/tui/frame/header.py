@@ -10,7 +10,7 @@ from textual.content import Content
 from gridagent.common.plural import plural
 from gridctl.common.contexts import LOCAL
 from gridctl.common.visible import visible
-from gridctl.model.display.live import LETTERS, Picture, without_members
+from gridctl.model.display.live import LETTERS, FleetPicture, without_members
 from gridctl.model.security.team import OPERATOR, role_text
 from gridctl.tui.frame.bar import Bar, spread
 from gridctl.tui.settings.preferences import Preferences
@@ -40,7 +40,7 @@ def badge(text: str, tone: str) -> Item:
     return Item(f" {text} ", f"bold reverse ${tone}", gap=" ")
 
 
-def fleet_summary(picture: Picture) -> list[Item]:
+def fleet_summary(picture: FleetPicture) -> list[Item]:
     """Summarise alarms, nodes by verdict, unmonitored GPUs that no verdict covers, and open incidents."""
     verdicts: Counter[str] = Counter()
     unmonitored = 0
@@ -69,7 +69,7 @@ def fleet_summary(picture: Picture) -> list[Item]:
     ]
 
 
-def stall_line(picture: Picture, now_unix_s: float, width: int) -> Content | None:
+def stall_line(picture: FleetPicture, now_unix_s: float, width: int) -> Content | None:
     """Return a banner for the stalled job that exits first. An older controller gives no countdown."""
     names = [stall.job for stall in picture.stalls] or [j.name for j in picture.jobs if j.state == "standing"]
     if not names:
@@ -82,7 +82,7 @@ def stall_line(picture: Picture, now_unix_s: float, width: int) -> Content | Non
     return Content.assemble((fitted(text, width), "bold reverse $bad"))
 
 
-def _alarms(picture: Picture) -> list[Item]:
+def _alarms(picture: FleetPicture) -> list[Item]:
     alarms = []
     if picture.health and picture.health.lag_s:
         alarms.append(f"CONTROLLER {picture.health.lag_s:.0f} s BEHIND")
@@ -93,7 +93,7 @@ def _alarms(picture: Picture) -> list[Item]:
     return [badge(alarm, "warn") for alarm in alarms]
 
 
-def _user(context: str, picture: Picture) -> list[Item]:
+def _user(context: str, picture: FleetPicture) -> list[Item]:
     """Return who uses the console in which context, and what waits for them; nothing on a single machine."""
     if (team := picture.team) is None:
         return []
@@ -132,7 +132,7 @@ class Header(Bar):
 
     def __init__(self) -> None:
         super().__init__(id="top")
-        self._picture = Picture()
+        self._picture = FleetPicture()
         self._summary: list[Item] = []
 
     def apply_change(self, change: Change) -> None:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, ClassVar, Protocol, TypeVar, cast
 from textual.containers import Vertical
 
 from gridctl.errors import GridctlError
-from gridctl.model.display.live import Live, Picture
+from gridctl.model.display.live import FleetPicture, Live
 from gridctl.tui.settings.preferences import Preferences
 
 if TYPE_CHECKING:
@@ -34,21 +34,21 @@ class Subject:
 class Change:
     """The fleet state before and after an update, and what differs."""
 
-    before: Picture
-    now: Picture
+    before: FleetPicture
+    now: FleetPicture
     nodes: set[str] | None  #: names of those that changed; None: any may have
     whole: bool  #: everything shown before is outdated
     rows: set[str]  #: those of `nodes` in which more than `Figures` changed
 
     @classmethod
-    def by(cls, line: Live, before: Picture, *, was_stale: bool) -> "Change":
+    def by(cls, line: Live, before: FleetPicture, *, was_stale: bool) -> "Change":
         """Apply an update to a state. `was_stale` means that the state on screen was marked stale."""
         whole, rows = was_stale or line.whole, {row.name for row in line.nodes} | set(line.gone)
         nodes = None if whole else rows.union(map(attrgetter("name"), line.figures))
         return cls(before, before.updated(line), nodes, whole, rows)
 
     @classmethod
-    def between(cls, before: Picture, now: Picture) -> "Change":
+    def between(cls, before: FleetPicture, now: FleetPicture) -> "Change":
         """Return a change in which anything may differ."""
         return cls(before, now, None, whole=True, rows={*before.nodes, *now.nodes})
 
@@ -63,7 +63,7 @@ class Change:
 class Host(Protocol):
     """The app's interface for views. See `ConsoleApp` for the members' documentation."""
 
-    picture: Picture
+    picture: FleetPicture
     lost: str
     preferences: Preferences
     client: "Callable[[], Client]"
@@ -112,7 +112,7 @@ class View(Vertical):
         return cast("Host", self.app)
 
     @property
-    def picture(self) -> Picture:
+    def picture(self) -> FleetPicture:
         """Return the latest fleet state."""
         return self.console.picture
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from gridctl.common.visible import visible
 from gridctl.errors import GridctlError
-from gridctl.model.display.live import Picture
+from gridctl.model.display.live import FleetPicture
 from gridctl.tui.views.base import Change
 from gridctl.tui.views.lists import ListView
 
@@ -79,7 +79,7 @@ class FetchedView(ListView):
         self.table.show(self._rows(self.picture))
         self.console.show_footer()
 
-    def _rows(self, picture: Picture) -> list[Any]:
+    def _rows(self, picture: FleetPicture) -> list[Any]:
         return [] if self.answer is None or self.console.replaying else list(self.rows_of(self.answer))
 
     def _is_stale(self, _: Any) -> bool:

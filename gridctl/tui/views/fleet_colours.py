@@ -6,7 +6,7 @@ from operator import attrgetter
 from statistics import median
 from string import ascii_lowercase
 
-from gridctl.model.display.live import LETTERS, NodeRow, Picture
+from gridctl.model.display.live import LETTERS, FleetPicture, NodeRow
 from gridctl.tui.views.related import jobs_of
 from gridctl.tui.widgets.heatmap import Cell, Group
 from gridctl.tui.widgets.text import short
@@ -37,7 +37,7 @@ def groups(rows: Iterable[NodeRow]) -> list[Group]:
     return [Group(rack or "no rack", nodes) for rack, nodes in racks.items()]
 
 
-def colours(picture: Picture, mode: str) -> Callable[[str], Sequence[Cell]]:
+def colours(picture: FleetPicture, mode: str) -> Callable[[str], Sequence[Cell]]:
     """Return a lazy, cached function from a node's name to its cells. `mode` is one of `MODES`."""
     cells = MODES[mode](picture)
     return cache(lambda name: cells(picture.nodes[name]) or (_BLIND,))
@@ -77,7 +77,7 @@ def _span(span: tuple[float, float], unit: str) -> str:
     return f"1 to 7: {low + (high - low) / 8:.3g} to {high - (high - low) / 8:.3g} {unit}"
 
 
-def _by_job(picture: Picture) -> Cells:
+def _by_job(picture: FleetPicture) -> Cells:
     """Show a letter for each job. A shared node has the letters of all its jobs, an idle one none."""
     letters = _letters(picture)
 
@@ -88,13 +88,13 @@ def _by_job(picture: Picture) -> Cells:
     return cells
 
 
-def _letters(picture: Picture) -> dict[str, Cell]:
+def _letters(picture: FleetPicture) -> dict[str, Cell]:
     """Return each job's cell. Colours repeat, from the calm end of the scale; the letter identifies it."""
     jobs = sorted(job.name for job in picture.jobs if job.ranks)
     return {job: (1 + at % 3, ascii_lowercase[at % 26]) for at, job in enumerate(jobs)}
 
 
-def _by_step(picture: Picture) -> Cells:
+def _by_step(picture: FleetPicture) -> Cells:
     """Colour by how much slower a node's slowest rank is than the median node of its job."""
     members = {job.name: job.nodes for job in picture.jobs}
 
@@ -112,12 +112,12 @@ def _by_step(picture: Picture) -> Cells:
     return cells
 
 
-def _row_by_row(cells: Cells) -> Callable[[Picture], Cells]:
+def _row_by_row(cells: Cells) -> Callable[[FleetPicture], Cells]:
     return lambda _: cells
 
 
 #: Colour modes: each maps the fleet state to a function that returns a row's cells.
-MODES: dict[str, Callable[[Picture], Cells]] = {
+MODES: dict[str, Callable[[FleetPicture], Cells]] = {
     "verdict": _row_by_row(_verdict),
     "risk": _row_by_row(_risk),
     "temperature": _row_by_row(_each(lambda row: row.temp_c, _TEMP_C)),
@@ -136,7 +136,7 @@ _LEGENDS = {
 }
 
 
-def legend(picture: Picture, mode: str) -> str:
+def legend(picture: FleetPicture, mode: str) -> str:
     """Return the legend of a mode."""
     if mode == "job":
         jobs = [f"{letter}: {short(job, _JOB_CELLS)}" for job, (_, letter) in _letters(picture).items()]

@@ -15,7 +15,7 @@ from textual.widgets import Static
 from gridagent.common.plural import plural
 from gridctl.model.cluster.hostlist import compress
 from gridctl.model.display import units
-from gridctl.model.display.live import IncidentRow, Picture
+from gridctl.model.display.live import FleetPicture, IncidentRow
 from gridctl.model.health.findings import SEVERITIES
 from gridctl.model.runs import Incident, Run
 from gridctl.tui.data.times import clock, day, moment
@@ -68,7 +68,7 @@ class IncidentView(PageView):
     def __init__(self) -> None:
         super().__init__()
         self.answer: Answer[Incident] = Answer(self, self.show)
-        self._opened_on: Picture | None = None  #: a newly mounted view gets it again, as a whole update
+        self._opened_on: FleetPicture | None = None  #: a newly mounted view gets it again, as a whole update
         self._texts = [Static("", markup=False) for _ in range(_PANELS)]
         self._panels = [Panel("", text) for text in self._texts]
 
@@ -182,7 +182,7 @@ def _paired(facts: list[Content], width: int) -> list[Content]:
     return lines
 
 
-def _row(picture: Picture, name: str) -> IncidentRow | None:
+def _row(picture: FleetPicture, name: str) -> IncidentRow | None:
     return next((row for row in picture.incidents if row.id == name), None)
 
 
@@ -192,7 +192,7 @@ def _row_lines(row: IncidentRow) -> Iterator[str]:
     return (f"{name + ':':<13}{short(getattr(row, name), SENTENCE)}" for name in facts if getattr(row, name))
 
 
-def incident_lines(incident: Incident, picture: Picture) -> list[str]:
+def incident_lines(incident: Incident, picture: FleetPicture) -> list[str]:
     """Return the whole page, with external text escaped and long lines truncated."""
     sections = (
         ("Members", _members(incident, picture)) if incident.members else ("Assessment", _choice(incident)),
@@ -209,7 +209,7 @@ def incident_lines(incident: Incident, picture: Picture) -> list[str]:
     return lines
 
 
-def _answer(incident: Incident, picture: Picture) -> Iterator[str]:
+def _answer(incident: Incident, picture: FleetPicture) -> Iterator[str]:
     """Yield what to do. The row is newer than the incident, which is fetched only now and then."""
     row = _row(picture, incident.id)
     if fix := row.fix if row else incident.fix:
@@ -240,7 +240,7 @@ def _head(incident: Incident, now_unix_s: float) -> Iterator[str]:
     return (f"{name + ':':<13}{short(text, SENTENCE)}" for name, text in facts if text)
 
 
-def _members(cause: Incident, picture: Picture) -> Iterator[str]:
+def _members(cause: Incident, picture: FleetPicture) -> Iterator[str]:
     rows = {row.id: row for row in picture.incidents}
     for name in cause.members[:TIMELINE_MAX]:
         row = rows.get(name)

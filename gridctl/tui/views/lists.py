@@ -9,7 +9,7 @@ from textual.app import ComposeResult
 from textual.binding import Binding, BindingType
 
 from gridctl.errors import UsageError
-from gridctl.model.display.live import IncidentRow, JobRow, NodeRow, Picture, steady, without_members
+from gridctl.model.display.live import FleetPicture, IncidentRow, JobRow, NodeRow, steady, without_members
 from gridctl.model.filter.parser import Where, parse
 from gridctl.model.runs import ENDS, Run
 from gridctl.tui.settings.preferences import ListLayout
@@ -159,7 +159,7 @@ class ListView(View):
         """Return whether the row is healthy, and so hidden when only faults are shown."""
         return False
 
-    def _rows(self, picture: Picture) -> list[Any]:
+    def _rows(self, picture: FleetPicture) -> list[Any]:
         return list(getattr(picture, self.name))
 
     def _is_stale(self, _: Any) -> bool:
@@ -218,7 +218,7 @@ class NodesView(ListView):
         self.faults = not self.faults
         self._apply_filter()
 
-    def _rows(self, picture: Picture) -> list[NodeRow]:
+    def _rows(self, picture: FleetPicture) -> list[NodeRow]:
         return list(picture.nodes.values())
 
     def _is_stale(self, row: NodeRow) -> bool:
@@ -239,7 +239,7 @@ class JobsView(ListView):
         if change.whole or now.jobs is not before.jobs or now.stalls is not before.stalls:
             self.table.show(self._rows(now))
 
-    def _rows(self, picture: Picture) -> list[JobRow]:
+    def _rows(self, picture: FleetPicture) -> list[JobRow]:
         return [replace(job, state=picture.state_of(job)) for job in picture.jobs]
 
     def action_logs(self) -> None:
@@ -272,7 +272,7 @@ class IncidentsView(ListView):
     def subjects(self) -> list[Subject]:
         return _marked(self, "incident")
 
-    def _rows(self, picture: Picture) -> list[IncidentRow]:
+    def _rows(self, picture: FleetPicture) -> list[IncidentRow]:
         """Return the open incidents first, newest on top. A shared cause stands for its members."""
         rows = without_members(picture.incidents)
         return sorted(rows, key=lambda row: (row.state != "open", -row.opened_unix_s))
@@ -302,6 +302,6 @@ class RunsView(ListView):
     def opened(self, row: Run) -> None:
         self.console.go("runbook", row.id)
 
-    def _rows(self, picture: Picture) -> list[Run]:
+    def _rows(self, picture: FleetPicture) -> list[Run]:
         """Return the unfinished runs first, including those that wait for a person; newest on top."""
         return sorted(picture.runs, key=lambda run: (run.state in ENDS, -run.started_unix_s))

@@ -12,7 +12,7 @@ from gridagent.common.plural import plural
 from gridagent.journal import Record
 from gridctl.errors import GridctlError
 from gridctl.journal.incidents import describe_record
-from gridctl.model.display.live import Picture
+from gridctl.model.display.live import FleetPicture
 from gridctl.tui.views.base import Change, Subject
 from gridctl.tui.views.lists import ListView
 from gridctl.tui.widgets.table import Column
@@ -121,7 +121,7 @@ class TailView(ListView):
         if at_end and self.table.order and not self.table.frozen:
             self.table.move_to(self.table.order[-1])
 
-    def _rows(self, picture: Picture) -> list[Any]:
+    def _rows(self, picture: FleetPicture) -> list[Any]:
         return [] if self.console.replaying else self._painted
 
 

@@ -9,7 +9,7 @@ import msgspec
 
 from gridagent.common.plural import plural
 from gridctl.errors import GridctlError
-from gridctl.model.display.live import Picture
+from gridctl.model.display.live import FleetPicture
 from gridctl.model.policy import Policy
 from gridctl.model.recovery.rollout import RolloutStatus
 from gridctl.tui.data.feed import in_thread
@@ -170,7 +170,7 @@ class PolicyView(ListView):
     def opened(self, row: Row) -> None:
         self.console.say(f"{row.rule}: {row.meaning}")
 
-    def _rows(self, picture: Picture) -> list[Any]:
+    def _rows(self, picture: FleetPicture) -> list[Any]:
         return [*_rollout_rows(picture.rollout), *self._from_files]
 
     def _is_stale(self, row: Any) -> bool:

@@ -2,11 +2,11 @@
 
 from collections.abc import Iterable
 
-from gridctl.model.display.live import IncidentRow, NodeRow, Picture
+from gridctl.model.display.live import FleetPicture, IncidentRow, NodeRow
 from gridctl.tui.views.base import Subject
 
 
-def related(picture: Picture, subject: Subject) -> list[Subject]:
+def related(picture: FleetPicture, subject: Subject) -> list[Subject]:
     """Return the other related subjects, likeliest cause first, each once. Nodes and jobs must exist."""
     find = {"node": _of_node, "job": _of_job, "incident": _of_incident, "run": _of_run, "plan": _of_plan}
     found = find[subject.kind](picture, subject.name) if subject.kind in find else []
@@ -23,7 +23,7 @@ def jobs_of(row: NodeRow) -> list[str]:
     return list(dict.fromkeys(rank.rpartition("/")[0] for rank in row.ranks))
 
 
-def _of_node(picture: Picture, name: str) -> list[Subject]:
+def _of_node(picture: FleetPicture, name: str) -> list[Subject]:
     row = picture.nodes.get(name)
     found = [Subject("incident", row.incident)] if row and row.incident else []
     found += [Subject("job", job) for job in jobs_of(row)] if row else []
@@ -32,7 +32,7 @@ def _of_node(picture: Picture, name: str) -> list[Subject]:
     return found + _runs(picture, "node", name)
 
 
-def _of_job(picture: Picture, name: str) -> list[Subject]:
+def _of_job(picture: FleetPicture, name: str) -> list[Subject]:
     """Return a job's incidents, runs and nodes, with unhealthy nodes before healthy ones."""
     job = next((job for job in picture.jobs if job.name == name), None)
     on = set(job.nodes) if job else set()
@@ -48,7 +48,7 @@ def _of_job(picture: Picture, name: str) -> list[Subject]:
     ]
 
 
-def _of_incident(picture: Picture, name: str) -> list[Subject]:
+def _of_incident(picture: FleetPicture, name: str) -> list[Subject]:
     row = next((incident for incident in picture.incidents if incident.id == name), None)
     if row is None:
         return []
@@ -62,7 +62,7 @@ def _of_incident(picture: Picture, name: str) -> list[Subject]:
     return found + [Subject("job", job) for job in (jobs_of(node) if node else [])]
 
 
-def _of_run(picture: Picture, name: str) -> list[Subject]:
+def _of_run(picture: FleetPicture, name: str) -> list[Subject]:
     return [
         Subject(kind, getattr(run, kind))
         for run in picture.runs
@@ -72,7 +72,7 @@ def _of_run(picture: Picture, name: str) -> list[Subject]:
     ]
 
 
-def _of_plan(picture: Picture, name: str) -> list[Subject]:
+def _of_plan(picture: FleetPicture, name: str) -> list[Subject]:
     runs = [run for run in picture.runs if run.plan == name]
     found = [Subject("run", run.id) for run in runs]
     found += [subject for run in runs for subject in _of_run(picture, run.id)]
@@ -88,6 +88,6 @@ def _incidents(rows: Iterable[IncidentRow]) -> list[Subject]:
     return [Subject("incident", row.id) for row in ordered]
 
 
-def _runs(picture: Picture, field: str, name: str) -> list[Subject]:
+def _runs(picture: FleetPicture, field: str, name: str) -> list[Subject]:
     """Return the runs whose `field` is `name`, newest first."""
     return [Subject("run", run.id) for run in reversed(picture.runs) if getattr(run, field) == name]

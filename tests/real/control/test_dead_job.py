@@ -7,7 +7,7 @@ from typing import Any
 
 from gridagent import journal
 from gridctl.client.api import Client
-from gridctl.model.display.live import Picture
+from gridctl.model.display.live import FleetPicture
 from gridctl.model.runs import Incident
 from gridctl.tui.views.incident import incident_lines
 from support.fleets.command_line import gridctl
@@ -49,7 +49,7 @@ def play(fleet: SwapFleet, pages: list[Any]) -> None:
     assert ["lm", "died", "0", "2"] in [line.split()[:4] for line in listed], listed
     for shown in (
         str(pages[0][1]),
-        "\n".join(incident_lines(incident, Picture())),
+        "\n".join(incident_lines(incident, FleetPicture())),
         gridctl(fleet.root, "incident", "show", incident.id).stdout,
         gridctl(fleet.root, "incident", "report", incident.id).stdout,
     ):

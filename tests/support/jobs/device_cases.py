@@ -362,7 +362,7 @@ def hook_of_a_failed_step():
 def late_optimizer_state():
     """State of a parameter that got no gradient in a spare's warm-up arrives in host memory."""
     from gridagent.train import device
-    from gridagent.train.state.inventory import Entry, RankState, digests
+    from gridagent.train.state.inventory import RankState, StateEntry, digests
 
     device.bind(DEVICE)
     source, target = (
@@ -378,7 +378,9 @@ def late_optimizer_state():
 
     step(source)
     on_host = {
-        e.name: Entry(e.name, e.category, e.data.to("cpu", copy=True) if torch.is_tensor(e.data) else e.data)
+        e.name: StateEntry(
+            e.name, e.category, e.data.to("cpu", copy=True) if torch.is_tensor(e.data) else e.data
+        )
         for e in source.inventory()
     }
     target.apply(on_host)

@@ -8,7 +8,7 @@ import torch
 import torch.distributed as dist
 
 from gridagent.train import CONTEXT, device
-from gridagent.train.state.inventory import Entry
+from gridagent.train.state.inventory import StateEntry
 from gridagent.train.transport import pair, partial
 from gridagent.train.transport.encrypted import ChannelError, KeyPair, Listener, connect
 from gridagent.train.transport.negotiation import open_transport
@@ -48,7 +48,7 @@ def run(own):
         transport = opened(sends, planned)
     used = transport.describe()
     assert (used.transport, bool(used.fallback)) == ("tcp" if broken else planned, broken), used
-    live = {str(n): Entry(str(n), "parameters", torch.zeros(1 << 20, device=own)) for n in range(24)}
+    live = {str(n): StateEntry(str(n), "parameters", torch.zeros(1 << 20, device=own)) for n in range(24)}
     device.synchronize_all()
     with patch.object(device, "pinned", side_effect=AssertionError("pinned during a transfer")):
         arrives_after_queued_work(transport, sends, live, 1)

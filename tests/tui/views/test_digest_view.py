@@ -4,7 +4,7 @@ import pytest
 from textual.pilot import Pilot
 
 from gridctl.errors import NoResponse
-from gridctl.model.display.digest import Digest, Entry
+from gridctl.model.display.digest import Digest, FaultRecord
 from support.console.asked_world import FakeClientHarness
 from support.console.console_world import FULL_UPDATE, HOSTILE, play
 
@@ -12,7 +12,7 @@ from support.console.console_world import FULL_UPDATE, HOSTILE, play
 @pytest.mark.costly
 def test_it_shows_a_jobs_faults_as_text() -> None:
     world = FakeClientHarness(FULL_UPDATE)
-    fault = Entry(t_unix_s=1e9, incident="i-1", job="llm", node="n2", what=HOSTILE[:60], rung="restart")
+    fault = FaultRecord(t_unix_s=1e9, incident="i-1", job="llm", node="n2", what=HOSTILE[:60], rung="restart")
     found = Digest(since_unix_s=1e9, until_unix_s=1e9, summary="1 fault in 1 job", faults=[fault])
     world.answers.known["/v1/digest?last_s=43200&job=llm"] = found
 

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from textual.pilot import Pilot
 
 from gridctl.errors import Refused
-from gridctl.model.display.live import IncidentRow, Live, Picture
+from gridctl.model.display.live import FleetPicture, IncidentRow, Live
 from gridctl.model.runs import Incident, Run, StepRun, TimelineEntry
 from gridctl.tui.views.detail import Page
 from gridctl.tui.views.incident import TIMELINE_MAX, incident_lines
@@ -37,7 +37,7 @@ def opened(**known: object) -> FakeClientHarness:
 
 
 def test_all_sections_are_shown_in_order() -> None:
-    text = "\n".join(incident_lines(INCIDENT, Picture(t_unix_s=T0, runs=[RUN])))
+    text = "\n".join(incident_lines(INCIDENT, FleetPicture(t_unix_s=T0, runs=[RUN])))
     expected = (
         "state:       OPEN", "severity:    FATAL", "acked by:    ann", "assigned to: bob", "90 s ago",
         "Assessment", "decided: swap_now, by xid.48", "swap_now (wanted: evacuate_device)",
@@ -59,7 +59,7 @@ def test_times_are_shown_in_utc_and_local_time(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setenv("TZ", "XYZ-05:30")
     time.tzset()
     try:
-        text = "\n".join(incident_lines(INCIDENT, Picture(t_unix_s=T0)))
+        text = "\n".join(incident_lines(INCIDENT, FleetPicture(t_unix_s=T0)))
     finally:
         monkeypatch.undo()
         time.tzset()
@@ -69,7 +69,7 @@ def test_times_are_shown_in_utc_and_local_time(monkeypatch: pytest.MonkeyPatch) 
 
 def test_missing_parts_are_stated() -> None:
     bare = Incident(id="i-2", kind="manual", state="open", title="t", node="n2", opened_unix_s=float("inf"))
-    text = "\n".join(incident_lines(bare, Picture()))
+    text = "\n".join(incident_lines(bare, FleetPicture()))
     for words in (
         "acked by:    nobody",
         "no decision or assessment yet",
@@ -80,7 +80,7 @@ def test_missing_parts_are_stated() -> None:
     due = Incident(
         **{**{name: getattr(bare, name) for name in bare.__struct_fields__}, "findings": [FINDING]}
     )
-    text = "\n".join(incident_lines(due, Picture()))
+    text = "\n".join(incident_lines(due, FleetPicture()))
     assert "discards the GPU's error counters" in text
 
 
@@ -94,7 +94,7 @@ def test_unreadable_entries_are_counted_and_long_text_is_truncated() -> None:
         plans=[HOSTILE], runs=[HOSTILE], evidence=[{"state": HOSTILE, "node": HOSTILE, "text": HOSTILE}],
         notes=[{"reason": HOSTILE, "t_unix_s": "x"}], links=[{"value": HOSTILE}], timeline=moments,
     )  # fmt: skip
-    lines = incident_lines(worst, Picture(t_unix_s=T0))
+    lines = incident_lines(worst, FleetPicture(t_unix_s=T0))
     assert not {"\x1b", "\u202e", "\x07"} & set("".join(lines))
     assert max(map(len, lines)) < 2500
     assert "cannot read the assessment" in "\n".join(lines)

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from textual.pilot import Pilot
 
 from gridctl.errors import NoResponse
-from gridctl.model.display.live import Picture
+from gridctl.model.display.live import FleetPicture
 from gridctl.model.maintenance import (
     ACTIVE,
     OUT,
@@ -27,7 +27,7 @@ from support.console.asked_world import FakeClient, FakeClientHarness, painted
 from support.console.console_world import FULL_UPDATE, HOSTILE, T0, play
 from support.samples.runbook_world import fleet
 
-PICTURE = Picture().updated(FULL_UPDATE)
+PICTURE = FleetPicture().updated(FULL_UPDATE)
 TERMS = Terms(nodes="n[1-3]", window="now+4h", work="repair", checkpoint_age_s=0)
 
 

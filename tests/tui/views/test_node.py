@@ -9,7 +9,7 @@ from gridagent.wire import DeviceReadings, DeviceReport, GpuProcess, XidCount
 from gridctl.assess.decide import Choice
 from gridctl.assess.forecast import Forecast, Hazard, NodeHistory
 from gridctl.assess.outlook import NodeRisk
-from gridctl.assess.risk import Index, Part
+from gridctl.assess.risk import Index, RiskPart
 from gridctl.errors import Refused
 from gridctl.model.display.live import IncidentRow, Live, NodeRow
 from gridctl.model.health.devices import NodeDevices
@@ -24,7 +24,7 @@ RISK = NodeRisk(
     node="n2", verdict="faulty", forecast=FORECAST, history=NodeHistory(), faults_30d=2,
     choice=msgspec.convert(CHOICE, Choice),
     indices=[Index(device="node", index=97, parts=[
-        Part(device="gpu:1", weight=0.95, what="ecc (fatal, decisive)", rule="xid.48")])],
+        RiskPart(device="gpu:1", weight=0.95, what="ecc (fatal, decisive)", rule="xid.48")])],
 )  # fmt: skip
 FOUND = [
     msgspec.convert(FINDING, ReportedFinding),

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from textual.pilot import Pilot
 
 from gridagent.wire import StepEntry
-from gridctl.model.display.live import JobRow, Live, MaintenanceRow, Picture, Safeguards, Saved
+from gridctl.model.display.live import FleetPicture, JobRow, Live, MaintenanceRow, Safeguards, Saved
 from gridctl.model.fleet import Spare
 from gridctl.model.recovery.proofs import Proved
 from gridctl.tui.views.base import Subject
@@ -40,7 +40,7 @@ SAFE = replace(
 
 
 def test_any_gap_or_doubt_is_not_safe() -> None:
-    picture = Picture().updated(SAFE)
+    picture = FleetPicture().updated(SAFE)
     assert judge(JOB, picture).word == "SAFE"
     assert judge(JOB, replace(picture, spares=[])) == ("EXPOSED", "no spare")
     for job, word in (
@@ -69,7 +69,7 @@ def test_any_gap_or_doubt_is_not_safe() -> None:
 
 
 def test_only_a_recovery_that_the_job_has_and_that_is_proved_makes_it_safe() -> None:
-    picture = Picture().updated(SAFE)
+    picture = FleetPicture().updated(SAFE)
     word, why = judge(replace(JOB, proved=Proved(["swap", "standby", "replica", "snapshot"])), picture)
     assert (word, why.partition("; ")[2]) == ("SAFE", "proved: swap, replica")
     for rungs in ([], ["swap"], ["swap", "snapshot"]):
@@ -81,7 +81,7 @@ def test_only_a_recovery_that_the_job_has_and_that_is_proved_makes_it_safe() -> 
 
 
 def test_a_silent_idle_node_is_only_mentioned() -> None:
-    picture = Picture().updated(SAFE)
+    picture = FleetPicture().updated(SAFE)
     assert headline(judge_jobs(picture), picture) == ("SAFE", "1 job protected; no answer from 1 other node")
     assert headline([], picture).word == "UNKNOWN"
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gridctl.model.display.live import IncidentRow, JobRow, NodeRow, Picture
+from gridctl.model.display.live import FleetPicture, IncidentRow, JobRow, NodeRow
 from gridctl.model.runs import Run
 from gridctl.tui.views.base import Subject
 from gridctl.tui.views.related import related
@@ -16,7 +16,7 @@ def run(name: str, node: str, job: str, item: str) -> Run:
     return Run(id=name, plan=f"p{name}", incident=item, node=node, job=job, who="ann", state="done")
 
 
-PICTURE = Picture(
+PICTURE = FleetPicture(
     nodes={
         row.name: row
         for row in (

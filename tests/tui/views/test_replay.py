@@ -17,7 +17,7 @@ from textual.widgets import Input
 
 from gridctl.config.files import detect_policy
 from gridctl.errors import ConfigError, UsageError
-from gridctl.model.display.live import Picture
+from gridctl.model.display.live import FleetPicture
 from gridctl.model.policy import Policy
 from gridctl.ports.recording.reader import Recording, job_members
 from gridctl.replay.playback import Playback
@@ -213,7 +213,7 @@ def test_a_replay_in_the_console_and_back_to_the_fleet() -> None:
         assert world.app.picture.nodes["n3"].verdict == "blind", "nothing of the replay is left"
 
     play(world, test)
-    assert isinstance(world.app.picture, Picture)
+    assert isinstance(world.app.picture, FleetPicture)
 
 
 def test_a_long_seek_shows_progress_and_can_be_stopped_or_replaced() -> None:

@@ -17,7 +17,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gridagent.common.redact import REDACTED, SplitSecrets, redacted, redacted_argv, redacted_text
-from gridagent.evidence import Order, Outcome, RankProcess, collect
+from gridagent.evidence import CollectionResult, Order, RankProcess, collect
 from gridagent.evidence.collect import collect as gather
 from gridagent.signals.lines import unwrap
 
@@ -58,7 +58,7 @@ def program(tmp_path: Path, name: str, body: str) -> None:
     path.chmod(0o755)
 
 
-def unpacked(order: Order, outcome: Outcome) -> dict[str, bytes]:
+def unpacked(order: Order, outcome: CollectionResult) -> dict[str, bytes]:
     """Verify every digest and return the archive's files."""
     assert outcome.error == ""
     packed = (Path(order.folder) / f"{order.id}.tar.gz").read_bytes()
@@ -71,7 +71,7 @@ def unpacked(order: Order, outcome: Outcome) -> dict[str, bytes]:
     return found
 
 
-def notes(outcome: Outcome) -> dict[str, str]:
+def notes(outcome: CollectionResult) -> dict[str, str]:
     return {item.name: item.note for item in outcome.items}
 
 

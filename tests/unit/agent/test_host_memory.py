@@ -12,7 +12,7 @@ from gridagent.host.memory import STEP_BYTES, MemoryClaim
 from gridagent.lanes.uploads import Assembly
 from gridagent.train.checkpoint.staging import StagingBuffer
 from gridagent.train.replication import snapshots
-from gridagent.train.state.inventory import Entry, StateError
+from gridagent.train.state.inventory import StateEntry, StateError
 
 GIB = 1 << 30
 
@@ -90,7 +90,7 @@ def test_a_full_host_gets_no_staging_upload_or_buddy_copy_and_keeps_what_is_whol
 
 def test_a_snapshot_stops_midway_and_is_not_called_damaged(put):
     taken, file = wire.Snapshot("ab" * 8, 0, 0, 1), io.BytesIO()
-    entries = [Entry("model/w", "parameters", torch.zeros(STEP_BYTES + (1 << 20), dtype=torch.uint8))]
+    entries = [StateEntry("model/w", "parameters", torch.zeros(STEP_BYTES + (1 << 20), dtype=torch.uint8))]
     snapshots.write(file, taken, entries)
     writing, reading = MemoryClaim(GIB, "it"), MemoryClaim(GIB, "it")
     leave(put, 20)

@@ -20,13 +20,16 @@ from gridagent.sessions import node_notice
 from gridagent.train.preemption.boundary import Agreement
 from gridagent.wire.loans import Surroundings
 
-JOB = squeue.Row("7", "RUNNING", 0, 1000, 87_400, 0, True, "n1", "gpu")
+JOB = squeue.QueuedJob("7", "RUNNING", 0, 1000, 87_400, 0, True, "n1", "gpu")
 END_UNIX_S = datetime(2031, 9, 18, 8, 22, tzinfo=UTC).timestamp()
 
 
 def test_squeue_is_read_with_and_without_times() -> None:
     said = "7|RUNNING|0|1000|87400|N/A|1|1|n1|gpu|\n\n8 |PENDING|2|N/A|NONE|None|1|0|n/a|a,b|\n"
-    assert squeue.parse(said) == {"7": JOB, "8": squeue.Row("8", "PENDING", 2, 0, 0, 0, False, "", "a,b")}
+    assert squeue.parse(said) == {
+        "7": JOB,
+        "8": squeue.QueuedJob("8", "PENDING", 2, 0, 0, 0, False, "", "a,b"),
+    }
 
 
 @given(st.text(alphabet="019|\n aN/-", max_size=60))

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from gridagent.train.checkpoint.loading import vitals
 from gridagent.train.checkpoint.shards import Placement
 from gridagent.train.checkpoint.staging import Stager, StagingBuffer, TornCopyError
-from gridagent.train.state.inventory import Entry, RankState
+from gridagent.train.state.inventory import RankState, StateEntry
 from gridagent.wire import Checkpointing, Copy, Schedule, Shard
 from gridctl.assess.cadence import Conditions, advise, daly_s, young_s
 from gridctl.assess.checkpoints import (
@@ -164,8 +164,8 @@ def test_no_interval_is_advised_that_the_disk_cannot_follow() -> None:
 )
 def test_statistics(value: float, why: str) -> None:
     tensors = {"w": torch.full((3,), value), "bias": torch.zeros(1)}
-    mask = Entry("m/mask", "buffers", torch.tensor(-math.inf))
-    found = vitals([mask, *(Entry(f"m/{name}", "parameters", item) for name, item in tensors.items())])
+    mask = StateEntry("m/mask", "buffers", torch.tensor(-math.inf))
+    found = vitals([mask, *(StateEntry(f"m/{name}", "parameters", item) for name, item in tensors.items())])
     problem = sanity_problem([found], 1.0, 1e-30, (1e-3, 1e3))
     assert why in problem if why else not problem
 

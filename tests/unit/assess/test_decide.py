@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridctl.assess.brier_score import Outcome, skills
+from gridctl.assess.brier_score import ForecastOutcome, skills
 from gridctl.assess.decide import AUTOMATIC, LADDER, LEAVING, Case, Choice, decide
-from gridctl.assess.fault_history import DAY_S, Entry, FleetRecord, hindcast
+from gridctl.assess.fault_history import DAY_S, FaultFields, FleetRecord, hindcast
 from gridctl.assess.forecast import NodeHistory, forecast
 from gridctl.assess.handover_limits import HandoverRecord, exceeded_limits, fleet_limit
 from gridctl.model.health.findings import Finding
@@ -293,7 +293,7 @@ def test_the_fleet_s_limit_is_both_a_share_and_a_number() -> None:
 
 OUTCOMES = st.lists(
     st.builds(
-        Outcome,
+        ForecastOutcome,
         name=st.sampled_from(["a", "b"]),
         p=st.sampled_from([0.0, 0.004, 0.02, 0.3, 1.0]),
         base=st.just(0.004),
@@ -305,7 +305,7 @@ OUTCOMES = st.lists(
 
 
 @given(OUTCOMES)
-def test_scores_match_a_reference_and_the_murphy_decomposition(outcomes: list[Outcome]) -> None:
+def test_scores_match_a_reference_and_the_murphy_decomposition(outcomes: list[ForecastOutcome]) -> None:
     for found in skills(outcomes):
         item = [o for o in outcomes if o.name == found.name]
         brier = sum((o.p - (1 if o.happened else 0)) ** 2 for o in item) / len(item)
@@ -320,8 +320,8 @@ def test_scores_match_a_reference_and_the_murphy_decomposition(outcomes: list[Ou
 def test_the_verdicts() -> None:
     def verdict(p_if_fault: float, p_else: float, faults: int = 40, sound: int = 2000) -> str:
         (found,) = skills(
-            [Outcome(name="x", p=p_if_fault, base=0.02, happened=True)] * faults
-            + [Outcome(name="x", p=p_else, base=0.02, happened=False)] * sound
+            [ForecastOutcome(name="x", p=p_if_fault, base=0.02, happened=True)] * faults
+            + [ForecastOutcome(name="x", p=p_else, base=0.02, happened=False)] * sound
         )
         return found.verdict
 
@@ -330,14 +330,14 @@ def test_the_verdicts() -> None:
     assert verdict(0.02, 0.4) == "worse than the base rate"
     assert verdict(0.5, 0.01, faults=3).startswith("unknown: 3 faults")
     with pytest.raises(ValueError, match="invalid probability"):
-        skills([Outcome(name="x", p=1.5, base=0.1, happened=True)])
+        skills([ForecastOutcome(name="x", p=1.5, base=0.1, happened=True)])
 
 
-def entry(t_h: float, record: str, **data: Any) -> Entry:
-    return Entry(t_unix_s=t_h * 3600, kind=record, data={**data, "t_unix_s": t_h * 3600})
+def entry(t_h: float, record: str, **data: Any) -> FaultFields:
+    return FaultFields(t_unix_s=t_h * 3600, kind=record, data={**data, "t_unix_s": t_h * 3600})
 
 
-def finding_entry(t_h: float, node: str, kind: str) -> Entry:
+def finding_entry(t_h: float, node: str, kind: str) -> FaultFields:
     item = msgspec.to_builtins(finding(kind, node=node))
     return entry(t_h, "finding", **{**item, "key": ["x"], "incident": ""})
 
@@ -406,7 +406,7 @@ def test_malformed_journal_records_are_tolerated(said: list[tuple[str, dict[str,
         record.live(name)
 
 
-def synthetic_journal(seed: int, nodes: int, days: int) -> Iterator[Entry]:
+def synthetic_journal(seed: int, nodes: int, days: int) -> Iterator[FaultFields]:
     """A journal of a fleet that fails 30 times as often as published ones, its nodes unlike each other. A
     quarter of the memory faults is announced by a pending remap; nothing announces a lost GPU."""
     chance = random.Random(seed)

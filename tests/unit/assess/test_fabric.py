@@ -15,7 +15,7 @@ from gridctl.model.cluster.fabric import STATES, FabricPath
 from gridctl.model.cluster.topology import Place
 from gridctl.model.fleet import Node
 from gridctl.model.policy import Policy
-from gridctl.model.recovery.transfers import Figures, Outcome
+from gridctl.model.recovery.transfers import Figures, TransferOutcome
 from gridctl.runbook.swap.prediction import Predictor
 from support.samples.runbook_world import NOW, node, status
 
@@ -114,9 +114,9 @@ def test_spares_are_ranked_by_their_paths() -> None:
 
 
 def test_probes_overrule_earlier_runs_only_where_the_network_limited_them() -> None:
-    run = Outcome(job="j", transport="tcp", state_bytes=10**9, measured=Figures(bytes_per_s=2e9))
+    run = TransferOutcome(job="j", transport="tcp", state_bytes=10**9, measured=Figures(bytes_per_s=2e9))
 
-    def rate(way: Reach, *runs: Outcome) -> float:
+    def rate(way: Reach, *runs: TransferOutcome) -> float:
         return Predictor(outcomes=runs, job="j", state_bytes=10**9, way=way).bandwidth("tcp")[0]
 
     slow, fast = Reach("up", 1, 1e7, is_limit=True), Reach("up", 1, 3e8)

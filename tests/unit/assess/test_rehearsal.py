@@ -8,7 +8,15 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from gridagent.wire.rehearsal import FinalState, Trace, TracedStep
-from gridctl.assess.rehearsal import Outcome, differs, judge, missing_settings, pause_s, plan_notes, verdict
+from gridctl.assess.rehearsal import (
+    TrialOutcome,
+    differs,
+    judge,
+    missing_settings,
+    pause_s,
+    plan_notes,
+    verdict,
+)
 from gridctl.demo.rehearsal import Gpu, divide
 from gridctl.errors import Refused
 from gridctl.model.recovery.rehearsals import TRIALS, Combination, Rehearsal, TrialResult
@@ -26,8 +34,8 @@ def traces(loss: str = (0.5).hex(), other: str = "") -> list[Trace]:
     ]
 
 
-def outcomes(**changed: list[Trace]) -> dict[str, Outcome]:
-    return {name: Outcome(changed.get(name, traces()), RANKS, STEPS) for name in TRIALS}
+def outcomes(**changed: list[Trace]) -> dict[str, TrialOutcome]:
+    return {name: TrialOutcome(changed.get(name, traces()), RANKS, STEPS) for name in TRIALS}
 
 
 def state(**changed: list[Trace]) -> str:

@@ -115,7 +115,7 @@ TAKEN_UP, OF_ANOTHER = (Fix(action=FOLLOW, text="wait"), 60.0), (replace(RECOVER
 
 
 @pytest.mark.parametrize(
-    ("course", "updates"),
+    ("recovery", "updates"),
     [
         ([WATCH, MOVE, MOVE, STALL, MOVE, STALL, WATCH], [1, 3]),
         ([STALL, MOVE, STALL], []),
@@ -124,10 +124,10 @@ TAKEN_UP, OF_ANOTHER = (Fix(action=FOLLOW, text="wait"), 60.0), (replace(RECOVER
         ([MOVE, TAKEN_UP, STALL], [2]),
     ],
 )
-def test_a_more_urgent_recommendation_is_told_once(tmp_path, course, updates):
+def test_a_more_urgent_recommendation_is_told_once(tmp_path, recovery, updates):
     def script(harness):
         harness.incident(t_unix_s=time.time() - 100)
-        for fix, for_s in course:
+        for fix, for_s in recovery:
             stalls = {"llm": Stall(job="llm", cause="", fix=fix, since_unix_s=time.time() - (for_s or 0))}
             scene = SimpleNamespace(fix_of=lambda _, fix=fix: fix, stalls=stalls if for_s else {})
             harness.notifier.scene = lambda _, scene=scene: scene
@@ -138,5 +138,5 @@ def test_a_more_urgent_recommendation_is_told_once(tmp_path, course, updates):
     told = [(at, body) for at, bodies in enumerate(later, 1) for body in bodies]
     assert [(at, body["event"]) for at, body in told] == [(at, "updated") for at in updates]
     for at, body in told:
-        assert course[at][0].text in body["text"]
-        assert ("now stalled" in body["subject"]) == (course[at] is STALL)
+        assert recovery[at][0].text in body["text"]
+        assert ("now stalled" in body["subject"]) == (recovery[at] is STALL)

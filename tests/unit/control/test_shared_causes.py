@@ -22,7 +22,7 @@ from gridctl.history.report.derive import report
 from gridctl.history.report.document import document
 from gridctl.history.report.source import read
 from gridctl.journal.state import close_incident
-from gridctl.model.display.live import Picture
+from gridctl.model.display.live import FleetPicture
 from gridctl.model.display.notices import SilenceRequest
 from gridctl.model.display.rows import incident_row
 from gridctl.model.health.findings import Decision
@@ -271,7 +271,7 @@ async def test_members_are_visible_in_the_console_the_history_and_the_postmortem
         for index in range(3):
             await site.throttles(index, f"n{index}")
         (cause,) = site.listed()
-        picture = Picture(incidents=[incident_row(incident) for incident in site.state.incidents.all()])
+        picture = FleetPicture(incidents=[incident_row(incident) for incident in site.state.incidents.all()])
     shown = "\n".join(incident_lines(cause, picture))
     assert "n[0-2]" in shown
     assert all(f"{name}  open  overheating on GPU 0" in shown for name in cause.members)

@@ -21,7 +21,7 @@ from gridctl.errors import ConfigError, Refused
 from gridctl.home import Home
 from gridctl.journal.state import JournalState
 from gridctl.model.cluster.kubernetes import ClusterView
-from gridctl.model.display.live import Health, JobRow, NodeRow, Picture, Saved
+from gridctl.model.display.live import FleetPicture, Health, JobRow, NodeRow, Saved
 from gridctl.model.display.notices import Silence
 from gridctl.model.health.findings import Finding
 from gridctl.model.policy import Policy
@@ -466,7 +466,7 @@ def test_their_console_shows_only_their_part(site):
     rows = {name: NodeRow(name=name, ranks=["vit/2"]) for name in site.nodes}
     job = {"state": "training", "world_size": 1, "ranks": 1, "epoch": 0, "step": 1}
     saved = {name: Saved(job=name, step=1, path="", t_unix_s=1.0) for name in ("llm", "vit")}
-    whole = Picture(
+    whole = FleetPicture(
         health=Health(fleet="f", pid=1, version="", mode="", rollout=RolloutStatus(state="on", nodes="n2")),
         nodes=rows,
         jobs=[JobRow(name=name, saved=saved.get(name), **job) for name in ("llm", "vit", "bert")],

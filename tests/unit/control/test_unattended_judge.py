@@ -15,7 +15,7 @@ from gridctl.control.incidents.unattended import (
     judge_now,
     out_of_service,
 )
-from gridctl.journal.handling import Course, Handling, Left
+from gridctl.journal.handling import Escalation, Handling, Recovery
 from gridctl.model.cluster.drains import NODE_DRAINED
 from gridctl.model.display.digest import ENDED, GAVE_UP, RECOVERED, RUNNING
 from gridctl.model.fleet import Node
@@ -27,59 +27,64 @@ LOST = {"kind": "missing_data", "job": ""}
 CLOSED = {"state": "closed", "closed_unix_s": 105.0}
 
 
-def course(outcome=RECOVERED, at_s=110.0, **more):
+def recovery(outcome=RECOVERED, at_s=110.0, **more):
     usual = {"incident": "i", "job": "lm", "node": "n2", "what": "", "nodes": {more.get("node", "n2")}}
     times = dict.fromkeys(("t_unix_s", "tried_unix_s", "headway_unix_s"), at_s)
-    return Course(outcome=outcome, **usual | times | more)
+    return Recovery(outcome=outcome, **usual | times | more)
 
 
 def other(*given, **more):
-    return course(*given, incident="other", **more)
+    return recovery(*given, incident="other", **more)
 
 
 def found(kind, **more):
     return {"findings": [{"type": "finding", "kind": kind, "severity": "critical", **more}]}
 
 
-def judged(about, *courses, now_s=120.0, jobs=("lm",), is_out=False, symptom_s=100.0, **left):
+def judged(about, *recoveries, now_s=120.0, jobs=("lm",), is_out=False, symptom_s=100.0, **left):
     usual = {"id": "i", "kind": "job_failed", "state": "open", "title": "", "node": "n2", "job": "lm"}
     handling = Handling()
     handling.symptom_unix_s["i"] = symptom_s
-    for one in courses:
+    for one in recoveries:
         handling.by_incident[one.incident].append(one)
         handling.by_job[one.job].append(one)
         handling.by_node[one.node].append(one)
     for name, at_s in left.items():
-        getattr(handling, name)["i"] = Left(at_s, name)
+        getattr(handling, name)["i"] = Escalation(at_s, name)
     return judge(Incident(**usual | about, opened_unix_s=100.0), handling, jobs, now_s, is_out=is_out)
 
 
 @pytest.mark.parametrize(
-    ("about", "courses", "more", "state"),
+    ("about", "recoveries", "more", "state"),
     [
         ({}, [], {}, EXPECTED),
         ({}, [], {"now_s": 160.0}, PERSON),
         ({}, [], {"jobs": ()}, PERSON),
         (CLOSED, [], {}, PERSON),
-        ({"reopened_by": "ann"}, [course()], {}, PERSON),
-        ({"members": ["i2"]}, [course()], {}, PERSON),
-        ({"kind": "job_died"}, [course()], {}, PERSON),
-        ({}, [course(person="ann")], {}, PERSON),
-        ({}, [course(GAVE_UP)], {}, PERSON),
-        ({}, [course(RUNNING)], {"now_s": 109 + HEADWAY_S}, HANDLED),
-        ({}, [course(RUNNING)], {"now_s": 110 + HEADWAY_S}, PERSON),
+        ({"reopened_by": "ann"}, [recovery()], {}, PERSON),
+        ({"members": ["i2"]}, [recovery()], {}, PERSON),
+        ({"kind": "job_died"}, [recovery()], {}, PERSON),
+        ({}, [recovery(person="ann")], {}, PERSON),
+        ({}, [recovery(GAVE_UP)], {}, PERSON),
+        ({}, [recovery(RUNNING)], {"now_s": 109 + HEADWAY_S}, HANDLED),
+        ({}, [recovery(RUNNING)], {"now_s": 110 + HEADWAY_S}, PERSON),
         # A later attempt takes back what was left to a person.
-        ({}, [course()], {"asked": 110.0}, PERSON),
-        ({}, [course()], {"gave_up": 109.0}, HANDLED),
+        ({}, [recovery()], {"asked": 110.0}, PERSON),
+        ({}, [recovery()], {"gave_up": 109.0}, HANDLED),
         # What else was found
-        (found("ecc"), [course()], {}, PERSON),
-        (found("ecc", severity="info"), [course()], {}, HANDLED),
-        (found("ecc", type="decision"), [course()], {}, HANDLED),
-        (found("rank_died", fault="node"), [course(by_ladder=True)], {}, HANDLED),
-        (HARDWARE | CLOSED | found("ecc", fault="node"), [course(by_ladder=True)], {}, PERSON),
-        (HARDWARE | CLOSED | found("ecc", fault="node"), [course(by_ladder=True)], {"is_out": True}, HANDLED),
-        (HARDWARE | CLOSED | found("ecc", fault="node"), [course()], {}, HANDLED),
-        # Which courses count
+        (found("ecc"), [recovery()], {}, PERSON),
+        (found("ecc", severity="info"), [recovery()], {}, HANDLED),
+        (found("ecc", type="decision"), [recovery()], {}, HANDLED),
+        (found("rank_died", fault="node"), [recovery(by_ladder=True)], {}, HANDLED),
+        (HARDWARE | CLOSED | found("ecc", fault="node"), [recovery(by_ladder=True)], {}, PERSON),
+        (
+            HARDWARE | CLOSED | found("ecc", fault="node"),
+            [recovery(by_ladder=True)],
+            {"is_out": True},
+            HANDLED,
+        ),
+        (HARDWARE | CLOSED | found("ecc", fault="node"), [recovery()], {}, HANDLED),
+        # Which recoveries count
         ({}, [other(node="n3")], {}, HANDLED),
         ({}, [other(node="n3", is_swap=True)], {}, EXPECTED),
         ({}, [other(job="vit")], {}, EXPECTED),
@@ -88,25 +93,25 @@ def judged(about, *courses, now_s=120.0, jobs=("lm",), is_out=False, symptom_s=1
         ({}, [other(RUNNING, at_s=99.0)], {}, HANDLED),
         (CLOSED, [other()], {}, PERSON),
         (CLOSED, [other(at_s=105.0)], {}, HANDLED),
-        (CLOSED, [course()], {}, HANDLED),
+        (CLOSED, [recovery()], {}, HANDLED),
         (HARDWARE, [other(RUNNING)], {}, HANDLED),
         (HARDWARE | found("rank_died"), [other(RUNNING, node="n3")], {}, EXPECTED),
         (HARDWARE | found("missing_data"), [other(at_s=50.0)], {"is_out": True}, EXPECTED),
         (LOST, [other(at_s=50.0, is_loss=True)], {}, HANDLED),
         (LOST, [other()], {}, EXPECTED),
-        (LOST, [course()], {}, HANDLED),
+        (LOST, [recovery()], {}, HANDLED),
         (found("missing_data"), [other(node="n3")], {}, HANDLED),
-        # What is left to do after a course has ended
-        ({"kind": "rank_died"}, [course()], {}, EXPECTED),
-        ({"kind": "rank_died"}, [course()], {"jobs": ()}, EXPECTED),
-        ({"kind": NODE_DRAINED}, [course()], {"is_out": True}, EXPECTED),
-        (HARDWARE, [course()], {}, EXPECTED),
-        (HARDWARE, [course()], {"is_out": True}, HANDLED),
-        (HARDWARE, [course(ENDED)], {"is_out": True}, EXPECTED),
-        ({}, [course(ENDED)], {}, HANDLED),
+        # What is left to do after a recovery has ended
+        ({"kind": "rank_died"}, [recovery()], {}, EXPECTED),
+        ({"kind": "rank_died"}, [recovery()], {"jobs": ()}, EXPECTED),
+        ({"kind": NODE_DRAINED}, [recovery()], {"is_out": True}, EXPECTED),
+        (HARDWARE, [recovery()], {}, EXPECTED),
+        (HARDWARE, [recovery()], {"is_out": True}, HANDLED),
+        (HARDWARE, [recovery(ENDED)], {"is_out": True}, EXPECTED),
+        ({}, [recovery(ENDED)], {}, HANDLED),
         # A refused swap
-        (HARDWARE, [course()], {"refused": 110.0}, PERSON),
-        (HARDWARE, [course()], {"refused": 109.0}, EXPECTED),
+        (HARDWARE, [recovery()], {"refused": 110.0}, PERSON),
+        (HARDWARE, [recovery()], {"refused": 109.0}, EXPECTED),
         (HARDWARE | found("rank_died"), [], {"refused": 110.0}, EXPECTED),
         (LOST, [], {"refused": 110.0}, EXPECTED),
         # Neither another run of the job nor new symptoms put the page off for ever.
@@ -116,15 +121,15 @@ def judged(about, *courses, now_s=120.0, jobs=("lm",), is_out=False, symptom_s=1
         ({}, [], {"now_s": 100 + HEADWAY_S, "symptom_s": 99 + HEADWAY_S}, PERSON),
     ],
 )
-def test_whose_it_is(about, courses, more, state):
-    assert judged(about, *courses, **more).state == state
+def test_whose_it_is(about, recoveries, more, state):
+    assert judged(about, *recoveries, **more).state == state
 
 
 def test_it_says_why():
     assert judged({}, asked=110.0) == (PERSON, "asked", 110.0)
     assert judged({}, now_s=500.0, refused=110.0) == (PERSON, "refused", 160.0)
-    assert judged({}, course(GAVE_UP), refused=110.0).why == "refused"
-    assert [describe(one) for one in (course(RUNNING), course(rung="restart"), course(ENDED))] == [
+    assert judged({}, recovery(GAVE_UP), refused=110.0).why == "refused"
+    assert [describe(one) for one in (recovery(RUNNING), recovery(rung="restart"), recovery(ENDED))] == [
         "gridctl is handling it; nobody is needed",
         "gridctl has handled it (restart)",
         "no recovery was needed",
@@ -160,13 +165,13 @@ def test_it_is_quiet_only_if_auto_is_armed_for_all_that_it_concerns():
     runner = RunnerStatus(job="lm", world_size=1, state="running", rank=0)
     assert (state(), state(job="", runners=[runner]), state(job="")) == (EXPECTED, EXPECTED, PERSON)
     assert state(unarmed="lm") == state(unattended=False) == state(damage="record 3 was altered") == PERSON
-    handling.by_incident["i"].append(course(RUNNING, 0.0, node="n3", job="vit"))
+    handling.by_incident["i"].append(recovery(RUNNING, 0.0, node="n3", job="vit"))
     assert (state(), state(unarmed="n3"), state(unarmed="vit")) == (HANDLED, PERSON, PERSON)
-    handling.asked["i"] = Left(1.0, "a cap is reached")
+    handling.asked["i"] = Escalation(1.0, "a cap is reached")
     assert now(unarmed="lm").why == "a cap is reached"
 
 
 def test_a_recovered_failure_is_not_reopened_by_the_next_which_began_before_it_closed():
     next_failure = other(GAVE_UP, t_unix_s=104.9)
-    assert judged(CLOSED, course(at_s=104.0), next_failure).state == HANDLED
-    assert judged(CLOSED, course(GAVE_UP, at_s=104.0), next_failure).state == PERSON
+    assert judged(CLOSED, recovery(at_s=104.0), next_failure).state == HANDLED
+    assert judged(CLOSED, recovery(GAVE_UP, at_s=104.0), next_failure).state == PERSON

@@ -6,7 +6,7 @@ import pytest
 
 from gridagent.wire import DiskStatus, NodeStatus, SourceStatus
 from gridctl.detect.liveness.conditions import Conditions, has_broken_driver
-from gridctl.model.display.live import Picture
+from gridctl.model.display.live import FleetPicture
 from gridctl.model.display.rows import node_row
 from gridctl.model.fleet import Node
 from gridctl.model.health.findings import Verdict
@@ -55,7 +55,7 @@ def test_the_console_shows_it_in_the_header_the_list_and_the_heat_map(gpus: int)
         risk=(10, 0.01, ""),
         now_unix_s=9.0,
     )
-    picture = Picture(nodes={"n1": row})
+    picture = FleetPicture(nodes={"n1": row})
     assert [item.text for item in fleet_summary(picture)][:2] == ["1 node:", "1 UNMONITORED"]
     assert row.why == "unmonitored: no source works"
     for mode in MODES.keys() - {"job", "step time"}:

@@ -10,7 +10,16 @@ from hypothesis import strategies as st
 
 import gridctl.diagnose
 from gridctl.diagnose import diagnose
-from gridctl.diagnose.input.fields import Row, bare, field, hosts_in, log_lines, ranks_in, rows_of, words_of
+from gridctl.diagnose.input.fields import (
+    TelemetryRow,
+    bare,
+    field,
+    hosts_in,
+    log_lines,
+    ranks_in,
+    rows_of,
+    words_of,
+)
 from gridctl.diagnose.input.json_docs import documents, looks_like_json
 from gridctl.diagnose.input.text import lines_of, mentions
 from gridctl.model.health.diagnosis import InputText
@@ -64,7 +73,9 @@ def test_invalid_json_gives_no_documents() -> None:
 
 
 def test_fields_by_meaning() -> None:
-    row = Row({"Node-Name": "n1", "labels": {"jobId": 7}, "metric": "link_downed", "value": "4", "x": None})
+    row = TelemetryRow(
+        {"Node-Name": "n1", "labels": {"jobId": 7}, "metric": "link_downed", "value": "4", "x": None}
+    )
     assert (row.text("host"), row.text("job"), row.number("linkDowned")) == ("n1", "7", 4.0)
     assert (row.text("rank"), row.number("x"), row.number("host")) == ("", None, None)
     assert field({"A_b": {"set": True, "infinite": False, "number": 3}}, "ab") == 3
@@ -89,7 +100,7 @@ def test_fields_by_meaning() -> None:
     ],
 )
 def test_times(record: dict[str, object], t_s: float | None) -> None:
-    assert Row(record).time_s() == t_s
+    assert TelemetryRow(record).time_s() == t_s
 
 
 def test_only_leading_wrappers_are_stripped() -> None:

@@ -10,7 +10,7 @@ from rich.cells import cell_len
 from gridctl.history.report import chart_html, markdown
 from gridctl.history.report.chart_rows import amount, rows
 from gridctl.history.report.chart_text import draw
-from gridctl.history.report.charts import Band, Bar, Bars, Chart, Part, Point, Stack, Swing, Tornado
+from gridctl.history.report.charts import Band, Bar, Bars, Chart, ChartShare, Point, Stack, Swing, Tornado
 from gridctl.history.report.document import Document, Section
 
 
@@ -19,7 +19,7 @@ def random_charts(dice: random.Random, labels: list[str]) -> list[Chart]:
         return dice.choice([0, dice.uniform(-9, 9), 10 ** dice.uniform(-9, 13)] * 9 + [math.nan, math.inf])
 
     return [
-        Stack("t", "h", [Part(label, abs(value())) for label in labels]),
+        Stack("t", "h", [ChartShare(label, abs(value())) for label in labels]),
         Bars(
             "t", "", [Bar(label, dice.choice([None, value()]), value(), value(), "<m>") for label in labels]
         ),
@@ -50,7 +50,7 @@ def test_a_stack_fills_its_bar_in_proportion() -> None:
     dice = random.Random(2)
     for _ in range(50):
         values = [dice.random() for _ in range(5)]
-        lines = draw(Stack("t", "", [Part("p", value) for value in values]), 200).plain.splitlines()[1:]
+        lines = draw(Stack("t", "", [ChartShare("p", value) for value in values]), 200).plain.splitlines()[1:]
         cells = [line.count("█") for line in lines]
         assert sum(cells) == 72
         assert cells == pytest.approx([72 * value / sum(values) for value in values], abs=1)
@@ -60,7 +60,10 @@ def test_unknown_little_and_nothing_look_different() -> None:
     bars = Bars("t", "", [Bar("a", None), Bar("b", 0), Bar("c", 1), Bar("d", 1e6)])
     lines = [line.split() for line in draw(bars, 60).plain.splitlines()[1:4]]
     assert lines == [["a", "unknown"], ["b", "0"], ["c", "▏", "1"]]
-    assert [row.note for row in rows(Stack("t", "", [Part("a", 1e6), Part("b", 1)]))] == [">99.9 %", "<0.1 %"]
+    assert [row.note for row in rows(Stack("t", "", [ChartShare("a", 1e6), ChartShare("b", 1)]))] == [
+        ">99.9 %",
+        "<0.1 %",
+    ]
     assert [amount(value) for value in (4096, 1234567.8, -1e-12)] == ["4,096", "1,230,000", "0"]
 
 

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gridagent.wire import NodeStatus, RankStatus
-from gridctl.model.display.live import Health, JobRow, Live, NodeRow, Picture, update_between
+from gridctl.model.display.live import FleetPicture, Health, JobRow, Live, NodeRow, update_between
 from gridctl.model.display.rows import STALE_S, incident_row, job_row, node_row
 from gridctl.model.fleet import Node, Sample, jobs
 from gridctl.model.health.findings import Finding
@@ -111,7 +111,7 @@ rows = st.builds(
     step_s=st.sampled_from([0.0, 2.0]),
 )
 pictures = st.builds(
-    Picture,
+    FleetPicture,
     t_unix_s=st.floats(0, 10),
     health=st.none()
     | st.builds(
@@ -126,9 +126,9 @@ pictures = st.builds(
 
 
 @given(st.lists(pictures, min_size=1))
-def test_updates_reproduce_each_picture(worlds: list[Picture]) -> None:
-    known: Picture | None = None
-    seen = Picture(nodes={"z": NodeRow(name="z")})  # from another controller: a full update drops it
+def test_updates_reproduce_each_picture(worlds: list[FleetPicture]) -> None:
+    known: FleetPicture | None = None
+    seen = FleetPicture(nodes={"z": NodeRow(name="z")})  # from another controller: a full update drops it
     for world in worlds:
         if known is not None and known.health and world.health is None:
             world = msgspec.structs.replace(world, health=known.health)  # a controller always has one
@@ -142,5 +142,5 @@ def test_updates_reproduce_each_picture(worlds: list[Picture]) -> None:
 def test_an_update_of_a_busy_node_carries_only_its_figures() -> None:
     was = NodeRow(name="n1", ranks=["j/0"], temp_c=[60], power_w=[600], util_pct=[97])
     now = msgspec.structs.replace(was, power_w=[610])
-    line = update_between(Picture(nodes={"n1": was}), Picture(nodes={"n1": now}))
+    line = update_between(FleetPicture(nodes={"n1": was}), FleetPicture(nodes={"n1": now}))
     assert msgspec.json.encode(line) == b'{"t_unix_s":0.0,"figures":[["n1",[60],[610],[97],0.0]]}'

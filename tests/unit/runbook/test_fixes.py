@@ -12,7 +12,7 @@ from gridctl.cli.app import root
 from gridctl.cli.stalls import risk_facts
 from gridctl.detect.job.troubles import JobObservation
 from gridctl.errors import Refused, UsageError
-from gridctl.model.display.live import NodeRow, Picture, shown_state
+from gridctl.model.display.live import FleetPicture, NodeRow, shown_state
 from gridctl.model.display.plan_text import consequences
 from gridctl.model.display.rows import incident_row
 from gridctl.model.fleet import jobs
@@ -205,7 +205,7 @@ def test_the_header_and_a_notification_count_down():
     (old,) = scene_of(dead()).stalls.values()
     assert old.countdown(NOW) == "exits in about 9:30"
     (stall,) = scene_of(dead(protection={"waits_until_unix_s": NOW + 61})).stalls.values()
-    picture = Picture(stalls=[stall], nodes={"n1": NodeRow(name="n1", verdict="healthy")})
+    picture = FleetPicture(stalls=[stall], nodes={"n1": NodeRow(name="n1", verdict="healthy")})
     assert stall_line(picture, NOW, 80).plain.startswith(" STALLED  lm exits in 1:01")
     assert ":fix lm (auto is off)" in stall_line(picture, NOW, 80).plain
     assert stall.headline(NOW).startswith("lm exits in 1:01, auto is off; ")
@@ -270,5 +270,5 @@ def test_a_closed_incident_is_still_work_while_its_node_awaits_repair(is_faulty,
     assert scene_of(world()).with_fix(closed).fix is None
     shown = scene_of(world(), repairs={"i-1"}, is_faulty=lambda _: is_faulty).with_fix(closed)
     assert (shown.fix.action, shown.fix.command) == ("person", command)
-    header = fleet_summary(Picture(incidents=[incident_row(shown)]))
+    header = fleet_summary(FleetPicture(incidents=[incident_row(shown)]))
     assert [item.text for item in header][-2:] == ["0 open incidents", "1 to repair"]

@@ -11,7 +11,7 @@ from gridagent.wire import OPERATION_S_MAX, CutReport, Transferred, plain
 from gridctl.errors import Refused
 from gridctl.model.plans import Plan, Request
 from gridctl.model.policy import Policy
-from gridctl.model.recovery.transfers import Outcome
+from gridctl.model.recovery.transfers import TransferOutcome
 from gridctl.runbook.engine.outcome import outcome_of
 from gridctl.runbook.swap.plan import build
 from gridctl.runbook.swap.selection import select
@@ -20,7 +20,7 @@ from support.samples.runbook_world import NOW, fleet, launch, report
 
 
 def planned(
-    outcomes: Sequence[Outcome] = (),
+    outcomes: Sequence[TransferOutcome] = (),
     size: int = 10**9,
     *,
     allowed: bool = True,
@@ -36,7 +36,7 @@ def planned(
     )
 
 
-def ran(transport: str, bytes_per_s: float, size: int = 10**9, fixed_s: float = 0.05) -> Outcome:
+def ran(transport: str, bytes_per_s: float, size: int = 10**9, fixed_s: float = 0.05) -> TransferOutcome:
     sent = Transferred(transport, sent_bytes=size, sent_s=size / bytes_per_s)
     cut = CutReport("h", "commit", 1, 9, cut_ms=(fixed_s + sent.sent_s) * 1e3, transfers={"1": sent})
     return outcome_of(planned(size=size), {"cut": [plain(cut)]})

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from gridagent.train.checkpoint.loading import with_device_rng
-from gridagent.train.state.inventory import Entry
+from gridagent.train.state.inventory import StateEntry
 from gridagent.train.state.rng import DEVICE_RNG
 
 
@@ -18,8 +18,8 @@ from gridagent.train.state.rng import DEVICE_RNG
     ],
 )
 def test_a_rank_gets_its_own_devices_random_state(names, expected):
-    stored = {name: Entry(name, "rng", name.encode()) for name in ("rng/torch", *names)}
-    loaded = with_device_rng(stored, [Entry(DEVICE_RNG, "rng", b"live")], torch.device("cuda:3"))
+    stored = {name: StateEntry(name, "rng", name.encode()) for name in ("rng/torch", *names)}
+    loaded = with_device_rng(stored, [StateEntry(DEVICE_RNG, "rng", b"live")], torch.device("cuda:3"))
     assert {e.name: e.data.decode() for e in loaded.values()} == {
         "rng/torch": "rng/torch",
         DEVICE_RNG: expected,

@@ -14,7 +14,7 @@ from gridagent import wire
 from gridagent.train.collectives.inner import inner_group
 from gridagent.train.replication import snapshots, splitting
 from gridagent.train.replication.host_copy import HostCopy, TornError
-from gridagent.train.state.inventory import Entry, StateError, digests
+from gridagent.train.state.inventory import StateEntry, StateError, digests
 
 SECRET = b"s" * 32
 
@@ -24,10 +24,10 @@ def state(rank, *, model=0, moments=0, tensors=7):
         return torch.randn(1 + 997 * at**2, generator=torch.Generator().manual_seed(100 * seed + at))
 
     return [
-        *(Entry(f"model/{at}", "parameters", tensor(model, at)) for at in range(tensors)),
-        *(Entry(f"adam/{at}/m", "optimizer", tensor(50 + moments, at)) for at in range(tensors)),
-        Entry("model/mean", "buffers", torch.zeros(3)),
-        Entry("loader", "other", bytes([rank])),
+        *(StateEntry(f"model/{at}", "parameters", tensor(model, at)) for at in range(tensors)),
+        *(StateEntry(f"adam/{at}/m", "optimizer", tensor(50 + moments, at)) for at in range(tensors)),
+        StateEntry("model/mean", "buffers", torch.zeros(3)),
+        StateEntry("loader", "other", bytes([rank])),
     ]
 
 

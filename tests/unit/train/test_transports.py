@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from torch import nn
 
 from gridagent.train import device
-from gridagent.train.state.inventory import Entry, RankState, digests
+from gridagent.train.state.inventory import RankState, StateEntry, digests
 from gridagent.train.transport import backend, pair, partial, streams
 from gridagent.train.transport.encrypted import ChannelError
 from gridagent.train.transport.fault_injection import Damage
@@ -37,14 +37,14 @@ def state(seed: int) -> RankState:
     return RankState({"model": nn.Sequential(nn.Linear(400, 400), nn.Linear(400, 3))})
 
 
-def random_entries(chance: random.Random) -> list[Entry]:
-    entries = [Entry("packed", "other", chance.randbytes(chance.choice([0, 9, 200_000])))]
+def random_entries(chance: random.Random) -> list[StateEntry]:
+    entries = [StateEntry("packed", "other", chance.randbytes(chance.choice([0, 9, 200_000])))]
     for number in range(chance.randrange(8)):
         rows, columns = chance.choice([0, 1, 7, 301]), chance.choice([1, 333])
         dtype = chance.choice([torch.float32, torch.bfloat16, torch.int64, torch.uint8, torch.bool])
         tensor = torch.randint(9, (rows * columns + 1,)).to(dtype)[1:].view(rows, columns)  # not aligned
         entries.append(
-            Entry(str(number), chance.choice(["optimizer", "other"]), chance.choice([tensor, tensor.T]))
+            StateEntry(str(number), chance.choice(["optimizer", "other"]), chance.choice([tensor, tensor.T]))
         )
     return entries
 
@@ -56,7 +56,7 @@ def test_any_entries_arrive_intact_one_transfer_after_another(transport: str) ->
         assert (near.describe().transport, near.describe().streams) in (("tcp", 4), ("backend", 0))
         for seed in range(30):
             entries = random_entries(random.Random(seed))
-            live = {e.name: Entry(e.name, e.category, torch.zeros_like(e.data)) for e in entries[1::2]}
+            live = {e.name: StateEntry(e.name, e.category, torch.zeros_like(e.data)) for e in entries[1::2]}
             destinations = destinations_in(live, manifest_of(entries))
             sending = pool.submit(near.send, entries, "sha256")
             assert far.receive(destinations, "sha256") == sending.result()
@@ -98,7 +98,7 @@ def test_a_broken_update_leaves_a_hot_standby_unchanged(transport: str) -> None:
 @both
 @pytest.mark.parametrize("event", ["the peer closes", "this end closes", "nothing moves"])
 def test_a_send_to_a_stuck_peer_ends(transport: str, event: str) -> None:
-    entries = [Entry("w", "parameters", torch.zeros(32 << 20))]  # more than sockets buffer
+    entries = [StateEntry("w", "parameters", torch.zeros(32 << 20))]  # more than sockets buffer
     stuck, released = threading.Event(), threading.Event()
     with ThreadPoolExecutor() as pool, connected(transport) as (near, far):
         near.channel.settimeout(0.3 if event == "nothing moves" else None)
@@ -164,6 +164,6 @@ def test_a_standby_finds_in_a_large_tensor_what_its_quick_checksum_misses() -> N
     words = torch.arange(1 << 18)
     other = words.clone()
     other[[0, 509]] = words[[509, 0]]
-    ours, theirs = [Entry("w", "parameters", words)], [Entry("w", "parameters", other)]
+    ours, theirs = [StateEntry("w", "parameters", words)], [StateEntry("w", "parameters", other)]
     steps = range(partial.DIGEST_STEPS)
     assert sum(partial.checksums(ours, step) != partial.checksums(theirs, step) for step in steps) == 1

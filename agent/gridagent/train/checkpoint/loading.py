@@ -15,7 +15,7 @@ from gridagent.train.checkpoint.repartition import Repartition
 from gridagent.train.checkpoint.shards import Piece, Placement, box_of, digest_of, dtype_of, hashes_of
 from gridagent.train.runs import EARLIER_RUNS
 from gridagent.train.state.fingerprint import checksum
-from gridagent.train.state.inventory import Entry, RankState, entry_bytes
+from gridagent.train.state.inventory import RankState, StateEntry, entry_bytes
 from gridagent.train.state.packing import memory_of, unpack
 from gridagent.train.state.rng import DEVICE_RNG
 from gridagent.train.transport import partial
@@ -74,13 +74,13 @@ class LoadedState:
         if self._is_resized:
             self._state.convert_to_present_size()
 
-    def _digest(self, entry: Entry) -> str:
+    def _digest(self, entry: StateEntry) -> str:
         return digest_of(hashes_of(entry_bytes(entry), self.shard.order.hash))
 
     def _matches_saved(self, item: Item, tensor: Tensor) -> bool:
         return item.digest == self._digests[item.name] if item.at >= 0 else item.checksum == checksum(tensor)
 
-    def _is_rng_or_loader(self, entry: Entry) -> bool:
+    def _is_rng_or_loader(self, entry: StateEntry) -> bool:
         """A loader that follows the job's size is left out: each rank's sampler picks its own batches."""
         loader = self._state.loaders.get(entry.name.partition("#")[0])
         return entry.category == "rng" or not (loader is None or getattr(loader, "follows_size", False))
@@ -127,8 +127,8 @@ def outcomes_in(reader: CheckpointReader) -> list[bytes]:
 
 
 def with_device_rng(
-    stored: dict[str, Entry], live: list[Entry], own: torch.device | None
-) -> dict[str, Entry]:
+    stored: dict[str, StateEntry], live: list[StateEntry], own: torch.device | None
+) -> dict[str, StateEntry]:
     """Keep only `own` device's random state. Earlier checkpoints have one for each GPU, a CPU job's none."""
     names = [name for name in stored if name == DEVICE_RNG or name.startswith("rng/cuda:")]
     kept = {name: entry for name, entry in stored.items() if name not in names}
@@ -138,12 +138,14 @@ def with_device_rng(
     return kept
 
 
-def entry_of(item: Item, tensor: Tensor) -> Entry:
+def entry_of(item: Item, tensor: Tensor) -> StateEntry:
     """Return the entry for the tensor that was read for `item`."""
-    return Entry(item.name, item.category, bytes(memory_of(tensor)) if item.dtype == "packed" else tensor)
+    return StateEntry(
+        item.name, item.category, bytes(memory_of(tensor)) if item.dtype == "packed" else tensor
+    )
 
 
-def vitals(entries: Iterable[Entry]) -> Vitals:
+def vitals(entries: Iterable[StateEntry]) -> Vitals:
     """Return sanity statistics, as digests prove only the bytes. Buffers may hold infinities (masks)."""
     diverged, total, count, means = "", 0.0, 0, []
     for entry in filter(partial.is_resident, entries):
@@ -161,5 +163,5 @@ def vitals(entries: Iterable[Entry]) -> Vitals:
     return Vitals(diverged, total / max(count, 1), count, least_name, least)
 
 
-def _copy(entry: Entry) -> Entry:
+def _copy(entry: StateEntry) -> StateEntry:
     return entry if isinstance(entry.data, bytes) else replace(entry, data=entry.data.clone())

@@ -20,7 +20,7 @@ from torch.distributed.checkpoint.planner import TensorWriteData, WriteItem, Wri
 from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
 
 from gridagent.train.state.hashes import hash_of
-from gridagent.train.state.inventory import Entry, RankState, is_sharded
+from gridagent.train.state.inventory import RankState, StateEntry, is_sharded
 from gridagent.train.state.modules import unwrap
 from gridagent.train.state.optimizers import indexed, partitioned
 from gridagent.wire import Hash, Item
@@ -141,7 +141,7 @@ class Placement:
                     self._tensors[f"{name}/{index}/{key}"] = (value, None if own else parameter)
         self._tensors |= {name: (tensor, None) for name, tensor in state.engine_tensors().items()}
 
-    def place(self, entry: Entry) -> tuple[Item, bool, bool]:
+    def place(self, entry: StateEntry) -> tuple[Item, bool, bool]:
         """Return the entry's item, whether other ranks have the same, and whether this rank stores it."""
         names = self._names.get(entry.name, {})
         item = Item(entry.name, entry.category, entry.dtype, list(entry.shape), entry.nbytes, **names)
@@ -167,7 +167,7 @@ class Placement:
         shape, offset = box[:2] if box and list(tensor.shape) == saved.whole else (saved.whole, ())
         return replace(saved, shape=list(shape), offset=list(offset))
 
-    def version(self, entry: Entry) -> tuple[int, int]:
+    def version(self, entry: StateEntry) -> tuple[int, int]:
         """Return the version counters of a module's or optimizer's tensor. They rise when torch writes."""
         assert isinstance(entry.data, Tensor)
         return self._tensors[entry.name][0]._version, entry.data._version

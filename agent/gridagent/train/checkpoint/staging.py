@@ -22,7 +22,7 @@ from gridagent.host.memory import STEP_BYTES, MemoryClaim
 from gridagent.train import device
 from gridagent.train.checkpoint.shards import CHUNK_BYTES, Piece, Placement, dtype_of
 from gridagent.train.state.fingerprint import checksum
-from gridagent.train.state.inventory import Entry, flat_bytes
+from gridagent.train.state.inventory import StateEntry, flat_bytes
 from gridagent.train.state.packing import memory_of
 from gridagent.train.transport import frames, partial
 from gridagent.train.transport.pieces import chunks
@@ -73,7 +73,7 @@ class Stager(AsyncStager):
 
     buffer: StagingBuffer
 
-    def __init__(self, entries: list[Entry], placement: Placement, *, overlap: bool) -> None:
+    def __init__(self, entries: list[StateEntry], placement: Placement, *, overlap: bool) -> None:
         self.items: dict[str, Item] = {}  #: all of the rank's items, whether this rank stores them or not
         self.size_bytes = 0
         self.done = threading.Event()  #: set once no live tensor is read any more
@@ -113,7 +113,7 @@ class Stager(AsyncStager):
 
     def _copy_deferred(
         self,
-        deferred: list[tuple[Entry, tuple[int, int]]],
+        deferred: list[tuple[StateEntry, tuple[int, int]]],
         staged: Future[dict[str, Any]],
         boundary: torch.Event | None,
     ) -> None:
@@ -132,7 +132,7 @@ class Stager(AsyncStager):
         finally:
             self.done.set()
 
-    def _copy(self, entry: Entry) -> None:
+    def _copy(self, entry: StateEntry) -> None:
         item = self.items[entry.name]
         if entry.name in self._replicated and isinstance(entry.data, Tensor):
             item = self.items[entry.name] = replace(item, checksum=checksum(entry.data))

@@ -16,8 +16,8 @@ from gridagent.train.collectives.group import GroupRegistry
 from gridagent.train.data.batch import Opaque, Sample, contents
 from gridagent.train.data.loaders import ReplayedLoader, describe_position, unwrapped
 from gridagent.train.state.inventory import (
-    Entry,
     RankState,
+    StateEntry,
     load_object,
     object_entries,
     received_tree,
@@ -164,7 +164,7 @@ class Feeds:
     def _stateful(self) -> set[str]:
         return self._read - self.replayed().keys()
 
-    def follow(self, parts: dict[str, Entry]) -> None:
+    def follow(self, parts: dict[str, StateEntry]) -> None:
         """Skip to the positions in a rank's state ahead of time, to keep that out of the pause."""
         for name, loader in self.replayed().items():
             if not loader.differs:
@@ -339,6 +339,6 @@ class _Rehearsal:
             return [], False
 
 
-def _copy(entry: Entry) -> Entry:
+def _copy(entry: StateEntry) -> StateEntry:
     data = entry.data if isinstance(entry.data, bytes) else entry.data.clone()
-    return Entry(entry.name, entry.category, data)
+    return StateEntry(entry.name, entry.category, data)

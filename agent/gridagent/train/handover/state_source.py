@@ -22,7 +22,7 @@ from gridagent.train.replication import splitting
 from gridagent.train.replication.reconstruct import own_state, rebuild_peer_state
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.fingerprint import BEGUN
-from gridagent.train.state.inventory import Entry, RankState, StateError, digests
+from gridagent.train.state.inventory import RankState, StateEntry, StateError, digests
 from gridagent.train.state.shares import SHARES, unpack_shares
 from gridagent.train.step.attempt import Attempts
 from gridagent.train.step.shrink import adopters_in
@@ -197,7 +197,7 @@ class StateSource:
 
     def _state_from_standby(
         self, transport: Transport, boundary: int
-    ) -> tuple[dict[str, Entry], TransferReport]:
+    ) -> tuple[dict[str, StateEntry], TransferReport]:
         follower = self._parts.standbys.follower
         if follower is None:
             raise StateError("this spare has not followed any rank")
@@ -226,7 +226,7 @@ class StateSource:
         nbytes = sum(entry.nbytes for entry in received.values())
         return parts, TransferReport(proof, nbytes, key_id=channel.key_id, transferred=carried)
 
-    def _state(self, rank: int, boundary: int) -> tuple[list[Entry], Callable[[], list[Entry]]]:
+    def _state(self, rank: int, boundary: int) -> tuple[list[StateEntry], Callable[[], list[StateEntry]]]:
         runtime = self._runtime
         source = self._sources[rank]
         if rank == runtime.rank:
@@ -244,7 +244,7 @@ class StateSource:
         return rebuild_peer_state(runtime, self._parts.attempts, boundary, source.mark)
 
 
-def _copy_snapshot(loaded: dict[str, Entry], state: RankState) -> dict[str, Entry]:
+def _copy_snapshot(loaded: dict[str, StateEntry], state: RankState) -> dict[str, StateEntry]:
     """Copy a snapshot's tensors into the live ones. Raises `TransferError` if it is of another model."""
     state.fit_buffers(loaded)
     live = partial.residents(state)

@@ -27,7 +27,7 @@ from gridagent.train.proof.replaying import Replaying
 from gridagent.train.replication.leader import Leader
 from gridagent.train.replication.reconstruct import assemble, variable_doubts
 from gridagent.train.runtime import Runtime
-from gridagent.train.state.inventory import VARIABLES, Entry, StateError, entry_bytes
+from gridagent.train.state.inventory import VARIABLES, StateEntry, StateError, entry_bytes
 from gridagent.train.step.attempt import Attempts
 from gridagent.train.step.eligibility import wrapper_optimizer
 from gridagent.train.transport import partial
@@ -280,7 +280,7 @@ def _left_s(order: Prove) -> float:
     return command_progress.current().left_s(order.ttl_s) - _REPLY_SHARE * order.ttl_s
 
 
-def checksums(entries: list[Entry]) -> dict[str, str]:
+def checksums(entries: list[StateEntry]) -> dict[str, str]:
     """Return a checksum of each entry. The variables hold the same values, but not as the same bytes."""
     sums = partial.checksums(entries, 0)
     return {

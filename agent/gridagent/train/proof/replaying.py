@@ -16,7 +16,7 @@ from gridagent.train.proof.comparison import Pass
 from gridagent.train.proof.player import Player, Recording
 from gridagent.train.replication.follower import Follower
 from gridagent.train.runtime import Runtime
-from gridagent.train.state.inventory import Entry, StateError
+from gridagent.train.state.inventory import StateEntry, StateError
 from gridagent.train.step.attempt import Attempts
 from gridagent.train.step.fsdp import make_eval_reset
 from gridagent.train.step.undo import Window
@@ -37,7 +37,7 @@ class _Case:
     """A rank's state in host memory, and the steps that it took from there."""
 
     head: Head
-    entries: dict[str, Entry]
+    entries: dict[str, StateEntry]
     recording: Recording
 
 
@@ -228,10 +228,14 @@ class Replaying:
         return current.player
 
 
-def _on_host(entry: Entry) -> Entry:
+def _on_host(entry: StateEntry) -> StateEntry:
     data = entry.data
-    return entry if isinstance(data, bytes) else Entry(entry.name, entry.category, data.to("cpu", copy=True))
+    return (
+        entry
+        if isinstance(data, bytes)
+        else StateEntry(entry.name, entry.category, data.to("cpu", copy=True))
+    )
 
 
-def _bytes_max(entries: dict[str, Entry]) -> int:
+def _bytes_max(entries: dict[str, StateEntry]) -> int:
     return max(tape.SPARE_BYTES_MIN, 2 * sum(entry.nbytes for entry in entries.values()))

@@ -19,7 +19,7 @@ from torch import Tensor
 import gridagent
 from gridagent.train.collectives.failures import OUTPUT_FIRST, tensors_in
 from gridagent.train.proof.comparison import Mark, Marking
-from gridagent.train.state.inventory import Entry, RankState, local
+from gridagent.train.state.inventory import RankState, StateEntry, local
 from gridagent.train.state.modules import unwrap
 from gridagent.train.state.rng import Rng
 from gridagent.train.transport import partial
@@ -71,9 +71,9 @@ Message = Call | StepEnd | End
 
 def send(transport: Transport, message: Message, results: list[Tensor]) -> None:
     """Raises `ChannelError`."""
-    entries = [Entry(str(index), "other", tensor) for index, tensor in enumerate(results)]
+    entries = [StateEntry(str(index), "other", tensor) for index, tensor in enumerate(results)]
     partial.send_over(
-        transport, partial.Head("tape"), [Entry("", "other", msgspec.msgpack.encode(message)), *entries]
+        transport, partial.Head("tape"), [StateEntry("", "other", msgspec.msgpack.encode(message)), *entries]
     )
 
 

@@ -14,7 +14,7 @@ from gridagent.train.handover.requests import check_spare_handover
 from gridagent.train.quorum.membership import admit
 from gridagent.train.quorum.mesh import Mesh
 from gridagent.train.runtime import Runtime
-from gridagent.train.state.inventory import Entry, inventory_digest
+from gridagent.train.state.inventory import StateEntry, inventory_digest
 from gridagent.wire.quorum import QUORUM_STEPS, Admit, QuorumStatus
 
 _REFUSED = ("open", "join", "cut", "shadow", "startup", "replicate", "portions", "checkpoint", "interrupt")
@@ -30,7 +30,7 @@ class Reporting:
     def __init__(self, runtime: Runtime, mesh: Mesh) -> None:
         self._runtime = runtime
         self.step_times_s: deque[float] = deque(maxlen=64)
-        self.entries: list[Entry] = []  #: the state, as of the step's beginning
+        self.entries: list[StateEntry] = []  #: the state, as of the step's beginning
         self.handlers: dict[str, Any] = dict.fromkeys(_REFUSED, _refuse) | {
             "describe": lambda _args: wire.plain(self._describe()),
             "admit": lambda args: wire.plain(admit(mesh, msgspec.convert(args, Admit, str_keys=True))),

@@ -9,7 +9,7 @@ from torch import Tensor
 from gridagent.train import device
 from gridagent.train.quorum.gradients import Packed
 from gridagent.train.quorum.reading import Positions
-from gridagent.train.state.inventory import Entry, RankState, StateError
+from gridagent.train.state.inventory import RankState, StateEntry, StateError
 
 #: These stay as they are from the beginning of a step until it is committed, so they need no copy.
 _STEADY = ("parameters", "optimizer")
@@ -34,18 +34,18 @@ class SharedState:
         parts = (part for module in state.modules.values() for part in module.modules())
         self._sharded = [part for part in parts if hasattr(part, "_get_fsdp_state")]
         self._changed = threading.Condition()
-        self._offered: tuple[int, int, Positions, list[Entry]] | None = None
+        self._offered: tuple[int, int, Positions, list[StateEntry]] | None = None
 
-    def entries(self, *, variables: bool = False) -> list[Entry]:
+    def entries(self, *, variables: bool = False) -> list[StateEntry]:
         """Return the state without loaders and random states, which follow from the step."""
         for module in self._sharded:  # an evaluation leaves the root's parameters gathered
             module.reshard()  # type: ignore[operator]
         return [entry for entry in self._state.inventory(variables=variables) if entry.category != "rng"]
 
-    def offer(self, step: int, samples: int, positions: Positions) -> list[Entry]:
+    def offer(self, step: int, samples: int, positions: Positions) -> list[StateEntry]:
         """Serve the present state until `withdraw`, and return it."""
         entries = [
-            Entry(e.name, e.category, e.data.clone())
+            StateEntry(e.name, e.category, e.data.clone())
             if isinstance(e.data, Tensor) and e.category not in _STEADY
             else e
             for e in self.entries(variables=True)
@@ -80,7 +80,7 @@ class SharedState:
         own = {entry.name: entry for entry in self.entries() if entry.category != "other"}
         received, misfits = {}, []
         for name, category, packed in copy.entries:
-            entry = Entry(name, category, packed if isinstance(packed, bytes) else packed.tensor())
+            entry = StateEntry(name, category, packed if isinstance(packed, bytes) else packed.tensor())
             live = own.pop(name, None)
             if live and (live.dtype, live.shape) == (entry.dtype, entry.shape):
                 if isinstance(live.data, Tensor) and isinstance(entry.data, Tensor):

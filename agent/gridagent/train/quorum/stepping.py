@@ -13,7 +13,7 @@ from gridagent.train.quorum.replica import Replica
 from gridagent.train.quorum.shared_state import Copy, SharedState
 from gridagent.train.quorum.watch import Watch
 from gridagent.train.runtime import Runtime
-from gridagent.train.state.inventory import Entry
+from gridagent.train.state.inventory import StateEntry
 
 
 class Stepping:
@@ -33,7 +33,7 @@ class Stepping:
         self._copy: Copy | None = None
         self._began_s = 0.0
 
-    def begin(self) -> list[Entry]:
+    def begin(self) -> list[StateEntry]:
         """Begin a step, and return the state."""
         if self._copy:  # again: the donor has run the script's code between the steps already
             self._load(self._copy)

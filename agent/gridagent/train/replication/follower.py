@@ -14,7 +14,7 @@ from gridagent.train.data.feeds import Feeds
 from gridagent.train.exit import end_process
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import (
-    Entry,
+    StateEntry,
     StateError,
     is_sharded,
     like_parameter,
@@ -35,13 +35,13 @@ class Follower:
         self.status, self.transport = status, transport
         self.settled = threading.Event()  #: set once the standby is hot or orphaned
         self.last_header = Head("ended")  #: the rank's header for the last boundary that was received in full
-        self.parts: dict[str, Entry] = {}  #: the state at that boundary
+        self.parts: dict[str, StateEntry] = {}  #: the state at that boundary
         self.sums: dict[str, str] = {}  #: our own checksums at that boundary
         self._runtime, self._feeds, self._channel = runtime, feeds, transport.channel
-        self._update: tuple[str, dict[str, Entry]] | None = None  #: gradients that wait for their vote
-        self._gradients: dict[str, dict[str, Entry]] = {}  #: optimizer -> receive buffers
+        self._update: tuple[str, dict[str, StateEntry]] | None = None  #: gradients that wait for their vote
+        self._gradients: dict[str, dict[str, StateEntry]] = {}  #: optimizer -> receive buffers
         self._commits = 0  #: since that boundary
-        self._compared: tuple[dict[str, Entry], dict[str, str]] = ({}, {})
+        self._compared: tuple[dict[str, StateEntry], dict[str, str]] = ({}, {})
         #: So far, one update per step has been the only change to parameters and moments.
         self._updates_suffice = len(runtime.state.optimizers) == 1 and not runtime.state.engines
         self._stopped = threading.Event()
@@ -131,14 +131,14 @@ class Follower:
         if head.kind == "ended" and head.digests:  # after the answer: the rank does not wait for this
             self._feeds.follow(self.parts)
 
-    def _gradient_buffers(self, head: Head) -> dict[str, Entry]:
+    def _gradient_buffers(self, head: Head) -> dict[str, StateEntry]:
         """Return the gradients' receive buffers: laid out like their parameters, and reused every step."""
         parameters = indexed(self._runtime.state.optimizers[head.about])
         places = self._gradients.setdefault(head.about, {})
         for wanted in head.manifest:
             if wanted.name.isdecimal() and wanted.name not in places:
                 buffer = torch.empty_like(local(parameters[int(wanted.name)]))
-                places[wanted.name] = Entry(wanted.name, wanted.category, buffer)
+                places[wanted.name] = StateEntry(wanted.name, wanted.category, buffer)
         return places
 
     def _commit(self) -> None:

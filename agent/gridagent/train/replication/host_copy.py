@@ -11,7 +11,7 @@ from dataclasses import replace
 from torch import Tensor
 
 from gridagent.train import device
-from gridagent.train.state.inventory import Entry, StateError
+from gridagent.train.state.inventory import StateEntry, StateError
 from gridagent.train.transport import partial
 
 
@@ -26,7 +26,7 @@ class HostCopy:
         overlaps: leave the optimizer's moments to `finish`.
     """
 
-    def __init__(self, entries: list[Entry], *, overlaps: bool) -> None:
+    def __init__(self, entries: list[StateEntry], *, overlaps: bool) -> None:
         self.is_done = threading.Event()  #: set once no live tensor is read any more
         self._entries = list(entries)
         self._versions: dict[int, int] = {}  #: of the entries that are still live, by their index
@@ -37,7 +37,7 @@ class HostCopy:
                 self._entries[at] = _on_host(entry)
         self._boundary = device.record_event()
 
-    def finish(self) -> list[Entry]:
+    def finish(self) -> list[StateEntry]:
         """Return the copies, to which this object keeps no reference. Raises `TornError`."""
         entries, self._entries = self._entries, []
         try:
@@ -51,11 +51,11 @@ class HostCopy:
         return entries
 
 
-def _version(entry: Entry) -> int:
+def _version(entry: StateEntry) -> int:
     return entry.data._version if isinstance(entry.data, Tensor) else 0
 
 
-def _on_host(entry: Entry) -> Entry:
+def _on_host(entry: StateEntry) -> StateEntry:
     if isinstance(entry.data, bytes):
         return entry
     return replace(entry, data=entry.data.to("cpu", copy=True))

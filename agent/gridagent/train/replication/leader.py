@@ -27,7 +27,7 @@ from torch import Tensor
 from gridagent import wire
 from gridagent.train import device
 from gridagent.train.runtime import Runtime
-from gridagent.train.state.inventory import Entry, RankState, StateError, local, tree_entries
+from gridagent.train.state.inventory import RankState, StateEntry, StateError, local, tree_entries
 from gridagent.train.state.modules import unwrap
 from gridagent.train.state.optimizers import SCALER_ATTRIBUTES, indexed, is_wrapped, plain_groups
 from gridagent.train.transport import partial as parcel
@@ -157,10 +157,10 @@ class Leader:
             self._send(Head("update", self._runtime.step, name), entries)
             self._offered = name
 
-    def _gradients(self, optimizer: Any) -> Iterator[Entry]:
+    def _gradients(self, optimizer: Any) -> Iterator[StateEntry]:
         for index, parameter in enumerate(indexed(optimizer)):
             if parameter.grad is not None and parameter.grad.layout == torch.strided:
-                entry = Entry(str(index), "buffers", local(parameter.grad))
+                entry = StateEntry(str(index), "buffers", local(parameter.grad))
                 self._last_gradient[id(parameter)] = (self._runtime.step, entry.nbytes)
                 if id(parameter) not in self._waiting:
                     yield entry
@@ -175,7 +175,7 @@ class Leader:
     def _stepped(self, *_: Any) -> None:
         self._stepping = ""
 
-    def _send(self, head: Head, entries: list[Entry]) -> None:
+    def _send(self, head: Head, entries: list[StateEntry]) -> None:
         """Send entries, and wait until the standby has them."""
         began_s = time.perf_counter()
         sent_bytes = parcel.send_over(self._transport, head, entries)

@@ -8,7 +8,13 @@ from torch import Tensor
 
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.fingerprint import checksum
-from gridagent.train.state.inventory import Entry, RankState, StateError, rng_entries_of, variable_entries
+from gridagent.train.state.inventory import (
+    RankState,
+    StateEntry,
+    StateError,
+    rng_entries_of,
+    variable_entries,
+)
 from gridagent.train.state.rng import Rng
 from gridagent.train.state.shares import SHARES, pack_shares
 from gridagent.train.step.attempt import Attempts
@@ -20,7 +26,7 @@ from gridagent.train.variables.variables import Sent
 
 def rebuild_peer_state(
     runtime: Runtime, attempts: Attempts, step: int, mark: str = ""
-) -> tuple[list[Entry], Callable[[], list[Entry]]]:
+) -> tuple[list[StateEntry], Callable[[], list[StateEntry]]]:
     """Return the whole state of this buddy's peer at the start of `step`, for `transfer.send_state`.
 
     Call it in the training thread, at the boundary before `step` or in the aborted step `step`, which can
@@ -98,7 +104,7 @@ def peer_digest(window: Window, buddy: Buddy, peer: PeerState) -> str:
 
 def own_state(
     runtime: Runtime, attempts: Attempts, step: int
-) -> tuple[list[Entry], Callable[[], list[Entry]]]:
+) -> tuple[list[StateEntry], Callable[[], list[StateEntry]]]:
     """Return this rank's own state at the start of the aborted step `step`, which can then only be repeated.
 
     The live objects do not hold it, even after `rewind`: the loader has already yielded the window's
@@ -113,7 +119,7 @@ def own_state(
 
 def state_at_boundary(
     state: RankState, window: Window, buddy: Buddy, ended: Boundary
-) -> tuple[list[Entry], Callable[[], list[Entry]]]:
+) -> tuple[list[StateEntry], Callable[[], list[StateEntry]]]:
     """Build the result of `own_state`. `state` has been rewound to the start of the window."""
     values = {buddy.buffers.names[i]: value for i, value in buddy.buffers.parts(ended.buffers)}
     entries = _replica(state, window, values)
@@ -125,14 +131,14 @@ def state_at_boundary(
     for name in state.loaders:
         entries += _unpacked(name, "other", ended.loaders[name])
     if state.shares.ended:
-        entries.append(Entry(SHARES, "other", pack_shares(state.shares.ended)))
+        entries.append(StateEntry(SHARES, "other", pack_shares(state.shares.ended)))
     rng = rng_entries_of(ended.rng)
     return [*entries, *rng], lambda: rng
 
 
 def assemble(
     state: RankState, window: Window, buddy: Buddy, peer: PeerState
-) -> tuple[list[Entry], Callable[[], list[Entry]]]:
+) -> tuple[list[StateEntry], Callable[[], list[StateEntry]]]:
     """Build `rebuild_peer_state`'s result from a replica at the same step, whose end `window` has."""
     buffers, entries = _peer_parts(state, window, buddy, peer)
     rng = unpack_rng_entries(peer.buddy_state.rng)
@@ -143,7 +149,7 @@ def assemble(
 
 def _peer_parts(
     state: RankState, window: Window, buddy: Buddy, peer: PeerState
-) -> tuple[dict[str, Tensor], list[Entry]]:
+) -> tuple[dict[str, Tensor], list[StateEntry]]:
     """Return the peer's buffers and objects. Raises `StateError` if one cannot be recovered."""
     buddy_state = peer.buddy_state
     if buddy_state.unusable:
@@ -159,7 +165,7 @@ def _peer_parts(
         if index in buddy.differing:
             raise StateError(f"{name} is rank-local and changed after the vote: it cannot be recovered")
         buffers[name] = buddy.buffers.live(index)
-    entries: list[Entry] = []
+    entries: list[StateEntry] = []
     for (name, _), extra in zip(buddy.buffers.extra, buddy_state.extra, strict=True):
         entries += _unpacked(name, "buffers", extra)
     for name in state.trees:
@@ -174,7 +180,7 @@ def _changed_buffers(buddy: Buddy, peer: PeerState) -> set[int]:
     return set() if peer.buddy_state.final else buddy.tail.union(peer.buddy_state.tail)
 
 
-def _replica(state: RankState, window: Window, given: dict[str, Tensor]) -> list[Entry]:
+def _replica(state: RankState, window: Window, given: dict[str, Tensor]) -> list[StateEntry]:
     """Return this replica's parameters and optimizer state, with the `given` buffers and other tensors."""
     entries = state.marker_entries()
     with window.as_ended():
@@ -220,7 +226,7 @@ def variable_doubts(buddy: Buddy, peer: PeerState) -> tuple[list[Stuck], list[St
     return wrong, doubtful
 
 
-def _tree(name: str, peer: PeerState, now: SavedObject) -> list[Entry]:
+def _tree(name: str, peer: PeerState, now: SavedObject) -> list[StateEntry]:
     """Return a registered object of the peer: ours if it is replicated, else the peer's as of the vote."""
     if name in peer.replicated:
         return now.entries(name)
@@ -230,7 +236,7 @@ def _tree(name: str, peer: PeerState, now: SavedObject) -> list[Entry]:
     return _unpacked(name, "other", peer.buddy_state.trees[name])
 
 
-def unpack_rng_entries(packed: bytes) -> list[Entry]:
+def unpack_rng_entries(packed: bytes) -> list[StateEntry]:
     """Return the `RankState.rng_entries` of the process that packed these states. Raises `StateError`."""
     try:
         return rng_entries_of(Rng.unpack(packed))
@@ -238,10 +244,10 @@ def unpack_rng_entries(packed: bytes) -> list[Entry]:
         raise StateError(f"packed random states are damaged: {error}") from None
 
 
-def _unpacked(name: str, category: str, packed: Packed) -> list[Entry]:
-    entries = [Entry(name, category, packed.data)]
+def _unpacked(name: str, category: str, packed: Packed) -> list[StateEntry]:
+    entries = [StateEntry(name, category, packed.data)]
     for i, part in enumerate(packed.tensors):
         if part is None:
             raise StateError(f"{name} is rank-local and holds a large tensor: it cannot be recovered")
-        entries.append(Entry(f"{name}#{i}", category, part.tensor()))
+        entries.append(StateEntry(f"{name}#{i}", category, part.tensor()))
     return entries

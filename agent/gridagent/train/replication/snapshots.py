@@ -33,7 +33,7 @@ from gridagent.train.replication.agreement import Agreement, Proposal
 from gridagent.train.replication.host_copy import HostCopy, TornError
 from gridagent.train.replication.splitting import Split
 from gridagent.train.runtime import Runtime
-from gridagent.train.state.inventory import Entry, StateError, digests
+from gridagent.train.state.inventory import StateEntry, StateError, digests
 from gridagent.train.state.shares import SHARES, unpack_shares
 from gridagent.train.step.eligibility import wrapper_optimizer
 from gridagent.train.transport import partial
@@ -174,7 +174,7 @@ class Snapshots:
         self._storing = threading.Thread(target=store, name="gridagent-snapshot", daemon=True)
         self._storing.start()
 
-    def _own_entries(self, *, may_split: bool) -> tuple[list[Entry], Split]:
+    def _own_entries(self, *, may_split: bool) -> tuple[list[StateEntry], Split]:
         """Return the live entries that this rank stores. With `may_split`, all ranks call this together."""
         state = self._runtime.state
         checksums = [secrets.randbits(63) for _ in splitting.CATEGORIES]  # equal to nobody's
@@ -256,7 +256,7 @@ class Snapshots:
         runs_beside = order.cadence.overlaps and device.current() is not None
         self._meter.snapshot_ended(self._pause.total_s if runs_beside else copy_s, copy_s)
 
-    def load(self, wanted: wire.Snapshot) -> tuple[Head, dict[str, Entry]]:
+    def load(self, wanted: wire.Snapshot) -> tuple[Head, dict[str, StateEntry]]:
         """Read and verify the snapshot that the agent has fetched for this rank. Raises `StateError`."""
         try:
             link = self._runtime.agent
@@ -300,7 +300,7 @@ class Snapshots:
 def write(
     file: BinaryIO,
     taken: wire.Snapshot,
-    entries: list[Entry],
+    entries: list[StateEntry],
     claim: MemoryClaim | None = None,
     split: Split | None = None,
 ) -> int:
@@ -309,7 +309,7 @@ def write(
 
 
 def _write_and_free(
-    file: BinaryIO, taken: wire.Snapshot, entries: list[Entry], claim: MemoryClaim | None, split: Split
+    file: BinaryIO, taken: wire.Snapshot, entries: list[StateEntry], claim: MemoryClaim | None, split: Split
 ) -> int:
     name = _name(taken, is_split=bool(split.sharers))
     head = Head(
@@ -320,7 +320,7 @@ def _write_and_free(
 
 def read(
     file: BinaryIO, wanted: wire.Snapshot, claim: MemoryClaim | None = None
-) -> tuple[Head, dict[str, Entry]]:
+) -> tuple[Head, dict[str, StateEntry]]:
     """Read a snapshot. Raises `StateError` if it is the wrong one, damaged, or of a diverged run."""
     try:
         head = partial.receive(FileFrames(file))
@@ -339,7 +339,7 @@ def read(
     return head, entries
 
 
-def diverged_entry(entries: Iterable[Entry]) -> str:
+def diverged_entry(entries: Iterable[StateEntry]) -> str:
     """Return the name of a parameter, or of its optimizer state, that is not finite; "" if all are."""
     for entry in filter(partial.is_trained, entries):
         if isinstance(entry.data, Tensor) and _diverged(entry.data):

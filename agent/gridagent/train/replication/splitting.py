@@ -17,7 +17,7 @@ from torch import Tensor
 
 from gridagent.checkpoint import keys
 from gridagent.train.state.fingerprint import checksum_of_all
-from gridagent.train.state.inventory import Entry, StateError, inventory_digest
+from gridagent.train.state.inventory import StateEntry, StateError, inventory_digest
 from gridagent.train.state.packing import memory_of
 from gridagent.train.transport import partial
 from gridagent.train.transport.encrypted import Buffer
@@ -37,7 +37,7 @@ class Split:
     elsewhere: list[str] = field(default_factory=list)  #: the entries that the others store
 
 
-def checksums(entries: Sequence[Entry]) -> list[int]:
+def checksums(entries: Sequence[StateEntry]) -> list[int]:
     """Return a number for each of `CATEGORIES`, which is equal on ranks that have the same tensors."""
     found = []
     for category in CATEGORIES:
@@ -48,7 +48,7 @@ def checksums(entries: Sequence[Entry]) -> list[int]:
     return found
 
 
-def split(entries: Sequence[Entry], rank: int, checksums_by_rank: Sequence[Sequence[int]]) -> Split:
+def split(entries: Sequence[StateEntry], rank: int, checksums_by_rank: Sequence[Sequence[int]]) -> Split:
     """Decide which entries this rank leaves to others. All ranks come to the same result."""
     found = Split()
     for at, category in enumerate(CATEGORIES if checksums_by_rank else ()):
@@ -69,8 +69,8 @@ def split(entries: Sequence[Entry], rank: int, checksums_by_rank: Sequence[Seque
 
 
 def put_together(
-    head: Head, own: dict[str, Entry], world: Any, secret: bytes, timeout_s: float
-) -> dict[str, Entry]:
+    head: Head, own: dict[str, StateEntry], world: Any, secret: bytes, timeout_s: float
+) -> dict[str, StateEntry]:
     """Exchange the parts of a split snapshot, and return the rank's whole state. All its sharers call this.
 
     Args:
@@ -100,7 +100,7 @@ def put_together(
     return whole
 
 
-def _trained(entries: Sequence[Entry], category: str) -> list[Entry]:
+def _trained(entries: Sequence[StateEntry], category: str) -> list[StateEntry]:
     return [entry for entry in entries if entry.category == category and partial.is_trained(entry)]
 
 

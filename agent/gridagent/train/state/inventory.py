@@ -63,7 +63,7 @@ class StateError(GridagentError):
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class StateEntry:
     """One part of the state. `data` is a live local tensor, or packed bytes."""
 
     name: str
@@ -210,7 +210,7 @@ class RankState:
         )
         return self._drifting
 
-    def drifting_entries(self) -> list[Entry]:
+    def drifting_entries(self) -> list[StateEntry]:
         """Return the entries of the `drifting` parameters, and of their optimizer state."""
         if not (drifting := self.drifting()):
             return []
@@ -228,7 +228,7 @@ class RankState:
             for key, parameter in unwrap(module).named_parameters()
         }
 
-    def inventory(self, *, loaders: bool = True, variables: bool = False) -> list[Entry]:
+    def inventory(self, *, loaders: bool = True, variables: bool = False) -> list[StateEntry]:
         """List the parts of the state in a fixed order. Raises `StateError` for a value that cannot move.
 
         The `variables` hold times of day, so that two runs of a job differ in them.
@@ -237,7 +237,7 @@ class RankState:
         if why := next(filter(None, (engine.blocker for engine in self.engines)), ""):
             raise StateError(why)
         entries = [
-            Entry(name, "optimizer", tensor.detach()) for name, tensor in self.engine_tensors().items()
+            StateEntry(name, "optimizer", tensor.detach()) for name, tensor in self.engine_tensors().items()
         ]
         for name, module in self.modules.items():
             entries += _module_entries(name, unwrap(module))
@@ -250,7 +250,7 @@ class RankState:
             snapshot = self.variables.capture(whole=True)
             entries += variable_entries(self.variables.send(snapshot), snapshot.large)
         if self.shares.ended:
-            entries.append(Entry(SHARES, "other", pack_shares(self.shares.ended)))
+            entries.append(StateEntry(SHARES, "other", pack_shares(self.shares.ended)))
         if loaders:
             for name, loader in self.loaders.items():
                 entries += tree_entries(name, "other", loader.state_dict())
@@ -273,9 +273,11 @@ class RankState:
             for key, tensor in chain(unwrap(module).named_parameters(), unwrap(module).named_buffers())
         }
 
-    def marker_entries(self) -> list[Entry]:
+    def marker_entries(self) -> list[StateEntry]:
         """Return the entries that name the modules and optimizers."""
-        return [Entry(f"{name}{ATTRIBUTES}", "other", _EMPTY) for name in (*self.modules, *self.optimizers)]
+        return [
+            StateEntry(f"{name}{ATTRIBUTES}", "other", _EMPTY) for name in (*self.modules, *self.optimizers)
+        ]
 
     def _changed_members(self, name: str) -> list[list[int | str]]:
         """Name the parameters of each group, if the script has added or removed any. Raises `StateError`."""
@@ -290,7 +292,7 @@ class RankState:
             )
         return [[names[id(parameter)] for parameter in group] for group in now]
 
-    def rng_entries(self) -> list[Entry]:
+    def rng_entries(self) -> list[StateEntry]:
         """Return the entries of the rank's random states."""
         return rng_entries_of(Rng.read(self.generators))
 
@@ -355,7 +357,7 @@ class RankState:
                     entry.data.fill_(77)
         scramble(self.generators)
 
-    def fit_buffers(self, received: Mapping[str, Entry]) -> None:
+    def fit_buffers(self, received: Mapping[str, StateEntry]) -> None:
         """Give each buffer the shape and dtype of the received one, as for a cache that has grown."""
         for name, wrapped in self.modules.items():
             module = unwrap(wrapped)
@@ -366,7 +368,7 @@ class RankState:
                 if (theirs.dtype, theirs.shape) != (buffer.dtype, buffer.shape):
                     buffer.data = torch.empty_like(theirs, device=buffer.device)
 
-    def apply(self, received: dict[str, Entry], *, changes_only: bool = False) -> None:
+    def apply(self, received: dict[str, StateEntry], *, changes_only: bool = False) -> None:
         """Load the received parts that did not arrive in place; `apply_rng` must follow. Raises `StateError`.
 
         Args:
@@ -412,7 +414,7 @@ class RankState:
 
         self.variables.load_again = load_again
 
-    def _apply_earlier(self, received: dict[str, Entry]) -> None:
+    def _apply_earlier(self, received: dict[str, StateEntry]) -> None:
         for name, owner in (self.modules | self.optimizers).items():
             earlier.set_attributes(owner, received_tree(f"{name}{ATTRIBUTES}", received))
         for name, load in self.earlier_entries.items():
@@ -423,7 +425,7 @@ class RankState:
                 earlier.set_generator(self.variables.objects(), name.removeprefix("rng/"), entry.data)
         self.after_earlier()
 
-    def apply_optimizers(self, received: dict[str, Entry]) -> None:
+    def apply_optimizers(self, received: dict[str, StateEntry]) -> None:
         """Run the part of `apply` that affects an optimizer's step. Raises whatever the objects raise."""
         for name, optimizer in self.optimizers.items():
             scalars = received_tree(f"{name}#scalars", received)
@@ -439,7 +441,7 @@ class RankState:
             known |= {f"{owner}/{key}": parameter for key, parameter in unwrap(module).named_parameters()}
         return first if names is None else [[known[key] for key in group] for group in names]
 
-    def apply_rng(self, received: dict[str, Entry]) -> None:
+    def apply_rng(self, received: dict[str, StateEntry]) -> None:
         """Set every random state, as the very last step of a restore. Raises `StateError`."""
         applied, self._applied = self._applied, None
         if applied and not is_same(applied, self.variables.capture(whole=True)):
@@ -464,7 +466,7 @@ def _members(optimizer: torch.optim.Optimizer) -> list[list[Tensor]]:
     return [list(group["params"]) for group in optimizer.param_groups]
 
 
-def _tensor(entry: Entry) -> Tensor:
+def _tensor(entry: StateEntry) -> Tensor:
     if isinstance(entry.data, bytes):
         raise StateError(f"{entry.name} should be a tensor")
     return entry.data
@@ -473,21 +475,23 @@ def _tensor(entry: Entry) -> Tensor:
 # ------------------------------------------------------------------------------------ modules and trees
 
 
-def _module_entries(name: str, module: nn.Module) -> list[Entry]:
-    entries = [Entry(f"{name}/{key}", "parameters", local(value)) for key, value in module.named_parameters()]
-    entries += [Entry(f"{name}/{key}", "buffers", local(value)) for key, value in module.named_buffers()]
+def _module_entries(name: str, module: nn.Module) -> list[StateEntry]:
+    entries = [
+        StateEntry(f"{name}/{key}", "parameters", local(value)) for key, value in module.named_parameters()
+    ]
+    entries += [StateEntry(f"{name}/{key}", "buffers", local(value)) for key, value in module.named_buffers()]
     for path, child in with_extra_state(module):
         entries += tree_entries(f"{name}/{path}#extra", "buffers", child.get_extra_state())
     return entries
 
 
-def object_entries(name: str, tree: Any) -> list[Entry]:
+def object_entries(name: str, tree: Any) -> list[StateEntry]:
     """Return the entries of a registered dict or state_dict. The variables have what `pack` refuses."""
     state = tree if isinstance(tree, dict) else tree.state_dict()
     try:
         return tree_entries(name, "other", state)
     except StateError:
-        return [Entry(name, "other", _NONE)]
+        return [StateEntry(name, "other", _NONE)]
 
 
 def load_object(name: str, tree: Any, packed: bytes, tensors: list[Tensor], **options: Any) -> None:
@@ -500,7 +504,7 @@ def load_object(name: str, tree: Any, packed: bytes, tensors: list[Tensor], **op
         tree.load_state_dict(unpack(packed, tensors))
 
 
-def _apply_tree(name: str, tree: Any, received: dict[str, Entry]) -> None:
+def _apply_tree(name: str, tree: Any, received: dict[str, StateEntry]) -> None:
     try:
         load_object(name, tree, *_packed(name, received), fill=True, landed=_landed(received))
     except PackError:  # such as a container of a class that this process has none of yet
@@ -508,25 +512,25 @@ def _apply_tree(name: str, tree: Any, received: dict[str, Entry]) -> None:
             raise
 
 
-def variable_entries(sent: Sent, large: Mapping[str, Tensor]) -> list[Entry]:
+def variable_entries(sent: Sent, large: Mapping[str, Tensor]) -> list[StateEntry]:
     """Return the entries of the script's variables."""
     return tree_entries(VARIABLES, "other", (msgspec.msgpack.encode(sent), dict(large)))
 
 
-def received_variables(received: dict[str, Entry]) -> tuple[Sent, dict[str, Tensor]]:
+def received_variables(received: dict[str, StateEntry]) -> tuple[Sent, dict[str, Tensor]]:
     """Undo `variable_entries`. The tensors stay where they have arrived."""
     data, large = unpack_on_host(*_packed(VARIABLES, received))
     return msgspec.msgpack.decode(data, type=Sent), large
 
 
-def _apply_extra_state(name: str, module: nn.Module, received: dict[str, Entry]) -> None:
+def _apply_extra_state(name: str, module: nn.Module, received: dict[str, StateEntry]) -> None:
     for path, child in with_extra_state(module):
         load_extra_state(child, received_tree(f"{name}/{path}#extra", received))
 
 
-def rng_entries_of(rng: Rng) -> list[Entry]:
+def rng_entries_of(rng: Rng) -> list[StateEntry]:
     """Return the entries of these random states."""
-    tensors = {name: Entry(name, "rng", value) for name, value in rng.tensors.items()}
+    tensors = {name: StateEntry(name, "rng", value) for name, value in rng.tensors.items()}
     devices = [name for name in tensors if name in ("rng/torch", DEVICE_RNG)]
     entries = [*(tensors.pop(name) for name in devices), *tree_entries("rng/python", "rng", rng.python)]
     if rng.numpy is not None:
@@ -534,25 +538,25 @@ def rng_entries_of(rng: Rng) -> list[Entry]:
     return [*entries, *tensors.values()]
 
 
-def tree_entries(name: str, category: str, tree: Any) -> list[Entry]:
+def tree_entries(name: str, category: str, tree: Any) -> list[StateEntry]:
     """Return one packed entry for a tree, and one entry for each tensor in it. Raises `StateError`."""
     tensors: list[Tensor] = []
     try:
         packed = pack(tree, tensors, name)
     except PackError as error:
         raise StateError(str(error)) from error
-    entries = [Entry(name, category, packed)]
-    entries += [Entry(f"{name}#{i}", category, local(tensor)) for i, tensor in enumerate(tensors)]
+    entries = [StateEntry(name, category, packed)]
+    entries += [StateEntry(f"{name}#{i}", category, local(tensor)) for i, tensor in enumerate(tensors)]
     return entries
 
 
-def _landed(received: dict[str, Entry]) -> frozenset[int]:
+def _landed(received: dict[str, StateEntry]) -> frozenset[int]:
     """Return the storage addresses of received parameters and the like, which a dict may alias."""
     tensors = [entry.data for entry in received.values() if entry.category not in ("rng", "other")]
     return frozenset(data.untyped_storage().data_ptr() for data in tensors if isinstance(data, Tensor))
 
 
-def _packed(name: str, received: dict[str, Entry]) -> tuple[bytes, list[Tensor]]:
+def _packed(name: str, received: dict[str, StateEntry]) -> tuple[bytes, list[Tensor]]:
     """Return a received tree as the bytes and tensors that `pack` made of it."""
     data = received[name].data
     if isinstance(data, Tensor):
@@ -563,7 +567,7 @@ def _packed(name: str, received: dict[str, Entry]) -> tuple[bytes, list[Tensor]]
     return data, tensors
 
 
-def received_tree(name: str, received: dict[str, Entry]) -> Any:
+def received_tree(name: str, received: dict[str, StateEntry]) -> Any:
     """Rebuild a tree from its `tree_entries`. Raises `StateError`, `PackError`."""
     return unpack(*_packed(name, received))
 
@@ -578,7 +582,7 @@ def is_sharded(value: Any) -> bool:
 
 def _optimizer_entries(
     name: str, optimizer: torch.optim.Optimizer, members: list[list[int | str]]
-) -> list[Entry]:
+) -> list[StateEntry]:
     """Return an entry for each tensor of the per-parameter state, and packed entries for the rest.
 
     The packed tree marks the state values that are tensors, so that a missing tensor is noticed. Raises
@@ -586,12 +590,12 @@ def _optimizer_entries(
     """
     if why := kept_elsewhere(optimizer):
         raise StateError(f"{name}: {why}")
-    entries: list[Entry] = []
+    entries: list[StateEntry] = []
     states: dict[int, dict[str, Any]] = {}
     for index, parameter in enumerate(indexed(optimizer)):
         for key, value in optimizer.state.get(parameter, {}).items():
             if isinstance(value, Tensor):
-                entries.append(Entry(f"{name}/{index}/{key}", "optimizer", local(value)))
+                entries.append(StateEntry(f"{name}/{index}/{key}", "optimizer", local(value)))
                 value = ("sharded" if is_sharded(value) else "tensor",)
             states.setdefault(index, {})[key] = value
     groups: list[dict[str, Any]] = []
@@ -599,7 +603,7 @@ def _optimizer_entries(
         plain = {key: value for key, value in group.items() if key not in ("params", "param_names")}
         for key, value in plain.items():
             if isinstance(value, Tensor):
-                entries.append(Entry(f"{name}/group{number}/{key}", "optimizer", local(value)))
+                entries.append(StateEntry(f"{name}/group{number}/{key}", "optimizer", local(value)))
                 plain[key] = ("tensor",)
         groups.append(plain)
     shared = {key: value for key, value in optimizer.state.items() if isinstance(key, str)}
@@ -611,7 +615,7 @@ def _optimizer_entries(
 
 
 def _apply_optimizer(
-    name: str, optimizer: torch.optim.Optimizer, scalars: dict[str, Any], received: dict[str, Entry]
+    name: str, optimizer: torch.optim.Optimizer, scalars: dict[str, Any], received: dict[str, StateEntry]
 ) -> None:
     for key in [key for key in optimizer.state if isinstance(key, str)]:
         del optimizer.state[key]
@@ -681,14 +685,14 @@ def like_parameter(shard: Tensor, parameter: Tensor) -> Tensor:
 # ------------------------------------------------------------------------------------------------ digests
 
 
-def entry_bytes(entry: Entry) -> memoryview:
+def entry_bytes(entry: StateEntry) -> memoryview:
     """Return an entry's bytes; they are copied if the tensor is not contiguous CPU memory."""
     if isinstance(entry.data, bytes):
         return memoryview(entry.data)
     return memory_of(entry.data.cpu().contiguous())
 
 
-def category_digests(hashed: Iterable[tuple[Entry, str]]) -> dict[str, str]:
+def category_digests(hashed: Iterable[tuple[StateEntry, str]]) -> dict[str, str]:
     """Return category -> SHA-256, given (entry, hash of its bytes) pairs."""
     sums = {category: hashlib.sha256() for category in CATEGORIES}
     for entry, digest in sorted(hashed, key=lambda pair: pair[0].name):
@@ -696,12 +700,12 @@ def category_digests(hashed: Iterable[tuple[Entry, str]]) -> dict[str, str]:
     return {category: total.hexdigest() for category, total in sums.items()}
 
 
-def digests(entries: list[Entry], algorithm: Hash = "sha256") -> dict[str, str]:
+def digests(entries: list[StateEntry], algorithm: Hash = "sha256") -> dict[str, str]:
     """Return category -> digest of the current state."""
     return category_digests((entry, hash_of(entry_bytes(entry), algorithm)) for entry in entries)
 
 
-def inventory_digest(entries: list[Entry]) -> str:
+def inventory_digest(entries: list[StateEntry]) -> str:
     """Digest the names, dtypes and shapes of all state tensors: equal if two ranks hold the same parts."""
     lines = sorted(f"{e.name} {e.dtype} {e.shape}" for e in entries if not isinstance(e.data, bytes))
     return hashlib.sha256("\n".join(lines).encode()).hexdigest()

@@ -29,7 +29,7 @@ from gridagent.train.collectives.sockets import real_group
 from gridagent.train.errors import SessionError
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.fingerprint import BEGUN, MarkFile, fingerprint
-from gridagent.train.state.inventory import Entry, RankState, StateError, tree_entries
+from gridagent.train.state.inventory import RankState, StateEntry, StateError, tree_entries
 from gridagent.train.state.packing import memory_of, unpack
 from gridagent.train.state.rng import Rng
 from gridagent.train.state.shares import SHARES, Share, pack_shares
@@ -444,7 +444,7 @@ def packed(kept: SavedObject) -> Packed:
     return Packed(kept.packed, parts, kept.large_digests())
 
 
-def _packed_entries(entries: list[Entry]) -> Packed:
+def _packed_entries(entries: list[StateEntry]) -> Packed:
     plain, *rest = [entry.data for entry in entries]
     assert isinstance(plain, bytes)
     return Packed(plain, [Part.from_tensor(tensor) for tensor in rest if isinstance(tensor, Tensor)])

@@ -24,8 +24,8 @@ from gridagent.train.data.trail import Move, Trail
 from gridagent.train.exit import requeue
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import (
-    Entry,
     RankState,
+    StateEntry,
     StateError,
     rng_entries_of,
     tree_entries,
@@ -72,7 +72,7 @@ def adopters_in(members: Sequence[wire.Member]) -> dict[int, int]:
     return stated or {member.adopts: member.rank for member in members if member.adopts >= 0}
 
 
-def share_entries(state: RankState, rank: int) -> list[Entry]:
+def share_entries(state: RankState, rank: int) -> list[StateEntry]:
     """Return an adopted rank's whole state at this boundary: ours, with its loader and random states."""
     share, (name,) = state.shares.ended[rank], state.loaders
     ours = [e for e in state.inventory(loaders=False) if e.category != "rng" and e.name != SHARES]
@@ -181,7 +181,7 @@ class Shares:
         """Return an adopted rank's loader position at the last boundary. Safe in any thread."""
         return dict.fromkeys(self._runtime.state.loaders, _position(self._held.ended[rank]))
 
-    def state_of(self, rank: int) -> tuple[list[Entry], Callable[[], list[Entry]]]:
+    def state_of(self, rank: int) -> tuple[list[StateEntry], Callable[[], list[StateEntry]]]:
         """Return an adopted rank's state at this boundary, for `transfer.send_state`."""
         entries = share_entries(self._runtime.state, rank)
         return entries, lambda: [entry for entry in entries if entry.category == "rng"]

@@ -20,8 +20,8 @@ from torch import Tensor, nn
 from gridagent.train import device
 from gridagent.train.state.fingerprint import checksum_of_all
 from gridagent.train.state.inventory import (
-    Entry,
     RankState,
+    StateEntry,
     StateError,
     load_object,
     local,
@@ -197,7 +197,7 @@ class SavedObject:
         return cls.of(tree_entries(name, "other", value))
 
     @classmethod
-    def of(cls, entries: list[Entry]) -> "SavedObject":
+    def of(cls, entries: list[StateEntry]) -> "SavedObject":
         """Save the entries of one object."""
         packed, *rest = entries
         assert isinstance(packed.data, bytes)
@@ -231,10 +231,10 @@ class SavedObject:
         pairs = zip(self.copies, self.tensors, strict=True)
         return [live if copy is None else copy for copy, live in pairs]
 
-    def entries(self, name: str) -> list[Entry]:
+    def entries(self, name: str) -> list[StateEntry]:
         """Return the state as entries like those of `RankState.inventory`."""
-        tensors = [Entry(f"{name}#{i}", "other", value) for i, value in enumerate(self.values())]
-        return [Entry(name, "other", self.packed), *tensors]
+        tensors = [StateEntry(f"{name}#{i}", "other", value) for i, value in enumerate(self.values())]
+        return [StateEntry(name, "other", self.packed), *tensors]
 
 
 #: id of a large tensor -> the tensor, and its version and digest when it was hashed

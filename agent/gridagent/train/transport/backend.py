@@ -13,7 +13,7 @@ from torch import Tensor
 
 from gridagent import wire
 from gridagent.train import device
-from gridagent.train.state.inventory import Entry
+from gridagent.train.state.inventory import StateEntry
 from gridagent.train.transport.encrypted import GATHER_BYTES
 from gridagent.train.transport.fault_injection import NO_DAMAGE, Damage
 from gridagent.train.transport.interface import Arrived
@@ -50,7 +50,7 @@ class Backend:
         return self._streams.moved_bytes + self._carried_bytes
 
     def send(
-        self, entries: Sequence[Entry], algorithm: wire.Hash | None = None, damage: Damage = NO_DAMAGE
+        self, entries: Sequence[StateEntry], algorithm: wire.Hash | None = None, damage: Damage = NO_DAMAGE
     ) -> list[str]:
         device.synchronize()  # first, so that the target's receive does not spin while our stream is busy
         direct = [self._is_direct(entry) for entry in entries]
@@ -94,7 +94,7 @@ class Backend:
         self._pair.close()
         self._streams.close()
 
-    def _is_direct(self, entry: Entry) -> bool:
+    def _is_direct(self, entry: StateEntry) -> bool:
         here = isinstance(entry.data, Tensor) and entry.data.device == self._pair.device
         return here and entry.category in PLACED and entry.nbytes >= GATHER_BYTES
 

@@ -21,7 +21,7 @@ import torch
 from torch import Tensor
 
 from gridagent.local.agent_link import Link, LinkError
-from gridagent.train.state.inventory import Entry
+from gridagent.train.state.inventory import StateEntry
 from gridagent.train.transport.encrypted import Buffer
 from gridagent.train.transport.pieces import ManifestEntry
 
@@ -65,7 +65,7 @@ class Damage:
             # Signal this thread: a signal to the process would let it run on for a moment.
             signal.pthread_kill(threading.get_ident(), signal.SIGSTOP)
 
-    def entries(self, entries: list[Entry]) -> list[Entry]:
+    def entries(self, entries: list[StateEntry]) -> list[StateEntry]:
         """Return the entries to stream in place of the true state."""
         if self._slow_s:
             self._total_bytes = sum(entry.nbytes for entry in entries)
@@ -120,13 +120,13 @@ class Damage:
 NO_DAMAGE = Damage("")
 
 
-def _first(entries: list[Entry], wanted: Any) -> int:
+def _first(entries: list[StateEntry], wanted: Any) -> int:
     for index, entry in enumerate(entries):
         if wanted(entry):
             return index
     raise ValueError("this job has no such part to corrupt")
 
 
-def _tensor(entry: Entry) -> Tensor:
+def _tensor(entry: StateEntry) -> Tensor:
     assert isinstance(entry.data, Tensor)
     return entry.data

@@ -10,7 +10,7 @@ from typing import Protocol
 from torch import Tensor
 
 from gridagent.train import device
-from gridagent.train.state.inventory import Entry
+from gridagent.train.state.inventory import StateEntry
 from gridagent.train.state.packing import memory_of
 from gridagent.train.transport.encrypted import Buffer
 from gridagent.train.transport.pieces import CHUNK_BYTES, Destination, Piece, Reader, TransferError
@@ -37,7 +37,7 @@ def reserve_buffers(count: int) -> None:
         _idle_buffers.append(device.pinned(CHUNK_BYTES))
 
 
-def read(entries: Sequence[Entry], chunks: Iterable[list[Piece]]) -> Iterator[Chunk]:
+def read(entries: Sequence[StateEntry], chunks: Iterable[list[Piece]]) -> Iterator[Chunk]:
     """Yield these chunks of the entries."""
     reader = Reader(entries)
     for pieces in chunks:

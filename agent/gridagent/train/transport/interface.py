@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from gridagent import wire
-from gridagent.train.state.inventory import Entry
+from gridagent.train.state.inventory import StateEntry
 from gridagent.train.transport.encrypted import EncryptedSocket
 from gridagent.train.transport.fault_injection import NO_DAMAGE, Damage
 from gridagent.train.transport.pieces import Destination, Piece
@@ -31,7 +31,7 @@ class Transport(Protocol):
         """How much of the entries this end has sent and received so far. Safe in any thread."""
 
     def send(
-        self, entries: Sequence[Entry], algorithm: wire.Hash | None = None, damage: Damage = NO_DAMAGE
+        self, entries: Sequence[StateEntry], algorithm: wire.Hash | None = None, damage: Damage = NO_DAMAGE
     ) -> list[str]: ...
 
     def receive(

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from gridagent.train import device
 from gridagent.train.state.fingerprint import checksum
-from gridagent.train.state.inventory import Entry, RankState, category_digests, entry_bytes
+from gridagent.train.state.inventory import RankState, StateEntry, category_digests, entry_bytes
 from gridagent.train.state.rng import Rng
 from gridagent.train.transport import frames
 from gridagent.train.transport.frames import Frames
@@ -51,7 +51,7 @@ class Head(msgspec.Struct, frozen=True, omit_defaults=True):
     sharers: dict[str, list[int]] = {}
 
 
-def send(channel: Frames, head: Head, entries: Sequence[Entry] = ()) -> int:
+def send(channel: Frames, head: Head, entries: Sequence[StateEntry] = ()) -> int:
     """Send the header and the entries, and return the entries' size in bytes. Channel errors propagate."""
     sizes = _announce(channel, head, entries)
     for _, views in frames.read(entries, chunks(sizes)):
@@ -59,7 +59,7 @@ def send(channel: Frames, head: Head, entries: Sequence[Entry] = ()) -> int:
     return sum(sizes)
 
 
-def send_and_free(channel: Frames, head: Head, entries: list[Entry]) -> int:
+def send_and_free(channel: Frames, head: Head, entries: list[StateEntry]) -> int:
     """Like `send`, but drop each entry from the list once it is sent, so that its memory is freed."""
     sizes, freed = _announce(channel, head, entries), 0
     for pieces, views in frames.read(entries, chunks(sizes)):
@@ -70,14 +70,14 @@ def send_and_free(channel: Frames, head: Head, entries: list[Entry]) -> int:
     return sum(sizes)
 
 
-def send_over(transport: Transport, head: Head, entries: Sequence[Entry]) -> int:
+def send_over(transport: Transport, head: Head, entries: Sequence[StateEntry]) -> int:
     """Like `send`, for a peer that calls `receive` and then `receive_into` or `receive_beside`."""
     sizes = _announce(transport.channel, head, entries)
     transport.send(entries)
     return sum(sizes)
 
 
-def _announce(channel: Frames, head: Head, entries: Sequence[Entry]) -> list[int]:
+def _announce(channel: Frames, head: Head, entries: Sequence[StateEntry]) -> list[int]:
     manifest = manifest_of(entries)
     channel.send_pieces([msgspec.msgpack.encode(msgspec.structs.replace(head, manifest=manifest))])
     return [entry.nbytes for entry in manifest]
@@ -91,7 +91,7 @@ def receive(channel: Frames) -> Head:
         raise TransferError([f"the header of a partial state is damaged: {error}"]) from None
 
 
-def receive_entries(channel: Frames, head: Head) -> dict[str, Entry]:
+def receive_entries(channel: Frames, head: Head) -> dict[str, StateEntry]:
     """Receive the entries of `send` into host memory. Raises like `receive`."""
     destinations = [Destination(wanted, None) for wanted in head.manifest]
     for _ in frames.receive(
@@ -101,14 +101,14 @@ def receive_entries(channel: Frames, head: Head) -> dict[str, Entry]:
     return _entries(destinations)
 
 
-def receive_into(transport: Transport, head: Head, places: Mapping[str, Entry]) -> dict[str, Entry]:
+def receive_into(transport: Transport, head: Head, places: Mapping[str, StateEntry]) -> dict[str, StateEntry]:
     """Receive the entries of `send_over`, straight into `places` where they fit. Raises like `receive`."""
     destinations = destinations_in(places, head.manifest)
     transport.receive(destinations)
     return _entries(destinations)
 
 
-def receive_beside(transport: Transport, head: Head, live: Mapping[str, Entry]) -> dict[str, Entry]:
+def receive_beside(transport: Transport, head: Head, live: Mapping[str, StateEntry]) -> dict[str, StateEntry]:
     """Like `receive_into`, but `live` changes only once everything has arrived.
 
     Until then a tensor waits on the device if all fit into half of the free memory, else on the host.
@@ -125,26 +125,26 @@ def receive_beside(transport: Transport, head: Head, live: Mapping[str, Entry]) 
     return copy_into_live(_entries(destinations), live)
 
 
-def _entries(destinations: list[Destination]) -> dict[str, Entry]:
+def _entries(destinations: list[Destination]) -> dict[str, StateEntry]:
     return {destination.wanted.name: destination.entry() for destination in destinations}
 
 
 # ------------------------------------------------------------------------------------ what has changed
 
 
-def is_resident(entry: Entry) -> bool:
+def is_resident(entry: StateEntry) -> bool:
     """Return whether the entry is a tensor that lives in a module or an optimizer."""
     placed = entry.category in PLACED and "#" not in entry.name
     return placed and isinstance(entry.data, Tensor)
 
 
-def is_trained(entry: Entry) -> bool:
+def is_trained(entry: StateEntry) -> bool:
     """Return whether the entry is a parameter, or a parameter's optimizer state."""
     per_parameter = entry.category == "optimizer" and "/group" not in entry.name
     return is_resident(entry) and (per_parameter or entry.category == "parameters")
 
 
-def checksums(entries: Iterable[Entry], step: int) -> dict[str, str]:
+def checksums(entries: Iterable[StateEntry], step: int) -> dict[str, str]:
     """Checksum the resident tensors: version counters miss writes through `.data` or fused kernels.
 
     In each step, a rotating subset of the tensors is compared more closely.
@@ -164,7 +164,7 @@ def _checksum(tensor: Tensor, *, closely: bool) -> str:
     return checksum(tensor, whole=closely)
 
 
-def digests_from_sums(entries: Iterable[Entry], sums: Mapping[str, str]) -> dict[str, str]:
+def digests_from_sums(entries: Iterable[StateEntry], sums: Mapping[str, str]) -> dict[str, str]:
     """Return category -> digest, computed from `sums` and the SHA-256 of all other entries."""
     return category_digests(
         (entry, sums.get(entry.name) or hashlib.sha256(entry_bytes(entry)).hexdigest()) for entry in entries
@@ -174,7 +174,7 @@ def digests_from_sums(entries: Iterable[Entry], sums: Mapping[str, str]) -> dict
 # ------------------------------------------------------------------------------ from and to the objects
 
 
-def live_inventory(state: RankState) -> list[Entry]:
+def live_inventory(state: RankState) -> list[StateEntry]:
     """Return the inventory of a running rank. Random numbers that a loader draws meanwhile are undone."""
     rng = Rng.read(state.generators)
     try:
@@ -184,12 +184,12 @@ def live_inventory(state: RankState) -> list[Entry]:
     return [*entries, *state.rng_entries()]
 
 
-def residents(state: RankState) -> dict[str, Entry]:
+def residents(state: RankState) -> dict[str, StateEntry]:
     """Return the live tensors of modules and optimizers, by name."""
     return {entry.name: entry for entry in state.inventory(loaders=False) if is_resident(entry)}
 
 
-def check_fit(received: Mapping[str, Entry], live: Mapping[str, Entry]) -> None:
+def check_fit(received: Mapping[str, StateEntry], live: Mapping[str, StateEntry]) -> None:
     """Raise `TransferError` unless all parameters and buffers arrived with the right dtype and shape."""
     found = [
         f"{name} is {ours.dtype}{list(ours.shape)} here, but is missing or different in the received state"
@@ -200,7 +200,9 @@ def check_fit(received: Mapping[str, Entry], live: Mapping[str, Entry]) -> None:
         raise TransferError(found)
 
 
-def copy_into_live(received: Mapping[str, Entry], live: Mapping[str, Entry]) -> dict[str, Entry]:
+def copy_into_live(
+    received: Mapping[str, StateEntry], live: Mapping[str, StateEntry]
+) -> dict[str, StateEntry]:
     """Copy received entries into the matching `live` tensors. Return all entries, at their new locations."""
     settled = dict(received)
     for name, ours in live.items():
@@ -214,7 +216,11 @@ def copy_into_live(received: Mapping[str, Entry], live: Mapping[str, Entry]) -> 
 
 
 def install(
-    state: RankState, settled: dict[str, Entry], before_rng: Callable[[], None], *, changes_only: bool = False
+    state: RankState,
+    settled: dict[str, StateEntry],
+    before_rng: Callable[[], None],
+    *,
+    changes_only: bool = False,
 ) -> None:
     """Apply the entries that are not in place yet, and read back. Raises `StateError`, `TransferError`."""
     state.apply(settled, changes_only=changes_only)
@@ -224,5 +230,5 @@ def install(
         raise TransferError(found)
 
 
-def _same_layout(ours: Entry, theirs: Entry | None) -> bool:
+def _same_layout(ours: StateEntry, theirs: StateEntry | None) -> bool:
     return theirs is not None and (ours.dtype, ours.shape) == (theirs.dtype, theirs.shape)

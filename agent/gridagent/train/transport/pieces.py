@@ -11,7 +11,7 @@ from torch import Tensor
 
 from gridagent.errors import GridagentError
 from gridagent.train import device
-from gridagent.train.state.inventory import Entry, flat_bytes
+from gridagent.train.state.inventory import StateEntry, flat_bytes
 from gridagent.train.state.packing import memory_of
 
 #: Stored snapshots are cut at this size.
@@ -39,7 +39,7 @@ class ManifestEntry(msgspec.Struct, frozen=True, array_like=True):
     on_device: bool = False
 
 
-def manifest_of(entries: Iterable[Entry]) -> list[ManifestEntry]:
+def manifest_of(entries: Iterable[StateEntry]) -> list[ManifestEntry]:
     """Return the announcement of these entries."""
     return [
         ManifestEntry(e.name, e.category, e.dtype, e.shape, e.nbytes, is_on_device(e.data)) for e in entries
@@ -122,7 +122,7 @@ def grid_checksum(tensor: Tensor) -> str:
 class Reader:
     """Gives the entries' bytes where they live, holding at most one contiguous copy at a time."""
 
-    def __init__(self, entries: Sequence[Entry]) -> None:
+    def __init__(self, entries: Sequence[StateEntry]) -> None:
         self._entries = entries
         self._index = -1
         self._bytes: Tensor | memoryview = memoryview(b"")
@@ -144,7 +144,7 @@ class Destination:
     """The destination of one entry: the live tensor if it fits, else bytes or a new tensor on `fresh_on`."""
 
     def __init__(
-        self, wanted: ManifestEntry, live: Entry | None, fresh_on: torch.device | None = None
+        self, wanted: ManifestEntry, live: StateEntry | None, fresh_on: torch.device | None = None
     ) -> None:
         self.wanted = wanted
         self.tensor: Tensor | None = None
@@ -169,15 +169,15 @@ class Destination:
         """Return where the piece belongs: host memory, or a tensor on a device."""
         return self._bytes[piece.start : piece.stop]
 
-    def entry(self) -> Entry:
+    def entry(self) -> StateEntry:
         """Return the entry, once all its pieces have arrived."""
         if self.tensor is None:
-            return Entry(self.wanted.name, self.wanted.category, bytes(self._bytes))
+            return StateEntry(self.wanted.name, self.wanted.category, bytes(self._bytes))
         data = self.tensor if self._final is None else self._final.copy_(self.tensor)
-        return Entry(self.wanted.name, self.wanted.category, data)
+        return StateEntry(self.wanted.name, self.wanted.category, data)
 
 
-def destinations_in(live: Mapping[str, Entry], manifest: Iterable[ManifestEntry]) -> list[Destination]:
+def destinations_in(live: Mapping[str, StateEntry], manifest: Iterable[ManifestEntry]) -> list[Destination]:
     """Return destinations in the live tensors. New optimizer state goes where the source's is."""
     return [
         Destination(

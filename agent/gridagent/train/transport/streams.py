@@ -15,7 +15,7 @@ from gridagent import wire
 from gridagent.network.paths import own_addresses
 from gridagent.train import device
 from gridagent.train.state.hashes import hasher
-from gridagent.train.state.inventory import Entry
+from gridagent.train.state.inventory import StateEntry
 from gridagent.train.transport import frames
 from gridagent.train.transport.encrypted import EncryptedSocket, KeyPair, Listener, connect
 from gridagent.train.transport.fault_injection import NO_DAMAGE, Damage
@@ -96,7 +96,7 @@ class Streams:
         frames.reserve_buffers(len(self._streams))
 
     def send(
-        self, entries: Sequence[Entry], algorithm: wire.Hash | None = None, damage: Damage = NO_DAMAGE
+        self, entries: Sequence[StateEntry], algorithm: wire.Hash | None = None, damage: Damage = NO_DAMAGE
     ) -> list[str]:
         sizes = [entry.nbytes for entry in entries]
         hashes, shares = _Hashes(sizes, algorithm), self._shares(sizes, sends=True)

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from gridagent.train.state.hashes import known_hashes
-from gridagent.train.state.inventory import ATTRIBUTES, Entry, RankState, category_digests
+from gridagent.train.state.inventory import ATTRIBUTES, RankState, StateEntry, category_digests
 from gridagent.train.state.inventory import digests as state_digests
 from gridagent.train.transport.encrypted import GATHER_BYTES
 from gridagent.train.transport.fault_injection import NO_DAMAGE, Damage
@@ -61,8 +61,8 @@ class TransferReport:
 
 def send_state(
     transport: Transport,
-    entries: list[Entry],
-    live_rng: Callable[[], list[Entry]],
+    entries: list[StateEntry],
+    live_rng: Callable[[], list[StateEntry]],
     damage: Damage = NO_DAMAGE,
 ) -> TransferReport:
     """Stream `entries` and return a report with the digests of the live state.
@@ -164,7 +164,7 @@ def _decode(data: bytearray, kind: Any, what: str) -> Any:
         raise TransferError([f"the {what} is damaged: {error}"]) from None
 
 
-def _check_manifest(manifest: list[ManifestEntry], live: dict[str, Entry], loaders: set[str]) -> None:
+def _check_manifest(manifest: list[ManifestEntry], live: dict[str, StateEntry], loaders: set[str]) -> None:
     """Check completeness: all that the target's own objects hold must be announced, in the same shape."""
     found = []
     announced = {wanted.name: wanted for wanted in manifest}
@@ -250,7 +250,7 @@ def _compare(
     return found
 
 
-def read_back(state: RankState, received: dict[str, Entry]) -> list[str]:
+def read_back(state: RankState, received: dict[str, StateEntry]) -> list[str]:
     """Read small entries back from the live objects, and return a defect for each that was not set."""
     found = []
     for entry in state.inventory(loaders=False):
@@ -266,7 +266,7 @@ def read_back(state: RankState, received: dict[str, Entry]) -> list[str]:
     return found
 
 
-def _same(first: Entry, other: Entry) -> bool:
+def _same(first: StateEntry, other: StateEntry) -> bool:
     if isinstance(first.data, bytes) or isinstance(other.data, bytes):
         return first.data == other.data if type(first.data) is type(other.data) else False
     return (

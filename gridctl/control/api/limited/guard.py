@@ -21,7 +21,7 @@ from gridctl.control.controller import Controller
 from gridctl.control.hosted.calls import CALLS
 from gridctl.control.runs.placement import judged_spares
 from gridctl.errors import ConfigError, Refused
-from gridctl.model.display.live import Picture
+from gridctl.model.display.live import FleetPicture
 from gridctl.model.security.masking import CONFIG_HIDDEN
 from gridctl.model.security.team import APPROVAL_HEADER
 
@@ -69,7 +69,7 @@ class TenantGuard:
             watching.cancel()
         return answer if isinstance(answer, web.StreamResponse) else json_response(view.masked(answer))
 
-    async def picture(self, tenant: str, whole: Picture) -> Picture:
+    async def picture(self, tenant: str, whole: FleetPicture) -> FleetPicture:
         """Return what the caller's console shows. Raises `ConnectionError` if they have lost access."""
         if not tenant:
             return whole

@@ -18,7 +18,7 @@ from gridctl.errors import Refused
 from gridctl.home import Home
 from gridctl.journal.incidents import Incidents
 from gridctl.journal.tenant_share import FLEET, TenantShare
-from gridctl.model.display.live import NodeRow, Picture
+from gridctl.model.display.live import FleetPicture, NodeRow
 from gridctl.model.display.rows import incident_row, job_row, node_why
 from gridctl.model.fleet import WAITING_OR_BARRED, Node, Spare, active_ranks
 from gridctl.model.health.findings import Finding
@@ -149,12 +149,12 @@ class TenantView:
 
 
 def limited_picture(
-    whole: Picture,
+    whole: FleetPicture,
     view: TenantView,
     findings: Callable[[str], list[Finding]],
     scene: Scene,
     spares: Callable[[list[Node]], list[Spare]],
-) -> Picture:
+) -> FleetPicture:
     """Return the console's picture for one tenant. Only the machines' readings are taken from `whole`."""
     nodes, share = [node for node in view.nodes() if node.name in whole.nodes], view.share
     saved = {
@@ -164,7 +164,7 @@ def limited_picture(
     }
     proved = {job.name: job.proved for job in whole.jobs if share.owns_job(job.name)}
     health = whole.health
-    picture = Picture(
+    picture = FleetPicture(
         t_unix_s=whole.t_unix_s,
         health=health
         and replace(health, journal_seq=view.seq, rollout=health.rollout and view.rollout(health.rollout)),
@@ -192,4 +192,4 @@ def limited_picture(
             step_s=round(max((rank.step_s_median for rank in ranks), default=0.0), 3),
             frozen=node.status.frozen if node.status else [],
         )
-    return replace(msgspec.convert(shown, Picture), nodes=rows)
+    return replace(msgspec.convert(shown, FleetPicture), nodes=rows)

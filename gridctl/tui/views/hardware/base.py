@@ -10,7 +10,7 @@ import msgspec
 from gridagent.wire import XidCount
 from gridctl.errors import GridctlError
 from gridctl.model.display import units
-from gridctl.model.display.live import NodeRow, Picture
+from gridctl.model.display.live import FleetPicture, NodeRow
 from gridctl.model.health.devices import NodeDevices
 from gridctl.model.runs import Incident
 from gridctl.rules.tables import XidRow, builtin, xid_row
@@ -60,7 +60,7 @@ class NodePartView(BoxView):
         self.readings: Answer[NodeDevices] = Answer(self, self._answered)
         self.found = NodeDevices(node="")
         self._source = ""
-        self._queried: Picture | None = None
+        self._queried: FleetPicture | None = None
 
     def boxes_of(self, row: NodeRow) -> Iterator[list[Box]]:
         """Yield the rows of boxes."""

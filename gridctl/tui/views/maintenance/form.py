@@ -8,7 +8,7 @@ from gridctl.actions.maintenance import WORKS, parse_s
 from gridctl.actions.verb import Param
 from gridctl.errors import Refused, UsageError
 from gridctl.model.cluster import hostlist
-from gridctl.model.display.live import NodeRow, Picture, steady
+from gridctl.model.display.live import FleetPicture, NodeRow, steady
 from gridctl.model.filter.parser import parse
 from gridctl.model.fleet import join_names
 from gridctl.model.maintenance import Terms
@@ -67,7 +67,7 @@ def _duration(time_s: float) -> str:
     return f"{time_s:f}".rstrip("0").rstrip(".") + "s"
 
 
-def read(texts: Mapping[str, str], picture: Picture) -> tuple[Terms, dict[str, str]]:
+def read(texts: Mapping[str, str], picture: FleetPicture) -> tuple[Terms, dict[str, str]]:
     """Return the terms of the valid fields, and what is wrong with each of the others."""
     values: dict[str, Any] = {}
     problems = {}
@@ -84,7 +84,7 @@ def read(texts: Mapping[str, str], picture: Picture) -> tuple[Terms, dict[str, s
     return Terms(**values), problems
 
 
-def _nodes(text: str, picture: Picture) -> list[str]:
+def _nodes(text: str, picture: FleetPicture) -> list[str]:
     if not text.startswith("/"):
         names = hostlist.expand(text)
         if unknown := set(names) - picture.nodes.keys():

@@ -7,7 +7,7 @@ from textual.content import Content
 from gridagent.common.plural import plural
 from gridctl.model.cluster.hostlist import compress
 from gridctl.model.display import units
-from gridctl.model.display.live import Picture
+from gridctl.model.display.live import FleetPicture
 from gridctl.model.fleet import join_names
 from gridctl.model.maintenance import ACTIVE, OUT, Maintenance, MaintenanceEntry, MaintenanceSwap
 from gridctl.tui.data.times import clock, utc
@@ -85,7 +85,7 @@ def _on_active(maintenance: Maintenance, now_unix_s: float, more: dict[str, str]
     return Advice(f"In progress: {out or 'the next node'}. It goes on if you leave.", keys, "follow")
 
 
-def summary(maintenance: Maintenance, picture: Picture) -> Iterator[Content]:
+def summary(maintenance: Maintenance, picture: FleetPicture) -> Iterator[Content]:
     """Yield the window with its limits, and the spares and jobs as they are now."""
     terms, length = maintenance.terms, units.elapsed(maintenance.end_unix_s - maintenance.start_unix_s)
     limits = f"{terms.max_parallel} at a time, {terms.per_rack} per rack"

@@ -10,7 +10,7 @@ from gridctl.actions.checkpoints import remarks
 from gridctl.client import routes
 from gridctl.client.api import Client
 from gridctl.model.display import units
-from gridctl.model.display.live import Picture, Saved
+from gridctl.model.display.live import FleetPicture, Saved
 from gridctl.model.fleet import Job, Spare
 from gridctl.model.recovery.checkpoints import Catalog, Checkpoint, CheckpointRequest
 from gridctl.model.recovery.pool import NO_SLOTS, SlotRow
@@ -72,7 +72,7 @@ class ProtectionView(DetailedList):
     def fetch(self, client: Client) -> list[Job]:
         return client.view("jobs", Job)
 
-    def _rows(self, picture: Picture) -> list[_SavedJob]:
+    def _rows(self, picture: FleetPicture) -> list[_SavedJob]:
         saved = {job.name: job.saved for job in picture.jobs}
         return [
             _SavedJob(**asdict(job) | {"state": picture.state_of(job)}, saved=saved.get(job.name))

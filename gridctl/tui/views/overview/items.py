@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from functools import lru_cache
 
 from gridctl.model.display import units
-from gridctl.model.display.live import IncidentRow, JobRow, Picture, without_members
+from gridctl.model.display.live import FleetPicture, IncidentRow, JobRow, without_members
 from gridctl.model.fleet import loss_text
 from gridctl.model.health.findings import SEVERITIES
 from gridctl.tui.data.series import JobPoint
@@ -32,7 +32,7 @@ def verdict_line(safety: Safety) -> Line:
 
 
 def job_lines(
-    job: JobRow, safety: Safety, picture: Picture, points: Sequence[JobPoint], width: int, letters: bool
+    job: JobRow, safety: Safety, picture: FleetPicture, points: Sequence[JobPoint], width: int, letters: bool
 ) -> list[Line]:
     """Return a job's progress, and below it its verdict and protection."""
     cells = max(0, min(60, (width - 62) // 2))
@@ -76,7 +76,7 @@ def line_chart(points: Sequence[JobPoint], figure: str, width: int, height: int,
     ]
 
 
-def attention(picture: Picture, states: Mapping[str, str]) -> Items:
+def attention(picture: FleetPicture, states: Mapping[str, str]) -> Items:
     """Return the nodes that are not in order, worst first."""
     order = list(MARKS)
     found = [pair for pair in states.items() if pair[1] not in ("training", "spare", "idle")]
@@ -92,7 +92,7 @@ def attention(picture: Picture, states: Mapping[str, str]) -> Items:
     }
 
 
-def incidents(picture: Picture) -> Items:
+def incidents(picture: FleetPicture) -> Items:
     """Return the open incidents with the recommended action, gravest first."""
     gravity = {severity: at for at, severity in enumerate(SEVERITIES)}
     return {
@@ -118,7 +118,7 @@ def recommended(row: IncidentRow) -> str:
     )
 
 
-def spares(picture: Picture) -> Items:
+def spares(picture: FleetPicture) -> Items:
     """Return the nodes with spares."""
     states: dict[str, set[str]] = {}
     for spare in picture.spares:
@@ -135,7 +135,7 @@ def spares(picture: Picture) -> Items:
     }
 
 
-def maintenances(picture: Picture) -> Items:
+def maintenances(picture: FleetPicture) -> Items:
     """Return the maintenances that run or are due, earliest first."""
     found: Items = {}
     for row in picture.maintenances or ():

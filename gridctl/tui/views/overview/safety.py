@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from gridagent.common.plural import plural
 from gridctl.model.display import units
-from gridctl.model.display.live import LETTERS, JobRow, Picture
+from gridctl.model.display.live import LETTERS, FleetPicture, JobRow
 from gridctl.model.fleet import NOT_FINITE, loss_text
 
 #: Each verdict's colour, worst first.
@@ -32,13 +32,13 @@ class Safety(NamedTuple):
     why: str
 
 
-def judge_jobs(picture: Picture) -> list[tuple[JobRow, Safety]]:
+def judge_jobs(picture: FleetPicture) -> list[tuple[JobRow, Safety]]:
     """Return the jobs with their verdicts, worst first."""
     judged = [(job, judge(job, picture)) for job in picture.jobs]
     return sorted(judged, key=lambda pair: list(TONES).index(pair[1].word))
 
 
-def headline(judged: list[tuple[JobRow, Safety]], picture: Picture) -> Safety:
+def headline(judged: list[tuple[JobRow, Safety]], picture: FleetPicture) -> Safety:
     """Return the fleet's verdict, which is that of its worst job."""
     running = [pair for pair in judged if pair[1].word != "IDLE"]
     if unsafe := [pair for pair in running if pair[1].word != "SAFE"]:
@@ -55,7 +55,7 @@ def headline(judged: list[tuple[JobRow, Safety]], picture: Picture) -> Safety:
     return Safety("IDLE", "no job is training")
 
 
-def judge(job: JobRow, picture: Picture) -> Safety:
+def judge(job: JobRow, picture: FleetPicture) -> Safety:
     """Return a job's verdict, with the gravest reason."""
     if stall := next((stall for stall in picture.stalls if stall.job == job.name), None):
         return Safety("STALLED", stall.fix.line)
@@ -82,7 +82,7 @@ def judge(job: JobRow, picture: Picture) -> Safety:
     )
 
 
-def _proved(job: JobRow, picture: Picture) -> list[str]:
+def _proved(job: JobRow, picture: FleetPicture) -> list[str]:
     """Return the rungs that the job both has and is known to survive."""
     guards = job.safeguards
     assert guards is not None
@@ -96,7 +96,7 @@ def _proved(job: JobRow, picture: Picture) -> list[str]:
     return rungs + (["restart"] if guards.restarted and guards.restarts_left > 0 else [])
 
 
-def _unproved(job: JobRow, picture: Picture) -> str:
+def _unproved(job: JobRow, picture: FleetPicture) -> str:
     """Return why no recovery of the job is proved. Quorum steps and older agents have no proofs."""
     assert job.safeguards is not None
     if job.quorum or set(_proved(job, picture)) - {"swap"}:
@@ -106,7 +106,7 @@ def _unproved(job: JobRow, picture: Picture) -> str:
     return "" if job.safeguards.waits else "no restart has been tried"
 
 
-def _threat(job: JobRow, picture: Picture) -> str:
+def _threat(job: JobRow, picture: FleetPicture) -> str:
     if job.no_loss in NOT_FINITE or not math.isfinite(job.loss or 0):
         return f"its loss is {loss_text(job.loss, job.no_loss, '')}"
     rows = filter(None, map(picture.nodes.get, job.nodes))
@@ -118,7 +118,7 @@ def _threat(job: JobRow, picture: Picture) -> str:
     return next((i.title or i.id for i in picture.incidents if i.state == "open" and i.job == job.name), "")
 
 
-def _doubt(job: JobRow, picture: Picture) -> str:
+def _doubt(job: JobRow, picture: FleetPicture) -> str:
     for name in job.nodes:
         row = picture.nodes.get(name)
         if row is None or row.verdict != "healthy" or row.unmonitored or LETTERS["blind"] in row.devices:
@@ -133,7 +133,7 @@ def _doubt(job: JobRow, picture: Picture) -> str:
     return "" if job.safeguards else "its protection is not reported"
 
 
-def _gaps(job: JobRow, picture: Picture) -> str:
+def _gaps(job: JobRow, picture: FleetPicture) -> str:
     guards, saved, followed = job.safeguards, job.saved, _standbys(job, picture) >= job.ranks
     assert guards is not None
     recent = saved and saved.state in _USABLE and picture.t_unix_s - saved.t_unix_s <= CHECKPOINT_AGE_S
@@ -152,19 +152,19 @@ def _gaps(job: JobRow, picture: Picture) -> str:
     return ", ".join(gap for gap, is_covered in covered.items() if not is_covered)
 
 
-def _is_usable(node: str, picture: Picture) -> bool:
+def _is_usable(node: str, picture: FleetPicture) -> bool:
     row = picture.nodes.get(node)
     return row is not None and (row.state, row.verdict) == ("ready", "healthy") and not row.frozen
 
 
-def _parked(job: JobRow, picture: Picture) -> int:
+def _parked(job: JobRow, picture: FleetPicture) -> int:
     """Count the usable spares that are left whichever of the job's nodes fails."""
     counts = Counter(spare.node for spare in picture.spares if spare.state == "parked")
     usable = {node: count for node, count in counts.items() if _is_usable(node, picture)}
     return sum(usable.values()) - max((usable[node] for node in usable.keys() & job.nodes), default=0)
 
 
-def _standbys(job: JobRow, picture: Picture) -> int:
+def _standbys(job: JobRow, picture: FleetPicture) -> int:
     """Count the ranks with a hot standby on another, usable node."""
     return len(
         {
@@ -179,14 +179,14 @@ def _standbys(job: JobRow, picture: Picture) -> int:
     )
 
 
-def _checkpoint(job: JobRow, picture: Picture) -> str:
+def _checkpoint(job: JobRow, picture: FleetPicture) -> str:
     if job.saved is None:
         return "no known checkpoint"
     age = f"{units.elapsed(picture.t_unix_s - job.saved.t_unix_s)} old"
     return f"checkpoint {age if job.saved.state in _USABLE else job.saved.state.upper()}"
 
 
-def protection(job: JobRow, picture: Picture) -> str:
+def protection(job: JobRow, picture: FleetPicture) -> str:
     """Describe a job's standbys, snapshots and checkpoint."""
     if job.quorum:
         return f"quorum {job.quorum.needed} of {job.quorum.replicas}, {_checkpoint(job, picture)}"

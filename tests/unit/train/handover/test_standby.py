@@ -17,7 +17,7 @@ from gridagent.train.data.feeds import Feeds
 from gridagent.train.replication import leader, snapshots
 from gridagent.train.replication.follower import Follower
 from gridagent.train.replication.leader import Leader
-from gridagent.train.state.inventory import Entry, RankState, StateError, digests
+from gridagent.train.state.inventory import RankState, StateEntry, StateError, digests
 from gridagent.train.transport import partial
 from gridagent.train.transport.interface import Transport
 from support.samples.transfers import connected
@@ -185,7 +185,7 @@ def test_a_step_without_its_vote_is_applied_only_if_the_others_have() -> None:
 @given(st.integers(1, 40_000), st.integers(0, 7), st.data())
 def test_a_checksum_depends_on_every_bit_but_not_on_alignment(size: int, offset: int, data: Any) -> None:
     def checksums_of(tensor: torch.Tensor) -> dict[str, str]:
-        return partial.checksums([Entry("m/w", "parameters", tensor)], size)
+        return partial.checksums([StateEntry("m/w", "parameters", tensor)], size)
 
     tensor = torch.randint(256, (offset + size,), dtype=torch.uint8)[offset:]
     other = tensor.clone()
@@ -200,7 +200,7 @@ WANTED = wire.Snapshot("0123abcd", rank=1, epoch=0, step=5)
 def snapshot_bytes(*values: float) -> bytes:
     file = io.BytesIO()
     snapshots.write(
-        file, WANTED, [Entry("m/w", "parameters", torch.tensor(values)), Entry("l", "other", b"at")]
+        file, WANTED, [StateEntry("m/w", "parameters", torch.tensor(values)), StateEntry("l", "other", b"at")]
     )
     return file.getvalue()
 

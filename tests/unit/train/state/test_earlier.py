@@ -3,7 +3,7 @@
 import torch
 from torch import nn
 
-from gridagent.train.state.inventory import Entry, RankState
+from gridagent.train.state.inventory import RankState, StateEntry
 
 STORED = {
     "model#attributes": "92a1649792a62e63616c6c730392a92e747261696e696e67c392b4302e626961732e726571756972"
@@ -19,7 +19,9 @@ def test_attributes_of_modules_and_optimizers_load():
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     state = RankState({"model": model, "optimizer": optimizer})
     entries = {entry.name: entry for entry in state.inventory()}
-    state.apply(entries | {name: Entry(name, "other", bytes.fromhex(data)) for name, data in STORED.items()})
+    state.apply(
+        entries | {name: StateEntry(name, "other", bytes.fromhex(data)) for name, data in STORED.items()}
+    )
     assert (model.calls, model[0].bias.requires_grad, model[1].p, model[2].training) == (
         3,
         False,

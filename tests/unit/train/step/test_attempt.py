@@ -16,7 +16,7 @@ from torch import nn
 from gridagent.train.collectives.failures import called_by_script, fill
 from gridagent.train.errors import SessionError
 from gridagent.train.replication.reconstruct import assemble, state_at_boundary, unpack_rng_entries
-from gridagent.train.state.inventory import VARIABLES, Entry, RankState, StateError, digests
+from gridagent.train.state.inventory import VARIABLES, RankState, StateEntry, StateError, digests
 from gridagent.train.state.rng import Rng
 from gridagent.train.step.buddy import Buddy
 from gridagent.train.step.ring import shift
@@ -117,13 +117,13 @@ def step_of(peer: Rank, donor: Rank, step: int, tail: Callable[[], None] = lambd
     return rng
 
 
-def assembled(donor: Rank, step: int) -> list[Entry]:
+def assembled(donor: Rank, step: int) -> list[StateEntry]:
     entries, live_rng = assemble(donor.state, donor.window, donor.buddy, donor.buddy.peer_states[step])
     assert digests(live_rng())["rng"] == digests(entries)["rng"]
     return registered(entries)
 
 
-def registered(entries: list[Entry]) -> list[Entry]:
+def registered(entries: list[StateEntry]) -> list[StateEntry]:
     return [entry for entry in entries if not entry.name.startswith(VARIABLES)]
 
 
