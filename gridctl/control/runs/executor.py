@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from gridagent.wire import EXTENSIBLE, OpRequest, OpStatus, cap_s
+from gridagent.wire import EXTENSIBLE, LaunchSpec, OpRequest, OpStatus, cap_s
 from gridagent.wire.proof import NOISE
 from gridagent.wire.rehearsal import is_rehearsal
 from gridctl.common.tasks import cancel_all
@@ -287,12 +287,23 @@ class Driver:
                     raise
             await asyncio.sleep(RETRY_S)
 
+    async def _read_launch(self, url: str, job: str, rank: int) -> LaunchSpec:
+        """Read a rank's command. One lost reply, or a pause of this controller, must not abort the run.
+
+        There is only one more try, since the call's own deadline would wait minutes for a dead node.
+        """
+        try:
+            return await self._fleet.agents.launch(url, job, rank)
+        except AgentUnreachable:
+            await asyncio.sleep(RETRY_S)
+            return await self._fleet.agents.launch(url, job, rank)
+
     async def _resolve_args(self, call: Call) -> dict[str, Any]:
         """Return the call's arguments with references resolved. Raises `AgentError`."""
         launches = {}
         for wanted in launches_in(call.args):
             url = self._urls[wanted["node"]]
-            spec = await self._fleet.agents.launch(url, wanted["job"], wanted["rank"])
+            spec = await self._read_launch(url, wanted["job"], wanted["rank"])
             if launch_digest(spec) != wanted["sha256"]:
                 raise AgentRefused(
                     "stale-plan",

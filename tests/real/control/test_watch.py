@@ -166,7 +166,7 @@ def test_a_controller_suspended_past_its_lease_stops_acting() -> None:
             agent.lease("rival", fence, 0.0)
         client.resume(run.id, YES)
         found = ended(client, run.id)
-        assert found.state == "done", found
+        assert found.state == "done", found.text
         fleet.finish_job()
 
 

@@ -1,14 +1,16 @@
-"""The controller's watch after a swap: what a timeout reports, and delays of the controller itself."""
+"""A run's calls and its watch: lost replies, what a timeout reports, and delays of the controller."""
 
 import asyncio
 import threading
 from collections.abc import Callable, Mapping
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import msgspec
+import pytest
 
-from gridagent.wire import StreamRecord
+from gridagent.wire import LaunchSpec, OpStatus, StreamRecord
 from gridctl.control.fleet.polling.step_cache import StepLog
 from gridctl.control.runs.executor import Driver
 from gridctl.journal.proofs import ProofRecords
@@ -16,7 +18,10 @@ from gridctl.model.fleet import Node
 from gridctl.model.plans import Plan
 from gridctl.model.policy import Policy
 from gridctl.model.records import RecordData
+from gridctl.ports.agents import AgentTimeout
+from gridctl.runbook.engine.calls import to_node
 from gridctl.runbook.engine.events import Started
+from gridctl.runbook.engine.references import launch_reference
 from support.samples.runbook_world import JOB, NOW, FakeFleet, fleet, plan_for, rank
 
 STEPS = Policy().watch_steps
@@ -131,3 +136,20 @@ def test_a_controller_paused_past_the_deadline_first_reads_pending_steps() -> No
         ("watch", "started"),
         ("watch", "done"),
     ]
+
+
+@pytest.mark.parametrize(("timeouts", "code"), [(1, ""), (2, "node-unreachable")])
+def test_one_lost_reply_with_a_ranks_command_fails_no_call(timeouts, code):
+    spec = LaunchSpec(job=JOB, rank=1, world_size=3, argv=["train"], cwd="/", env={})
+    done = OpStatus(id="op", kind="handover.specialise", run="r1", state="done", t_unix_s=NOW)
+    world = SimpleNamespace(
+        state=SimpleNamespace(runs={}, reasons={}),
+        lease=SimpleNamespace(fence_on=lambda _: 1, holder="h"),
+        agents=SimpleNamespace(
+            launch=AsyncMock(side_effect=[*[AgentTimeout("timed out")] * timeouts, spec]),
+            operate=AsyncMock(return_value=done),
+        ),
+    )
+    call = to_node(fleet()["n4"], done.kind, JOB, {"launch": launch_reference("n2", spec)})
+    ended = asyncio.run(Driver(world, "r1", plan_for(fleet()), "ann")._send("op", call))
+    assert (ended.ok, ended.code) == (not code, code)
