@@ -14,7 +14,8 @@ import tarfile
 import tempfile
 import threading
 import time
-from contextlib import AsyncExitStack, closing, suppress
+from contextlib import AsyncExitStack, closing, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -30,6 +31,7 @@ from gridctl.cli.page import to_full_builtins
 from gridctl.client.spawn import connect_running
 from gridctl.control.api.listeners import listening
 from gridctl.control.controller import Controller
+from gridctl.control.services import Service
 from gridctl.demo.simulation import world
 from gridctl.demo.simulation.node import SimulatedNode
 from gridctl.home import Home
@@ -121,9 +123,23 @@ class Node(SimulatedNode):
         return replace(status, boot_id=self.boot, rack=self.name, ranks=ranks, spares=spares)
 
 
-class Unsigned(Controller):
-    def _services(self):  # the signer would ask the user's keyring
-        return tuple(service for service in super()._services() if service.tick != self.signer.tick)
+class Pausable(Controller):
+    """Its periodic services wait for `ticking`. It has no signer, which would ask the user's keyring."""
+
+    def __init__(self, home):
+        super().__init__(home)
+        self.ticking = asyncio.Lock()
+
+    def _services(self):
+        return tuple(
+            Service(one.doing, one.tick and partial(self._tick, one.tick), one.close, one.stage)
+            for one in super()._services()
+            if one.tick != self.signer.tick
+        )
+
+    async def _tick(self, tick):
+        async with self.ticking:
+            await tick()
 
 
 class Site:
@@ -157,11 +173,20 @@ class Site:
             self.exits.callback(served.close)
         entries = "".join(f'[[node]]\nname = "{n.name}"\nurl = "{n.url}"\n' for n in self.nodes.values())
         home.fleet_file.write_text(f'[fleet]\nname = "test"\n{entries}')
-        self.controller = Unsigned(home)
+        self.controller = Pausable(home)
         self.state = self.controller.fleet.state
         self.exits.push_async_callback(self.controller.close)
         await self.controller.start()
         await self.exits.enter_async_context(listening(self.controller, asyncio.Event(), ""))
+
+    @contextmanager
+    def paused(self):
+        """Hold the services back, which rightly close an incident whose cause they cannot find."""
+        self.do(self.controller.ticking.acquire())
+        try:
+            yield
+        finally:
+            self.call(self.controller.ticking.release)
 
     def cli(self, *words):
         """Return the exit code, stdout and stderr."""
@@ -246,12 +271,13 @@ def fits_a_screen(text):
 def carry_out(site, kind, action):
     """Return what was done. A person's part is typed as `fix` has printed it."""
     node, job = site.nodes["idle"], "w" * (kind in OF_A_JOB)
-    name, node.resets = site.open(kind, action, "" if job else "idle", job), []
-    if kind.startswith("quarantine") and not action:
-        site.ok("quarantine", "add", "idle", *YES)
-    fix = site.fix_of(name)
-    assert action or fix["text"] != advice.READ_FINDINGS[0], f"{kind} has no recommendation"
-    code, out, err = site.cli("fix", name, *YES)
+    with site.paused():
+        name, node.resets = site.open(kind, action, "" if job else "idle", job), []
+        if kind.startswith("quarantine") and not action:
+            site.ok("quarantine", "add", "idle", *YES)
+        fix = site.fix_of(name)
+        assert action or fix["text"] != advice.READ_FINDINGS[0], f"{kind} has no recommendation"
+        code, out, err = site.cli("fix", name, *YES)
     fits_a_screen(err + out)
     assert fix["text"] in err + out
     assert code == (3 if fix["action"] == "person" else 0), out + err
