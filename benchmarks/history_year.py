@@ -163,9 +163,8 @@ def commands(home: Path) -> None:
     incident = gridctl(home, "sql", select, "-o", "csv")[2].split()[-1]
     if not (home / "trust").exists():
         Authority.ephemeral(home / "trust", "year").write_identity(home / "trust", "operator", "year", [], 7)
-    begun_s = time.perf_counter()
+    starts(home)
     gridctl(home, "incidents")
-    print(f"\ncontroller start-up: {time.perf_counter() - begun_s:.1f} s, then")
     lines = [("version",), ("incidents",), ("incidents", "--all"), ("incident", "report", incident)]
     print(f"{HEAD} RSS MiB")
     for words in (*lines, *(("ask", name) for name in QUESTIONS)):
@@ -173,13 +172,36 @@ def commands(home: Path) -> None:
         mib = max(mib for _, mib, _ in runs)
         command = " ".join(("gridctl", *words))
         print(f"{line(command, [took for took, _, _ in runs])}{mib:8.0f}", flush=True)
+    print(f"controller peak memory: {stop_controller(home):.0f} MiB")
+
+
+def starts(home: Path) -> None:
+    """Time a command that has to start the controller. The floor is a home without history."""
+
+    def start(name: str, folder: Path) -> None:
+        (_, wall_ms), _, _ = gridctl(folder, "incidents")
+        print(f"controller start, {name}: {wall_ms / 1000:.2f} s, {stop_controller(folder):.0f} MiB")
+
+    Home.at(home).state_cache.unlink(missing_ok=True)
+    start("from the journal alone", home)
+    with tempfile.TemporaryDirectory() as empty:
+        shutil.copytree(home / "trust", Path(empty, "trust"))
+        shutil.copy(home / "fleet.toml", empty)
+        for _ in range(AGAIN):
+            start("from the saved state", home)
+            start("without history", Path(empty))
+
+
+def stop_controller(home: Path) -> float:
+    """Stop the controller so that the next command starts one, and return its peak memory in MiB."""
     with Client(Home.at(home)) as client:
         pid = client.health()["pid"]
         peak_kib = Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0]
-        print(f"controller peak memory: {int(peak_kib) / 1024:.0f} MiB")
         client.stop()
     while (Path("/proc") / str(pid)).exists():
         time.sleep(0.1)
+    Home.at(home).stopped_file.unlink(missing_ok=True)
+    return int(peak_kib) / 1024
 
 
 if __name__ == "__main__":

@@ -75,8 +75,17 @@ def write(folder: Path, nodes: int, times: float, seed: str) -> tuple[int, int]:
             log.append("facts", "year", {**facts, **more, "spare": node.spare, "jobs": held, "devices": {}})
         for t_s, _, kind, data in events:
             now_unix_s[0] = BEGIN_UNIX_S + t_s
-            log.append(kind, "year", data)
+            log.append(kind, "year", _with_key(data))
         return log.last_seq, incidents
+
+
+def _with_key(data: dict[str, Any]) -> dict[str, Any]:
+    """Add the key by which the monitor journals a phase or a watchdog's output only once."""
+    if "phase" in data:
+        return {**data, "key": ["phase", *map(data.get, ("handover", "session", "phase", "t_unix_s"))]}
+    if "rule" in data:
+        return {**data, "key": [*map(data.get, ("type", "node", "device", "kind", "rule", "t_unix_s"))]}
+    return data
 
 
 def _fault(fault: Fault, who: Fleet, chance: random.Random, serial: "count[int]") -> Iterator[Event]:

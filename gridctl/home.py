@@ -157,6 +157,11 @@ class Home:
         return self._host.state / "journal"
 
     @property
+    def state_cache(self) -> Path:
+        """What is folded from a long journal, for a quick start. It may be deleted at any time."""
+        return self._host.state / "controller.cache"
+
+    @property
     def history(self) -> Path:
         """The archived journal and telemetry, unless policy.toml names another location."""
         return self._host.state / "history"

@@ -72,6 +72,14 @@ class Record(_Body, frozen=True, kw_only=True):
     hash: str
 
 
+class Position(msgspec.Struct, frozen=True):
+    """The place after a record. The default is a journal's beginning."""
+
+    seq: int = 0
+    head: str = GENESIS  #: that record's hash
+    offset_bytes: int = 0  #: counted across the segments
+
+
 class Repair(msgspec.Struct, frozen=True, kw_only=True):
     """An unterminated last line that was found on opening, and how it was repaired."""
 
@@ -384,6 +392,23 @@ def read_verified(directory: Path | str, after: int, head: str) -> Iterator[tupl
                 yield record, line
 
 
+def read_from(directory: Path | str, start: Position) -> Iterator[tuple[Record, bytes]]:
+    """Like `read_verified`, but read no byte before `start`, and skip no complete line after it."""
+    checker = _Checker(start.seq, start.head)
+    files = _segments(Path(directory))
+    skip_bytes = start.offset_bytes
+    for path in files:
+        with path.open("rb") as file:
+            skip_bytes -= file.seek(min(skip_bytes, os.fstat(file.fileno()).st_size))
+            for line in file:
+                if not line.endswith(b"\n") and path is files[-1]:
+                    return
+                if problem := checker.feed(line):
+                    raise JournalDamaged(f"{path}: {problem}; run `gridctl journal verify`")
+                assert checker.last is not None
+                yield checker.last, line
+
+
 def verify(directory: Path | str) -> Verification:
     """Check every byte of a journal: hashes, chain and order. Damage is returned, never raised."""
     checker = _Checker()
@@ -412,6 +437,7 @@ class _Checker:
     def __init__(self, records: int = 0, head: str = GENESIS) -> None:
         self.records = records
         self.head = head
+        self.last: Record | None = None  #: the last valid record that it was fed
         self.torn_bytes = 0
         self._t_unix_s = float("-inf")
         self._clock_back: list[int] = []
@@ -441,6 +467,7 @@ class _Checker:
             self._leaps = self._leaps or [record.seq]
             self._leaps_count += 1
         self.records, self.head, self._t_unix_s = record.seq, record.hash, record.t_unix_s
+        self.last = record
         return ""
 
     def result(self, what: str, segment: str = "", offset: int = 0) -> Verification:

@@ -180,9 +180,8 @@ class Controller:
         self._service_loop = asyncio.create_task(self._run())
 
     def _expect_handovers(self) -> None:
-        for run, (plan, _) in self.fleet.state.runs.items():
-            known = self.fleet.state.plans[plan]
-            self.monitor.expect(known.handover, known.incident, run)
+        for run in self.fleet.state.run_outlines.values():
+            self.monitor.expect(run.plan.handover, run.plan.incident, run.id)
 
     async def _run(self) -> None:
         await run_forever(self._services(), POLL_S)

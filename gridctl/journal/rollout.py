@@ -47,7 +47,7 @@ class RolloutRecords:
         self.settings = ""  #: as last journaled; "" without a rollout
         self.incident = ""  #: of the disarming that is in force, if any
         self._why = ""
-        self._runs: dict[str, Plan] = {}  #: every run that `auto` started during a rollout
+        self._runs: dict[str, str] = {}  #: every run that `auto` started during a rollout -> its plan
         self._swaps: dict[str, Swap] = {}  #: since the last re-arming, in the order of their latest result
         self._seen: set[tuple[str, str]] = set()  #: (run, field of `Swap`): each counts only once
         self._cutovers: dict[str, tuple[str, float]] = {}  #: job -> run and time of its last cutover
@@ -104,7 +104,7 @@ class RolloutRecords:
             case GateRecord(who=self._policy_who) if self.settings:
                 plan = self._plans[record.plan]
                 if plan.moves_job and needs_auto(plan):
-                    self._runs[record.run] = plan
+                    self._runs[record.run] = plan.id
             case RunRecord() | StepRecord() if record.run in self._runs:
                 self._take_progress(record, t_unix_s)
             case FindingRecord(kind="loss_spike", job=str(job)) if job in self._cutovers:
@@ -114,7 +114,7 @@ class RolloutRecords:
 
     def _take_progress(self, record: RunRecord | StepRecord, t_unix_s: float) -> None:
         run, state, code = record.run, record.state, record.code
-        plan = self._runs[run]
+        plan = self._plans[self._runs[run]]
         if state in ("failed", "held") and code != "frozen":  # a freeze is a person's decision
             self._count(run, "bad_loss" if code == "out-of-band" else "failure", record.text or code or state)
         if isinstance(record, RunRecord) or not any(s.commits and s.name == record.step for s in plan.steps):
@@ -131,7 +131,7 @@ class RolloutRecords:
     def _count(self, run: str, field: str, value: Any) -> None:
         if (run, field) not in self._seen:
             self._seen.add((run, field))
-            plan = self._runs[run]
+            plan = self._plans[self._runs[run]]
             # It becomes the newest, so that a late result is not outside the window already.
             swap = self._swaps.pop(run, None) or Swap(run=run, job=plan.job, node=plan.node)
             self._swaps[run] = replace(swap, **{field: value})

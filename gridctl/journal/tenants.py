@@ -10,9 +10,11 @@ from gridctl.model.records import PlanRecord, RecordData, RunRecord
 class TenantRecords:
     """Labels records as they are written, because a job's name or a node may later be another tenant's."""
 
+    #: Given a job and a node. A controller sets it; the default is no attribute, so that this can be saved.
+    tenant_of: Callable[[str, str], str] = staticmethod(lambda job, node: "")
+
     def __init__(self, plans: Mapping[str, Plan]) -> None:
         self._plans = plans
-        self.tenant_of: Callable[[str, str], str] = lambda job, node: ""
         self.plans: dict[str, str] = {}  #: plan -> its tenant, if it has one
         self.served: dict[tuple[str, str], str] = {}  #: node and session of a spare -> its first tenant
         self.allocations: dict[tuple[str, str], str] = {}  #: likewise -> the Slurm job where its rank began

@@ -1,4 +1,4 @@
-"""The collector process: read an `Order` from stdin and write an `Outcome` to stdout."""
+"""The collector process: read an `Order` from stdin and write a `CollectionResult` to stdout."""
 
 import contextlib
 import os

@@ -64,7 +64,7 @@ async def _change(call: Call[SetupOrder]) -> Any:
     gates.check_confirmed(node.name, order.gate)
     for job in ("", *jobs_on(node)):
         fleet.checks.may_start(job)
-        gates.check_no_other_run(node.name, job, fleet.state.all_runs())
+        gates.check_no_other_run(node.name, job, fleet.state.open_runs())
     wanted = replace(order.request, undo=verb == "undo")
     async with fleet.ops.leased(user, [node.name]):
         _audit(fleet, f"fabric-{verb}", order.gate, node=node.name, commands=wanted.shown)

@@ -11,6 +11,7 @@ from gridctl.control.incidents.repairs import awaiting_repair
 from gridctl.control.runs.placement import judged_spares
 from gridctl.control.runs.rollout import rollout_status
 from gridctl.detect.job.ended_jobs import listed_jobs
+from gridctl.journal.folded import RECENT_RUNS
 from gridctl.model.display.live import FleetPicture, Health, JobRow, NodeRow
 from gridctl.model.display.rows import incident_row, job_row, maintenance_rows, node_row
 from gridctl.model.fleet import WAITING_OR_BARRED, Node, Spare, state_of
@@ -28,8 +29,6 @@ RISK_S = 60.0
 RISKS_MAX = 250
 #: Largest share of time spent on job rows: scanning all ranks of 10,000 nodes takes 0.2 s.
 JOBS_SHARE = 0.1
-#: Ended runs that a console still shows.
-RUNS_ENDED_MAX = 20
 
 
 class _RowKey(NamedTuple):
@@ -72,7 +71,7 @@ class PictureBuilder:
         recent_incidents += [i for i in awaiting_repair(controller.fleet).values() if i.id not in listed]
         scene = controller.scenes.now()
         unended = set(state.unfinished_runs())
-        hidden = set([run for run in state.runs if run not in unended][:-RUNS_ENDED_MAX])
+        hidden = set([run for run in state.runs if run not in unended][:-RECENT_RUNS])
         return FleetPicture(
             t_unix_s=now_unix_s,
             health=self._health(),

@@ -251,17 +251,18 @@ class _Stream:
     def _cause(self, node: str, t_unix_s: float) -> tuple[str, str]:
         """Return the node that the rank left, and the reason, from the run that was under way."""
         state, view = self._fleet.state, self._view
-        for run in sorted(state.all_runs(), key=lambda run: -run.started_unix_s):
-            if run.job != self._job or (view and run.id not in view.share.runs):
+        for run in sorted(state.runs_of(self._job), key=lambda run: -run.started_unix_s):
+            if view and run.id not in view.share.runs:
                 continue
-            plan = state.plans.get(run.plan)
             is_then = run.started_unix_s - 1 <= t_unix_s <= (run.ended_unix_s or inf) + _LATE_S
-            if plan and is_then and (plan.moves or plan.traits.restarts):
+            if is_then and (run.plan.target_sessions or run.plan.traits.restarts):
+                plan = state.plans[run.plan.id]
+                who = state.run(run.id).who
                 origins = [
                     m.origin for m in plan.moves if (m.rank, m.target.node) == (self._query.rank, node)
                 ]
-                incident = (view.incidents if view else state.incidents).get(run.incident)
-                why = f"{f': {incident.title}' if incident else ''} (run {run.id} by {run.who})"
+                incident = (view.incidents if view else state.incidents).get(plan.incident)
+                why = f"{f': {incident.title}' if incident else ''} (run {run.id} by {who})"
                 return "".join(origins[:1]), view.masked(why) if view else why
         return "", ""
 

@@ -144,7 +144,7 @@ def _add_work(page: _Page, controller: Controller, nodes: list[Node]) -> None:
     page.count("spares", "state", (spare.state for spare in spares(nodes)), ["parked"])
     acknowledged = ("yes" if one.acked_by else "no" for one in state.incidents.open() if not one.part_of)
     page.count("incidents_open", "acknowledged", acknowledged, ("yes", "no"))
-    runs = (at.state if at.state in ENDS else state.run(run).state for run, (_, at) in state.runs.items())
+    runs = (run.state if run.ended else state.run(run.id).state for run in state.run_outlines.values())
     page.count("runs", "state", runs, ("running", "held", "interrupted", *ENDS))
     page.add("frozen_scopes", sum(last.what == "freeze" for last in state.freezes.values()))
     page.add("notifications_late", len(controller.notifier.retries))

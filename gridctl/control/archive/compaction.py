@@ -13,12 +13,14 @@ from gridctl.errors import GridctlError
 from gridctl.ha.history import prune_spool
 from gridctl.history.storage.compact import HistoryPaths, compact
 from gridctl.home import Home
+from gridctl.journal import state_cache
 
 if __name__ == "__main__":
     logging.basicConfig(stream=sys.stderr, level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     set_up_gridctl_log()
     os.nice(19)  # lowest priority
     home = Home(Path(sys.argv[1]), Path(sys.argv[2]))
+    state_cache.refresh(home)
     try:
         retention = load_policy(home).history
         place = HistoryPaths.for_home(home, retention)

@@ -215,8 +215,8 @@ class CheckpointManager:
     def _restarted_before(self, job: str) -> int:
         """Return the step before which the job's last restart was to resume; -1 for the newest."""
         state = self._fleet.state
-        plans = (state.plans[plan] for plan, _ in reversed(state.runs.values()))
-        last = next((plan for plan in plans if plan.job == job and plan.traits.restarts), None)
+        restarts = [run.plan.id for run in state.runs_of(job) if run.plan.traits.restarts]
+        last = state.plans[restarts[-1]] if restarts else None
         return last.request.before_step if last and last.request else -1
 
     async def _begin_restore(self, job: str, session: str, checkpoint: str) -> None:

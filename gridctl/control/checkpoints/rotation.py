@@ -100,10 +100,9 @@ class Rotation:
         for run in state.unfinished_runs():
             if _mentions(state.plans[state.runs[run][0]], keys):
                 raise Refused("busy", f"run {run} needs an older key until it ends: `gridctl run show {run}`")
-        applied = {plan for plan, _ in state.runs.values()}
-        for plan in state.plans.values():
+        for plan in state.unapplied_plans(time.time()):
             left_s = plan.expires_unix_s - time.time()
-            if left_s > 0 and plan.id not in applied and _mentions(plan, keys):
+            if _mentions(plan, keys):
                 text = f"plan {plan.id} would give {plan.job} an older key; it expires in {left_s:.0f} s"
                 raise Refused("busy", text)
 

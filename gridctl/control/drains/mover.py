@@ -75,7 +75,7 @@ class Mover:
             if plan.incident == drain.incident and drain.node not in state.waiting_drains.by_node:
                 withdraw(state, plan, "the drain has ended")
         elif plan.who == PROPOSER and not plan.standing:
-            runs = (run for run, (applied, _) in state.runs.items() if state.plans[applied].job == job.name)
+            runs = (run.id for run in state.runs_of(job.name) if run.ended_unix_s >= drain.since_unix_s)
             ended = [(run, state.plans[run.plan]) for run in map(state.run, runs)]
             await self._autopilot.apply_if_armed(
                 plan, drain.title, why_not_again(drain, job.name, ended), partial(self._prepare, drain, plan)

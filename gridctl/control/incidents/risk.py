@@ -134,20 +134,23 @@ class _FleetView:
         self._nodes = fleet.nodes
         gpus = {name: node.status.gpus for name, node in fleet.nodes.items() if node.status}
         self._base: Base = base_of(fleet.state.record.known, fleet.state.record.fleet(now_unix_s, gpus))
-        plans = fleet.state.plans
         self._acts = [
-            self._act(state.started_unix_s, plans[plan].node, plans[plan].job)
-            for plan, state in fleet.state.runs.values()
-            if plans[plan].moves_job
-            and plans[plan].moves  # not resets: their node was already empty
-            and not plans[plan].traits.grows
-            and not is_rehearsal(plans[plan].job)
+            self._act(run.started_unix_s, run.plan.node, run.plan.job)
+            for run in fleet.state.run_outlines.values()
+            if run.plan.moves_job
+            and run.plan.target_sessions  # not resets: their node was already empty
+            and not run.plan.traits.grows
+            and not is_rehearsal(run.plan.job)
         ]
         self._chosen: dict[tuple[object, ...], Chosen] = {}
         self._gpus: dict[str, int] = {}  #: by job
         self._placed: dict[str, dict[str, list[Rank]]] = {}  #: job -> node -> its ranks there
         self._job_blockers: dict[str, str] = {}
-        self._own_plans = {(p.node, p.job, p.epoch_from): p for p in plans.values() if p.who == PROPOSER}
+        self._own_plans = {
+            (plan.node, plan.job, plan.epoch_from): plan.id
+            for plan in fleet.state.plan_outlines.values()
+            if plan.who == PROPOSER
+        }
         self._decided = {
             i.node
             for i in fleet.state.incidents.open()
@@ -267,10 +270,11 @@ class _FleetView:
 
     def _operator_reason(self, node: str, job: Job | None) -> str:
         """Return why gridctl's newest plan to move the job's generation off the node needs an operator."""
-        plan = self._own_plans.get((node, job.name, job.epoch)) if job else None
+        plan_id = self._own_plans.get((node, job.name, job.epoch)) if job else None
         policy, rollout = self._fleet.policy, self._fleet.state.rollout
-        if plan is None:
+        if plan_id is None:
             return rollout.why_not_armed(policy, job.name if job else "", [node])
+        plan = self._fleet.state.plans[plan_id]
         if policy.unattended and plan.standing:  # the ladder applies it, whatever it loses
             return rollout.why_plan_waits(policy, plan)
         why = [rollout.why_plan_waits(policy, plan), *reasons_against_auto(plan, policy.auto_steps_lost_max)]
@@ -313,7 +317,8 @@ class _FleetView:
     def _pause_s(self, job: str) -> float:
         """Estimate the pause from the job's newest plan; before the first, its state size is unknown."""
         state = self._fleet.state
-        known = next((plan.cost for plan in reversed(state.plans.values()) if plan.job == job), None)
+        plans = (state.plans[plan.id] for plan in reversed(state.plan_outlines.values()) if plan.job == job)
+        known = next((plan.cost for plan in plans), None)
         transfer = known.transfer if known else None
         predictor = Predictor(
             outcomes=state.transfer_outcomes(),

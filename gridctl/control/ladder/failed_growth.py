@@ -15,10 +15,9 @@ def ranks_to_return_to(
     nothing since it grew. That happens, for example, to a script that keeps a file for each rank.
     """
     resizes = [
-        (run, plan.resize)
-        for name, (plan_id, _) in state.runs.items()
-        if (plan := state.plans[plan_id]).job == launch.job and plan.resize
-        if (run := state.run(name)).state == "done"
+        (state.run(run.id), resize)
+        for run in state.runs_of(launch.job)
+        if run.state == "done" and run.plan.resizes and (resize := state.plans[run.plan.id].resize)
     ]
     if not resizes:
         return 0

@@ -275,12 +275,11 @@ class Growth:
     def _failures(self, job: str) -> int:
         """Count the job's automatic grows that have failed lately. A person's abort uses up all tries."""
         state, count = self._fleet.state, 0
-        for name, (plan_id, _) in state.runs.items():
-            plan = state.plans[plan_id]
-            if plan.job == job and plan.requested_runbook == GROW:
-                run = state.run(name)
-                if run.who == POLICY and run.state != "done" and run.started_unix_s > time.time() - _LATELY_S:
-                    count += _FAILURES_MAX if name in state.operator_runs else 1
+        for run in state.runs_of(job):
+            is_failed_growth = run.plan.requested_runbook == GROW and run.state != "done"
+            is_recent = run.started_unix_s > time.time() - _LATELY_S
+            if is_failed_growth and is_recent and state.run(run.id).who == POLICY:
+                count += _FAILURES_MAX if run.id in state.operator_runs else 1
         return count
 
 

@@ -260,12 +260,12 @@ class MaintenanceManager:
     def _swaps(self, current: Maintenance) -> defaultdict[str, list[MaintenanceSwap]]:
         """Return the swaps that a maintenance has started, by the node that the ranks leave."""
         state, actor, found = self._fleet.state, current.actor, defaultdict(list)
-        for name, (plan_id, _) in state.runs.items() if actor else ():
-            if (plan := state.plans[plan_id]).who == actor and plan.moves:
-                run, targets = state.run(name), sorted({move.target.node for move in plan.moves})
-                found[plan.node].append(
+        for name, outline in state.run_outlines.items() if actor else ():
+            if outline.plan.who == actor and outline.plan.target_sessions:
+                run = state.run(name)
+                found[run.node].append(
                     MaintenanceSwap(
-                        run=name, job=run.job, targets=targets, state=run.state, identity=run.identity
+                        run=name, job=run.job, targets=run.targets, state=run.state, identity=run.identity
                     )
                 )
         return found

@@ -469,7 +469,7 @@ class NodeMaintenance:
 
     def _runs(self, *, reset: bool) -> list[Run]:
         state, ours = self._fleet.state, (self._gate.who, self._name, reset)
-        plans = {run: state.plans[plan] for run, (plan, _) in state.runs.items()}
+        plans = {run.id: run.plan for run in state.run_outlines.values()}
         return [
             state.run(run) for run, plan in plans.items() if (plan.who, plan.node, plan.traits.resets) == ours
         ]

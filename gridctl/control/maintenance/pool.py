@@ -124,16 +124,16 @@ class SparePool:
             is_known = node.reachable and node.status and node.status.complete
             if not (is_known or awaits_test(state, node.name)):
                 survey.jobs.update(slot.job for slot in self._records.pool_slots.get(node.name, ()))
-        for run, (plan_id, progress) in state.runs.items():
-            plan = state.plans[plan_id]
-            if progress.state not in ENDS:
+        for run in state.run_outlines.values():
+            if not run.ended:
+                plan = state.plans[run.plan.id]
                 called = {call.node for step in plan.steps for call in (*step.calls, *step.inverse)}
                 involved = {plan.node, *plan.nodes, *called, *(move.origin for move in plan.moves)}
-                survey.busy.update(dict.fromkeys(involved, f"run {run} involves it"))
+                survey.busy.update(dict.fromkeys(involved, f"run {run.id} involves it"))
                 survey.jobs.add(plan.job)
-            elif plan.devices and progress.state == "done":
-                for gpu in (gpu for move in plan.moves for gpu in move.gpus):
-                    survey.evacuated_unix_s[plan.node][gpu] = plan.created_unix_s
+            elif run.state == "done":
+                for gpu in run.plan.evacuated_gpus:
+                    survey.evacuated_unix_s[run.plan.node][gpu] = run.plan.created_unix_s
         for current in self._records.maintenances.values():
             for entry in current.entries if current.state in ACTIVE else ():
                 if entry.phase in OUT or is_automatic(current):
@@ -233,9 +233,9 @@ class SparePool:
         """Return the spares whose last run ended without a commit. After one, a spare may be a new rank."""
         state = self._fleet.state
         last: dict[str, tuple[str, str]] = {}
-        for run, (plan_id, progress) in state.runs.items():
-            for move in state.plans[plan_id].moves:
-                last[move.target.session] = run, progress.state
+        for outline in state.run_outlines.values():
+            for session in outline.plan.target_sessions:
+                last[session] = outline.id, outline.state
         return {
             session
             for session, (run, end) in last.items()

@@ -114,8 +114,9 @@ class Returns:
         state = self._fleet.state
         if status.cordon_owner != "gridctl" or not status.cordon_reason.endswith(f"({POLICY})"):
             return 0.0
-        for run, (plan_id, _) in reversed(state.runs.items()):
-            if state.reasons.get(run) == status.cordon_reason and (plan := state.plans[plan_id]).node == name:
+        for run, outline in reversed(state.run_outlines.items()):
+            if state.reasons.get(run) == status.cordon_reason and outline.plan.node == name:
+                plan = state.plans[outline.plan.id]
                 incident, found = state.incidents.get(plan.incident), state.run(run)
                 # The test does not measure speed, so a slow node is left to its own trial.
                 is_kept = run in state.operator_runs or (

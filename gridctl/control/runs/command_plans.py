@@ -176,7 +176,7 @@ def _as_plan(inputs: Inputs, request: Request, command: JobCommand) -> Plan:
 async def plan_reset(fleet: FleetState, request: Request) -> Plan:
     """Plan a GPU reset, or a reboot if no GPU is named. Raises `Refused` without writing anything."""
     incidents, now_unix_s = fleet.state.incidents, time.time()
-    gates.check_no_other_run(request.node, "", fleet.state.all_runs())
+    gates.check_no_other_run(request.node, "", fleet.state.open_runs())
     nodes = await survey_for(fleet.poll, request)
     if request.incident:
         incident = fleet.state.incident(request.incident)

@@ -22,7 +22,7 @@ async def cordon(fleet: KnownFleet, ops: Operations, name: str, gate: Gate) -> N
     node = await _reachable(fleet, name)
     if node.status and node.status.cordoned:
         raise Refused("not-now", f"{name} is already cordoned: {node.status.cordon_reason}")
-    gates.check_no_other_run(name, "", fleet.state.all_runs())  # its undo would lift this cordon
+    gates.check_no_other_run(name, "", fleet.state.open_runs())  # its undo would lift this cordon
     return await _change(
         fleet, ops, node, gate, Audit(what="cordon"), {"reason": f"{gate.reason} ({gate.who})"}
     )
@@ -42,7 +42,7 @@ async def uncordon(fleet: KnownFleet, ops: Operations, name: str, gate: Gate, *,
     node = await _reachable(fleet, name)
     if node.status and not node.status.cordoned:
         raise Refused("not-now", f"{name} is not cordoned: there is nothing to lift")
-    gates.check_no_other_run(name, "", fleet.state.all_runs())
+    gates.check_no_other_run(name, "", fleet.state.open_runs())
     op = node.status.running_op if node.status else ""
     # Like `check_no_other_run`, for maintenances.
     if op.partition(".")[0] in fleet.state.maintenance.maintenances:

@@ -121,12 +121,12 @@ class DivergedJobs:
 
     def _run_that_went_back(self, job: Job, case: Case) -> str:
         """Return the run that took the job to before the case's last bad step, whoever started it."""
-        for name, (plan_id, progress) in reversed(self._state.runs.items()):
-            plan = self._state.plans[plan_id]
-            if plan.job != job.name or progress.state != "done" or plan.created_unix_s < case.found_unix_s:
+        for run in reversed(self._state.runs_of(job.name)):
+            if run.state != "done" or run.plan.created_unix_s < case.found_unix_s:
                 continue
+            plan = self._state.plans[run.plan.id]
             if plan.repeats_steps or plan.traits.rolls_back:
-                return name
+                return run.id
         return ""
 
     def _begin(self, job: Job, found: Divergence, case: Case | None) -> None:

@@ -170,12 +170,12 @@ class RunManager:
             if plan_id in self._journal_state.previews:
                 text = "was only a preview: make it again, without --dry-run and not in read-only mode"
                 raise Refused("not-now", f"plan {plan_id} {text}")
-            if used := [run for run, (applied, _) in self._journal_state.runs.items() if applied == plan_id]:
-                raise Refused("used-plan", f"plan {plan_id} was applied as run {used[0]}: make a new plan")
+            if used := self._journal_state.run_of_plan.get(plan_id):
+                raise Refused("used-plan", f"plan {plan_id} was applied as run {used}: make a new plan")
             if withdrawn := self._journal_state.waiting_drains.withdrawn.get(plan_id):
                 raise Refused("stale-plan", f"{withdrawn}. See `gridctl incident show {plan.incident}`")
             gates.check_confirmation(plan, gate)
-            gates.check_no_other_run(plan.node, plan.job, self._journal_state.all_runs())
+            gates.check_no_other_run(plan.node, plan.job, self._journal_state.open_runs())
             gates.check_nodes(plan, self._journal_state.claims(time.time()))
             known = {name: self._fleet.nodes[name] for name in plan.nodes & self._fleet.nodes.keys()}
             nodes = known if just_made else await self._fleet.poll.poll_now(plan.nodes)

@@ -242,15 +242,15 @@ class Prover:
         self._returned &= taken
         taken -= self._returned
         last = {
-            move.target.session: (state.plans[plan], progress)
-            for plan, progress in (state.runs.values() if taken else ())
-            for move in state.plans[plan].moves
-            if move.target.session in taken
+            session: run
+            for run in (state.run_outlines.values() if taken else ())
+            for session in run.plan.target_sessions
+            if session in taken
         }
         return [
-            (plan, name)
-            for name, (plan, run) in last.items()
-            if plan.traits.borrows and run.state == "aborted" and not run.undoing
+            (state.plans[run.plan.id], session)
+            for session, run in last.items()
+            if run.plan.traits.borrows and run.state == "aborted" and not state.runs[run.id][1].undoing
         ]
 
     async def free_spares(self) -> bool:

@@ -65,12 +65,11 @@ class RepeatedSteps:
 
     def _moves_since(self, since_unix_s: float) -> Iterator[tuple[str, Plan]]:
         """Yield the runs that have restarted a job or given it a new generation, newest first."""
-        for name, (plan_id, progress) in reversed(self._state.runs.items()):
-            if progress.started_unix_s < since_unix_s:
+        for run in reversed(self._state.run_outlines.values()):
+            if run.started_unix_s < since_unix_s:
                 return
-            plan = self._state.plans[plan_id]
-            if progress.state == "done" and (plan.traits.restarts or plan.has_cutover):
-                yield name, plan
+            if run.state == "done" and run.plan.moves_job:
+                yield run.id, self._state.plans[run.plan.id]
 
     def _follow(self, run: Run, plan: Plan, job: Job) -> None:
         if is_compared_later(plan) and run.id not in self._state.repeats.verdicts:

@@ -138,10 +138,10 @@ class ReplicaKeeper:
         if why := why_not_dead(absence, for_s, policy.silent_s):
             yield "not-dead", why
         fleet.checks.may_start(job)
-        runs = [state.run(run) for run, (plan, _) in state.runs.items() if state.plans[plan].job == job]
+        runs = state.runs_of(job)
         tries = sum(
-            state.plans[run.plan].traits.quorum
-            and state.plans[run.plan].who == PROPOSER
+            run.plan.traits.quorum
+            and run.plan.who == PROPOSER
             and abs(time.time() - run.started_unix_s) < HOUR_S
             for run in runs
         )
@@ -150,7 +150,8 @@ class ReplicaKeeper:
                 "capped",
                 f"{plural(tries, 'try', 'tries')} within an hour, [quorum] allows {policy.job_hour}",
             )
-        for run in runs:
+        recent = (run.id for run in runs if not run.ended or run.ended_unix_s > incident.opened_unix_s)
+        for run in map(state.run, recent):
             if run.id in state.unfinished_runs():
                 yield "busy", f"run {run.id} is {run.state}"
             if run.code == "aborted" and run.ended_unix_s > incident.opened_unix_s:

@@ -167,7 +167,7 @@ class SlowJobs:
             await self._clear(plan, text)
 
     def _run_of(self, plan: Plan) -> str:
-        return next((run for run, (applied, _) in self._state.runs.items() if applied == plan.id), "")
+        return self._state.run_of_plan.get(plan.id, "")
 
     async def _has_moved(self, plan: Plan, pace: JobPace) -> bool:
         """Wait for the plan's run, and then until the job's new pace is known."""

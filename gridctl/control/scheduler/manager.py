@@ -161,8 +161,9 @@ async def mirror(fleet: FleetState, scheduler: Scheduler, name: str) -> None:
 
 
 async def _drain(fleet: FleetState, scheduler: Scheduler, node: SchedulerNode, why: str) -> None:
-    runs = [run for run in fleet.state.all_runs() if run.node == node.name]
-    who, incident = (runs[-1].who, runs[-1].incident) if runs else (POLICY, "")
+    runs = [run.id for run in fleet.state.run_outlines.values() if run.plan.node == node.name]
+    last = fleet.state.run(runs[-1]) if runs else None
+    who, incident = (last.who, last.incident) if last else (POLICY, "")
     gate = Gate(who=who, reason=f"cordoned: {why}")
     reason, begun = reason_of(who, gate.reason, incident), fleet.state.drains.get(scheduler.name, node.name)
     what, text = ACTIONS[scheduler.name][0], f"{node.name}: no new jobs"

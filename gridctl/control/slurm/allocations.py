@@ -201,8 +201,8 @@ async def _vacate(fleet: FleetState, name: str, job: SlurmJob, request: SlurmReq
 
 def _why_needed(fleet: FleetState, job: SlurmJob, name: str) -> str:
     """Return why the job may still need the node, even a silent one; "" if its ranks are elsewhere."""
-    plans = (plan for plan in fleet.state.plans.values() if uid_in(plan.job) in (None, job.user_id))
-    moved = {move.allocation for plan in plans for move in plan.moves}
+    plans = (plan for plan in fleet.state.plan_outlines.values() if uid_in(plan.job) in (None, job.user_id))
+    moved = {allocation for plan in plans for allocation in plan.allocations}
     if str(job.id) not in moved | allocations_in(fleet.nodes.values(), job.user_id):
         return "it is unknown what its tasks there are doing"
     for training in jobs(fleet.nodes.values()):

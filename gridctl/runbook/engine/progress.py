@@ -1,5 +1,6 @@
 """Fold a run's `run` and `step` journal records into its progress."""
 
+from collections.abc import MutableMapping
 from typing import Any
 
 import msgspec
@@ -62,7 +63,9 @@ def fold(progress: Progress, record: RecordData, t_unix_s: float) -> Progress:
     return progress
 
 
-def fold_into(runs: dict[str, tuple[str, Progress]], record: RunRecord | StepRecord, t_unix_s: float) -> None:
+def fold_into(
+    runs: MutableMapping[str, tuple[str, Progress]], record: RunRecord | StepRecord, t_unix_s: float
+) -> None:
     """Update the record's entry in `runs`, which has each run's plan and progress."""
     first = (record.plan or "") if isinstance(record, RunRecord) else ""
     plan, progress = runs.get(record.run, (first, Progress()))

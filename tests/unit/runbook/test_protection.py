@@ -12,7 +12,7 @@ from gridagent.wire import Cadence, Checkpointing, Protection, Replication, Savi
 from gridctl.config.files import load_policy
 from gridctl.errors import ConfigError, Refused
 from gridctl.home import Home
-from gridctl.journal.state import ProtectionRecords
+from gridctl.journal.folded import ProtectionRecords
 from gridctl.model.fleet import Job, jobs
 from gridctl.model.plans import Request
 from gridctl.model.policy import Policy

@@ -81,7 +81,7 @@ async def _list(call: TenantCall) -> object:
         case "stalls":
             return list(call.scene.stalls.values())
         case "plans":
-            return [plan for plan in state.plans.values() if plan.id in view.share.plans]
+            return [state.plans[plan] for plan in state.plans if plan in view.share.plans]
     return [state.run(run) for run in state.runs if run in view.share.runs]
 
 
