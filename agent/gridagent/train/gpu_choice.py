@@ -66,8 +66,9 @@ def claim(gpu: wire.Gpu, home: Path) -> bool:
 
 def visible_gpus() -> list[wire.Gpu]:
     """Return the GPUs that this process sees."""
-    has_uuids = hasattr(device.module(), "get_device_properties")  # neither the CPU nor Apple's MPS
-    return [describe(index) for index in range(torch.accelerator.device_count() * has_uuids)]
+    if not hasattr(device.module(), "get_device_properties"):  # the CPU and Apple's MPS have no UUIDs
+        return []
+    return [describe(index) for index in range(torch.accelerator.device_count())]
 
 
 def choose_for_spare(wanted: str, home: Path) -> wire.Gpu | None:

@@ -174,7 +174,8 @@ class Session:
         self.state.after_earlier = self.loops.reassign
         self._meter = CostMeter(runtime.send_hello)
         self.snapshots = Snapshots(runtime, self._meter)
-        self.saver, self.rebalancer = Saver(runtime), Rebalancer(runtime)
+        self.saver = Saver(runtime)
+        self.rebalancer = Rebalancer(runtime)
         self.attempts = Attempts(runtime, self.feeds, self.loops, self.snapshots, self._meter.in_step)
         self.standbys = Standbys(runtime, self.feeds, self.attempts)
         self.sharing = Shares(runtime, self.attempts.buddy_exchange, self.attempts.passes.trail)

@@ -44,10 +44,12 @@ class Notices:
 
     def warn_no_handover(self, why: str) -> None:
         """Warn that the script runs without handover."""
-        restarts = (
-            ". gridctl still restarts it" if ATTEMPT in os.environ else ". --max-restarts adds restarts"
-        )
-        restarts *= "GRIDAGENT_SOCKET" in os.environ
+        if "GRIDAGENT_SOCKET" not in os.environ:
+            restarts = ""
+        elif ATTEMPT in os.environ:
+            restarts = ". gridctl still restarts it"
+        else:
+            restarts = ". --max-restarts adds restarts"
         self.show(f"WARNING: training continues without handover: {why}{restarts}")
 
 

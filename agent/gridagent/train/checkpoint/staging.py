@@ -85,7 +85,8 @@ class Stager(AsyncStager):
         placed.sort(key=lambda placing: (PARTS.index(part_of(placing[0])), placing[0].bytes < SMALL_BYTES))
         for item, replicated, stored in placed:
             self.items[item.name] = replace(item, at=self.size_bytes) if stored else item
-            self.size_bytes += _aligned(item.bytes) * stored
+            if stored:
+                self.size_bytes += _aligned(item.bytes)
             if replicated:
                 self._replicated.add(item.name)
 

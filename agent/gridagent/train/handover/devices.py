@@ -111,6 +111,7 @@ class DeviceConnection:
 def _largest(inner: Any, value: int) -> int:
     """Return the largest of the members' values, over gloo."""
     options: Any = dist.AllreduceOptions()
-    options.reduceOp, found = dist.ReduceOp.MAX, torch.tensor([int(value)], device="cpu")
+    options.reduceOp = dist.ReduceOp.MAX
+    found = torch.tensor([int(value)], device="cpu")
     getattr(inner, "survivors_group", inner).allreduce([found], options).wait()
     return int(found.item())

@@ -278,13 +278,17 @@ class Coordinator:
                 self._due_s = now_s + self.plan.resume_deadline_s
                 return self._broadcast(Commit(handover, entry.epoch, entry.owners)) + self._end()
             case "abort":
-                self.phase, msg = Phase.ABORTED, Abort(handover, entry.reason)
+                self.phase = Phase.ABORTED
+                msg = Abort(handover, entry.reason)
             case "run":
-                self.phase, msg = Phase.RUNNING, Run(handover)
+                self.phase = Phase.RUNNING
+                msg = Run(handover)
             case "return":
-                self.phase, msg = Phase.RETURNED, Return(handover, entry.epoch)
+                self.phase = Phase.RETURNED
+                msg = Return(handover, entry.epoch)
             case _:
-                self.phase, msg = Phase.DEAD, Dead(handover, entry.reason)
+                self.phase = Phase.DEAD
+                msg = Dead(handover, entry.reason)
         report = fold_records(self._entries, self.plan.epoch_from)
         return [*self._broadcast(msg), Finished(report)]
 

@@ -181,7 +181,9 @@ class StateSource:
         """As survivor, go back to the snapshot. Irreversible, so call it once the new generation runs."""
         if self._snapshot is None:
             return
-        runtime, (head, loaded), self._snapshot = self._runtime, self._snapshot, None
+        runtime = self._runtime
+        head, loaded = self._snapshot
+        self._snapshot = None
         try:
             self._parts.saver.wait_for_staging()
             self._parts.snapshots.wait_for_host_copy()

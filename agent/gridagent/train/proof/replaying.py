@@ -202,7 +202,8 @@ class Replaying:
         elif proof.verdict == DIFFERS and first.differing and not repeats:
             proof = comparison.without_repeat(proof, first)
         unverified = [*proof.unverified, *map(describe, missed[:MISSED_MAX])]
-        return replace(proof, unverified=unverified, no_recovery=self._no_recovery * order.recovery), first
+        no_recovery = self._no_recovery if order.recovery else ""
+        return replace(proof, unverified=unverified, no_recovery=no_recovery), first
 
     def _play(self, order: Prove, case: _Case) -> Player:
         """Have the training thread take the state and compute the steps, and wait for that."""

@@ -214,7 +214,8 @@ def main(name: str) -> None:
     except Exception as error:
         status, text = 1, str(error).strip().partition("\n")[0] or type(error).__name__
     print(f"\n{text}", flush=True)
-    time.sleep(0.5 * (not status))  # the peer may still need this process's store
+    if status == 0:
+        time.sleep(0.5)  # the peer may still need this process's store
     os._exit(status)
 
 

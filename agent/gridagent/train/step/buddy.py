@@ -583,7 +583,8 @@ class BuddyExchange:
     def begun(self) -> None:
         """Note in the mark that the next step has begun."""
         if self._marks is not None and self._mark is not None:
-            (step, digest), self._mark = self._mark, None
+            step, digest = self._mark
+            self._mark = None
             self._marks.write(step, digest + BEGUN)
 
     @property
@@ -624,7 +625,8 @@ class BuddyExchange:
             first = len(payload).to_bytes(_HEAD_BYTES, "little") + payload[: self._capacity[0]]
             memory_of(out)[: len(first)] = first
         if receive:
-            (received, work), self._receiving = self._expect(), None
+            received, work = self._expect()
+            self._receiving = None
         self._send_and_wait(out, received, work, _TAG)
         size = int.from_bytes(memory_of(received)[:_HEAD_BYTES], "little")
         data = bytes(memory_of(received)[_HEAD_BYTES : _HEAD_BYTES + size])

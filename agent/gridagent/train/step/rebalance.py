@@ -90,7 +90,7 @@ class Rebalancer:
         even = Portions.even(total, runtime.world_size).counts
         self.counts = ordered if sum(ordered) == total else even
         before = self.uneven
-        self.uneven = self.counts[runtime.rank] * (self.counts != even)
+        self.uneven = self.counts[runtime.rank] if self.counts != even else 0
         if before != self.uneven:
             runtime.send_hello()
         with self._changed:

@@ -74,7 +74,8 @@ def adopters_in(members: Sequence[wire.Member]) -> dict[int, int]:
 
 def share_entries(state: RankState, rank: int) -> list[StateEntry]:
     """Return an adopted rank's whole state at this boundary: ours, with its loader and random states."""
-    share, (name,) = state.shares.ended[rank], state.loaders
+    share = state.shares.ended[rank]
+    (name,) = state.loaders
     ours = [e for e in state.inventory(loaders=False) if e.category != "rng" and e.name != SHARES]
     loader = tree_entries(name, "other", _position(share).value())
     snapshot = state.variables.capture(whole=True)

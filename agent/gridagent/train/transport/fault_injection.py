@@ -55,7 +55,8 @@ class Damage:
             )
         self._fault, _, number = self._fault.partition("=")
         self._at_chunk = int(number or 0)  #: which chunk or message, for bit and truncate
-        self._slow_s, self._total_bytes = int(number or 0) * (self._fault == "slow"), 0
+        self._slow_s = int(number or 0) if self._fault == "slow" else 0
+        self._total_bytes = 0
         self._link = threading.Lock()  #: the streams share a throttled link
 
     def hold(self, party: str, phase: str) -> None:
