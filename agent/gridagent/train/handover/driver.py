@@ -93,6 +93,32 @@ class ExitHandler(Protocol):
     def keep_standby(self) -> None: ...
 
 
+class _CutoverProgress:
+    """What the driver's thread tells the thread that waits in `run_cutover`."""
+
+    def __init__(self) -> None:
+        self._arrived_bytes: dict[str, int] = {}  #: by target
+        self._done = threading.Event()
+        self._result: HandoverResult | None = None
+
+    def arrived(self, target: str, so_far_bytes: int) -> None:
+        """Note how much of its state a target has received."""
+        self._arrived_bytes[target] = so_far_bytes
+
+    def total_bytes(self) -> int:
+        """Return how much all targets have received."""
+        return sum(self._arrived_bytes.copy().values())
+
+    def finish(self, result: HandoverResult) -> None:
+        """Pass the result to the waiting thread."""
+        self._result = result
+        self._done.set()
+
+    def wait(self, timeout_s: float) -> HandoverResult | None:
+        """Return the result, or None if there is none within `timeout_s`."""
+        return self._result if self._done.wait(timeout_s) else None
+
+
 class Driver:
     """Runs one handover in this process.
 
@@ -135,28 +161,25 @@ class Driver:
         self.members = members
         self._expires_s = time.monotonic() + ttl_s
         self._events: queue.Queue[tuple[str, Any]] = queue.Queue()
+        self._channels = Channels(handover, members, self._expires_s, self._on_message, self._on_lost)
+        self._lost_parties: list[str] = []  #: parties whose channel broke
+        self._next = NextGeneration(parts.runtime.registry)
+        self._log = CutoverLog()
+
+        # Set by `join`.
+        self._order: wire.HandoverJoin | None = None
+        self._me = ""
+        self._damage = Damage("")
         self._member: Member | None = None
         self._dead_sources: dict[str, Member] = {}  #: party -> the machine of a dead rank that we act for
-        self._adopters = adopters_in(members)
         self._state_source: StateSource | None = None
-        self._boundary = -1  #: the step at which all ranks are blocked, if the job is stalled
-        self._coordinator: Coordinator | None = None
-        self._channels = Channels(handover, members, self._expires_s, self._on_message, self._on_lost)
-        self._next = NextGeneration(parts.runtime.registry)
-        self._records: RecordFile | None = None
         self._groups_made = -1
-        self._skips: list[int] | None = None
-        self._goes_back = False  # the job returns to a snapshot, so ranks may be blocked at any step
-        self._damage = Damage("")
-        self._frozen_s = 0.0
-        self._me = ""
-        self._lost_parties: list[str] = []  #: parties whose channel broke
-        self._done = threading.Event()
-        self._report: HandoverResult | None = None
-        self._log = CutoverLog()
-        self._sends_timings = False
-        self._may_extend = False  #: the coordinator's version can extend the cutover's deadline
-        self._arrived_bytes: dict[str, int] = {}  #: by target, as reported to the coordinator
+        self._boundary = -1  #: the step at which all ranks are blocked, if the job is stalled
+
+        # Used only in the coordinator's process.
+        self._records: RecordFile | None = None
+        self._coordinator: Coordinator | None = None
+        self._cutover = _CutoverProgress()
 
     # --------------------------------------------------------------------------------- preparation
 
@@ -187,11 +210,7 @@ class Driver:
         me = Party(order.me.role, order.me.rank)
         self._me = me.id
         trace.info("handover %s: joining as %s, for generation %s", self.handover, me.id, order.epoch_to)
-        self._frozen_s = order.frozen_s
-        self._sends_timings = order.store.takes_timings
-        self._may_extend = order.store.extends
-        self._skips = order.skips
-        self._goes_back = order.back_to is not None
+        self._order = order
         registry = self._runtime.registry
         link = self._runtime.agent
         self._damage = Damage(order.damage or damage_from_environment(link))
@@ -221,13 +240,20 @@ class Driver:
             self._state_source.offer(self._channels, source.rank, self._boundary)
         if me.role != "source":
             training = None if order.standing or me.role == "target" else self._runtime
-            self._next.build(rendezvous, self._me, plan.new, self._adopters, order.join_deadline_s, training)
+            adopters = adopters_in(self.members)
+            self._next.build(rendezvous, self._me, plan.new, adopters, order.join_deadline_s, training)
             secret = self._channels.store_secret
             self._state_source.put_together(self._next.world, secret, order.join_deadline_s)
         if not self.live:
             raise HandoverError("the handover was dropped during the join")
         threading.Thread(target=self._run, name="gridagent-handover", daemon=True).start()
         return self._state_source.found
+
+    @property
+    def _terms(self) -> wire.HandoverJoin:
+        """The order with which this process joined. No event is handled before the join."""
+        assert self._order is not None
+        return self._order
 
     def _act_for_dead_source(self, order: wire.HandoverJoin, plan: Plan, me: wire.Member) -> None:
         """Also act as the source for a dead rank, over separate channels like any other source."""
@@ -269,7 +295,7 @@ class Driver:
         command = command_progress.current()
         # The outcome must still reach the agent and the controller before their own caps.
         cap_s = wire.cap_s(command.deadline_s) - rest_s if command.extends else 0.0
-        command.watch(lambda: command_progress.moved(sum(self._arrived_bytes.copy().values())))
+        command.watch(lambda: command_progress.moved(self._cutover.total_bytes()))
         if self._coordinator is None:
             old = self._member.plan
             plan = Plan(
@@ -285,10 +311,10 @@ class Driver:
             for party in self._lost_parties:  # lost before the coordinator's machine existed
                 self.post("chair", Lost(party))
         bound_s = rest_s + max(order.cut_deadline_s, cap_s)
-        if not self._done.wait(bound_s):
+        result = self._cutover.wait(bound_s)
+        if result is None:
             raise HandoverError(f"handover {self.handover} did not finish within {bound_s:.0f} s")
-        assert self._report is not None
-        return self._log.report(self.handover, self._report, self._session_of)
+        return self._log.report(self.handover, result, self._session_of)
 
     def cancel(self, reason: str) -> None:
         """Cancel the handover. Has no effect once the outcome is decided."""
@@ -358,7 +384,7 @@ class Driver:
             if self._member.phase in (Phase.ABORTED, Phase.LEFT):
                 self._next.forget()
             elif self._member.phase == Phase.RUNNING and self._member.me.role == "source":
-                self._exit_handler.schedule_exit(self._frozen_s)
+                self._exit_handler.schedule_exit(self._terms.frozen_s)
 
     def _feed(self, name: str, event: Any) -> None:
         machine = {"chair": self._coordinator, "member": self._member, **self._dead_sources}[name]
@@ -368,7 +394,7 @@ class Driver:
         if not isinstance(event, Tick):  # among the events are the members' votes
             trace.debug("handover %s: %s got %s", self.handover, self._party_of(name), event)
         if isinstance(event, Received) and isinstance(event.msg, Receiving):
-            self._arrived_bytes[event.party] = event.msg.arrived_bytes
+            self._cutover.arrived(event.party, event.msg.arrived_bytes)
         if isinstance(machine, Member) and isinstance(event, Received):
             # The order matters: set the flag first, so that a thread that ends its step from now on
             # takes the lock. Then read its step under the lock.
@@ -394,7 +420,8 @@ class Driver:
         """Return whether the job is stalled, and this rank need not take a step to reach the boundary."""
         runtime = self._runtime
         is_told = self._boundary >= 0 and runtime.stop_at == self._boundary
-        return is_told and runtime.blocked and (self._goes_back or runtime.step == self._boundary)
+        goes_back = self._terms.back_to is not None  # to a snapshot, so ranks may be blocked at any step
+        return is_told and runtime.blocked and (goes_back or runtime.step == self._boundary)
 
     def _last_begun_step(self) -> int:
         if not self._runtime.is_owner:
@@ -430,8 +457,7 @@ class Driver:
                 self._record(entry)
             case Finished(report):
                 self._log.finished()
-                self._report = report
-                self._done.set()
+                self._cutover.finish(report)
             case Freeze() | ContinueOld() | ContinueReturned() if name in self._dead_sources:
                 pass  # a dead rank has no process; the survivor in this one gets its own effects
             case Freeze():
@@ -451,7 +477,7 @@ class Driver:
                 runtime.jobs.put(lambda: self._capture(name))
             case StartRestore():
                 runtime.jobs.put(self._restore)
-                if self._may_extend:
+                if self._terms.store.extends:  # an older coordinator cannot extend the deadline
                     threading.Thread(
                         target=self._report_arrivals, name="gridagent-arrivals", daemon=True
                     ).start()
@@ -501,9 +527,9 @@ class Driver:
         else:
             channel = name if name in self._dead_sources else party
             body = to_wire(msg)
-            if name == "member" and self._sends_timings:
+            if name == "member" and self._terms.store.takes_timings:
                 body["blocked_after_s"] = self._log.blocked_after_s()
-            if isinstance(msg, Armed) and self._may_extend:
+            if isinstance(msg, Armed) and self._terms.store.extends:
                 body["extends"] = True
             try:
                 self._channels.send(channel, body)
@@ -589,8 +615,8 @@ class Driver:
         self._runtime.stores = self._next.enter()
         self._parts.sharing.enter(self.members)
         self._state_source.roll_back()
-        if self._skips is not None:
-            self._runtime.skips = self._skips
+        if self._terms.skips is not None:
+            self._runtime.skips = self._terms.skips
         self._runtime.enter_generation(epoch)
 
     def _return(self, epoch: int) -> None:
