@@ -13,6 +13,7 @@ from gridagent.train.collectives.own_connections import library_in_use
 from gridagent.train.handover.membership import make_room_for_handover
 from gridagent.train.handover.parts import Parts
 from gridagent.train.numerics import is_autotuned, unverified_numerics
+from gridagent.train.proof.proving import Proofs
 from gridagent.train.replication.reconstruct import donor_blocker, variable_doubts
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.hashes import known_hashes
@@ -146,6 +147,31 @@ def _device_blockers(runtime: Runtime) -> Iterator[wire.Blocker]:
     if runtime.registry.captured:
         text = "a CUDA graph contains a collective, whose peers cannot change: keep collectives out of graphs"
         yield wire.Blocker(code="foreign-group", text=text, fatal=True)
+
+
+class StructureWatch:
+    """Keeps `Proofs.structure` and `Proofs.late_groups` current, and tells the agent of a new structure."""
+
+    def __init__(self, runtime: Runtime, proofs: Proofs) -> None:
+        self._runtime = runtime
+        self._proofs = proofs
+        self._groups_made = 0
+        self._first_groups: list[str] = []
+
+    def step_ended(self, *, has_looked: bool) -> None:
+        """Compute both again if this step has looked at the script's variables, or has made a group."""
+        registry = self._runtime.registry
+        made = registry.made
+        if not has_looked and made == self._groups_made:
+            return
+        proofs = self._proofs
+        self._first_groups = self._first_groups or registry.describe()
+        proofs.late_groups = [one for one in registry.describe() if one not in self._first_groups]
+        before = proofs.structure
+        proofs.structure = structure_of(self._runtime)
+        self._groups_made = made
+        if before != proofs.structure and self._runtime.is_owner:
+            self._runtime.send_hello()
 
 
 def structure_of(runtime: Runtime) -> str:

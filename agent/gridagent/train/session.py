@@ -18,7 +18,6 @@ import logging
 import os
 import sys
 import time
-from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -61,18 +60,18 @@ from gridagent.train.quorum.eligibility import refuse
 from gridagent.train.quorum.session import QuorumSession
 from gridagent.train.rehearsal.tracer import tracer_for
 from gridagent.train.replication.snapshots import Snapshots, diverged_entry
-from gridagent.train.report import build_hello, describe, structure_of
+from gridagent.train.report import StructureWatch, build_hello, describe
 from gridagent.train.resizing import Resizing
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import RankState, StateError, digests
 from gridagent.train.step.attempt import Attempts
-from gridagent.train.step.ddp import bind_bucket_views
-from gridagent.train.step.process_age import process_age_s
 from gridagent.train.step.rebalance import Rebalancer
 from gridagent.train.step.shrink import Shares
 from gridagent.train.step.skips import Skips
+from gridagent.train.step_reports import StepReporter, as_number
 from gridagent.train.supervisors import REPORTER
 from gridagent.train.support import untested
+from gridagent.train.warm_up import WarmUp
 from gridagent.wire.quorum import is_wanted
 from gridagent.wire.sizes import SizeLimits
 
@@ -80,10 +79,6 @@ _log = logging.getLogger("gridagent.train")
 _DRAIN_S = 5.0
 #: How long closing a session waits for running commands, e.g. for a cutover that the close aborts.
 _SETTLE_S = 2.0
-#: Steps by which a warm-up may be prolonged.
-_WARMUP_EXTRA_STEPS = 3
-#: Every spare warms up for at least so many steps.
-_LAYOUT_STEPS = 2
 #: See `Variables.effort`.
 _EFFORT_WITH_BUDGET = 0.2
 
@@ -128,7 +123,6 @@ class Session:
         # Attributes that docs/train/own-loop.md does not name are for the framework adapters.
         self.state = state_of(objects if model is None else {"model": model, **objects})
         _bind_device(self.state)
-        self._ddp = self.state.replicas
         self.runtime = runtime = Runtime(
             CONTEXT, self.state, self.hello, self._enter_generation, self._on_restore
         )
@@ -136,23 +130,17 @@ class Session:
         self.world_size = runtime.world_size
         self.job = runtime.job
         self.tenant = runtime.tenant
-        self._warmup_left = spare.warmup_steps if (spare := CONTEXT.warms_up_for) else 0
-        self._warming_up = spare is not None
-        self._starting_up = CONTEXT.spare is None and not CONTEXT.registry.recording.run
+        self._warm_up = WarmUp(CONTEXT, self.state)
         runtime.untested = untested(*(engine.package for engine in self.state.engines if engine.package))
         for engine in self.state.engines:
-            engine.is_rehearsing = lambda steps=self._warmup_left: (
-                self._warming_up and self._warmup_left < steps
-            )  # type: ignore[misc]
+            engine.is_rehearsing = self._warm_up.is_past_first_step
         self._callbacks: list[Callable[[], None]] = []
         self.starting: Callable[[], None] = lambda: None  #: a framework adapter's hook, called on takeover
         self.restored: Callable[[], None] = lambda: None  #: likewise, once the rank's state is in place
         self._final_digests: dict[str, str] | None = None
         self._batches_taken = 0  #: batches since the last step ended
-        self.step_times_s: deque[float] = deque(maxlen=64)
         self._resizing = self._make_resizing()
         self._resizing.adopt_engines(self.state.engines)
-        self._has_announced_size = self.rank != 0 or spare is not None
         self._make_parts()
         self._tracer = tracer_for(runtime)
         CONTEXT.registry.begin_session()
@@ -182,14 +170,14 @@ class Session:
         self.proofs = Proofs(
             runtime, self.feeds, self.attempts, self.standbys.check_loaders, lambda: CONTEXT.session is None
         )
-        self._groups_made = 0
-        self._first_groups = list[str]()
+        self._structure = StructureWatch(runtime, self.proofs)
         if CONTEXT.last_run:
             self.saver.status, self.saver.taken = CONTEXT.last_run.checkpoints
         self._is_unsaved_run = bool(self.saver.status and self.saver.status.order.schedule.every_steps)
         self._resuming = Resuming(runtime, self.feeds, self.saver, lambda: CONTEXT.session)
         self._preemptions = Preemptions(runtime, self.saver)
         self._losses = LossWatch(self._has_bad_weights, self.feeds.position)
+        self._reporter = StepReporter(CONTEXT, runtime, self._resizing, self.saver, self._losses)
         self._skips = Skips(runtime, self.proofs.interrupt)
         self._parts = Parts(
             runtime,
@@ -490,16 +478,16 @@ class Session:
         if self.state.gradients.steps_left:
             self.state.gradients.step_ended(self.state.modules.values())
         if self.runtime.link is not None:
-            loss = _number(loss)
-            self._report_step(step_s, loss, grad_norm)
+            loss = as_number(loss)
+            self._reporter.step_ended(step_s, loss, grad_norm)
         self._protect(loss, step_s)
         if self._tracer is not None:
-            self._tracer.step_ended(_number(loss))
+            self._tracer.step_ended(as_number(loss))
         takeovers = self.runtime.takeovers
         if self.resuming is not None:
-            self.resuming.step_ended(_number(loss))
-        elif self._warming_up:
-            self._warm_up()
+            self.resuming.step_ended(as_number(loss))
+        elif self._warm_up.is_running:
+            self._end_warm_up_step()
         elif self.proofs.replaying.is_in_pass:
             self.proofs.replaying.step_ended(loss)
         elif self.runtime.attention:
@@ -509,28 +497,6 @@ class Session:
         self._preemptions.watch()
         self._skips.prepare()
         self.attempts.between_steps()
-
-    def _report_step(self, step_s: float, loss: float | None, grad_norm: Any) -> None:
-        startup = self.runtime.startup
-        startup.took_s = startup.took_s or max(step_s, process_age_s() - startup.parked_s)
-        self.step_times_s.append(step_s)
-        if len(self.step_times_s) == 1:  # by now the optimizer has its state, and the loop its accumulation
-            self._resizing.adopt_state(self.state)
-        if len(self.step_times_s) == _LAYOUT_STEPS:
-            self.state.note_layout()
-        if not self.runtime.is_owner:
-            return
-        if not self._has_announced_size:
-            self._has_announced_size = True
-            self._resizing.announce()
-        entry = self._entry(step_s, loss, _number(grad_norm))
-        self.runtime.agent.step(self.job, self.rank, self.runtime.epoch, entry)
-        if loss is None:
-            return
-        before = self._losses.bad_loss
-        self._losses.take(self.runtime.step - 1, loss, time.time())
-        if self._losses.bad_loss != before:
-            self.runtime.send_hello()
 
     def _has_bad_weights(self) -> bool:
         try:
@@ -545,25 +511,9 @@ class Session:
     def _check_variables(self) -> None:
         if self.runtime.link is None:
             return
-        proofs = self.proofs
-        made = CONTEXT.registry.made
         self.state.variables.effort = _EFFORT_WITH_BUDGET if self.snapshots.is_budgeted else 1.0
         has_looked = self.state.variables.step_ended(looks=not self.attempts.goes_back)
-        if has_looked or made != self._groups_made:
-            self._first_groups = self._first_groups or CONTEXT.registry.describe()
-            proofs.late_groups = [one for one in CONTEXT.registry.describe() if one not in self._first_groups]
-            before = proofs.structure
-            proofs.structure = structure_of(self.runtime)
-            self._groups_made = made
-            if before != proofs.structure and self.runtime.is_owner:
-                self.runtime.send_hello()
-
-    def _entry(self, step_s: float, loss: float | None, grad_norm: float | None) -> wire.StepEntry:
-        startup_s = max(step_s, process_age_s()) if self._starting_up else None
-        self._starting_up = False
-        return wire.StepEntry(
-            self.runtime.step - 1, time.time(), step_s, loss, grad_norm, self.saver.total_stall_s, startup_s
-        )
+        self._structure.step_ended(has_looked=has_looked)
 
     def _protect(self, loss: Any, step_s: float) -> None:
         """Pass the state at this boundary on to a standby, a snapshot and a checkpoint, where one is due."""
@@ -573,9 +523,9 @@ class Session:
             self._measure_and_take_snapshot()
         if self._is_unsaved_run:  # a script that skips finished runs could not load an earlier one's
             self._is_unsaved_run = False
-            self.saver.save_now(_number(loss), step_s)
-        elif self.saver.status is not None and not self._preemptions.step_ended(_number(loss), step_s):
-            self.saver.step_ended(_number(loss), step_s)
+            self.saver.save_now(as_number(loss), step_s)
+        elif self.saver.status is not None and not self._preemptions.step_ended(as_number(loss), step_s):
+            self.saver.step_ended(as_number(loss), step_s)
         if self.runtime.link is not None:
             self.proofs.step_ended(loss)
 
@@ -693,27 +643,10 @@ class Session:
 
     # ----------------------------------------------------------------------- warm-up and takeover
 
-    def _warm_up(self) -> None:
-        self._warmup_left -= 1
-        if self._warmup_left > 0:
-            return
-        rehearsed = self.feeds.rehearse()  # always, even if the buckets are never rebuilt
-        if self._warmup_left > -_WARMUP_EXTRA_STEPS and not (rehearsed and self._buckets_rebuilt()):
-            return
-        self._warming_up = False
-        bind_bucket_views(self.state)
-        if spare := CONTEXT.spare:
-            CONTEXT.registry.catch_up(spare.groups, spare.groups_made)
-        self.state.poison()
-        CONTEXT.startup.warm.set()
-        self.runtime.run_jobs()  # returns once this process has its rank; otherwise the process exits
-
-    def _buckets_rebuilt(self) -> bool:
-        """Return whether DDP reports the job's rebuilt buckets yet. A static graph needs one more step."""
-        for module in self._ddp:
-            if module._has_rebuilt_buckets and module.logger:  # else DDP reports them a forward pass later
-                module.logger.set_runtime_stats_and_log()
-        return CONTEXT.spare is None or self.buckets() == CONTEXT.spare.buckets
+    def _end_warm_up_step(self) -> None:
+        self._warm_up.step_ended(self.feeds)
+        if not self._warm_up.is_running:
+            self.runtime.run_jobs()  # returns once this process has its rank; otherwise the process exits
 
     def _on_restore(self) -> None:
         self._losses.go_back(self.runtime.step)
@@ -766,25 +699,17 @@ class Session:
         return describe(
             self._parts,
             self.rebalancer,
-            buckets=self.buckets(),
-            step_times_s=self.step_times_s,
+            buckets=self._warm_up.buckets(),
+            step_times_s=self._reporter.step_times_s,
         )
 
     def _patience_s(self) -> float:
-        return 60.0 + 2 * max(self.step_times_s.copy(), default=0.0)
+        return 60.0 + 2 * max(self._reporter.step_times_s.copy(), default=0.0)
 
     def _describe(self) -> wire.SessionReport:
         if self.runtime.is_owner and not self.attempts.is_aborted:
             self.feeds.request_probes(self.runtime.step)
         return self.report()
-
-    def buckets(self) -> str:
-        """Return DDP's rebuilt bucket layout, e.g. "5 4,3 2 1 0". "," separates buckets, ";" DDP modules."""
-        layouts = []
-        for module in self._ddp:
-            data = module._get_ddp_logging_data()
-            layouts.append(str(data.get("rebuilt_per_bucket_param_indices", "")))
-        return ";".join(layouts)
 
     def _digest(self) -> dict[str, Any]:
         return {
@@ -848,9 +773,3 @@ def _bind_device(state: RankState) -> None:
     CONTEXT.identity.use_gpu(gpu)
     if gpu and (socket := os.environ.get("GRIDAGENT_SOCKET")):
         gpu_choice.claim(gpu, Path(socket).parent)
-
-
-def _number(value: Any) -> float | None:
-    if value is None:
-        return None
-    return float(device.on_host(value).detach()) if isinstance(value, torch.Tensor) else float(value)
