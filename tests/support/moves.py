@@ -40,7 +40,7 @@ def sessions_call(at_boundary):
         original(session, *args, **objects)
         session.state.variables.follow_script(installed_too=True)
         session.state.variables._around.stack.packages.clear()  # the caller was this module
-        session.runtime.attention = True
+        session.runtime.mailbox.attention = True
 
     with pytest.MonkeyPatch.context() as patch:
         patch.delenv("GRIDAGENT_SOCKET", raising=False)

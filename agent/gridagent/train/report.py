@@ -191,7 +191,8 @@ def build_hello(parts: Parts, portion: int) -> wire.Hello:
     """Return the first frame to the agent, also after a reconnect."""
     runtime = parts.runtime
     attempts, follower = parts.attempts, parts.standbys.follower
-    blocked = attempts.is_aborted or (attempts.broken and runtime.stop_at >= 0)  # or is applying a last step
+    # A rank that is applying a last step before its recovery counts as blocked.
+    blocked = attempts.is_aborted or (attempts.broken and runtime.mailbox.stop_at >= 0)
     # Without votes it has no state of its peer, but still the start-up recording that a spare needs.
     ward = attempts.buddy_exchange.ring.peer if attempts.goes_back else attempts.buddy_exchange.peer_rank
     return wire.Hello(

@@ -14,6 +14,7 @@ from gridagent.local.agent_link import Link
 from gridagent.local.environment import skipped_steps
 from gridagent.train import trace
 from gridagent.train.errors import SessionError
+from gridagent.train.mailbox import Mailbox
 from gridagent.train.process import Context
 from gridagent.train.state.inventory import RankState
 from gridagent.wire.preemption import Preemption
@@ -36,10 +37,14 @@ class Runtime:
         enter_generation: Callable[[int], None],
         restored: Callable[[], None] = lambda: None,
     ) -> None:
-        self.registry, self.identity, self.startup = context.registry, context.identity, context.startup
+        self.registry = context.registry
+        self.identity = context.identity
+        self.startup = context.startup
         self.spare = context.spare  #: the order with which it began as a spare; it stays after the takeover
         self._restored = restored
-        self.state, self.hello, self.enter_generation = state, hello, enter_generation
+        self.state = state
+        self.hello = hello
+        self.enter_generation = enter_generation
         self.rank, self.world_size = (
             (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)
         )
@@ -47,7 +52,8 @@ class Runtime:
         self.tenant = os.environ.get("GRIDAGENT_TENANT") or wire.DEFAULT_TENANT
         self.link: Link | None = None
         self.has_agent = False  #: the process has a link, even if this session must not use it
-        spare, earlier = context.warms_up_for, context.last_run
+        spare = context.warms_up_for
+        earlier = context.last_run
         self.resuming = context.waits_for_checkpoint
         #: The generation in which all processes of the job started this run together.
         self.first_epoch: int = earlier.epoch if earlier else 0
@@ -72,14 +78,10 @@ class Runtime:
         self.stores: list[Any] = earlier.stores if earlier else []  #: the live one, and its server if ours
         #: Once the run has ended: the checkpoints' settings and history, for the next one.
         self.checkpoints: tuple[wire.Saving | None, list[tuple[int, str]]] = None, []
-        # The training thread's mailbox. `end_step` checks only `attention`.
-        self.attention = False
-        self.boundary_hooks: list[Callable[[int], bool]] = []
-        self.stop_at = -1
-        self.blocked = False  #: the training thread waits at the boundary, or in an aborted step
-        self.lock, self._hello_lock = threading.Lock(), threading.Lock()
-        self.jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
-        self.boundary_jobs: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+        self.mailbox = Mailbox(
+            lacks_rank=lambda: not self.is_owner or self.frozen, is_aborted=lambda: self.aborted
+        )
+        self._hello_lock = threading.Lock()
         trace.follow(self)
 
     @property
@@ -95,36 +97,10 @@ class Runtime:
             args = {"step": self.step, "path": name, "bytes": size_bytes}
             self.link.send(wire.Ask(id=0, kind="saved", args=args))
 
-    def cancel_stop(self, last_job: Callable[[], None] | None = None) -> None:
-        """Cancel the stop: the training thread leaves the boundary after `last_job`, or does not block."""
-        with self.lock:
-            self.stop_at = -1
-            is_waiting = self.blocked or not self.is_owner or self.frozen  # the job may change these at once
-            self.blocked = False
-            if last_job:
-                self.jobs.put(last_job)
-            if is_waiting:
-                self.jobs.put(None)
-
     def set_blocked(self, blocked: bool) -> None:
-        """Mark the training thread as blocked in an aborted step, or as running."""
-        with self.lock:
-            self.blocked = blocked
-            while blocked and not self.boundary_jobs.empty():
-                self.jobs.put(self.boundary_jobs.get())
+        """Mark the training thread as blocked in an aborted step, or as running, and tell the agent."""
+        self.mailbox.set_blocked(blocked)
         self.send_hello()
-
-    def unblock(self) -> None:
-        """Unblock the training thread, unless that has been done already."""
-        with self.lock:
-            if self.blocked:
-                self.blocked = False
-                self.jobs.put(None)
-
-    def run_jobs(self) -> None:
-        """Run the jobs that the handover posts, in the training thread, until it is unblocked."""
-        while (job := self.jobs.get()) is not None:
-            job()
 
     def at_boundary(self, work: Callable[[], Any], timeout_s: float = 60.0) -> Any:
         """Run `work` in the training thread at the next boundary, or at once if its step was aborted."""
@@ -136,13 +112,7 @@ class Runtime:
             except Exception as error:
                 done.put((False, error))
 
-        with self.lock:
-            aborted = self.blocked and self.aborted
-            if aborted or not self.is_owner or self.frozen:
-                self.jobs.put(job)
-            else:
-                self.boundary_jobs.put(job)
-                self.attention = True
+        self.mailbox.post(job)
         try:
             ok, value = done.get(timeout=timeout_s)
         except queue.Empty:
@@ -150,18 +120,6 @@ class Runtime:
         if not ok:
             raise value
         return value
-
-    def at_each_boundary(self, hook: Callable[[int], bool]) -> None:
-        """Call `hook` with the step, in the training thread, at each boundary until it returns True."""
-        with self.lock:
-            self.boundary_hooks.append(hook)
-            self.attention = True
-
-    def run_boundary_hooks(self) -> None:
-        """Call the hooks of `at_each_boundary`, in the training thread."""
-        for hook in self.boundary_hooks.copy():
-            if hook(self.step):
-                self.boundary_hooks.remove(hook)
 
     def take_over(self, step: int) -> None:
         """Continue as the rank from `step`. Call it once all of the rank's state is in place."""

@@ -297,12 +297,12 @@ class Session:
     @property
     def attention(self) -> bool:
         """Whether a request is waiting for the end of the step."""
-        return self.runtime.attention
+        return self.runtime.mailbox.attention
 
     @property
     def standing(self) -> bool:
         """Whether the training thread is blocked, at a boundary or in an aborted step."""
-        return self.runtime.blocked
+        return self.runtime.mailbox.blocked
 
     @property
     def stores(self) -> list[Any]:
@@ -490,7 +490,7 @@ class Session:
             self._end_warm_up_step()
         elif self.proofs.replaying.is_in_pass:
             self.proofs.replaying.step_ended(loss)
-        elif self.runtime.attention:
+        elif self.runtime.mailbox.attention:
             self._at_boundary()
         if self.runtime.takeovers != takeovers:
             self.loops.resume(self.runtime.step, restored=True)
@@ -614,16 +614,11 @@ class Session:
 
     def _at_boundary(self) -> None:
         """Serve the agent's requests and stop at a handover's boundary: the slow path of `end_step`."""
-        self.runtime.run_boundary_hooks()
-        with self.runtime.lock:
-            self.runtime.blocked = 0 <= self.runtime.stop_at <= self.runtime.step
-            self.runtime.attention = self.runtime.stop_at >= 0 or bool(self.runtime.boundary_hooks)
-        while not self.runtime.boundary_jobs.empty():
-            self.runtime.boundary_jobs.get()()
-        if self.runtime.blocked:
+        self.runtime.mailbox.serve(self.runtime.step)
+        if self.runtime.mailbox.blocked:
             self.drain()
             self.handovers.reached(self.runtime.step)
-            self.runtime.run_jobs()
+            self.runtime.mailbox.run_jobs()
             CONTEXT.registry.open_gate()
 
     def drain(self) -> None:
@@ -646,7 +641,8 @@ class Session:
     def _end_warm_up_step(self) -> None:
         self._warm_up.step_ended(self.feeds)
         if not self._warm_up.is_running:
-            self.runtime.run_jobs()  # returns once this process has its rank; otherwise the process exits
+            # This returns once the process has its rank; otherwise the process exits.
+            self.runtime.mailbox.run_jobs()
 
     def _on_restore(self) -> None:
         self._losses.go_back(self.runtime.step)

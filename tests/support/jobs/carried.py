@@ -63,7 +63,7 @@ def reduce_sometimes(batch: torch.Tensor, step: int) -> torch.Tensor:
 def armed() -> None:
     offset = 0
     while not record.over(session):
-        offset = 1 if session.runtime.stop_at >= 0 else offset
+        offset = 1 if session.runtime.mailbox.stop_at >= 0 else offset
         train(torch.ones(data.FEATURES) + 0 * offset)
 
 

@@ -182,8 +182,8 @@ class Regroup:
                 attempts.apply()
             registry.switch(inners, store)
 
-        session.runtime.jobs.put(switch)
-        session.runtime.cancel_stop()
+        session.runtime.mailbox.jobs.put(switch)
+        session.runtime.mailbox.cancel_stop()
 
     def store(self, number: int) -> TCPStore:
         if self.session.rank == 0:

@@ -102,7 +102,7 @@ class Resuming:
         if (found := self._run_at_boundary(work)) is not None:
             return wire.plain(found)
         runtime.startup.warm.clear()
-        runtime.jobs.put(_skip_run)
+        runtime.mailbox.jobs.put(_skip_run)
         if not runtime.startup.warm.wait(_COMMAND_S) or (session := self._present_session()) is None:
             raise CheckpointError("the script has not reached the training run of the checkpoint")
         return session.resuming.load(args)
@@ -134,7 +134,7 @@ class Resuming:
             if self._loop_finished:
                 return ""
             self._probed = queue.SimpleQueue()
-            self._runtime.jobs.put(None)
+            self._runtime.mailbox.jobs.put(None)
             return self._probed.get(timeout=_COMMAND_S)
 
     def resume(self, args: dict[str, Any]) -> Any:
@@ -152,7 +152,7 @@ class Resuming:
             if SKIP_STEPS not in os.environ:
                 runtime.skips = request.skips
             runtime.enter_generation(request.epoch)
-            runtime.jobs.put(None)
+            runtime.mailbox.jobs.put(None)
 
         self._run_at_boundary(work)
         return {}
@@ -180,7 +180,8 @@ class Resuming:
         self._runtime.startup.warm.set()
         until_s = time.monotonic() + hold_s()
         try:
-            while (job := self._runtime.jobs.get(timeout=max(0.0, until_s - time.monotonic()))) is not None:
+            jobs = self._runtime.mailbox.jobs
+            while (job := jobs.get(timeout=max(0.0, until_s - time.monotonic()))) is not None:
                 job()
                 others_s = self._loaded.size_bytes / _SLOWEST_BYTES_PER_S if self._loaded else 0.0
                 until_s = time.monotonic() + hold_s() + min(others_s, _COMMAND_S)

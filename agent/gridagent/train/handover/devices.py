@@ -88,7 +88,7 @@ class DeviceConnection:
     def _wait_for_boundary(self) -> None:
         if (runtime := self._runtime) is not None:
             # Register first, so that training cannot pass the step that the next line reads.
-            runtime.at_each_boundary(self._hold_training)
+            runtime.mailbox.at_each_boundary(self._hold_training)
         self._boundary = _largest(self._world, runtime.step + 1 if runtime else 0)
         self._agreed.set()
         if runtime is not None:

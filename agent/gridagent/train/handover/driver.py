@@ -398,15 +398,15 @@ class Driver:
         if isinstance(machine, Member) and isinstance(event, Received):
             # The order matters: set the flag first, so that a thread that ends its step from now on
             # takes the lock. Then read its step under the lock.
-            self._runtime.attention = True
-            with self._runtime.lock:
+            self._runtime.mailbox.attention = True
+            with self._runtime.mailbox.lock:
                 effects = machine.on(
                     Received(event.msg, COORDINATOR, self._last_begun_step()), time.monotonic()
                 )
                 for effect in effects:
                     # Only the member's own machine ever lifts a stop.
                     if isinstance(effect, StopAt) and (name == "member" or self._boundary >= 0):
-                        self._runtime.stop_at = effect.boundary
+                        self._runtime.mailbox.stop_at = effect.boundary
             if self._is_blocked_at_boundary():
                 self.post(name, ReachedBoundary(self._boundary))
         else:
@@ -419,9 +419,9 @@ class Driver:
     def _is_blocked_at_boundary(self) -> bool:
         """Return whether the job is stalled, and this rank need not take a step to reach the boundary."""
         runtime = self._runtime
-        is_told = self._boundary >= 0 and runtime.stop_at == self._boundary
+        is_told = self._boundary >= 0 and runtime.mailbox.stop_at == self._boundary
         goes_back = self._terms.back_to is not None  # to a snapshot, so ranks may be blocked at any step
-        return is_told and runtime.blocked and (goes_back or runtime.step == self._boundary)
+        return is_told and runtime.mailbox.blocked and (goes_back or runtime.step == self._boundary)
 
     def _last_begun_step(self) -> int:
         if not self._runtime.is_owner:
@@ -474,21 +474,21 @@ class Driver:
         runtime = self._runtime
         match effect:
             case StartCapture():
-                runtime.jobs.put(lambda: self._capture(name))
+                runtime.mailbox.jobs.put(lambda: self._capture(name))
             case StartRestore():
-                runtime.jobs.put(self._restore)
+                runtime.mailbox.jobs.put(self._restore)
                 if self._terms.store.extends:  # an older coordinator cannot extend the deadline
                     threading.Thread(
                         target=self._report_arrivals, name="gridagent-arrivals", daemon=True
                     ).start()
             case StartGather(epoch):
-                runtime.jobs.put(lambda: self._gather(epoch))
+                runtime.mailbox.jobs.put(lambda: self._gather(epoch))
             case ContinueOld():
-                runtime.cancel_stop()
+                runtime.mailbox.cancel_stop()
             case ContinueNew(epoch):
-                runtime.cancel_stop(lambda: self._enter(epoch))
+                runtime.mailbox.cancel_stop(lambda: self._enter(epoch))
             case ContinueReturned(epoch):
-                runtime.cancel_stop(lambda: self._return(epoch))
+                runtime.mailbox.cancel_stop(lambda: self._return(epoch))
 
     def _report_arrivals(self) -> None:
         """As target, report progress to the coordinator while the training thread receives the state."""

@@ -46,7 +46,7 @@ def align(runtime: Runtime, attempts: Attempts, rendezvous: Rendezvous, order: w
     those that did not see it succeed apply the step too. Raises `HandoverError` if that does not hold.
     Ranks that go back to a snapshot stay where they are, and the furthest step only names the handover.
     """
-    if not attempts.is_aborted and not runtime.blocked:
+    if not attempts.is_aborted and not runtime.mailbox.blocked:
         raise HandoverError(f"rank {runtime.rank} is not blocked: nothing to recover")
     step = runtime.step
     entered = attempts.is_aborted and attempts.entered
@@ -56,9 +56,7 @@ def align(runtime: Runtime, attempts: Attempts, rendezvous: Rendezvous, order: w
     )
     trace.info("the live ranks agree to continue at step %s", boundary)
     if step < boundary and not goes_back:
-        with runtime.lock:
-            runtime.stop_at = boundary
-            runtime.attention = True
+        runtime.mailbox.request_stop(boundary)
         attempts.apply()
     return boundary
 

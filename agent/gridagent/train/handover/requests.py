@@ -67,7 +67,7 @@ class Handovers:
         """Report that the training thread is blocked before `step`."""
         driver = self._driver
         if driver is None or not driver.live:  # dropped in this very moment
-            self._runtime.cancel_stop()
+            self._runtime.mailbox.cancel_stop()
         else:
             driver.reached(step)
 

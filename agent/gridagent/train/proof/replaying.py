@@ -90,7 +90,7 @@ class Replaying:
             self._no_recovery = f"an aborted step cannot be undone: {type(error).__name__}: {error}"
         self._runtime.state.poison()
         self.close()
-        self._runtime.run_jobs()
+        self._runtime.mailbox.run_jobs()
 
     def close(self) -> None:
         """End the pass."""
@@ -220,7 +220,7 @@ class Replaying:
             player = Player(state, case.recording, case.head.step, order.steps, self.skipped_files)
             self._pass, self._runtime.registry.tape, OUTPUTS.is_strict = _Pass(player, window), player, True
             self._attempts.before_step = make_eval_reset(state) if case.head.about else None
-            runtime.jobs.put(None)
+            runtime.mailbox.jobs.put(None)
             return self._pass
 
         current: _Pass = runtime.at_boundary(begin, _INSTALL_S)

@@ -93,8 +93,7 @@ class Tracer:
         if self._must_wait():
             runtime.send_hello()
             while self._must_wait():
-                while not runtime.boundary_jobs.empty():
-                    runtime.boundary_jobs.get()()
+                runtime.mailbox.run_boundary_jobs()
                 time.sleep(_POLL_S)
         self._step_began_s = time.perf_counter()
         runtime.boundary_s += self._step_began_s - now_s
@@ -104,7 +103,7 @@ class Tracer:
 
     def _must_wait(self) -> bool:
         runtime, pace = self._runtime, self._pace()
-        handover_is_armed = runtime.stop_at >= 0
+        handover_is_armed = runtime.mailbox.stop_at >= 0
         return runtime.step >= (pace.steps if runtime.epoch or handover_is_armed else pace.wait_at)
 
     def _final_state(self) -> FinalState:

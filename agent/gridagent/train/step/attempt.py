@@ -213,7 +213,7 @@ class Attempts:
         if not self.is_aborted or not self.entered or self._step.is_rewound:
             raise SessionError("this rank is not blocked in a vote whose step could still be applied")
         self._step.must_apply = True
-        self._runtime.unblock()
+        self._runtime.mailbox.unblock()
 
     def repeat_blocker(self) -> str:
         """Return why this process cannot repeat the running step; "" if no reason is known."""

@@ -55,12 +55,13 @@ class Stall:
         why = failures.failure
         while True:
             try:
-                job = runtime.jobs.get(timeout=max(0.0, until_s - time.monotonic()))
+                job = runtime.mailbox.jobs.get(timeout=max(0.0, until_s - time.monotonic()))
             except queue.Empty:
                 if runtime.frozen:  # its rank was handed over, and the release is late
                     until_s = time.monotonic() + hold_s()
                     continue
-                if runtime.in_cutover or not runtime.jobs.empty():  # a cutover has its own deadlines
+                # A cutover has its own deadlines.
+                if runtime.in_cutover or not runtime.mailbox.jobs.empty():
                     until_s = time.monotonic() + 1.0
                     continue
                 waited_s = hold_s(runtime.startup.took_s)
