@@ -174,9 +174,9 @@ class Attempts:
     def abandon(self) -> None:
         """Prepare a rollback to an earlier step: drop the aborted step, if any, and the buddy states."""
         if self.goes_back:
-            if self._step.stage is not Stage.NOT_BEGUN:
+            if self._step.has_begun:
                 self.window.drop_gradients()
-        elif self.must_go_back and self._step.stage is not Stage.NOT_BEGUN:
+        elif self.must_go_back and self._step.has_begun:
             self.window.restore()
         else:
             self.rewind()
@@ -314,7 +314,7 @@ class Attempts:
         batch = self.passes.next(feed, in_attempt=self._inside)
         with self._own_time:
             self._begin(None)
-            in_attempt = self._inside and self._step.stage is not Stage.NOT_BEGUN
+            in_attempt = self._inside and self._step.has_begun
             self._step.batches.add_without_keeping(in_attempt=in_attempt)
         return batch
 
@@ -329,7 +329,7 @@ class Attempts:
             variables = (
                 self._first_steps.variables_after_fetch(again, before) if self._step.attempts else None
             )
-            in_attempt = self._inside and self._step.stage is not Stage.NOT_BEGUN
+            in_attempt = self._inside and self._step.has_begun
             self._step.batches.add(feed.loader, batch, variables, in_attempt=in_attempt)
         return batch
 
@@ -360,7 +360,7 @@ class Attempts:
 
     def ended(self) -> None:
         """Close the window of a step that has been counted; the next batch begins a new one."""
-        if self._step.stage is not Stage.NOT_BEGUN and self._window is not None:
+        if self._step.has_begun and self._window is not None:
             with self._own_time:
                 self._keep_boundary(self._window)
             self._runtime.state.shares.settle(self._runtime.state.shares.now)
@@ -514,7 +514,7 @@ class Attempts:
         closure = kwargs.get("closure") or any(args[1:])
         if closure and self.restarts:
             return  # the adapter's closure votes
-        if closure and self._step.stage is not Stage.NOT_BEGUN:
+        if closure and self._step.has_begun:
             raise SessionError(
                 f"{type(optimizer).__name__}.step() with a closure within session.attempt(): the gradients"
                 " must be complete before the optimizer's step"
@@ -658,7 +658,7 @@ class Attempts:
         stall.wait_for_old_groups()
         self._judge_aborted_step(stall.cause)
         stall.announce()  # jobs posted from now on wait for the cleanup below
-        if self._step.stage is not Stage.NOT_BEGUN and self._window is not None and not self.must_go_back:
+        if self._step.has_begun and self._window is not None and not self.must_go_back:
             self._rerun_guard.step_aborted(self._window)
         if not self.blocked_between:  # else a forward pass may be under way, which goes on
             forget_step(runtime.state)
@@ -677,12 +677,7 @@ class Attempts:
         if trouble and can_go_back and self.blocked_between and not self.restarts:
             trouble = "the rank was in a collective outside of session.attempt()"
             can_go_back = False
-        if (
-            trouble
-            and can_go_back
-            and self._step.stage is not Stage.NOT_BEGUN
-            and (why := self._why_loop_cannot_resume())
-        ):
+        if trouble and can_go_back and self._step.has_begun and (why := self._why_loop_cannot_resume()):
             trouble = why
             can_go_back = False
         if trouble and not can_go_back:

@@ -30,6 +30,11 @@ class StepProgress:
         self.is_rewound = False
         self.is_abandoned = False
 
+    @property
+    def has_begun(self) -> bool:
+        """Whether the step's window is open, and the script has begun an attempt in it."""
+        return self.stage is not Stage.NOT_BEGUN
+
     def enter_vote(self) -> None:
         """Note that the gradients are complete, so other ranks may apply the step from now on."""
         self.has_entered_vote = True
