@@ -13,6 +13,7 @@ from gridagent.train.collectives.own_connections import library_in_use
 from gridagent.train.handover.membership import make_room_for_handover
 from gridagent.train.handover.parts import Parts
 from gridagent.train.numerics import is_autotuned, unverified_numerics
+from gridagent.train.proof.proving import Proofs
 from gridagent.train.replication.reconstruct import donor_blocker, variable_doubts
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.hashes import known_hashes
@@ -148,6 +149,31 @@ def _device_blockers(runtime: Runtime) -> Iterator[wire.Blocker]:
         yield wire.Blocker(code="foreign-group", text=text, fatal=True)
 
 
+class StructureWatch:
+    """Keeps `Proofs.structure` and `Proofs.late_groups` current, and tells the agent of a new structure."""
+
+    def __init__(self, runtime: Runtime, proofs: Proofs) -> None:
+        self._runtime = runtime
+        self._proofs = proofs
+        self._groups_made = 0
+        self._first_groups: list[str] = []
+
+    def step_ended(self, *, has_looked: bool) -> None:
+        """Compute both again if this step has looked at the script's variables, or has made a group."""
+        registry = self._runtime.registry
+        made = registry.made
+        if not has_looked and made == self._groups_made:
+            return
+        proofs = self._proofs
+        self._first_groups = self._first_groups or registry.describe()
+        proofs.late_groups = [one for one in registry.describe() if one not in self._first_groups]
+        before = proofs.structure
+        proofs.structure = structure_of(self._runtime)
+        self._groups_made = made
+        if before != proofs.structure and self._runtime.is_owner:
+            self._runtime.send_hello()
+
+
 def structure_of(runtime: Runtime) -> str:
     """Return a digest that changes when a proof has become outdated."""
     state, registry = runtime.state, runtime.registry
@@ -165,7 +191,8 @@ def build_hello(parts: Parts, portion: int) -> wire.Hello:
     """Return the first frame to the agent, also after a reconnect."""
     runtime = parts.runtime
     attempts, follower = parts.attempts, parts.standbys.follower
-    blocked = attempts.is_aborted or (attempts.broken and runtime.stop_at >= 0)  # or is applying a last step
+    # A rank that is applying a last step before its recovery counts as blocked.
+    blocked = attempts.is_aborted or (attempts.broken and runtime.mailbox.stop_at >= 0)
     # Without votes it has no state of its peer, but still the start-up recording that a spare needs.
     ward = attempts.buddy_exchange.ring.peer if attempts.goes_back else attempts.buddy_exchange.peer_rank
     return wire.Hello(
