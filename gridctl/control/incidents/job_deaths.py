@@ -10,25 +10,28 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from gridctl.common.skipping import skip_if_refused
 from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.checkpoint_catalog import Catalogs
-from gridctl.control.fleet.known import KnownFleet
+from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.job_notices import last_death
 from gridctl.detect.fleet.grouping import SILENT_HANG
 from gridctl.detect.job import dead_jobs, death_report
-from gridctl.detect.job.dead_jobs import JOB_DIED, Ending
+from gridctl.detect.job.dead_jobs import FOLLOWS_S, JOB_DIED, Ending
 from gridctl.detect.job.dead_ranks import KINDS, RESUMED
 from gridctl.errors import GridctlError
 from gridctl.journal.incidents import incident_record
-from gridctl.journal.state import close_incident, open_incident
+from gridctl.journal.state import JournalState, close_incident, open_incident
 from gridctl.model import topics
-from gridctl.model.fleet import Node, join_names
+from gridctl.model.cluster.scheduler import Allocation
+from gridctl.model.fleet import Node, join_names, ranks_of
 from gridctl.model.records import FindingRecord, IncidentRecord, Note
 from gridctl.model.recovery.checkpoints import Catalog
 from gridctl.model.recovery.launches import launches
 from gridctl.model.runs import Incident
 from gridctl.model.titles import title_of
 from gridctl.ports.slurm import Slurm
+from gridctl.runbook.kubernetes_nodes import allocation
 
 #: A fault may come this long before the job's last step. Its exit is no guide: ranks can hang for an hour.
 BEFORE_S = 600.0
@@ -36,9 +39,11 @@ BEFORE_S = 600.0
 AFTER_S = 60.0
 #: How long to wait for the exits of ranks that no agent reports: one may be restarting.
 UNSEEN_S = 30.0
-#: The longest wait for each of Slurm, the nodes' streams and the list of checkpoints.
+#: The longest wait for each of Slurm, Kubernetes, the nodes' streams and the list of checkpoints.
 LOOKUP_S = 10.0
 _STREAM_POLL_S = 0.1
+#: The pause before Kubernetes is asked again, if it has not answered.
+RETRY_S = 2.0
 #: Slurm ends such a job with SIGTERM, which nobody wanted.
 _SLURM_FAILURES = ("NODE_FAIL", "OUT_OF_MEMORY")
 
@@ -46,12 +51,17 @@ log = logging.getLogger("gridctl.control")
 
 
 class JobDeaths:
-    """One per controller. `followed`: node -> the last record read from its stream."""
+    """Judges each job's end, and reports those that nobody wanted. There is one per controller.
 
-    def __init__(self, fleet: KnownFleet, catalogs: Catalogs, followed: Mapping[str, int]) -> None:
+    `followed` has the last record that was read from each node's stream.
+    """
+
+    def __init__(self, fleet: FleetState, catalogs: Catalogs, followed: Mapping[str, int]) -> None:
         self._fleet, self._catalogs, self._state, self._followed = fleet, catalogs, fleet.state, followed
         self._noticed_s: dict[str, float] = {}  #: job -> since when its end has been awaiting a verdict
         self._tasks: dict[str, asyncio.Task[None]] = {}
+        #: incident -> a death that was reported while Kubernetes did not answer, and when to ask again
+        self._unconfirmed: dict[str, tuple[Ending, float]] = {}
 
     async def tick(self) -> None:
         """Start to judge the jobs that have ended. Raises `Refused` if the journal cannot be written."""
@@ -68,6 +78,7 @@ class JobDeaths:
                 continue
             if not ending.unseen or now_s - self._noticed_s[ending.job] >= UNSEEN_S:
                 self._tasks[ending.job] = asyncio.create_task(self._judge(ending))
+        self._ask_again(now_s)
 
     def is_undecided(self, job: str) -> bool:
         """Return whether the job's processes have exited, and it is not yet known if it has died."""
@@ -101,15 +112,45 @@ class JobDeaths:
         """Journal the end. After an error the next tick tries again."""
         try:
             in_slurm = await self._slurm_state(ending)
-            if why := self._why_wanted(ending, in_slurm):
+            why = self._why_wanted(ending, in_slurm) or await self._why_stopped_in_kubernetes(ending)
+            if why:
                 text = f"job {ending.job} has ended and nobody is notified: {why}"
                 self._state.write(Note(job=ending.job, text=text, job_end=_facts(ending)))
             else:
                 catalog, _ = await asyncio.gather(self._catalog(ending.job), self._read_streams(ending))
                 resume = death_report.resume_point(ending, catalog, self._state.saved.get(ending.job))
-                self._report(ending, resume, in_slurm)
+                has_died_before = bool(self._incidents(ending.job, (JOB_DIED,)))
+                incident = self._report(ending, resume, in_slurm)
+                if why is None and not has_died_before:
+                    self._unconfirmed[incident] = (ending, time.monotonic() + RETRY_S)
+                else:  # the incident now holds a death that no answer would explain
+                    self._unconfirmed.pop(incident, None)
         except Exception as error:
             log.warning("the end of %s: %s", ending.job, error, exc_info=not isinstance(error, GridctlError))
+
+    def _ask_again(self, now_s: float) -> None:
+        for incident, (ending, due_s) in self._unconfirmed.items():
+            if now_s >= due_s and ending.job not in self._tasks:
+                self._tasks[ending.job] = asyncio.create_task(self._close_if_stopped(incident, ending))
+
+    async def _close_if_stopped(self, incident: str, ending: Ending) -> None:
+        """Close the incident of a death if it turns out that the Job was deleted or suspended."""
+        why = await self._why_stopped_in_kubernetes(ending)
+        if why is None:
+            self._unconfirmed[incident] = (ending, time.monotonic() + RETRY_S)
+            return
+        with skip_if_refused(f"closing incident {incident}", repeats=True):
+            if why and not self._state.incident(incident).reopened_by:
+                close_incident(self._state, incident, f"{ending.job} is over: {why}", topics.JOB_ENDED)
+            del self._unconfirmed[incident]
+
+    async def _why_stopped_in_kubernetes(self, ending: Ending) -> str | None:
+        """Return how somebody has ended the job through Kubernetes, or ""; None if that does not answer."""
+        try:
+            return await asyncio.wait_for(_ask_kubernetes(self._fleet, ending), LOOKUP_S)
+        except (GridctlError, TimeoutError) as error:
+            log.debug("cannot ask Kubernetes about the end of %s: %r", ending.job, error)
+            return None
 
     def _why_wanted(self, ending: Ending, in_slurm: str) -> str:
         """Return why the end is no death, or ""."""
@@ -133,8 +174,11 @@ class JobDeaths:
             return f"its ranks exited to be requeued: {ending.exits[0].of.detail or 'no reason given'}"
         return "it was stopped while it was stalled" if stalled and dead_jobs.given_up(ending) else ""
 
-    def _report(self, ending: Ending, resume: death_report.ResumePoint, in_slurm: str) -> None:
-        """Continue the incident of the job's stall or last death if one is open, so nobody is paged twice."""
+    def _report(self, ending: Ending, resume: death_report.ResumePoint, in_slurm: str) -> str:
+        """Journal the death, and return its incident.
+
+        An open incident of the job's stall or last death is continued, so that nobody is paged twice.
+        """
         fault = self._fault(ending)
         told = {name for _, name in self._state.notifications.known}
         earlier = sorted(self._incidents(ending.job, (JOB_DIED, *KINDS)), key=lambda i: i.id not in told)
@@ -165,6 +209,7 @@ class JobDeaths:
             self._state.write(
                 replace(closing, job=None, title=title, topic=topics.JOB_DIED, merged_into=name)
             )
+        return name
 
     def _fault(self, ending: Ending) -> Incident | None:
         """Return the incident of the fault that killed the job, unless the job's last death is still open."""
@@ -216,6 +261,47 @@ class JobDeaths:
         until_s = time.monotonic() + LOOKUP_S
         while time.monotonic() < until_s and any(self._followed.get(n, 0) < seq for n, seq in seqs.items()):
             await asyncio.sleep(_STREAM_POLL_S)
+
+
+async def _ask_kubernetes(fleet: FleetState, ending: Ending) -> str:
+    """Return which Job's deletion or suspension has ended the ranks, or "". Raises like `Kube`.
+
+    The exits cannot tell: if a Job is deleted just after it has lost a rank, the other ranks get the same
+    SIGTERM as from a launcher that gives up. Kubernetes records a deletion before it signals the pods, so the
+    first answer after the exits settles it. A later deletion is only a cleanup.
+    """
+    was_signalled = any(ended.of.how == "stopped" for ended in ending.exits)
+    is_recent = time.time() - ending.ended_unix_s <= FOLLOWS_S
+    if not (was_signalled and is_recent):
+        return ""
+    known = _kubernetes_job(fleet, ending)
+    if known is None or (known.state == "ended" and not known.on_purpose):
+        return ""
+    job = await fleet.kubernetes.client.job(*known.name.split("/"))
+    if job and job.uid == known.id:
+        may_have_failed = job.state in ("Failing", "Failed")
+    else:  # a JobSet, or ttlSecondsAfterFinished, may remove a failed Job at once
+        may_have_failed = not _was_moving(fleet.state, ending)
+    now = allocation(known.id, known.name, job)
+    if may_have_failed or not now.on_purpose:
+        return ""
+    return f"{now.title} {now.why}"
+
+
+def _kubernetes_job(fleet: FleetState, ending: Ending) -> Allocation | None:
+    """Return the Job in which the ranks ran, as Kubernetes last reported it; None without exactly one."""
+    sessions = {ended.of.session for ended in ending.exits}
+    ranks = (rank for node in fleet.nodes.values() for rank in ranks_of(node))
+    uids = {rank.seat.home for rank in ranks if rank.session in sessions and rank.seat.pod}
+    return fleet.allocations.get(uids.pop()) if len(uids) == 1 else None
+
+
+def _was_moving(state: JournalState, ending: Ending) -> bool:
+    """Return whether a run was moving ranks to spares after the first exit: the job had survived that."""
+    first_unix_s = ending.exits[0].of.t_unix_s
+    runs = (state.run(name) for incident in state.incidents.recent(time.time()) for name in incident.runs)
+    moves = (run for run in runs if run.job == ending.job and run.targets and not run.gives_way)
+    return any(not run.ended_unix_s or run.ended_unix_s >= first_unix_s for run in moves)
 
 
 def _facts(ending: Ending) -> dict[str, Any]:

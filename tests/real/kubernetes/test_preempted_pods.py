@@ -1,9 +1,13 @@
 """The manual's Job, unchanged and without an operator, through all that a cluster does to it."""
 
+import os
+import signal
 import subprocess
+from contextlib import ExitStack
 
 import pytest
 
+from gridctl.client.api import controller_pid
 from gridctl.model.fleet import Job, Node, state_of
 from gridctl.model.runs import Incident, Run
 from support.fleets.swap_fleet import wait_for
@@ -70,19 +74,14 @@ def test_a_job_is_swapped_suspended_preempted_and_loses_a_node(cluster, memory, 
         job.finish(lines_lost_max=1, repeats=True)  # a snapshot goes before an unproven replica
 
 
-@pytest.mark.parametrize("fault", ["drain", "kill"])
+@pytest.mark.parametrize("fault", ["drain", "kill", "kill-unseen"])
 def test_a_job_that_is_deleted_while_it_moves_leaves_nothing_behind(cluster, memory, tmp_path, fault):
     def is_moving():
         runs = [run for run in client.view("runs", Run) if run.targets and not run.gives_way]
         return any(step.name == "specialise" and step.started_unix_s for run in runs for step in run.steps)
 
-    def open_kinds():
-        return {incident.kind for incident in client.view("open-incidents", Incident)}
-
-    # If the ranks exit within seconds of a kill, before the deletion is seen, that counts as a death.
-    allowed = {"job_died"} if fault == "kill" else set()
     with node_agents(cluster, memory, POLICY) as client:
-        with Training(cluster, tmp_path, f"gone-{fault}", resumes=True) as job:
+        with ExitStack() as paused, Training(cluster, tmp_path, f"gone-{fault}", resumes=True) as job:
             is_protected(client, job)
             wait_for("no run is under way", lambda: is_quiet(client) and spare_pod(client, job, 2))
             rank = in_state(client, "training").ranks[1]
@@ -91,8 +90,14 @@ def test_a_job_that_is_deleted_while_it_moves_leaves_nothing_behind(cluster, mem
             else:
                 subprocess.run([*cluster.on(rank.node), "kill", "-9", str(rank.pid)], check=True)
             wait_for("a spare warms up", is_moving)
+            if fault == "kill-unseen":  # all ranks exit before the controller can see the deletion
+                controller = int(controller_pid(client.home))
+                os.kill(controller, signal.SIGSTOP)
+                paused.callback(os.kill, controller, signal.SIGCONT)
         try:
-            wait_for("nothing is left", lambda: is_quiet(client) and not open_kinds() - allowed)
+            wait_for(
+                "nothing is left", lambda: is_quiet(client) and not client.view("open-incidents", Incident)
+            )
         finally:
             print(client.view("runs", Run), client.view("incidents", Incident))
         assert set(map(state_of, client.view("nodes", Node))) == {"ready"}

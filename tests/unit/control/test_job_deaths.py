@@ -7,13 +7,15 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from gridagent.wire import DiskStatus, Holdings, RankStatus, SourceStatus, StreamRecord
+from gridagent.wire import DiskStatus, Holdings, RankStatus, Seat, SourceStatus, StreamRecord
 from gridagent.wire.exits import RankExit
+from gridagent.wire.maintenance import PodRef
 from gridagent.wire.runner import RunnerStatus
 from gridctl.cli.commands.fleet import ENDED, JOBS
 from gridctl.control.fleet.checkpoint_catalog import Catalogs
@@ -24,6 +26,8 @@ from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.detect.job import dead_jobs, death_report
 from gridctl.detect.job.ended_jobs import listed_jobs
 from gridctl.detect.liveness import conditions
+from gridctl.errors import NoResponse
+from gridctl.model.cluster.kubernetes import KubeJob
 from gridctl.model.display.live import Saved
 from gridctl.model.display.rows import job_row
 from gridctl.model.fleet import Node, jobs
@@ -31,7 +35,8 @@ from gridctl.model.health.findings import Finding
 from gridctl.model.records import parse
 from gridctl.model.recovery.checkpoints import Catalog, Checkpoint
 from gridctl.model.runs import Incident
-from support.samples.runbook_world import node, rank, status
+from gridctl.runbook.kubernetes_nodes import allocation
+from support.samples.runbook_world import fleet, node, plan_for, rank, status
 from support.services.notices import NotifierHarness, config, served
 from support.tasks import finish_controller_tasks
 
@@ -39,6 +44,7 @@ T = time.time() - 1000
 KILLED, RAISED = {"signal": "SIGKILL"}, {"code": 1, "detail": "RuntimeError: no peer"}
 TERM, DONE = {"how": "stopped", "signal": "SIGTERM"}, {"how": "finished"}
 REQUEUED = {"how": "requeued", "code": 75}
+NO_SEAT = Seat()
 
 
 def ended(number: int, how: dict[str, Any], at_s: float = 0.0, **more: Any) -> RankExit:
@@ -46,14 +52,16 @@ def ended(number: int, how: dict[str, Any], at_s: float = 0.0, **more: Any) -> R
     return RankExit(**about | {"t_step_unix_s": T - 1} | how | more, rank=number, t_unix_s=T + at_s)
 
 
-def on_nodes(*held: RankExit | RankStatus | list[Any], silent: str = "", **of_n1: Any) -> list[Node]:
+def on_nodes(
+    *held: RankExit | RankStatus | list[Any], silent: str = "", seat: Seat = NO_SEAT, **of_n1: Any
+) -> list[Node]:
     """Give n1 the first, n2 the next, and so on."""
     nodes = []
     for number, items in enumerate(held, 1):
         items = items if isinstance(items, list) else [items]
         exits = [item for item in items if isinstance(item, RankExit)]
         ranks = [item for item in items if isinstance(item, RankStatus)]
-        ranks += [rank(e.rank, session=e.session, state="lost", connected=False) for e in exits]
+        ranks += [rank(e.rank, session=e.session, state="lost", connected=False, seat=seat) for e in exits]
         name = f"n{number}"
         nodes.append(
             node(
@@ -295,6 +303,107 @@ def test_one_that_a_person_closed_stays_closed(site: Site) -> None:
 def test_a_signal_sent_through_gridctl_pages_nobody(site: Site, target: str, expected: list[Any]) -> None:
     site.state.write(parse("audit", {"what": "slurm-signal", "id": target, "state": "begun", "who": "ann"}))
     assert site.see(*(ended(r, KILLED, time.time() - T, allocation="42") for r in range(3))) == expected
+
+
+RUNNING = KubeJob(namespace="ml", name="lm", uid="u1")
+FAILED = replace(RUNNING, state="Failed")
+AWAY = NoResponse("the API server does not answer")
+
+
+class KilledInPod:
+    """A Job whose rank 0 has just been killed. The other ranks exit before Kubernetes is asked again."""
+
+    SEAT = Seat(home=RUNNING.uid, pod=PodRef(namespace="ml", name="lm-0", uid="p0"))
+
+    def __init__(self, site: Site) -> None:
+        self._site = site
+        self._at_s = time.time() - T - 5
+        self._answer: KubeJob | NoResponse | None = RUNNING
+        site.allocations = {RUNNING.uid: allocation(RUNNING.uid, "ml/lm", RUNNING)}
+        site.kubernetes = SimpleNamespace(client=self)
+        site.see(ended(0, KILLED, self._at_s), *stalled(1)[1:], seat=self.SEAT)
+
+    async def job(self, namespace: str, name: str) -> KubeJob | None:
+        assert (namespace, name) == ("ml", "lm")
+        if isinstance(self._answer, NoResponse):
+            raise self._answer
+        return self._answer
+
+    def try_recovery(self) -> None:
+        state = self._site.state
+        (incident,) = state.incidents.open()
+        plan = replace(plan_for(fleet()), incident=incident.id)
+        state.write(parse("plan", {"incident": incident.id, "plan": msgspec.to_builtins(plan)}))
+        run = {"incident": incident.id, "run": "r1", "plan": plan.id, "node": "n1", "job": "lm"}
+        for reached in ("running", "rolled-back"):
+            state.write(parse("run", {**run, "state": reached}))
+
+    def see_end(self, answer: KubeJob | NoResponse | None, others: dict[str, Any] = TERM) -> list[Any]:
+        self._answer = answer
+        exits = [ended(r, others, self._at_s + 3) for r in (1, 2)]
+        return self._site.see(ended(0, KILLED, self._at_s), *exits, seat=self.SEAT)
+
+
+@pytest.fixture
+def killed(site: Site, monkeypatch: pytest.MonkeyPatch) -> KilledInPod:
+    monkeypatch.setattr(job_deaths, "RETRY_S", 0.0)
+    return KilledInPod(site)
+
+
+@pytest.mark.parametrize(
+    "job",
+    [None, replace(RUNNING, deleting=True), replace(RUNNING, uid="u2"), replace(RUNNING, suspend=True)],
+    ids=["gone", "deleting", "replaced", "suspended"],
+)
+def test_a_job_that_is_deleted_during_a_recovery_has_not_died(
+    killed: KilledInPod, job: KubeJob | None
+) -> None:
+    killed.try_recovery()
+    assert killed.see_end(job) == [("rank_died", "closed")]
+
+
+def test_a_death_is_closed_once_the_deletion_is_seen(site: Site, killed: KilledInPod) -> None:
+    killed.try_recovery()
+    assert killed.see_end(AWAY) == OPEN
+    assert killed.see_end(None) == [("job_died", "closed")]
+    assert site.events == ["opened", "closed"]
+    site.restart()
+    assert killed.see_end(None) == [("job_died", "closed")]
+
+
+@pytest.mark.parametrize(
+    "answers",
+    [[RUNNING], [FAILED], [replace(FAILED, deleting=True)], [AWAY, RUNNING]],
+    ids=["running", "failed", "failed and deleting", "away at first"],
+)
+def test_a_later_cleanup_hides_no_crash(killed: KilledInPod, answers: list[Any]) -> None:
+    killed.try_recovery()
+    for answer in (*answers, None):
+        assert killed.see_end(answer) == OPEN
+
+
+def test_a_job_that_is_removed_as_soon_as_its_launcher_fails_has_died(killed: KilledInPod) -> None:
+    assert killed.see_end(None) == OPEN
+
+
+def test_a_deleted_job_whose_ranks_all_failed_has_died(killed: KilledInPod) -> None:
+    killed.try_recovery()
+    assert killed.see_end(None, others=RAISED) == OPEN
+
+
+def test_a_deleted_job_that_was_seen_to_fail_has_died(site: Site, killed: KilledInPod) -> None:
+    killed.try_recovery()
+    site.allocations[FAILED.uid] = allocation(FAILED.uid, "ml/lm", FAILED)
+    assert killed.see_end(None) == OPEN
+
+
+def test_a_deletion_that_is_seen_much_later_may_be_a_cleanup(
+    killed: KilledInPod, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    killed.try_recovery()
+    assert killed.see_end(AWAY) == OPEN
+    monkeypatch.setattr(job_deaths, "FOLLOWS_S", 0.0)
+    assert killed.see_end(None) == OPEN
 
 
 def test_a_new_home_reports_no_old_death(site: Site) -> None:
