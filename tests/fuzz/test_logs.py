@@ -3,7 +3,7 @@
 import msgspec
 from hypothesis import strategies as st
 
-from gridagent.launcher.runner.child import last_iteration
+from gridagent.launcher.runner.output import last_iteration
 from gridagent.signals.amd import amd_event
 from gridagent.signals.host_parser import HostParser
 from gridagent.signals.lines import unwrap

@@ -16,7 +16,8 @@ from gridagent.errors import AgentError
 from gridagent.launcher.runner import failure, options, place
 from gridagent.launcher.runner.activity import Monitor
 from gridagent.launcher.runner.checkpoints import CheckpointWatch, is_checkpoint
-from gridagent.launcher.runner.child import Child, last_iteration
+from gridagent.launcher.runner.child import Child
+from gridagent.launcher.runner.output import last_iteration
 from gridagent.launcher.runner.tree import Tree
 from gridagent.launcher.site.gridagent_collectives import is_waiting
 from gridagent.launcher.site.gridagent_warm import leading_imports
@@ -201,7 +202,7 @@ def test_a_warm_rank_polls_for_the_store_of_a_late_rank_0(tmp_path):
     job = {**os.environ, "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
     warm = Child.warm_up(command, {**job, "RANK": "1"}, ())
     assert warm.become(command, {**job, "RANK": "1"})
-    wait_for("two polls", lambda: warm.output_bytes > len("polls\n") * 2)
+    wait_for("two polls", lambda: warm.output.size_bytes > len("polls\n") * 2)
     late = Child.start(command, {**job, "RANK": "0"})
     for child in (warm, late):
         status, output = child._process.wait(), child.close()
@@ -225,9 +226,9 @@ def test_a_line_of_stdout_inside_a_traceback_is_not_the_error(tmp_path):
     child = start_alone("-c", code + " g.read(1); os.write(fd, text.encode())", repr(parts))
     with go.open("wb", buffering=0) as pipe:
         for _, text in parts:
-            wanted_bytes = child.output_bytes + len(text)
+            wanted_bytes = child.output.size_bytes + len(text)
             pipe.write(b".")
-            wait_for("it is read", lambda wanted=wanted_bytes: child.output_bytes == wanted)
+            wait_for("it is read", lambda wanted=wanted_bytes: child.output.size_bytes == wanted)
     child._process.wait()
     assert child.close() == head + rest
 

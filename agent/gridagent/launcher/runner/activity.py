@@ -53,7 +53,7 @@ class Monitor:
         kept = ("longest_quiet_s", "checkpoint_unix_s", "checkpoint_every_s")
         if seen is not child:
             return Activity(**{name: getattr(activity, name) for name in kept})
-        step, loss = child.iteration if child else (0, None)
+        step, loss = child.output.iteration if child else (0, None)
         return replace(activity, step=step, loss=loss, split=child.split if child else None)
 
     @property
@@ -114,7 +114,7 @@ class Monitor:
             return None if self._ended.is_set() else 0
         total = sum(tree.traffic(process.pid).written for process in child.tree.processes())
         is_known = tree.read_process(child.pid) and os.access(f"/proc/{child.pid}/io", os.R_OK)
-        return total - child.output_bytes if is_known else None
+        return total - child.output.size_bytes if is_known else None
 
     def _sample(self, child: Child | None, now_unix_s: float) -> Activity:
         before = self.activity
@@ -163,7 +163,7 @@ class Monitor:
             t_s=time.monotonic(),
             collectives=collectives,
             own_marks=([counts.written for counts in own], saved) if any(map(any, own)) else None,
-            all_marks=(child.output_bytes, files, sum(counts.stored for counts in traffic.values())),
+            all_marks=(child.output.size_bytes, files, sum(counts.stored for counts in traffic.values())),
             stacks_bytes=sum(map(self._stacks_bytes, trainers)),
             own_cpu_s=own_cpu_s,
             other_cpu_s=sum(cpu_s.values()) - own_cpu_s,

@@ -3,12 +3,8 @@
 import contextlib
 import json
 import os
-import re
 import secrets
-import select
 import subprocess
-import threading
-import time
 from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
@@ -18,28 +14,17 @@ from gridagent.exits.stacks import main_thread, stacks_of
 from gridagent.launcher.hook import SITE
 from gridagent.launcher.pod.reports import RUNNER_SOCKET, Inbox, RankReport
 from gridagent.launcher.relay import Relay
+from gridagent.launcher.runner.output import Output
 from gridagent.launcher.runner.place import is_place, is_read_late
 from gridagent.launcher.runner.tree import Process, Tree, oom_kills, read_process
 from gridagent.launcher.supervisor import die_with
 from gridagent.local.environment import TASK
 from gridagent.output.capture import open_channels
-from gridagent.output.recorder import copy_size, unread_bytes
 from gridagent.wire.runner import Split, Stack
 
-_TAIL_BYTES, _READ_BYTES = 32 << 10, 64 << 10
-#: Output that is older than this when the process ends says nothing about why.
-_TAIL_S = 60.0
-#: How long to wait for the end of a process's output, whose pipes its children may hold open; and how long
-#: for a slow reader to take the rest.
-_DRAIN_S, _BACKLOG_S = 1.0, 20.0
-#: How long to wait for the end of a line. On a terminal, a progress bar or a prompt must show at once.
-_LINE_S, _TERMINAL_LINE_S = 0.5, 0.01
-_STACKS_MAX, _FRAMES_MAX = 64, 60
+_STACKS_MAX = 64
+_FRAMES_MAX = 60
 _KILLED = -9
-_STDERR = 2
-_TRACEBACK = b"Traceback (most recent call last)"
-_ITERATION = re.compile(rb" iteration +([0-9]{1,12})/ *[0-9]+ \|([^\n]*)\n")
-_LOSS = re.compile(rb"\| (?:lm )?loss: (\S+) \|")
 
 
 class Collectives(msgspec.Struct, tag=True):
@@ -54,9 +39,8 @@ class Collectives(msgspec.Struct, tag=True):
 class Child:
     """A process that a runner has started or adopted, with its descendants.
 
-    The child's output passes through the runner: a thread for each pipe copies it, counts it and keeps its
-    end. The child's reports arrive in an inbox, which the main thread reads in `poll`. The monitor's thread
-    reads the results.
+    The child's output passes through the runner, in `output`. Its reports arrive in an inbox, which the main
+    thread reads in `poll`. The monitor's thread reads the results.
 
     Use `start` or `warm_up` to create a process. The constructor adopts one that is running.
 
@@ -68,31 +52,19 @@ class Child:
     """
 
     def __init__(self, pid: int, inbox: Inbox, pipes: Sequence[int], others: Collection[int] = ()) -> None:
-        self.pid, self.tree, self._inbox = pid, Tree(pid, others), inbox
+        self.pid = pid
+        self.tree = Tree(pid, others)
+        self._inbox = inbox
         self.relay = Relay(pid, None, to_group=True)
         self.report = RankReport()  #: from its `Session`, if it has one
         self.task = ""  #: its `Seat.task`, if this runner has started it
         self._reporter = 0  #: the pid of that session
-        self.output_bytes = 0
         self.environment: dict[str, str] = {}
         self._process: subprocess.Popen[bytes] | None = None
         self._orders: int | None = None  #: the pipe on which a warm Python waits
         self._counts: dict[int, Collectives] = {}
-        self._tail = b""
-        self._tail_s = 0.0
         self._oom_kills = oom_kills()
-        self._error_tail = b""
-        self._is_traceback_on_stderr = False  #: the last traceback that it printed went to stderr
-        self._iteration: tuple[int, float | None] = (0, None)
-        self._lock = threading.Lock()
-        self._pipes = set(pipes)  #: the pipes that are still open
-        self._writing: set[int] = set()
-        self._copiers = [
-            threading.Thread(target=self._copy, args=(pipe, target), daemon=True)
-            for target, pipe in enumerate(pipes, 1)
-        ]
-        for copier in self._copiers:
-            copier.start()
+        self.output = Output(pipes)
 
     @classmethod
     def start(
@@ -131,7 +103,9 @@ class Child:
             for _, writer in pipes:
                 os.close(writer)
         child = cls(process.pid, inbox, [reader for reader, _ in pipes], others)
-        child._process, child.environment, child.task = process, dict(environ), task
+        child._process = process
+        child.environment = dict(environ)
+        child.task = task
         if not is_direct(command):
             child.relay = Relay(process.pid, child.tree, to_group=True)
         return child
@@ -247,90 +221,15 @@ class Child:
         return any(counts.debugged for counts in list(self._counts.values()))
 
     @property
-    def iteration(self) -> tuple[int, float | None]:
-        """The step and the loss that it has last printed, as far as they can be read."""
-        self._iteration = last_iteration(self._tail) or self._iteration
-        return self._iteration
-
-    @property
     def was_oom_killed(self) -> bool:
         return oom_kills() > self._oom_kills
 
     def close(self) -> str:
         """Pass on the rest of the child's output, and return the end of that output if it is recent."""
-        began_s = time.monotonic()
-        for copier in self._copiers:
-            copier.join(max(0.0, began_s + _DRAIN_S - time.monotonic()))
-        copied_bytes = -1
-        while self._has_backlog() and copied_bytes != self.output_bytes:  # no change: nobody reads
-            if time.monotonic() > began_s + _BACKLOG_S:
-                break
-            copied_bytes = self.output_bytes
-            until_s = time.monotonic() + _DRAIN_S
-            for copier in self._copiers:
-                copier.join(max(0.0, until_s - time.monotonic()))
+        self.output.drain()
         if self._process:
             self._process.poll()
         if self._orders is not None:
             os.close(self._orders)
         self._inbox.close()
-        # The two pipes are read separately, so a line of stdout can land in the middle of a traceback.
-        tail = self._error_tail if self._is_traceback_on_stderr and _TRACEBACK in self._tail else self._tail
-        return tail.decode(errors="replace") if time.monotonic() - self._tail_s < _TAIL_S else ""
-
-    def _has_backlog(self) -> bool:
-        with self._lock:
-            return bool(self._writing) or any(map(unread_bytes, self._pipes))
-
-    def _copy(self, pipe: int, target: int) -> None:
-        is_terminal = os.isatty(pipe)
-        while data := read_lines(pipe, _TERMINAL_LINE_S if is_terminal else _LINE_S):
-            with self._lock:
-                self._writing.add(pipe)
-                self.output_bytes += len(data)
-                self._tail = (self._tail + data)[-_TAIL_BYTES:]
-                self._tail_s = time.monotonic()
-                if target == _STDERR:
-                    self._error_tail = (self._error_tail + data)[-_TAIL_BYTES:]
-                if _TRACEBACK in data:
-                    self._is_traceback_on_stderr = target == _STDERR
-            with contextlib.suppress(OSError):  # the launcher is gone, or the log's disk is full
-                while data:
-                    data = data[os.write(target, data) :]
-            self._writing.discard(pipe)
-            if is_terminal:
-                copy_size(target, pipe)
-        with self._lock:
-            self._pipes.discard(pipe)
-            os.close(pipe)
-
-
-def _read(pipe: int) -> bytes:
-    with contextlib.suppress(OSError):  # a terminal ends with an error, not with EOF
-        return os.read(pipe, _READ_BYTES)
-    return b""
-
-
-def read_lines(pipe: int, wait_s: float = _LINE_S) -> bytes:
-    """Read, and wait briefly for the end of a line, so that stdout and stderr do not mix within one."""
-    data = _read(pipe)
-    readable = select.poll()
-    readable.register(pipe, select.POLLIN)
-    until_s = time.monotonic() + wait_s
-    while 0 < len(data) < _READ_BYTES and not data.endswith(b"\n"):
-        left_s = until_s - time.monotonic()
-        if left_s <= 0 or not readable.poll(1e3 * left_s) or not (more := _read(pipe)):
-            break
-        data += more
-    return data
-
-
-def last_iteration(output: bytes) -> tuple[int, float | None] | None:
-    """Return the iteration in Megatron-LM's last whole line, and its loss (maybe NaN) if it has one."""
-    if not (lines := _ITERATION.findall(output)):
-        return None
-    step, rest = lines[-1]
-    with contextlib.suppress(ValueError):
-        if found := _LOSS.search(b"|" + rest):
-            return int(step), float(found[1])
-    return int(step), None
+        return self.output.recent_tail()
