@@ -9,11 +9,9 @@ import ctypes
 import os
 import secrets
 import signal
-import socket
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -26,7 +24,6 @@ from gridagent.exits import notes
 from gridagent.exits.process import shell_status
 from gridagent.exits.starts import announce_start
 from gridagent.home import AgentConfig, Home
-from gridagent.launcher import hook
 from gridagent.launcher.containers import watch_for_container
 from gridagent.launcher.detect import find_store
 from gridagent.launcher.exit_barrier import check_in
@@ -37,15 +34,19 @@ from gridagent.launcher.requeue import requeue_if_due, status_after
 from gridagent.launcher.runner import failure, place
 from gridagent.launcher.runner.activity import Monitor
 from gridagent.launcher.runner.calls import Calls
+from gridagent.launcher.runner.cancellation import TERMINATING_SIGNALS, Cancellation
 from gridagent.launcher.runner.checkpoints import CheckpointWatch
 from gridagent.launcher.runner.child import Child
 from gridagent.launcher.runner.children import KILL_S, Children
 from gridagent.launcher.runner.options import Options, read_sizes
+from gridagent.launcher.runner.parking import Parking
 from gridagent.launcher.runner.peers import Peers, View
+from gridagent.launcher.runner.rendezvous import RendezvousPort
 from gridagent.launcher.runner.state_pipe import StatePipe
 from gridagent.launcher.runner.storage import StorageTest
-from gridagent.launcher.slot import FAILURES_MAX
-from gridagent.launcher.spec import LaunchError, command_to_run, own_gpus, register, session_environment
+from gridagent.launcher.runner.timers import Timers
+from gridagent.launcher.runner.user_command import UserCommand
+from gridagent.launcher.spec import LaunchError, own_gpus, session_environment
 from gridagent.local.agent_link import Link, LinkError
 from gridagent.local.environment import ATTEMPT, EXIT_LEFT, EXIT_REQUEUE, hold_s, seat_from_environment
 from gridagent.local.program import hidden_status_of, status_of_task
@@ -60,7 +61,6 @@ from gridagent.wire.runner import (
     End,
     Failure,
     Park,
-    Rendezvous,
     Roster,
     RunnerStatus,
     Start,
@@ -69,14 +69,13 @@ from gridagent.wire.runner import (
 from gridagent.wire.sizes import FIRST_BATCH
 
 T = TypeVar("T")
-_TICK_S, _PUBLISH_S, _PARK_PAUSE_S = 0.05, 1.5, 1.0
+_TICK_S = 0.05
+_PUBLISH_S = 1.5
 #: The tick while nothing is due. It is a little longer than the time between a rank's own reports, so that
 #: those reports are the only wake-ups.
 _CALM_TICK_S = 1.2
 #: Long enough for the peers to see how this runner ends.
 _LINGER_S = 4.0
-#: A spare uses up the warm process, so a failed runner first waits this long for a restart.
-_PARK_AFTER_S = 5.0
 #: Warming up waits until the rank has loaded its own libraries.
 _WARM_AFTER_S = 3.0
 #: A borrowed runner waits this long for its restart.
@@ -84,7 +83,6 @@ _UNUSED_S = 120.0
 #: A rank waits this long for its node's test. It then starts untested, before it would count as hung.
 _TEST_S = 280.0
 _PR_SET_CHILD_SUBREAPER = 36
-_TERMINATING_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 _NO_SESSION = wire.Blocker("not-possible", "its script has no Session, or none yet", fatal=True)
 
 
@@ -127,63 +125,38 @@ class Runner:
         program: tuple[list[str], str] | None = None,
     ) -> None:
         self._home = home
-        self._config = config
-        self._argv = argv
         self._options = options
         self._state_pipe = StatePipe()
         os.environ.update(session_environment(home, config, status.job), GRIDAGENT_SLOT=status.job)
         self._id = name or session_of(own_uid(), secrets.token_hex(8))  # own_uid reads those variables
         os.environ[ATTEMPT] = str(status.attempt)
         status = msgspec.structs.replace(status, hold_s=hold_s())
-        self._command, folder = program or (command_to_run(argv), None)
-        inherited = hook.read_settings(os.environ).wrapper if program else None
-        self._wrapper = inherited or hook.wrapper_of(argv, config.env_allow)
-        self._roots = [hook.root_folder(), *([inherited.root] if inherited else [])]
-        self._spare_argv = self._command if program else argv
-        self._program = ""  #: the `Seat.program` of the job's ranks, once one has a session
+        self._command = UserCommand(home, config, argv, program)
         self._store = find_store(os.environ)
         self._epoch = 0
         self._end: End | None = None
-        sizes = read_sizes(os.environ)
-        node_rank = os.environ.get("GROUP_RANK", "") if self._store else ""
-        self._status = replace(
-            status,
-            restarts_max=options.restarts_max,
-            launched_unix_s=time.time(),
-            node_rank=int(node_rank) if node_rank.isdecimal() else -1,
-            host=config.host,
-            hang_s=options.hang_s,
-            checkpoint_signal=options.checkpoint_signal.name if options.checkpoint_signal else "",
-            gpus=own_gpus(os.environ.get("CUDA_VISIBLE_DEVICES", ""), max(status.local_rank, 0)),
-            seat=seat_from_environment(os.environ),
-            sizes=sizes and replace(sizes, expects_session=status.resumes or "GRIDAGENT_AUTO" in os.environ),
-        )
+        self._status = _first_status(status, options, config.host, has_store=bool(self._store))
         try:
             self._peers = Peers(config.host, self._view)
         except OSError as error:
             raise LaunchError(f"cannot listen on {config.host}: {error}; check agent.toml") from error
         self._change(port=self._peers.port)
-        #: The first rank 0 may have an address on a faster network than its agent's.
-        self._master = os.environ.get("MASTER_ADDR", "") if os.environ["RANK"] == "0" and not name else ""
+        # The first rank 0 may have an address on a faster network than its agent's.
+        master = os.environ.get("MASTER_ADDR", "") if os.environ["RANK"] == "0" and not name else ""
+        self._rendezvous = RendezvousPort(master or config.host, self._peers.family)
         self._monitor = Monitor(CheckpointWatch(options.checkpoint_folder, argv))
         self._storage = StorageTest(argv)
         self._child: Child | None = None
         self._stuck: Child | None = None  #: a former child with a process that could not be killed
         self._witness = Witness(own_session=True)
-        self._children = Children(folder, self._witness.pids)
-        self._reserved: socket.socket | None = None
+        self._children = Children(self._command.folder, self._witness.pids)
         self._calls = Calls()
-        self._signal = self._signals = 0
-        self._stop_note: notes.Note | None = None
-        self._exit_status: int | None = None
+        self._cancellation = Cancellation()
+        self._parking = Parking()
+        self._timers = Timers(tick_s_max=2 * _CALM_TICK_S)
         self._asked_to_save = False
         self._has_served = False  #: Once this is set, a borrowed runner without a rank returns to the pool.
-        self._parks = False  #: the job can take a rank live, so a spare is of use
-        self._failures = 0  #: spares that have failed in a row
-        self._park_s = self._published_s = 0.0
-        #: Seconds for which this process has been in its state, has suspended its rank, and has heard from no
-        #: peer. The time in which Slurm suspends the whole job does not count.
-        self._in_state_s = self._suspended_s = self._alone_s = 0.0
+        self._published_s = 0.0
         self._published: RunnerStatus | None = None
         self._link = Link(str(home.socket), self._hello, has_steps=False)
         self._link.handlers |= {
@@ -205,7 +178,7 @@ class Runner:
 
     @property
     def was_cancelled(self) -> bool:
-        return bool(self._signal)
+        return self._cancellation.is_requested
 
     def run(self, rank: int, spare: Child | None = None) -> int:
         """Run as `rank`, or with -1 as a spare, and return the job's exit status.
@@ -213,14 +186,14 @@ class Runner:
         `spare` is a process that is about to take a rank live. Raises `LaunchError`.
         """
         ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1)
-        for number in (*_TERMINATING_SIGNALS, *NOTICES):
+        for number in (*TERMINATING_SIGNALS, *NOTICES):
             signal.signal(number, self._on_signal)
         self._calls.wake_on_signals()
         self._home.launch.mkdir(mode=0o700, parents=True, exist_ok=True)
         entry = announce(self._home.launch, self._status.job, self._status.seat)
-        has_torch = self._wrapper is None and hook.is_own_python(self._argv[0]) and bool(find_spec("torch"))
+        has_torch = self._command.has_torch()
         self._child = spare
-        self._parks = rank < 0 and not self._status.borrowed and has_torch
+        self._parking.is_useful = rank < 0 and not self._status.borrowed and has_torch
         if spare:
             self._has_served = True
             self._children.adopt(spare)
@@ -243,30 +216,30 @@ class Runner:
         self._link.wait_for_commands(1.0)
         self._link.close(wire.Farewell("finished"))
         if rank >= 0 and has_node_pid:
-            notes.write_child(notes.folder_of(self._home.socket), os.getpid(), status, self._stop_note)
+            notes.write_child(
+                notes.folder_of(self._home.socket), os.getpid(), status, self._cancellation.note
+            )
         Path(entry.name).unlink(missing_ok=True)
         if not self._status.borrowed:
-            status = status_after(self._stop_note, status) if self._status.rank >= 0 else status
-            requeue_if_due(status, lambda: self._signals)
+            status = status_after(self._cancellation.note, status) if self._status.rank >= 0 else status
+            requeue_if_due(status, lambda: self._cancellation.signal_count)
         drain()
         return shell_status(status)
 
     def _loop(self) -> int:
-        ticked_s = time.monotonic()
+        self._timers.start()
         while True:
             inbox = self._child.inbox_to_wait_on if self._child else None
             is_calm = self._is_calm() and (inbox is not None or self._child is None)
             self._calls.run_next(_CALM_TICK_S if is_calm else _TICK_S, inbox)
-            passed_s = min(time.monotonic() - ticked_s, 2 * _CALM_TICK_S)
-            ticked_s = time.monotonic()
-            self._in_state_s += passed_s
-            if self._signal and self._status.state in ("running", "failed", "stopped", "idle"):
+            self._timers.tick()
+            if self.was_cancelled and self._status.state in ("running", "failed", "stopped", "idle"):
                 self._suspend(False)
                 self._enter("cancelled")
-            if self._status.awaits_test and self._in_state_s > _TEST_S:
+            if self._status.awaits_test and self._timers.in_state_s > _TEST_S:
                 self._begin(Begin(f"gridctl has not tested its node within {_TEST_S:.0f} s"))
             self._check_child()
-            self._check_peers(passed_s)
+            self._check_peers()
             if (status := self._final_status()) is not None:
                 return status
             self._keep_ready()
@@ -275,9 +248,9 @@ class Runner:
     def _is_calm(self) -> bool:
         """Return whether nothing is due before the next calm tick, unless a signal or a report comes."""
         soon_s = time.monotonic() + 2 * _CALM_TICK_S
-        is_steady = self._status.state in ("running", "idle") and self._in_state_s > _CALM_TICK_S
+        is_steady = self._status.state in ("running", "idle") and self._timers.in_state_s > _CALM_TICK_S
         is_cut_off = any(c.silent_unix_s or c.has_lapsed(soon_s) for c in self._peers.contacts)
-        return is_steady and not (is_cut_off or self._signal or self._status.suspended)
+        return is_steady and not (is_cut_off or self.was_cancelled or self._status.suspended)
 
     # --------------------------------------------------------------------------------------- its rank
 
@@ -289,23 +262,17 @@ class Runner:
         if self._stuck:
             raise LaunchError("a process of the last attempt cannot be killed, and may hold the GPU")
         self._become_rank(rank)
-        argv = place.with_local_rank(self._argv, os.environ["LOCAL_RANK"])
-        environment = register(self._home, self._config, self._status.job, argv)
-        if self._status.world_size == 1 and "MASTER_PORT" not in environment:  # it may start its own ranks
-            environment = {
-                k: v for k, v in environment.items() if k not in ("RANK", "WORLD_SIZE", "LOCAL_RANK")
-            }
-        if resume:
-            environment["GRIDAGENT_RESUME"] = "1"
-        command = place.with_local_rank(self._command, os.environ["LOCAL_RANK"])
+        argv, environment = self._command.prepare_rank(
+            self._status.job, self._status.world_size, resume=resume
+        )
         drain(1.0)
         label(self._status.job, rank, "restart" if self._status.state == "stopped" else "start")
-        self._child = self._children.start(command, hook.with_hook(environment, self._wrapper))
-        if self._wrapper and not self._status.started_unix_s:
+        self._child = self._children.start(argv, environment)
+        if self._command.wrapper and not self._status.started_unix_s:
             watch_for_container(self._child.tree, self._home.root)
         self._epoch = 0
         self._asked_to_save = False
-        self._failures = 0
+        self._parking.on_rank_running()
         self._enter("running", rank=rank, failure=None, process="", parking=False, started_unix_s=time.time())
 
     def _kill(self) -> bool:
@@ -343,30 +310,30 @@ class Runner:
         status = child.poll()
         report = child.report
         if report.ranks:
-            self._program = report.program or self._program
-            self._epoch = report.epoch
-            self._failures = 0
-            self._parks = self._wrapper is None or bool(self._program)
-            if self._status.parking or self._status.state == "idle":  # it has taken a rank, or got it back
-                self._enter("running", parking=False, failure=None, started_unix_s=time.time())
-                self._peers.count_as_vouched()
-                self._become_rank(report.ranks[0])  # or its warm Python would be of no use to a restart
             self._follow_session(report)
         elif report.session and self._status.state == "running":  # it has handed its rank over
             self._enter("idle", rank=-1, process="")
         has_rank = self._status.rank >= 0 and not self._status.parking
         self._monitor.child = child if has_rank and not self._status.suspended else None
         self._monitor.looks = self._status.rank == 0
-        is_orphaned = status is None and has_rank and self._wrapper and child.has_lost_session
+        is_orphaned = status is None and has_rank and self._command.wrapper and child.has_lost_session
         if is_orphaned and (hidden := hidden_status_of(self._home.socket, child.task)):
             status = hidden  # the other ranks must not wait for the wrapper's remaining lines
         if status is not None:
-            if self._wrapper and child.task:
+            if self._command.wrapper and child.task:
                 status = status_of_task(self._home.socket, child.task, status)
             self._child_exited(child, status, has_rank=has_rank)
 
     def _follow_session(self, report: RankReport) -> None:
         """Keep what the rank's session says. The controller needs it after the process has died."""
+        self._command.program = report.program or self._command.program
+        self._epoch = report.epoch
+        self._parking.on_rank_running()
+        self._parking.is_useful = self._command.wrapper is None or bool(self._command.program)
+        if self._status.parking or self._status.state == "idle":  # it has taken a rank, or got it back
+            self._enter("running", parking=False, failure=None, started_unix_s=time.time())
+            self._peers.count_as_vouched()
+            self._become_rank(report.ranks[0])  # or its warm Python would be of no use to a restart
         status = self._status
         if not status.process and status.started_unix_s:
             took_s = time.time() - status.started_unix_s
@@ -383,11 +350,13 @@ class Runner:
             self._kill_tree(child)  # its children may hold the GPU
         output = self._forget(child)
         if has_rank and report.session:
-            notes.write_child(notes.folder_of(self._home.socket), report.session, status, self._stop_note)
+            notes.write_child(
+                notes.folder_of(self._home.socket), report.session, status, self._cancellation.note
+            )
         if not has_rank:
-            self._failures += shell_status(status) not in (0, EXIT_LEFT, 128 + signal.SIGKILL)
-        elif self._signal:
-            self._exit_status = status
+            self._parking.on_spare_exit(status)
+        elif self.was_cancelled:
+            self._cancellation.rank_status = status
         elif report.leaving:
             self._finish(End(EXIT_REQUEUE, report.leaving))
         elif status == EXIT_LEFT and report.session:
@@ -404,8 +373,7 @@ class Runner:
             self._fail(how if is_killed else replace(how, storage=self._storage.problem()))
 
     def _fail(self, how: Failure) -> None:
-        self._failures = 0
-        self._park_s = time.monotonic() + _PARK_AFTER_S
+        self._parking.on_rank_failure()
         self._enter("failed", failure=how)
         self._publish()
         waits = "waiting for gridctl" if self._has_agent() else "no agent runs on this node"
@@ -421,12 +389,12 @@ class Runner:
     def _keep_ready(self) -> None:
         """Keep a spare on a GPU that has no rank, and a warm Python beside one that has."""
         state = self._status.state
-        if self._signal or self._stuck or self._status.awaits_test or self._failures >= FAILURES_MAX:
+        if self.was_cancelled or self._stuck or self._status.awaits_test or self._parking.has_given_up:
             return
-        if state in ("idle", "failed") and self._parks and not self._child:
+        if state in ("idle", "failed") and self._parking.is_useful and not self._child:
             self._park()
-        elif self._options.keeps_warm and self._in_state_s > _WARM_AFTER_S and self._expects_rank():
-            self._children.keep_warm(self._argv)
+        elif self._options.keeps_warm and self._timers.in_state_s > _WARM_AFTER_S and self._expects_rank():
+            self._children.keep_warm(self._command.argv)
 
     def _expects_rank(self) -> bool:
         """Return whether the next restart is likely to start a rank here."""
@@ -435,37 +403,30 @@ class Runner:
         return status.state == "running" or (status.state == "idle" and may_grow)
 
     def _park(self) -> None:
-        if time.monotonic() < self._park_s:
+        if not self._parking.begin_attempt():
             return
-        self._park_s = time.monotonic() + _PARK_PAUSE_S
         with contextlib.suppress(LaunchError, LinkError):
             if not self._link.request("node", {}, 1.0)["cordoned"]:
-                park = ["park", f"--home={self._home.root.absolute()}"]
-                line = hook.spare_line(
-                    self._spare_argv,
-                    os.environ,
-                    self._wrapper,
-                    self._program,
-                    park,
-                    replaces=self._status.state == "failed",
-                )
-                self._child = self._children.start(*line)
+                argv, environment = self._command.prepare_spare(replaces=self._status.state == "failed")
+                self._child = self._children.start(argv, environment)
                 self._change(parking=True)
 
     # -------------------------------------------------------------------------------------- its peers
 
     def _view(self) -> View:
-        return View(self._id, self._status.state, self._status.attempt, self._epoch, self._end, self._program)
+        return View(
+            self._id, self._status.state, self._status.attempt, self._epoch, self._end, self._command.program
+        )
 
-    def _check_peers(self, passed_s: float) -> None:
+    def _check_peers(self) -> None:
         own = self._view()
         contacts = self._peers.contacts
-        self._alone_s = self._alone_s + passed_s if all(c.silent_unix_s for c in contacts) else 0.0
+        self._timers.count_alone(all(contact.silent_unix_s for contact in contacts))
         views = [contact.view for contact in contacts if contact.view]
         self._adopt_end(views)
-        if not self._program and (program := max((view.program for view in views), default="")):
-            self._program = program
-            self._parks = self._parks or not self._status.borrowed
+        if not self._command.program and (program := max((view.program for view in views), default="")):
+            self._command.program = program
+            self._parking.is_useful = self._parking.is_useful or not self._status.borrowed
         ahead = [contact for contact in contacts if contact.is_ahead(own)]
         lapsed = [contact for contact in contacts if contact.has_lapsed(time.monotonic())]
         if own.state == "failed" and ahead:
@@ -478,14 +439,14 @@ class Runner:
             if lapsed and not self._status.suspended:
                 self._log(f"is suspended: cut off from {lapsed[0].peer.node}, it may have been replaced")
             self._suspend(bool(lapsed))
-            self._suspended_s = self._suspended_s + passed_s if lapsed else 0.0
+            self._timers.count_suspended(bool(lapsed))
 
     def _adopt_end(self, views: list[View]) -> None:
         """End this runner too if a peer has been told to end."""
         is_leaving = self._child is not None and bool(self._child.report.leaving)  # its script may be saving
-        if not (self._end or self._signal or is_leaving) and (
-            end := next((view.end for view in views if view.end), None)
-        ):
+        if self._end or self.was_cancelled or is_leaving:
+            return
+        if end := next((view.end for view in views if view.end), None):
             self._finish(replace(end, node_ranks=[]))
 
     def _suspend(self, wanted: bool) -> None:
@@ -502,12 +463,12 @@ class Runner:
         """Return the status for the launcher; None while the job runs or may run again."""
         status = self._status
         if self._end:
-            return self._end.status if self._in_state_s > _TICK_S * 4 else None
-        if self._signal and (self._child is None or status.rank < 0 or status.parking):
-            ended = -self._signal if status.state == "cancelled" and status.rank >= 0 else 0
-            return ended if self._exit_status is None else self._exit_status
+            return self._end.status if self._timers.in_state_s > _TICK_S * 4 else None
+        if self.was_cancelled and (self._child is None or status.rank < 0 or status.parking):
+            has_unfinished_rank = status.state == "cancelled" and status.rank >= 0
+            return self._cancellation.exit_status(has_unfinished_rank=has_unfinished_rank)
         if status.borrowed and status.state == "idle" and not self._child:
-            return 0 if self._has_served or self._in_state_s > _UNUSED_S else None
+            return 0 if self._has_served or self._timers.in_state_s > _UNUSED_S else None
         if self._has_job_finished():
             return 0
         return None if status.state == "finished" else self._status_on_giving_up()
@@ -517,17 +478,16 @@ class Runner:
         states = {contact.view and contact.view.state for contact in self._peers.contacts}
         are_done = states <= {"finished", "idle"}
         if self._status.state == "finished":
-            waits = self._status.launch and (self._in_state_s < _LINGER_S or not are_done)
-            return not (waits and self._alone_s < hold_s())
+            waits = self._status.launch and (self._timers.in_state_s < _LINGER_S or not are_done)
+            return not (waits and self._timers.alone_s < hold_s())
         return self._status.state == "idle" and are_done and "finished" in states
 
     def _status_on_giving_up(self) -> int | None:
         """Return the status once no restart can come, or none has come in time."""
         status = self._status
-        if status.failure and not (status.launch or self._has_agent() or self._in_state_s < 1):
+        if status.failure and not (status.launch or self._has_agent() or self._timers.in_state_s < 1):
             return status.failure.status
-        waited_s = {"idle": self._alone_s, "running": self._suspended_s}.get(status.state, self._in_state_s)
-        if waited_s <= hold_s() or status.state == "cancelled":
+        if self._timers.waited_s(status.state) <= hold_s() or status.state == "cancelled":
             return None
         self._log(f"gives up: gridctl has not restarted the job within {hold_s():g} s")
         if status.failure:
@@ -542,7 +502,7 @@ class Runner:
 
         def call() -> None:
             try:
-                if self._signal or self._end:
+                if self.was_cancelled or self._end:
                     raise LinkError("this runner is exiting")
                 value = work(order)
                 self._publish()
@@ -575,7 +535,7 @@ class Runner:
             self._fail(Failure("device" if order.is_fault else "status", str(error), 1, time.time()))
 
     def _park_now(self, _order: Park) -> None:
-        self._park_s = 0.0
+        self._parking.skip_pause()
         self._keep_ready()
 
     def _await_checkpoint(self, order: AwaitCheckpoint) -> Any:
@@ -597,7 +557,10 @@ class Runner:
         return rendezvous
 
     def _stop_rank(self, order: Stop) -> Any:
-        if order.attempt < self._status.attempt + (self._status.state == "running"):
+        attempt_min = self._status.attempt
+        if self._status.state == "running":
+            attempt_min += 1
+        if order.attempt < attempt_min:
             raise LinkError(f"this runner is in attempt {self._status.attempt} already")
         self._enter("stopped", attempt=order.attempt, process="")  # from now on it vouches for no old process
         self._epoch = 0
@@ -607,21 +570,13 @@ class Runner:
             )
         if not order.master:
             return {}
-        self._release_port()
-        self._reserved = socket.socket(self._peers.family)
-        self._reserved.bind(("", 0))  # torch's store binds every address
-        return wire.plain(Rendezvous(self._master or self._config.host, self._reserved.getsockname()[1]))
-
-    def _release_port(self) -> None:
-        if self._reserved:
-            self._reserved.close()
-        self._reserved = None
+        return wire.plain(self._rendezvous.reserve())
 
     def _start(self, order: Start) -> None:
         if (self._status.state, self._status.attempt) != ("stopped", order.roster.attempt):
             raise LinkError(f"this runner is {self._status.state} in attempt {self._status.attempt}")
         self._set_roster(order.roster, afresh=True)
-        self._release_port()
+        self._rendezvous.release()
         self._has_served = True
         if order.rank < 0:
             self._enter("idle", rank=-1, failure=None)
@@ -658,7 +613,7 @@ class Runner:
     def _seal(self, args: dict[str, Any]) -> str:
         from gridagent.local.surroundings import seal
 
-        return seal(self._status.job, args, self._wrapper, self._program)
+        return seal(self._status.job, args, self._command.wrapper, self._command.program)
 
     def _describe(self) -> wire.SessionReport:
         status = self._status
@@ -667,9 +622,8 @@ class Runner:
         )
 
     def _on_signal(self, number: int, _frame: object) -> None:
-        if number in _TERMINATING_SIGNALS:
-            self._signal, self._stop_note = number, self._stop_note or notes.stop_note(number)
-            self._signals += 1
+        if number in TERMINATING_SIGNALS:
+            self._cancellation.record(number)
         elif self._witness.has_seen_notice():
             return
         if (child := self._child) and not self._status.parking:
@@ -681,7 +635,7 @@ class Runner:
         self._status = replace(self._status, **changes)
 
     def _enter(self, state: str, **changes: Any) -> None:
-        self._in_state_s = self._suspended_s = 0.0
+        self._timers.on_new_state()
         self._change(state=state, changed_unix_s=time.time(), **{"awaits_test": False, **changes})
         failed = self._status.failure
         self._state_pipe.tell(state, shell_status(failed.status) if failed else 0)
@@ -689,7 +643,7 @@ class Runner:
     def _hello(self) -> wire.Hello:
         status = replace(self._published or self._status, activity=self._monitor.activity_of(self._child))
         about = self._id, os.getpid(), status.job, status.rank, status.world_size
-        return wire.Hello("runner", *about, runner=status, roots=self._roots)
+        return wire.Hello("runner", *about, runner=status, roots=self._command.roots)
 
     def _publish(self) -> None:
         contacts = self._peers.contacts
@@ -706,3 +660,21 @@ class Runner:
     def _log(self, text: str) -> None:
         who = f"rank {self._status.rank}" if self._status.rank >= 0 else "a spare"
         print_notice(f"{who} of {self._status.job} {text}")
+
+
+def _first_status(status: RunnerStatus, options: Options, host: str, *, has_store: bool) -> RunnerStatus:
+    """Return `status` with what the options and the launcher's environment say."""
+    sizes = read_sizes(os.environ)
+    node_rank = os.environ.get("GROUP_RANK", "") if has_store else ""
+    return replace(
+        status,
+        restarts_max=options.restarts_max,
+        launched_unix_s=time.time(),
+        node_rank=int(node_rank) if node_rank.isdecimal() else -1,
+        host=host,
+        hang_s=options.hang_s,
+        checkpoint_signal=options.checkpoint_signal.name if options.checkpoint_signal else "",
+        gpus=own_gpus(os.environ.get("CUDA_VISIBLE_DEVICES", ""), max(status.local_rank, 0)),
+        seat=seat_from_environment(os.environ),
+        sizes=sizes and replace(sizes, expects_session=status.resumes or "GRIDAGENT_AUTO" in os.environ),
+    )
