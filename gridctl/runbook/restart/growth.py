@@ -53,21 +53,19 @@ def nodes_to_take(
         left_s: until its time limit.
         warm_up_s: how long a new node takes to import the script's libraries, while the job trains.
     """
-    settled = {name: node for name, node in free.items() if node.free_s >= settle_s(node.losses)}
-    for larger in sizes:
-        if larger <= ranks:
-            break
-        wait_s = payback_s(restart_s, ranks, larger)
-        waited = sum(node.ranks for node in settled.values() if node.free_s >= max(wait_s, warm_up_s))
-        if ranks + waited >= larger and left_s > wait_s:
-            return settled.keys()
-    return ()
+    worthwhile = [size for size in sizes if size > ranks and payback_s(restart_s, ranks, size) < left_s]
+    if time_to_wait_s(ranks, worthwhile, free, restart_s, warm_up_s) > 0:
+        return ()
+    return [name for name, node in free.items() if node.free_s >= settle_s(node.losses)]
 
 
 def time_to_wait_s(
     ranks: int, sizes: Sequence[int], free: Mapping[str, FreeNode], restart_s: float, warm_up_s: float
 ) -> float:
-    """Return in how long `nodes_to_take` takes nodes, if these stay free; infinity if they are too few."""
+    """Return in how long the job may grow, if these nodes stay free; infinity if they are too few.
+
+    A node counts towards a size once it has settled, has warmed up, and has been free for the payback time.
+    """
     times_s = [math.inf]
     for larger in (size for size in sizes if size > ranks):
         wait_s = max(payback_s(restart_s, ranks, larger), warm_up_s)
