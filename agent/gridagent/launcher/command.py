@@ -88,8 +88,9 @@ def rewrite_launcher_command(argv: list[str], exec_args: list[str]) -> list[str]
         return []
     options = launcher_options(argv)
     at = len(argv) - len(options.training_script_args) - 1
-    at -= argv[at] != options.training_script  # argparse has dropped a -- after the script
-    before = argv[: at - (argv[at - 1] == "--")]
+    if argv[at] != options.training_script:  # argparse has dropped a -- after the script
+        at -= 1
+    before = argv[: at - 1] if argv[at - 1] == "--" else argv[:at]
     as_module = [sys.executable, "-m"] if options.no_python else [] if options.module else ["-m"]
     if hasattr(options, "user_script"):  # DeepSpeed puts --local_rank directly after the program
         before = [word for word in before if word not in ("--no_python", "--module")]

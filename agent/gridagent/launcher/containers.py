@@ -16,7 +16,8 @@ from gridagent.launcher.hook import SITE, lent_folders
 from gridagent.launcher.runner.tree import Tree
 from gridagent.launcher.site.gridagent_hook import HOOK
 
-_POLL_S_MIN, _WATCH_S = 0.1, 3600.0
+_POLL_S_MIN = 0.1
+_WATCH_S = 3600.0
 _SLURM_STEP = re.compile(r"slurm.*/step_[0-9]+(/|$)", re.MULTILINE)
 
 

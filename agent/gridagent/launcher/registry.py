@@ -14,7 +14,8 @@ from gridagent.users.claims import flaw_in
 from gridagent.users.untrusted import files_in, open_file, runs_as
 from gridagent.wire import Seat, SupervisorStatus
 
-_FILE_BYTES_MAX, _GUEST_FILES_MAX = 4096, 128
+_FILE_BYTES_MAX = 4096
+_GUEST_FILES_MAX = 128
 #: The suffixes of a supervisor's file, and of that of a task whose spare is starting.
 SUPERVISOR, PARKING = ".supervisor", ".parking"
 

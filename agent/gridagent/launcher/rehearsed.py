@@ -20,7 +20,8 @@ from gridagent.local.environment import JOB_VARIABLES
 from gridagent.wire.rehearsal import FOLDER_VARIABLE, SETTINGS, Program, Start
 
 _BUILT_IN = ["-m", "gridagent.train.rehearsal.job"]
-_TAIL_BYTES, _TAIL_LINES = 2000, 6
+_TAIL_BYTES = 2000
+_TAIL_LINES = 6
 _PR_SET_PDEATHSIG = 1
 
 
@@ -72,7 +73,9 @@ def _open_to_users(folders: set[Path], script: Path) -> Path | None:
     direct = {script, *folders, *filter(Path.exists, code)}
     for path in sorted(direct.union(*(path.parents for path in direct))):
         found = path.stat()
-        shared = found.st_mode & (stat.S_IWOTH | stat.S_IWGRP * bool(found.st_gid))
+        shared = found.st_mode & stat.S_IWOTH
+        if found.st_gid != 0:  # root's group is trusted
+            shared |= found.st_mode & stat.S_IWGRP
         only_adds = found.st_mode & stat.S_ISVTX and path not in direct
         if {found.st_uid, path.lstat().st_uid}.difference(trusted) or (shared and not only_adds):
             return path
@@ -92,7 +95,8 @@ class RehearsedProcesses:
     """The ranks and spares of a rehearsal. Unlike any others, they end with the agent."""
 
     def __init__(self, home: Home) -> None:
-        self._home, self._folder = home.root.absolute(), home.rehearsal.absolute()
+        self._home = home.root.absolute()
+        self._folder = home.rehearsal.absolute()
         self._children: dict[str, subprocess.Popen[bytes]] = {}
 
     def start(self, order: Start, program: Program, gpus: int) -> None:

@@ -27,7 +27,9 @@ from gridagent.wire.runner import LAUNCHED
 #: On this many nodes, the first task asks for the requeue, one after the other, since some may be dead.
 _NODES_ASKING = 4
 #: A task that exits may make srun end the job, so each waits this long for the requeue to end it.
-_WAIT_S, _POLL_S, _COMMAND_S = 10.0, 0.1, 8.0
+_WAIT_S = 10.0
+_POLL_S = 0.1
+_COMMAND_S = 8.0
 _NEAR_LIMIT_S = 3600.0
 _GRACE_S_MAX = 900.0
 _NOT_FOUND = 127

@@ -20,7 +20,9 @@ from gridagent.users.guest_home import ask_agent
 from gridagent.wire.preemption import StartAnswer
 from gridagent.wire.runner import LAUNCHED
 
-_POLL_S, _QUIET_S, _REMIND_S = 0.2, 10.0, 60.0
+_POLL_S = 0.2
+_QUIET_S = 10.0
+_REMIND_S = 60.0
 
 
 class NoAnswer(LaunchError):

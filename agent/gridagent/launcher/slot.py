@@ -38,7 +38,8 @@ from gridagent.local.environment import EXIT_LEFT, EXIT_REQUEUE, TASK
 from gridagent.local.program import status_of_task
 from gridagent.users.untrusted import read_start
 
-POLL_S, BEAT_S = 1.0, 10.0
+POLL_S = 1.0
+BEAT_S = 10.0
 #: Training counts as ended after this long without a heartbeat. A file server may be down for a minute.
 SILENT_S = 120.0
 #: A rank that exits with status 75 has ended the job, unless a task that still has a rank writes a heartbeat
@@ -149,7 +150,8 @@ class Slot:
         self, home: Home, config: AgentConfig, job: str, spares: int, rank_args: list[str], argv: list[str]
     ) -> None:
         is_rank = bool(rank_args) and leave_out_spares(spares)
-        self._home, self._heartbeat = home, Heartbeat(Path(f".gridagent-{check_job(job)}").absolute())
+        self._home = home
+        self._heartbeat = Heartbeat(Path(f".gridagent-{check_job(job)}").absolute())
         self._heartbeat.path.touch()
         self._rank_args = rank_args if is_rank else []
         self._job = job
@@ -260,7 +262,8 @@ class Slot:
 
     def _forward_signal(self, number: int, _frame: object) -> None:
         if number not in NOTICES:
-            self._signal, self._stop = number, self._stop or notes.stop_note(number)
+            self._stop = self._stop or notes.stop_note(number)
+            self._signal = number
             self._signals += 1
         elif self._witness.has_seen_notice() or not self._has_rank:
             return

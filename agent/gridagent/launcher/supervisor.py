@@ -38,7 +38,8 @@ from gridagent.local.environment import EXIT_LEFT, TASK, hold_s, seat_from_envir
 from gridagent.local.program import status_of_task
 from gridagent.output.capture import drain
 
-_POLL_S, _PROBE_S = 0.05, 1.0
+_POLL_S = 0.05
+_PROBE_S = 1.0
 #: How many of the following ranks are notified of this one's end; each then passes its own end on.
 _NOTIFIED_MAX = 32
 _NOTICE_BYTES_MAX = 16 << 20
@@ -128,7 +129,8 @@ class Supervisor:
         while True:
             time.sleep(_POLL_S)
             if exited is None and child.poll() is not None and not relay.has_survivors():
-                self._relay, agent_socket = None, Path(self._environment["GRIDAGENT_SOCKET"])
+                self._relay = None
+                agent_socket = Path(self._environment["GRIDAGENT_SOCKET"])
                 exited = status_of_task(agent_socket, self._environment[TASK], child.returncode)
                 notes.write_child(notes.folder_of(agent_socket), child.pid, exited, self._stop)
             with self._lock:
@@ -188,7 +190,8 @@ class Supervisor:
 
     def _forward_signal(self, number: int, _frame: object) -> None:
         if number in _TERMINATING_SIGNALS:
-            self._signal, self._stop = number, self._stop or notes.stop_note(number)
+            self._stop = self._stop or notes.stop_note(number)
+            self._signal = number
             self._signals += 1
         elif self._witness.has_seen_notice():
             return

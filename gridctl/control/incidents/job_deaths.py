@@ -57,7 +57,10 @@ class JobDeaths:
     """
 
     def __init__(self, fleet: FleetState, catalogs: Catalogs, followed: Mapping[str, int]) -> None:
-        self._fleet, self._catalogs, self._state, self._followed = fleet, catalogs, fleet.state, followed
+        self._fleet = fleet
+        self._catalogs = catalogs
+        self._state = fleet.state
+        self._followed = followed
         self._noticed_s: dict[str, float] = {}  #: job -> since when its end has been awaiting a verdict
         self._tasks: dict[str, asyncio.Task[None]] = {}
         #: incident -> a death that was reported while Kubernetes did not answer, and when to ask again
@@ -65,7 +68,8 @@ class JobDeaths:
 
     async def tick(self) -> None:
         """Start to judge the jobs that have ended. Raises `Refused` if the journal cannot be written."""
-        nodes, now_s = self._fleet.nodes.values(), time.monotonic()
+        nodes = self._fleet.nodes.values()
+        now_s = time.monotonic()
         new = [ending for ending in self._endings() if not self._state.job_ends.is_known(ending)]
         launched = launches(nodes) if new else {}
         new = [ending for ending in new if ending.job not in launched]  # its runners may start it again
@@ -166,7 +170,8 @@ class JobDeaths:
             return ""
         if why := self._state.job_ends.ended_on_purpose(ending):
             return why
-        outcome, stalled = dead_jobs.outcome(ending), bool(self._incidents(ending.job, KINDS))
+        outcome = dead_jobs.outcome(ending)
+        stalled = bool(self._incidents(ending.job, KINDS))
         if outcome == "stopped":
             stop = next(ended.of for ended in ending.exits if ended.of.how == "stopped")
             return f"rank {stop.rank} was {stop.detail or death_report.describe(stop)}"
@@ -182,12 +187,14 @@ class JobDeaths:
         fault = self._fault(ending)
         told = {name for _, name in self._state.notifications.known}
         earlier = sorted(self._incidents(ending.job, (JOB_DIED, *KINDS)), key=lambda i: i.id not in told)
-        first, causes = next(iter(earlier), None), {incident.part_of for incident in earlier}
+        first = next(iter(earlier), None)
+        causes = {incident.part_of for incident in earlier}
         others = [*earlier[1:], *(i for i in self._state.incidents.open() if i.id in causes)]
         others += self._incidents(ending.job, (SILENT_HANG,))  # left open, it would hide the next run's hang
         name = first.id if first else f"i-{secrets.token_hex(4)}"
         opening = IncidentRecord(incident=name, state="open", kind=JOB_DIED, title=death_report.title(ending))
-        node, follows = first.node if first else "", fault.id if fault else None
+        node = first.node if first else ""
+        follows = fault.id if fault else None
         self._state.write(replace(opening, node=node, job=ending.job, follows=follows))
         nodes = {ended.node for ended in ending.exits} | set(ending.unseen.values())
         hints = [f"Slurm reports the job as {in_slurm}"] if in_slurm in _SLURM_FAILURES else []
@@ -239,7 +246,8 @@ class JobDeaths:
 
     async def _slurm_state(self, ending: Ending) -> str:
         """Return the state of the job's allocation; "" if it has none or several, or Slurm does not say."""
-        allocations, access = {ended.of.allocation for ended in ending.exits}, self._fleet.config.slurm
+        allocations = {ended.of.allocation for ended in ending.exits}
+        access = self._fleet.config.slurm
         if access is None or len(allocations) > 1 or "" in allocations:
             return ""
         try:

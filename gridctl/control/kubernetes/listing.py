@@ -28,7 +28,8 @@ async def job_rows(fleet: FleetState) -> list[KubeJobRow]:
     """Return the cluster's Jobs by namespace and name. Raises like `Cluster.check_current`."""
     cluster = fleet.kubernetes
     await cluster.check_current()
-    pods, ranks = cluster.pods_by_owner(), (r for node in fleet.nodes.values() for r in active_ranks(node))
+    pods = cluster.pods_by_owner()
+    ranks = (r for node in fleet.nodes.values() for r in active_ranks(node))
     training = defaultdict(set)
     for rank in ranks:
         if rank.seat.pod:

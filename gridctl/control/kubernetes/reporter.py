@@ -35,7 +35,8 @@ class NodeReporter:
     """Writes in the background, so that a slow API server delays no other service."""
 
     def __init__(self, fleet: FleetState, monitor: IncidentMonitor) -> None:
-        self._fleet, self._monitor = fleet, monitor
+        self._fleet = fleet
+        self._monitor = monitor
         self._round: asyncio.Task[None] | None = None
         self._first_seen_s: dict[str, float] = {}
         self._written_s: dict[str, float] = {}
@@ -68,7 +69,8 @@ class NodeReporter:
             except KubeForbidden:
                 raise
             except KubeRefused as error:  # an admission policy may protect just this node
-                refusal, self._written_s[name] = error, time.monotonic()
+                refusal = error
+                self._written_s[name] = time.monotonic()
         for _ in range(min(len(self._unsent), _WRITES_MAX)):
             self._fleet.checks.may_act()
             self._unsent.rotate(-1)  # one that is always rejected must not hold up the others
@@ -79,16 +81,20 @@ class NodeReporter:
 
     def _due(self) -> list[str]:
         """Return the nodes to write to: changes before heartbeats, and the longest unwritten first."""
-        due, now_s = [], time.monotonic()
+        due = []
+        now_s = time.monotonic()
         for name, node in self._fleet.kubernetes.nodes.items():
             if wanted := self._wanted(node):
-                same, written_s = _has(node, wanted), self._written_s.get(name, -math.inf)
+                same = _has(node, wanted)
+                written_s = self._written_s.get(name, -math.inf)
                 if not same or now_s - written_s >= HEARTBEAT_S:
                     due.append((same, written_s, name))
         return [name for *_, name in sorted(due)]
 
     def _wanted(self, node: KubeNode) -> list[Condition]:
-        fleet, name, now_s = self._fleet.config.fleet.name, node.name, time.monotonic()
+        fleet = self._fleet.config.fleet.name
+        name = node.name
+        now_s = time.monotonic()
         if (member := self._fleet.nodes.get(name)) is None:
             return conditions_of(fleet, None, "blind", []) if is_reported_by(fleet, node) else []
         verdict = self._monitor.verdict(name)
@@ -109,9 +115,11 @@ class NodeReporter:
         evidence = [found.why[0] for found in self._findings(name) if found.why]
         if not await reports.set_conditions(cluster.client, node, wanted):
             return
-        self._written_s[name], new = time.monotonic(), wanted[0]
+        self._written_s[name] = time.monotonic()
+        new = wanted[0]
         if not _has(node, wanted) and (evidence or FAULTY in node.conditions):
-            text, warning = "; ".join([new.message, *evidence]), bool(evidence) or new.reason != "Healthy"
+            text = "; ".join([new.message, *evidence])
+            warning = bool(evidence) or new.reason != "Healthy"
             self._unsent.append(reports.event_about(node, f"Gridctl{new.reason}", text, warning=warning))
 
 

@@ -21,7 +21,8 @@ _SAME_START_S = 60.0
 
 def note_first_step(fleet: KnownFleet, record: StreamRecord) -> None:
     """Journal the end of a restarted job's stall, if this `progress` record is its first step since."""
-    job, starting = str(record.v.get("job")), fleet.state.incidents.handling.starting
+    job = str(record.v.get("job"))
+    starting = fleet.state.incidents.handling.starting
     if job not in starting or "step" not in record.v or record.node not in fleet.nodes:
         return
     recovery = starting[job][-1]

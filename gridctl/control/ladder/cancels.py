@@ -26,7 +26,8 @@ from gridctl.runbook.engine.calls import to_node
 from gridctl.runbook.lifetimes import End
 
 EXIT_CANCELLED = 143
-_PAUSE_S, _ROLLBACK_S = 0.3, 15.0
+_PAUSE_S = 0.3
+_ROLLBACK_S = 15.0
 #: A rank that has agreed to stop may be in its script's own handler for so long after the others have gone.
 _HANDLER_S = 30.0
 #: A rank that was ordered to stop and still trains has a script that ignores SIGTERM.
@@ -49,8 +50,13 @@ class Cancel:
         observer: JobObserver,
         allocations: Allocations,
     ) -> None:
-        self._fleet, self._ops, self._state, self._monitor = fleet, ops, fleet.state, monitor
-        self._runs, self._observer, self._allocations = runs, observer, allocations
+        self._fleet = fleet
+        self._ops = ops
+        self._state = fleet.state
+        self._monitor = monitor
+        self._runs = runs
+        self._observer = observer
+        self._allocations = allocations
         self._ordered_s: dict[str, float] = {}  #: session -> when it was told to stop
         self._broken_s = 0.0  #: since when some rank has not been training
 
@@ -98,7 +104,8 @@ class Cancel:
 
     def _is_overdue(self, job: Job) -> bool:
         """Return whether no rank that is left will write a checkpoint any more."""
-        now_s, ranks = time.monotonic(), lifetimes.live(job)
+        now_s = time.monotonic()
+        ranks = lifetimes.live(job)
         if job.state == "training" and all(rank.protection.stops for rank in ranks):
             return now_s - min(self._ordered_s.values()) > _STOP_S
         self._broken_s = self._broken_s or now_s
@@ -144,7 +151,8 @@ class Cancel:
     async def _undo(self, name: str, end: End) -> None:
         """Lift a run's cordon and close its incident, unless the node has a fault of its own."""
         run = self._state.run(name)
-        plan, incident = self._state.plan(run.plan), self._state.incidents.get(run.incident)
+        plan = self._state.plan(run.plan)
+        incident = self._state.incidents.get(run.incident)
         if run.state == "done" or (plan.node in self._fleet.nodes and self._monitor.grounds(plan.node)):
             return
         if any(step.name == "cordon" and step.state not in ("planned", "undone") for step in run.steps):

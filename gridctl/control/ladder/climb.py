@@ -39,7 +39,8 @@ from gridctl.model.refusals import PASSING
 from gridctl.model.runbooks import FENCE, RESTART
 from gridctl.model.runs import ENDS
 
-_PAUSE_S, _RETRY_S = 0.2, 2.0
+_PAUSE_S = 0.2
+_RETRY_S = 2.0
 #: Once every rung is refused, they are tried for this long: a spare may be starting, or a node coming back.
 _LAST_CHANCE_S = 60.0
 #: A script is blamed only once a checkpoint from just before its failure has had time to be reported.
@@ -79,7 +80,7 @@ class Climb:
     """Recovers one job: tries the ladder's rungs in turn, until the job trains again or is given up.
 
     It is a task on the controller's event loop, and lives while its job is in trouble. Whatever must outlive
-    it is in the journal's `Recovery`. Each `_step` observes the job afresh, and acts on the state it finds:
+    it is in the journal's `LadderRecovery`. Each `_step` observes the job afresh, and acts on what it finds:
 
     * A run holds the job: wait for that run, or discard it if it blocks the recovery.
     * The trouble is gone: close the recovery.
@@ -111,8 +112,14 @@ class Climb:
         blame: Blame,
         job: str,
     ) -> None:
-        self._fleet, self._ops, self._state, self._monitor = fleet, ops, fleet.state, monitor
-        self._runs, self._observer, self._allocations, self._job = runs, observer, allocations, job
+        self._fleet = fleet
+        self._ops = ops
+        self._state = fleet.state
+        self._monitor = monitor
+        self._runs = runs
+        self._observer = observer
+        self._allocations = allocations
+        self._job = job
         self._blame = blame
         self._refused_s: dict[str, float] = {}  #: way -> since when it is refused
         self._has_told_some = False  #: Some processes were told to end, so it is too late to recover the job.
@@ -137,7 +144,8 @@ class Climb:
             return True
         await self._observer.refresh(self._job)
         observed = self._observer.of(self._job)
-        recovery, hangs = self._state.recoveries.open.get(self._job), self._fleet.policy.hangs
+        recovery = self._state.recoveries.open.get(self._job)
+        hangs = self._fleet.policy.hangs
         # Where a person would be paged for it, a hang must have lasted as long as for a restart.
         is_job_armed = is_armed(self._fleet, self._job, observed, set())
         trouble = troubles.find(observed, hangs, early=is_job_armed)
@@ -245,8 +253,10 @@ class Climb:
     async def _follow(self, name: str) -> None:
         """Wait for a run, and end it if it keeps a stalled job from its recovery."""
         await self._runs.wait(name, _PAUSE_S)
-        run, observed = self._state.run(name), self._observer.of(self._job)
-        plan, trouble = self._state.plan(run.plan), troubles.find(observed, self._fleet.policy.hangs)
+        run = self._state.run(name)
+        observed = self._observer.of(self._job)
+        plan = self._state.plan(run.plan)
+        trouble = troubles.find(observed, self._fleet.policy.hangs)
         if run.state in ENDS or not trouble or not is_armed(self._fleet, self._job, observed, {trouble.node}):
             self._troubled_s = 0.0
             return
@@ -293,7 +303,9 @@ class Climb:
                     run=name,
                     stalled_s=stalled_s,
                 )
-                self._refused_s, self._evicted, self._has_told_some = {}, set(), False
+                self._refused_s = {}
+                self._evicted = set()
+                self._has_told_some = False
                 if name not in own:  # the run closes only its own incident
                     close_incident(
                         self._state, recovery.incident, f"{self._job}: {RESUMED}", topics.JOB_RESUMED
@@ -340,7 +352,8 @@ class Climb:
         armed: bool,
     ) -> bool:
         """Give up the job if it would only fail again, and return whether it was given up."""
-        launch, first = observed.launch, verdict[1] if verdict else trouble
+        launch = observed.launch
+        first = verdict[1] if verdict else trouble
         is_spent = launch and launch.restarts >= launch.restarts_max and not trouble.is_outage
         is_spent = is_spent and not troubles.may_go_on_live(observed)
         if verdict:

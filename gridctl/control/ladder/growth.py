@@ -42,8 +42,10 @@ from gridctl.runbook.restart.resizing import allowed_sizes
 _RESTART_S, _STARTUP_S = 5.0, 10.0
 #: The pause after a refusal or a failure. It doubles each time, up to the maximum.
 _RETRY_S, _RETRY_S_MAX = 15.0, 3600.0
-#: For how long a job's lost nodes and failed grows count, and how many grows may fail within that time.
-_LATELY_S, _FAILURES_MAX = 86_400.0, 3
+#: For how long a job's lost nodes and failed grows count.
+_LATELY_S = 86_400.0
+#: How many grows may fail within that time.
+_FAILURES_MAX = 3
 #: A node is taken untested after this many inconclusive tests, as happens if its agent has no torch.
 _UNKNOWN_TESTS = 2
 _RUN_S = 7200.0
@@ -109,7 +111,8 @@ class Growth:
         await cancel_all(*self._tasks.values())
 
     def _journal_size(self, name: str, observed: JobObservation) -> None:
-        state, job = self._fleet.state, observed.job
+        state = self._fleet.state
+        job = observed.job
         known = state.sizes.smaller.get(name)
         if job and job.state == "training" and observed.is_alive:
             ranks = job.world_size - len(job.absent)
@@ -119,7 +122,8 @@ class Growth:
             )
             text = f"{name} runs on {ranks} of its {plural(full_ranks, 'rank')}"
         elif known and not observed.is_alive:
-            change, text = msgspec.structs.replace(known, ranks=0), f"{name} has ended while it was smaller"
+            change = msgspec.structs.replace(known, ranks=0)
+            text = f"{name} has ended while it was smaller"
         else:
             return
         if change.ranks != (known.ranks if known else change.full_ranks):
@@ -128,7 +132,8 @@ class Growth:
 
     def _consider(self, job: Job, observed: JobObservation) -> None:
         """Track the free nodes, and begin to grow the job if that is due."""
-        watch, now_unix_s = self._watches.setdefault(job.name, _Watch()), time.time()
+        watch = self._watches.setdefault(job.name, _Watch())
+        now_unix_s = time.time()
         room = self._room(job, observed)
         watch.free_since_unix_s = {name: watch.free_since_unix_s.get(name, now_unix_s) for name in room}
         watch.tests = Counter({name: watch.tests[name] for name in room})
@@ -169,7 +174,8 @@ class Growth:
             await self._fleet.ops.preempt(job.ranks[:1], Preempt("warn", text))
 
     def _may_grow(self, job: Job, observed: JobObservation) -> bool:
-        fleet, state = self._fleet, self._fleet.state
+        fleet = self._fleet
+        state = self._fleet.state
         is_busy = job.name in state.recoveries.open or job.name in state.divergences.open
         if (
             not fleet.policy.unattended
@@ -184,7 +190,8 @@ class Growth:
 
     def _room(self, job: Job, observed: JobObservation) -> dict[str, list[list[int]]]:
         """Return the free places for a rank on each healthy node. A place is a list of GPUs."""
-        fleet, launch = self._fleet, observed.launch
+        fleet = self._fleet
+        launch = observed.launch
         room: dict[str, list[list[int]]] = defaultdict(list)
         # A live grow needs a parked process. A restart takes the job's idle runners themselves, and not the
         # spares that those runners have parked.
@@ -227,7 +234,8 @@ class Growth:
 
     def _needs_test(self, job: str, name: str, watch: _Watch) -> bool:
         """Return whether the node lacks a test from this boot, and from after the job last lost it."""
-        state, status = self._fleet.state, self._fleet.nodes[name].status
+        state = self._fleet.state
+        status = self._fleet.nodes[name].status
         last = state.maintenance.tests.get(name)
         if last is None or status is None or last.boot_id != status.boot_id:
             return True
@@ -274,7 +282,8 @@ class Growth:
 
     def _failures(self, job: str) -> int:
         """Count the job's automatic grows that have failed lately. A person's abort uses up all tries."""
-        state, count = self._fleet.state, 0
+        state = self._fleet.state
+        count = 0
         for name, (plan_id, _) in state.runs.items():
             plan = state.plans[plan_id]
             if plan.job == job and plan.requested_runbook == GROW:

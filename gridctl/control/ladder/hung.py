@@ -17,7 +17,8 @@ from gridctl.model.recovery.launches import Runner
 from gridctl.runbook.engine.calls import to_node
 
 _ASKED_AT_ONCE = 128
-_ANSWER_S, _ALL_ANSWERS_S = 10.0, 20.0
+_ANSWER_S = 10.0
+_ALL_ANSWERS_S = 20.0
 
 
 async def locate(

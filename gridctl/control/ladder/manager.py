@@ -57,8 +57,12 @@ class Ladder:
         tests: NodeTests,
     ) -> None:
         self._tests = tests
-        self._fleet, self._ops, self._monitor, self._runs = fleet, ops, monitor, runs
-        self._observer, self._allocations = JobObserver(fleet, monitor), allocations
+        self._fleet = fleet
+        self._ops = ops
+        self._monitor = monitor
+        self._runs = runs
+        self._observer = JobObserver(fleet, monitor)
+        self._allocations = allocations
         self._parts = fleet, ops, monitor, runs, self._observer, allocations
         self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}  #: by job and purpose
         self._errors: dict[tuple[str, str], str] = {}
@@ -70,7 +74,8 @@ class Ladder:
         if self._fleet.read_only:
             return
         accounts.journal_recoveries(self._fleet)
-        observations, state = dict(self._observer.all()), self._fleet.state
+        observations = dict(self._observer.all())
+        state = self._fleet.state
         in_runs = {state.run(run).job for run in state.unfinished_runs()}
         for known in self._monitor.jobs:
             if (known.name in observations or known.name in in_runs) and self._allocations.end_of(known):
@@ -90,7 +95,8 @@ class Ladder:
         """
         if record.kind == "progress" and not self._fleet.read_only:
             accounts.note_first_step(self._fleet, record)
-        state, job = record.v.get("state"), record.v.get("job")
+        state = record.v.get("state")
+        job = record.v.get("job")
         if record.kind != "session" or record.v.get("role") != "runner" or self._fleet.read_only:
             return
         if state == "failed" and isinstance(job, str):

@@ -28,7 +28,8 @@ class JobObserver:
     """Builds a `JobObservation` from the latest polls, findings and GPU samples."""
 
     def __init__(self, fleet: KnownFleet, monitor: IncidentMonitor) -> None:
-        self._fleet, self._monitor = fleet, monitor
+        self._fleet = fleet
+        self._monitor = monitor
 
     def all(self) -> Iterator[tuple[str, JobObservation]]:
         """Yield each job that has a runner or an active rank."""
@@ -85,7 +86,8 @@ class JobObserver:
         }
 
     def _gpu_state(self, runner: Runner) -> str:
-        samples, states = self._fleet.devices.samples_for(runner.node.name), set()
+        samples = self._fleet.devices.samples_for(runner.node.name)
+        states = set()
         gpus = {f"gpu:{gpu}" for gpu in runner.gpus} or {name for name in samples if name.startswith("gpu:")}
         for sample in filter(None, map(samples.get, gpus)):
             used, power, limit = (
@@ -103,7 +105,9 @@ class Scenes:
     """
 
     def __init__(self, fleet: KnownFleet, monitor: IncidentMonitor) -> None:
-        self._fleet, self._monitor, self._observer = fleet, monitor, JobObserver(fleet, monitor)
+        self._fleet = fleet
+        self._monitor = monitor
+        self._observer = JobObserver(fleet, monitor)
         self._last: Scene | None = None
         self._due_s = 0.0
 
@@ -116,7 +120,9 @@ class Scenes:
         return replace(self._last, owns=owns) if owns else self._last
 
     def _gather(self) -> Scene:
-        fleet, state, monitor = self._fleet, self._fleet.state, self._monitor
+        fleet = self._fleet
+        state = self._fleet.state
+        monitor = self._monitor
         return Scene(
             nodes=dict(fleet.nodes),
             policy=fleet.policy,

@@ -29,7 +29,8 @@ def begin(state: JournalState, job: str, trouble: Trouble) -> None:
         incident = min(stalls, key=lambda found: found.node != trouble.node).id
     else:
         hangs = (i.id for i in own if i.kind == SILENT_HANG and i.opened_unix_s >= trouble.since_unix_s)
-        incident, kind = next(hangs, f"i-{secrets.token_hex(4)}"), _KINDS.get(trouble.kind, ladder.JOB_FAILED)
+        incident = next(hangs, f"i-{secrets.token_hex(4)}")
+        kind = _KINDS.get(trouble.kind, ladder.JOB_FAILED)
         node = trouble.node if trouble.kind == "lost" else ""
         open_incident(state, incident, kind, node, job, f"{job} is stalled: {trouble.text}")
         _find(state, incident, kind, node, job, [trouble.text])

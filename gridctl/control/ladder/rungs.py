@@ -61,8 +61,12 @@ class Rungs:
         incident: str,
         bad_node: str,
     ) -> None:
-        self._poll, self._ops, self._runs, self._observer = poll, ops, runs, observer
-        self._job, self._bad_node = job, bad_node
+        self._poll = poll
+        self._ops = ops
+        self._runs = runs
+        self._observer = observer
+        self._job = job
+        self._bad_node = bad_node
         self._request = Request(job=job, incident=incident, who=PROPOSER)
 
     async def fence(self, trouble: Trouble) -> Plan:
@@ -76,7 +80,8 @@ class Rungs:
         # steps show whether it does.
         harmless = (NOT_PROVEN, STEPS_DIFFER) if plan.uses_snapshot else (NOT_PROVEN,)
         differences = [blocker.text for blocker in plan.blockers if blocker.code not in harmless]
-        job, codes = self._observer.of(self._job).job, {blocker.code for blocker in plan.blockers}
+        job = self._observer.of(self._job).job
+        codes = {blocker.code for blocker in plan.blockers}
         helps = codes and codes <= {NOT_PROVEN, VARIABLES_LOST, STEPS_DIFFER}
         if helps and job and job.replication and plan.request and not by_standbys(plan):
             # Repeating a few steps from a snapshot is cheaper than going on with doubtful state.
@@ -147,7 +152,8 @@ class Rungs:
 
     async def _park_in_place(self) -> None:
         """Park a spare on the GPU of each dead rank, and wait for it. Failing that, plans use the pool."""
-        began_s, is_asked = time.monotonic(), False
+        began_s = time.monotonic()
+        is_asked = False
         asked: set[str] = set()
         while (waited_s := time.monotonic() - began_s) < _PARK_S:
             observed = self._observer.of(self._job)

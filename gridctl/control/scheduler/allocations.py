@@ -35,19 +35,24 @@ class Allocations:
         schedulers: Schedulers,
         on_answer: Callable[[], None],
     ) -> None:
-        self._files, self._poll, self._known = files, poll, known
-        self._schedulers, self._on_answer = schedulers, on_answer
+        self._files = files
+        self._poll = poll
+        self._known = known
+        self._schedulers = schedulers
+        self._on_answer = on_answer
         self._running: set[tuple[str, int]] = set()  #: with how often each had been requeued
         self._asked_s: dict[str, float] = {}  #: when the last question began that was answered
         self._stalls: dict[str, tuple[frozenset[str], float]] = {}  #: job -> its dead, and since when
         self._tasks: set[asyncio.Task[None]] = set()
         self._asking: asyncio.Task[None] | None = None
-        self._polled_s, self._error = float("-inf"), ""
+        self._polled_s = float("-inf")
+        self._error = ""
         self._tried: set[str] = set()
 
     async def tick(self, jobs: list[Job]) -> None:
         """Ask in the background about those that are new or due, or whose job is disturbed."""
-        now_s, used = time.monotonic(), set(self._used(jobs))
+        now_s = time.monotonic()
+        used = set(self._used(jobs))
         self._stalls = {j.name: self._stalls[j.name] for j in jobs if j.name in self._stalls}
         for name in [name for name, at_s in self._asked_s.items() if now_s - at_s > _KEPT_S]:
             if name not in used:
@@ -61,7 +66,8 @@ class Allocations:
         due = {name for name in homes if now_s - self._asked_s.get(name, 0.0) >= _DISTURBED_POLL_S}
         due |= used - self._tried
         if now_s - self._polled_s >= _POLL_S:
-            due, self._polled_s = used, now_s
+            due = used
+            self._polled_s = now_s
         if due:
             self._tried = (self._tried | due) & used
             self._asking = self._start(due)
@@ -95,7 +101,8 @@ class Allocations:
     def is_in_doubt(self, job: Job) -> bool:
         """Return whether a job's stall is, or may yet turn out to be, only its end."""
         dead = frozenset(rank.session for rank in job.ranks if rank.state not in ACTIVE_STATES)
-        seat, now_s = lifetimes.home_of(job), time.monotonic()
+        seat = lifetimes.home_of(job)
+        now_s = time.monotonic()
         if job.name not in self._stalls or self._stalls[job.name][0] != dead:
             self._stalls[job.name] = dead, now_s
             if seat and self._has_scheduler:
@@ -137,7 +144,8 @@ class Allocations:
                 log.warning("cannot ask the scheduler about running jobs: %s", error)
             self._error = str(error)
             return
-        self._error, latest = "", {name for name in ids if began_s > self._asked_s.get(name, 0.0)}
+        self._error = ""
+        latest = {name for name in ids if began_s > self._asked_s.get(name, 0.0)}
         self._asked_s |= dict.fromkeys(latest, began_s)
         for one in (one for one in found if one.id in latest):
             self._known[one.id] = one

@@ -29,10 +29,13 @@ from gridctl.runbook.scheduling import SchedulerView
 class KubernetesScheduler:
     """A drain is a taint. `check_leads` is called right before each write."""
 
-    name, away_code = KUBERNETES, "kubernetes-away"
+    name = KUBERNETES
+    away_code = "kubernetes-away"
 
     def __init__(self, cluster: Cluster, check_leads: Callable[[], None]) -> None:
-        self._cluster, self._kube, self._check_leads = cluster, cluster.client, check_leads
+        self._cluster = cluster
+        self._kube = cluster.client
+        self._check_leads = check_leads
 
     async def view(self, about: str = "") -> SchedulerView:
         found = await list_all(self._kube, "nodes", fields=about and f"metadata.name={about}")

@@ -60,7 +60,8 @@ class Schedulers:
 
     async def survey(self, about: str = "") -> tuple[SchedulerView, list[Workload]]:
         """Read nodes and workloads now, all or `about` one node. Raises `Refused` or `ConfigError`."""
-        views, workloads = [], []
+        views = []
+        workloads = []
         for scheduler in self._configured():
             try:  # nodes first: nothing starts on a node that was seen drained
                 views.append(await self._read(scheduler, about))
@@ -81,7 +82,8 @@ class Schedulers:
     async def tick(self) -> None:
         fleet = self._fleet
         for scheduler in self._configured():
-            sync, view = self._syncs[scheduler.name], fleet.scheduling
+            sync = self._syncs[scheduler.name]
+            view = fleet.scheduling
             if sync.task and not sync.task.done():
                 continue
             due: dict[str, object] = {
@@ -90,7 +92,8 @@ class Schedulers:
                 if node.status and is_due(fleet, scheduler.name, name) and not fleet.read_only
             }
             if due != sync.due or time.monotonic() > sync.next_s:
-                sync.due, sync.next_s = due, time.monotonic() + _POLL_S
+                sync.due = due
+                sync.next_s = time.monotonic() + _POLL_S
                 sync.task = asyncio.create_task(self._sync(scheduler, sync))
 
     async def close(self) -> None:
@@ -139,7 +142,8 @@ class Schedulers:
 
 def is_due(fleet: FleetState, scheduler: str, name: str) -> bool:
     """Return whether the node's cordon, or its end, has yet to be mirrored."""
-    node, drain = fleet.nodes.get(name), fleet.state.drains.get(scheduler, name)
+    node = fleet.nodes.get(name)
+    drain = fleet.state.drains.get(scheduler, name)
     if not (node and node.reachable and node.status):
         return False
     if node.status.cordon_owner == "gridctl":
@@ -164,8 +168,10 @@ async def _drain(fleet: FleetState, scheduler: Scheduler, node: SchedulerNode, w
     runs = [run for run in fleet.state.all_runs() if run.node == node.name]
     who, incident = (runs[-1].who, runs[-1].incident) if runs else (POLICY, "")
     gate = Gate(who=who, reason=f"cordoned: {why}")
-    reason, begun = reason_of(who, gate.reason, incident), fleet.state.drains.get(scheduler.name, node.name)
-    what, text = ACTIONS[scheduler.name][0], f"{node.name}: no new jobs"
+    reason = reason_of(who, gate.reason, incident)
+    begun = fleet.state.drains.get(scheduler.name, node.name)
+    what = ACTIONS[scheduler.name][0]
+    text = f"{node.name}: no new jobs"
     about = {"node": node.name, "incident": incident, "drain": reason}
     if node.own_reason in (reason, begun and begun.drain):  # made, but not recorded as done
         audit = MirrorAudit(what=what, node=node.name, state="done", drain=node.own_reason, incident=incident)
@@ -175,7 +181,8 @@ async def _drain(fleet: FleetState, scheduler: Scheduler, node: SchedulerNode, w
 
 
 async def _resume(fleet: FleetState, scheduler: Scheduler, node: SchedulerNode) -> None:
-    drain, what = fleet.state.drains.get(scheduler.name, node.name), ACTIONS[scheduler.name][1]
+    drain = fleet.state.drains.get(scheduler.name, node.name)
+    what = ACTIONS[scheduler.name][1]
     assert drain is not None
     about = {"node": node.name, "incident": drain.incident, "drain": ""}
     other = "" if node.own_reason == drain.drain else f"the drain reason of {node.name} has changed"

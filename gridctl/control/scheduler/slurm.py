@@ -12,7 +12,8 @@ from gridctl.runbook.slurm.drains import SlurmView, scheduler_node
 class SlurmScheduler:
     """Slurm has no conditional update: a drain set between our read and our write is overwritten."""
 
-    name, away_code = SLURM, "slurm-away"
+    name = SLURM
+    away_code = "slurm-away"
 
     def __init__(self, slurm: Slurm) -> None:
         self._slurm = slurm

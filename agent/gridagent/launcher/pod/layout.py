@@ -18,7 +18,8 @@ FIELDS = {
     "POD_JOB_UID": "metadata.labels['batch.kubernetes.io/controller-uid']",
 }
 _MASTER_PORT = "29500"
-_PODS_MAX, _RANKS_PER_POD_MAX = 100_000, 1024
+_PODS_MAX = 100_000
+_RANKS_PER_POD_MAX = 1024
 
 
 @dataclass(frozen=True)

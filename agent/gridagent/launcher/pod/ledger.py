@@ -60,7 +60,8 @@ class Ledger:
 
     def __init__(self, layout: Layout, launcher: str, hold_s: float, *, quorum: bool = False) -> None:
         self._quorum = quorum  #: the job trains on, and can finish, without a minority of its ranks
-        self._layout, self._silent_s = layout, max(hold_s, SILENT_S)
+        self._layout = layout
+        self._silent_s = max(hold_s, SILENT_S)
         self.view = View(layout.job_uid, layout.index, launcher)
         self._answered_s: dict[int, float] = {}
         self._beat_s = 0.0

@@ -30,7 +30,9 @@ from gridagent.local.environment import EXIT_LEFT, hold_s, seat_from_environment
 from gridagent.users.guest_home import guest_of
 from gridagent.wire.quorum import is_wanted
 
-_POLL_S, _ROUND_S, _REMIND_S = 0.1, 0.5, 30.0
+_POLL_S = 0.1
+_ROUND_S = 0.5
+_REMIND_S = 30.0
 #: How many pods are asked in a round. News reaches N pods in about log N rounds.
 _ASKED = 4
 #: How long to wait for the other pods to start, as torch does for its ranks.
@@ -56,7 +58,8 @@ class Worker:
         self._process = subprocess.Popen(
             [sys.executable, "-m", "gridagent", *args], env=self._environment, process_group=0
         )
-        self.pid, self.report = self._process.pid, RankReport(ranks)
+        self.pid = self._process.pid
+        self.report = RankReport(ranks)
         self.stop: notes.Note | None = None  #: why the launcher ends it
         self.outdated_s: float | None = None  #: since when another process is known to have its rank
 

@@ -74,7 +74,8 @@ class CheckpointWatch:
         before_bytes = written_bytes() or 0
         earliest_unix_s = self._looked_unix_s
         self._looked_unix_s = time.time()
-        (newest_ns, size_bytes), own_bytes = self._scan(), written_bytes()
+        newest_ns, size_bytes = self._scan()
+        own_bytes = written_bytes()
         is_new = newest_ns > self._newest_ns
         self._newest_ns = max(newest_ns, self._newest_ns)
         if not is_new or before_bytes < self._own_bytes:  # the latter after a restart

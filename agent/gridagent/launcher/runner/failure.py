@@ -13,7 +13,9 @@ from gridagent.common.redact import redacted_text
 from gridagent.local.environment import EXIT_REQUEUE
 from gridagent.wire.runner import Failure
 
-_TEXT_CHARS_MAX, _NEXT_LINES_MAX, _CAUSES_MAX = 300, 4, 3
+_TEXT_CHARS_MAX = 300
+_NEXT_LINES_MAX = 4
+_CAUSES_MAX = 3
 #: What torch, torchrun and mpirun put before each line of a rank, and terminal colours.
 _PREFIX = re.compile(r"^(\[(rank|default)?[0-9,]+\](<std\w+>)?: ?)+|\x1b\[[0-9;]*[A-Za-z]", re.MULTILINE)
 _TRACEBACK = re.compile(

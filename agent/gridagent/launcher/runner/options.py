@@ -13,10 +13,13 @@ from gridagent.wire.quorum import is_wanted
 from gridagent.wire.runner import MAX_RESTARTS
 from gridagent.wire.sizes import Sizes, parse_sizes
 
-_HANG, _SIGNAL = "GRIDAGENT_HANG_TIMEOUT", "GRIDAGENT_CHECKPOINT_SIGNAL"
-_FOLDER, _WARM = "GRIDAGENT_CHECKPOINT_DIR", "GRIDAGENT_KEEP_WARM"
+_HANG = "GRIDAGENT_HANG_TIMEOUT"
+_SIGNAL = "GRIDAGENT_CHECKPOINT_SIGNAL"
+_FOLDER = "GRIDAGENT_CHECKPOINT_DIR"
+_WARM = "GRIDAGENT_KEEP_WARM"
 _TEST = "GRIDAGENT_TEST_NODES"
-_NODES, _ANY_SIZE = "GRIDAGENT_NNODES", "GRIDAGENT_ANY_SIZE"
+_NODES = "GRIDAGENT_NNODES"
+_ANY_SIZE = "GRIDAGENT_ANY_SIZE"
 #: Fixed at the first start, since a launcher's own variables describe only the present size.
 _RANKS_PER_NODE = "GRIDAGENT_RANKS_PER_NODE"
 #: Option -> its variable, value and help.
@@ -31,7 +34,8 @@ _OPTIONS = {
     "--any-size": (_ANY_SIZE, "yes|no", "also choose sizes that change the global batch (default: no)"),
 }
 VARIABLES = (*(variable for variable, _, _ in _OPTIONS.values()), _RANKS_PER_NODE)
-_RESTARTS_MAX, _HANG_S_MAX = 1_000_000, 30 * 86_400
+_RESTARTS_MAX = 1_000_000
+_HANG_S_MAX = 30 * 86_400
 
 
 @dataclass(frozen=True)

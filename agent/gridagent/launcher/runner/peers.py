@@ -16,10 +16,13 @@ import msgspec
 
 from gridagent.wire.runner import FENCE_S, End, Peer
 
-_ROUND_S, _TIMEOUT_S = 1.0, 2.0
+_ROUND_S = 1.0
+_TIMEOUT_S = 2.0
 #: In a job of one node nobody can be cut off, so a runner that has a rank asks less often.
 _HOME_ROUND_S = 2.0
-_LINE_BYTES_MAX, _ASKERS_MAX, _THREADS = 4096, 1024, 8
+_LINE_BYTES_MAX = 4096
+_ASKERS_MAX = 1024
+_THREADS = 8
 
 
 class View(msgspec.Struct, frozen=True):

@@ -85,7 +85,8 @@ class Progress:
             if is_under_way and self._progressed_s is not None:
                 self.longest_quiet_s = max(self.longest_quiet_s, round(now.t_s - self._progressed_s))
             self._progressed_s = now.t_s
-        self._own_changes += has_written or has_collective
+        if has_written or has_collective:
+            self._own_changes += 1
         if has_collective:
             if self._collective_changes >= _START_UP_SAMPLES // 2:
                 self._gaps_s.append(now.t_s - self._collective_s)

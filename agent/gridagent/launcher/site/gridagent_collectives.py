@@ -43,7 +43,10 @@ def is_waiting(counts: dict[str, tuple[int, int]]) -> bool:
     """
     still = {name for name in counts if name in _seen and _seen[name][:2] == counts[name]}
     for name, (begun, done) in counts.items():
-        _seen[name] = begun, done, _seen[name][2] + (len(still) < len(counts)) if name in still else 0
+        overtaken = _seen[name][2] if name in still else 0
+        if name in still and len(still) < len(counts):
+            overtaken += 1
+        _seen[name] = begun, done, overtaken
     return any(begun > done and overtaken < _OVERTAKEN_MAX for begun, done, overtaken in _seen.values())
 
 

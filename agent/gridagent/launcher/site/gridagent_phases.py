@@ -66,7 +66,8 @@ class Sampler:
         del frame  # or its variables would outlive their function
         if phase == _LIBRARY:  # DDP, for one, waits inside backward()
             phase = WAITING if self._is_blocked() else COMPUTE
-        self._waits += phase == WAITING != self._phase
+        if phase == WAITING and self._phase != WAITING:
+            self._waits += 1
         self._phase = phase
         self._seconds[phase] += passed_s
         self._recent = [seconds * (1 - passed_s / _RECENT_S) for seconds in self._recent]

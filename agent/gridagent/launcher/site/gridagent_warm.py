@@ -180,7 +180,8 @@ def _run(words: list[str]) -> None:
         sys.argv[:] = ["-m", *words[2:]]
         runpy._run_module_as_main(words[1])  # type: ignore[attr-defined]
         return
-    sys.argv[:], main.__file__ = words, os.path.abspath(words[0])
+    sys.argv[:] = words
+    main.__file__ = os.path.abspath(words[0])
     with open(main.__file__, "rb") as file:
         code = compile(file.read(), main.__file__, "exec")
     exec(code, vars(main))
