@@ -101,9 +101,8 @@ class Handling:
         self.node_faults: list[Recovery] = []
         self.last_fault_of: dict[str, Recovery] = {}  #: by node
         self.starting: dict[str, list[Recovery]] = {}  #: by job: it was restarted, and no step is seen yet
-        self.unjournaled: dict[
-            int, Recovery
-        ] = {}  #: by `id`: faults that have changed; the reader empties it
+        #: Faults that have changed, by incident, job and time. The reader empties it.
+        self.unjournaled: dict[tuple[str, str, float], Recovery] = {}
         # These four are by incident.
         self.symptom_unix_s: dict[str, float] = {}  #: when it opened, or its last symptom was journaled
         self.gave_up: dict[str, Escalation] = {}  #: by the ladder
@@ -121,7 +120,8 @@ class Handling:
 
     def take(self, record: RecordData, t_unix_s: float, incident: Incident) -> None:
         """Fold in one record of `incident`."""
-        name, text = incident.id, str(record.text or "")
+        name = incident.id
+        text = str(record.text or "")
         self.symptom_unix_s.setdefault(name, t_unix_s)
         self._take_account(record, t_unix_s, incident)
         if isinstance(record, Detection):
@@ -219,11 +219,12 @@ class Handling:
 
     def _changed(self, recovery: Recovery) -> None:
         if recovery.outcome == RECOVERED and not recovery.is_swap:
-            self.unjournaled[id(recovery)] = recovery
+            self.unjournaled[recovery.incident, recovery.job, recovery.t_unix_s] = recovery
 
     def _take_plan(self, record: PlanRecord) -> None:
         plan = record.plan
-        runbook, lost = plan.get("runbook", ""), plan.get("cost", {}).get("steps_lost")
+        runbook = plan.get("runbook", "")
+        lost = plan.get("cost", {}).get("steps_lost")
         if (traits := traits_of(runbook)).restarts or traits.cutover:
             self._plans[plan["id"]] = _Plan(
                 runbook,
@@ -258,11 +259,9 @@ class Handling:
             recovery.rung = plan.runbook
         if not recovery.is_swap:
             self._recovering[plan.job] = recovery
-        recovery.outcome, recovery.person, recovery.tried_unix_s = (
-            RUNNING,
-            person or recovery.person,
-            t_unix_s,
-        )
+        recovery.outcome = RUNNING
+        recovery.person = person or recovery.person
+        recovery.tried_unix_s = t_unix_s
         recovery.advance(t_unix_s, plan.runbook)
         recovery.is_loss |= plan.assume_dead
         self._add_nodes(recovery, plan.origins)
@@ -274,7 +273,9 @@ class Handling:
         return last if last and last.outcome == GAVE_UP and not last.is_swap else None
 
     def _take_progress(self, record: RecordData, run: str, t_unix_s: float) -> None:
-        kind, state, text = record.KIND, record.state, str(record.text or "")
+        kind = record.KIND
+        state = record.state
+        text = str(record.text or "")
         recovery, plan = self._runs[run]
         if isinstance(record, Audit) and record.who is not None and record.who != _POLICY:
             recovery.person = record.who
@@ -286,10 +287,8 @@ class Handling:
             if state == "done":
                 recovery.steps_lost = plan.steps_lost
                 self._changed(recovery)
-        if (
-            recovery.by_ladder and not recovery.person
-        ):  # it goes on to the next rung, and reports the end itself
-            return
+        if recovery.by_ladder and not recovery.person:
+            return  # the ladder goes on to the next rung, and reports the end itself
         if kind == "run" and state == "done":
             if not recovery.is_swap and recovery.stalled_s is None:  # no step has told when the job went on
                 recovery.stalled_s = max(0.0, t_unix_s - recovery.t_unix_s)
@@ -300,15 +299,14 @@ class Handling:
             )
             self._end(recovery, GAVE_UP, t_unix_s)
         elif kind == "run" and state == "running":
-            recovery.outcome, recovery.tried_unix_s = RUNNING, t_unix_s
+            recovery.outcome = RUNNING
+            recovery.tried_unix_s = t_unix_s
         elif topics.topic_of(record) == topics.RUN_INTERRUPTED:
             self.asked[recovery.incident] = Escalation(t_unix_s, text)
 
     def _take_ladder(self, record: Note, t_unix_s: float, incident: Incident) -> None:
-        event, job = (
-            msgspec.convert(record.ladder, LadderEvent),
-            incident.job if record.job is None else record.job,
-        )
+        event = msgspec.convert(record.ladder, LadderEvent)
+        job = incident.job if record.job is None else record.job
         recovery = self._recovering.get(job)
         if event.event != "trouble":
             recovery = recovery or next(reversed(self.by_incident.get(incident.id, ())), None)
@@ -319,7 +317,8 @@ class Handling:
             tenant = incident.tenant if incident.job == job else ""
             recovery = self._begin(incident, job, record.node or "", tenant, t_unix_s)
         if event.trouble and not recovery.by_ladder:
-            recovery.t_unix_s, recovery.what = event.trouble.since_unix_s, event.trouble.text
+            recovery.t_unix_s = event.trouble.since_unix_s
+            recovery.what = event.trouble.text
             recovery.trouble = event.trouble
             recovery.stood_unix_s = event.trouble.since_unix_s
             self.starting.pop(job, None)  # its next step follows this stall, and not the last
@@ -338,7 +337,9 @@ class Handling:
                 lines = incident.findings[-1].get("why", ()) if incident.findings else ()
                 self.gave_up[incident.id] = Escalation(t_unix_s, str(record.text or ""), lines)
         elif event.event not in ("refused", "doubts", "stuck"):
-            recovery.outcome, recovery.tried_unix_s, self._recovering[job] = RUNNING, t_unix_s, recovery
+            recovery.outcome = RUNNING
+            recovery.tried_unix_s = t_unix_s
+            self._recovering[job] = recovery
             recovery.advance(t_unix_s, event.event, event.rung)
 
     def _judge_last_restart(self, job: str, trouble: Trouble) -> None:
@@ -369,7 +370,9 @@ class Handling:
             self.by_node[node].append(recovery)
 
     def _end(self, recovery: Recovery, outcome: str, t_unix_s: float) -> None:
-        recovery.outcome, recovery.headway_unix_s, recovery.reached = outcome, t_unix_s, set()
+        recovery.outcome = outcome
+        recovery.headway_unix_s = t_unix_s
+        recovery.reached = set()
         if self._recovering.get(recovery.job) is recovery:
             del self._recovering[recovery.job]
         self._changed(recovery)
