@@ -5,7 +5,7 @@ SQL reads the copy that `control/ladder/accounts.py` journals.
 """
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
@@ -57,6 +57,9 @@ class Recovery(FaultRecord, kw_only=True):
             self.reached.add(point)
             self.headway_unix_s = t_unix_s
 
+    def add_lost_nodes(self, nodes: Iterable[str]) -> None:
+        self.lost_nodes = sorted({*self.lost_nodes, *nodes} - {""})
+
     def entry(self) -> FaultRecord:
         """Return the record that every screen shows."""
         found = FaultRecord(**{name: getattr(self, name) for name in FaultRecord.__struct_fields__})
@@ -87,6 +90,7 @@ class _Plan(NamedTuple):
     repeats_steps: bool
     restarts: bool
     gpus: int | None
+    lost_nodes: set[str]
 
 
 class Handling:
@@ -238,6 +242,7 @@ class Handling:
                 (plan.get("request") or {}).get("before_step", -1) >= 0,
                 traits.restarts,
                 _gpus_of(plan),
+                _lost_nodes_of(plan),
             )
 
     def _take_gate(self, record: GateRecord, t_unix_s: float, incident: Incident) -> None:
@@ -264,6 +269,7 @@ class Handling:
         recovery.tried_unix_s = t_unix_s
         recovery.advance(t_unix_s, plan.runbook)
         recovery.is_loss |= plan.assume_dead
+        recovery.add_lost_nodes(plan.lost_nodes)
         self._add_nodes(recovery, plan.origins)
         self._runs[record.run] = recovery, plan
 
@@ -324,7 +330,9 @@ class Handling:
             self.starting.pop(job, None)  # its next step follows this stall, and not the last
             self._judge_last_restart(job, event.trouble)
         recovery.by_ladder = True
-        recovery.is_loss |= bool(event.trouble and event.trouble.kind == "lost")
+        if event.trouble and event.trouble.kind == "lost":
+            recovery.is_loss = True
+            recovery.add_lost_nodes([event.trouble.node, *event.trouble.also_lost])
         self._add_nodes(recovery, {record.node or ""})
         if event.rung and event.event in ("tried", RECOVERED):
             recovery.rung = event.rung
@@ -393,6 +401,16 @@ def _node_fault(node: str, t_unix_s: float, incident: Incident) -> Recovery:
         tenant=incident.tenant,
         is_node_fault=True,
     )
+
+
+def _lost_nodes_of(plan: dict[str, Any]) -> set[str]:
+    """Return the nodes of a plan's dead ranks. A restart marks none as dead, but leaves out silent nodes."""
+    answering = {member.get("node") for member in plan.get("members", ())}
+    return {
+        move.get("origin", "")
+        for move in plan.get("moves", ())
+        if move.get("dead") or move.get("origin") not in answering
+    }
 
 
 def _gpus_of(plan: dict[str, Any]) -> int | None:

@@ -4,6 +4,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 
 from gridagent.common.plural import plural
+from gridagent.wire.proof import DIFFERS, IDENTICAL, NOISE, NOT_CHECKED
 from gridctl.model.display import units
 from gridctl.model.display.digest import (
     AWAITING_REPAIR,
@@ -27,6 +28,7 @@ from gridctl.notify.schedule import DIGEST, Notice, NoticeHistory
 _QUIET = ("mail", "slack", "webhook")
 #: Of each section of a message. Chat services refuse long ones.
 _ROWS_MAX = 30
+_REPEATS = {IDENTICAL: "proved", NOISE: "within noise", DIFFERS: "DIFFER", NOT_CHECKED: "not checked"}
 _OUTCOMES = {
     RUNNING: "being recovered",
     GAVE_UP: "left to a person",
@@ -141,6 +143,8 @@ def _waiting_text(waiting: Waiting) -> str:
 
 def _row(entry: FaultRecord, outcome: str) -> list[str]:
     steps = "?" if entry.steps_lost is None else str(entry.steps_lost)
+    if entry.repeats:
+        outcome += f", repeated steps {_REPEATS.get(entry.repeats, entry.repeats)}"
     return [
         _time(entry.t_unix_s),
         entry.job,
@@ -148,7 +152,7 @@ def _row(entry: FaultRecord, outcome: str) -> list[str]:
         units.duration(entry.stalled_s) + (" + start" if entry.lacks_startup else ""),
         steps,
         outcome,
-        entry.what,
+        f"{entry.what}; {entry.extent}" if entry.extent else entry.what,
     ]
 
 

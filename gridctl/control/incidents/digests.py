@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from gridagent.wire.rehearsal import is_rehearsal
 from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.incidents.job_notices import routine, severity_of
-from gridctl.control.incidents.repairs import awaiting_repair
+from gridctl.control.incidents.repairs import list_repairs
 from gridctl.control.incidents.unattended import TAKE_UP_S, judge_now, out_of_service
 from gridctl.detect.job.dead_jobs import JOB_DIED
 from gridctl.detect.job.dead_ranks import KINDS as STALLS
@@ -22,7 +22,6 @@ from gridctl.model.display.digest import (
     Digest,
     FaultRecord,
     NodeOut,
-    Repair,
     Waiting,
 )
 from gridctl.model.fleet import Node
@@ -61,20 +60,17 @@ def gather(
         if since_unix_s <= recovery.t_unix_s < until_unix_s and is_chosen(recovery)
     ]
     recoveries.sort(key=lambda recovery: recovery.t_unix_s)
-    faults: list[FaultRecord] = [c.entry() for c in recoveries if c.job and not c.is_swap]
+    faults = [_record_of(fleet, recovery) for recovery in recoveries if recovery.job and not recovery.is_swap]
     other_faults = [recovery.entry() for recovery in recoveries if not recovery.job]
-    swaps = [recovery.entry() for recovery in recoveries if recovery.is_swap]
+    swaps = [_record_of(fleet, recovery) for recovery in recoveries if recovery.is_swap]
     waiting = _waiting(
         fleet, list(filter(is_chosen, incidents.open())), now_unix_s, whole=not (job or tenant)
     )
     waiting = _with_stopped_runs(fleet, waiting, job, tenant)
-    repairs = [
-        Repair(t_unix_s=incident.opened_unix_s, node=name, incident=incident.id, title=incident.title)
-        for name, incident in awaiting_repair(fleet).items()
-        if is_chosen(incident)
-    ]
+    repairs = list_repairs(fleet, job, tenant)
     skipped = _skipped(fleet, since_unix_s, job, recoveries if tenant else None)
     smaller = _smaller(fleet, (since_unix_s, min(until_unix_s, now_unix_s)), job, tenant)
+    concerned = {name for recovery in recoveries for name in (recovery.node, *recovery.lost_nodes)}
     digest = Digest(
         since_unix_s=since_unix_s,
         until_unix_s=until_unix_s,
@@ -86,7 +82,7 @@ def gather(
         faults=faults,
         other_faults=other_faults,
         swaps=swaps,
-        nodes_out=_nodes_out(fleet, {recovery.node for recovery in recoveries}, job, tenant),
+        nodes_out=_nodes_out(fleet, concerned, job, tenant),
     )
     return _for_tenant(fleet, digest, tenant) if tenant else digest
 
@@ -98,6 +94,11 @@ def _for_tenant(fleet: KnownFleet, digest: Digest, tenant: str) -> Digest:
     foreign = {c.job for c in known if c.tenant != tenant} - {c.job for c in known if c.tenant == tenant}
     foreign = (foreign - fleet.nodes.keys()) | foreign_jobs(fleet.nodes, tenant)
     return msgspec.convert(masked(msgspec.to_builtins(digest), foreign.__contains__), Digest)
+
+
+def _record_of(fleet: KnownFleet, recovery: Recovery) -> FaultRecord:
+    run = fleet.state.run(recovery.run) if recovery.run in fleet.state.runs else None
+    return recovery.entry().with_repeats(run)
 
 
 def _nodes_out(fleet: KnownFleet, concerned: set[str], job: str, tenant: str) -> list[NodeOut]:
@@ -159,7 +160,7 @@ def _with_node_faults(
     stalls: dict[str, list[Recovery]] = defaultdict(list)  # by incident, and by node
     for recovery in handled:
         if not recovery.is_swap and recovery.t_unix_s >= since_unix_s - _STALL_MAX_S:
-            for name in {recovery.incident, recovery.node, *recovery.nodes}:
+            for name in {recovery.incident, recovery.node, *recovery.nodes, *recovery.lost_nodes}:
                 stalls[name].append(recovery)
     marked: dict[int, Recovery] = {}
     added = []

@@ -202,7 +202,8 @@ def _lost(observed: JobObservation) -> Iterator[Trouble]:
         }
         silent |= missed.keys() if len(known) < observed.launch.world_size else set()
     stepped_unix_s = observed.stepped_unix_s
-    for name in sorted(silent & observed.nodes.keys()):
+    silent &= observed.nodes.keys()
+    for name in sorted(silent):
         node = observed.nodes[name]
         since_unix_s = missed.get(name) or node.seen_unix_s
         silent_s = observed.now_unix_s - since_unix_s
@@ -210,7 +211,11 @@ def _lost(observed: JobObservation) -> Iterator[Trouble]:
         is_down = name in observed.down and stepped_unix_s < since_unix_s + SILENT_S
         if is_missed or (silent_s > SILENT_S and (is_down or observed.is_stalled)):
             how = "has lost its ranks" if node.reachable else "does not answer"
-            yield Trouble(kind="lost", text=f"{name} {how}", since_unix_s=since_unix_s, node=name)
+            # Nodes that fail together pass the limit a poll apart, and only the first trouble is journaled.
+            others = sorted(silent - {name})
+            yield Trouble(
+                kind="lost", text=f"{name} {how}", since_unix_s=since_unix_s, node=name, also_lost=others
+            )
 
 
 def lost_nodes(observed: JobObservation) -> list[str]:

@@ -14,11 +14,12 @@ from gridctl.history.report.plots import plots
 from gridctl.history.report.source import Source
 from gridctl.journal.handling import Recovery
 from gridctl.journal.incidents import Incidents
+from gridctl.journal.repeats import RepeatRecords
 from gridctl.model.display import units
 from gridctl.model.display.digest import RECOVERED
 from gridctl.model.display.plan_text import is_compared
 from gridctl.model.plans import Plan
-from gridctl.model.records import PlanRecord, RunRecord, StepRecord, parse
+from gridctl.model.records import Note, PlanRecord, RunRecord, StepRecord, parse
 from gridctl.model.runs import Incident, Run
 from gridctl.model.security.attestation import ATTESTED, NOT_ATTESTED
 from gridctl.runbook.engine import progress
@@ -47,6 +48,7 @@ def report(source: Source) -> facts.IncidentReport:
             suppressed.append(found)
     times = _times(folded, evidence, cutovers)
     marks = list(_marks(folded, cutovers))
+    runs = {run.id: run for run in folded.runs}
     made = facts.IncidentReport(
         incident=msgspec.structs.replace(
             incident, merged=source.merged, part_of=source.part_of, timeline=[], findings=[], evidence=[]
@@ -55,7 +57,7 @@ def report(source: Source) -> facts.IncidentReport:
         summary=[],
         times=times,
         cost=_cost(cutovers, choices, folded.stalls, source.usd_per_gpu_h),
-        faults=[recovery.entry() for recovery in folded.faults],
+        faults=[recovery.entry().with_repeats(runs.get(recovery.run)) for recovery in folded.faults],
         evidence=evidence,
         archives=[_archive(found) for found in incident.evidence],
         suppressed=sorted(suppressed, key=lambda found: (found.t_unix_s, found.seq)),
@@ -90,6 +92,7 @@ class _IncidentState:
         self.phases = {record.seq for record in source.records if "phase" in record.data}
         self.plans: dict[str, tuple[Record, Plan]] = {}
         incidents, found = Incidents(), dict[str, tuple[str, Progress]]()
+        repeats = RepeatRecords()
         for record in source.records:
             try:
                 data = parse(record.kind, record.data)
@@ -99,6 +102,8 @@ class _IncidentState:
                     self.plans[plan.id] = (record, plan)
                 elif isinstance(data, RunRecord | StepRecord):
                     progress.fold_into(found, data, record.t_unix_s)
+                elif isinstance(data, Note):
+                    repeats.take_note(data)
             except _MALFORMED:
                 self.unread += 1
         handling = incidents.handling
@@ -108,11 +113,11 @@ class _IncidentState:
         self.stalls = [recovery for recovery in self.faults if _has_stalled(recovery)]
         known = incidents.get(source.incident)
         self.incident = known or Incident(id=source.incident, kind="", state="", title="", node="")
-        self.runs: list[Run] = [
-            progress.view(run, self.plans[plan][1], state, driven=True)
-            for run, (plan, state) in found.items()
-            if plan in self.plans
-        ]
+        self.runs: list[Run] = []
+        for run, (plan_id, state) in found.items():
+            if plan_id in self.plans:
+                _, plan = self.plans[plan_id]
+                self.runs.append(repeats.with_verdict(progress.view(run, plan, state, driven=True), plan))
 
     def convert_all(self, kind: str, make: Callable[[Record], T], of_type: str = "") -> list[T]:
         """Return `make(record)` for each well-formed record of a kind."""

@@ -306,6 +306,8 @@ def _runs(report: IncidentReport, clock: Clock) -> Iterator[Block]:
     for run in report.runs:
         why = f" ({' '.join(filter(None, (run.code, run.text)))})" if run.code or run.text else ""
         yield Text(f"{run.id} by {run.who or 'an unknown user'}, plan {run.plan}: {run.state}{why}")
+        if run.repeats_text:
+            yield Text(f"repeated steps: {run.repeats_text}")
         rows = [
             [
                 *clock.utc_and_local(step.started_unix_s),

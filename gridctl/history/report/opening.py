@@ -10,6 +10,7 @@ import msgspec
 
 from gridagent.common.plural import plural
 from gridagent.journal import Record
+from gridagent.wire.proof import DIFFERS
 from gridctl.detect.job import dead_ranks
 from gridctl.detect.job.dead_jobs import JOB_DIED
 from gridctl.history.report.facts import IncidentReport
@@ -33,8 +34,9 @@ _OUTCOMES = {"done": "completed", "aborted": "was aborted", "rolled-back": "was 
 def opening(report: IncidentReport, plans: Mapping[str, Plan], records: Sequence[Record]) -> list[str]:
     """Return the sentences. `plans` are the incident's, by id, and `records` its own."""
     story = _Story(report, plans, records)
+    extents = dict.fromkeys(fault.extent for fault in report.faults if fault.extent)
     sentences = {
-        "What failed": story.failure(),
+        "What failed": "; ".join([story.failure(), *extents]),
         "Effect": story.effect(),
         "Done": "; ".join(story.actions()),
         "Cost": story.cost(),
@@ -197,6 +199,8 @@ class _Story:
         what = ", ".join(filter(None, (plan.purpose, routes_of(plan))))
         outcome = _OUTCOMES.get(run.state, run.state) if run.state in ENDS else f"is still {run.state}"
         why = f": {_quote(run.text)}" if run.text and run.state != "done" else ""
+        if run.repeats == DIFFERS:
+            why += f", but {_quote(run.repeats_text)}"
         return f"run {run.id} by {run.who or 'an unknown user'} ({what}) {outcome}{why}"
 
     def cost(self) -> str:

@@ -4,8 +4,10 @@ import re
 
 import msgspec
 
+from gridctl.model.fleet import join_names
 from gridctl.model.recovery.sizes import SmallerSpan
 from gridctl.model.runbooks import RESTART
+from gridctl.model.runs import Run
 
 #: Outcomes. "ended": the job was cancelled, or went on by itself.
 RUNNING, RECOVERED, GAVE_UP, ENDED = "running", "recovered", "gave-up", "ended"
@@ -42,6 +44,22 @@ class FaultRecord(msgspec.Struct, kw_only=True):
     gpus: int | None = None  #: those of the job, which all waited; on CPU a rank counts as one
     is_node_fault: bool = False  #: the watchdog gave up a node for it, so `gridctl ask mtbf` counts it
     has_first_step: bool = False  #: of a restart: `stalled_s` lasts until the job's first step
+    lost_nodes: list[str] = []  #: those that went silent, or whose dead ranks were replaced; sorted
+    repeats: str = (
+        ""  #: as in `Run`, of `run`: identical, noise, differs or not-checked; "": no step was repeated
+    )
+    repeats_text: str = ""
+
+    def with_repeats(self, run: Run | None) -> "FaultRecord":
+        """Return a copy with what the repeated steps of its run have shown, if the run is known."""
+        if run is None:
+            return self
+        return msgspec.structs.replace(self, repeats=run.repeats, repeats_text=run.repeats_text)
+
+    @property
+    def extent(self) -> str:
+        """The words for a loss on several nodes, since `what` names only the first; otherwise ""."""
+        return f"ranks were lost on {join_names(self.lost_nodes)}" if len(self.lost_nodes) > 1 else ""
 
     @property
     def lacks_startup(self) -> bool:

@@ -33,6 +33,7 @@ class Trouble(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     text: str  #: such as "rank 3 on n2: killed by SIGKILL"
     since_unix_s: float
     node: str = ""  #: "": no node stands out
+    also_lost: list[str] = []  #: if `node` is lost: the job's other nodes that are silent too
     rank: int = -1
     status: int = 0  #: the rank's exit status; negative: a signal's number
     signature: str = ""  #: equal for two errors that are the same; "": the script cannot be its cause

@@ -46,7 +46,7 @@ class Night:
         self.finding(name, "job_failed", f"{FIRST_FAILURE}; no rung is left")
         self.ladder(name, "gave-up")
 
-    def run(self, name: str, runbook: str, steps_lost: int = 0, who: str = POLICY) -> str:
+    def run(self, name: str, runbook: str, steps_lost: int = 0, who: str = POLICY, **more: Any) -> str:
         run = f"r-{self.state.seq}"
         plan = Plan(
             id=f"p{run}",
@@ -62,6 +62,7 @@ class Night:
             relied_on={},
             standing=runbook.startswith("recover"),
             cost=Cost(steps_lost=steps_lost, pause_s=0, preparation_s=0, state_bytes=0),
+            **more,
         )
         self.state.write(parse("plan", {"incident": name, "plan": msgspec.to_builtins(plan)}))
         self.state.write(

@@ -7,16 +7,19 @@ import pytest
 from msgspec.structs import fields, replace
 
 from gridagent.journal import Journal
-from gridagent.wire import NodeStatus, StreamRecord
+from gridagent.wire import Member, NodeStatus, StreamRecord
 from gridagent.wire.runner import RunnerStatus
 from gridctl.control.incidents.digests import gather
 from gridctl.control.ladder import accounts
 from gridctl.history import History
+from gridctl.history.report import derive, source
 from gridctl.home import Home
 from gridctl.journal.state import JournalState, close_incident
 from gridctl.model.fleet import Node
+from gridctl.model.plans import Move
 from gridctl.model.policy import Policy
 from gridctl.model.records import Audit, StepRecord
+from gridctl.model.recovery.ladder import Trouble
 from gridctl.notify.digest import lines
 from support.services.nights import Night
 
@@ -37,6 +40,9 @@ class Site(Night):
 
     def digest(self):
         return gather(self.fleet, 0.0, self.now_unix_s + 1, self.now_unix_s)
+
+    def postmortem(self, incident: str):
+        return derive.report(source.read(self.history, incident))
 
     def sql(self, query: str):
         accounts.journal_recoveries(self.fleet)
@@ -129,3 +135,49 @@ def test_a_held_run_needs_a_person_although_its_incident_is_a_manual_one(site):
     (waiting,) = site.digest().waiting
     assert f"gridctl run show {run}" in waiting.why
     assert gather(site.fleet, 0.0, site.now_unix_s, site.now_unix_s, tenant="acme").waiting == []
+
+
+def move(rank: int, origin: str, **more) -> Move:
+    ends = {role: Member(role, rank, "n9", "", "") for role in ("source", "target")}
+    return Move(rank=rank, origin=origin, **ends, **more)
+
+
+@pytest.mark.parametrize(
+    ("runbook", "also_lost", "moves"),
+    [
+        ("restart", ["n3"], []),  # on fewer ranks, so none moves
+        ("restart", [], [move(1, "n2"), move(2, "n3"), move(3, "n4")]),  # n4 answers, and is only avoided
+        ("recover-node", [], [move(1, "n2", dead=True), move(2, "n3", dead=True)]),
+    ],
+)
+def test_a_fault_names_all_the_nodes_that_its_job_has_lost(site, runbook, also_lost, moves):
+    site.fleet.nodes = {name: Node(name=name, url="", error="timed out") for name in ("n2", "n3", "n7")}
+    site.open("i-1", "node_lost")
+    lost = Trouble(kind="lost", text="n2 does not answer", since_unix_s=site.now_unix_s, node="n2")
+    site.ladder("i-1", "trouble", trouble=replace(lost, also_lost=also_lost))
+    answering = "n4" if runbook == "restart" else "n3"
+    run = site.run("i-1", runbook, moves=moves, members=[Member("survivor", 3, answering, "", "")])
+    site.end("i-1", run)
+    site.ladder("i-1", "recovered", rung=runbook, run=run, stalled_s=2.0)
+    digest = gather(site.fleet, 0.0, site.now_unix_s + 1, site.now_unix_s, job="llm")
+    assert [fault.lost_nodes for fault in digest.faults] == [["n2", "n3"]]
+    assert [out.node for out in digest.nodes_out] == ["n2", "n3"]
+    assert "n2 does not answer; ranks were lost on n2, n3" in "".join(lines(digest))
+    assert site.postmortem("i-1").summary[0].endswith("; ranks were lost on n2, n3.")
+
+
+@pytest.mark.parametrize(
+    ("verdict", "words"),
+    [("identical", "proved"), ("noise", "within noise"), ("differs", "DIFFER"), ("", "not checked")],
+)
+def test_run_digest_and_postmortem_agree_on_the_repeated_steps(site, verdict, words):
+    site.recovery("i-1")
+    (name,) = site.state.runs
+    if verdict:
+        site.note("i-1", "compared", run=name, job="llm", repeats={"verdict": verdict, "text": "a result"})
+    run = site.state.run(name)
+    report = site.postmortem("i-1")
+    for (shown,) in (site.digest().faults, report.faults, report.runs):
+        assert (shown.repeats, shown.repeats_text) == (verdict or "not-checked", run.repeats_text)
+    assert f"recovered, repeated steps {words}" in "".join(lines(site.digest()))
+    assert ("completed, but a result" in "".join(report.summary)) == (verdict == "differs")
