@@ -47,7 +47,7 @@ def protection_of(client: "Client", job: str = "", *, compare: bool = False) -> 
 def repairs_of(client: "Client") -> list[Repair]:
     """Return the nodes that await repair; none from a controller that is too old."""
     try:
-        return fetch_digest(client, 1.0).repairs
+        return client.view("repairs", Repair)
     except Refused:
         return []
 

@@ -20,7 +20,7 @@ from gridctl.model.cluster.fabric import CHECK_S, Fabric, FabricQuery, SetupOrde
 from gridctl.model.cluster.kubernetes import KubeJobRow, KubeNodeRow
 from gridctl.model.cluster.slurm import Reservation, SlurmJob, SlurmNode, SlurmRequest
 from gridctl.model.cluster.topology import Latency, Place
-from gridctl.model.display.digest import Digest
+from gridctl.model.display.digest import Digest, Repair
 from gridctl.model.display.live import Live
 from gridctl.model.display.logs import LogQuery, Logs
 from gridctl.model.display.notices import NotifyStatus, Silence, SilenceRequest
@@ -195,6 +195,7 @@ NODES = _get("/v1/view/nodes", list[Node], "The nodes, as last polled.")
 JUDGED_NODES = _get("/v1/view/judged-nodes", list[Node], "The nodes with their health verdicts.")
 JOBS = _get("/v1/view/jobs", list[Job], "The training jobs.")
 STALLS = _get("/v1/view/stalls", list[Stall], "The stalled jobs, the one that exits first in front.")
+REPAIRS = _get("/v1/view/repairs", list[Repair], "The nodes that await repair.")
 SPARES = _get("/v1/view/spares", list[Spare], "The spares.")
 SLOTS = _get("/v1/view/slots", list[SlotRow], "The slots of the pool of spares.")
 INCIDENTS = _get("/v1/view/incidents", list[Incident], "All incidents, or the newest `?limit=N`.")

@@ -19,6 +19,7 @@ from gridctl.control.archive import taps
 from gridctl.control.fleet.guarded_agents import GuardedAgents
 from gridctl.control.fleet.tenants import admin as tenant_admin
 from gridctl.control.incidents.digests import gather
+from gridctl.control.incidents.repairs import list_repairs
 from gridctl.control.kubernetes.listing import checks, job_rows, node_rows
 from gridctl.control.runs import placement, rollout
 from gridctl.detect.job.ended_jobs import listed_jobs
@@ -69,6 +70,7 @@ _list(routes.NODES, _nodes)
 _list(routes.JUDGED_NODES, lambda call: call.controller.assessor.with_verdicts(_nodes(call)))
 _list(routes.JOBS, lambda call: listed_jobs(_nodes(call)))
 _list(routes.STALLS, lambda call: list(call.controller.scenes.now().stalls.values()))
+_list(routes.REPAIRS, lambda call: list_repairs(call.fleet))
 _list(routes.SPARES, lambda call: placement.judged_spares(call.fleet, _nodes(call)))
 _list(routes.SLOTS, lambda call: call.controller.spare_pool.rows())
 _list(routes.INCIDENTS, lambda call: _with_fixes(call, call.fleet.state.incidents.all(call.limit)))

@@ -19,7 +19,7 @@ DECLARED = [route for route in vars(routes).values() if isinstance(route, routes
 OPEN_TO_TENANTS = """
     health live events digest protection rollout notify team attest/status
     view/nodes view/judged-nodes view/jobs view/stalls view/spares view/incidents view/open-incidents
-    view/plans view/runs view/risk view/places view/tenants
+    view/plans view/runs view/risk view/places view/tenants view/repairs
     incident/x plan/x run/x risk/x findings/x job/x steps/x devices/x logs/x
     plan preview apply run/x/abort run/x/rollback run/x/resume freeze thaw node/x/cordon node/x/uncordon
     incident/x/note incident/x/link incident/x/ack incident/x/assign incident/x/close incident/x/reopen

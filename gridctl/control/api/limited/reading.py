@@ -14,6 +14,7 @@ from gridctl.client.routes import Route
 from gridctl.control.api.call import json_lines, read_body
 from gridctl.control.api.limited.call import Rule, TenantCall
 from gridctl.control.api.limited.tenant_view import BATCH, TENANT_VIEW
+from gridctl.control.incidents.repairs import list_repairs
 from gridctl.control.runs.placement import judged_spares
 from gridctl.detect.job.ended_jobs import listed_jobs
 from gridctl.journal.tenant_share import FLEET, TenantShare
@@ -78,6 +79,8 @@ async def _list(call: TenantCall) -> object:
             return list(map(call.scene.with_fix, view.incidents.all(call.limit)))
         case "open-incidents":
             return list(map(call.scene.with_fix, view.incidents.open()))
+        case "repairs":
+            return list_repairs(call.fleet, tenant=view.tenant)
         case "stalls":
             return list(call.scene.stalls.values())
         case "plans":
@@ -234,7 +237,7 @@ RULES: dict[Route[Any, Any], Rule] = {
     routes.NODES: _nodes,
     routes.JUDGED_NODES: _nodes,
     **dict.fromkeys((routes.JOBS, routes.STALLS, routes.SPARES, routes.PLANS, routes.RUNS), _list),
-    **dict.fromkeys((routes.INCIDENTS, routes.OPEN_INCIDENTS), _list),
+    **dict.fromkeys((routes.INCIDENTS, routes.OPEN_INCIDENTS, routes.REPAIRS), _list),
     routes.RISKS: _risks,
     routes.PLACES: _rows_by_node,
     routes.TENANTS: _tenants,
