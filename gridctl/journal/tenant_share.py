@@ -58,6 +58,9 @@ class TenantShare:
         """Return whether the newest job of this name is the tenant's, and nobody else's."""
         return self._job_tenants.get(job) == self.tenant and not self._foreign_nodes.get(job)
 
+    def knows_node(self, name: str) -> bool:
+        return name in self.node_tenants
+
     def is_foreign(self, word: str) -> bool:
         """Return whether a word names only another tenant, or a job or node of somebody else."""
         if word in self._own_jobs or word in self._seen_nodes:

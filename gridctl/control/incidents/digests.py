@@ -2,7 +2,6 @@
 
 from collections import defaultdict
 
-import msgspec
 from msgspec.structs import replace
 
 from gridagent.wire.rehearsal import is_rehearsal
@@ -29,7 +28,6 @@ from gridctl.model.recovery import ladder
 from gridctl.model.recovery.fixes import PERSON
 from gridctl.model.recovery.sizes import SmallerSpan
 from gridctl.model.runs import Incident
-from gridctl.model.security.masking import foreign_jobs, masked
 from gridctl.notify.digest import summary
 from gridctl.runbook.fixes import fix_of_run
 
@@ -47,7 +45,10 @@ def gather(
     job: str = "",
     tenant: str = "",
 ) -> Digest:
-    """Return the digest of a period: of one job, of one tenant's jobs and nodes, or by default of all."""
+    """Return the digest of a period: of one job, of one tenant's jobs and nodes, or by default of all.
+
+    Its sentences may name what is another tenant's: mask them before a tenant gets it.
+    """
     incidents = fleet.state.incidents
 
     def is_chosen(about: Recovery | Incident) -> bool:
@@ -71,7 +72,7 @@ def gather(
     skipped = _skipped(fleet, since_unix_s, job, recoveries if tenant else None)
     smaller = _smaller(fleet, (since_unix_s, min(until_unix_s, now_unix_s)), job, tenant)
     concerned = {name for recovery in recoveries for name in (recovery.node, *recovery.lost_nodes)}
-    digest = Digest(
+    return Digest(
         since_unix_s=since_unix_s,
         until_unix_s=until_unix_s,
         summary=summary(faults, swaps, waiting, skipped, smaller, other_faults, repairs),
@@ -84,16 +85,6 @@ def gather(
         swaps=swaps,
         nodes_out=_nodes_out(fleet, concerned, job, tenant),
     )
-    return _for_tenant(fleet, digest, tenant) if tenant else digest
-
-
-def _for_tenant(fleet: KnownFleet, digest: Digest, tenant: str) -> Digest:
-    """Mask the names of other tenants' jobs, even of ended ones: a cordon's reason may still name one."""
-    handling = fleet.state.incidents.handling
-    known = [*handling.recoveries, *(fault for fault in handling.node_faults if fault.rung)]
-    foreign = {c.job for c in known if c.tenant != tenant} - {c.job for c in known if c.tenant == tenant}
-    foreign = (foreign - fleet.nodes.keys()) | foreign_jobs(fleet.nodes, tenant)
-    return msgspec.convert(masked(msgspec.to_builtins(digest), foreign.__contains__), Digest)
 
 
 def _record_of(fleet: KnownFleet, recovery: Recovery) -> FaultRecord:

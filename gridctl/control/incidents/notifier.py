@@ -34,6 +34,8 @@ from gridctl.control.incidents.unattended import EXPECTED, Judgement, judge_now
 from gridctl.detect.job.dead_ranks import RANK_DIED
 from gridctl.errors import ConfigError, Refused
 from gridctl.journal.incidents import incident_record
+from gridctl.journal.tenants import TenantNames
+from gridctl.model.display.digest import Digest
 from gridctl.model.display.notices import (
     NotifyStatus,
     PendingNotice,
@@ -45,7 +47,7 @@ from gridctl.model.display.notices import (
 from gridctl.model.records import Audit, NoticeRecord
 from gridctl.model.recovery.quorum import LEFT_OUT
 from gridctl.model.runs import Incident
-from gridctl.model.security.masking import foreign_jobs, masked
+from gridctl.model.security.masking import foreign_names, masked
 from gridctl.notify import digest, messages
 from gridctl.notify.config import HANDLED, LABELS, NOTICES, Config, Labels, load
 from gridctl.notify.schedule import DIGEST, Notice, NoticeHistory, Subject, due
@@ -170,6 +172,8 @@ class Notifier:
             if notice.key in self._empty_digests or self._must_wait(notice, now_unix_s):
                 continue
             made = gather(fleet, since_unix_s, until_unix_s, now_unix_s, tenant=tenant)
+            if tenant:
+                made = msgspec.convert(masked(msgspec.to_builtins(made), self._foreign_names(tenant)), Digest)
             if (
                 made.faults
                 or made.other_faults
@@ -349,7 +353,12 @@ class Notifier:
             subject = self._subject(incident, judged.get(incident.id, Judgement()))
             return msgspec.structs.replace(subject, closed=False) if incident.id in owed else subject
 
-        return subjects_to_notify(now_unix_s, chosen, subject_of, self._config, self.history)
+        subjects = subjects_to_notify(now_unix_s, chosen, subject_of, self._config, self.history)
+        for name, subject in subjects.items():
+            # News of a job's death comes from another incident, whose route may be the site's.
+            if subject.news and (tenant := self._config.limit_of(subject.labels)):
+                subjects[name] = self._limited(subject, tenant)
+        return subjects
 
     def _judge(self, notified: set[str], now_unix_s: float) -> dict[str, Judgement]:
         """Judge the incidents that are open, in a thread, or just closed. Empty unless unattended."""
@@ -469,9 +478,13 @@ class Notifier:
         exit_unix_s = stall.exit_unix_s if stall else 0.0
         return msgspec.structs.replace(subject, fix=fix.line, exit_unix_s=exit_unix_s, news=news)
 
+    def _foreign_names(self, tenant: str) -> Callable[[str], bool]:
+        journaled = TenantNames(self._fleet.state.tenants, self._tenancy.tenants, tenant)
+        return foreign_names(self._fleet.nodes, tenant, journaled)
+
     def _limited(self, subject: Subject, tenant: str) -> Subject:
-        """Return a subject without the names of other tenants' jobs."""
-        is_foreign = foreign_jobs(self._fleet.nodes, tenant).__contains__
+        """Return a subject without the names of other tenants, their jobs and their nodes."""
+        is_foreign = self._foreign_names(tenant)
         shown = masked(msgspec.to_builtins(subject), is_foreign)
         if is_foreign(subject.labels["job"]):  # a guest on the tenant's node
             shown["labels"] |= {"job": "", "owner": ""}

@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, Protocol
 
 from gridagent.wire import SpareStatus
 from gridctl.model.fleet import Node
@@ -19,11 +19,41 @@ GROUNDS_HIDDEN = {
 _WORD = re.compile(r"[A-Za-z0-9_.:-]+")
 
 
+class JournaledNames(Protocol):
+    """What the journal says of names, for one tenant."""
+
+    def knows_node(self, name: str) -> bool:
+        """Return whether the node's facts are journaled."""
+
+    def is_foreign(self, word: str) -> bool:
+        """Return whether a word names only another tenant, or a job or node of somebody else."""
+
+
 def tenant_of_spare(spare: SpareStatus) -> str:
     """Return the only tenant that may see a spare; "" if all may."""
     if spare.following and not spare.tenant:  # it has the state of somebody's rank
         return UNKNOWN
     return spare.tenant
+
+
+def sees_node(node: Node, tenant: str) -> bool:
+    """Return whether a node is the tenant's, is shared, or runs one of its ranks."""
+    ranks = node.status.ranks + node.missed if node.status else node.missed
+    return node.tenant in ("", tenant) or any(rank.protection.tenant == tenant for rank in ranks)
+
+
+def foreign_names(nodes: Mapping[str, Node], tenant: str, journaled: JournaledNames) -> Callable[[str], bool]:
+    """Return the test for the words that are masked in all that a tenant is shown or sent."""
+    running = foreign_jobs(nodes, tenant)  # the journal learns of a job a moment later
+
+    def is_foreign(word: str) -> bool:
+        if word in nodes and sees_node(nodes[word], tenant):
+            return False
+        # The journal has no facts of a node that has never answered.
+        is_new_node = word in nodes and not journaled.knows_node(word)
+        return word in running or is_new_node or journaled.is_foreign(word)
+
+    return is_foreign
 
 
 def foreign_jobs(nodes: Mapping[str, Node], tenant: str) -> set[str]:

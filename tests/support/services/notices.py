@@ -19,6 +19,7 @@ from gridctl.journal.state import JournalState
 from gridctl.model.fleet import Node
 from gridctl.model.policy import Policy
 from gridctl.model.records import parse
+from gridctl.model.security.tenants import Tenants
 from support.fleets.agents import free_port
 
 PATIENCE_S = 60.0
@@ -35,7 +36,7 @@ class NotifierHarness:
         self.read_only = self.config_error = ""
         self.files = self
         self.policy = Policy()
-        self.tenancy = SimpleNamespace()
+        self.tenancy = SimpleNamespace(tenants=Tenants())
         self.notifier = Notifier(self, self.tenancy)
 
     def incident(self, state: str = "open", title: str = "ecc on n1", **more: Any) -> None:

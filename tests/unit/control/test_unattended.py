@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from gridctl.control.api.limited.tenant_view import TenantView
 from gridctl.control.incidents import notifier
 from gridctl.control.incidents.digests import gather
 from gridctl.journal.state import close_incident
@@ -15,6 +16,7 @@ from gridctl.model.display.digest import DigestPolicy
 from gridctl.model.fleet import Node
 from gridctl.model.policy import Policy, Rollout
 from gridctl.model.records import parse
+from gridctl.model.security.tenants import Tenant, Tenants
 from gridctl.notify.digest import lines
 from support.services.nights import FIRST_FAILURE, Night
 from support.services.notices import NotifierHarness, Web, served
@@ -40,7 +42,7 @@ class Site:
 
     def _start(self) -> None:
         self.fleet = NotifierHarness(self.home, self.config)
-        self.fleet.tenancy.tenants = SimpleNamespace(by_name={"acme": None, "zeta": None})
+        self.fleet.tenancy.tenants = Tenants([Tenant(name="acme"), Tenant(name="zeta", nodes="old")])
         self.fleet.nodes = {"n2": Node(name="n2", url="")}
         self.night = Night(self.fleet.state)
 
@@ -315,6 +317,43 @@ def test_the_morning_digest_is_sent_once_and_tenants_get_only_their_own(play):
         story,
         'route = [{name = "acme", match = {tenant = "acme"}, receivers = ["acme"]},'
         ' {name = "rest", receivers = ["page", "chat"]}]',
+    )
+
+
+def test_a_tenants_pages_and_digest_hide_the_same_names_as_its_lists(play):
+    text = "acme llm n2 shared lent, but zeta ended spare old silent"
+    shown = "acme llm n2 shared lent, but" + " [hidden]" * 5
+
+    async def story(site):
+        fleet = site.fleet
+        at = time.strftime("%H:%M", time.localtime(time.time() + 1800))
+        site.policy = Policy(auto="unattended", digest=DigestPolicy(at=at))
+        fleet.state.tenants.tenant_of = lambda *_: "acme"
+        fleet.nodes |= {name: Node(name=name, url="", tenant="zeta") for name in ("lent", "spare", "silent")}
+        for facts in (
+            {"node": "old"},
+            {"node": "shared", "jobs": {"ended": [0]}, "job_tenants": {"ended": "zeta"}},
+            {"node": "shared"},
+            {"node": "lent", "tenant": "zeta", "jobs": {"llm": [0]}, "job_tenants": {"llm": "acme"}},
+            {"node": "lent", "tenant": "zeta"},
+            {"node": "spare", "tenant": "zeta", "spare": True},
+        ):
+            fleet.state.write(parse("facts", facts))
+        site.night.open("i-1", "job_failed", title=text)
+        site.night.give_up("i-1")
+        assert await site.sent(7200) == ["acme digest", "acme opened", "chat digest"]
+        for sent in ("acme digest", "acme opened"):
+            assert shown in str(site.bodies[sent])
+            assert "zeta" not in str(site.bodies[sent])
+        assert text in site.bodies["chat digest"]["text"]
+        view = TenantView(fleet.home, fleet, fleet.tenancy, "acme")
+        await view.catch_up()
+        assert view.masked(text) == shown
+
+    play(
+        story,
+        'route = [{name = "acme", match = {tenant = "acme"}, receivers = ["acme"]},'
+        ' {name = "rest", receivers = ["chat"]}]',
     )
 
 

@@ -24,7 +24,7 @@ from gridctl.model.fleet import WAITING_OR_BARRED, Node, Spare, active_ranks
 from gridctl.model.health.findings import Finding
 from gridctl.model.recovery.rollout import RolloutStatus
 from gridctl.model.runs import Incident
-from gridctl.model.security.masking import foreign_jobs, masked, tenant_of_spare
+from gridctl.model.security.masking import foreign_names, masked, sees_node, tenant_of_spare
 from gridctl.runbook.fixes import Scene
 
 #: Records that are read between two turns of the event loop.
@@ -72,23 +72,12 @@ class TenantView:
 
     def masked(self, value: Any) -> Any:
         """Return JSON data whose sentences name no other tenant, and none of its jobs or nodes."""
-        running = foreign_jobs(self._poll.nodes, self.tenant)  # the journal learns of a job a moment later
-
-        def is_foreign(word: str) -> bool:
-            if self.sees(word):
-                return False
-            # The journal has no facts of a node that has never answered.
-            is_new_node = word in self._poll.nodes and word not in self.share.node_tenants
-            return word in running or is_new_node or self.share.is_foreign(word)
-
+        is_foreign = foreign_names(self._poll.nodes, self.tenant, self.share)
         return masked(msgspec.to_builtins(value), is_foreign)
 
     def sees(self, name: str) -> bool:
         """Return whether the tenant may see the node of this name."""
-        if (node := self._poll.nodes.get(name)) is None:
-            return False
-        ranks = node.status.ranks + node.missed if node.status else node.missed
-        return node.tenant in ("", self.tenant) or bool(self._own(ranks))
+        return name in self._poll.nodes and sees_node(self._poll.nodes[name], self.tenant)
 
     def nodes(self, nodes: Iterable[Node] | None = None) -> list[Node]:
         """Return the visible ones of `nodes`, or of the whole fleet, sorted by name."""
