@@ -65,7 +65,7 @@ class TenantRecords:
 
 
 class TenantNames:
-    """Tells other tenants' names as `TenantShare` does, without reading the journal again: a page cannot wait."""
+    """Tells other tenants' names as `TenantShare` does, without its replay, which would delay a page."""
 
     def __init__(self, records: TenantRecords, tenants: Tenants, tenant: str) -> None:
         self._records = records

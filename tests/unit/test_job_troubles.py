@@ -61,6 +61,12 @@ def test_an_unreachable_node_is_lost_only_once_the_job_misses_it():
     assert cause(runner(0, missing={"n2": NOW - 20}), runner(1), runner(2), silent=[2]) == ("lost", "n2")
 
 
+def test_the_loss_of_a_node_names_the_others_that_are_silent_but_not_yet_given_up():
+    observed = observation(runner(0), runner(1), runner(2), silent=[1, 2], down=["n2"])
+    found = troubles.find(observed, Hangs())
+    assert (found.node, found.also_lost) == ("n2", ["n1"])
+
+
 def test_a_node_that_is_called_down_is_lost_unless_it_answers():
     assert cause(runner(0), runner(1), runner(2), silent=[2], down=["n2"]) == ("lost", "n2")
     assert cause(runner(0), runner(1), runner(2), down=["n2"]) is None
