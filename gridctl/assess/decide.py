@@ -32,6 +32,8 @@ LEAVING = ("swap_in_window", "evacuate_device", "swap_now")
 AUTOMATIC = ("evacuate_device", "swap_now")
 #: Costs are compared over this many hours from now.
 HORIZON_H = 24.0
+#: The name of the cost of a swap's pause.
+PAUSE = "pause"
 _LATER = ("after_job", "after_restart", "window", "before_admission")
 #: Fault domains that moving to another node would not help.
 _SWAP_WONT_HELP = (*NOT_THE_NODE, "environment", "fabric")
@@ -53,6 +55,7 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
     job_gpus: int = 0
     spare_gpus: int = 0  #: GPUs that cost more because the spare is used earlier
     pause_s: float = 0.0
+    pause_basis: str = "estimate of the pause"
     step_s: float = 0.0  #: 0: unknown
     window_h: float = HORIZON_H
     recovery_h: float = 0.0
@@ -247,7 +250,7 @@ def _recover(case: Case, dead: list[Finding]) -> Choice:
     pause = f"{plural(case.job_gpus, 'GPU')} x {units.duration(case.pause_s)}"
     basis = case.recovery_basis or BASE_RATE
     waiting = stall_cost(case.usd_per_gpu_h, case.job_gpus, case.recovery_h, basis)
-    moved = _cost_item(case, "pause", case.pause_s / 3600 * case.job_gpus, pause, "estimate of the pause")
+    moved = _cost_item(case, PAUSE, case.pause_s / 3600 * case.job_gpus, pause, case.pause_basis)
     return Choice(
         action=action,
         wanted=wanted,
@@ -295,14 +298,14 @@ def _cost(case: Case, rung: str, p: Callable[[float], float]) -> Cost:
         return total(
             [
                 _recovery(case, "recovery if it fails first", first, window_h, case.forecast),
-                _cost_item(case, "pause in the window", left * pause_gpu_h, how, "estimate of the pause"),
+                _cost_item(case, "pause in the window", left * pause_gpu_h, how, case.pause_basis),
                 _recovery(case, "recovery if the spare fails", left * spare, later_h, case.spare),
             ]
         )
     earlier = f"{plural(case.spare_gpus, 'GPU')} x {window_h:g} h"
     return total(
         [
-            _cost_item(case, "pause", pause_gpu_h, pause, "estimate of the pause"),
+            _cost_item(case, PAUSE, pause_gpu_h, pause, case.pause_basis),
             _cost_item(case, "spare in use earlier", case.spare_gpus * window_h, earlier, "given"),
             _recovery(case, "recovery if the spare fails", case.spare.p(HORIZON_H), HORIZON_H, case.spare),
         ]

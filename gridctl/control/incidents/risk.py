@@ -4,9 +4,11 @@ Findings and verdicts come from the incident monitor, history from the journal, 
 poll, prices and limits from policy.toml.
 """
 
+import math
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property
+from itertools import takewhile
 from typing import Any
 
 import msgspec
@@ -14,7 +16,7 @@ from msgspec.structs import replace
 
 from gridagent.wire import NodeStatus
 from gridagent.wire.rehearsal import is_rehearsal
-from gridctl.assess.decide import Case, Choice, decisive
+from gridctl.assess.decide import PAUSE, Case, Choice, decisive
 from gridctl.assess.forecast import Forecast, NodeHistory, forecast
 from gridctl.assess.handover_limits import DAY_S, HandoverRecord, exceeded_limits
 from gridctl.assess.outlook import NodeRisk, outlook
@@ -28,8 +30,9 @@ from gridctl.model.fleet import GIVEN_UP, Job, JobIndex, Node, Rank, spares
 from gridctl.model.health.actions import RECOVER
 from gridctl.model.health.findings import Finding
 from gridctl.model.maintenance import TICKETS
-from gridctl.model.plans import PROPOSER
+from gridctl.model.plans import PROPOSER, Plan
 from gridctl.model.records import DecisionRecord
+from gridctl.model.recovery.transfers import TransferOutcome
 from gridctl.model.runs import Incident
 from gridctl.runbook.engine.gates import reasons_against_auto
 from gridctl.runbook.swap import preflight
@@ -38,6 +41,8 @@ from gridctl.runbook.swap.spares import Chosen, choose
 
 #: Owner of the cordons that gridctl set itself, which are not an operator's hold.
 OURS = "gridctl"
+#: A choice is journaled again if its pause changes by this share. Every swap in the fleet moves it a little.
+_PAUSE_TOLERANCE = 0.05
 
 
 class Assessor:
@@ -47,15 +52,17 @@ class Assessor:
         self._monitor = monitor
         self._fleet = fleet
         self._weights = weights()
+        #: Returns the size of one rank's state, as the job has described it; 0 if it has not.
+        self.described_bytes: Callable[[Job], int] = lambda job: 0
 
     def all_risks(self) -> list[NodeRisk]:
         """Return the risk of every node, sorted by name."""
-        view = _FleetView(self._fleet, self._monitor, time.time())
+        view = self._view()
         return [self._node_risk(view, name) for name in sorted(self._fleet.nodes)]
 
     def summaries(self, names: Iterable[str]) -> dict[str, tuple[int, float, str]]:
         """Return each node's index, P(fault within 24 h) and its basis, without the costly decision."""
-        view = _FleetView(self._fleet, self._monitor, time.time())
+        view = self._view()
         return {name: self._summary(view, name) for name in names}
 
     def with_verdicts(self, nodes: list[Node]) -> list[Node]:
@@ -77,35 +84,41 @@ class Assessor:
         """Return one node's risk. Raises `Refused` for an unknown node."""
         if node not in self._fleet.nodes:
             raise Refused("unknown-node", f"the fleet has no node {node!r}; `gridctl nodes` lists them")
-        return self._node_risk(_FleetView(self._fleet, self._monitor, time.time()), node)
+        return self._node_risk(self._view(), node)
 
     def forecasts(self, names: Iterable[str]) -> dict[str, Forecast]:
         """Return the forecasts of these nodes."""
-        view = _FleetView(self._fleet, self._monitor, time.time())
+        view = self._view()
         return {name: view.forecast(name) for name in names}
 
     def tick(self) -> None:
         """Journal changed choices for open incidents. Raises `Refused` on a journal error."""
         incidents = [i for i in self._fleet.state.incidents.open() if i.kind not in ("manual", *TICKETS)]
         if incidents:
-            view = _FleetView(self._fleet, self._monitor, time.time())
+            view = self._view()
             for incident in incidents:
                 if incident.node in self._fleet.nodes:
                     self._update_choice(view, incident)
 
     def choice_for(self, incident: Incident) -> Choice:
         """Return the choice for an incident's node, journaling it if it changed."""
-        return self._update_choice(_FleetView(self._fleet, self._monitor, time.time()), incident)
+        return self._update_choice(self._view(), incident)
 
     def restraints(self, node: str, job: str) -> list[str]:
         """Return the holds and caps that forbid an automatic swap of the job off the node."""
-        caps = _FleetView(self._fleet, self._monitor, time.time()).exceeded_caps(node, job)
+        caps = self._view().exceeded_caps(node, job)
         return list(filter(None, [_hold_reason(self._fleet.nodes[node], job), *caps]))
+
+    def _view(self) -> "_FleetView":
+        return _FleetView(self._fleet, self._monitor, time.time(), self.described_bytes)
 
     def _update_choice(self, view: "_FleetView", incident: Incident) -> Choice:
         found = self._node_risk(view, incident.node, incident.job)
         choice = msgspec.to_builtins(found.choice)
-        if _choice_key(choice) != _choice_key(incident.choice):
+        is_same_pause = math.isclose(
+            _pause_gpu_h(choice), _pause_gpu_h(incident.choice), rel_tol=_PAUSE_TOLERANCE
+        )
+        if _choice_key(choice) != _choice_key(incident.choice) or not is_same_pause:
             forecast = {"p_24h": found.forecast.p_24h, "basis": found.forecast.basis}
             record = DecisionRecord.of(found.choice, type="choice", kind=incident.kind, **forecast)
             record.stalled = True if incident.kind in dead_ranks.KINDS else None
@@ -127,7 +140,14 @@ class Assessor:
 class _FleetView:
     """A view of the fleet at one moment, which computes the values common to all nodes once."""
 
-    def __init__(self, fleet: KnownFleet, monitor: IncidentMonitor, now_unix_s: float) -> None:
+    def __init__(
+        self,
+        fleet: KnownFleet,
+        monitor: IncidentMonitor,
+        now_unix_s: float,
+        described_bytes: Callable[[Job], int],
+    ) -> None:
+        self._described_bytes = described_bytes
         self._monitor = monitor
         self.now_unix_s = now_unix_s
         self._fleet = fleet
@@ -146,6 +166,7 @@ class _FleetView:
         self._chosen: dict[tuple[object, ...], Chosen] = {}
         self._gpus: dict[str, int] = {}  #: by job
         self._placed: dict[str, dict[str, list[Rank]]] = {}  #: job -> node -> its ranks there
+        self._rank_bytes: dict[str, int] = {}  #: by job
         self._job_blockers: dict[str, str] = {}
         self._own_plans = {(p.node, p.job, p.epoch_from): p for p in plans.values() if p.who == PROPOSER}
         self._decided = {
@@ -209,6 +230,7 @@ class _FleetView:
         chosen = self._spares(node, ranks, device_ranks)
         refusals = [blocker.text for blocker in chosen.blockers] if self._with_spares else []
         recovery_h = policy.recovery_h or self._base.known.priors.recovery.hours
+        pause_s, pause_basis = self._pause(job, ranks)
         case = Case(
             node=name,
             verdict=self.verdict(name),
@@ -220,7 +242,8 @@ class _FleetView:
             spares=len(chosen.spares),
             spares_unusable=next(iter(refusals), ""),
             job_gpus=self._gpus_of(job) if job else 0,
-            pause_s=self._pause_s(job.name if job else ""),
+            pause_s=pause_s,
+            pause_basis=pause_basis,
             step_s=max((rank.step_s_median for rank in ranks), default=0.0),
             window_h=policy.window_h,
             recovery_h=recovery_h,
@@ -310,18 +333,46 @@ class _FleetView:
             self._chosen[key] = chosen
         return chosen
 
-    def _pause_s(self, job: str) -> float:
-        """Estimate the pause from the job's newest plan; before the first, its state size is unknown."""
-        state = self._fleet.state
-        known = next((plan.cost for plan in reversed(state.plans.values()) if plan.job == job), None)
-        transfer = known.transfer if known else None
+    @cached_property
+    def _outcomes(self) -> list[TransferOutcome]:
+        return self._fleet.state.transfer_outcomes()
+
+    @cached_property
+    def _swap_plans(self) -> dict[str, list[Plan]]:
+        """Each job's plans that hand ranks over, newest first. Its other plans say nothing about a pause."""
+        found: dict[str, list[Plan]] = {}
+        for plan in reversed(self._fleet.state.plans.values()):
+            if plan.moves and plan.traits.cutover:
+                found.setdefault(plan.job, []).append(plan)
+        return found
+
+    def _pause(self, job: Job | None, ranks: list[Rank]) -> tuple[float, str]:
+        """Return the pause of moving these ranks, and its basis: their plan's, or else a prediction."""
+        if job is None:
+            return 0.0, "no job is paused"
+        plans = self._swap_plans.get(job.name, [])
+        for plan in takewhile(lambda plan: self.now_unix_s < plan.expires_unix_s, plans):
+            if _is_plan_for(plan, job, ranks):
+                return plan.cost.pause_s, "as planned"
+        if job.name not in self._rank_bytes:
+            planned_bytes = plans[0].cost.state_bytes // len(plans[0].moves) if plans else 0
+            self._rank_bytes[job.name] = self._described_bytes(job) or planned_bytes
+        rank_bytes = self._rank_bytes[job.name]
+        travelling = [rank for rank in ranks if rank.session not in self._with_standby]
+        gets_standbys = job.state != "standing" and rank_bytes > self._fleet.policy.shadow_above_bytes
+        transfer = plans[0].cost.transfer if plans else None
         predictor = Predictor(
-            outcomes=state.transfer_outcomes(),
-            job=job,
-            state_bytes=known.state_bytes if known else 0,
+            outcomes=self._outcomes,
+            job=job.name,
+            state_bytes=rank_bytes * len(travelling or ranks),
+            ranks=len(travelling) or 1,
             backend=transfer.backend if transfer else "",
+            in_pause=bool(travelling) and not gets_standbys,
         )
-        return predictor.pause(transfer.transport if transfer else "tcp")[0]
+        pause_s, _ = predictor.pause(transfer.transport if transfer else "tcp")
+        if predictor.in_pause and not rank_bytes:
+            return pause_s, "a lower bound: the size of the job's state is not known yet"
+        return pause_s, "estimate of the pause"
 
     def _status(self, name: str) -> NodeStatus | None:
         return self._nodes[name].status if name in self._nodes else None
@@ -342,6 +393,12 @@ def _gpus(job: Job) -> int:
     return sum(len(rank.gpus) for rank in job.ranks) or len(job.ranks)
 
 
+def _is_plan_for(plan: Plan, job: Job, ranks: list[Rank]) -> bool:
+    """Return whether a plan moves just these ranks, of the job as it is now."""
+    is_current = plan.epoch_from == job.epoch and plan.standing == (job.state == "standing")
+    return is_current and {move.rank for move in plan.moves} == {rank.rank for rank in ranks}
+
+
 def _hold_reason(node: Node, job: str) -> str:
     """Return the operator's cordon or the freeze that forbids a move, or ""."""
     status = node.status
@@ -357,3 +414,9 @@ def _choice_key(choice: Mapping[str, Any]) -> Any:
     """Return the parts that identify a choice, leaving out the figures, which change with every sample."""
     options = [(option["action"], bool(option.get("refused"))) for option in choice.get("alternatives", [])]
     return (*(choice.get(key) for key in ("action", "wanted", "automatic", "cheapest")), options)
+
+
+def _pause_gpu_h(choice: Mapping[str, Any]) -> float:
+    """Return what a choice expects a swap's pause to cost; 0 if no rank would move."""
+    parts = (part for option in choice.get("alternatives", []) for part in option["cost"]["parts"])
+    return next((float(part["gpu_h"]) for part in parts if part["name"] == PAUSE), 0.0)

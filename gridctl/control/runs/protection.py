@@ -116,6 +116,7 @@ class Protector:
         self._watches: dict[str, _Watch] = {}
         self._tasks: dict[str, tuple[asyncio.Task[None], set[str]]] = {}  #: job -> its task and nodes
         self._ticked_s = time.monotonic()
+        assessor.described_bytes = self._described_bytes
 
     async def tick(self) -> None:
         """Raises `Refused` if the journal cannot be written."""
@@ -177,6 +178,13 @@ class Protector:
         if watch.sessions.isdisjoint(rank.session for rank in job.ranks):  # a new run may have other code
             watch.described, watch.describe_s, watch.sessions = None, 0.0, _sessions(job)
         return watch
+
+    def _described_bytes(self, job: Job) -> int:
+        watch = self._watches.get(job.name)
+        if watch is None or watch.described is None or watch.sessions.isdisjoint(_sessions(job)):
+            return 0
+        report, _ = watch.described
+        return sum(report.state_bytes.values())
 
     def _with_spares(self) -> dict[str, Node]:
         return {name: node for name, node in self._fleet.nodes.items() if node.status and node.status.spares}

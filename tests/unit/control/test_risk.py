@@ -231,6 +231,37 @@ def test_every_answer_goes_through_json(world: FakeController) -> None:
         assert word in shown
 
 
+def journaled_pause(world: FakeController) -> dict[str, Any]:
+    world.assessor.tick()
+    (incident,) = world.state.incidents.all()
+    (swap,) = (one for one in incident.choice["alternatives"] if one["action"] == "swap_now")
+    return next(part for part in swap["cost"]["parts"] if part["name"] == "pause")
+
+
+@pytest.mark.parametrize("policy", [Policy(), Policy(shadow_above_bytes=1)])
+def test_a_swap_has_the_price_of_its_plan_before_that_is_made(world: FakeController, policy: Policy) -> None:
+    world.policy = policy
+    world.feed_sample("n2", {"remap_failed": 1.0})
+    assert "a lower bound" in journaled_pause(world)["basis"]
+    world.assessor.described_bytes = lambda _: sum(session_report(1).state_bytes.values())
+    assert journaled_pause(world)["gpu_h"] == pytest.approx(plan_for(world.nodes, policy).cost.pause_gpu_h)
+
+
+def test_a_choice_takes_the_price_of_its_plan_and_of_no_other_kind_of_plan(world: FakeController) -> None:
+    world.feed_sample("n2", {"remap_failed": 1.0})
+    world.assessor.tick()
+    swap = msgspec.to_builtins(plan_for(world.nodes))
+    swap["cost"]["pause_s"] = 12.0
+    restart = swap | {
+        "id": "p2",
+        "runbook": "restart",
+        "cost": swap["cost"] | {"pause_s": 99, "state_bytes": 0},
+    }
+    for plan in (swap, restart):
+        world.state.write(parse("plan", {"incident": world.state.incidents.all()[0].id, "plan": plan}))
+        assert journaled_pause(world)["how"] == "1 GPU x 12 s"
+
+
 def test_a_plan_weighs_the_forecast_of_both_nodes() -> None:
     nodes = fleet(n4={"spares": [spare()]})
     policy = Policy(window_h=12.0, recovery_h=2.0)
