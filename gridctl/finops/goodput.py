@@ -147,7 +147,9 @@ def _recorded(scenario: Scenario, ledger: Ledger) -> tuple[Figure, dict[str, Fig
 
     def measured(value: float, *uses: str) -> Figure:
         doubt = math.fsum(job.doubt_gpu_h.get(use, 0.0) for job in jobs for use in uses)
-        high = value + doubt + gpu_h["unknown"] * ("productive" in uses)
+        high = value + doubt
+        if "productive" in uses:
+            high += gpu_h["unknown"]
         return derived(value, max(0.0, value - doubt), min(total, high), GPU_H, (), "the fleet's history")
 
     uses = {use: measured(gpu_h[use], use) for use in USES}

@@ -267,7 +267,8 @@ class _Books:
         split_s = from_s + (step.t_unix_s - from_s) * (1 - new / count)
         if new < count:
             repeated_gpu_h = self._book(self._repeats, from_s, split_s, step.gpus, doubt_s)
-            self.account.handover_gpu_h += repeated_gpu_h * self._rolled_back
+            if self._rolled_back:
+                self.account.handover_gpu_h += repeated_gpu_h
         self._book("productive", split_s, step.t_unix_s, step.gpus, doubt_s)
 
     def _book(self, use: str, from_s: float, until_s: float, gpus: float, doubt_s: float = 0.0) -> float:

@@ -190,7 +190,8 @@ def build_now(
     first, schedule = [], job.checkpointing.schedule if job.checkpointing else new.schedule
     names = {member.node for member in members}
     if not all(rank.protection.saving for rank in job.ranks):
-        schedule = replace(schedule, memory_each=schedule.memory_each * (len(names) > 1))
+        if len(names) <= 1:
+            schedule = replace(schedule, memory_each=0)
         if job.checkpointing is None and all_share(names, nodes):
             schedule = replace(schedule, memory_each=0)
         if job.checkpointing is None and all(status_of(nodes[name]).object_store for name in names):

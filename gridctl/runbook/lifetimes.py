@@ -133,7 +133,8 @@ def stopping_s(job: Job) -> float:
     write_s = max((s.write_s or s.size_bytes / _WRITE_BYTES_PER_S for _, s in savings), default=0.0)
     uploads: dict[str, int] = {}
     for node, saving in savings:
-        uploads[node] = uploads.get(node, 0) + saving.size_bytes * bool(saving.order.schedule.object_each)
+        upload_bytes = saving.size_bytes if saving.order.schedule.object_each else 0
+        uploads[node] = uploads.get(node, 0) + upload_bytes
     step_s = max(rank.step_s_median for rank in job.ranks)
     return _AGREEMENT_S + step_s + write_s + max(uploads.values(), default=0) / _UPLOAD_BYTES_PER_S
 

@@ -2,6 +2,9 @@
 
 import ast
 import re
+import subprocess
+import sys
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -52,28 +55,38 @@ def test_no_function_is_tangled():
     assert {name: count for name, count in found.items() if count > 25} == {}
 
 
-def is_condition(node):
-    text = ast.unparse(node)
-    is_named_so = re.search(r"(^|\.)_?(is|has|are|may|can)_\w+$", text) is not None
-    return isinstance(node, ast.Compare) or text.startswith(("not ", "bool(", "any(", "all(")) or is_named_so
-
-
-def is_sequence(node):
-    is_text = isinstance(node, ast.Constant) and isinstance(node.value, str | bytes)
-    return is_text or isinstance(node, ast.List | ast.Tuple | ast.ListComp | ast.JoinedStr)
-
-
 @pytest.mark.costly
-def test_no_text_or_list_is_multiplied_by_a_condition():
-    """`if` says the same, and is understood at the first reading."""
-    found = [
-        f"{path.relative_to(ROOT)}:{node.lineno}"
-        for path in python_files(*SHIPPED)
-        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
-        if isinstance(node, ast.BinOp) and isinstance(node.op, ast.Mult)
-        if is_sequence(node.left) and is_condition(node.right)
+def test_mypy_rejects_what_is_multiplied_by_a_condition(tmp_path):
+    """`make types` applies this plugin to all shipped code."""
+    allowed = ["text * count", "count * 0.5", "Mask() * flag", "flag * Mask()"]
+    rejected = [
+        "text * flag",
+        "flag * text",
+        "'s' * (count > 1)",
+        "b'x' * flag",
+        "[text] * (not text)",
+        "(1, 2) * flag",
+        "2 * flag",
+        "flag * 0.5",
+        "text * (count and flag)",
+        "text *= flag",
+        "items *= flag",
     ]
-    assert found == []
+    lines = [
+        "class Mask:",
+        "    def __mul__(self, other: bool) -> 'Mask': return self",
+        "    def __rmul__(self, other: bool) -> 'Mask': return self",
+        "def sample(text: str, items: list[int], count: int, flag: bool) -> None:",
+        *(f"    {line}" for line in allowed + rejected),
+    ]
+    (plugin,) = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["tool"]["mypy"][
+        "plugins"
+    ]
+    (tmp_path / "mypy.ini").write_text(f"[mypy]\nplugins = {ROOT / plugin}\n")
+    command = [sys.executable, "-m", "mypy", "-c", "\n".join(lines)]
+    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    numbers = re.findall(r":([0-9]+): error: .*multiplied-by-bool", ended.stdout)
+    assert [lines[int(number) - 1].strip() for number in numbers] == rejected, ended
 
 
 def test_no_test_waits_blindly():

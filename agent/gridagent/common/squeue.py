@@ -48,7 +48,7 @@ def parse(output: str) -> dict[str, QueuedJob]:
             end,
             preempted,
             is_batch and requeue == "1",
-            host * is_batch,
+            host if is_batch else "",
             partition,
         )
     return rows

@@ -88,7 +88,8 @@ class Starts:
                         continue
                     # The session names a file that the agent writes.
                     stored.exit = replace(stored.exit, session=f"start-{secrets.token_hex(8)}", uid=self._uid)
-                    stored.identity *= runs_as(stored.pid, self._uid)
+                    if not runs_as(stored.pid, self._uid):
+                        stored.identity = ""
                 runs = _runs(stored)
                 self._starts[path] = _Start(stored, process.open_pidfd(stored.pid) if runs else None, runs)
 

@@ -150,13 +150,15 @@ class Bundle:
 
     def _wait(self) -> dict[int, int]:
         poller = select.poll()
-        wanted = select.POLLIN * self._wants_cells() | select.POLLOUT * bool(self._inbox.peek())
+        wanted = select.POLLIN if self._wants_cells() else 0
+        if self._inbox.peek():
+            wanted |= select.POLLOUT
         if wanted or self._linger_until_s == math.inf:  # a hang-up is reported again and again
             poller.register(self._inner, wanted)
         for connection in self._open:
             has_news = self._outbox.due or connection.acknowledged != self._inbox.offset
             writes = bool(connection.unsent or has_news) and not connection.silent
-            poller.register(connection.sock, select.POLLIN | select.POLLOUT * writes)
+            poller.register(connection.sock, select.POLLIN | (select.POLLOUT if writes else 0))
         return dict(poller.poll(_CHECK_S * 1e3))
 
     def _wants_cells(self) -> bool:

@@ -134,7 +134,7 @@ def _connect_all(
                 connected[index] = sock
         if connected:
             hopeful = any(str(paths[index]) not in lost for index, _ in pending.values())
-            until_s = min(until_s, time.monotonic() + _CONNECT_GRACE_S * hopeful)
+            until_s = min(until_s, time.monotonic() + (_CONNECT_GRACE_S if hopeful else 0.0))
     for _, sock in pending.values():
         sock.close()
     if not connected:

@@ -115,10 +115,13 @@ class _Reader:
     ) -> OutputSegment:
         after, end = self._query.after.get(name, 0), parts[-1][0] + parts[-1][1]
         tail = min(self._query.tail, self._lines_left)
-        size_bytes = min(self._bytes_left, tail * (LINE_BYTES_MAX + 20) + _CONTEXT_BYTES) * (end > after)
+        size_bytes = 0
+        if end > after:
+            size_bytes = min(self._bytes_left, tail * (LINE_BYTES_MAX + 20) + _CONTEXT_BYTES)
         start = max(after - _CONTEXT_BYTES, end - size_bytes, 0)
         records: list[tuple[int, bytes]] = []  # each with the offset of its end
-        is_open, read_to = False, max(after, end * (not size_bytes))
+        is_open = False
+        read_to = max(after, 0 if size_bytes else end)
         for offset, part_bytes, file in parts:
             skipped = max(0, start - offset)
             data, is_open = self._read(file, skipped, min(part_bytes - skipped, self._bytes_left))

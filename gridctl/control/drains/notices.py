@@ -186,7 +186,7 @@ class Notices:
 
 
 def _at_once(job: Job, departure: Departure, now_unix_s: float) -> Departure:
-    saves_s = (2 * lifetimes.stopping_s(job) + _MARGIN_S) * lifetimes.takes_checkpoints(job)
+    saves_s = 2 * lifetimes.stopping_s(job) + _MARGIN_S if lifetimes.takes_checkpoints(job) else 0.0
     return replace(departure, deadline_unix_s=min(departure.deadline_unix_s, now_unix_s + saves_s - 1.0))
 
 

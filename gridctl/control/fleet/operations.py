@@ -101,7 +101,9 @@ class Operations:
 
         async def send(rank: Rank) -> str:
             args = {**plain(order), "session": rank.session}
-            deadline_s = _DEADLINE_S + order.wait_s * (order.action == "save")
+            deadline_s = _DEADLINE_S
+            if order.action == "save":
+                deadline_s += order.wait_s
             try:
                 await self.run(
                     to_node(self._poll.nodes[rank.node], "job.preempt", rank.job, args, deadline_s), POLICY

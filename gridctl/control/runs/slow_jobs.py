@@ -194,7 +194,9 @@ def _check_pays(plan: Plan, slow: Slow) -> None:
     """Raises `Refused` unless the plan can run by itself, and costs less than it is expected to gain."""
     if reasons := reasons_against_auto(plan, 0, may_restart=True):
         raise Refused("not-possible", "; ".join(reasons))
-    cost_s = (plan.cost.pause_s if plan.cost else 0.0) + _START_UP_S * plan.traits.restarts
+    cost_s = plan.cost.pause_s if plan.cost else 0.0
+    if plan.traits.restarts:
+        cost_s += _START_UP_S
     if cost_s > slow.share * _HORIZON_S:
         raise Refused("not-now", f"it would cost {cost_s:.0f} s, which takes more than an hour to gain back")
 

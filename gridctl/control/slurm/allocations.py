@@ -40,7 +40,7 @@ async def hold(
             "[slurm] in fleet.toml has no spare_job, the script for sbatch (docs/deploy/slurm.md)"
         )
     nodes, pool = await fleet.poll.survey(set()), await pool_of(slurm)
-    group = {n.name: nodes[n.name].rack * request.per_rack for n in targets if n.name in nodes}
+    group = {n.name: nodes[n.name].rack if request.per_rack else "" for n in targets if n.name in nodes}
     free = {name for name in group if state_of(nodes[name]) == "ready" and not active_ranks(nodes[name])}
     held = Counter(group[name] for name in free & pool.keys())
     idle = {n.name for n in targets if n.state.available and not (n.state.running or n.comment)}

@@ -143,7 +143,7 @@ class StalledJobs:
             self._waiting.append(_silence_finding(job, rank, now_unix_s) if _has_died(told) else told)
         yield from found.values()
         if not again:
-            lost = sorted(fresh + newly_silent * covered, key=attrgetter("node"))
+            lost = sorted(fresh + newly_silent if covered else fresh, key=attrgetter("node"))
             for _, on_node in groupby(lost, attrgetter("node")):
                 yield _swap_decision(job, list(on_node), now_unix_s)
 

@@ -151,7 +151,9 @@ class JobPace:
         if count < _DISTANCES_MIN:
             return 1.0
         # Few windows may be calm by chance, and their median says less than their mean.
-        usual = max(median(distances), fmean(distances) * (count < _DISTANCES_FOR_MEDIAN))
+        usual = median(distances)
+        if count < _DISTANCES_FOR_MEDIAN:
+            usual = max(usual, fmean(distances))
         return max(_SCATTER_MIN, _PER_DISTANCE * usual * (1 + _DOUBT / math.sqrt(count)))
 
     def _judge(self, rank: Rank, scatter: float, step_s: float, *, is_pipeline: bool) -> Slow | None:

@@ -44,7 +44,9 @@ def lines(chart: Chart, width: int, *, ascii: bool = False) -> Iterator[Line]:  
         return
     texts = [(visible(row.label), row.value, visible(row.note)) for row in found]
     label_cells, value_cells, note_cells = (max(map(cell_len, column)) for column in zip(*texts, strict=True))
-    room = width - value_cells - note_cells - 2 * bool(note_cells) - 2
+    room = width - value_cells - 2
+    if note_cells:
+        room -= note_cells + 2
     beside = room - label_cells >= _BAR_CELLS_MIN
     for row, (label, value, note) in zip(found, texts, strict=True):
         tone = "good" if row.marked else "accent"

@@ -54,7 +54,8 @@ def _in_batches(head: Sequence[Entry], nodes: int) -> bool:
     for t_s, node, _, _ in head:
         step_s = min(max(t_s - last_s.get(node, t_s), 0.0), _STEP_MAX_S)
         all_s += step_s
-        alone_s += step_s * (node == before)
+        if node == before:
+            alone_s += step_s
         last_s[node], before = t_s, node
     return max(nodes, len(last_s)) > 1 and alone_s > max(all_s / 3, _STEP_MAX_S)
 

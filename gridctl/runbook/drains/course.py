@@ -54,7 +54,7 @@ def holds_rank(node: Node, job: Job) -> bool:
 
 def is_overdue(waited_s: float, deadline_s: float, *, moving: bool) -> bool:
     """Return whether the guard must end."""
-    return waited_s >= deadline_s + GRACE_S * moving
+    return waited_s >= deadline_s + (GRACE_S if moving else 0.0)
 
 
 def next_state(drain: Drain | None, now: Situation, now_unix_s: float, deadline_s: float) -> str:

@@ -196,7 +196,11 @@ class Restart:
                 self._call(
                     member,
                     "runner.checkpoint",
-                    plain(AwaitCheckpoint(begins, limit_s * (not begins or member is holders[0]), begins)),
+                    plain(
+                        AwaitCheckpoint(
+                            begins, limit_s if not begins or member is holders[0] else 0.0, begins
+                        )
+                    ),
                     limit_s + 15.0,
                     [],
                 )

@@ -42,9 +42,8 @@ class Deadlines:
 
         join_s = 60.0 + 4.0 * slowed_step_s + _JOIN_S_PER_RANK * len(ranks)
         join_s += self.move_s if selection.way.back else 0
-        self.join_s = min(
-            OPERATION_S_MAX, join_s + _FALLBACK_S * bool(transfer and transfer.transport == "backend")
-        )
+        fallback_s = _FALLBACK_S if transfer and transfer.transport == "backend" else 0.0
+        self.join_s = min(OPERATION_S_MAX, join_s + fallback_s)
 
         phase_s = _PHASE_S_PER_RANK * len(ranks)
         arming_s = _ARM_BATCH_S * (len(ranks) // _ARM_BATCH_RANKS)

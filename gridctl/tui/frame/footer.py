@@ -42,8 +42,8 @@ def footer_lines(status: Status, width: int, height: int) -> list[Content]:
     if len(message) == 1 and message[0].cell_length <= room:
         return [spread(message[0][1:], help_hint, width)]
     notes = _parts(*status.notes)
-    keys = _keys(status.hints, room - min(notes.cell_length + 2 * bool(notes), room * 2 // 3))
-    free = room - keys.cell_length - 2 * bool(keys)
+    keys = _keys(status.hints, room - min(notes.cell_length + (2 if notes else 0), room * 2 // 3))
+    free = room - keys.cell_length - (2 if keys else 0)
     choices = (
         _parts(status.crumbs, *status.notes, status.command),
         _parts(status.crumbs, *status.notes),

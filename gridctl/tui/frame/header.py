@@ -47,7 +47,8 @@ def fleet_summary(picture: FleetPicture) -> list[Item]:
     alike = Counter(map(attrgetter("verdict", "devices", "unmonitored"), picture.nodes.values()))
     for (verdict, devices, why_unmonitored), count in alike.items():
         verdicts["unmonitored" if verdict == "blind" and why_unmonitored else verdict] += count
-        unmonitored += count * devices.count(LETTERS["blind"]) * (verdict not in ("blind", "unknown"))
+        if verdict not in ("blind", "unknown"):
+            unmonitored += count * devices.count(LETTERS["blind"])
     counts = [(f"{verdicts[word]} {word.upper()}", tone) for word, tone in _WRONG.items() if verdicts[word]]
     if unmonitored:
         counts.append((f"{plural(unmonitored, 'GPU')} UNMONITORED", "blind"))
@@ -97,7 +98,8 @@ def _user(context: str, picture: FleetPicture) -> list[Item]:
     """Return who uses the console in which context, and what waits for them; nothing on a single machine."""
     if (team := picture.team) is None:
         return []
-    waiting = sum(approval.who != team.caller.name for approval in team.pending) * team.caller.may(OPERATOR)
+    pending = team.pending if team.caller.may(OPERATOR) else []
+    waiting = sum(approval.who != team.caller.name for approval in pending)
     who = f"{short(team.caller.name, _NAME_CELLS)}@{short(context or LOCAL, _NAME_CELLS)}"
     role = role_text(team.caller.role, team.caller.tenant)
     return [Item(f"{who} ({role})"), *([badge(f"{waiting} TO :approve", "warn")] if waiting else [])]

@@ -199,7 +199,7 @@ def _next_step_hint(run: Run) -> str:
     elif run.identity in ("unverified", "no"):
         done = "Done, but not verified as bit-identical: see above."
     return {
-        "done": f"{done}{cordoned * stays}",
+        "done": f"{done}{cordoned}" if stays else done,
         "aborted": "Aborted: the original ranks keep training.",
         "rolled-back": "Rolled back: the original ranks keep training.",
     }.get(run.state, "Failed: nothing continues automatically. a: show actions.")

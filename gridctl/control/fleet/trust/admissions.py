@@ -163,7 +163,7 @@ def fleet_with(home: Home, entry: FleetNode, without: Sequence[str] = ()) -> str
     except TomlError as error:
         raise ConfigError(str(error)) from None
     is_new = all(node.name != entry.name for node in nodes)
-    return toml_file.document(file.path, file.text + _table(entry) * is_new).text
+    return toml_file.document(file.path, file.text + _table(entry) if is_new else file.text).text
 
 
 def write_fleet(home: Home, text: str) -> None:

@@ -100,7 +100,7 @@ def gpu_table(row: NodeRow, found: NodeDevices, width: int, ascii: bool) -> Iter
     cells, entries = room // max(1, len(charted)) - gap, _entries(found)
     gpus = [found.readings(f"gpu:{number}") for number in range(min(len(row.devices), GPUS_MAX))]
     tops = {figure: figure.scale(gpus) for figure in charted}
-    headings = (f.heading.rjust(f.cells + (cells + gap) * (f in charted)) for f in GPU_FIGURES)
+    headings = (f.heading.rjust(f.cells + (cells + gap if f in charted else 0)) for f in GPU_FIGURES)
     yield toned(f"  {'GPU FOUND':<{_LEAD_CELLS}}{''.join(headings)}", "dim")
     for number, (gpu, letter) in enumerate(zip(gpus, row.devices, strict=False)):
         state = fitted(f"{letter} {LETTER_WORDS.get(letter, '')}", _LEAD_CELLS - 4)

@@ -75,7 +75,7 @@ class Timeline(Table[Lane]):
         )
 
     def _columns_cells(self, width: int) -> int:
-        return min(width, max(_COLUMNS_CELLS_MIN + 16 * self.wide, width * 2 // 5))
+        return min(width, max(_COLUMNS_CELLS_MIN + (16 if self.wide else 0), width * 2 // 5))
 
     def _heading(self, width: int) -> str:
         left = self._columns_cells(width)

@@ -135,9 +135,9 @@ class Dashboard(View):
         jobs = 2 + 2 * max(1, min(len(self._jobs), height // 8))
         bottom = 2 + max(2, min(longest, height // 7))
         left = max(3, height - 1 - jobs - bottom)
-        least = _CHART_LINES * bool(self._jobs)
+        least = _CHART_LINES if self._jobs else 0
         fleet = self._fleet_lines(width - 2, left * 2 // 3 if least and left >= 2 * least else left)
-        histograms = (gpus.BINS + 2) * (bool(self._states) and left - fleet >= gpus.BINS + 2 + least)
+        histograms = gpus.BINS + 2 if self._states and left - fleet >= gpus.BINS + 2 + least else 0
         rest = left - fleet - histograms
         charts = rest if 0 < least <= rest else 0
         for widget, lines in (

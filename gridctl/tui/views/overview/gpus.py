@@ -79,7 +79,7 @@ def card(row: NodeRow, width: int, height: int) -> list[Line]:
         body = [
             [
                 (f"{at:<2}", "dim"),
-                *_meter((use or 0) / 100, width - 13 - 6 * wide),
+                *_meter((use or 0) / 100, width - (19 if wide else 13)),
                 (f"{_number(use)}% {_number(temp)}°C" + (f" {_number(power)} W" if wide else ""), ""),
             ]
             for at, (use, temp, power) in enumerate(each)
