@@ -264,12 +264,12 @@ class Handling:
             recovery.rung = plan.runbook
         if not recovery.is_swap:
             self._recovering[plan.job] = recovery
+            recovery.add_lost_nodes(plan.lost_nodes)
         recovery.outcome = RUNNING
         recovery.person = person or recovery.person
         recovery.tried_unix_s = t_unix_s
         recovery.advance(t_unix_s, plan.runbook)
         recovery.is_loss |= plan.assume_dead
-        recovery.add_lost_nodes(plan.lost_nodes)
         self._add_nodes(recovery, plan.origins)
         self._runs[record.run] = recovery, plan
 
