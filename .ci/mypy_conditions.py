@@ -17,25 +17,26 @@ PRODUCTS = {
 }
 
 
-def is_boolean(operand: Type) -> bool:
+def _is_boolean(operand: Type) -> bool:
     found = get_proper_type(operand)
     if isinstance(found, UnionType):
-        return any(map(is_boolean, found.items))
+        return any(map(_is_boolean, found.items))
     if isinstance(found, LiteralType):
         found = found.fallback
     return isinstance(found, Instance) and found.type.fullname == "builtins.bool"
 
 
-def check_product(call: MethodContext) -> Type:
-    if any(map(is_boolean, (call.type, *call.arg_types[0]))):
+def _check_product(call: MethodContext) -> Type:
+    if any(map(_is_boolean, (call.type, *call.arg_types[0]))):
         call.api.fail("Multiplied by a boolean: write the condition with `if`", call.context, code=CODE)
     return call.default_return_type
 
 
-class Conditions(Plugin):
+class _Conditions(Plugin):
     def get_method_hook(self, fullname: str) -> Callable[[MethodContext], Type] | None:
-        return check_product if fullname in PRODUCTS else None
+        return _check_product if fullname in PRODUCTS else None
 
 
 def plugin(_version: str) -> type[Plugin]:
-    return Conditions
+    """The entry point that mypy calls."""
+    return _Conditions

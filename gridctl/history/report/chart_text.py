@@ -58,7 +58,7 @@ def lines(chart: Chart, width: int, *, ascii: bool = False) -> Iterator[Line]:  
             yield from _wrapped(label, width, "")
         yield [
             (set_cell_size(label, label_cells + 1) if beside else " ", ""),
-            (_bar(row, min(room - label_cells * beside, _BAR_CELLS_MAX), ascii), tone),
+            (_bar(row, min(room - label_cells if beside else room, _BAR_CELLS_MAX), ascii), tone),
             (value.rjust(value_cells + 1), ""),
             (note and f"  {note}", "good" if row.marked else "dim"),
         ]
