@@ -5,7 +5,7 @@ from importlib import import_module
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
-#: Each has a module here with a `page()`. Tests write the other pages.
+#: Each has a module here with a `page()`. Tests and benchmarks write the other pages.
 PAGES = "commands configuration variables routes metrics telemetry findings refusal-codes sql-views limits"
 
 folder = Path(sys.argv[1]) if sys.argv[1:] else HERE.parent / "reference"

@@ -93,3 +93,4 @@ nav:
       - reference/limits.md
       - reference/frameworks.md
       - reference/crash-matrix.md
+      - reference/detection-results.md
