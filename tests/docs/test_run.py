@@ -31,8 +31,10 @@ def home():
 
 def has_first_incidents(home):
     """Return whether both faults of the first second are known, and the job's swap is proposed."""
-    incidents = {incident["node"]: incident for incident in data(home, "incidents")}
-    return {world.FAULTY, "r4n4"} <= incidents.keys() and incidents[world.FAULTY]["plans"]
+    incidents = data(home, "incidents")  # a node may have several
+    print([(row["node"], row["kind"], row["plans"]) for row in incidents])  # for a failure
+    is_proposed = any(incident["node"] == world.FAULTY and incident["plans"] for incident in incidents)
+    return is_proposed and any(incident["node"] == "r4n4" for incident in incidents)
 
 
 def execute(line, env):
