@@ -4,7 +4,8 @@
         [--keep DIR] [--docs] [--seed N]
 
 `--times` multiplies all rates, of faults and of noise alike: more events in fewer days. `--docs` writes the
-table into docs/internals/detection.md. Each seed has its own process; `--at-a-time` of them run in parallel.
+table into docs/reference/detection-results.md.
+Each seed has its own process; `--at-a-time` of them run in parallel.
 `--seed N --keep DIR` runs one seed only, on any machine; a later run with `--keep DIR` merges the files.
 
 A month takes 20 to 50 minutes of CPU time, because routine records that would change nothing are skipped;
@@ -37,7 +38,7 @@ from gridctl.simulate.layout import fleet
 from gridctl.simulate.plan import life
 from gridctl.simulate.story import Story
 
-DOCS = Path(__file__).parents[1] / "docs" / "internals/detection.md"
+DOCS = Path(__file__).parents[1] / "docs" / "reference/detection-results.md"
 BEGIN, END = "<!-- begin of the table -->", "<!-- end of the table -->"
 
 

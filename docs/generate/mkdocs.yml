@@ -70,6 +70,7 @@ nav:
       - deploy/paging.md
       - deploy/policy.md
       - deploy/availability.md
+      - deploy/upgrade-0.1.md
   - Security:
       - security/threat-model.md
       - security/people-and-tenants.md
