@@ -143,9 +143,8 @@ class StalledJobs:
             self._waiting.append(_silence_finding(job, rank, now_unix_s) if _has_died(told) else told)
         yield from found.values()
         if not again:
-            lost = sorted(fresh + newly_silent if covered else fresh, key=attrgetter("node"))
-            for _, on_node in groupby(lost, attrgetter("node")):
-                yield _swap_decision(job, list(on_node), now_unix_s)
+            lost = fresh + newly_silent if covered else fresh
+            yield from _swap_decisions(job, lost, now_unix_s)
 
     def _death_in_current_run(self, job: Job) -> Death | None:
         """Return the last death in the job's current run, and record the job's outcome."""
@@ -220,6 +219,12 @@ def _death_finding(job: Job, rank: Rank, now_unix_s: float, again: bool) -> Find
 
 def _session_ids(ranks: Iterable[Rank]) -> str:
     return " ".join(sorted(f"{rank.session}@{rank.epoch}" for rank in ranks))
+
+
+def _swap_decisions(job: Job, lost: list[Rank], now_unix_s: float) -> Iterator[Decision]:
+    """Yield one decision for each node of these ranks."""
+    for _, on_node in groupby(sorted(lost, key=attrgetter("node")), attrgetter("node")):
+        yield _swap_decision(job, list(on_node), now_unix_s)
 
 
 def _swap_decision(job: Job, dead: list[Rank], now_unix_s: float) -> Decision:
