@@ -35,6 +35,7 @@ from gridctl.history import History
 from gridctl.history.query.ask import compose, parse_options
 from gridctl.history.query.ask import questions as saved
 from gridctl.home import Home
+from gridctl.journal import state_cache
 from gridctl.model.policy import Policy
 from gridctl.replay.score import quantile
 from gridctl.trust import Authority
@@ -183,7 +184,10 @@ def starts(home: Path) -> None:
         print(f"controller start, {name}: {wall_ms / 1000:.2f} s, {stop_controller(folder):.0f} MiB")
 
     Home.at(home).state_cache.unlink(missing_ok=True)
-    start("from the journal alone", home)
+    begun_s = time.perf_counter()
+    with ProcessPoolExecutor(1, mp_context=get_context("spawn")) as aside:
+        aside.submit(state_cache.refresh, Home.at(home)).result()
+    print(f"\nreading the whole journal, and saving its state: {time.perf_counter() - begun_s:.0f} s")
     with tempfile.TemporaryDirectory() as empty:
         shutil.copytree(home / "trust", Path(empty, "trust"))
         shutil.copy(home / "fleet.toml", empty)

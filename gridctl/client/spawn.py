@@ -59,6 +59,11 @@ def ensure_running(home: Home) -> Client:
             if not _locked(home):  # otherwise another controller won the race and is starting
                 break
         time.sleep(POLL_S)
+    if _locked(home):
+        raise NoResponse(
+            f"the controller is still starting after {START_S:.0f} s: try again in a minute. After an upgrade"
+            f" it reads its whole journal once. Its log is {home.log}"
+        )
     failure = NoResponse(f"the controller did not come up; last lines of {home.log}:")
     failure.add_note(_tail(home, before))
     raise failure

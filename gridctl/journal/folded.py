@@ -48,15 +48,18 @@ from gridctl.model.records import (
 )
 from gridctl.model.recovery.protection import CHECKPOINTS, SNAPSHOTS, Wanted
 from gridctl.model.recovery.rehearsals import Rehearsal
+from gridctl.model.recovery.transfers import TransferOutcome
 from gridctl.model.runs import ENDS
 from gridctl.notify.schedule import NoticeHistory
 from gridctl.runbook.engine import progress
+from gridctl.runbook.engine.outcome import outcome_of
 from gridctl.runbook.engine.proofs import PROVE_STEP
 
 #: The `who` of actions that gridctl confirms and drives itself because the site has armed them.
 POLICY = "policy"
 #: So many ended runs stay uncompressed whatever their age, because the console lists them.
 RECENT_RUNS = 20
+_TRANSFERS_MAX = 50
 _PACK_AFTER_S = 86400.0
 _PACK_EVERY_S = 3600.0
 
@@ -161,7 +164,12 @@ class FoldedState:
         self.facts: dict[str, FactsRecord] = {}  #: node -> its last journaled inventory
         self.exposures = OpenExposures(self.facts)
         self.journaled_keys = RecordKeys()
+        self._transfers: dict[str, TransferOutcome] = {}  #: by run, oldest first
         self._packed_unix_s = 0.0
+
+    def transfer_outcomes(self) -> list[TransferOutcome]:
+        """Return what the newest runs that moved state have measured, oldest first."""
+        return list(self._transfers.values())
 
     def take(self, record: Record) -> None:
         """Fold in the next record."""
@@ -221,13 +229,24 @@ class FoldedState:
         if (plan := self.plans.get(plan_id)) is None:
             return
         self.run_of_plan.setdefault(plan_id, record.run)
-        self.run_outlines[record.run] = RunOutline.of(record.run, self.plan_outlines[plan_id], plan, state)
+        self.run_outlines[record.run] = RunOutline(
+            record.run, self.plan_outlines[plan_id], state.state, state.started_unix_s, state.ended_unix_s
+        )
+        if isinstance(record, StepRecord) and record.state == "done" and record.values:
+            self._take_transfer(record.run, plan, state)
         if isinstance(record, StepRecord) and (record.step, record.state) == (PROVE_STEP, "started"):
             self.proofs.take_begun(record.run, plan.job)
         if isinstance(record, RunRecord) and state.ended:
             self.proofs.take_ended(record.run, plan, state, t_unix_s)
             if state.state == "done":
                 self.protection.take_done(plan, self.tenants.plans.get(plan_id, ""), state.who)
+
+    def _take_transfer(self, run: str, plan: Plan, state: progress.Progress) -> None:
+        # The fixed costs of a rehearsal's small state would pass for a slow link.
+        if not is_rehearsal(plan.job) and (outcome := outcome_of(plan, state.done)):
+            self._transfers[run] = outcome
+            if len(self._transfers) > _TRANSFERS_MAX:
+                del self._transfers[next(iter(self._transfers))]
 
     def _take_checkpoint(self, record: CheckpointRecord) -> None:
         last, state = self.saved.get(given(record.job)), record.state or "told"

@@ -143,7 +143,10 @@ def _builder(name: str) -> _Builder:
     if not (isinstance(found, type) and found.__module__.startswith(_PACKAGES)):
         raise TypeError(f"{name} is not plain data")
     if issubclass(found, msgspec.Struct):
-        return lambda parts: found(**dict(zip(found.__struct_fields__, parts, strict=True)))
+        fields = found.__struct_fields__
+        if found.__match_args__ == fields:  # none is keyword-only
+            return lambda parts: found(*parts)
+        return lambda parts: found(**dict(zip(fields, parts, strict=True)))
     if issubclass(found, tuple):
         return lambda parts: tuple.__new__(found, parts)
     if issubclass(found, str | int | list | dict | set):

@@ -7,10 +7,8 @@ from typing import Any, ClassVar, TypeVar
 import msgspec
 
 from gridctl.model.plans import Plan
-from gridctl.model.recovery.transfers import TransferOutcome
 from gridctl.model.runbooks import Runbook, traits_of
 from gridctl.model.runs import ENDS
-from gridctl.runbook.engine.outcome import outcome_of
 from gridctl.runbook.engine.progress import Progress
 
 #: Larger plans come from a release that repeated the members in every call. Unpacked, they share one list.
@@ -129,12 +127,6 @@ class RunOutline(msgspec.Struct, frozen=True, gc=False):
     state: str
     started_unix_s: float
     ended_unix_s: float
-    transfer: TransferOutcome | None  #: what it has measured, once it has ended
-
-    @classmethod
-    def of(cls, run: str, outline: PlanOutline, plan: Plan, progress: Progress) -> "RunOutline":
-        transfer = outcome_of(plan, progress.done) if progress.ended else None
-        return cls(run, outline, progress.state, progress.started_unix_s, progress.ended_unix_s, transfer)
 
     @property
     def ended(self) -> bool:

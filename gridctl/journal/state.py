@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import suppress
 from contextvars import ContextVar
-from itertools import islice
 from typing import Any
 
 from msgspec.structs import replace
@@ -21,7 +20,6 @@ from gridagent.journal import (
     read,
     verify,
 )
-from gridagent.wire.rehearsal import is_rehearsal
 from gridctl.errors import GridctlError, Refused
 from gridctl.home import Home
 from gridctl.journal.folded import POLICY as POLICY
@@ -36,11 +34,9 @@ from gridctl.model.records import (
     RecordData,
     RelayAudit,
 )
-from gridctl.model.recovery.transfers import TransferOutcome
 from gridctl.model.runs import Incident, Run
 from gridctl.runbook.engine import progress
 from gridctl.runbook.engine.claims import Claims
-from gridctl.runbook.engine.outcome import outcome_of
 
 PREVIEWS_MAX = 32
 _ERRORS_OF_ALTERED_RECORDS = (LookupError, TypeError, ValueError, AttributeError)
@@ -208,16 +204,6 @@ class JournalState(FoldedState):
             {run: self.plans[self.runs[run][0]] for run in self.unfinished_runs() if not self.gives_way(run)},
             self._open_plans(now_unix_s),
         )
-
-    def transfer_outcomes(self) -> list[TransferOutcome]:
-        """Return what the newest 50 runs that moved state have measured, oldest first."""
-        found = (
-            run.transfer if run.ended else outcome_of(self.plans[run.plan.id], self.runs[run.id][1].done)
-            for run in reversed(self.run_outlines.values())
-            # The fixed costs of a rehearsal's small state would pass for a slow link.
-            if not is_rehearsal(run.plan.job)
-        )
-        return list(islice(filter(None, found), 50))[::-1]
 
     async def events(self, after: int) -> AsyncIterator[Record]:
         """Yield the records after seq `after`, then follow new ones forever."""

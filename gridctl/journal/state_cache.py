@@ -9,6 +9,7 @@ import gc
 import logging
 import os
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
@@ -22,9 +23,11 @@ from gridctl.journal import object_graph
 from gridctl.journal.folded import FoldedState
 from gridctl.trust import write_file
 
-#: The cache is written once the journal has grown by this much, which takes about 0.2 s to fold.
+#: The cache is written once the journal has grown by this much, which takes under a second to fold.
 UNSAVED_BYTES_MAX = 4 << 20
-_BLOCK_BYTES = 1 << 20
+_HEADER_BYTES_MAX = 1024
+#: Large, because the hashing thread waits for the GIL after each block.
+_BLOCK_BYTES = 16 << 20
 
 log = logging.getLogger("gridctl.control")
 
@@ -53,6 +56,8 @@ def fold_journal(home: Home) -> FoldedState:
             end = journal.Position(record.seq, record.hash, end.offset_bytes + len(line))
         if end.offset_bytes - start.offset_bytes >= UNSAVED_BYTES_MAX:
             _save(home.state_cache, state, end, digest.hexdigest())
+        if end.offset_bytes >= UNSAVED_BYTES_MAX:
+            gc.freeze()  # or the collector would catch up on all of it at once
     return state
 
 
@@ -68,19 +73,23 @@ def refresh(home: Home) -> None:
 def _load(home: Home) -> tuple[FoldedState, journal.Position, blake3] | None:
     """Return the saved state, its position, and the digest up to there; None without a usable cache."""
     try:
-        with home.state_cache.open("rb") as file:
+        # Unbuffered, since a buffer would copy the whole state once more.
+        with home.state_cache.open("rb", buffering=0) as file, ThreadPoolExecutor(1) as pool:
             if os.fstat(file.fileno()).st_uid != os.geteuid():
                 raise ValueError("it belongs to another user")
-            header = msgspec.json.decode(file.readline(), type=_Header)
+            header = msgspec.json.decode(file.readline(_HEADER_BYTES_MAX), type=_Header)
             if header.code_digest != _code_digest():
                 raise ValueError("another version of gridctl wrote it")
+            # Hashing releases the GIL, so it runs beside the decoding.
+            hashing = pool.submit(_digest_of_first, home.journal, header.position.offset_bytes)
             body = file.read()
-        if header.checksum != _checksum(header.position, body):
-            raise ValueError("it is damaged")
-        digest = _digest_of_first(home.journal, header.position.offset_bytes)
+            if header.checksum != _checksum(header.position, body):
+                raise ValueError("it is damaged")
+            state = object_graph.decode(body)
+        digest = hashing.result()
         if header.journal_digest != digest.hexdigest():
             raise ValueError("it does not match the journal")
-        return object_graph.decode(body), header.position, digest
+        return state, header.position, digest
     except FileNotFoundError:
         return None
     except (OSError, TypeError, ValueError, msgspec.DecodeError) as error:
@@ -111,11 +120,12 @@ def _checksum(position: journal.Position, body: bytes) -> str:
 def _digest_of_first(folder: Path, count_bytes: int) -> blake3:
     """Hash the first bytes of the journal, or all if it has fewer."""
     digest = blake3()
+    block = memoryview(bytearray(min(count_bytes, _BLOCK_BYTES)))
     for path in journal.segments(folder):
-        with path.open("rb") as file:
-            while block := file.read(min(count_bytes, _BLOCK_BYTES)):
-                digest.update(block)
-                count_bytes -= len(block)
+        with path.open("rb", buffering=0) as file:
+            while read_bytes := file.readinto(block[:count_bytes]):
+                digest.update(block[:read_bytes])
+                count_bytes -= read_bytes
     return digest
 
 

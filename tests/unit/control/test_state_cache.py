@@ -18,6 +18,9 @@ from msgspec.msgpack import Ext
 from msgspec.structs import replace
 
 from gridagent.journal import Journal, read, segments
+from gridctl.client import spawn
+from gridctl.client.spawn import take_lock
+from gridctl.errors import NoResponse
 from gridctl.home import Home
 from gridctl.journal import folded, object_graph, state_cache
 from gridctl.journal.folded import RECENT_RUNS, FoldedState
@@ -246,3 +249,12 @@ def test_record_keys_behave_like_a_set(keys):
         for one in (ours, reference):
             (one.discard if key in one else one.add)(key)
     assert set(ours) == reference
+
+
+def test_a_command_says_that_a_slow_controller_is_still_starting(tmp_path, monkeypatch):
+    home = Home.at(tmp_path)
+    home.fleet_file.write_text('[fleet]\nname = "year"\n')
+    monkeypatch.setattr(spawn, "START_S", 0.0)
+    monkeypatch.setattr(spawn, "_spawn", lambda _: 0)
+    with open(take_lock(home, timeout_s=0.0)), pytest.raises(NoResponse, match="still starting"):
+        spawn.ensure_running(home)
