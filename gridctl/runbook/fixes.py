@@ -63,6 +63,7 @@ class Scene:
     failures: Callable[[Incident], int] = lambda _: 0  #: how many of its live recoveries have failed
     divergences: Mapping[str, Case] = field(default_factory=dict)  #: by job
     deadlines: Mapping[str, float] = field(default_factory=dict)  #: job -> when the ladder gives it up
+    recovering: Collection[str] = ()  #: the jobs for which the ladder needs no person so far
     repairs: Collection[str] = ()  #: the closed incidents whose nodes await repair
     owns: Callable[[str], bool] | None = None  #: whether a job is the asking tenant's; None: no limit
     _fixes: dict[str, tuple[Incident, Fix]] = field(default_factory=dict, init=False)
@@ -122,6 +123,8 @@ def _stall(scene: Scene, name: str, observed: JobObservation) -> Stall | None:
         return None
     node = trouble.node if trouble else ""
     fix = _obstacle(scene, name) or _of_stall(scene, name, observed, trouble)
+    if fix.plans and name in scene.recovering:
+        fix = replace(fix, text=f"gridctl is recovering it; to step in, {fix.text}")
     if trouble and trouble.kind == "stopped" and fix.action != FOLLOW:
         fix = replace(fix, hint=_to_continue(node, _stopped_pid(observed, trouble.rank)))
     exit_unix_s, estimated = _exit_of(observed, stepped_unix_s, scene.deadlines.get(name, 0.0))

@@ -140,7 +140,20 @@ class Scenes:
             divergences=dict(state.divergences.open),
             repairs={incident.id for incident in awaiting_repair(fleet).values()},
             deadlines={job: recovery.deadline_unix_s for job, recovery in state.recoveries.open.items()},
+            recovering=self._recovering(),
         )
+
+    def _recovering(self) -> set[str]:
+        """Return the jobs that the ladder may recover without a person, and for which it has a rung left."""
+        fleet = self._fleet
+        if fleet.read_only or not fleet.policy.unattended:
+            return set()
+        return {
+            job
+            for job, recovery in fleet.state.recoveries.open.items()
+            if not (recovery.gave_up or recovery.deadline_unix_s)
+            if not fleet.state.rollout.why_not_armed(fleet.policy, job, {recovery.trouble.node} - {""})
+        }
 
     def _failures(self, incident: Incident) -> int:
         state = self._fleet.state

@@ -9,6 +9,7 @@ from functools import partial
 import pytest
 
 from gridagent.wire.sizes import Sizes
+from gridctl.control.ladder.observer import Scenes
 from gridctl.home import Home
 from gridctl.journal.state import JournalState
 from gridctl.runbook.fixes import Scene
@@ -133,3 +134,17 @@ def test_every_stalled_job_ends_up_training_or_ended(make_world, seed) -> None:
         assert all(t_unix_s < ended_unix_s for t_unix_s, restarted in world.restarted if restarted == job)
         shown = [exit_unix_s for t_unix_s, exit_unix_s in day.shown[job] if t_unix_s <= ended_unix_s]
         assert shown[-1] <= ended_unix_s + 1
+
+
+def test_the_advice_says_that_gridctl_is_recovering_the_job_until_it_has_no_rung(make_world) -> None:
+    def note_advice():
+        advice.extend(stall.fix.text for stall in Scenes(world.fleet, world.monitor).now().stalls.values())
+
+    day = make_world(3, {"lm": Sizes(2, 3)})
+    world = day.world
+    advice = []
+    refuse_leases(world, 100)
+    day.run({1: [partial(world.lose, "n1")], **{second: [note_advice] for second in range(2, 60)}}, 60)
+    restart = "restart lm from its checkpoint, on 2 of its 3 ranks"
+    assert f"gridctl is recovering it; to step in, {restart}" in advice
+    assert advice[-1] == restart
