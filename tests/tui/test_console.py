@@ -114,6 +114,7 @@ def test_stale_data_is_marked_until_the_controller_responds_again() -> None:
         await world.until(pilot, lambda: "1 node: all healthy" in world.text("top"))
         world.now_s += 5
         await world.until(pilot, lambda: "STALE 5 s: no updates from the controller" in world.text("top"))
+        assert "1 node: health unknown" in world.text("top")
 
     play(world, test, (120, 30))
 

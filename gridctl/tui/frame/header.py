@@ -21,6 +21,7 @@ from gridctl.tui.widgets.text import fitted, short
 _NAME_CELLS, _WHY_CELLS = 20, 60
 #: The header takes at most one in so many lines of the screen.
 _SCREEN_SHARE = 6
+_ALL_HEALTHY = "all healthy"
 #: Verdicts that are counted, worst first, and their colours.
 _WRONG = {"faulty": "bad", "blind": "blind", "suspect": "warn", "unmonitored": "blind", "unknown": "blind"}
 
@@ -54,7 +55,7 @@ def fleet_summary(picture: FleetPicture) -> list[Item]:
         counts.append((f"{plural(unmonitored, 'GPU')} UNMONITORED", "blind"))
     is_stalled = bool(picture.stalls) or any(job.state == "standing" for job in picture.jobs)
     if verdicts and not counts:
-        counts = [("no node fault", "dim") if is_stalled else ("all healthy", "good")]
+        counts = [("no node fault", "dim") if is_stalled else (_ALL_HEALTHY, "good")]
     unclosed = sum(incident.state == "open" for incident in without_members(picture.incidents))
     # A closed incident has a fix only while its node awaits repair.
     to_repair = sum(incident.state != "open" and incident.fix is not None for incident in picture.incidents)
@@ -177,6 +178,8 @@ class Header(Bar):
             left.append(Item(f"controller: {health.why_read_only}", "$warn"))
         right = []
         if lost:
+            unknown = Item("health unknown", gap=" ")
+            left = [unknown if item.text == _ALL_HEALTHY else item for item in left]
             right.append(Item(f"STALE {age_s:.0f} s: {short(lost, _WHY_CELLS)}"))
         if paused_s is not None:
             right.append(badge(f"PAUSED {paused_s:.0f} s", "warn"))
