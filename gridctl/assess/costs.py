@@ -246,7 +246,7 @@ def _now(situation: Situation, prior: Priors) -> Cost:
                 "pause",
                 situation.job_gpus * pause_h,
                 f"{plural(situation.job_gpus, 'GPU')} x {duration(situation.pause_s)}",
-                "estimate of the pause",
+                "estimate, with any wait and repeated steps",
             ),
             cost_item(
                 situation.usd_per_gpu_h,
@@ -285,7 +285,7 @@ def _deferred(situation: Situation, prior: Priors, p_fault: float, basis: str) -
                 "the same pause later",
                 (1 - p_fault) * pause_h * situation.job_gpus,
                 f"{1 - p_fault:.2g} x {plural(situation.job_gpus, 'GPU')} x {duration(situation.pause_s)}",
-                "estimate of the pause",
+                "estimate, with any wait and repeated steps",
             ),
         ]
     )

@@ -28,7 +28,7 @@ from gridctl.notify.schedule import DIGEST, Notice, NoticeHistory
 _QUIET = ("mail", "slack", "webhook")
 #: Of each section of a message. Chat services refuse long ones.
 _ROWS_MAX = 30
-_REPEATS = {IDENTICAL: "proved", NOISE: "within noise", DIFFERS: "DIFFER", NOT_CHECKED: "not checked"}
+_REPEATS = {NOISE: "within noise", DIFFERS: "DIFFER", NOT_CHECKED: "not checked"}
 _OUTCOMES = {
     RUNNING: "being recovered",
     GAVE_UP: "left to a person",
@@ -143,7 +143,9 @@ def _waiting_text(waiting: Waiting) -> str:
 
 def _row(entry: FaultRecord, outcome: str) -> list[str]:
     steps = "?" if entry.steps_lost is None else str(entry.steps_lost)
-    if entry.repeats:
+    if entry.repeats == IDENTICAL:  # the text says how many steps were compared, which may not be all
+        outcome += f", {entry.repeats_text}"
+    elif entry.repeats:
         outcome += f", repeated steps {_REPEATS.get(entry.repeats, entry.repeats)}"
     return [
         _time(entry.t_unix_s),

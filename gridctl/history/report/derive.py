@@ -216,7 +216,7 @@ def _option(choice: dict[str, Any], option: dict[str, Any]) -> facts.Option:
     cost, action = option["cost"], option["action"]
     rejected = str(option.get("refused", ""))
     if not rejected and action != choice["action"]:
-        least = ", although it is the cheapest" if action == choice["cheapest"] else ""
+        least = ", although this is the cheapest possible" if action == choice["cheapest"] else ""
         rejected = f"{choice['action']} was chosen{least}"
     parts = [f"{p['name']} {units.gpu_time(p['gpu_h'])} ({p['how']}; {p['basis']})" for p in cost["parts"]]
     return facts.Option(

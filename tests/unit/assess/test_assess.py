@@ -29,7 +29,10 @@ def test_costs_worked_example() -> None:
     assert found.now.gpu_h == pytest.approx(pause_gpu_h + 80)
     assert found.deferred.gpu_h == pytest.approx(0.5 * 2 * 64 + 0.5 * pause_gpu_h)
     assert found.now.usd == pytest.approx(3 * found.now.gpu_h)
-    assert [part.basis for part in found.deferred.parts] == ["Xid 48", "estimate of the pause"]
+    assert [part.basis for part in found.deferred.parts] == [
+        "Xid 48",
+        "estimate, with any wait and repeated steps",
+    ]
     assert (found.cheaper, found.uncertain) == ("deferred", False)
     assert (
         compare(

@@ -168,7 +168,12 @@ def test_a_fault_names_all_the_nodes_that_its_job_has_lost(site, runbook, also_l
 
 @pytest.mark.parametrize(
     ("verdict", "words"),
-    [("identical", "proved"), ("noise", "within noise"), ("differs", "DIFFER"), ("", "not checked")],
+    [
+        ("identical", "a result"),
+        ("noise", "repeated steps within noise"),
+        ("differs", "repeated steps DIFFER"),
+        ("", "repeated steps not checked"),
+    ],
 )
 def test_run_digest_and_postmortem_agree_on_the_repeated_steps(site, verdict, words):
     site.recovery("i-1")
@@ -179,5 +184,5 @@ def test_run_digest_and_postmortem_agree_on_the_repeated_steps(site, verdict, wo
     report = site.postmortem("i-1")
     for (shown,) in (site.digest().faults, report.faults, report.runs):
         assert (shown.repeats, shown.repeats_text) == (verdict or "not-checked", run.repeats_text)
-    assert f"recovered, repeated steps {words}" in "".join(lines(site.digest()))
+    assert f"recovered, {words}" in "".join(lines(site.digest()))
     assert ("completed, but a result" in "".join(report.summary)) == (verdict == "differs")
