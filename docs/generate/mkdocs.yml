@@ -70,7 +70,6 @@ nav:
       - deploy/paging.md
       - deploy/policy.md
       - deploy/availability.md
-      - deploy/upgrade-0.1.md
   - Security:
       - security/threat-model.md
       - security/people-and-tenants.md
@@ -79,6 +78,7 @@ nav:
       - internals/architecture.md
       - internals/protocol.md
       - internals/formats.md
+      - internals/upgrade-0.1.md
       - internals/detection.md
       - internals/benchmarks.md
   - Reference:
