@@ -120,9 +120,12 @@ def service(site):
         "tenant add acme --users alice --nodes n3",
     ):
         site.run("gridctl", *words.split(), *YES)
-    window = site.data("maintain", "plan", "--window", "now+30m", "--nodes", "n3", "--work", "repair")
+    later = "Sat 02:00-06:00 UTC"  # an open window could take the node out before it is cancelled
+    window = site.data("maintain", "plan", "--window", later, "--nodes", "n3", "--work", "repair")
     site.run("gridctl", "maintain", "apply", window["id"], "--detach", *YES)
     site.run("gridctl", "maintain", "cancel", window["id"], *YES)
+    # Otherwise it could end after the facts are read, and the journal would differ from them.
+    site.until(lambda: site.data("maintain", "list")[0]["state"] == "ended")
 
 
 def run_all(site, runbooks):
