@@ -75,6 +75,7 @@ def test_a_script_that_saves_just_before_its_third_failure_has_made_progress():
         assert fleet.digest().waiting == []
 
 
+@pytest.mark.matrix
 def test_without_auto_the_ranks_wait_for_a_person_to_confirm_the_restart():
     with restart_fleet("") as fleet:
         fleet.run_one_by_one(RESTARTS)

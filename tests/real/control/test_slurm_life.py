@@ -49,6 +49,7 @@ def is_requeued(job: BatchJob, before: str) -> None:
     job.is_protected()
 
 
+@pytest.mark.matrix
 def test_a_rank_borrows_from_the_pool_loses_no_step_to_a_preemption_and_ends_with_scancel() -> None:
     with slurm_site(nodes=3) as site:
         site.hold("n3")

@@ -52,6 +52,7 @@ def test_a_rank_with_side_streams_moves(fleet):
         it.assert_identical()
 
 
+@pytest.mark.matrix
 def test_recovery_adds_few_waits_for_the_device_to_a_step(fleet, gpus):
     gpus.need_simulation()
 

@@ -90,11 +90,14 @@ def test_trouble_that_does_not_recur_is_undone_and_its_rank_is_tested(machine, k
     ("kind", "settings", "poison"),
     [
         ("ddp", SNAPSHOTS, "1 batch"),
-        *in_full(("ddp", SNAPSHOTS, "01 batch"), ("ddp", SNAPSHOTS, "0 gradient")),
-        *in_full(("fsdp", SNAPSHOTS, "1 batch"), ("ddp", CHECKPOINTS, "1 scale")),
+        ("ddp", SNAPSHOTS, "01 batch"),
+        ("ddp", SNAPSHOTS, "0 gradient"),
+        ("fsdp", SNAPSHOTS, "1 batch"),
+        ("ddp", CHECKPOINTS, "1 scale"),
     ],
     ids=["batch", "all-ranks", "gradient", "fsdp", "spike-checkpoint"],
 )
+@pytest.mark.matrix
 def test_the_batch_that_does_it_twice_is_skipped_on_all_ranks(machine, kind, settings, poison) -> None:
     training, step = poisoned(machine, kind, settings + SKIP, poison)
     assert f"train trains on without step {step} " in story(machine) + " "

@@ -124,7 +124,6 @@ LINES = {
         f"{SRUN} {LAUNCH} env TMPDIR=$PWD {{conda}} run --no-capture-output -p ../environment {TRAIN}",
     ),
 }
-IN_CI = ("around-apptainer",)
 
 
 def filled_in(cluster: SiteCluster, line: Line) -> str:
@@ -156,9 +155,8 @@ def claim(record_property, row: str, note: str = "", columns=("restart", "swap",
         record_property("launchers", json.dumps({"row": row, "column": column, "note": note}))
 
 
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=[] if name in IN_CI else pytest.mark.matrix) for name in LINES]
-)
+@pytest.mark.parametrize("name", LINES)
+@pytest.mark.matrix
 def test_a_swap_a_preemption_and_a_restart_change_no_loss(name, tmp_path, record_property) -> None:
     line = LINES[name]
     claim(record_property, line.row, line.note)

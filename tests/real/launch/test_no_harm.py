@@ -114,7 +114,7 @@ SHOWN = {
 }
 SAVED = {"wandb": "run-run.wandb", "tensorboard": "events.out", "mlflow": "metrics/loss"}
 ALL = ("wandb", "tensorboard", "mlflow", "fork", "spawn", "tqdm", "pdb", "signals")
-IN_CI = [("wandb", "launch", "session"), ("pdb", "launch", "plain"), ("mpi4py", "exec", "plain")]
+IN_CI = [("wandb", "launch", "session")]
 # With a `Session`, `gridctl launch` takes USR1 and USR2 for a preemption.
 CASES = [
     (companion, way, variant)
