@@ -11,3 +11,8 @@ def in_full(*cases: Any) -> list[Any]:
         pytest.param(*(case if isinstance(case, tuple) else (case,)), marks=pytest.mark.matrix)
         for case in cases
     ]
+
+
+def first_in_ci(first: Any, *others: Any) -> list[Any]:
+    """CI runs the first case, and `make matrix` the others."""
+    return [first, *in_full(*others)]

@@ -23,7 +23,6 @@ from support.fleets.forkserver import JOBS
 from support.fleets.standbys import YES
 from support.fleets.swap_fleet import controller_of, kill_controller
 from support.fleets.team import laptop
-from support.marks import in_full
 
 SAFETENSORS = ("--format", "safetensors", *YES)
 
@@ -44,7 +43,8 @@ def back_up(home: Home, folder: Path) -> tuple[str, ...]:
     return words
 
 
-@pytest.mark.parametrize("parallelism", ["fsdp", *in_full("ddp")])
+@pytest.mark.parametrize("parallelism", ["fsdp", "ddp"])
+@pytest.mark.matrix
 def test_a_restored_home_exports_and_resumes_a_checkpoint_that_is_newer_than_its_backup(
     fleet: CheckpointFleet, tmp_path: Path, parallelism: str
 ) -> None:

@@ -237,6 +237,7 @@ def assert_only_the_script_is_left(folder: Path) -> None:
     assert (left_over(folder), os.listdir(folder)) == ([], ["train.py"])
 
 
+@pytest.mark.matrix
 def test_your_own_script_is_bit_identical(folder: Path) -> None:
     child = own_script(folder, f"import os\n{SEEDS}{RESUMES}")
     output, narration = child.communicate(timeout=DEADLINE_S)

@@ -133,6 +133,7 @@ def no_trace(fleet: SwapFleet, what: str) -> Iterator[None]:
     assert state() == before, what
 
 
+@pytest.mark.matrix
 def test_no_command_leaves_a_trace(fleet: SwapFleet, tmp_path: Path) -> None:
     plan = fleet.clients[0].plan(Request(runbook="replicate", job=JOB, cadence=Cadence(5), who="ann"))
     names = {"plan": plan.id, "incident": plan.incident, "scratch": tmp_path}

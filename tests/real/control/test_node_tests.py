@@ -134,9 +134,8 @@ def test_repeated_failures_have_the_nodes_tested_before_the_script_is_blamed(is_
         assert "its nodes have passed their test" in " ".join(page.split())
 
 
-@pytest.mark.parametrize(
-    "bad", [["127.0.0.2"], *in_full([], ["127.0.0.1", "127.0.0.2", "127.0.0.3"])], ids=len
-)
+@pytest.mark.parametrize("bad", [["127.0.0.2"], [], ["127.0.0.1", "127.0.0.2", "127.0.0.3"]], ids=len)
+@pytest.mark.matrix
 def test_a_job_starts_on_the_nodes_that_pass(tmp_path, bad):
     with workstation(tmp_path / "project") as machine:
         training = Training(machine.folder, COUNTER, 2)

@@ -115,6 +115,7 @@ def test_every_node_is_serviced_and_the_job_never_stops(cluster: Cluster, site: 
     gridctl(site.home.state, "audit", "verify")
 
 
+@pytest.mark.matrix
 def test_manual_changes_in_slurm_during_a_maintenance_are_not_overridden(
     cluster: Cluster, site: Site
 ) -> None:

@@ -167,6 +167,7 @@ def test_a_job_inside_an_image_gets_no_spare_from_outside_of_it() -> None:
 
 
 @needs_apptainer
+@pytest.mark.matrix
 def test_a_missing_mount_or_variable_is_reported_with_its_flag() -> None:
     with site_cluster(nodes=2) as cluster:
         image, wait = Image(cluster.root, cluster.shared), "python -c 'import time; time.sleep(3)'"

@@ -16,6 +16,7 @@ from support.services.unix_users import ALICE, BOB
 pytestmark = pytest.mark.skipif(bool(missing()) and not os.environ.get("CI"), reason=missing())
 
 
+@pytest.mark.matrix
 def test_the_login_node_controls_the_job_and_no_other_user_does() -> None:
     with site_cluster(nodes=3) as cluster, BatchJob(cluster, COUNTER) as job:
         job.is_protected()

@@ -93,7 +93,8 @@ def store(rank: Rank, file: Path | str, content: bytes | None) -> None:
         rank.fleet.s3.put_object(Bucket=BUCKET, Key=file, Body=content)
 
 
-@pytest.mark.parametrize("tier", ["disk", *in_full(*FURTHER)])
+@pytest.mark.parametrize("tier", ["disk", *FURTHER])
+@pytest.mark.matrix
 def test_each_file_damaged_in_each_way(rank: Rank, tier: str) -> None:
     before = rank.spread(*FURTHER)
     shared = stored(rank, tier)
