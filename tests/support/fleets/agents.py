@@ -43,7 +43,7 @@ def wait_for(what: str, poll: Callable[[], Any], deadline_s: float = DEADLINE_S)
 
 def pause_s(began_s: float) -> float:
     """Return the sleep after a poll that began at `began_s`, so that polling takes about 20% of the time."""
-    return min(max(0.02, 4 * (time.monotonic() - began_s)), 0.3)
+    return min(max(0.02, 4 * (time.monotonic() - began_s)), 1.0)
 
 
 def free_port() -> int:

@@ -178,7 +178,7 @@ def close_shared(modules: tuple[str, ...], **env: str) -> None:
         server.close()
 
 
-def run(argv: list[str], env: dict[str, str], types: str) -> subprocess.CompletedProcess[str]:
+def run(argv: list[str], env: dict[str, str], types: str, cwd: str = "") -> subprocess.CompletedProcess[str]:
     """`gridctl ARGV` to its end, as `subprocess.run` would; `types` is all of its stdin."""
     source, sink = os.pipe()
     os.write(sink, types.encode())
@@ -186,7 +186,7 @@ def run(argv: list[str], env: dict[str, str], types: str) -> subprocess.Complete
     with open(source) as given, TemporaryFile("w+") as output, TemporaryFile("w+") as errors:
         here = f"/proc/{os.getpid()}/fd"
         streams = (f"{here}/{given.fileno()}", f"{here}/{output.fileno()}", f"{here}/{errors.fileno()}")
-        process = shared(PROGRAMS).fork("gridctl", argv, env, streams)
+        process = shared(PROGRAMS).fork("gridctl", argv, env, streams, cwd)
         try:
             status = process.wait(DEADLINE_S)
         finally:

@@ -16,6 +16,7 @@ from pathlib import Path
 import gridctl.demo
 from gridctl.cli.exits import Exit
 from gridctl.common.job_folder import JobFolder
+from support.fleets import forkserver
 from support.fleets.agents import DEADLINE_S, wait_for
 from support.fleets.command_line import without_error
 
@@ -182,16 +183,7 @@ class Workstation:
         return [self.node(rank, *size, *flags) for rank in range(count + spares)]
 
     def gridctl(self, *words: str, typed: str = "") -> subprocess.CompletedProcess[str]:
-        return subprocess.run(
-            [sys.executable, "-P", "-m", "gridctl", *words],
-            cwd=self.folder,
-            env=self.environ,
-            input=typed,
-            capture_output=True,
-            text=True,
-            timeout=DEADLINE_S,
-            check=False,
-        )
+        return forkserver.run(list(words), self.environ, typed, str(self.folder))
 
     def do(self, *words: str, typed: str = "") -> str:
         done = self.gridctl(*words, typed=typed)
