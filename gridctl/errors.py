@@ -35,6 +35,10 @@ class ControllerTimeout(NoResponse):
     """The controller is running but does not answer in time, so no other one can start."""
 
 
+class JobEnded(NoResponse):
+    """A job of `gridctl launch` has ended, and its controller with it."""
+
+
 class Refused(GridctlError):
     """A request was refused; nothing was changed.
 

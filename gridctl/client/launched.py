@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from gridctl.common import contexts, job_folder, shared_files
+from gridctl.common import contexts, job_folder
 from gridctl.common.job_folder import DEFAULT_FOLDER, JOBS, LEADER_SILENT_S, STALE_S, JobFolder
 from gridctl.home import Home
 
@@ -38,7 +38,7 @@ def jobs_here(environ: Mapping[str, str] = os.environ) -> list[JobFolder]:
 
 def is_unfinished(job: JobFolder) -> bool:
     """Return whether the job's last start has no end on record, and may well be running. Never waits."""
-    has_ended = job.ending(shared_files.newest(job.starts)) is not None
+    has_ended = job.last_ending() is not None
     return not has_ended and time.time() - job.active_unix_s() < STALE_S
 
 

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING
 from gridctl.client import routes
 from gridctl.client.api import Client, controller_pid, is_listening
 from gridctl.client.transport import SOCKET
-from gridctl.errors import ConfigError, ControllerTimeout, GridctlError, NoResponse
+from gridctl.common.job_folder import JobFolder
+from gridctl.errors import ConfigError, ControllerTimeout, GridctlError, JobEnded, NoResponse
 from gridctl.home import Home
 
 if TYPE_CHECKING:
@@ -132,6 +133,7 @@ def _connect_remote(home: Home) -> Client:
             health = client.health()
         except NoResponse as error:
             if home.job:
+                _check_not_ended(home.job)
                 error.add_note(f"Its log is {home.state / 'controller.log'}.")
                 raise
             raise (ConfigError(note) if (note := membership.expiry_note(home)) else error) from None
@@ -144,6 +146,13 @@ def _connect_remote(home: Home) -> Client:
             return client
         asked.add(url)
         controllers.demote(url)  # it may be cut off, and then its state is old
+
+
+def _check_not_ended(job: JobFolder) -> None:
+    """Raise `JobEnded` if the job's launchers have recorded its end."""
+    with contextlib.suppress(OSError):
+        if ending := job.last_ending():
+            raise JobEnded(f"job {job.name} {ending.verdict}") from None
 
 
 class Connector:

@@ -109,6 +109,10 @@ class JobFolder:
         """Return how a start has ended; None while it runs, or if all its nodes were lost."""
         return shared_files.read(self.ending_file(start), Ending)
 
+    def last_ending(self) -> Ending | None:
+        """Return the `ending` of the newest start."""
+        return self.ending(shared_files.newest(self.starts))
+
     def newest_term(self) -> tuple[int, Term | None]:
         """Return the highest term's number, 0 before the first; and its record if that can be read."""
         number = shared_files.newest(self.terms)

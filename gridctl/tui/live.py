@@ -38,6 +38,7 @@ class LiveApp(ScreenDiffApp, inherit_bindings=False):
         self.client, self.preferences, self.player, self.clock = client, preferences, player, clock
         self.picture = FleetPicture()  #: what the views show
         self.lost = ""  #: why updates have stopped
+        self.has_job_ended = False  #: while `lost`, whether the reason is the end of a launched job
         self._withheld: FleetPicture | None = None  #: the latest state, while the views are paused
         self._opening: object = None  #: stands for the replay that was last asked for, until it is open
         self._updated_s = self._paused_at_s = 0.0
@@ -103,6 +104,7 @@ class LiveApp(ScreenDiffApp, inherit_bindings=False):
         if lost.feed is not self._feed or not self.is_running:
             return
         self.lost = lost.why
+        self.has_job_ended = lost.has_job_ended
         for view in self._stage.views:
             view.lost()
         self.show_age()
@@ -119,6 +121,8 @@ class LiveApp(ScreenDiffApp, inherit_bindings=False):
             self._header.show_beside_replay(self.player.name)
         elif self.player:
             self._header.show_replay(self.player.status_text, self.player.name)
+        elif self.lost and self.has_job_ended:
+            self._header.show_ended(self.lost)
         else:
             if self.age_s > STALE_S and not self.lost:
                 self.on_lost(Lost(self._feed, "no updates from the controller"))

@@ -11,7 +11,7 @@ from typing import TypeVar
 from textual.app import App
 from textual.message import Message
 
-from gridctl.errors import GridctlError
+from gridctl.errors import GridctlError, JobEnded
 from gridctl.model.display.live import Live
 
 T = TypeVar("T")
@@ -36,6 +36,7 @@ class Lost(Message):
 
     feed: "Feed"
     why: str
+    has_job_ended: bool = False  #: Nothing is broken: the controller was a launched job's own.
 
 
 class KeyPriority:
@@ -84,7 +85,7 @@ class Feed:
 
     def _follow(self) -> None:
         while not self._stopped.is_set():
-            why = "the controller has stopped"
+            lost = Lost(self, "the controller has stopped")
             try:
                 for line in self._listen():
                     if self._key_priority:
@@ -93,9 +94,9 @@ class Feed:
                         return
                     self._app.post_message(Received(self, line))
             except GridctlError as error:
-                why = str(error)
+                lost = Lost(self, str(error), isinstance(error, JobEnded))
             if not self._stopped.is_set():
-                self._app.post_message(Lost(self, why))
+                self._app.post_message(lost)
             self._stopped.wait(RECONNECT_S)
 
 

@@ -152,6 +152,10 @@ class Header(Bar):
         """Show that no update has arrived yet."""
         self._show([Item(f"no controller yet: {short(why, _WHY_CELLS) or 'connecting'}")], [])
 
+    def show_ended(self, how: str) -> None:
+        """Show that a launched job has ended. The views keep its last state."""
+        self._show([badge("ENDED", "accent"), Item(how)], [Item("`gridctl digest` sums it up", brief="")])
+
     def show_replay(self, status: str, name: str) -> None:
         """Show a replay's position and the fleet at that time."""
         self._show([badge(status, "accent"), *self._summary], [Item(short(name, _WHY_CELLS), brief="")])

@@ -65,6 +65,7 @@ class Host(Protocol):
 
     picture: FleetPicture
     lost: str
+    has_job_ended: bool
     preferences: Preferences
     client: "Callable[[], Client]"
     views: "Mapping[str, View]"

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 import pytest
 
 from support.fleets.agents import wait_for
+from support.fleets.command_line import OnTerminal
 from support.fleets.one_line import (
     COMMAND,
     COUNTER,
@@ -66,6 +67,26 @@ def test_a_killed_rank_is_restarted_and_the_history_outlives_the_job(machine) ->
     assert machine.data("sql", "select count(*) as n from incidents") == [{"n": 1}]
     assert "rank 1 starts at step 0" in machine.do("logs", "train", "--rank", "1")
     assert (machine.folder / ".gridctl").stat().st_mode & 0o777 == 0o700
+
+
+def test_an_open_console_says_how_the_job_ended_and_follows_it_when_it_continues(machine) -> None:
+    training = Training(machine.folder, COUNTER, 1)
+    launcher = machine.launch()
+    training.advances()
+    console = OnTerminal(machine.folder / ".gridctl", "tui", TERM="xterm", COLUMNS="160", LINES="40")
+    try:
+        console.sees("1 node")
+        launcher.process.send_signal(signal.SIGINT)
+        console.sees("ENDED.*job train has ended with status 130")
+        launcher.status()
+        machine.launch()
+        console.screen = ""
+        console.sees("1 node")
+        training.stop_soon()
+        console.sees("ENDED.*job train has finished")
+    finally:
+        console.kill()
+        console.ends()
 
 
 @pytest.mark.parametrize("script", [*in_full(PLAIN), SESSION], ids=["plain", "session"])

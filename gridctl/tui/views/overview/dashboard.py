@@ -230,16 +230,22 @@ class Dashboard(View):
         return tiled(list(shown.values()), columns, cells, at % page if panel == self._active else None)
 
     def _draw_verdict(self, width: int, height: int) -> list[Line]:
-        word, why = headline(list(self._jobs.values()), self.picture)
+        verdict = headline(list(self._jobs.values()), self.picture)
         if self.console.lost or self.picture.health is None:
-            word, why = "UNKNOWN", f"no current data: {self.console.lost or 'connecting'}"
-        return [items.verdict_line(Safety(word, why))]
+            verdict = self._without_data(f"no current data: {self.console.lost or 'connecting'}")
+        return [items.verdict_line(verdict)]
+
+    def _without_data(self, why: str) -> Safety:
+        """Return the verdict while no updates arrive."""
+        if self.console.lost and self.console.has_job_ended:
+            return Safety("ENDED", self.console.lost)
+        return Safety("UNKNOWN", why)
 
     def _draw_jobs(self, width: int, height: int) -> list[Line]:
         at, page = self._select("jobs", list(self._jobs)), max(1, height // 2)
         found: items.Items = {subject: [] for subject in self._jobs}
         for subject, (job, safety) in list(self._jobs.items())[at // page * page :][:page]:
-            shown = Safety("UNKNOWN", "no current data") if self.console.lost else safety
+            shown = self._without_data("no current data") if self.console.lost else safety
             found[subject] = items.job_lines(job, shown, self.picture, self._points(job), width, self.ascii)
         return self._draw("jobs", found, width, height)
 

@@ -18,6 +18,7 @@ TONES = {
     "EXPOSED": "warn",
     "SAFE": "good",
     "IDLE": "dim",
+    "ENDED": "dim",
 }
 CHECKPOINT_AGE_S = 3600.0
 #: A job may hang if it has been quiet for longer than both of these.
@@ -191,6 +192,6 @@ def protection(job: JobRow, picture: FleetPicture) -> str:
     if job.quorum:
         return f"quorum {job.quorum.needed} of {job.quorum.replicas}, {_checkpoint(job, picture)}"
     steps = job.safeguards.snapshot_steps if job.safeguards else None
-    snapshots = "unknown" if steps is None else f"every {steps}" if steps else "off"
+    snapshots = "unknown" if steps is None else f"every {plural(steps, 'step')}" if steps else "off"
     standbys = f"{_standbys(job, picture)}/{job.world_size}"
     return f"standby {standbys}, snapshots {snapshots}, {_checkpoint(job, picture)}"
