@@ -62,6 +62,7 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
     recovery_basis: str = ""
     usd_per_gpu_h: float | None = None
     run: str = ""  #: the run that is already recovering the stalled job
+    is_unattended: bool = False  #: The ladder recovers the stalled job, with or without a spare.
     held: str = ""  #: who holds the node, as text
     blocked: str = ""  #: why a plan would be refused, apart from spares, caps and holds
     spares_unusable: str = ""  #: why the parked spares cannot take the ranks
@@ -240,6 +241,8 @@ def _recover(case: Case, dead: list[Finding]) -> Choice:
         because = [f"run {case.run} is recovering the job"]
     elif case.held:
         action, because = "watch", [f"{case.held}: gridctl leaves the decision to whoever holds the node"]
+    elif case.spares < case.ranks and case.is_unattended and _automatic(case, wanted):
+        because = ["no spare is ready: gridctl starts one, or tries the next way to recover the job"]
     elif case.spares < case.ranks:
         ranks = f"{case.ranks} rank{'s have' if case.ranks > 1 else ' has'} no process"
         park = "park one (`gridagent park` on a free node); the job is waiting"

@@ -422,17 +422,18 @@ WHERE NOT rehearsed(p.job);
 --   gpus            GPUs in the job; on CPU a rank counts as one
 --   gpu_h           GPU-hours that the job waited
 --   person          who confirmed a run of it, or intervened; null if nobody did
+--   repeats         how the repeated steps compared, as in `gridctl digest -o json`; null if unknown
 CREATE VIEW recoveries AS
 WITH recorded AS (
     SELECT seq, unnest(json_transform(data -> '$.recovery', '{"incident": "VARCHAR", "t_unix_s": "DOUBLE",
            "job": "VARCHAR", "node": "VARCHAR", "what": "VARCHAR", "outcome": "VARCHAR", "rung": "VARCHAR",
            "run": "VARCHAR", "stalled_s": "DOUBLE", "has_first_step": "BOOLEAN", "steps_lost": "BIGINT",
-           "gpus": "BIGINT", "person": "VARCHAR"}'))
+           "gpus": "BIGINT", "person": "VARCHAR", "repeats": "VARCHAR"}'))
     FROM row_notes WHERE incident IS NULL AND contains(data::VARCHAR, '"recovery":')
 )
 SELECT incident, t_unix_s, job, node, what, outcome, rung, nullif(run, '') AS run, stalled_s,
        rung = 'restart' AND NOT has_first_step AS lacks_startup, steps_lost, gpus,
-       gpus * stalled_s / 3600 AS gpu_h, nullif(person, '') AS person
+       gpus * stalled_s / 3600 AS gpu_h, nullif(person, '') AS person, nullif(repeats, '') AS repeats
 FROM recorded
 WHERE incident IS NOT NULL AND NOT rehearsed(job)
 QUALIFY row_number() OVER (PARTITION BY incident, job, t_unix_s ORDER BY seq DESC) = 1;

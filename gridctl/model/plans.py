@@ -225,6 +225,12 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         return self.request is not None and self.request.before_step >= 0
 
     @property
+    def back_to_step(self) -> int | None:
+        """Return the step of the snapshot to which the cutover takes all ranks, if it does."""
+        snapshots = (call.args.get("back_to") for step in self.steps for call in step.calls)
+        return next((int(snapshot["step"]) for snapshot in snapshots if snapshot), None)
+
+    @property
     def uses_snapshot(self) -> bool:
         """Return whether all ranks go back to a snapshot."""
         return any(move.source.state_from == "snapshot" for move in self.moves)

@@ -254,6 +254,7 @@ class _FleetView:
             recovery_basis="policy.toml" if policy.recovery_h else self._base.known.priors.recovery.source,
             usd_per_gpu_h=policy.price_usd_per_gpu_h or None,
             run=self._run_on(stalled) if stalled else "",
+            is_unattended=bool(stalled) and self._is_left_to_ladder(job),
             held=_hold_reason(node, job.name if job else ""),
             caps=self.exceeded_caps(name, job.name if job else ""),
             armed=bool(policy.auto) and not self._fleet.read_only,
@@ -303,6 +304,12 @@ class _FleetView:
             return rollout.why_plan_waits(policy, plan)
         why = [rollout.why_plan_waits(policy, plan), *reasons_against_auto(plan, policy.auto_steps_lost_max)]
         return "; ".join(filter(None, why))
+
+    def _is_left_to_ladder(self, job: Job | None) -> bool:
+        if job is None or job.quorum or not self._fleet.policy.unattended:
+            return False
+        recovery = self._fleet.state.recoveries.open.get(job.name)
+        return not (recovery and recovery.gave_up)
 
     def _run_on(self, job: str) -> str:
         return self._fleet.state.run_holding(job)

@@ -271,6 +271,7 @@ def _cutover(run: Run, value: dict[str, Any], watched: dict[str, Any], plan: Pla
         "run": run.id,
         "outcome": value.get("outcome", ""),
         "boundary_step": value.get("boundary_step", -1),
+        "back_to_step": plan.back_to_step if value.get("outcome") == "commit" else None,
         "epoch": value.get("epoch", plan.epoch_to),
         "pause_s": value["cut_ms"] / 1000.0,
         "from_unix_s": value.get("t_boundary_unix_s", 0.0),

@@ -355,6 +355,8 @@ def _cutover_facts(cutover: Cut, clock: Clock) -> Iterator[tuple[str, str]]:
     yield "run", cutover.run
     yield "outcome", cutover.outcome
     yield "boundary", f"before step {cutover.boundary_step}, generation {cutover.epoch}"
+    if cutover.back_to_step is not None:
+        yield "went back to", f"the snapshot before step {cutover.back_to_step}"
     yield "pause", f"{cutover.pause_s * 1000:.3f} ms"
     yield "from", clock.format(cutover.from_unix_s)
     yield "until", clock.format(cutover.to_unix_s)
@@ -381,6 +383,11 @@ def _losses(report: IncidentReport) -> Iterator[Block]:
         ]
         if durations:
             yield Text(f"Step time measured by run {cutover.run}: {', '.join(durations)}.")
+        if cutover.back_to_step is not None:
+            yield Text(
+                f"The job stopped before step {cutover.boundary_step}, and went on with step"
+                f" {cutover.back_to_step}. A step that ran twice shows the mean of both times that it ran."
+            )
     if report.cuts and not report.losses:
         yield Text(f"Losses: {NOT_STORED}.")
     heads = ["step", "side", "loss (mean of the ranks)", "step time"]

@@ -112,6 +112,7 @@ class Cut(msgspec.Struct, frozen=True, kw_only=True):
     run: str
     outcome: str
     boundary_step: int
+    back_to_step: int | None = None  #: where the ranks went on, if they returned to a snapshot
     epoch: int
     pause_s: float  #: from the first rank pausing to the first rank resuming
     from_unix_s: float

@@ -1,5 +1,6 @@
 """Under a budget a job stops voting, and a kill takes all ranks back to a snapshot that they have split."""
 
+import json
 import os
 import signal
 from collections.abc import Iterator
@@ -28,6 +29,17 @@ def recoveries(machine: Workstation) -> list[dict]:
     return [run for run in machine.data("run", "list") if run["identity"] and run["state"] == "done"]
 
 
+def check_accounts_agree(machine: Workstation) -> None:
+    """The postmortem and SQL say of the last recovery what the digest says."""
+    fault = machine.data("digest")["faults"][-1]
+    report = json.loads(machine.do("incident", "report", fault["incident"], "-f", "json"))
+    cutover = report["cuts"][-1]
+    assert cutover["boundary_step"] - cutover["back_to_step"] == fault["steps_lost"]
+    assert "ask" not in {choice["action"] for choice in report["choices"]}
+    rows = machine.data("sql", f"SELECT repeats FROM recoveries WHERE incident = '{fault['incident']}'")
+    assert rows == [{"repeats": fault["repeats"]}]
+
+
 @pytest.mark.parametrize(
     ("script", "arguments"),
     [
@@ -51,6 +63,7 @@ def test_by_default_short_steps_have_no_vote_and_each_kill_is_proved(machine, sc
     page = " ".join(machine.do("jobs", "train").split())
     assert "of the training time (steps" in page
     assert "back to a snapshot" in page
+    check_accounts_agree(machine)
     training.stop_soon()
     assert machine.launchers[0].status() == 0
     training.check_against_torchrun(machine.folder / "reference", *arguments)

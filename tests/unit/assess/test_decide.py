@@ -96,6 +96,8 @@ AGAIN = msgspec.structs.replace(DIED, fault="app", why=[*DIED.why, "step 9 has k
         ({"armed": False}, "swap_now", False, "rank 1 has ended"),
         ({"caps": ["rack r1: 2"], "spares": 1}, "swap_now", True, "rank 1 has ended"),
         ({"spares": 0}, "ask", False, "1 rank has no process, 0 spares available: park one"),
+        ({"spares": 0, "is_unattended": True}, "swap_now", True, "no spare is ready: gridctl starts one"),
+        ({"spares": 0, "is_unattended": True, "person": "disarmed"}, "ask", False, "1 rank has no process"),
         ({"spares": 1, "ranks": 2}, "ask", False, "2 ranks have no process, 1 spare available"),
         ({"spares": 0, "run": "r1"}, "swap_now", True, "run r1 is recovering the job"),
         (
