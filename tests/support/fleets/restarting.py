@@ -16,6 +16,7 @@ from gridctl.demo.fleet import address, free_port
 from gridctl.demo.night.fleet import JOB, NODES, POLICY, NightFleet
 from gridctl.model.display.digest import Digest
 from gridctl.model.fleet import Node
+from support.fleets import forkserver
 from support.fleets.command_line import without_error
 
 LOCKSTEP = [sys.executable, str(Path(__file__).parents[1] / "jobs/lockstep.py")]
@@ -92,8 +93,7 @@ class RestartFleet(NightFleet):
         return [fault.rung for fault in self.digest().faults]
 
     def cli(self, *words: str) -> subprocess.CompletedProcess[str]:
-        command = [sys.executable, "-m", "gridctl", *words]
-        return subprocess.run(command, env=self.environ, capture_output=True, text=True, check=False)
+        return forkserver.run(list(words), self.environ, "")
 
     def do(self, *words: str) -> str:
         done = self.cli(*words, "--yes", "--reason=a test")
