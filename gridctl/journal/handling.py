@@ -164,6 +164,11 @@ class Handling:
                 recovery.startup_s = max(0.0, record.happened_unix_s(t_unix_s) - recovery.resumed_unix_s)
                 recovery.has_first_step = True
                 self._changed(recovery)
+        elif isinstance(record, Note) and record.repeats:
+            faults = (*self.by_incident.get(incident.id, ()), self.last_fault_of.get(incident.node))
+            for fault in faults:
+                if fault and fault.run == record.run:
+                    self._changed(fault)
         elif record.run is not None and record.run in self._evacuations:
             self._take_evacuation(record, record.run, t_unix_s)
 

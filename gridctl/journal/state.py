@@ -24,9 +24,11 @@ from gridctl.errors import GridctlError, Refused
 from gridctl.home import Home
 from gridctl.journal.folded import POLICY as POLICY
 from gridctl.journal.folded import FoldedState
+from gridctl.journal.handling import Recovery
 from gridctl.journal.incidents import incident_record
 from gridctl.journal.run_tables import RunOutline
 from gridctl.journal.state_cache import fold_journal
+from gridctl.model.display.digest import FaultRecord
 from gridctl.model.plans import Plan
 from gridctl.model.records import (
     FreezeAudit,
@@ -213,6 +215,11 @@ class JournalState(FoldedState):
             for record in tail.new():
                 yield record
             await appended.wait()
+
+    def fault_record(self, recovery: Recovery) -> FaultRecord:
+        """Return the record that every screen shows of a fault."""
+        run = self.run(recovery.run) if recovery.run in self.runs else None
+        return recovery.entry().with_repeats(run)
 
     def run_holding(self, job: str) -> str:
         """Return the job's unfinished run that gives way to no other, or ""."""

@@ -19,7 +19,6 @@ from gridctl.model.display.digest import (
     RECOVERED,
     RUNNING,
     Digest,
-    FaultRecord,
     NodeOut,
     Waiting,
 )
@@ -61,9 +60,11 @@ def gather(
         if since_unix_s <= recovery.t_unix_s < until_unix_s and is_chosen(recovery)
     ]
     recoveries.sort(key=lambda recovery: recovery.t_unix_s)
-    faults = [_record_of(fleet, recovery) for recovery in recoveries if recovery.job and not recovery.is_swap]
+    faults = [
+        fleet.state.fault_record(recovery) for recovery in recoveries if recovery.job and not recovery.is_swap
+    ]
     other_faults = [recovery.entry() for recovery in recoveries if not recovery.job]
-    swaps = [_record_of(fleet, recovery) for recovery in recoveries if recovery.is_swap]
+    swaps = [fleet.state.fault_record(recovery) for recovery in recoveries if recovery.is_swap]
     waiting = _waiting(
         fleet, list(filter(is_chosen, incidents.open())), now_unix_s, whole=not (job or tenant)
     )
@@ -85,11 +86,6 @@ def gather(
         swaps=swaps,
         nodes_out=_nodes_out(fleet, concerned, job, tenant),
     )
-
-
-def _record_of(fleet: KnownFleet, recovery: Recovery) -> FaultRecord:
-    run = fleet.state.run(recovery.run) if recovery.run in fleet.state.runs else None
-    return recovery.entry().with_repeats(run)
 
 
 def _nodes_out(fleet: KnownFleet, concerned: set[str], job: str, tenant: str) -> list[NodeOut]:

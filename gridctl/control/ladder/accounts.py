@@ -7,9 +7,9 @@ import msgspec
 from gridagent.wire import StreamRecord
 from gridctl.common.skipping import skip_if_refused
 from gridctl.control.fleet.known import KnownFleet
-from gridctl.journal.handling import Recovery
 from gridctl.model import topics
 from gridctl.model.display import units
+from gridctl.model.display.digest import FaultRecord
 from gridctl.model.records import Note
 from gridctl.model.recovery.launches import launches
 
@@ -51,20 +51,20 @@ def journal_recoveries(fleet: KnownFleet) -> None:
     with skip_if_refused("journaling the record of a fault", repeats=True):
         for key, recovery in list(unjournaled.items()):
             if time.time() - recovery.headway_unix_s - recovery.startup_s < _OWED_S:
-                fleet.state.write_once(_note_of(recovery))
+                fleet.state.write_once(_note_of(fleet.state.fault_record(recovery), recovery.tenant))
             del unjournaled[key]
 
 
-def _note_of(recovery: Recovery) -> Note:
+def _note_of(entry: FaultRecord, tenant: str) -> Note:
     """Build the journal note for a fault's record.
 
     The note names its incident only within the record, since the note is no event of the timeline.
     """
-    entry = recovery.entry()
+    result = [entry.outcome, entry.stalled_s, entry.steps_lost, entry.repeats]
     return Note(
         job=entry.job,
-        tenant=recovery.tenant or None,
+        tenant=tenant or None,
         text=f"{entry.incident} has cost {entry.job} {units.duration(entry.stalled_s)} ({entry.rung})",
         recovery=msgspec.to_builtins(entry),
-        key=["recovery", entry.incident, entry.t_unix_s, entry.outcome, entry.stalled_s, entry.steps_lost],
+        key=["recovery", entry.incident, entry.t_unix_s, *result],
     )

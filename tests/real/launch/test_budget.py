@@ -36,8 +36,12 @@ def check_accounts_agree(machine: Workstation) -> None:
     cutover = report["cuts"][-1]
     assert cutover["boundary_step"] - cutover["back_to_step"] == fault["steps_lost"]
     assert "ask" not in {choice["action"] for choice in report["choices"]}
-    rows = machine.data("sql", f"SELECT repeats FROM recoveries WHERE incident = '{fault['incident']}'")
-    assert rows == [{"repeats": fault["repeats"]}]
+    wait_for_proof_in_sql(machine, fault["run"])
+
+
+def wait_for_proof_in_sql(machine: Workstation, run: str) -> None:
+    query = f"SELECT repeats FROM recoveries WHERE run = '{run}'"
+    wait_for("SQL has the verdict", lambda: machine.data("sql", query) == [{"repeats": "identical"}])
 
 
 @pytest.mark.parametrize(
@@ -103,3 +107,4 @@ def test_a_restart_is_proved_by_the_steps_since_its_checkpoint(machine) -> None:
         "the verdict", lambda: [run for run in machine.data("run", "list") if run["repeats"] == "identical"]
     )
     assert "proved for 5 repeated steps" in machine.do("run", "show", run["id"])
+    wait_for_proof_in_sql(machine, run["id"])
