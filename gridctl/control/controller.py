@@ -130,6 +130,7 @@ class Controller:
         planner = Planner(fleet, self.monitor, self.assessor, spares)
         self.runs: RunManager = RunManager(fleet, planner, self.monitor)
         self.autopilot: Autopilot = Autopilot(fleet, self.assessor, self.runs)
+        self.monitor.may_refusal_pass = self.autopilot.may_refusal_pass
         self.schedulers = Schedulers(fleet)
         self.allocations = Allocations(
             fleet.files, fleet.poll, fleet.allocations, self.schedulers, self._nodes_changed

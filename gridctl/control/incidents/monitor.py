@@ -49,6 +49,8 @@ _ACTIVE_STATES = ("training", "standing")
 _OF_SILENCE = ("peer_unreachable", "missing_data")
 #: Delay before retrying a refused plan for a stalled job.
 RETRY_S = 2.0
+#: Delays before each retry of a refused swap.
+SWAP_RETRIES_S = (2.0, 4.0, 8.0, 16.0, 30.0, 60.0, 60.0, 120.0)
 
 
 class RankExits:
@@ -164,6 +166,8 @@ class IncidentMonitor:
         self.is_in_doubt: Callable[[Job], bool] = lambda _: False
         #: Whether somebody has drained the node and no rank is on it, so that it may be switched off.
         self.is_vacated: Callable[[str], bool] = lambda _: False
+        #: Whether an incident's last proposal was refused for a reason that may be gone in a moment.
+        self.may_refusal_pass: Callable[[str], bool] = lambda _: False
         #: Opens the incident of a job that hangs, if that is due and no tick has done it yet.
         self.report_hang: Callable[[str], None] = lambda _: None
         #: Returns node -> its leaf switches.
@@ -345,12 +349,25 @@ class IncidentMonitor:
                 close_incident(self._state, incident.id, f"{incident.job}: {fate}", OUTCOME_TOPICS[fate])
 
     async def _until_proposed(self, incident: Incident, decision: Decision) -> None:
-        """Propose once; for a stalled job, retry until there is a plan, since a spare may still appear."""
+        """Propose, and retry after a refusal.
+
+        A stalled job is retried until it has a plan, since a spare may still appear. A swap of a job that
+        trains is retried for a while, if the refusal may pass and nobody has acted meanwhile.
+        """
+        runs = list(incident.runs)
+        swap_pauses_s = iter(SWAP_RETRIES_S)
         while not await self._propose(incident, decision):
-            if decision.kind != RANK_DIED:
-                return
-            await asyncio.sleep(RETRY_S)
-            if not self._stalls.is_pending(decision):
+            if decision.kind == RANK_DIED:
+                await asyncio.sleep(RETRY_S)
+                is_due = self._stalls.is_pending(decision)
+            elif self.may_refusal_pass(incident.id) and (pause_s := next(swap_pauses_s, None)):
+                await asyncio.sleep(pause_s)
+                incident = self._state.incident(incident.id)
+                is_untouched = incident.state == "open" and incident.runs == runs
+                is_due = is_untouched and self.verdict(decision.node) == "faulty"
+            else:
+                is_due = False
+            if not is_due:
                 return
 
     def _journal_phases(self) -> None:

@@ -26,6 +26,7 @@ from gridctl.model.health.findings import Decision
 from gridctl.model.plans import PROPOSER, Gate, Plan, Request
 from gridctl.model.records import Note, given
 from gridctl.model.recovery.launches import launches
+from gridctl.model.refusals import PASSING
 from gridctl.model.runbooks import RESTART
 from gridctl.model.runs import Incident, Run
 from gridctl.runbook.engine.gates import reasons_against_auto
@@ -93,6 +94,10 @@ class Autopilot:
             self._journal_refusal(incident, decision, error)
             return False
         return True
+
+    def may_refusal_pass(self, incident: str) -> bool:
+        """Return whether the reason why `propose` was last refused may be gone in a moment."""
+        return self._unplanned.get(incident) in PASSING
 
     async def apply_if_armed(
         self, plan: Plan, reason: str, objections: list[str], prepare: Callable[[], Awaitable[None]]

@@ -15,7 +15,7 @@ from gridctl.control.fleet.polling.step_cache import StepLog
 from gridctl.control.incidents import monitor
 from gridctl.detect.job.dead_ranks import ENDED, REPLACED, RESUMED
 from gridctl.home import Home
-from gridctl.journal.state import JournalState
+from gridctl.journal.state import JournalState, close_incident
 from gridctl.model.fleet import Node
 from gridctl.model.health.findings import Decision, Verdict
 from gridctl.model.records import parse
@@ -72,6 +72,33 @@ def test_setting_the_clock_neither_causes_nor_hides_a_silent_node(
     watching.tick()
     assert "blind" in reported()
     ledger.close()
+
+
+@pytest.mark.parametrize(
+    ("meanwhile", "tries"), [("it passes", 2), ("it lasts", 4), ("it is final", 1), ("somebody closes it", 1)]
+)
+def test_a_refused_swap_is_tried_again_a_few_times(tmp_path, clock, monkeypatch, meanwhile, tries) -> None:
+    monkeypatch.setattr(monitor, "SWAP_RETRIES_S", (0.001,) * 3)
+    state = JournalState(Home.at(tmp_path), "ann-1")
+    proposals = []
+
+    async def propose(incident: Incident, decision: Decision) -> bool:
+        proposals.append(decision.node)
+        if meanwhile == "somebody closes it":
+            close_incident(state, incident.id, "a false alarm")
+        return meanwhile == "it passes" and len(proposals) == 2
+
+    async def lose_gpu() -> None:
+        watching = monitor.IncidentMonitor(state, StepLog(), propose)
+        watching.may_refusal_pass = lambda _: meanwhile != "it is final"
+        watching.nodes_changed(fleet().values())
+        line = "NVRM: Xid (PCI:0000:8a:00): 79, pid=7, name=train, GPU has fallen off the bus."
+        watching.feed(StreamRecord(1, "b", clock.wall_s, "n2", "log", {"source": "kmsg", "line": line}))
+        await asyncio.gather(*watching._proposals)
+
+    asyncio.run(lose_gpu())
+    state.close()
+    assert proposals == ["n2"] * tries
 
 
 @pytest.mark.parametrize(("state", "hangs"), [("training", True), ("finished", False)])

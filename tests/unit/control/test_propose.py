@@ -192,6 +192,13 @@ def test_a_refused_plan_is_retried_and_a_stale_one_is_replaced(
     assert (len(controller.asked), controller.applied) == (asked, [applied])
 
 
+@pytest.mark.parametrize(("code", "may_pass"), [("busy", True), ("frozen", False), ("no-spare", False)])
+def test_only_some_refusals_may_pass(controller: FakeController, code: str, *, may_pass: bool) -> None:
+    controller.refuse = [code]
+    assert not controller.propose()
+    assert controller.autopilot.may_refusal_pass("i1") == may_pass
+
+
 def test_an_interrupted_run_of_its_own_is_resumed_once_by_the_next_controller(
     controller: FakeController,
 ) -> None:
