@@ -17,6 +17,7 @@ import tempfile
 import threading
 import time
 import uuid
+import weakref
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -32,12 +33,13 @@ from support.fleets.forkserver import DEADLINE_S, PROGRAMS, Process, shared
 
 def wait_for(what: str, poll: Callable[[], Any], deadline_s: float = DEADLINE_S) -> Any:
     """Poll until the result is true, and return it."""
-    end_s = time.monotonic() + deadline_s
-    while (began_s := time.monotonic()) < end_s:
+    first_s = time.monotonic()
+    while (began_s := time.monotonic()) < first_s + deadline_s:
         with contextlib.suppress(OSError, http.client.HTTPException):
             if found := poll():
                 return found
-        time.sleep(pause_s(began_s))
+        # What has taken seconds need not be asked about fifty times a second.
+        time.sleep(max(pause_s(began_s), min(0.1, (began_s - first_s) / 20)))
     raise AssertionError(f"not within {deadline_s:.0f} s: {what}")
 
 
@@ -75,16 +77,11 @@ class Client:
         self.host, self.port = host, int(port)
 
     def request(self, method: str, path: str, body: bytes = b"", timeout_s: float = DEADLINE_S) -> bytes:
-        connection = http.client.HTTPSConnection(
-            self.host, self.port, context=self.context, timeout=timeout_s
-        )
-        with contextlib.closing(connection):
-            connection.request(method, path, body)
-            answer = connection.getresponse()
-            content = answer.read()
-        if answer.status >= 400:
-            raise Refused(answer.status, msgspec.json.decode(content, type=Refusal))
-        return content
+        with contextlib.closing(self._connection(timeout_s)) as connection:
+            return _exchange(connection, method, path, body)
+
+    def _connection(self, timeout_s: float = DEADLINE_S) -> http.client.HTTPSConnection:
+        return http.client.HTTPSConnection(self.host, self.port, context=self.context, timeout=timeout_s)
 
     def get(self, path: str) -> Any:
         return json.loads(self.request("GET", path))
@@ -126,14 +123,38 @@ class Client:
     @contextlib.contextmanager
     def stream(self, after: int) -> Iterator[Iterator[dict[str, Any]]]:
         """Records above `after`, one by one."""
-        connection = http.client.HTTPSConnection(
-            self.host, self.port, context=self.context, timeout=DEADLINE_S
-        )
-        with contextlib.closing(connection):
+        with contextlib.closing(self._connection()) as connection:
             connection.request("GET", f"/v1/stream?after={after}")
             answer = connection.getresponse()
             assert answer.status == 200, answer.read()
             yield (json.loads(line) for line in iter(answer.readline, b""))
+
+
+class PollingClient(Client):
+    """Keeps a connection open for the status: a TLS handshake costs far more than the answer."""
+
+    def __init__(self, url: str, trust: Path) -> None:
+        super().__init__(url, trust)
+        self._lock = threading.Lock()
+        self._kept = self._connection()
+        weakref.finalize(self, self._kept.close)
+
+    def status(self) -> NodeStatus:
+        with self._lock:
+            try:
+                return msgspec.json.decode(_exchange(self._kept, "GET", "/v1/status"), type=NodeStatus)
+            except (OSError, http.client.HTTPException):  # the agent may have closed it
+                self._kept.close()
+        return super().status()
+
+
+def _exchange(connection: http.client.HTTPConnection, method: str, path: str, body: bytes = b"") -> bytes:
+    connection.request(method, path, body)
+    answer = connection.getresponse()
+    content = answer.read()
+    if answer.status >= 400:
+        raise Refused(answer.status, msgspec.json.decode(content, type=Refusal))
+    return content
 
 
 class Agent:
@@ -148,6 +169,7 @@ class Agent:
         self.process: Process | None = None
         self.within: list[str] = []  #: the command that enters its network namespace
         self.env: dict[str, str] = {}
+        self.clients: dict[tuple[str, Path, int], Client] = {}
 
     @property
     def log(self) -> str:
@@ -177,7 +199,11 @@ class Agent:
         return (self.home / "url").exists() and bool(self.client().status())
 
     def client(self, who: str = "operator") -> Client:
-        return Client(self.url, self.fleet.trust_of(who))
+        url, trust = self.url, self.fleet.trust_of(who)
+        key = url, trust, trust.stat().st_mtime_ns  # a renewal replaces files in the folder
+        if key not in self.clients:
+            self.clients[key] = PollingClient(url, trust)
+        return self.clients[key]
 
     def end(self, number: int = signal.SIGTERM) -> int:
         assert self.process is not None
@@ -276,6 +302,7 @@ class Fleet:
         for peer in self.peers:
             peer.end()
         for agent in self.agents.values():
+            agent.clients.clear()
             if agent.process:
                 agent.process.kill()
                 agent.process.wait(DEADLINE_S)
