@@ -170,6 +170,7 @@ def test_a_job_whose_port_is_taken_starts_on_another(
         assert [row[0] for row in fleet.read_log(agents.root / "demo", rank)] == [0, 1]
 
 
+@pytest.mark.matrix
 def test_the_demo_gives_up_when_every_port_is_taken(
     agents: fleet.DemoFleet, taken_port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

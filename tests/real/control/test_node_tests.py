@@ -17,7 +17,6 @@ from support.fleets.agents import wait_for
 from support.fleets.gpu_fleet import find_gpus
 from support.fleets.one_line import COUNTER, Training, workstation
 from support.fleets.restarting import RestartFleet, restart_fleet
-from support.marks import in_full
 
 AGREED = ("--yes", "--reason=a test")
 #: It fails on the nodes for which the fleet's folder has a file.
@@ -112,7 +111,8 @@ def test_a_spare_that_fails_the_sites_check_is_not_used_until_it_has_passed():
         assert fleet.quarantined() == {}
 
 
-@pytest.mark.parametrize("is_a_node", [True, *in_full(False)])
+@pytest.mark.matrix
+@pytest.mark.parametrize("is_a_node", [True, False])
 def test_repeated_failures_have_the_nodes_tested_before_the_script_is_blamed(is_a_node):
     with fleet_of(spares=1) as fleet:
         fleet.run_one_by_one("--max-restarts=9")

@@ -147,6 +147,7 @@ def test_a_script_that_fails_at_its_start_ends_the_job_with_its_spare(cluster: C
     )
 
 
+@pytest.mark.matrix
 def test_a_pool_is_held_and_released(cluster: Cluster, site: Site) -> None:
     cluster("scontrol", "update", "NodeName=n1", "State=DRAIN", "Reason=bad cable")
     assert "n[2-3]" in site.do("spares", "hold", "1", "--per-rack")

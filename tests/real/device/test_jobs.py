@@ -57,15 +57,10 @@ def test_a_rank_is_killed_at_any_point_of_a_step(fleet, job, moment):
         assert (it.do(runbook="recover-rank").cost.steps_lost, it.finish()) == (0, 0)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("job", "moment"),
-    [
-        (FSDP, "0.6"),
-        *(
-            pytest.param(*case, marks=pytest.mark.matrix)
-            for case in [(DDP, "late"), (FSDP, "start"), (FSDP, "tail"), (FSDP, "0.9")]
-        ),
-    ],
+    [(FSDP, "0.6"), (DDP, "late"), (FSDP, "start"), (FSDP, "tail"), (FSDP, "0.9")],
     ids=named,
 )
 def test_a_standby_takes_over(fleet, job, moment):
@@ -151,7 +146,8 @@ def test_a_job_grows_again(fleet):
         assert trace.digests[1]["rng"] == control.digests[1]["rng"]
 
 
-@pytest.mark.parametrize("per_node", [2, *in_full(8)])
+@pytest.mark.matrix
+@pytest.mark.parametrize("per_node", [2, 8])
 def test_a_whole_node_moves_to_a_whole_spare_node(fleet, monkeypatch, per_node):
     monkeypatch.setattr(fleet, "per_node", per_node)
     with drill(fleet, on_gpus("fsdp", 2 * per_node), spares=per_node) as it:
@@ -164,6 +160,7 @@ def test_a_whole_node_moves_to_a_whole_spare_node(fleet, monkeypatch, per_node):
         assert it.finish() == 0
 
 
+@pytest.mark.matrix
 def test_one_rank_moves_to_a_free_gpu_of_its_node(fleet, monkeypatch):
     with drill(fleet, DDP, spares=0, attempts=False) as it:
         monkeypatch.setattr(fleet, "spare_env", {"CUDA_VISIBLE_DEVICES": "1"})
@@ -177,7 +174,8 @@ def test_one_rank_moves_to_a_free_gpu_of_its_node(fleet, monkeypatch):
         assert it.finish() == 0
 
 
-@pytest.mark.parametrize("fabric", ["corrupt", *in_full("down", "silent")])
+@pytest.mark.matrix
+@pytest.mark.parametrize("fabric", ["corrupt", "down", "silent"])
 def test_a_spare_with_a_broken_fabric_is_found_before_the_job_pauses(fleet, gpus, monkeypatch, fabric):
     gpus.need_simulation()
     monkeypatch.setattr(fleet, "spare_env", {"SIM_FABRIC": fabric})
@@ -188,6 +186,7 @@ def test_a_spare_with_a_broken_fabric_is_found_before_the_job_pauses(fleet, gpus
         assert it.finish() == 0
 
 
+@pytest.mark.matrix
 def test_a_gpu_without_room_for_the_next_communicator_is_named(fleet, gpus):
     gpus.need_simulation()
     with drill(fleet, on_gpus("ddp", SIM_MEMORY_MIB="200")) as it:

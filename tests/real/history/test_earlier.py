@@ -23,6 +23,7 @@ from gridctl.history.storage.stats import stats
 from gridctl.history.storage.tables import TELEMETRY, digest, rows
 from gridctl.home import Home
 from gridctl.model.policy import Policy, Retention
+from support.marks import first_in_ci
 
 #: Name -> the number of records, incidents and samples, and the sum of counter increases.
 EARLIER = {
@@ -38,7 +39,7 @@ def test_every_home_that_is_kept_is_read() -> None:
     assert {path.name.removesuffix(".tar.gz") for path in FOLDER.glob("*.tar.gz")} == EARLIER.keys()
 
 
-@pytest.fixture(params=EARLIER)
+@pytest.fixture(params=first_in_ci(*reversed(EARLIER)))
 def earlier(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[str, HistoryPaths]:
     with tarfile.open(FOLDER / f"{request.param}.tar.gz") as archive:
         archive.extractall(tmp_path / "home", filter="data")

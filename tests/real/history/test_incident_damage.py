@@ -15,7 +15,6 @@ from gridctl.history.storage.compact import HistoryPaths, compact
 from gridctl.history.storage.spool import Spool
 from gridctl.home import Home
 from gridctl.model.policy import Retention
-from support.marks import first_in_ci
 from support.samples.incident_story import INCIDENT, NOW, write
 
 DAMAGE: dict[str, Callable[[bytes], bytes]] = {
@@ -56,7 +55,8 @@ def texts(history: History) -> tuple[str, str]:
     return markdown.write(made), page.write(made)
 
 
-@pytest.mark.parametrize("how", first_in_ci(*DAMAGE))
+@pytest.mark.matrix
+@pytest.mark.parametrize("how", [*DAMAGE])
 def test_a_file_damaged_during_a_report_loses_no_journal_data(home: Path, how: str) -> None:
     sound = texts(History(home / "journal"))
     files = sorted((home / "history").rglob("*.parquet"))

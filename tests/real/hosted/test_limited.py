@@ -105,6 +105,7 @@ def site() -> Iterator[Site]:
         yield made
 
 
+@pytest.mark.matrix
 def test_the_daily_job(site: Site) -> None:
     assert [node["name"] for node in site.data(site.ann, "nodes")] == ["n1", "n2", "n3", "n4"]
     done = site.data(site.ann, "run show {run}")

@@ -89,7 +89,8 @@ def test_an_open_console_says_how_the_job_ended_and_follows_it_when_it_continues
         console.ends()
 
 
-@pytest.mark.parametrize("script", [*in_full(PLAIN), SESSION], ids=["plain", "session"])
+@pytest.mark.matrix
+@pytest.mark.parametrize("script", [PLAIN, SESSION], ids=["plain", "session"])
 def test_a_crash_behind_tee_is_recovered_and_rank_0s_last_line_runs(machine, tmp_path, script) -> None:
     training = Training(machine.folder, script, 2)
     last_line = '[ "$RANK" != 0 ] || ls out/digests-0.json >>uploaded'

@@ -165,6 +165,7 @@ def test_with_any_size_such_a_loop_goes_on_and_says_that_its_batch_has_changed(m
     assert sorted(read[:SAMPLES]) == sorted(read[SAMPLES : 2 * SAMPLES]) == list(range(SAMPLES))
 
 
+@pytest.mark.matrix
 def test_a_restart_whose_checkpoint_does_not_load_ends_the_job_and_says_why(machine) -> None:
     training = ResizedTraining(machine.folder, "own_loop", "ddp", "1")
     launcher = machine.launch("--nproc-per-node=2", command=training.command)

@@ -26,12 +26,13 @@ def fleet():
         yield made
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     "which",
     [
         changing("loop", *KINDS["loop"]),
-        *in_full(*(changing(name, *KINDS[name]) for name in ("trainer", "lightning"))),
-        *in_full(*(changing(name, kind) for name, kinds in KINDS.items() for kind in kinds)),
+        *(changing(name, *KINDS[name]) for name in ("trainer", "lightning")),
+        *(changing(name, kind) for name, kinds in KINDS.items() for kind in kinds),
     ],
     ids=str,
 )

@@ -118,7 +118,8 @@ def test_an_automatic_restore_that_could_not_begin_does_so_once_it_can(fleet: Ch
         assert count("is not restored yet") == 1
 
 
-@pytest.mark.parametrize("world", [2, *in_full(1, 4)])
+@pytest.mark.matrix
+@pytest.mark.parametrize("world", [2, 1, 4])
 def test_fsdp_resumes_on_another_world_size(fleet: CheckpointFleet, world: int) -> None:
     with drill(fleet, Job("gathered", script="spoilt.py"), spares=0) as it:
         do(it, "start", "--every", "10", *YES)
@@ -147,7 +148,8 @@ def test_a_node_gets_all_keys_only_if_the_mesh_has_changed(fleet: CheckpointFlee
         assert counts[4:] == [4] * 4 * (before != after)
 
 
-@pytest.mark.parametrize("how", ["collapsed", *in_full("nan", "unlike")])
+@pytest.mark.matrix
+@pytest.mark.parametrize("how", ["collapsed", "nan", "unlike"])
 def test_restore_falls_back_to_the_last_good_checkpoint(fleet: CheckpointFleet, how: str) -> None:
     with drill(fleet, Job("spoilt", (how,), script="spoilt.py"), spares=0) as it:
         do(it, "start", "--every", "10", "--memory-each", "0", "--keep", "20", *YES)

@@ -98,19 +98,15 @@ def test_a_rank_is_killed_while_the_job_logs_or_evaluates(fleet, row, moment):
         it.assert_identical(repeats=True)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("which", "moment"),
     [
         (ROWS["Lightning 2.6"], "on_train_epoch_end"),
-        *(
-            pytest.param(which, moment, marks=pytest.mark.matrix)
-            for which, moment in [
-                (ROWS["Lightning 2.6"], "collective"),
-                (Script(JOBS / "busy_lightning.py", auto=True), "collective"),
-                (ROWS["transformers.Trainer 5.27"], "collective"),
-                (Script(JOBS / "busy_trainer.py", auto=True), "collective"),
-            ]
-        ),
+        (ROWS["Lightning 2.6"], "collective"),
+        (Script(JOBS / "busy_lightning.py", auto=True), "collective"),
+        (ROWS["transformers.Trainer 5.27"], "collective"),
+        (Script(JOBS / "busy_trainer.py", auto=True), "collective"),
     ],
     ids=str,
 )

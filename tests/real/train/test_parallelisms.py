@@ -80,6 +80,7 @@ def test_swap(crashing: CrashFleet, kind: str, cell: Record) -> None:
         assert it.finish() == 0
 
 
+@pytest.mark.matrix
 @kinds("pipeline")
 def test_kill(crashing: CrashFleet, kind: str, cell: Record) -> None:
     cell("kill", "" if kind in REPLICATED else "from a snapshot")

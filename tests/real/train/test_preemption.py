@@ -125,7 +125,8 @@ def test_checkpoint_now_needs_no_schedule_and_training_goes_on(crashing) -> None
         is_identical(it, saved["step"])
 
 
-@pytest.mark.parametrize("notice", ["hook", *in_full("signal")])
+@pytest.mark.matrix
+@pytest.mark.parametrize("notice", ["hook", "signal"])
 def test_a_notice_for_one_node_becomes_a_swap(crashing, notice) -> None:
     with drill(crashing, Job("ddp", options=RESUMES), policy="auto = true") as it:
         protected(it)

@@ -20,7 +20,6 @@ from support.fleets.forkserver import JOBS, TRAINING
 from support.fleets.restarting import restart_fleet
 from support.fleets.scripts import YES, Script, ScriptFleet, script
 from support.fleets.swap_fleet import ended, wait_for
-from support.marks import in_full
 
 
 @pytest.fixture(scope="module")
@@ -70,6 +69,7 @@ def flip(it, node, seed):
     it.run.write("flip", f"{it.fleet.node(node).home} {chance.randrange(128)} {chance.randrange(23)}")
 
 
+@pytest.mark.matrix
 def test_prove_borrows_a_spare_and_moves_nothing(fleet):
     with job(fleet) as it:
         run, said = prove(it)
@@ -162,7 +162,8 @@ def test_the_ladder_restarts_ranks_whose_collectives_no_longer_match():
         assert "in barrier at rare_barrier.py:" in fleet.notes()
 
 
-@pytest.mark.parametrize("seed", [0, *in_full(*range(1, 20))])
+@pytest.mark.matrix
+@pytest.mark.parametrize("seed", range(20))
 def test_a_flipped_bit_is_pinned_on_its_node(fleet, seed):
     wrong = [2, 1, 5][seed % 3]  # a rank's node, or the first spare's
     with job(fleet, spares=(4, 5)) as it:

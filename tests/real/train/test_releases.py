@@ -138,6 +138,7 @@ def job(fleet, name, record_property):
     return start
 
 
+@pytest.mark.matrix
 def test_rank_0_is_swapped_and_another_is_killed(job, name):
     is_sharded = ROWS[name].is_sharded
     with job(swap="", kill="from a snapshot" * is_sharded) as it:

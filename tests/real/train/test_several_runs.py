@@ -6,7 +6,6 @@ import pytest
 
 from support.fleets.forkserver import JOBS
 from support.fleets.scripts import RESTARTS, UNATTENDED, Script, ScriptFleet, script
-from support.marks import in_full
 
 KINDS = ("trainer", "lightning same", "trainer same", "lightning", "folds")
 
@@ -21,7 +20,8 @@ def two_runs(kind, **more):
     return Script(JOBS / "two_runs.py", tuple(kind.split()), auto=True, **more)
 
 
-@pytest.mark.parametrize("kind", [KINDS[0], *in_full(*KINDS[1:])])
+@pytest.mark.matrix
+@pytest.mark.parametrize("kind", KINDS)
 def test_ranks_move_in_the_first_run_and_in_the_second(fleet, kind):
     with script(fleet, two_runs(kind)) as it:
         it.recover(rank=2, phase=4, node=3)

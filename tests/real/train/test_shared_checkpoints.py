@@ -3,6 +3,8 @@
 import signal
 from contextlib import closing
 
+import pytest
+
 from gridctl.client import routes
 from gridctl.model.recovery.checkpoints import CheckpointRequest
 from support.fleets.agents import Agent, wait_for
@@ -29,6 +31,7 @@ def keeps_the_newest_two(it: Drill, *protected: int) -> int:
     return newest
 
 
+@pytest.mark.matrix
 def test_a_job_whose_nodes_vanish_resumes_on_others() -> None:
     job = Job("ddp", world=2, options=("--auto-resume",))
     with closing(SharedFleet(4)) as fleet, drill(fleet, job, spares=0) as it:

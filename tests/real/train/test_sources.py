@@ -46,7 +46,8 @@ def stored(it: Drill) -> None:
     wait_for("snapshots are stored", poll)
 
 
-@pytest.mark.parametrize("moment", ["backward", *in_full(*(item for item in MOMENTS if item != "backward"))])
+@pytest.mark.matrix
+@pytest.mark.parametrize("moment", MOMENTS)
 def test_hsdp_has_a_replica_and_loses_nothing(crashing: CrashFleet, moment: str) -> None:
     with drill(crashing, Job("hsdp", world=4), f"{moment}:1") as it:
         it.strike(1)
@@ -56,7 +57,8 @@ def test_hsdp_has_a_replica_and_loses_nothing(crashing: CrashFleet, moment: str)
         assert (plan.cost.steps_lost, it.finish()) == (0, 0)
 
 
-@pytest.mark.parametrize("moment", ["late", *in_full(*(item for item in MOMENTS if item != "late"))])
+@pytest.mark.matrix
+@pytest.mark.parametrize("moment", MOMENTS)
 def test_fsdp_rolls_back_to_the_buddys_memory_twice(crashing: CrashFleet, moment: str) -> None:
     """First a whole node is lost. The second recovery is automatic."""
     with drill(crashing, Job("fsdp"), f"{moment}:0", spares=2) as it:

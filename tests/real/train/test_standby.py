@@ -21,10 +21,9 @@ from support.marks import in_full
 MORE = ("ddp", "ema", "buckets", "unused", "static", "attributes", "held", "two_ddp", "fsdp")
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
-    "job",
-    [Job("wide"), *in_full(*map(Job, MORE), Job("ddp", ("torchdata",)), Job("scaler", ("float16",)))],
-    ids=named,
+    "job", [Job("wide"), *map(Job, MORE), Job("ddp", ("torchdata",)), Job("scaler", ("float16",))], ids=named
 )
 def test_a_swap_to_a_hot_standby_moves_no_state_in_the_pause(crashing: CrashFleet, job: Job) -> None:
     with drill(crashing, job, attempts=False) as it:

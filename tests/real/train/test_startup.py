@@ -22,6 +22,7 @@ def checkpoint_files(it: Drill) -> dict[str, int]:
     return {str(path): path.stat().st_mtime_ns for path in (it.run.folder / "saved").rglob("*")}
 
 
+@pytest.mark.matrix
 def test_rank_0_moves_twice_and_a_rank_whose_node_is_gone_is_recovered(crashing: CrashFleet) -> None:
     with drill(crashing, JOB, spares=2) as it:
         files = checkpoint_files(it)

@@ -11,6 +11,7 @@ WIDE = Job("wide")
 pytestmark = pytest.mark.parametrize("transport", ["backend", *in_full("tcp")])
 
 
+@pytest.mark.matrix
 def test_a_swap_a_standby_and_its_takeover(crashing: CrashFleet, transport: str) -> None:
     transports.swap_then_standby_then_takeover(crashing, WIDE, transport)
 
