@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-RELEASES = ("9a4530d", "dbd376b4", "20c8c06a", "a91da030")
+RELEASES = ("9a4530d", "dbd376b4", "20c8c06a", "b039bf56")
 HERE = Path(__file__).parent
 
 
