@@ -10,12 +10,13 @@ import shutil
 import signal
 import subprocess
 import sys
-import tarfile
 import time
 from datetime import UTC, datetime
 from pathlib import Path
 
 import httpx
+
+from support import archives
 
 NODES = {"n1": "127.22.0.1", "n2": "127.22.0.2", "n3": "127.22.0.3"}
 PASSPHRASE = "protects nothing\n"
@@ -153,8 +154,7 @@ class Site:
 
 
 def unpack(path, root):
-    with tarfile.open(path) as archive:
-        archive.extractall(root, filter="tar")
+    archives.unpack(path, root, kind="tar")
     return root
 
 

@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from support import archives
 from support.fleets.one_line import SESSION, Training, Workstation, workstation
 
 FIXTURE = Path(__file__).with_name("job_folder") / "1.tar.gz"
@@ -28,8 +29,7 @@ def stored(tmp_path) -> Iterator[tuple[Workstation, Training]]:
     subprocess.run(["gcc", "-shared", "-fPIC", "-o", tmp_path / "clock.so", clock], check=True)
     with workstation(tmp_path / "project") as machine:
         training = Training(machine.folder, SESSION, 2)
-        with tarfile.open(FIXTURE) as archive:
-            archive.extractall(machine.folder, filter="data")
+        archives.unpack(FIXTURE, machine.folder)
         for key in machine.folder.rglob("*.key"):
             key.chmod(0o600)
         offset_s = round(training.rows(0)[-1][2] + LATER_S - time.time())

@@ -1,7 +1,6 @@
 """Every stored record decodes into its struct and is encoded to the same bytes."""
 
 import json
-import tarfile
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +15,7 @@ from gridctl.journal.state import JournalState
 from gridctl.model import records
 from gridctl.model.health.findings import Decision, Finding
 from gridctl.model.plans import Gate
+from support import archives
 
 #: A cluster's journal is encrypted in its database; `test_cluster.py` opens it.
 ARCHIVES = sorted(path for path in Path(__file__).parent.glob("*/*.tar.gz") if path.name != "cluster.tar.gz")
@@ -88,8 +88,7 @@ def typed(record: Record) -> records.RecordData:
 def test_the_journal_of_a_release_is_written_again_byte_for_byte(archive: Path, tmp_path: Path) -> None:
     is_of_job = archive.parent.name == "job_folder"
     folder = ".gridctl/jobs/train/controller/journal" if is_of_job else "operator/journal"
-    with tarfile.open(archive) as tar:
-        tar.extractall(tmp_path, [m for m in tar if m.name.startswith(folder)], filter="data")
+    archives.unpack(archive, tmp_path, prefix=folder)
     check_journal(tmp_path / folder, tmp_path / "copy")
 
 

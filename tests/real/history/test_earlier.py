@@ -3,7 +3,6 @@
 `data/earlier/make.py` says how each was made. No version was published between those that are here.
 """
 
-import tarfile
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +22,7 @@ from gridctl.history.storage.stats import stats
 from gridctl.history.storage.tables import TELEMETRY, digest, rows
 from gridctl.home import Home
 from gridctl.model.policy import Policy, Retention
+from support import archives
 from support.marks import first_in_ci
 
 #: Name -> the number of records, incidents and samples, and the sum of counter increases.
@@ -41,8 +41,7 @@ def test_every_home_that_is_kept_is_read() -> None:
 
 @pytest.fixture(params=first_in_ci(*reversed(EARLIER)))
 def earlier(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[str, HistoryPaths]:
-    with tarfile.open(FOLDER / f"{request.param}.tar.gz") as archive:
-        archive.extractall(tmp_path / "home", filter="data")
+    archives.unpack(FOLDER / f"{request.param}.tar.gz", tmp_path / "home")
     return request.param, HistoryPaths.for_home(Home.at(tmp_path / "home"), Retention())
 
 
