@@ -40,7 +40,7 @@ class Stall:
         runtime = self._runtime
         left_s = max(0.0, self._until_s - time.monotonic())
         runtime.waits_until_unix_s = time.time() + left_s
-        remedy = f"until recovery (see `gridctl jobs {runtime.job}`), for at most {left_s:.0f} s"
+        remedy = f"until recovery (`gridctl fix {runtime.job}`), for at most {left_s:.0f} s"
         print_notice(
             f"step {runtime.step} was aborted; rank {runtime.rank} is blocked {remedy}: {self.cause}"
         )
