@@ -56,6 +56,11 @@ def compare(
             )
     if not figures:
         return Repeats(verdict=NOT_CHECKED, text="not checked: the repeated steps report no loss")
+    for rank, first, again in pairs:
+        # A NaN arrives as no loss, so the equal steps before it prove nothing.
+        if first.loss is not None and again.loss is None:
+            text = f"not checked: in the repeated step {again.step}, rank {rank}'s loss is missing or NaN"
+            return Repeats(verdict=NOT_CHECKED, text=text)
     steps = plural(len({step for step, *_ in figures}), "repeated step")
     if any(old != new for *_, old, new in figures):
         return Repeats(verdict=NOISE, text=f"within the job's noise for {steps}")

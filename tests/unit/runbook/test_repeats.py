@@ -44,6 +44,13 @@ def test_a_rank_without_figures_is_not_checked():
     assert verdict({0: steps(20, 25), 1: silent})[0] == verdict({0: silent, 1: silent})[0] == "not-checked"
 
 
+@pytest.mark.parametrize("equal_steps", range(1, 5))
+def test_equal_steps_before_a_nan_are_no_proof(equal_steps):
+    broken = [replace(entry, loss=None, grad_norm=None) for entry in steps(20 + equal_steps, 25)]
+    after = [*steps(20, 20 + equal_steps), *broken]
+    assert verdict({0: after, 1: after})[0] == "not-checked"
+
+
 def test_steps_of_an_abandoned_history_are_not_compared():
     earlier = {0: [*steps(0, 40, factor=3.0), *steps(30, 36)]}
     assert verdict({0: steps(28, 33)}, earlier) == ("identical", "proved for 3 repeated steps")
