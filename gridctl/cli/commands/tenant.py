@@ -124,5 +124,5 @@ def _present(rows: list[TenantRow], name: str, output: Format) -> TenantRow:
 
 
 def _warn(rows: list[TenantRow]) -> None:
-    for text in (text for row in rows for text in row.warnings):
+    for text in dict.fromkeys(text for row in rows for text in row.warnings):
         print_notice(f"warning: {text}")
