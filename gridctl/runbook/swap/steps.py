@@ -369,6 +369,7 @@ class Steps:
             short.clear()
         short -= key_sessions(selection.members, selection.chair)
         calls = []
+        skips = self._skips()  # once, because it reads every rank
         for member in selection.processes:
             order = plain(
                 HandoverJoin(
@@ -388,7 +389,7 @@ class Steps:
                     cut_deadline_s=self.cutover.cut_deadline_s,
                     resume_deadline_s=self.cutover.resume_deadline_s,
                     join_deadline_s=self.deadlines.join_s,
-                    skips=self._skips(),
+                    skips=skips,
                 )
             )
             order["members"] = members_reference(short=member.session in short)
