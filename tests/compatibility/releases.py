@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-RELEASES = ("9a4530d", "dbd376b4", "20c8c06a", "b039bf56")
+RELEASES = ("9a4530d", "dbd376b4", "20c8c06a", "480ed97c")
 HERE = Path(__file__).parent
 
 
