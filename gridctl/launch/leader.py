@@ -24,6 +24,8 @@ from gridctl.launch.waiting_room import WaitingRoom, node_name
 
 #: A node whose heartbeat stands still for this long counts as lost.
 LOST_S = 15.0
+#: So long after a node's loss, a controller that had seen it has sent the others their rosters.
+_FIRST_ROSTER_S = 30.0
 #: Slurm's batch node may only be cut off for a moment. Its ranks get time to recover, and to save.
 _BATCH_LOST_S, _BATCH_RECOVERY_S = 30.0, 150.0
 #: A leader that reaches less than half of the live nodes for this long lets another lead.
@@ -126,7 +128,7 @@ class Leader:
             unprotected=unprotected,
             without_ranks_s=without_ranks_s,
         )
-        self.stop = stop or self._why_batch_node_stops()
+        self.stop = stop or self._why_never_protected(live) or self._why_batch_node_stops()
         is_ending = bool(self.stop) or verdicts.is_ending(live)
         self.record = replace(
             self.record,
@@ -212,6 +214,12 @@ class Leader:
         return unprotected
 
     # -------------------------------------------------------------------------------------------- the end
+
+    def _why_never_protected(self, live: list[Member]) -> Stop | None:
+        if not (self._controller and self._controller.url):
+            return None
+        lost = [m for m in self._members.values() if m not in live and self._silent_s(m) > _FIRST_ROSTER_S]
+        return verdicts.why_never_protected(live, lost)
 
     def _lost_batch_node(self) -> Member | None:
         """Return the node that ran the batch script, if it is lost. srun and the job's log went with it."""

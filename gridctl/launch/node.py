@@ -156,6 +156,7 @@ class Node:
             url=self._url,
             agent_problem=self._agent.problem if self._agent else "",
             busy=runners.busy,
+            has_roster=runners.has_roster,
             idle=runners.idle,
             exits=list(runners.exits),
             failure=runners.failure,

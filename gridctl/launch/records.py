@@ -93,6 +93,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     agent_problem: str = ""  #: why its agent does not stay up
     busy: int = 0  #: runners that have a rank, or are starting
     idle: int = 0
+    has_roster: bool = False  #: a controller has told its runners that it has seen all ranks
     exits: list[RunnerExit] = []
     failure: tuple[float, int] | None = None  #: time and status of the first rank that waits after failing
     signal: int = 0  #: that has told this launcher to end

@@ -7,7 +7,7 @@ import time
 from collections.abc import Mapping, Sequence
 
 from gridagent.launcher.relay import NOTICES
-from gridagent.wire.runner import LAUNCHED, STATE_PIPE
+from gridagent.wire.runner import HAS_ROSTER, LAUNCHED, STATE_PIPE
 from gridctl.launch.notices import say
 from gridctl.launch.records import RunnerExit, Start
 
@@ -57,6 +57,7 @@ class _Runner:
         self.state = ""  #: "": it has not reported yet
         self.failure: tuple[float, int] | None = None
         self.was_signalled = False
+        self.has_roster = False
         self.pipe, writer = os.pipe()
         os.set_blocking(self.pipe, False)
         try:
@@ -75,6 +76,9 @@ class _Runner:
     def read(self) -> None:
         with contextlib.suppress(BlockingIOError):
             for line in os.read(self.pipe, 1 << 16).decode().splitlines():
+                if line == HAS_ROSTER:
+                    self.has_roster = True
+                    continue
                 self.state, status = line.split()
                 self.failure = (time.time(), int(status)) if self.state == "failed" else None
 
@@ -98,6 +102,7 @@ class Runners:
         self._running: dict[int, _Runner] = {}  #: by local rank
         self._replacements = [0] * self._count
         self.exits: list[RunnerExit] = []
+        self.has_roster = False  #: one of them has had one
 
     @property
     def pipes(self) -> list[int]:
@@ -128,6 +133,7 @@ class Runners:
         for local_rank, runner in list(self._running.items()):
             status = runner.process.poll()
             runner.read()
+            self.has_roster = self.has_roster or runner.has_roster
             if status is None:
                 continue
             os.close(runner.pipe)

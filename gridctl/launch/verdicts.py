@@ -67,6 +67,21 @@ def _why_unrecovered(live: Sequence[Member], gone: Sequence[Member], *, is_unpro
     return None
 
 
+def why_never_protected(live: Sequence[Member], lost: Sequence[Member]) -> Stop | None:
+    """Return the order for a job that has lost ranks before any controller had seen them all.
+
+    Nobody can fence or replace ranks that were never seen, so only another start helps.
+    """
+    if any(member.has_roster for member in live):
+        return None
+    # A node may only have lost the job's folder, and then its ranks train on.
+    is_stalled = any(member.failure for member in live) or not any(member.busy for member in live)
+    had_ranks = next((member for member in lost if member.busy), None)
+    if had_ranks is None or not is_stalled:
+        return None
+    return Stop(EXIT_REQUEUE, f"{had_ranks.name} was lost before the job's controller had seen it")
+
+
 def is_ending(live: Sequence[Member]) -> bool:
     """Return whether the whole job ends, so that a node that has got a signal should stay to the end."""
     return all(member.signal or member.is_done for member in live)

@@ -72,6 +72,12 @@ def test_a_node_that_is_called_down_is_lost_unless_it_answers():
     assert cause(runner(0), runner(1), runner(2), down=["n2"]) is None
 
 
+@pytest.mark.parametrize(("launched_ago_s", "found"), [(25, ("lost", "n2")), (5, None)])
+def test_a_node_that_is_lost_before_its_first_roster_counts_unless_it_is_older(launched_ago_s, found):
+    runners = [runner(rank, launch="", launched_unix_s=NOW - launched_ago_s) for rank in range(3)]
+    assert cause(*runners, silent=[2], down=["n2"]) == found
+
+
 def test_one_stopped_rank_is_trouble_but_a_suspended_job_is_not():
     stopped = [runner(rank, activity=Activity(NOW - 999, stopped_unix_s=NOW - 999)) for rank in range(3)]
     assert cause(runner(0), stopped[1], runner(2)) == ("stopped", "n1")

@@ -18,6 +18,8 @@ FENCE_S = 10.0
 MAX_RESTARTS = "GRIDAGENT_MAX_RESTARTS"
 #: `gridctl launch` sets these: the first to 1, the second to the descriptor on which it reads states.
 LAUNCHED, STATE_PIPE = "GRIDAGENT_LAUNCHED", "GRIDAGENT_STATE_PIPE"
+#: A line in that pipe: the runner has got a roster.
+HAS_ROSTER = "roster"
 #: The steps that a restarted rank skips, separated by commas.
 SKIP_STEPS = "GRIDAGENT_SKIP_STEPS"
 #: Its `Launcher.name`.

@@ -111,9 +111,26 @@ def _newest(job: str, runners: list[Runner]) -> Launch | None:
         return _launch(job, name, known + new)
     if not any(map(_is_left, new)):
         return _launch(job, name, known) if known else None
-    launch = _launch(job, "", [runner for runner in new if runner.node.reachable])
+    launch = _launch(job, "", _started_together(new))
     is_whole = len(launch.holders) == launch.world_size
     return msgspec.structs.replace(launch, id=launch.holders[0].of.id) if is_whole else launch
+
+
+def _started_together(new: list[Runner]) -> list[Runner]:
+    """Return the runners that answer, and those whose node was lost before they were told their launch.
+
+    A node that was already silent when the others started has only the remains of an earlier launch.
+    """
+    reachable = [runner for runner in new if runner.node.reachable]
+    launched_unix_s = min(runner.local(runner.of.launched_unix_s) for runner in reachable)
+    taken = {runner.of.rank for runner in reachable}
+    lost = [
+        runner
+        for runner in new
+        if not runner.node.reachable and runner.node.seen_unix_s > launched_unix_s
+        if runner.of.rank not in taken
+    ]
+    return reachable + lost
 
 
 def _launch(job: str, name: str, runners: list[Runner]) -> Launch:

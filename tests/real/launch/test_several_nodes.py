@@ -86,6 +86,19 @@ def test_the_only_spare_recovers_the_only_node(machine) -> None:
     assert spare.status() == 0
 
 
+@pytest.mark.matrix
+@pytest.mark.parametrize("nodes", [1, 2])
+def test_a_node_that_is_lost_in_the_first_step_leaves_no_job_waiting(machine, nodes) -> None:
+    training = Training(machine.folder, COUNTER, nodes)
+    first, *others = machine.nodes(nodes, 1)
+    training.advances(1)
+    first.lose()
+    training.stop_soon()
+    statuses = {launcher.status() for launcher in others}
+    was_unseen = any("before the job's controller had seen it" in launcher.log for launcher in others)
+    assert statuses == ({75} if was_unseen else {0})
+
+
 def test_ctrl_c_on_one_node_ends_all(machine) -> None:
     training = Training(machine.folder, COUNTER, 2)
     launchers = machine.nodes(2, 0)

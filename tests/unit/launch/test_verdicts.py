@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gridctl.launch.records import Member, RunnerExit
-from gridctl.launch.verdicts import WITHOUT_RANKS_S, status_of, why_stop
+from gridctl.launch.verdicts import WITHOUT_RANKS_S, status_of, why_never_protected, why_stop
 
 FINISHED, TERMINATED = RunnerExit(0, True, False), RunnerExit(75, False, True)
 EXITS = st.builds(RunnerExit, st.sampled_from([0, 1, 75, 76, 137]), st.booleans(), st.booleans())
@@ -60,3 +60,12 @@ def test_a_job_that_was_told_to_end_has_not_succeeded() -> None:
 def test_a_rank_that_has_failed_by_itself_is_never_hidden(exits) -> None:
     failed = {one.status for one in exits if not one.was_signalled} - {0, 75}
     assert status_of(exits) in (failed or {0, 75})
+
+
+def test_only_a_stalled_job_that_no_controller_has_seen_ends_for_a_lost_node() -> None:
+    lost = [node(busy=1)]
+    assert why_never_protected([node(idle=1)], lost).status == 75
+    assert why_never_protected([node(busy=1, failure=(1.0, 1))], lost).status == 75
+    assert why_never_protected([node(busy=1)], lost) is None
+    assert why_never_protected([node(idle=1, has_roster=True)], lost) is None
+    assert why_never_protected([node(busy=1, failure=(1.0, 1))], [node(idle=1)]) is None

@@ -518,6 +518,7 @@ class Runner:
             raise LinkError(f"this runner is in attempt {self._status.attempt}, not {roster.attempt}")
         self._peers.set(roster.node, roster.peers, afresh=afresh)
         self._change(launch=roster.launch, attempt=roster.attempt, restarts=roster.restarts)
+        self._state_pipe.tell_roster()
         if roster.world_size and (sizes := self._status.sizes):
             os.environ.update(place.size_variables(os.environ, roster.world_size, sizes.ranks_per_node))
             self._change(world_size=roster.world_size)

@@ -5,7 +5,7 @@ import ctypes
 import os
 import signal
 
-from gridagent.wire.runner import STATE_PIPE
+from gridagent.wire.runner import HAS_ROSTER, STATE_PIPE
 
 _PR_SET_PDEATHSIG = 1
 
@@ -26,6 +26,13 @@ class StatePipe:
 
     def tell(self, state: str, status: int) -> None:
         """Report a state, with the exit status of a rank that has failed."""
+        self._write(f"{state} {status}")
+
+    def tell_roster(self) -> None:
+        """Report that a controller has seen all ranks of the job, and so can restart it."""
+        self._write(HAS_ROSTER)
+
+    def _write(self, line: str) -> None:
         if self._descriptor >= 0:
             with contextlib.suppress(OSError):
-                os.write(self._descriptor, f"{state} {status}\n".encode())
+                os.write(self._descriptor, f"{line}\n".encode())
