@@ -479,7 +479,9 @@ class Session:
             self.state.gradients.step_ended(self.state.modules.values())
         if self.runtime.link is not None:
             loss = as_number(loss)
-            self._reporter.step_ended(step_s, loss, grad_norm)
+            grad_norm = as_number(grad_norm)
+            with self._meter.in_step:
+                self._reporter.step_ended(step_s, loss, grad_norm)
         self._protect(loss, step_s)
         if self._tracer is not None:
             self._tracer.step_ended(as_number(loss))
@@ -494,9 +496,10 @@ class Session:
             self._at_boundary()
         if self.runtime.takeovers != takeovers:
             self.loops.resume(self.runtime.step, restored=True)
-        self._preemptions.watch()
-        self._skips.prepare()
-        self.attempts.between_steps()
+        with self._meter.in_step:
+            self._preemptions.watch()
+            self._skips.prepare()
+            self.attempts.between_steps()
 
     def _has_bad_weights(self) -> bool:
         try:

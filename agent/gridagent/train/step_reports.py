@@ -34,7 +34,7 @@ class StepReporter:
         self._starting_up = context.spare is None and not context.registry.recording.run
         self._has_announced_size = runtime.rank != 0 or context.warms_up_for is not None
 
-    def step_ended(self, step_s: float, loss: float | None, grad_norm: Any) -> None:
+    def step_ended(self, step_s: float, loss: float | None, grad_norm: float | None) -> None:
         """Note a step that has been counted, and report it if this process holds its rank."""
         runtime = self._runtime
         startup = runtime.startup
@@ -49,7 +49,7 @@ class StepReporter:
         if not self._has_announced_size:
             self._has_announced_size = True
             self._resizing.announce()
-        entry = self._entry(step_s, loss, as_number(grad_norm))
+        entry = self._entry(step_s, loss, grad_norm)
         runtime.agent.step(runtime.job, runtime.rank, runtime.epoch, entry)
         if loss is None:
             return
@@ -68,6 +68,6 @@ class StepReporter:
 
 def as_number(value: Any) -> float | None:
     """Return a loss or a norm as a float. For a tensor on a GPU, this waits for its value."""
-    if value is None:
-        return None
+    if value is None or type(value) is float:
+        return value
     return float(device.on_host(value).detach()) if isinstance(value, torch.Tensor) else float(value)

@@ -57,9 +57,9 @@ def compare(
     if not figures:
         return Repeats(verdict=NOT_CHECKED, text="not checked: the repeated steps report no loss")
     for rank, first, again in pairs:
-        # A NaN arrives as no loss, so the equal steps before it prove nothing.
-        if first.loss is not None and again.loss is None:
-            text = f"not checked: in the repeated step {again.step}, rank {rank}'s loss is missing or NaN"
+        # A NaN arrives as no value, so the equal steps before it prove nothing.
+        if name := _missing_figure(first, again):
+            text = f"not checked: in the repeated step {again.step}, rank {rank}'s {name} is missing or NaN"
             return Repeats(verdict=NOT_CHECKED, text=text)
     steps = plural(len({step for step, *_ in figures}), "repeated step")
     if any(old != new for *_, old, new in figures):
@@ -94,6 +94,14 @@ def _pairs(earlier: Sequence[StepEntry], after: Sequence[StepEntry]) -> Iterator
             break
         known[entry.step], lowest_step = entry, entry.step
     return ((known[again.step], again) for again in after if again.step in known)
+
+
+def _missing_figure(first: StepEntry, again: StepEntry) -> str:
+    if first.loss is not None and again.loss is None:
+        return "loss"
+    if first.grad_norm is not None and again.grad_norm is None:
+        return "gradient norm"
+    return ""
 
 
 def _figures(first: StepEntry, again: StepEntry) -> Iterator[tuple[str, float, float]]:

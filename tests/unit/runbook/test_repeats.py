@@ -54,3 +54,8 @@ def test_equal_steps_before_a_nan_are_no_proof(equal_steps):
 def test_steps_of_an_abandoned_history_are_not_compared():
     earlier = {0: [*steps(0, 40, factor=3.0), *steps(30, 36)]}
     assert verdict({0: steps(28, 33)}, earlier) == ("identical", "proved for 3 repeated steps")
+
+
+def test_equal_losses_with_a_gradient_norm_that_has_become_nan_are_no_proof():
+    after = [replace(entry, grad_norm=None) for entry in steps(20, 25)]
+    assert verdict({0: after, 1: after})[0] == "not-checked"

@@ -103,3 +103,12 @@ def test_a_host_copy_has_the_values_of_its_boundary_or_fails():
     with pytest.raises(TornError, match="adam/1/m"):
         copy.finish()
     assert copy.is_done.is_set()
+
+
+@pytest.mark.parametrize("view", [lambda tensor: tensor.data, torch.Tensor.numpy], ids=["data", "numpy"])
+def test_a_host_copy_notices_a_write_that_leaves_the_version(view):
+    entries = state(0)
+    copy = HostCopy(entries, overlaps=True)
+    view(entries[12].data)[4321] = 0
+    with pytest.raises(TornError):
+        copy.finish()

@@ -167,11 +167,6 @@ class Placement:
         shape, offset = box[:2] if box and list(tensor.shape) == saved.whole else (saved.whole, ())
         return replace(saved, shape=list(shape), offset=list(offset))
 
-    def version(self, entry: StateEntry) -> tuple[int, int]:
-        """Return the version counters of a module's or optimizer's tensor. They rise when torch writes."""
-        assert isinstance(entry.data, Tensor)
-        return self._tensors[entry.name][0]._version, entry.data._version
-
     def _box(self, tensor: Any) -> _Box | None:
         if not is_sharded(tensor) or tensor.device_mesh.size() != self._world_size:
             return None

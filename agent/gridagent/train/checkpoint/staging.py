@@ -24,6 +24,7 @@ from gridagent.train.checkpoint.shards import CHUNK_BYTES, Piece, Placement, dty
 from gridagent.train.state.fingerprint import checksum
 from gridagent.train.state.inventory import StateEntry, flat_bytes
 from gridagent.train.state.packing import memory_of
+from gridagent.train.state.write_check import WriteCheck
 from gridagent.train.transport import frames, partial
 from gridagent.train.transport.pieces import chunks
 from gridagent.wire import PARTS, Item
@@ -77,7 +78,8 @@ class Stager(AsyncStager):
         self.items: dict[str, Item] = {}  #: all of the rank's items, whether this rank stores them or not
         self.size_bytes = 0
         self.done = threading.Event()  #: set once no live tensor is read any more
-        self._placement, self._entries, self._overlap = placement, entries, overlap
+        self._entries = entries
+        self._overlap = overlap
         self._replicated: set[str] = set()
         self._pieces: dict[str, Any] = {}
         placed = [placement.place(entry) for entry in entries]
@@ -95,13 +97,13 @@ class Stager(AsyncStager):
         entries, self._entries, deferred = self._entries, [], []
         for entry in entries:
             if self._overlap and entry.category == "optimizer" and partial.is_trained(entry):
-                deferred.append((entry, self._placement.version(entry)))
+                deferred.append(entry)
             else:
                 self._copy(entry)
         staged: Future[dict[str, Any]] = Future()
         threading.Thread(
             target=self._copy_deferred,
-            args=(deferred, staged, device.record_event()),
+            args=(deferred, WriteCheck(deferred), staged, device.record_event()),
             name="gridagent-staging",
         ).start()
         return staged
@@ -114,18 +116,18 @@ class Stager(AsyncStager):
 
     def _copy_deferred(
         self,
-        deferred: list[tuple[StateEntry, tuple[int, int]]],
+        deferred: list[StateEntry],
+        check: WriteCheck,
         staged: Future[dict[str, Any]],
         boundary: torch.Event | None,
     ) -> None:
         try:
             with device.after(boundary, "checkpoints"):  # the last optimizer step may only be queued
-                for entry, _ in deferred:
+                for entry in deferred:
                     self._copy(entry)
-            for entry, version in deferred:
-                if self._placement.version(entry) != version:
+                if written := check.written():
                     raise TornCopyError(
-                        f"{entry.name} was written outside the optimizer's step while it was copied"
+                        f"{written} was written outside the optimizer's step while it was copied"
                     )
             staged.set_result(self._pieces)
         except Exception as error:

@@ -12,9 +12,8 @@ import inspect
 import itertools
 import json
 import sys
-import traceback
 from collections.abc import Callable, Iterator
-from types import ModuleType, SimpleNamespace
+from types import FrameType, ModuleType, SimpleNamespace
 from typing import Any
 
 from torch import Tensor
@@ -90,9 +89,12 @@ def _line_of_epochs(code: Any) -> int:
 
 def _variables_beside(name: str) -> dict[str, Any]:
     """Return the variables of the nearest of Trainer's running methods that has one of this name."""
-    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
-    own = (frame for frame in frames if frame.f_globals.get("__name__") == "transformers.trainer")
-    return next((variables_of(frame) for frame in own if name in frame.f_code.co_varnames), {})
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        if frame.f_globals.get("__name__") == "transformers.trainer" and name in frame.f_code.co_varnames:
+            return variables_of(frame)
+        frame = frame.f_back
+    return {}
 
 
 def _train(
@@ -172,7 +174,9 @@ def _call_event(call: Callable[..., Any], handler: Any, event: str, *args: Any, 
         return args[2]
     if event == "on_train_begin" and not (NOTICES.given or vars(handler).get(_SELECTED)):
         NOTICES.warn_no_handover("this Trainer has an _inner_training_loop of its own")
-    with observing(handler.model) if event in _START_EVENTS else contextlib.nullcontext():
+    if event not in _START_EVENTS:
+        return call(handler, event, *args, **kwargs)
+    with observing(handler.model):
         return call(handler, event, *args, **kwargs)
 
 
@@ -258,7 +262,7 @@ class _TrainerRun(Run):
         self._variables: dict[str, Any] = {}  #: of the loop, as its first epoch began
         self._feed: Feed | None = None
         self._attempt = contextlib.ExitStack()
-        self._loss: Any = 0.0
+        self._loss: Tensor | None = None  #: the sum over the step's batches so far
         self._in_step = self._reentered = self._has_epoch_begun = self._has_epoch_ended = False
         self._starting: list[Any] | None = None
         counters = {"state": trainer.state, "position": self._position}
@@ -391,7 +395,8 @@ class _TrainerRun(Run):
         if first:  # else the data has run out before Trainer expected it
             self.unmute()
             self._attempt.enter_context(self.session.attempt())
-            self._loss, self._in_step = 0.0, True
+            self._loss = None
+            self._in_step = True
         return collect(map(self._loader.deliver, itertools.chain(first, batches)), count, *args)
 
     def _batches_left(self, wanted: int) -> int:
@@ -414,7 +419,7 @@ class _TrainerRun(Run):
 
     def _training_step(self, step: Callable[..., Tensor], *args: Any, **kwargs: Any) -> Tensor:
         loss = step(*args, **kwargs)
-        self._loss = self._loss + loss
+        self._loss = loss if self._loss is None else self._loss + loss
         return loss
 
     def _on_step_end(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

@@ -1,5 +1,6 @@
 """Hold back the signals with which a scheduler gives notice, and let them take their course later."""
 
+import _signal  # type: ignore[import-not-found]
 import contextlib
 import os
 import signal
@@ -59,7 +60,8 @@ class HeldSignals:
         if time.monotonic() - self._passed_s < _REPEAT_S:
             return
         for number in self._numbers:
-            now = signal.getsignal(number)
+            # This runs in every step, and `signal.getsignal` raises and catches an error for each handler.
+            now = _signal.getsignal(number)
             if isinstance(now, _Handler) and number in self._held:
                 continue
             own = now.previous if isinstance(now, _Handler) else now

@@ -8,10 +8,9 @@ boundary.
 import threading
 from dataclasses import replace
 
-from torch import Tensor
-
 from gridagent.train import device
 from gridagent.train.state.inventory import StateEntry, StateError
+from gridagent.train.state.write_check import WriteCheck
 from gridagent.train.transport import partial
 
 
@@ -29,12 +28,13 @@ class HostCopy:
     def __init__(self, entries: list[StateEntry], *, overlaps: bool) -> None:
         self.is_done = threading.Event()  #: set once no live tensor is read any more
         self._entries = list(entries)
-        self._versions: dict[int, int] = {}  #: of the entries that are still live, by their index
+        self._live: list[int] = []  #: the indexes of the entries that are not copied yet
         for at, entry in enumerate(entries):
             if overlaps and entry.category == "optimizer" and partial.is_trained(entry):
-                self._versions[at] = _version(entry)
+                self._live.append(at)
             else:
                 self._entries[at] = _on_host(entry)
+        self._check = WriteCheck(entries[at] for at in self._live)
         self._boundary = device.record_event()
 
     def finish(self) -> list[StateEntry]:
@@ -42,17 +42,13 @@ class HostCopy:
         entries, self._entries = self._entries, []
         try:
             with device.after(self._boundary, "snapshots"):
-                for at, version in self._versions.items():
-                    live, entries[at] = entries[at], _on_host(entries[at])
-                    if _version(live) != version:
-                        raise TornError(f"{live.name} was written outside the optimizer's step")
+                for at in self._live:
+                    entries[at] = _on_host(entries[at])
+                if written := self._check.written():
+                    raise TornError(f"{written} was written outside the optimizer's step")
         finally:
             self.is_done.set()
         return entries
-
-
-def _version(entry: StateEntry) -> int:
-    return entry.data._version if isinstance(entry.data, Tensor) else 0
 
 
 def _on_host(entry: StateEntry) -> StateEntry:
