@@ -291,6 +291,7 @@ class Controller:
         else:
             self.poll_timer.feed(record)
             self.ladder.feed(record)
+            self.checkpoint_manager.feed(record)
         self.monitor.feed(record)
 
     def _nodes_changed(self) -> None:

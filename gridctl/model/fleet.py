@@ -2,6 +2,7 @@
 
 from bisect import bisect_left
 from collections.abc import Iterable
+from itertools import chain
 from operator import attrgetter
 from typing import Any
 
@@ -166,7 +167,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def skips(self) -> list[int]:
         """Return the steps whose update the job has dropped, or will."""
-        ranks = sorted(self.ranks, key=lambda rank: rank.state not in ACTIVE_STATES)
+        ranks = chain((rank for rank in self.ranks if rank.state in ACTIVE_STATES), self.ranks)
         return next((rank.protection.skips for rank in ranks if rank.protection.skips is not None), [])
 
     @property
@@ -323,11 +324,13 @@ def missed(before: Node, now: Node, nodes: Iterable[Node]) -> list[RankStatus]:
 def jobs(nodes: Iterable[Node]) -> list[Job]:
     """Return all jobs. Of two processes that claim a rank, the one training in the newest generation wins."""
     ranks_by_job: dict[str, list[Rank]] = {}
-    sizes: dict[str, tuple[bool, bool, int, int]] = {}  # a job may have resumed on fewer ranks
+    sizes: dict[str, tuple[bool, bool, bool, int, int]] = {}  # a job may have resumed on fewer ranks
     for node in nodes:
         for reported in node.status.ranks if node.status else []:
             alive = node.reachable and reported.state in ACTIVE_STATES
-            size = (reported.world_size > 0, alive, reported.epoch, reported.world_size)
+            # A rank that a restart has killed keeps its state for some seconds, and has the earlier size.
+            answers = alive and reported.connected
+            size = (reported.world_size > 0, alive, answers, reported.epoch, reported.world_size)
             if reported.job not in sizes or size > sizes[reported.job]:
                 sizes[reported.job] = size
         for rank in ranks_of(node):

@@ -364,8 +364,11 @@ class Sessions(SessionTable):
             return session
         self._follow(session)
         state = hello.runner.state if hello.runner else session.state
-        self._spool.append("session", {"event": "hello", "state": state, **_session_fields(session)})
-        if state in ("standing", "failed", "finished"):
+        event = {"event": "hello", "state": state, **_session_fields(session)}
+        if session.protection.resuming:
+            event["resuming"] = True
+        self._spool.append("session", event)
+        if state in ("standing", "failed", "finished") or session.protection.resuming:
             self._spool.flush_now()
         if session.role == "rank" or state == "running":
             self._register_launch(session)

@@ -5,12 +5,13 @@ import logging
 import re
 import time
 from collections import defaultdict
+from collections.abc import Sequence
 from typing import Any
 
 from msgspec.structs import replace
 
 from gridagent.common.plural import plural
-from gridagent.wire import CHECKPOINT_TIERS, Item
+from gridagent.wire import CHECKPOINT_TIERS, Item, StreamRecord
 from gridagent.wire.rehearsal import is_rehearsal
 from gridctl.assess.checkpoints import differences, named, reason_unusable, removals, to_export
 from gridctl.common.tasks import cancel_all
@@ -24,7 +25,7 @@ from gridctl.control.fleet.state import FleetState
 from gridctl.errors import GridctlError, Refused
 from gridctl.journal.state import POLICY
 from gridctl.model import topics
-from gridctl.model.fleet import jobs, join_names
+from gridctl.model.fleet import JobIndex, Node, jobs, join_names
 from gridctl.model.plans import Gate
 from gridctl.model.records import Audit, Note
 from gridctl.model.recovery.checkpoints import (
@@ -51,6 +52,8 @@ _DROP_S = 600.0
 #: A job with --auto-resume waits so long for a node that may have a newer checkpoint. Spot nodes never
 #: return.
 _HIDDEN_S = 120.0
+#: Among a job's progress: all its ranks wait for a checkpoint.
+_ALL_WAIT = ("", -1)
 
 log = logging.getLogger("gridctl.control")
 
@@ -65,7 +68,9 @@ class CheckpointManager:
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._last_progress: dict[str, set[tuple[str, int]]] = {}
         self._waiting: dict[str, tuple[str, float]] = {}  #: job -> a session, and since when it has waited
-        self._resuming: set[str] = set()  #: jobs with a rank that waits for a checkpoint
+        self._paused: dict[str, float] = {}  #: job -> until when it is not listed again, unless it resumes
+        self._nodes_to_poll: set[str] = set()
+        self._polling: asyncio.Task[None] | None = None
         self._rotation, self._starts = Rotation(fleet, fleet.catalogs), Starts(fleet)
         # A job may wait for the key.
         self.custody = Custody(fleet, fleet.tenancy, on_unlocked=self._last_progress.clear)
@@ -108,30 +113,42 @@ class CheckpointManager:
         """Start a task for each job that has written a new checkpoint or begun to wait for one."""
         self.custody.forget_expired()
         self._starts.tick()
-        progress = defaultdict(set)
-        for node in self._fleet.nodes.values():
-            for rank in node.status.ranks if node.status else []:
-                if (protection := rank.protection).saving:
-                    progress[rank.job].add((rank.session, protection.saving.step + protection.saving.missed))
-                elif protection.resuming and node.reachable and rank.connected:  # a return counts as news
-                    progress[rank.job].add((rank.session, -1))
-        self._resuming = {job for job, latest in progress.items() if any(step < 0 for _, step in latest)}
+        self._start_due()
+
+    def feed(self, record: StreamRecord) -> None:
+        """Handle a record from an agent's stream: a rank that waits for a checkpoint is served at once."""
+        if record.kind == "session" and record.v.get("resuming") and not self._fleet.read_only:
+            self._nodes_to_poll.add(record.node)
+            if self._polling is None or self._polling.done():
+                self._polling = asyncio.create_task(self._poll_and_start())
+
+    async def _poll_and_start(self) -> None:
+        while names := self._nodes_to_poll:
+            self._nodes_to_poll = set()
+            await self._fleet.poll.poll_now(names)
+            self._start_due()
+
+    def _start_due(self) -> None:
+        progress, resuming = _progress_of(list(self._fleet.nodes.values()))
         for job in self._last_progress.keys() - progress.keys():
             del self._last_progress[job]
-        self._waiting = {job: since for job, since in self._waiting.items() if job in self._resuming}
+        self._waiting = {job: since for job, since in self._waiting.items() if job in resuming}
+        self._paused = {job: until_s for job, until_s in self._paused.items() if until_s > time.monotonic()}
         for job, latest in progress.items():
             if (
                 latest != self._last_progress.get(job)
                 and job not in self._tasks
+                and (job in resuming or job not in self._paused)
                 and not is_rehearsal(job)  # it restores and removes its own
                 and not self._fleet.read_only
             ):
-                self._last_progress[job], self._tasks[job] = latest, asyncio.create_task(self._maintain(job))
+                self._last_progress[job] = latest
+                self._tasks[job] = asyncio.create_task(self._maintain(job))
 
     async def close(self) -> None:
         self.custody.close()
         await self._starts.close()
-        await cancel_all(*self._tasks.values())
+        await cancel_all(self._polling, *self._tasks.values())
 
     async def _maintain(self, name: str) -> None:
         fleet, took_s = self._fleet, 0.0
@@ -145,20 +162,18 @@ class CheckpointManager:
                 await self._remove(catalog, removals(replace(catalog, checkpoints=ours)), POLICY)
         except Exception as error:
             log.warning("checkpoints of %s: %s", name, error, exc_info=not isinstance(error, GridctlError))
-        until_s = time.monotonic() + _PAUSE_FACTOR * took_s
-        await asyncio.sleep(_PAUSE_S)
-        while time.monotonic() < until_s and name not in self._resuming:  # such a job is stalled meanwhile
-            await asyncio.sleep(_PAUSE_S)
+        self._paused[name] = time.monotonic() + max(_PAUSE_S, _PAUSE_FACTOR * took_s)
         del self._tasks[name]
 
     async def _restore_if_armed(self, name: str, catalog: Catalog) -> None:
         """Restore once, and only the newest checkpoint: losing more steps is an operator's decision."""
         fleet, marks = self._fleet, self._fleet.state.marks
         job = next((j for j in jobs(fleet.nodes.values()) if j.name == name), None)
-        if (
-            not (job and job.state == "resuming")
-            or (session := job.ranks[0].session) in marks.restore_sessions
-        ):
+        if not (job and job.state == "resuming"):
+            # If it seemed to resume a moment ago, it must count as news when it does again.
+            self._last_progress.get(name, set()).discard(_ALL_WAIT)
+            return
+        if (session := job.ranks[0].session) in marks.restore_sessions:
             return
         if self._was_restarted(name):  # its plan has named the loss, and was confirmed
             await self._begin_restore(name, session, self._checkpoint_after_restart(name, catalog))
@@ -334,6 +349,23 @@ class CheckpointManager:
                 (checkpoint.id, copy.tier) in gone for copy in checkpoint.copies
             ):
                 journal_checkpoint(fleet.state, checkpoint, "removed", who=who)
+
+
+def _progress_of(nodes: Sequence[Node]) -> tuple[dict[str, set[tuple[str, int]]], set[str]]:
+    """Return each job's sessions with their last checkpoints, and the jobs whose ranks all wait for one."""
+    progress = defaultdict(set)
+    waiting = defaultdict(set)
+    for node in nodes:
+        for rank in node.status.ranks if node.status else []:
+            if saving := rank.protection.saving:
+                progress[rank.job].add((rank.session, saving.step + saving.missed))
+            elif rank.protection.resuming:
+                waiting[rank.job].add((rank.session, -1))
+    index = JobIndex(nodes if waiting else [])
+    resuming = {name for name in waiting if (job := index.get(name)) and job.state == "resuming"}
+    for name in resuming:
+        progress[name] |= {_ALL_WAIT, *waiting[name]}
+    return progress, resuming
 
 
 async def _export(fleet: FleetState, request: CheckpointRequest) -> Checkpoint | ExportGrant:

@@ -230,6 +230,19 @@ def test_no_checkpoint_is_restored_while_disarmed(
     assert restored == ["c"]
 
 
+def test_a_smaller_job_waits_for_its_checkpoint_while_killed_ranks_are_still_listed() -> None:
+    killed = replace(rank(1), session="killed", state="standing", connected=False)
+    new = replace(rank(0, protection=Protection(resuming=True)), world_size=1)
+    assert checkpoints._progress_of([fleet(n1={"ranks": [killed, new]})["n1"]])[1] == {"lm"}
+
+
+def test_a_job_is_news_once_all_its_ranks_wait_for_a_checkpoint() -> None:
+    ranks = [rank(n, protection=Protection(resuming=True)) for n in range(3)]
+    late = [*ranks[:2], replace(ranks[2], state="standing")]
+    before, after = (checkpoints._progress_of([fleet(n1={"ranks": one})["n1"]]) for one in (late, ranks))
+    assert (list(before[0]), list(after[0])) == ([], ["lm"])
+
+
 def test_a_missing_checkpoint_is_an_error_unless_a_node_may_hide_it(tripped: Any) -> None:
     tripped.nodes = fleet(
         **{f"n{n + 1}": {"ranks": [rank(n, protection=Protection(resuming=True))]} for n in range(3)}
