@@ -115,6 +115,18 @@ class Resizing:
         self._accumulation = self._first.accumulation if self._first else at_full_size
         return at_full_size if self._obstacle else self.scaled(self._accumulation)
 
+    @property
+    def accumulation_factor(self) -> float:
+        """How many times as many batches make a step now as at the full size."""
+        if self._obstacle or not self.is_followed:
+            return 1.0
+        return self.scaled(self._accumulation) / self._accumulation
+
+    def ends_epochs_with_step(self, at_full_size: int) -> bool:
+        """Return whether an epoch's batches make whole steps, with this accumulation."""
+        batches = self._first.accumulation if self._first else at_full_size
+        return self._rounds * self._batch_factor % batches == 0
+
     def scaled(self, batches: int) -> int:
         """Return how many batches a rank reads now, while one of the full size reads `batches`."""
         return max(1, round(self._exactly_scaled(batches)))

@@ -44,10 +44,6 @@ def resizing_of(trainer: Any) -> Resizing:
     """Return the one of all fits of a trainer."""
     if trainer not in _resizings:
         _resizings[trainer] = Resizing(runs.number())
-        if trainer.strategy.handles_gradient_accumulation:
-            _resizings[trainer].rule_out(
-                "Lightning and DeepSpeed both divide its gradients by the accumulation"
-            )
     return _resizings[trainer]
 
 
@@ -67,7 +63,13 @@ def _adopt(package: ModuleType, trainer: Any, loader: Any) -> None:
     if resizing.is_followed:  # the script has made its loader anew
         return
     at_full_size = trainer.accumulate_grad_batches
+    has_deepspeed = trainer.strategy.handles_gradient_accumulation
+    if has_deepspeed and not resizing.ends_epochs_with_step(at_full_size):
+        resizing.rule_out("DeepSpeed accumulates across the end of its epochs")
     trainer.accumulate_grad_batches = resizing.accumulation(at_full_size)
+    if has_deepspeed and (factor := resizing.accumulation_factor) != 1:
+        # Lightning and DeepSpeed both divide the loss by the accumulation. Only one may follow the size.
+        wrap(trainer.strategy, "backward", lambda call, loss, *args, **kw: call(loss * factor, *args, **kw))
     if trainer.accumulate_grad_batches != at_full_size and isinstance(trainer.val_check_interval, int):
         trainer.val_check_interval = resizing.scaled(trainer.val_check_interval)
 
