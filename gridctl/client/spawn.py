@@ -107,6 +107,7 @@ def connect_running(home: Home) -> Client:
         return _connect_remote(home)
     if not is_listening(home):
         if home.job:
+            _check_not_ended(home.job)
             raise NoResponse(f"{home.job.name} has ended, and its controller with it")
         check_not_stopped(home)
         raise NoResponse(

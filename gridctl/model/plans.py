@@ -4,6 +4,7 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 
+from gridagent.common.plural import plural
 from gridagent.wire import Blocker, Cadence, Member, Schedule
 from gridctl.model.cluster.topology import Ranked
 from gridctl.model.recovery.sizes import Resize
@@ -284,7 +285,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         """Return a short description of what the plan does."""
         if self.resize:
             without = f", without {self.node}" if self.request and self.request.node else ""
-            change = f"on {self.resize.ranks_to} ranks instead of {self.resize.ranks_from}"
+            change = f"on {plural(self.resize.ranks_to, 'rank')} instead of {self.resize.ranks_from}"
             return f"{self._format(self.traits.purpose)}, {change}{without}"
         if self.traits.restarts and self.node in {move.origin for move in self.moves}:
             return f"{self._format(self.traits.purpose)}, without {', '.join(self.devices) or self.node}"

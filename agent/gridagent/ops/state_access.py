@@ -7,9 +7,10 @@ from gridagent.ops import Effect, arguments
 from gridagent.ops.snapshot_keys import SnapshotKeys
 from gridagent.ops.snapshot_store import SnapshotStore
 from gridagent.sessions.server import Sessions
-from gridagent.wire import Checkpointing, HandoverJoin, OpRequest, Replication, Resume
+from gridagent.sessions.state import Session
+from gridagent.wire import Checkpointing, HandoverJoin, OpRequest, Replication, Resume, Snapshot
 
-KINDS = ("job.replicate", "job.checkpoint", "job.resume", "handover.join")
+KINDS = ("job.replicate", "job.checkpoint", "job.resume", "job.convert", "handover.join")
 
 
 class StateAccess:
@@ -37,6 +38,11 @@ class StateAccess:
             case "job.resume":
                 self._orders.record(session.owner, request.job, arguments(request, Resume).order)
             case "handover.join" if snapshot := arguments(request, HandoverJoin).back_to:
-                self._store.hand_over(snapshot, session.owner)
-                self._keys.assign(snapshot, session)
+                self._give(snapshot, session)
+            case "job.convert":
+                self._give(arguments(request, Snapshot), session)
         return await self._relay.run(request)
+
+    def _give(self, snapshot: Snapshot, session: Session) -> None:
+        self._store.hand_over(snapshot, session.owner)
+        self._keys.assign(snapshot, session)

@@ -228,6 +228,7 @@ def build_hello(parts: Parts, portion: int) -> wire.Hello:
             tenant=runtime.tenant,
             portion=portion,
             encrypts=True,
+            converts=True,
             short_join=True,
             structure=parts.proofs.structure,
             late_groups=parts.proofs.late_groups,

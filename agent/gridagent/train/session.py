@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import torch
 import torch.distributed as dist
 
@@ -30,7 +31,7 @@ from gridagent.common.notice import print_notice
 from gridagent.common.plural import plural
 from gridagent.launcher.hook import read_settings
 from gridagent.launcher.pod.reports import RankReport, keep_reporting
-from gridagent.local.environment import resumes_by_itself
+from gridagent.local.environment import hold_s, resumes_by_itself
 from gridagent.local.names import job_name_error
 from gridagent.local.surroundings import seal
 from gridagent.output.capture import label
@@ -65,6 +66,7 @@ from gridagent.train.resizing import Resizing
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import RankState, StateError, digests
 from gridagent.train.step.attempt import Attempts
+from gridagent.train.step.fsdp import fully_sharded
 from gridagent.train.step.rebalance import Rebalancer
 from gridagent.train.step.shrink import Shares
 from gridagent.train.step.skips import Skips
@@ -227,6 +229,7 @@ class Session:
                 "replicate": self.snapshots.replicate,
                 "portions": self.rebalancer.request_counts,
                 "checkpoint": self.saver.configure,
+                "convert": lambda args: self.runtime.at_boundary(lambda: self._convert(args), hold_s()),
                 "seal": lambda args: seal(
                     self.job, args, read_settings(os.environ).wrapper, CONTEXT.identity.seat.program
                 ),
@@ -709,6 +712,17 @@ class Session:
         if self.runtime.is_owner and not self.attempts.is_aborted:
             self.feeds.request_probes(self.runtime.step)
         return self.report()
+
+    def _convert(self, args: dict[str, Any]) -> dict[str, Any]:
+        from gridagent.train.checkpoint.from_snapshot import write_shard
+
+        # An evaluation leaves FSDP2's parameters gathered, and those do not show their sharding.
+        if self.attempts.blocked_between and list(fully_sharded(self.state)):
+            raise SessionError("the rank is blocked between two steps")
+        wanted = msgspec.convert(args, wire.Snapshot)
+        shard = self.saver.earlier_shard(wanted.rank, wanted.step)
+        write_shard(self.runtime, shard, *self.snapshots.load(wanted))
+        return {}
 
     def _digest(self) -> dict[str, Any]:
         return {

@@ -94,6 +94,7 @@ class Item(Message):
     #: Its names in the module's `state_dict`: several if tied, none if not persistent. None: not recorded.
     keys: list[str] | None = None
     groups: list[list[str]] = []  #: of an optimizer's scalars: the names of each group's parameters
+    sharers: list[int] = []  #: other ranks that have the same, and whose manifests leave it out
 
 
 class Chunk(Message):

@@ -207,6 +207,7 @@ class OpRequest(Message):
     node.load {seconds} -> `LoadReport`, spare.end {session}, gpu.cap `PowerCap`, job.portions `Portions`,
     node.purge {} -> `PurgeReport`, supervisor.end {pid}, rehearsal.* (see `wire/rehearsal.py`),
     job.requeue {session, why}, spare.enlist {session, launch}, runner.* (see `wire/runner.py`),
+    job.convert (a fetched `Snapshot`, plus `session`: the rank writes it as a checkpoint's shard),
     job.preempt and job.start (see `wire/preemption.py`), spare.offer|lend and job.seal (see `wire/loans.py`).
     """
 

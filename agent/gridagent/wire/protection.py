@@ -170,6 +170,7 @@ class Protection(Message):
     goes_back: bool = False  #: all ranks follow `Cadence.goes_back` now
     aborted_step: AbortedStep | None = None  #: the last that it could compare
     costs: Costs | None = None  #: None: it or its agent is too old to follow a budget
+    converts: bool = False  #: it and its agent can write a snapshot as a checkpoint's shard
 
 
 class Following(Message):

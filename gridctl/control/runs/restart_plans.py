@@ -10,7 +10,7 @@ from gridctl.control.fleet.polling.inventory import awaits_test
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.runs.loans import check_lent
-from gridctl.control.runs.plan_inputs import Builder, Inputs, new_id
+from gridctl.control.runs.plan_inputs import Builder, Inputs, new_id, snapshot_copies
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job, JobIndex, join_names
 from gridctl.model.plans import PROPOSER, Plan, Request
@@ -20,8 +20,8 @@ from gridctl.model.runbooks import RESTART
 from gridctl.ports.agents import AgentRefused, Agents
 from gridctl.runbook.drains.proposals import adapt_to_drain
 from gridctl.runbook.engine import gates
-from gridctl.runbook.restart import resizing
-from gridctl.runbook.restart.lost_work import resume_before, resume_of
+from gridctl.runbook.restart import conversion, resizing
+from gridctl.runbook.restart.lost_work import Resume, resume_before, resume_converted, resume_of
 from gridctl.runbook.restart.placement import Fleet, Placement, place
 from gridctl.runbook.restart.plan import Restart
 
@@ -61,6 +61,8 @@ async def plan_restart(inputs: Inputs, request: Request) -> Plan:
         resume = resume_before(request.before_step, launch, job, catalog, now_unix_s)
     else:
         resume = resume_of(launch, job, catalog, saved, now_unix_s, waits=not (stalled or request.at_once))
+        if job and placement.world_size != launch.world_size and not request.at_once:
+            resume = await _from_snapshots(inputs, job, resume, catalog)
     skips = (job and job.skips) or fleet.state.divergences.skips(launch.job, launch.launched_unix_s)
     spec = await _spec(fleet.agents, launch) if placement.spares else None
     known = fleet.state.incidents.open_for(request.node, launch.job) if request.node else None
@@ -69,6 +71,24 @@ async def plan_restart(inputs: Inputs, request: Request) -> Plan:
     restart = Restart(request, launch, job, placement, resume, nodes, skips, stalled=stalled, counts=counts)
     plan = restart.plan(spec, fleet.policy, (new_id("p"), incident), now_unix_s)
     return gates.with_digest(adapt_to_drain(plan, fleet.state.incidents.get(incident)))
+
+
+async def _from_snapshots(inputs: Inputs, job: Job, resume: Resume, catalog: Catalog) -> Resume:
+    """Return a resume from the job's snapshots if that loses less than `resume`."""
+    if job.replication is None or resume.saves or not resume.ours or _has_tried_restart(inputs.fleet, job):
+        return resume
+    copies = await snapshot_copies(inputs.fleet.ops, job, job.replication.series, inputs.nodes)
+    # A checkpoint that the lost ranks did not finish has the name that the new one would get.
+    taken = {one.step for one in catalog.checkpoints if one.epoch == job.epoch}
+    copies = [copy for copy in copies if copy.snapshot.step not in taken]
+    found = conversion.choose(job, copies, inputs.nodes, resume.step, time.time())
+    return resume_converted(found, job) if found else resume
+
+
+def _has_tried_restart(fleet: FleetState, job: Job) -> bool:
+    """If a conversion has made the ladder's first restart fail, the next one does without."""
+    recovery = fleet.state.recoveries.open.get(job.name)
+    return recovery is not None and any(rung == RESTART for rung, _ in recovery.tried)
 
 
 def _check_nodes(inputs: Inputs, request: Request) -> None:

@@ -68,7 +68,12 @@ def of_step(run: str, plan: Plan, step: str, nodes: Mapping[str, Node]) -> list[
 
 
 def _processes(plan: Plan, nodes: Mapping[str, Node]) -> Iterator[tuple[str, int, str, str]]:
-    restores = any(call.kind == "snapshot.fetch" for step in plan.steps for call in step.calls)
+    calls = [call for step in plan.steps for call in step.calls]
+    if plan.traits.restarts:  # its members are runners, which read no state
+        readers = (call for call in calls if call.kind == "job.convert")
+        yield from (("reader", call.args["rank"], call.node, call.args["session"]) for call in readers)
+        return
+    restores = any(call.kind == "snapshot.fetch" for call in calls)
     for member in plan.members:
         if member.role == "target":
             yield "target", member.rank, member.node, member.session

@@ -11,6 +11,7 @@ from gridctl.model.fleet import Job, join_names
 from gridctl.model.recovery.checkpoints import Catalog, Checkpoint
 from gridctl.model.recovery.launches import Launch
 from gridctl.runbook.lifetimes import takes_checkpoints
+from gridctl.runbook.restart.conversion import Conversion
 
 #: The longest wait for a checkpoint that was asked for, or whose interval is unknown; and for any.
 _WAIT_S, _WAIT_S_MAX = 600.0, 3300.0
@@ -28,6 +29,7 @@ class Resume(msgspec.Struct, frozen=True, kw_only=True):
     wait_s: float = 0.0  #: for the script's next checkpoint, before the ranks are stopped
     saves: bool = False  #: the ranks write one of ours at a common boundary, and wait there to be stopped
     doubt: str = ""  #: why a person should decide
+    conversion: Conversion | None = None  #: the survivors first make that checkpoint from snapshots
 
 
 def resume_of(
@@ -68,6 +70,13 @@ def resume_before(step: int, launch: Launch, job: Job | None, catalog: Catalog, 
         text = f"gridctl has no checkpoint of {launch.job} from before step {step}"
         raise Refused("state-lost", f"{text}: start the job again from one of the script's own")
     return _from_ours(found, job.step + 1 if job and not job.sessionless else None, now_unix_s)
+
+
+def resume_converted(conversion: Conversion, job: Job) -> Resume:
+    """Resume from the checkpoint that a conversion writes."""
+    lost = max(0, job.step - conversion.step)
+    text = f"{plural(lost, 'step')} since the snapshots of step {conversion.step}"
+    return Resume(text=text, ours=True, step=conversion.step, steps_lost=lost, conversion=conversion)
 
 
 def _can_save_now(job: Job) -> bool:

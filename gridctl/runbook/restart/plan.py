@@ -97,14 +97,18 @@ class Restart:
         members = [*self._runners.values(), *self._strays, *spares]
         for name in sorted({member.node for member in members}):
             refuse_if_fatal(list(preflight.node_blockers(self._nodes[name], self._launch.job, policy)))
+        conversion = self._convert()
+        engaged = {member.node for member in members}
+        engaged |= {call.node for step in conversion for call in step.calls}
         ends = [
             Call(node=name, url=self._nodes[name].url, kind="run.end", deadline_s=15.0, tolerate=LEFT)
-            for name in sorted({member.node for member in members})
+            for name in sorted(engaged)
         ]
         steps = [
             Step(name="engage", text="reserve the nodes for this run", inverse=ends),
             *self._cordon(),
             *self._await_checkpoint(),
+            *conversion,
             *self._enlist(spec),
             *self._save(ids[0]),
             self._stop(),
@@ -218,6 +222,10 @@ class Restart:
         calls = [self._call(rank, "job.preempt", order, _SAVE_S + 15.0, []) for rank in ranks]
         text = "all ranks write a checkpoint at their next common step, and wait there"
         yield Step(name="save", text=text, calls=calls, deadline_s=_SAVE_S + 30.0, hasty=True)
+
+    def _convert(self) -> list[Step]:
+        conversion = self._resume.conversion
+        return conversion.steps(self._job, self._nodes) if conversion and self._job else []
 
     def _enlist(self, spec: tuple[str, LaunchSpec] | None) -> Iterator[Step]:
         if spec and (spares := self._placement.spares):

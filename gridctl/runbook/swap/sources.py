@@ -112,6 +112,11 @@ def choose_snapshot(
     return StateSources(back=back, steps_lost=_lost(job, back), sources=sources)
 
 
+def newest_snapshots(copies: Sequence[Copy], job: Job) -> dict[int, Copy]:
+    """Return, by rank, the snapshots of the newest step that covers all ranks; empty if there is none."""
+    return next(iter(_complete_sets(_best_first(copies, job), job)), {})
+
+
 def _best_first(copies: Sequence[Copy], job: Job) -> list[Copy]:
     """Return the copies of snapshots that are in the job's history, by tier and by distance."""
     # While a job trains, snapshots in memory are replaced before anyone has read the plan.

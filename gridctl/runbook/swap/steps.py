@@ -25,7 +25,7 @@ from gridctl.model.fleet import Node
 from gridctl.model.plans import NOT_TAKEN, Call, Cost, Move, Step
 from gridctl.model.policy import Policy
 from gridctl.runbook import attestation, checkpointing, replication, skipping
-from gridctl.runbook.engine.calls import ENDING, LEFT, to_node, to_session, with_fan_out
+from gridctl.runbook.engine.calls import ENDING, LEFT, to_session, with_fan_out
 from gridctl.runbook.engine.proofs import PROVE_STEP
 from gridctl.runbook.engine.references import (
     RankOverrides,
@@ -36,6 +36,7 @@ from gridctl.runbook.engine.references import (
 )
 from gridctl.runbook.swap.cost import WARMUP_STEPS, WARMUP_STEPS_STALLED
 from gridctl.runbook.swap.deadlines import Deadlines
+from gridctl.runbook.swap.fetching import fetch_steps
 from gridctl.runbook.swap.owners import park_args
 from gridctl.runbook.swap.selection import Selection, status_of
 
@@ -248,46 +249,12 @@ class Steps:
 
     def _fetch(self) -> list[Step]:
         """Return the steps that load each rank's snapshot into memory on the node that will host the rank."""
-        job, back = self.selection.job.name, self.selection.way.back
+        back = self.selection.way.back
         if not back:
             return []
         deadline_s = min(3000.0, 30.0 + 8 * self.deadlines.move_s)
-        senders: dict[str, set[str]] = {}
-        fetch = []
-        for member in self._new_members():
-            copy = back[member.rank]
-            args = {"snapshot": plain(copy.snapshot), "node": member.node, "url": member.url}
-            fetch.append(to_node(self.nodes[copy.node], "snapshot.fetch", job, args, deadline_s))
-            senders.setdefault(member.node, set()).add(copy.node)
-        series, step = self.selection.way.snapshot.series, self.selection.way.snapshot.step
-        expect = [
-            to_node(self.nodes[name], "snapshot.expect", job, {"series": series, "senders": sorted(names)})
-            for name, names in sorted(senders.items())
-        ]
-        text = f"send the snapshots of step {step} to the ranks, which verify them as they join"
-        return [
-            Step(name="expect", text="notify the nodes of incoming snapshots", calls=expect),
-            Step(name="fetch", text=text, calls=fetch, deadline_s=deadline_s + 15.0),
-            *self._unlock(),
-        ]
-
-    def _unlock(self) -> list[Step]:
-        """Return the step that releases snapshots' keys. A process needs none for what it wrote itself."""
-        job, back = self.selection.job, self.selection.way.back
-        if not ((settings := job.replication) and settings.escrow):
-            return []
-        calls = [
-            to_node(
-                self.nodes[m.node],
-                "snapshot.unlock",
-                job.name,
-                {"snapshot": plain(back[m.rank].snapshot), "tenant": settings.tenant},
-            )
-            for m in self._new_members()
-            if m.role == "target" or back[m.rank].snapshot.epoch != job.epoch
-        ]
-        text = "release the key of each snapshot that another process may have written"
-        return [Step(name="unlock", text=text, calls=calls)] if calls else []
+        readers = [(member, back[member.rank]) for member in self._new_members()]
+        return fetch_steps(self.selection.job, readers, self.nodes, deadline_s)
 
     def _replicate(self) -> list[Step]:
         """Reconfigure replication: buddies change with the nodes, and a new process knows of none."""

@@ -6,6 +6,7 @@ import signal
 import sys
 import time
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -14,6 +15,9 @@ from support.fleets.agents import wait_for
 from support.fleets.one_line import AGREED, Launcher, Workstation, workstation
 from support.fleets.resized import SAMPLES, ResizedTraining
 from support.marks import in_full
+
+SNAPSHOT_STEPS = 10
+RARE_CHECKPOINTS = f'[[protect]]\ncheckpoints = "1h"\nsnapshots = {SNAPSHOT_STEPS}\n'
 
 
 @pytest.fixture
@@ -26,6 +30,13 @@ def node(machine: Workstation, training: ResizedTraining, rank: int, *flags: str
     return machine.node(rank, "--nnodes=2:4", *flags, command=training.command)
 
 
+def training_of(script: str, machine: Workstation, monkeypatch) -> ResizedTraining:
+    if "zero" in script:
+        monkeypatch.setenv("PYTHONPATH", f"{sys.prefix}/deepspeed", prepend=os.pathsep)
+        machine.environ["PYTHONPATH"] = os.environ["PYTHONPATH"]
+    return ResizedTraining(machine.folder, *script.split())
+
+
 def has_checkpoint(machine: Workstation) -> None:
     wait_for("a checkpoint", lambda: machine.data("checkpoint", "ls"))
 
@@ -36,16 +47,13 @@ def has_checkpoint(machine: Workstation) -> None:
         *("own_loop fsdp 1", "own_loop hsdp 1"),
         *("with_trainer", "with_trainer adapts", "with_lightning", "with_accelerate"),
         *("with_deepspeed zero3", "with_deepspeed zero2 round_robin_gradients"),
-        *("with_trainer zero3", "with_accelerate zero1"),
+        *("with_trainer zero3", "with_accelerate zero1", "with_lightning zero2"),
     ),
 )
 def test_a_job_goes_from_four_nodes_to_two_and_back_and_trains_the_same(
     machine, tmp_path, monkeypatch, script
 ) -> None:
-    if "zero" in script:
-        monkeypatch.setenv("PYTHONPATH", f"{sys.prefix}/deepspeed", prepend=os.pathsep)
-        machine.environ["PYTHONPATH"] = os.environ["PYTHONPATH"]
-    training = ResizedTraining(machine.folder, *script.split())
+    training = training_of(script, machine, monkeypatch)
     nodes = [node(machine, training, rank) for rank in range(4)]
     training.trains_on(4, 15)
     has_checkpoint(machine)
@@ -73,6 +81,61 @@ def test_a_job_goes_from_four_nodes_to_two_and_back_and_trains_the_same(
     assert (span["ranks"], span["full_ranks"], span["missing_gpus"]) == (2, 4, 2)
     missing_gpu_h = machine.data("finops", "goodput")["missing_gpu_h"]
     assert missing_gpu_h == {"train": pytest.approx(2 * (span["until_unix_s"] - span["from_unix_s"]) / 3600)}
+
+
+def is_far_past_its_checkpoint(machine: Workstation, training: ResizedTraining) -> int:
+    """Wait until repeating the steps would take longer than a conversion. Return the checkpoint's step."""
+    has_checkpoint(machine)
+    (checkpoint,) = machine.data("checkpoint", "ls")
+
+    def is_far() -> bool:
+        ranks = machine.data("jobs", "train")["ranks"]
+        parts = [rank["protection"] for rank in ranks]
+        round_s = max(p["saving"].get("write_s", 0) for p in parts) + max(p["costs"]["copy_s"] for p in parts)
+        steps = training.rows()[-1]["step"] - checkpoint["step"] - 2 * SNAPSHOT_STEPS
+        return steps > 10 and steps * ranks[0]["step_s_median"] > 4 * round_s
+
+    wait_for("the job is far past its checkpoint", is_far)
+    return checkpoint["step"]
+
+
+@pytest.mark.parametrize(
+    "script",
+    in_full("own_loop ddp 1", "own_loop fsdp 1", "own_loop hsdp 1", "with_trainer", "with_lightning zero2"),
+)
+def test_a_smaller_job_resumes_from_its_snapshots(machine, tmp_path, monkeypatch, script) -> None:
+    training = training_of(script, machine, monkeypatch)
+    (machine.folder / ".gridctl/policy.toml").write_text(RARE_CHECKPOINTS)
+    flags = ("--nnodes=1:2", "--nproc-per-node=2")
+    nodes = [machine.node(rank, *flags, command=training.command) for rank in range(2)]
+    training.trains_on(4, 15)
+    checkpoint_step = is_far_past_its_checkpoint(machine, training)
+    nodes[0].lose()
+    training.trains_on(2, 25)
+    assert min(row["step"] for row in training.rows() if row["attempt"]) > checkpoint_step
+    assert training.repeated_steps(1) <= 2 * SNAPSHOT_STEPS + 1
+    assert machine.data("digest")["waiting"] == []
+    training.stop_soon()
+    assert nodes[1].status() == 0
+    training.check_same_training(tmp_path / "reference")
+
+
+@pytest.mark.matrix
+def test_a_damaged_snapshot_leaves_a_smaller_job_its_checkpoint(machine) -> None:
+    training = ResizedTraining(machine.folder, "own_loop", "ddp", "1")
+    (machine.folder / ".gridctl/policy.toml").write_text(RARE_CHECKPOINTS)
+    nodes = [machine.node(rank, "--nnodes=1:2", command=training.command) for rank in range(2)]
+    training.trains_on(2, 15)
+    checkpoint_step = is_far_past_its_checkpoint(machine, training)
+    series = machine.data("jobs", "train")["ranks"][0]["protection"]["replication"]["series"]
+    nodes[0].lose()
+    nodes[1].says("was aborted")
+    for file in Path("/dev/shm").glob(f"**/{series}/0-*.snapshot"):
+        file.write_bytes(file.read_bytes()[:-100])
+    training.trains_on(1)
+    assert min(row["step"] for row in training.rows() if row["attempt"]) == checkpoint_step
+    assert "is unusable" in machine.do("audit", "export")
+    wait_for("nobody is needed", lambda: machine.data("digest")["waiting"] == [])
 
 
 def test_a_swap_without_a_spare_and_a_grow_lose_no_step(machine, tmp_path) -> None:

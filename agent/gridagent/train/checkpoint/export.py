@@ -43,9 +43,10 @@ class _Differs(Exception):
 def write(source: Source, folder: Path, form: str, module: str = "") -> list[str]:
     """Write "dcp" or "safetensors" into a folder and return notes. Raises `CheckpointError` or `OSError`."""
     reader, notes = ChunkReader(source.manifests, source.chunk), set[str]()
-    prefix = f"{_model_name(source.manifests, module)}/" if form == "safetensors" else ""
+    manifests = list(reader.manifests.values())
+    prefix = f"{_model_name(manifests, module)}/" if form == "safetensors" else ""
     tensors = _assemble(reader, folder, prefix)
-    ranks = [_Rank(manifest, tensors, notes) for manifest in source.manifests]
+    ranks = [_Rank(manifest, tensors, notes) for manifest in manifests]
     if prefix:
         _write_safetensors(ranks, prefix[:-1], folder / "model.safetensors", notes)
     else:

@@ -78,7 +78,7 @@ class LoadedState:
         return digest_of(hashes_of(entry_bytes(entry), self.shard.order.hash))
 
     def _matches_saved(self, item: Item, tensor: Tensor) -> bool:
-        return item.digest == self._digests[item.name] if item.at >= 0 else item.checksum == checksum(tensor)
+        return item.digest == self._digests[item.name] if item.digest else item.checksum == checksum(tensor)
 
     def _is_rng_or_loader(self, entry: StateEntry) -> bool:
         """A loader that follows the job's size is left out: each rank's sampler picks its own batches."""

@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 import torch.distributed.checkpoint as dcp
+from msgspec.structs import replace
 from torch import Tensor
 from torch.distributed.checkpoint.metadata import MetadataIndex, TensorProperties
 
@@ -27,6 +28,16 @@ def key_of(item: Item, rank: int) -> str:
     return item.name if item.whole is not None else f"{rank}:{item.name}"
 
 
+def _with_shared_items(manifests: list[Manifest]) -> dict[int, Manifest]:
+    """Return the manifests by rank, each with the items that other ranks store for it."""
+    shared = defaultdict(list)
+    for manifest in manifests:
+        for item in manifest.items:
+            for rank in item.sharers:
+                shared[rank].append(replace(item, at=-1, sharers=[]))
+    return {one.shard.rank: replace(one, items=[*one.items, *shared[one.shard.rank]]) for one in manifests}
+
+
 class _Planner(dcp.DefaultLoadPlanner):
     def set_up_planner(self, state_dict: Any, metadata: Any = None, is_coordinator: bool = False) -> None:
         super().set_up_planner({}, metadata, is_coordinator)  # it would drop values that are not tensors
@@ -41,13 +52,20 @@ class ChunkReader(dcp.StorageReader):
     """Reads a checkpoint. `fetch` returns a decrypted chunk by rank and index. Raises `CheckpointError`."""
 
     def __init__(self, manifests: list[Manifest], fetch: Callable[[int, int], bytes]) -> None:
-        self.manifests, self._fetch = {manifest.shard.rank: manifest for manifest in manifests}, fetch
+        self.manifests = _with_shared_items(manifests)
+        self._fetch = fetch
         self.world_size = manifests[0].shard.world_size
         self.stored: dict[str, list[tuple[int, Item]]] = defaultdict(list)  #: by `key_of`: rank and item
-        for rank, manifest in self.manifests.items():
-            for item in manifest.items:
-                if item.at >= 0 and item.bytes:
-                    self.stored[key_of(item, rank)].append((rank, item))
+        # In a checkpoint that was made from snapshots, several ranks may store the same part of a tensor.
+        parts = {
+            (key_of(item, user), tuple(item.offset)): (rank, item)
+            for rank, manifest in self.manifests.items()
+            for item in manifest.items
+            if item.at >= 0 and item.bytes
+            for user in (rank, *item.sharers)
+        }
+        for (key, _), part in parts.items():
+            self.stored[key].append(part)
         self._last: tuple[tuple[int, int], bytes] = ((-1, -1), b"")
 
     def require_all(self, why: str) -> None:

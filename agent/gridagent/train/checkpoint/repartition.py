@@ -49,7 +49,7 @@ class Repartition:
             partitions = self._partitions(rank, self._reader.world_size)
             items = {item.name: item for item in manifest.items}
             for name, owner in self._owners.items():
-                if name not in items or items[name].shape != [partitions[owner].size]:
+                if name not in items or items[name].at < 0 or items[name].shape != [partitions[owner].size]:
                     raise CheckpointError(f"rank {rank} has saved {name} for another model or configuration")
                 self._copy(rank, items[name], partitions[owner], self._own[owner])
 

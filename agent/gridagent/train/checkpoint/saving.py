@@ -127,6 +127,16 @@ class Saver:
             return "", "writing it takes too long"
         return min(name for name, _ in found), "; ".join(trouble for _, trouble in found if trouble)
 
+    def earlier_shard(self, rank: int, step: int) -> wire.Shard:
+        """Describe any rank's shard of a step that has no checkpoint yet. Raises `CheckpointError`."""
+        if self.status is None:
+            raise CheckpointError("the job takes no checkpoints")
+        own = self._shard(self.status.order, None, 0.0)
+        if self.status.step == step:  # a second shard would spoil that checkpoint
+            raise CheckpointError(f"step {step} has a checkpoint already")
+        parent = next((name for taken, name in reversed(self.taken) if taken < step), "")
+        return replace(own, rank=rank, step=step, parent=parent)
+
     def _save(
         self, order: wire.Checkpointing, loss: float | None, step_s: float, due: Callable[[], int | None]
     ) -> None:

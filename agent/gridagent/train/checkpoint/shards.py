@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from torch import Size, Tensor, nn
 from torch.distributed.checkpoint.metadata import ChunkStorageMetadata, MetadataIndex, TensorProperties
 from torch.distributed.checkpoint.planner import TensorWriteData, WriteItem, WriteItemType
-from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
+from torch.distributed.tensor._utils import _compute_local_shape_and_global_offset
 
 from gridagent.train.state.hashes import hash_of
 from gridagent.train.state.inventory import RankState, StateEntry, is_sharded
@@ -172,15 +172,20 @@ class Placement:
             return None
         if any(placement.is_partial() for placement in tensor.placements):
             return None
-        return _box(tensor.shape, tensor.device_mesh, tensor.placements)
+        return _box(tensor.shape, tensor.device_mesh, tensor.placements, self._rank)
 
 
 @functools.cache
-def _box(shape: Size, mesh: Any, placements: Any) -> _Box:
-    """Return the local part's shape and offset, its replica index, and the ranks of all replicas."""
-    replica, place = 0, list(mesh.get_coordinate())
+def _box(shape: Size, mesh: Any, placements: Any, rank: int) -> _Box:
+    """Return the shape and offset of a rank's part, its replica index, and the ranks of all replicas."""
+    coordinate = (mesh.mesh == rank).nonzero()[0].tolist()
+    replica, place = 0, list(coordinate)
     for dim, placement in enumerate(placements):
         if placement.is_replicate():
             replica, place[dim] = replica * mesh.size(dim) + place[dim], slice(None)
     holders = mesh.mesh[tuple(place)].flatten().tolist()
-    return (*compute_local_shape_and_global_offset(shape, mesh, placements), replica, holders)
+    return (
+        *_compute_local_shape_and_global_offset(shape, mesh.shape, coordinate, placements),
+        replica,
+        holders,
+    )
