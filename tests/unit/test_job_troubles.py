@@ -78,6 +78,14 @@ def test_a_node_that_is_lost_before_its_first_roster_counts_unless_it_is_older(l
     assert cause(*runners, silent=[2], down=["n2"]) == found
 
 
+@pytest.mark.parametrize(("peer", "node"), [("r1", "n2"), ("r2", None)])
+def test_an_unknown_rank_that_is_on_no_roster_was_on_the_node_that_is_lost(peer, node):
+    observed = observation(runner(0, peers=[Peer("n", peer, "", 0)]), runner(1))
+    assert troubles.find(observed, Hangs()) is None
+    found = troubles.find(replace(observed, lost_unseen=["n2"]), Hangs())
+    assert (found and found.node) == node
+
+
 def test_one_stopped_rank_is_trouble_but_a_suspended_job_is_not():
     stopped = [runner(rank, activity=Activity(NOW - 999, stopped_unix_s=NOW - 999)) for rank in range(3)]
     assert cause(runner(0), stopped[1], runner(2)) == ("stopped", "n1")

@@ -30,6 +30,7 @@ class JobObserver:
     def __init__(self, fleet: KnownFleet, monitor: IncidentMonitor) -> None:
         self._fleet = fleet
         self._monitor = monitor
+        self._began_unix_s = time.time()
 
     def all(self) -> Iterator[tuple[str, JobObservation]]:
         """Yield each job that has a runner or an active rank."""
@@ -69,6 +70,8 @@ class JobObserver:
             nodes=fleet.nodes,
             now_unix_s=time.time(),
             down=down,
+            lost_unseen=self._lost_unseen(launch.job, down) if launch else (),
+            watched_unix_s=self._began_unix_s,
             gpu_state=self._gpu_state,
             # Where a person confirms the plans, the ranks wait for that person's choice.
             failed_restores=fleet.state.marks.failed_restores if fleet.policy.unattended else {},
@@ -84,6 +87,17 @@ class JobObserver:
             or any(found.kind == "peer_unreachable" for found in self._monitor.findings(name))
             or any(entry.out and not entry.draining for entry in self._fleet.scheduling.of(name))
         }
+
+    def _lost_unseen(self, job: str, down: set[str]) -> set[str]:
+        """Return the nodes whose runners are unknown, if all are down: any unknown rank was theirs."""
+        if not (down and self._fleet.home.job):
+            return set()
+        nodes = self._fleet.nodes.values()
+        unseen = {node.name for node in nodes if not (node.status and node.status.complete)}
+        if not unseen <= down:
+            return set()
+        left_earlier = {run.plan.node for run in self._fleet.state.runs_of(job) if run.plan.moves_job}
+        return unseen - left_earlier or unseen
 
     def _gpu_state(self, runner: Runner) -> str:
         samples = self._fleet.devices.samples_for(runner.node.name)

@@ -42,6 +42,9 @@ class JobObservation(msgspec.Struct, frozen=True, kw_only=True):
     nodes: Mapping[str, Node]
     now_unix_s: float
     down: Collection[str] = ()  #: nodes that a scheduler, launchers or other nodes' probes have found dead
+    #: Nodes of the job's own fleet that were lost before this controller could ask them.
+    lost_unseen: Collection[str] = ()
+    watched_unix_s: float = 0.0  #: since when this controller has been asking
     #: Of a runner's GPUs: "working", "used" (a kernel runs, or spins), or "" (idle or unknown).
     gpu_state: Callable[[Runner], str] = lambda _: ""
     failed_restores: Mapping[str, str] = {}  #: by session: why no checkpoint could be loaded
@@ -95,6 +98,7 @@ def find(observed: JobObservation, hangs: Hangs, *, early: bool = False) -> Trou
         return None
     causes = (
         _lost(observed),
+        _lost_without_trace(observed),
         _failed(observed),
         _stopped(observed),
         _consequences(observed),
@@ -194,13 +198,8 @@ def _lost(observed: JobObservation) -> Iterator[Trouble]:
             missed[name] = max(missed.get(name, 0.0), runner.local(since_unix_s))
     silent = {r.node.name for r in observed.holders.values() if not r.node.reachable}
     silent |= {rank.node for rank in observed.ranks if rank.state == "unknown"}
-    if observed.launch:
-        known = {
-            *observed.holders,
-            *(rank.rank for rank in observed.ranks),
-            *(observed.job.absent if observed.job else ()),
-        }
-        silent |= missed.keys() if len(known) < observed.launch.world_size else set()
+    if _has_unknown_rank(observed):
+        silent |= missed.keys()
     stepped_unix_s = observed.stepped_unix_s
     silent &= observed.nodes.keys()
     for name in sorted(silent):
@@ -216,6 +215,33 @@ def _lost(observed: JobObservation) -> Iterator[Trouble]:
             yield Trouble(
                 kind="lost", text=f"{name} {how}", since_unix_s=since_unix_s, node=name, also_lost=others
             )
+
+
+def _has_unknown_rank(observed: JobObservation) -> bool:
+    absent = observed.job.absent if observed.job else ()
+    known = {*observed.holders, *(rank.rank for rank in observed.ranks), *absent}
+    return observed.launch is not None and len(known) < observed.launch.world_size
+
+
+def _lost_without_trace(observed: JobObservation) -> Iterator[Trouble]:
+    """Find ranks that nobody misses, because the last controller took their ended runners off the rosters.
+
+    That happens when the node that runs the controller is shut down.
+    """
+    launch = observed.launch
+    if not (launch and observed.lost_unseen and _has_unknown_rank(observed)):
+        return
+    known = {runner.of.id for runner in launch.runners}
+    if all(peer.runner in known for runner in launch.answering for peer in runner.of.peers):
+        name, *others = sorted(observed.lost_unseen)
+        since_unix_s = min(observed.stepped_unix_s or observed.now_unix_s, observed.watched_unix_s)
+        yield Trouble(
+            kind="lost",
+            text=f"{name} does not answer",
+            since_unix_s=since_unix_s,
+            node=name,
+            also_lost=others,
+        )
 
 
 def lost_nodes(observed: JobObservation) -> list[str]:

@@ -1,5 +1,6 @@
 """`gridctl launch` on several nodes, which here are launchers on one machine with addresses of their own."""
 
+import os
 import signal
 from collections.abc import Iterator
 
@@ -97,6 +98,30 @@ def test_a_node_that_is_lost_in_the_first_step_leaves_no_job_waiting(machine, no
     statuses = {launcher.status() for launcher in others}
     was_unseen = any("before the job's controller had seen it" in launcher.log for launcher in others)
     assert statuses == ({75} if was_unseen else {0})
+
+
+@pytest.mark.matrix
+def test_a_rank_is_recovered_whose_runner_has_ended_just_before_the_controller(machine) -> None:
+    training = Training(machine.folder, COUNTER, 2)
+    first, second, spare = machine.nodes(2, 1)
+    training.advances()
+    names = node_names(machine, 3)
+    plan = machine.data("recover", "restart", "train", "--without", names[1], "--now")
+    machine.do("swap", "apply", plan["id"], *AGREED)
+    wait_for("the controller's node has a rank", lambda: training.pid(1) in spare.processes())
+    machine.do("uncordon", names[1], *AGREED)
+    os.kill(spare.pid_of("gridagent exec"), signal.SIGTERM)
+    wait_for(
+        "nobody asks it", lambda: not machine.data("nodes", names[0])[0]["status"]["runners"][0]["peers"]
+    )
+    spare.lose()
+    training.advances()
+    assert training.pid(1) in second.processes()
+    training.stop_soon()
+    assert first.status() == 0
+    (fault,) = machine.data("digest")["faults"]
+    times = machine.data("incident", "report", fault["incident"])["times"]
+    assert 1 < times["detect_s"] < fault["stalled_s"]
 
 
 def test_ctrl_c_on_one_node_ends_all(machine) -> None:
