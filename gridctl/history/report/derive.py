@@ -323,6 +323,8 @@ def _times(folded: _IncidentState, evidence: list[facts.Evidence], cutovers: lis
     stood_s = sum(recovery.entry().stalled_s or 0.0 for recovery in folded.stalls) if folded.stalls else None
     if begin is None:
         return facts.Times(pause_s=pause_s, stood_s=stood_s)
+    # A lost node leaves no log line, so the stall is its first symptom.
+    begin = min([begin, *(recovery.entry().t_unix_s for recovery in folded.stalls)])
     seen = next(r.t_unix_s for r in folded.records if r.data.get("type") == "finding")
     decided = next((r.t_unix_s for r in folded.records if r.kind == "decision" and _is_decision(r)), None)
     started = min((run.started_unix_s for run in folded.runs if run.started_unix_s), default=None)

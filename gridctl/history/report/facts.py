@@ -141,10 +141,10 @@ class Phase(msgspec.Struct, frozen=True, kw_only=True):
 class Times(msgspec.Struct, frozen=True, kw_only=True):
     """Durations; None if the stage was not reached."""
 
-    detect_s: float | None = None  #: from the first log line to its journal record
+    detect_s: float | None = None  #: from the first log line, or the stall, to the first finding
     decide_s: float | None = None  #: from there to the first decision
     act_s: float | None = None  #: from there to the start of the first run
-    resolve_s: float | None = None  #: from the first log line to the end of the last completed run
+    resolve_s: float | None = None  #: from the same moment to the end of the last completed run
     pause_s: float | None = None  #: total over all handovers
     stood_s: float | None = None  #: for a stalled job, the sum of `stalled_s` over the report's `faults`
 

@@ -72,7 +72,9 @@ class _Story:
         self._job = f"job {self._incident.job}" if self._incident.job else "the job"
         self._events = list(_ladder_events(records))
         self._evidence = [found for found in report.evidence if found.lines]
-        self._began_unix_s = min([self._incident.opened_unix_s, *(f.t_unix_s for f in report.evidence)])
+        signs_unix_s = [found.t_unix_s for found in report.evidence]
+        signs_unix_s += [fault.t_unix_s for fault in report.faults if report.times.stood_s]
+        self._began_unix_s = min([self._incident.opened_unix_s, *signs_unix_s])
         kinds = {self._incident.kind, *(found.kind for found in report.evidence)}
         committed = {cut.run for cut in report.cuts if cut.outcome == "commit"}
         #: The runs that gave ranks new processes, even if a later step failed.

@@ -36,7 +36,7 @@ def resume_of(
     launch: Launch, job: Job | None, catalog: Catalog, saved: Saved | None, now_unix_s: float, *, waits: bool
 ) -> Resume:
     """`saved`: the newest checkpoint in the journal. `waits`: the job still trains, and is in no hurry."""
-    step = job.step + 1 if job and not job.sessionless else None
+    step = _steps_done(job)
     if waits and job and step is not None and _can_save_now(job):
         text = "none: the ranks write a checkpoint at their next common step, and wait there"
         return Resume(text=text, ours=True, step=step, saves=True)
@@ -69,7 +69,7 @@ def resume_before(step: int, launch: Launch, job: Job | None, catalog: Catalog, 
     if found is None:
         text = f"gridctl has no checkpoint of {launch.job} from before step {step}"
         raise Refused("state-lost", f"{text}: start the job again from one of the script's own")
-    return _from_ours(found, job.step + 1 if job and not job.sessionless else None, now_unix_s)
+    return _from_ours(found, _steps_done(job), now_unix_s)
 
 
 def resume_converted(conversion: Conversion, job: Job) -> Resume:
@@ -77,6 +77,13 @@ def resume_converted(conversion: Conversion, job: Job) -> Resume:
     lost = max(0, job.step - conversion.step)
     text = f"{plural(lost, 'step')} since the snapshots of step {conversion.step}"
     return Resume(text=text, ours=True, step=conversion.step, steps_lost=lost, conversion=conversion)
+
+
+def _steps_done(job: Job | None) -> int | None:
+    """A rank that trains reports its last finished step, and a blocked one the step that was aborted."""
+    if job is None or job.sessionless:
+        return None
+    return max(rank.step if rank.state == "standing" else rank.step + 1 for rank in job.ranks)
 
 
 def _can_save_now(job: Job) -> bool:

@@ -488,7 +488,7 @@ class Attempts:
                 self.disabled_reason or "another rank reports that its steps cannot run as attempts"
             )
         if self.disabled_reason:
-            if runtime.has_agent:
+            if runtime.has_agent and runtime.world_size > 1:
                 _log.warning(
                     "steps cannot be repeated, so the job is lost if a peer dies: %s", self.disabled_reason
                 )
