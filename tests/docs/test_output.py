@@ -18,10 +18,10 @@ from support.fleets.command_line import COMMAND, data, environment, gridctl
 from support.fleets.crash_fleet import no_spare
 from support.fleets.forkserver import JOBS, TRAINING, run
 from support.fleets.maintenance_site import site_of
-from support.fleets.one_line import SESSION, Training, workstation
+from support.fleets.one_line import SESSION, TRAINER, Training, workstation
 from support.fleets.scripts import YES, Script, ScriptFleet, script
 from support.fleets.swap_fleet import controller_of, kill_controller, swap_fleet, wait_for
-from support.manual import BLOCKS, DOCS, blocks, match_output
+from support.manual import BLOCKS, DOCS, blocks, match_output, page_shows
 from support.services.notices import served
 from support.services.slurm import Cluster, missing
 
@@ -139,6 +139,16 @@ def test_a_launched_job_loses_a_rank(tmp_path):
         training.stop_soon()
         assert launcher.status() == 0
         compare("train/launch.md", "gridctl launch", launcher.log)
+        page_shows("train/own-loop.md", launcher.log)
+
+
+@pytest.mark.matrix
+def test_an_adapter_says_that_the_ranks_can_move(tmp_path):
+    with workstation(tmp_path / "project") as machine:
+        training = Training(machine.folder, TRAINER, 2)
+        launcher = machine.launch("--nproc-per-node=2", "--job=llm")
+        training.advances()
+        page_shows("train/frameworks.md", launcher.log)
 
 
 def test_a_job_is_proved_and_takes_checkpoints():
@@ -152,6 +162,8 @@ def test_a_job_is_proved_and_takes_checkpoints():
         job.spare(5)
         job.run.limit(10**6)
         compare("train/proofs.md", "gridctl prove", printed("prove"))
+        jobs = gridctl(job.home.state, "jobs").stdout
+        page_shows("train/launchers.md", jobs.replace(job.run.name, "llm"))
         compare(
             "train/checkpoints.md", "gridctl checkpoint start", printed("checkpoint", "start", "--every=5m")
         )

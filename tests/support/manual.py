@@ -137,3 +137,9 @@ BLOCKS = [block for page in PAGES for block in _blocks(page)]
 
 def blocks(*languages: str) -> list[Block]:
     return [block for block in BLOCKS if block.language in languages]
+
+
+def page_shows(page: str, printed: str) -> None:
+    """Check that the page's first `text` block is in what a real job or command has printed."""
+    shown = next(block for block in blocks("text") if block.page == DOCS / page)
+    match_output(shown.text.splitlines(), printed)

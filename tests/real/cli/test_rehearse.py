@@ -21,6 +21,7 @@ from support.fleets.command_line import COMMAND, OnTerminal, data, environment, 
 from support.fleets.console_person import Person, sit
 from support.fleets.journal_records import records, until
 from support.fleets.swap_fleet import SwapFleet, parked, swap_fleet, training, wait_for
+from support.manual import page_shows
 
 NODES, YES = ("--nodes", "n[1-3]"), ("--yes", "--reason", "a test")
 SCRIPT = Path(__file__).parents[2] / "support/jobs/rehearsed.py"
@@ -288,6 +289,7 @@ def test_a_pass_counts_against_nothing_and_ends_the_plans_note() -> None:
         assert found["trials"][2]["bytes_per_s"] > 0
         assert any("rng/python" in note for note in found["notes"])
         assert data(made.root, "rehearsals", found["id"]) == found
+        page_shows("train/gpus.md", gridctl(made.root, "rehearsals", found["id"]).stdout)
         assert_clean(made)
         written = list(read(made.home.journal))
         assert not [r for r in written if r.kind in ("incident", "decision", "notice") or "death" in r.data]

@@ -27,6 +27,7 @@ from support.fleets.swap_fleet import (
     training,
     wait_for,
 )
+from support.manual import page_shows
 from support.services.swtpm import Tpms, needs_swtpm
 
 SCRIPT = Path(__file__).parents[2] / "support/jobs/replicated.py"
@@ -116,6 +117,7 @@ def test_a_spare_replaces_a_dead_replica_without_a_person(site: Site):
     assert site.whole() == ["n0", "n2", "n3"]
     wait_for("its incident closes", lambda: ("replica_left_out", "closed") in site.incidents())
     assert "3 of 3 replicas, 2 needed" in gridctl(site.home, "jobs", JOB).stdout
+    page_shows("train/quorum.md", gridctl(site.home, "jobs", JOB).stdout)
     assert "not bit-identical" in gridctl(site.home, "incident", "report", run.incident).stdout
     rows = data(site.home, "sql", "SELECT runbook, outcome, pause_ms FROM handovers")
     assert rows == [{"runbook": "rejoin", "outcome": "commit", "pause_ms": None}]

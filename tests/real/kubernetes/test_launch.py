@@ -18,6 +18,7 @@ from support.kubernetes.cluster import GPUS, Cluster, with_this_python
 from support.kubernetes.node_agents import in_state, node_agents, ready
 from support.kubernetes.training import EXAMPLES, losses, script
 from support.kubernetes.training import Training as SiteJob
+from support.manual import page_shows
 
 pytestmark = [pytest.mark.matrix, pytest.mark.timeout(1200)]
 
@@ -142,6 +143,7 @@ def test_a_deleted_pod_a_killed_pod_and_the_controllers_pod_are_replaced(job) ->
     first, second, spare = map(job.pod, range(3))
     job.is_protected(first)
     assert "job train has 2 ranks on 2 nodes, and 1 spare node; it is a new job" in job.log(first)
+    page_shows("deploy/kubernetes.md", job.log(first))
 
     job.kubectl("delete", "pod", second)
     training.advances()

@@ -25,6 +25,7 @@ from support.fleets.one_line import (
     Workstation,
     workstation,
 )
+from support.manual import page_shows
 from support.marks import in_full
 from support.services.notices import served
 
@@ -103,6 +104,7 @@ def test_a_crash_behind_tee_is_recovered_and_rank_0s_last_line_runs(machine, tmp
     assert launcher.status() == 0
     assert "digest: 1 fault in 1 job, recovered without a person" in launcher.log
     assert (machine.folder / "uploaded").read_text() == "out/digests-0.json\n"
+    page_shows("train/containers.md", launcher.log)
     assert "job run has finished" in machine.do("jobs") + machine.gridctl("jobs").stderr
     training.check_against_torchrun(tmp_path / "reference")
 

@@ -14,6 +14,7 @@ from gridctl.cli.exits import Exit
 from support.fleets.agents import wait_for
 from support.fleets.one_line import AGREED, Launcher, Workstation, workstation
 from support.fleets.resized import SAMPLES, ResizedTraining
+from support.manual import page_shows
 from support.marks import in_full
 
 SNAPSHOT_STEPS = 10
@@ -152,6 +153,7 @@ def test_a_swap_without_a_spare_and_a_grow_lose_no_step(machine, tmp_path) -> No
     assert "each GPU needs as much memory as before" in text
     machine.do("swap", "apply", plan["id"], *AGREED)
     training.trains_on(2, 12)
+    page_shows("train/sizes.md", "".join(one.log for one in nodes))
     refused = machine.gridctl("grow", "train", *AGREED)
     assert (refused.returncode, "cordoned" in refused.stderr) == (Exit.REFUSED, True), refused.stderr
     machine.do("uncordon", first, *AGREED)
