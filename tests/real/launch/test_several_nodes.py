@@ -1,5 +1,6 @@
 """`gridctl launch` on several nodes, which here are launchers on one machine with addresses of their own."""
 
+import json
 import os
 import signal
 from collections.abc import Iterator
@@ -120,7 +121,7 @@ def test_a_rank_is_recovered_whose_runner_has_ended_just_before_the_controller(m
     training.stop_soon()
     assert first.status() == 0
     (fault,) = machine.data("digest")["faults"]
-    times = machine.data("incident", "report", fault["incident"])["times"]
+    times = json.loads(machine.do("incident", "report", fault["incident"], "--format=json"))["times"]
     assert 1 < times["detect_s"] < fault["stalled_s"]
 
 
