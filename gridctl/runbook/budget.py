@@ -105,7 +105,9 @@ def kill_loss(job: Job) -> KillLoss | None:
     if not job.attempts:
         return None
     if not is_sharded(job) and not any(rank.protection.goes_back for rank in job.ranks):
-        return KillLoss(source="replica")
+        return KillLoss(
+            source="replica", update_goes_back=any(rank.protection.sends_once for rank in job.ranks)
+        )
     if job.replication is None or not (each_s := step_s(job)):
         return None
     steps = job.replication.cadence.memory_steps

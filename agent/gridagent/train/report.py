@@ -193,8 +193,9 @@ def build_hello(parts: Parts, portion: int) -> wire.Hello:
     attempts, follower = parts.attempts, parts.standbys.follower
     # A rank that is applying a last step before its recovery counts as blocked.
     blocked = attempts.is_aborted or (attempts.broken and runtime.mailbox.stop_at >= 0)
-    # Without votes it has no state of its peer, but still the start-up recording that a spare needs.
-    ward = attempts.buddy_exchange.ring.peer if attempts.goes_back else attempts.buddy_exchange.peer_rank
+    # A rank that relies on snapshots may lack its peer's state, but has the recording that a spare needs.
+    relies_on_snapshots = attempts.goes_back or parts.snapshots.sends_once
+    ward = attempts.buddy_exchange.ring.peer if relies_on_snapshots else attempts.buddy_exchange.peer_rank
     return wire.Hello(
         role="rank" if runtime.is_owner or runtime.frozen or runtime.resuming else "spare",
         session=runtime.identity.session_id,
@@ -241,6 +242,7 @@ def build_hello(parts: Parts, portion: int) -> wire.Hello:
             skips=runtime.skips,
             must_go_back=attempts.must_go_back if attempts.is_aborted else "",
             goes_back=parts.snapshots.goes_back,
+            sends_once=parts.snapshots.sends_once,
             aborted_step=attempts.probe.compared,
             costs=parts.meter.costs,
         ),

@@ -540,7 +540,10 @@ class Session:
         obstacle = self._why_votes_are_needed()
         self._meter.step_ended(can_be_undone=attempts.enabled and not attempts.goes_back, obstacle=obstacle)
         self.snapshots.step_ended(
-            can_meet=attempts.enabled, is_healthy=self._losses.bad_loss is None, may_go_back=not obstacle
+            can_meet=attempts.enabled,
+            is_healthy=self._losses.bad_loss is None,
+            may_go_back=not obstacle,
+            is_proving=attempts.buddy_exchange.is_check_due,
         )
 
     def _why_votes_are_needed(self) -> str:
@@ -630,6 +633,7 @@ class Session:
     def drain(self) -> None:
         """Close the groups to side threads and wait until no collective is in flight."""
         registry = CONTEXT.registry
+        self.attempts.buddy_exchange.collect()
         registry.close_gate()
         device.synchronize()  # the host may be a whole step ahead
         deadline_s = time.monotonic() + _DRAIN_S

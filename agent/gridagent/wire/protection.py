@@ -168,6 +168,7 @@ class Protection(Message):
     skips: list[int] | None = None  #: steps whose update it drops; None: it or its agent is too old to
     must_go_back: str = ""  #: while it is blocked in an aborted step: why only a snapshot can recover the job
     goes_back: bool = False  #: all ranks follow `Cadence.goes_back` now
+    sends_once: bool = False  #: a death during the update takes the job back to a snapshot
     aborted_step: AbortedStep | None = None  #: the last that it could compare
     costs: Costs | None = None  #: None: it or its agent is too old to follow a budget
     converts: bool = False  #: it and its agent can write a snapshot as a checkpoint's shard

@@ -63,9 +63,12 @@ class KillLoss(msgspec.Struct, frozen=True, kw_only=True):
     source: str  #: replica or snapshot
     steps: int = 0
     time_s: float = 0.0
+    update_goes_back: bool = False  #: the exception to a replica: a death during the update
 
     @property
     def text(self) -> str:
+        if self.update_goes_back:
+            return "no step: the aborted one is repeated; during an update, the steps since a snapshot"
         if not self.steps:
             return "no step: the aborted one is repeated"
         return f"up to {plural(self.steps, 'step')} ({units.duration(self.time_s)}), back to a snapshot"

@@ -11,6 +11,7 @@ import pytest
 from support.fleets.agents import wait_for
 from support.fleets.forkserver import JOBS
 from support.fleets.one_line import AGREED, COMMAND, PACE, Training, Workstation, workstation
+from support.marks import in_full
 
 
 @pytest.fixture
@@ -19,11 +20,13 @@ def machine(tmp_path) -> Iterator[Workstation]:
         yield made
 
 
-def started(machine: Workstation, kind: str, *, votes: bool = True, checkpoints: str = '"off"') -> Training:
+def started(
+    machine: Workstation, kind: str, *, votes: bool = True, checkpoints: str = '"off"', budget: str = "off"
+) -> Training:
     """Start a job with snapshots, with step-by-step recovery or without."""
     training = Training(machine.folder, JOBS / "hiding.py", 2)
     (machine.folder / ".gridctl").mkdir()
-    overhead = "off" if votes else "0.01%"
+    overhead = budget if votes else "0.01%"
     (machine.folder / ".gridctl" / "policy.toml").write_text(
         f'[[protect]]\nsnapshots = 10\ncheckpoints = {checkpoints}\noverhead = "{overhead}"\n'
     )
@@ -41,6 +44,9 @@ def killed(machine: Workstation, kind: str, *, votes: bool = True, **policy: str
     """Start a job, and have a rank die. Return the job, and the run that has recovered it."""
     training = started(machine, kind, votes=votes, **policy)
     wait_for("the kind of recovery", lambda: protection(machine).get("goes_back", False) != votes)
+    if "budget" in policy:
+        wait_for("the ranks send once", lambda: protection(machine).get("sends_once"))
+        assert "during an update, the steps since" in " ".join(machine.do("jobs", "train").split())
     (machine.folder / "out" / "kill").touch()
     (machine.folder / "at").write_text(str(training.step() // 10 * 10 + 35))
     (machine.folder / "at").rename(machine.folder / "out" / "at")
@@ -103,6 +109,17 @@ def test_a_death_after_the_update_goes_back_to_a_snapshot(machine, votes) -> Non
     training, run = killed(machine, "late", votes=votes)
     assert (run["identity"], run["repeats"]) == ("yes", "identical")
     check_final_state(machine, training, "late")
+
+
+@pytest.mark.parametrize("kind", in_full("copy", "update", "data"))
+def test_with_room_in_its_budget_a_job_sends_its_state_once_and_survives_kills(machine, kind) -> None:
+    training, run = killed(machine, kind, budget="100%")
+    assert run["identity"] == "yes"
+    (fault,) = machine.data("digest")["faults"]
+    if kind != "data":  # that depends on whether the write was noticed in time
+        assert (fault["steps_lost"] > 0) == (kind == "update")
+    wait_for("the ranks send once again", lambda: protection(machine).get("sends_once"))
+    check_final_state(machine, training, kind)
 
 
 @pytest.mark.matrix

@@ -10,6 +10,7 @@ copy    the batch's tensors are replaced by equal copies, as a tokenizer's `to` 
 change  the batch is changed in place
 secret  as `change`, and the loss depends on a counter in a file, which no snapshot holds
 counter the loss depends on that counter, and rank 1 dies after its backward pass
+update  rank 1 dies after its update, before it ends the step
 late    there is a collective after the update, and rank 1 dies just before it
 between there is a collective between every two steps
 reshape a buffer is replaced by a longer one
@@ -81,7 +82,7 @@ for _ in session.epochs(10**6):
                 batch["rows"] = batch["rows"].clone()
             elif kind in ("change", "secret"):
                 batch["rows"].mul_(2)
-            if kind not in ("counter", "late"):
+            if kind not in ("counter", "late", "update"):
                 die_if_due()
             target = (
                 scale * reference(batch["rows"])
@@ -95,6 +96,8 @@ for _ in session.epochs(10**6):
                 die_if_due()
             optimizer.step()
             optimizer.zero_grad()
+            if kind == "update":
+                die_if_due()
             if kind == "late":
                 die_if_due()
                 dist.all_reduce(torch.ones(1))

@@ -233,7 +233,6 @@ class Proofs:
             return
 
         def check() -> dict[str, str]:
-            buddy.check = dict
             return {"": order.handover, **checksums(partial.live_inventory(self._runtime.state))}
 
         buddy.check = check

@@ -17,7 +17,7 @@ from torch.distributed import distributed_c10d as c10d
 
 from gridagent.train.collectives.failures import CollectiveError
 from gridagent.train.runtime import Runtime
-from gridagent.train.step.buddy import world_call
+from gridagent.train.step.buddy_exchange import world_call
 
 #: A new order or a new standby takes effect within this time, unless meetings would cost more than the share.
 _APART_S, _COST_SHARE = 5.0, 0.0005
@@ -29,6 +29,7 @@ class Proposal:
 
     takes_snapshot: bool  #: at this boundary
     goes_back: bool  #: from now on, a death takes the job back to a snapshot
+    sends_once: bool  #: from now on, that holds at least for a death during the update
     next_step: int  #: the boundary of the next meeting, at the latest
 
 
@@ -41,6 +42,7 @@ class Agreement:
     def __init__(self, runtime: Runtime) -> None:
         self.epoch = runtime.epoch
         self.goes_back = False
+        self.sends_once = False
         self._runtime = runtime
         self._key = ""  #: in the store, once this rank has counted itself
         self._next_step: int | None = None
@@ -68,16 +70,19 @@ class Agreement:
     def meet(self, own: Proposal) -> Proposal | None:
         """Return what all ranks want; None if one of them is gone."""
         began_s = time.monotonic()
-        values = torch.tensor([own.takes_snapshot, own.goes_back, own.next_step], device="cpu")
+        values = torch.tensor(
+            [own.takes_snapshot, own.goes_back, own.sends_once, own.next_step], device="cpu"
+        )
         options: Any = dist.AllreduceOptions()
         options.reduceOp = dist.ReduceOp.MIN
         if not self._guarded(lambda: world_call("allreduce", [values], options).wait()):
             return None
-        takes_snapshot, goes_back, self._next_step = values.tolist()
+        takes_snapshot, goes_back, sends_once, self._next_step = values.tolist()
         self.goes_back = bool(goes_back)
+        self.sends_once = bool(sends_once)
         self._last_meeting = (self._runtime.step, time.monotonic())
         self._shortest_s = min(self._shortest_s, time.monotonic() - began_s)
-        return Proposal(bool(takes_snapshot), self.goes_back, self._next_step)
+        return Proposal(bool(takes_snapshot), self.goes_back, self.sends_once, self._next_step)
 
     def gather(self, values: list[int]) -> list[list[int]]:
         """After `meet`, return these values of every rank; nothing if one of them is gone."""

@@ -96,6 +96,11 @@ class Snapshots:
         return self._agreement.goes_back and self._agreement.epoch == self._runtime.epoch
 
     @property
+    def sends_once(self) -> bool:
+        """Whether all ranks have agreed to send their buddy state only at the end of a step."""
+        return self._agreement.sends_once and self._agreement.epoch == self._runtime.epoch
+
+    @property
     def is_budgeted(self) -> bool:
         """Whether the job's protection has a budget."""
         return (replication := self.replication) is not None and replication.cadence.is_budgeted
@@ -109,13 +114,14 @@ class Snapshots:
         self._runtime.send_hello()
         return {}
 
-    def step_ended(self, *, can_meet: bool, is_healthy: bool, may_go_back: bool) -> None:
+    def step_ended(self, *, can_meet: bool, is_healthy: bool, may_go_back: bool, is_proving: bool) -> None:
         """Take a snapshot if one is due after this step. Runs in the training thread.
 
         Args:
             can_meet: the rank's steps are attempts, so that it survives a failed collective.
             is_healthy: its loss is as usual. Otherwise the job may need the snapshots that it has.
             may_go_back: nothing needs its steps to be repeatable.
+            is_proving: a proof needs the ranks to wait for their buddy states.
         """
         runtime, replication = self._runtime, self.replication
         if self._agreement.epoch != runtime.epoch:
@@ -123,16 +129,19 @@ class Snapshots:
         needs_meetings = can_meet and replication is not None and replication.cadence.is_budgeted
         takes_part = needs_meetings or self._agreement.has_begun
         if takes_part and self._agreement.is_due(replication.series if replication else ""):
-            self._meet(replication if needs_meetings else None, is_healthy, may_go_back)
+            self._meet(replication if needs_meetings else None, is_healthy, may_go_back, is_proving)
         if replication is None or (needs_meetings and self._agreement.has_begun):
             return
         if is_healthy and not runtime.step % replication.cadence.memory_steps:
             self.wait_for_copy()
             self._take(replication, is_agreed=False)
 
-    def _meet(self, replication: wire.Replication | None, is_healthy: bool, may_go_back: bool) -> None:
-        runtime, went_back = self._runtime, self.goes_back
-        own = Proposal(False, False, runtime.step + self._agreement.quiet_steps())
+    def _meet(
+        self, replication: wire.Replication | None, is_healthy: bool, may_go_back: bool, is_proving: bool
+    ) -> None:
+        runtime = self._runtime
+        before = (self.goes_back, self.sends_once)
+        own = Proposal(False, False, False, runtime.step + self._agreement.quiet_steps())
         if replication is not None:
             every = replication.cadence.memory_steps
             # A new generation has ranks on other nodes, and the ranks' costs are not measured yet.
@@ -143,12 +152,13 @@ class Snapshots:
             own = Proposal(
                 takes_snapshot=is_due,
                 goes_back=replication.cadence.goes_back and may_go_back and is_stored,
+                sends_once=may_go_back and is_stored and not is_proving,
                 next_step=min(own.next_step, (runtime.step // every + 1) * every),
             )
         agreed = self._agreement.meet(own)
         if agreed and agreed.takes_snapshot and replication is not None:
             self._take(replication, is_agreed=True)
-        if self.goes_back != went_back:
+        if (self.goes_back, self.sends_once) != before:
             runtime.send_hello()
 
     def _take(self, replication: wire.Replication, *, is_agreed: bool) -> None:

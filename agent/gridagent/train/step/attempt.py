@@ -10,6 +10,7 @@ step starts from the state that was saved there.
 
 Voting and saving cost time in every step. A job with snapshots can do without both (`goes_back`): a death
 then takes all its ranks back to a snapshot. The same happens after a death in a step that cannot be undone.
+Between the two lies `sends_once`: the ranks vote, but send their state only at a step's end, without waiting.
 """
 
 import functools
@@ -31,7 +32,7 @@ from gridagent.train.state.inventory import StateError
 from gridagent.train.state.rng import Rng
 from gridagent.train.step.batches import StepBatches
 from gridagent.train.step.between_steps import CollectiveLog
-from gridagent.train.step.buddy import BuddyExchange, world_call
+from gridagent.train.step.buddy_exchange import BuddyExchange, world_call
 from gridagent.train.step.ddp import can_disarm, disarm
 from gridagent.train.step.eligibility import all_eligible, ineligible_reason
 from gridagent.train.step.fsdp import forget_step, make_eval_reset
@@ -50,6 +51,7 @@ _VOTE_GRACE_S, _TAIL_GRACE_S = 5.0, 60.0
 #: Ranks that do not vote leave together, so a connection that ends is a death at any time.
 _NO_VOTE_GRACE_S = 0.05
 _NOT_KEPT = "it keeps nothing to undo a step with, to stay within its budget"
+_NOT_SENT = "the job was interrupted around an update, before all ranks had sent their new state"
 _UPDATE_BEGUN = "a collective failed after its update had begun"
 
 
@@ -61,6 +63,9 @@ class Snapshots(Protocol):
 
     @property
     def goes_back(self) -> bool: ...
+
+    @property
+    def sends_once(self) -> bool: ...
 
     def before_update(self) -> None: ...
 
@@ -182,7 +187,7 @@ class Attempts:
             self.rewind()
         self._step.is_abandoned = self.is_aborted
         self._loop_check.state_replaced()
-        self.buddy_exchange.store = None
+        self.buddy_exchange.forget()
 
     def why_votes_are_needed(self) -> str:
         """Return why this rank could not go back to a snapshot after most deaths; "" if it could."""
@@ -354,8 +359,7 @@ class Attempts:
         after_vote()
         if self.enabled and not self.goes_back:
             with self._own_time:
-                self.buddy_exchange.check_tail(loaders=self._step.may_have_fetched_since_vote())
-                if why := self._try_exchange(self.buddy_exchange.exchange_final):
+                if why := self._send_final_state():
                     self._failures.fail(why)
 
     def ended(self) -> None:
@@ -376,7 +380,10 @@ class Attempts:
         if (read := self.buddy_exchange.ended) is None:
             window.ended()
         else:
-            window.ended(read.trees, read.variables)
+            window.ended(read.trees, read.variables, may_compute_marks=self._may_compute_marks())
+
+    def _may_compute_marks(self) -> bool:
+        return self._snapshots.sends_once and not (self._first_steps.steps_left or self.known_blocker)
 
     def between_steps(self) -> None:
         """Start recording what the script does from this boundary until its next batch."""
@@ -395,7 +402,7 @@ class Attempts:
             return
         self.goes_back = self._snapshots.goes_back
         self._failures.ranks_vote = self._feeds.sampling = not self.goes_back
-        self.buddy_exchange.store = None
+        self.buddy_exchange.forget()
         trace.info("steps %s from now on", "have no vote" if self.goes_back else "can be undone")
         self._hooks.set_backward_exits(self._failures, goes_back=self.goes_back)
 
@@ -403,6 +410,7 @@ class Attempts:
         """Stop recording at the end of training: later collectives fail as they would without gridagent."""
         if self._between is not None:
             self._between.end()
+            self.buddy_exchange.collect()
             OUTPUTS.release()
 
     def let_go(self) -> None:
@@ -451,7 +459,6 @@ class Attempts:
 
     def _enter_vote(self) -> str:
         """Enter the vote and wait for its result. Return what has failed, or ""."""
-        self._step.enter_vote()
         trace.debug("entering the vote")
         self.is_voting = True
         why = self._try_vote()
@@ -544,7 +551,7 @@ class Attempts:
         if rng:
             rng.put_back()
         if self._step.attempts == 0 and not self.goes_back:
-            self._window.begin()
+            self._window.begin(may_compute_marks=self._may_compute_marks())
 
     def _unrepeatable(self) -> str:
         """Return why the window's batches cannot be repeated; "" if no reason is known."""
@@ -618,9 +625,14 @@ class Attempts:
             self._start_over()
             raise StepAborted("the job was rolled back to an earlier step")
 
-    def _try_exchange(self, exchange: Callable[[int], None]) -> str:
+    def _send_final_state(self) -> str:
+        """Pass the state at the step's end on to the buddy. Return what has failed, or ""."""
         try:
-            exchange(self._runtime.step)
+            if self._snapshots.sends_once:
+                self.buddy_exchange.send_in_background(self._runtime.step)
+            else:
+                self.buddy_exchange.check_tail(loaders=self._step.may_have_fetched_since_vote())
+                self.buddy_exchange.exchange_final(self._runtime.step)
         except CollectiveError as error:
             self.buddy_exchange.take_pending_sends()
             return f"the end of step {self._runtime.step}: {error}"
@@ -633,9 +645,15 @@ class Attempts:
         """
         failures = self._runtime.registry.tolerate_failures()
         try:
-            if self.enabled:
-                self.buddy_exchange.exchange(self._runtime.step)
+            self.buddy_exchange.collect()
+            sends_once = self._snapshots.sends_once
+            if not sends_once:
+                self._step.enter_vote()
+                if self.enabled:
+                    self.buddy_exchange.exchange(self._runtime.step)
             self._own_time.leave_out(failures.confirm_device)  # until then the gradients are only queued
+            if sends_once:  # as late as possible, since from here on a death costs the steps since a snapshot
+                self._step.enter_vote()
             failures.grace_s = _VOTE_GRACE_S
             works = [world_call("barrier"), *self.buddy_exchange.take_pending_sends()]
             failures.wait(lambda: [work.wait() for work in works])
@@ -655,6 +673,7 @@ class Attempts:
         stall = Stall(runtime, failures)
         if not self.enabled:
             stall.give_up("a job that shrank under an older gridagent cannot lose another rank")
+        self.buddy_exchange.collect()
         stall.wait_for_old_groups()
         self._judge_aborted_step(stall.cause)
         stall.announce()  # jobs posted from now on wait for the cleanup below
@@ -673,7 +692,7 @@ class Attempts:
         """Decide whether the step can be repeated, or the job must go back. Exits if neither is possible."""
         runtime = self._runtime
         can_go_back = self._snapshots.are_taken
-        trouble = self.repeat_blocker()
+        trouble = self.repeat_blocker() or self._why_state_is_missing()
         if trouble and can_go_back and self.blocked_between and not self.restarts:
             trouble = "the rank was in a collective outside of session.attempt()"
             can_go_back = False
@@ -694,6 +713,14 @@ class Attempts:
         if can_go_back and not trouble and (replaced := runtime.state.replaced_tensor()):
             trouble = f"{replaced} is not as a new process builds it"
         self.must_go_back = trouble
+
+    def _why_state_is_missing(self) -> str:
+        """Return why a buddy may lack its peer's state at the boundary where the job would go on, or ""."""
+        if not self._snapshots.sends_once:
+            return ""
+        if self.entered or not self.buddy_exchange.has_peer_state(self._runtime.step):
+            return _NOT_SENT
+        return "" if self._step.has_begun else self.window.boundary_blocker()
 
 
 def _should_propagate(error: BaseException | None) -> bool:

@@ -34,7 +34,8 @@ from gridagent.train.state.inventory import (
 from gridagent.train.state.packing import memory_of
 from gridagent.train.state.rng import Rng
 from gridagent.train.state.shares import SHARES, Share, pack_shares, unpack_shares
-from gridagent.train.step.buddy import BuddyExchange, Packed, read_loaders, world_call
+from gridagent.train.step.buddy import Packed, read_loaders
+from gridagent.train.step.buddy_exchange import BuddyExchange, world_call
 from gridagent.train.step.ring import Neighbours, neighbours
 
 _log = logging.getLogger("gridagent.train")

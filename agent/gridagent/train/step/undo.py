@@ -32,6 +32,7 @@ from gridagent.train.state.modules import load_extra_state, unwrap, with_extra_s
 from gridagent.train.state.optimizers import SCALER_ATTRIBUTES, SavedGroups
 from gridagent.train.state.packing import PackError, memory_of, unpack
 from gridagent.train.state.rng import Rng
+from gridagent.train.step.write_marks import WriteMarks
 from gridagent.train.variables.baseline import Snapshot
 
 #: Buffers and tensors up to this size are copied each time. Larger buffers are compared each time and copied
@@ -279,44 +280,54 @@ class Window:
         self._rng = Rng.read(state.generators)
         self.buffers = Buffers(state)
         self._state = state
-        self._parameters = _parameters(state)
+        self._parameters = parameters = _parameters(state)
         self._copy = BufferCopy([], [])
         self._extra: list[SavedObject] = []
         self._trees: dict[str, SavedObject] = {}
         self.variables = Snapshot(failure="no step has begun")
-        self._optimizers: list[Any] = []
+        self._parameter_marks = WriteMarks(lambda: list(map(_version, parameters)))
+        self._optimizer_marks = WriteMarks(lambda: _optimizer_marks(state))
         self._groups: list[SavedGroups] = []
         self.ended_trees: dict[str, SavedObject] = {}  #: at the end of the previous step
         self._ended_variables = self.variables
         self._ended_groups: list[SavedGroups] = []
-        self._ended_versions: list[int] = []
-        self._ended_optimizers: list[Any] = []
         self.save_error = ""  #: why the state could not be saved at the start of this window
         self._ended_error = ""
-        self._versions: list[int] = []
         self._had_no_grad: list[bool] = []  #: which parameters had no gradient
 
-    def begin(self) -> None:
-        """Save the state at the start of a window. `rewind` reports any error in reading it."""
-        self.save_error = _error_from(self._keep)
+    def begin(self, *, may_compute_marks: bool = False) -> None:
+        """Save the state at the start of a window. `rewind` reports any error in reading it.
 
-    def ended(self, trees: dict[str, SavedObject] | None = None, variables: Snapshot | None = None) -> None:
+        See `WriteMarks` for `may_compute_marks`.
+        """
+        self.save_error = _error_from(lambda: self._keep(may_compute_marks))
+
+    def ended(
+        self,
+        trees: dict[str, SavedObject] | None = None,
+        variables: Snapshot | None = None,
+        *,
+        may_compute_marks: bool = False,
+    ) -> None:
         """Save the plain values at the end of a step, the boundary at which a rank's state is transferred.
 
         The next window begins only with the next batch, and a script may step a scheduler in between. Pass
         `trees` and `variables` if they have just been read.
         """
-        self._ended_error = _error_from(lambda: self._keep_boundary(trees, variables))
+        self._ended_error = _error_from(lambda: self._keep_boundary(trees, variables, may_compute_marks))
 
     def repeat_blocker(self) -> str:
         """Return why the step cannot be repeated: it changed what `rewind` does not restore. Else ""."""
         if self.save_error:
             return self.save_error
-        if self._read_versions() != self._versions:
+        marks = (self._parameter_marks, self._optimizer_marks)
+        if any(one.are_computed and one.changed_since_begin() for one in marks):
+            return "a recent step has not updated the parameters like the steps before it"
+        if self._parameter_marks.changed_since_begin():
             return "parameters were changed before the optimizers' step"
         if not self.buffers.fits(self._copy):
             return _RESIZED
-        if self._read_optimizers() != self._optimizers:
+        if self._optimizer_marks.changed_since_begin():
             return "the optimizers' state was changed before their step: do it after"
         now = save_trees(self._state)
         for name, kept in self._trees.items():
@@ -328,9 +339,9 @@ class Window:
         """Return why the state at the end of the previous step is no longer available; "" if it is."""
         if self._ended_error:
             return self._ended_error
-        if self._ended_versions != self._read_versions():
+        if self._parameter_marks.changed_since_end():
             return "parameters were changed between end_step and the next batch"
-        if self._ended_optimizers != self._read_optimizers():
+        if self._optimizer_marks.changed_since_end():
             return "the optimizers' state was changed between end_step and the next batch"
         for name, kept in save_trees(self._state).items():
             if kept.large_changed(self.ended_trees[name]):
@@ -349,7 +360,7 @@ class Window:
             tensors += [tensor for tensor, copy in pairs if copy is None]
         return checksum_of_all(map(local, tensors))
 
-    def _keep(self) -> None:
+    def _keep(self, may_compute_marks: bool) -> None:
         state = self._state
         self._rng = Rng.read(state.generators)
         self._copy = self.buffers.copy()
@@ -358,16 +369,18 @@ class Window:
         ]
         self._trees = save_trees(state)
         self.variables = state.variables.capture()
-        self._optimizers = self._read_optimizers()
+        self._optimizer_marks.step_begun(may_compute=may_compute_marks)
         self._groups = self._read_groups()
-        self._versions = self._read_versions()
+        self._parameter_marks.step_begun(may_compute=may_compute_marks)
         self._had_no_grad = [parameter.grad is None for parameter in self._parameters]
 
-    def _keep_boundary(self, trees: dict[str, SavedObject] | None, variables: Snapshot | None) -> None:
-        self._ended_versions = self._read_versions()
+    def _keep_boundary(
+        self, trees: dict[str, SavedObject] | None, variables: Snapshot | None, may_compute_marks: bool
+    ) -> None:
+        self._parameter_marks.step_ended(may_compute=may_compute_marks)
         self.ended_trees = save_trees(self._state) if trees is None else trees
         self._ended_variables = variables or self._state.variables.capture()
-        self._ended_optimizers = self._read_optimizers()
+        self._optimizer_marks.step_ended(may_compute=may_compute_marks)
         self._ended_groups = self._read_groups()
 
     @contextlib.contextmanager
@@ -385,23 +398,8 @@ class Window:
         finally:
             self._put_back_groups(now)
 
-    def _read_versions(self) -> list[int]:
-        return list(map(_version, self._parameters))
-
     def _read_groups(self) -> list[SavedGroups]:
         return [SavedGroups(optimizer) for optimizer in self._state.optimizers.values()]
-
-    def _read_optimizers(self) -> list[Any]:
-        """Return the optimizers' per-parameter state, with tensors as address and version.
-
-        A deep model has thousands of such tensors. Creating an object for each would trigger the garbage
-        collector in every step, so the usual result is a flat list of numbers.
-        """
-        states = (optimizer.state.values() for optimizer in self._state.optimizers.values())
-        values = [value for slots in chain.from_iterable(states) for value in slots.values()]
-        if set(map(type, values)) <= {Tensor}:
-            return [*map(Tensor.data_ptr, values), *map(_version, values)]
-        return [_mark(value) if isinstance(value, Tensor) else value for value in values]
 
     def _put_back_groups(self, saved: list[SavedGroups]) -> None:
         for groups in saved:
@@ -455,6 +453,19 @@ class Window:
         self._put_back_groups(self._ended_groups)
         self._state.variables.restore(self._ended_variables)
         self.buffers.put_back(buffers)
+
+
+def _optimizer_marks(state: RankState) -> list[Any]:
+    """Return the optimizers' per-parameter state, with tensors as address and version.
+
+    A deep model has thousands of such tensors. Creating an object for each would trigger the garbage
+    collector in every step, so the usual result is a flat list of numbers.
+    """
+    states = (optimizer.state.values() for optimizer in state.optimizers.values())
+    values = [value for slots in chain.from_iterable(states) for value in slots.values()]
+    if set(map(type, values)) <= {Tensor}:
+        return [*map(Tensor.data_ptr, values), *map(_version, values)]
+    return [_mark(value) if isinstance(value, Tensor) else value for value in values]
 
 
 def _error_from(read: Callable[[], None]) -> str:

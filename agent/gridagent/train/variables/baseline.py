@@ -1,13 +1,13 @@
 """The objects as they were after the process's first step, and what has changed in them since.
 
-Most never change. Their values are compared by identity in one pass, at a few nanoseconds each.
+Most never change. A `ContainerWatch` finds those that do, and only they are read in each step.
 """
 
 import contextlib
 import hashlib
 from collections.abc import Collection
 from dataclasses import dataclass, field
-from itertools import chain, compress
+from itertools import compress
 from operator import attrgetter, is_, ne
 from typing import Any
 
@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from gridagent.train import device
 from gridagent.train.variables import arrays, encoding, kinds
 from gridagent.train.variables.chunks import Chunks
+from gridagent.train.variables.container_watch import ContainerWatch
 from gridagent.train.variables.encoding import (
     DELETED,
     INLINE,
@@ -132,8 +133,7 @@ class Baseline:
     def _sort(self, hot: Collection[Node]) -> None:
         """Sort the nodes into those that are compared in one pass, and the hot ones, which are read."""
         self._hot = dict.fromkeys(hot)
-        self._viewed: list[Node] = []
-        self._views: list[Collection[Any]] = []
+        cold: list[tuple[Node, Collection[Any]]] = []
         for node in self.nodes.values():
             views = None if node.sample is not None else node.kind.views(node.value)
             is_small_numpy = (
@@ -142,19 +142,14 @@ class Baseline:
             if views is None or node.has_changed or is_small_numpy or self._holds_gone(node):
                 self._hot[node] = None
             elif node not in self._hot:
-                self._viewed += [node] * len(views)
-                self._views += views
-        self._keep_views()
+                cold += [(node, view) for view in views]
+        self._cold = ContainerWatch(cold)
         arrays_ = (
             n for n in self.nodes.values() if n.kind is kinds.ARRAY and n.content and not n.has_changed
         )
         self._versioned = [node for node in arrays_ if arrays.version_of(node.value) >= 0]
         self._tensors = [node.value for node in self._versioned]
         self._versions = list(map(_version, self._tensors))
-
-    def _keep_views(self) -> None:
-        self._seen = list(map(list, self._views))
-        self._lengths, self._flat = list(map(len, self._seen)), list(chain.from_iterable(self._seen))
 
     def _is_inline(self, node: Node) -> bool:
         return bool(self.records[node.name][4][1] == INLINE)
@@ -164,15 +159,7 @@ class Baseline:
 
     def _scan(self) -> None:
         """Make each node hot in which something has changed."""
-        if list(map(len, self._views)) != self._lengths or not all(
-            map(is_, chain.from_iterable(self._views), self._flat)
-        ):
-            for node, view, seen in zip(self._viewed, self._views, self._seen, strict=True):
-                if len(view) != len(seen) or not all(map(is_, view, seen)):
-                    self._hot[node] = None
-            cold = [node not in self._hot for node in self._viewed]
-            self._viewed, self._views = list(compress(self._viewed, cold)), list(compress(self._views, cold))
-            self._keep_views()
+        self._hot.update(dict.fromkeys(self._cold.take_changed()))
         if (versions := list(map(_version, self._tensors))) != self._versions:
             for node in compress(self._versioned, map(ne, versions, self._versions)):
                 node.has_changed, self._hot[node] = True, None

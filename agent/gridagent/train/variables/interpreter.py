@@ -18,6 +18,9 @@ from gridagent.train.variables.bytecode import Loop, position_in
 _WORD_BYTES, _HEAD_BYTES = 8, 16
 #: `PyFrameObject.f_frame`, and `_PyInterpreterFrame.localsplus`.
 _FRAME_DATA_BYTES, _LOCALS_BYTES = 24, 72
+#: `PyDictObject.ma_version_tag` (PEP 509). From Python 3.13 on, setting an attribute may leave it as it is.
+_DICT_VERSION_BYTES = 24
+_DICT_VIEWS: tuple[type, ...] = (type({0: 0}.keys()), type({0: 0}.values()))
 RANGE_ITERATOR: type = type(iter(range(0)))
 _SEQUENCE_ITERATORS: tuple[type, ...] = (type(iter([])), type(iter(())), type(reversed([])))
 #: Where these keep their counters.
@@ -108,6 +111,17 @@ def _address(frame: FrameType, loop: Loop) -> int:
 
 def _word(owner: object, offset_bytes: int) -> ctypes.c_ssize_t:
     return ctypes.c_ssize_t.from_address(id(owner) + offset_bytes)
+
+
+def write_counter(view: object) -> ctypes.c_ssize_t | None:
+    """Return a live number that changes with the dict behind a view; None if there is no such number.
+
+    The number is part of the dict, so the caller must keep the view for as long as it reads the number.
+    """
+    if type(view) not in _DICT_VIEWS or sys.version_info >= (3, 13) or not is_supported():
+        return None
+    (mapping,) = gc.get_referents(view)
+    return _word(mapping, _DICT_VERSION_BYTES)
 
 
 def has_position(iterator: Any) -> bool:
