@@ -18,6 +18,7 @@ class DueNode(msgspec.Struct, frozen=True, kw_only=True):
     priority: int = 0  #: the highest priority among its jobs
     cost_per_gpu_h_saved: float = math.inf  #: of a deferred decision
     parks: bool = True  #: after maintenance it offers one spare for each process it had
+    shrinks: bool = False  #: its jobs go on without it, and need no spare
 
 
 def order(stop: DueNode) -> tuple[float, bool, int, str]:
@@ -44,7 +45,10 @@ def rounds(
             ("all", 1, max_parallel),
             (("rack", stop.rack), 1, per_rack),
         ]
-        if taken := stop.ranks + stop.spares:
+        taken = 0 if stop.shrinks else stop.ranks + stop.spares
+        if stop.shrinks:  # one at a time, since a job may have to grow back first
+            needs.append(("shrinking", 1, 1))
+        if taken:
             if taken > pool[stop.kind]:
                 yield stop, None
                 continue

@@ -185,6 +185,18 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
         return facts
 
     @property
+    def steps_done(self) -> int:
+        """The finished steps. A rank that trains reports its last one, and a blocked rank the aborted one."""
+        if self.state == "standing":
+            return self.step
+        return max(rank.step if rank.state == "standing" else rank.step + 1 for rank in self.ranks)
+
+    @property
+    def has_bad_loss(self) -> bool:
+        """Whether a rank's loss has gone wrong, so that the job's state is not worth keeping."""
+        return any(rank.protection.bad_loss for rank in self.ranks)
+
+    @property
     def sizes(self) -> Sizes | None:
         """Return its range of sizes, if it has one."""
         known = filter(None, (rank.protection.restarts for rank in self.ranks))

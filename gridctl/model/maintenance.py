@@ -83,6 +83,7 @@ class MaintenanceEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     renews: bool = False  #: the site's command was requested too, and runs before a deferred reboot
     jobs: list[str] = []
     ranks: int = 0  #: each needs a spare
+    shrinks: bool = False  #: spares are too few, so its jobs restart on fewer nodes
     incident: str = ""  #: the incident whose deferred decision added this node
     at_unix_s: float = 0.0  #: expected start; 0: not in this window. Once started: when it entered `phase`
     #: waiting, one of `OUT`, or final: `renewed` (serviced), left (unchanged but for moved ranks),

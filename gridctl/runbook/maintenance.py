@@ -264,14 +264,16 @@ def _schedule(
     parked = [s for s in spares(fleet.nodes.values()) if s.state == "parked"]
     parked = [s for s in parked if not fleet.scheduling.why_barred(s.node, start_unix_s)]
     on, racks, stops = Counter(s.node for s in parked), {s.rack for s in parked}, []
+    pool = Counter(_kind(fleet, s.node) for s in parked)
     for cost, entry in wanted.values():
         if why := skip_reason(fleet, entry) or "; ".join(
             _late_job_reasons(fleet, entry, end_unix_s - terms.per_node_s)
         ):
             yield replace(entry, why=why, blocked=True)
         else:
-            stops.append(_due_node(fleet, entry, cost, on[entry.node]))
-    pool = Counter(_kind(fleet, s.node) for s in parked)
+            due = _due_node(fleet, entry, cost, on[entry.node])
+            lacks_spares = due.ranks + due.spares > pool[due.kind]
+            stops.append(replace(due, shrinks=lacks_spares and _can_shrink(fleet.nodes[entry.node])))
     for stop, number in rounds(stops, pool, terms.max_parallel, terms.per_rack):
         entry, at_unix_s = wanted[stop.node][1], start_unix_s + (number or 0) * terms.per_node_s
         delayed = [f"as of now: {why}" for why in delays(fleet, entry, terms, at_unix_s, end_unix_s)]
@@ -283,12 +285,21 @@ def _schedule(
             )
         elif at_unix_s + terms.per_node_s > end_unix_s:
             at_unix_s, notes = 0.0, [*notes, "no time left in the window"]
+        elif stop.shrinks:
+            notes.append("too few spares: its jobs restart on fewer nodes, which is not bit-identical")
         elif stop.ranks and stop.rack not in racks:
             notes.append("no spare in its rack now: its ranks may move to another rack")
-        if at_unix_s and stop.ranks + stop.spares and not stop.parks:
+        if at_unix_s and stop.ranks + stop.spares and not (stop.parks or stop.shrinks):
             notes.append("no spare is parked on it afterwards: jobs have fewer spares")
         why = "; ".join(filter(None, notes))
-        yield replace(entry, at_unix_s=at_unix_s, why=why, blocked=bool(delayed) or not at_unix_s)
+        is_blocked = bool(delayed) or not at_unix_s
+        yield replace(entry, at_unix_s=at_unix_s, why=why, blocked=is_blocked, shrinks=stop.shrinks)
+
+
+def _can_shrink(node: Node) -> bool:
+    """Return whether all jobs on the node have more than one possible size."""
+    restarts = [rank.protection.restarts for rank in active_ranks(node)]
+    return all(one and one.sizes and len(one.sizes.world_sizes()) > 1 for one in restarts)
 
 
 def _due_node(fleet: FleetView, entry: MaintenanceEntry, cost: float, parked: int) -> DueNode:
@@ -331,7 +342,7 @@ def _unlikely(entries: list[MaintenanceEntry]) -> Iterator[str]:
 
 def _notes(maintenance: Maintenance, fleet: FleetView) -> Iterator[str]:
     yield from _unlikely(maintenance.entries)
-    if any(v.jobs and v.at_unix_s for v in maintenance.entries):
+    if any(v.jobs and v.at_unix_s and not v.shrinks for v in maintenance.entries):
         yield "only bit-identical swaps are made; the spares they use are unavailable for faults meanwhile"
         ranks = (
             r for v in maintenance.entries if v.node in fleet.nodes for r in active_ranks(fleet.nodes[v.node])

@@ -206,7 +206,7 @@ def _may_yet_save(observed: JobObservation, launch: Launch) -> bool:
 
     That checkpoint also needs the ranks on borrowed spares, so they must not be ended yet.
     """
-    signalled = {r.of.process for r in launch.runners if r.of.state == "cancelled" and not r.of.gone}
+    signalled = {r.of.process for r in launch.runners if r.is_ending}
     return any(
         r.session in signalled and r.state == "training" and r.protection.stops for r in observed.ranks
     )

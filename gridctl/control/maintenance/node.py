@@ -176,9 +176,11 @@ class NodeMaintenance:
         if any(spare.state not in ("parked", "spent") for spare in status.spares):
             raise _not_yet("it hosts a standby, or a spare that is being claimed")
         for job in self._jobs():
-            select(
-                Request(node=self._name, job=job), scene.nodes, fleet.policy, fleet.state.claims(time.time())
-            )
+            request = Request(node=self._name, job=job)
+            if self._entry.shrinks:
+                await self._manager.preview(replace(request, who=self._gate.who))
+            else:
+                select(request, scene.nodes, fleet.policy, fleet.state.claims(time.time()))
         return "leaving", "next in the queue"
 
     async def _leave(self) -> Next:

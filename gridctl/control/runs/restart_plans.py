@@ -15,7 +15,7 @@ from gridctl.errors import Refused
 from gridctl.model.fleet import Job, JobIndex, join_names
 from gridctl.model.plans import PROPOSER, Plan, Request
 from gridctl.model.recovery.checkpoints import Catalog
-from gridctl.model.recovery.launches import Launch, launches
+from gridctl.model.recovery.launches import Launch, Runner, launches
 from gridctl.model.runbooks import RESTART
 from gridctl.ports.agents import AgentRefused, Agents
 from gridctl.runbook.drains.proposals import adapt_to_drain
@@ -44,7 +44,8 @@ async def plan_restart(inputs: Inputs, request: Request) -> Plan:
     """Start a job again, without the request's node or devices if it names any."""
     fleet, nodes, now_unix_s = inputs.fleet, inputs.nodes, time.time()
     _check_nodes(inputs, request)
-    launch, job = _launch(inputs, request), JobIndex(nodes.values()).get(request.job)
+    job = JobIndex(nodes.values()).get(request.job)
+    launch = _launch(inputs, request, job)
     stalled = _is_stalled(launch, job) or request.job in fleet.state.recoveries.open
     recovery = fleet.state.recoveries.open.get(launch.job)
     ranks = recovery.ranks_before_growth if recovery else 0
@@ -136,7 +137,7 @@ def shunned_nodes(fleet: FleetState, monitor: IncidentMonitor, used: set[str]) -
     return bad | fleet.scheduling.drained_by_others().keys()
 
 
-def _launch(inputs: Inputs, request: Request) -> Launch:
+def _launch(inputs: Inputs, request: Request, job: Job | None) -> Launch:
     known = launches(inputs.nodes.values())
     if (launch := known.get(request.job)) is None or not launch.answering:
         raise Refused(
@@ -147,7 +148,8 @@ def _launch(inputs: Inputs, request: Request) -> Launch:
     if not launch.id:
         text = f"{len(launch.holders)} of the {launch.world_size} ranks of {launch.job} have started"
         raise Refused("not-now", f"only {text}, as far as the agents report: see `gridctl doctor`")
-    if any(runner.of.state == "cancelled" and not runner.of.gone for runner in launch.holders.values()):
+    ending = [runner for runner in launch.holders.values() if runner.is_ending]
+    if ending and not _can_leave_first(ending, launch, job, request.node):
         raise Refused("not-now", f"{launch.job} was told to end, by its launcher or scheduler")
     if request.node and not any(r.node.name == request.node for r in launch.holders.values()):
         raise Refused("nothing-to-move", f"no rank of {launch.job} runs on {request.node}")
@@ -160,8 +162,18 @@ def _launch(inputs: Inputs, request: Request) -> Launch:
     return launch
 
 
+def _can_leave_first(ending: list[Runner], launch: Launch, job: Job | None, node: str) -> bool:
+    """Return whether only some nodes are preempted, `node` among them, and their ranks still train."""
+    if job is None or job.state != "training" or len(ending) == len(launch.holders):
+        return False
+    patient = {r.session for r in job.ranks if (notice := r.protection.preemption) and not notice.stopping}
+    are_patient = all(runner.may_be_ended_alone and runner.of.process in patient for runner in ending)
+    return are_patient and node in {runner.node.name for runner in ending}
+
+
 def _is_stalled(launch: Launch, job: Job | None) -> bool:
-    runs = all(r.answers and r.of.state in ("running", "finished") for r in launch.holders.values())
+    staying = [runner for runner in launch.holders.values() if not runner.is_ending]
+    runs = all(runner.answers and runner.of.state in ("running", "finished") for runner in staying)
     absent = len(job.absent) if job else 0
     return (
         not runs or len(launch.holders) + absent < launch.world_size or bool(job and job.state == "standing")

@@ -172,8 +172,7 @@ def is_cancelled(observed: JobObservation) -> bool:
     cancelled = [runner for runner in own if runner.of.state == "cancelled"]
     # A launcher also ends its other tasks when one has been killed.
     broken = {r.node.name for r in own if r.of.gone and r.of.state not in ("cancelled", "finished")}
-    # A pod is evicted alone, and `gridctl launch` itself ends the other nodes of a job that is cancelled.
-    of_job = [r for r in cancelled if not (r.of.seat.pod or r.is_of_gridctl_launch)]
+    of_job = [r for r in cancelled if not r.may_be_ended_alone]
     by_person = [r for r in of_job if r.of.rank >= 0 and r.node.name not in broken]
     return bool(by_person or (cancelled and not any(runner.answers for runner in own)))
 

@@ -29,6 +29,19 @@ class Runner(msgspec.Struct, frozen=True):
         return launcher is not None and launcher.name == OWN_LAUNCHER
 
     @property
+    def may_be_ended_alone(self) -> bool:
+        """Whether a terminating signal for it leaves the rest of its job running.
+
+        A pod is evicted alone, and `gridctl launch` itself ends the other nodes of a job that is cancelled.
+        """
+        return bool(self.of.seat.pod) or self.is_of_gridctl_launch
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether it has received a terminating signal, and has yet to exit."""
+        return self.of.state == "cancelled" and not self.of.gone
+
+    @property
     def gpus(self) -> list[int]:
         """Those of its rank. Without CUDA_VISIBLE_DEVICES, as under torchrun, LOCAL_RANK selects one."""
         count = self.node.status.gpus if self.node.status else 0

@@ -121,7 +121,9 @@ class JobProtection(msgspec.Struct, frozen=True, kw_only=True):
         if self.kill_loss:
             text = self.kill_loss.text
             if self.proved and self.kill_loss.source not in self.proved.rungs:
-                text += "; if that fails, which no proof rules out, all since the last checkpoint"
+                text += (
+                    ". That recovery is not proved; if it fails, the job restarts from its last checkpoint"
+                )
             found.append(("a kill would lose", text))
         if self.smaller:
             found.append(("ran smaller", smaller_text(self.smaller)))

@@ -50,8 +50,7 @@ def choose(
     """Return a conversion if it is possible, and quicker than computing the steps since the checkpoint."""
     writers = [rank for rank in job.ranks if _can_convert(rank)]
     snapshots = newest_snapshots(copies, job)
-    is_sound = not any(rank.protection.bad_loss for rank in job.ranks)
-    if not (writers and is_sound) or len(snapshots) != job.world_size:
+    if not writers or job.has_bad_loss or len(snapshots) != job.world_size:
         return None
     step = snapshots[0].snapshot.step
     rounds = _rounds(writers, snapshots, nodes)

@@ -74,22 +74,17 @@ def resume_before(step: int, launch: Launch, job: Job | None, catalog: Catalog, 
 
 def resume_converted(conversion: Conversion, job: Job) -> Resume:
     """Resume from the checkpoint that a conversion writes."""
-    lost = max(0, job.step - conversion.step)
+    lost = max(0, job.steps_done - conversion.step)
     text = f"{plural(lost, 'step')} since the snapshots of step {conversion.step}"
     return Resume(text=text, ours=True, step=conversion.step, steps_lost=lost, conversion=conversion)
 
 
 def _steps_done(job: Job | None) -> int | None:
-    """A rank that trains reports its last finished step, and a blocked one the step that was aborted."""
-    if job is None or job.sessionless:
-        return None
-    return max(rank.step if rank.state == "standing" else rank.step + 1 for rank in job.ranks)
+    return None if job is None or job.sessionless else job.steps_done
 
 
 def _can_save_now(job: Job) -> bool:
-    """A state whose loss has gone wrong is not worth keeping."""
-    is_sound = not any(rank.protection.bad_loss for rank in job.ranks)
-    return job.state == "training" and is_sound and takes_checkpoints(job)
+    return job.state == "training" and not job.has_bad_loss and takes_checkpoints(job)
 
 
 def _lineage_unix_s(launch: Launch) -> float:

@@ -74,11 +74,9 @@ class Restart:
         self._everyone = list(
             {m.session: m for m in (self._ranks[0], *self._runners.values(), *self._ranks.values())}.values()
         )
-        self._silent = [
-            runner for runner in launch.holders.values() if not (runner.answers or runner.of.gone)
-        ]
-        watched = {runner.of.process for runner in launch.runners if not runner.of.gone}
-        #: Ranks whose runner has died before them, or that moved to a spare too old to have one.
+        self._silent = [r for r in launch.holders.values() if not (r.answers or r.of.gone or r.is_ending)]
+        watched = {r.of.process for r in launch.runners if not (r.of.gone or r.is_ending)}
+        #: Ranks whose runner has died or takes no more orders, or that moved to a spare too old to have one.
         self._strays = [
             Member("survivor", rank.rank, rank.node, nodes[rank.node].url, rank.session)
             for rank in (job.ranks if job else ())

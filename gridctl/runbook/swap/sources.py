@@ -198,8 +198,8 @@ def _step(back: Mapping[int, Copy]) -> int:
 
 
 def _lost(job: Job, back: Mapping[int, Copy]) -> int:
-    """Return the steps lost by a rollback. While a job trains, agents report its last finished step."""
-    return max(0, job.step + (job.state != "standing") - _step(back))
+    """Return the steps lost by a rollback."""
+    return max(0, job.steps_done - _step(back))
 
 
 def _steps(sets: Sequence[Mapping[int, Copy]]) -> str:

@@ -278,3 +278,28 @@ def test_a_rank_that_is_cut_off_writes_nothing_once_its_successor_runs():
     path = os.pathsep.join(filter(None, (str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH"))))
     command = ["unshare", "--net", sys.executable, "-m", "support.fleets.cut_off"]
     assert subprocess.run(command, env={**os.environ, "PYTHONPATH": path}, check=False).returncode == 0
+
+
+@matrix
+@pytest.mark.parametrize("cause", ["notice", "maintenance"])
+def test_with_a_range_and_no_spare_a_job_leaves_a_node_and_returns_to_it(cause):
+    def size():
+        return sum(runner.state == "running" for runner in fleet.runners())
+
+    with restart_fleet() as fleet:
+        fleet.run_one_by_one(RESTARTS, "--nnodes=2:3", "--checkpoint-signal=USR1")
+        notice = fleet.root / "n2" / "preemption"
+        if cause == "notice":
+            notice.write_text("5m")
+        else:
+            window = ("--window=now+1h", "--nodes=n2", "--work=none", "--soak=1s")
+            fleet.do("maintain", "apply", fleet.data("maintain", "plan", *window)["id"])
+        fleet.until(lambda: fleet.digest().smaller, "the job to shrink")
+        notice.unlink(missing_ok=True)
+        fleet.trains_on()
+        fleet.until(lambda: size() == 3, "the job to grow")
+        assert sorted(fleet.nodes_of_ranks()) == ["n1", "n2", "n3"]
+        assert [(span.ranks, span.full_ranks) for span in fleet.digest().smaller] == [(2, 3)]
+        assert fleet.digest().waiting == []
+        fleet.finish()
+        assert fleet.ended() == [0, 0, 0]

@@ -269,4 +269,5 @@ def test_without_room_for_a_pod_the_job_goes_on_two_and_returns_to_four(job, tmp
     training.stop_soon()
     assert job.outcome()[0] == "Complete"
     assert training.sizes() == [4, 2, 4]
+    assert [training.repeated_steps(attempt) for attempt in (1, 2)] == [0, 0]
     training.check_same_training(tmp_path / "reference")

@@ -26,9 +26,10 @@ def started(
     """Start a job with snapshots, with step-by-step recovery or without."""
     training = Training(machine.folder, JOBS / "hiding.py", 2)
     (machine.folder / ".gridctl").mkdir()
+    snapshots = "snapshots = 10" if budget == "off" else ""
     overhead = budget if votes else "0.01%"
     (machine.folder / ".gridctl" / "policy.toml").write_text(
-        f'[[protect]]\nsnapshots = 10\ncheckpoints = {checkpoints}\noverhead = "{overhead}"\n'
+        f'[[protect]]\n{snapshots}\ncheckpoints = {checkpoints}\noverhead = "{overhead}"\n'
     )
     machine.launch("--nproc-per-node=2", command=(*COMMAND, kind))
     training.advances(25)

@@ -165,6 +165,39 @@ def test_a_swap_without_a_spare_and_a_grow_lose_no_step(machine, tmp_path) -> No
     training.check_same_training(tmp_path / "reference", full_ranks=3)
 
 
+@pytest.mark.parametrize("victim", in_full(0, 1))
+def test_a_job_goes_on_without_a_node_that_is_preempted_and_loses_no_step(machine, tmp_path, victim) -> None:
+    training = ResizedTraining(machine.folder, "own_loop", "ddp", "2")
+    nodes = [machine.node(rank, "--nnodes=2:3", command=training.command) for rank in range(3)]
+    training.trains_on(3, 12)
+    has_checkpoint(machine)
+    nodes.pop(victim).process.send_signal(signal.SIGTERM)
+    training.trains_on(2, 25)
+    training.stop_soon()
+    assert [one.status() for one in nodes] == [0, 0]
+    assert training.repeated_steps(1) == 0
+    training.check_same_training(tmp_path / "reference", full_ranks=3)
+
+
+@pytest.mark.matrix
+def test_a_maintenance_without_spares_shrinks_the_job_which_then_grows_back(machine, tmp_path) -> None:
+    training = ResizedTraining(machine.folder, "own_loop", "ddp", "2")
+    nodes = [machine.node(rank, "--nnodes=2:3", command=training.command) for rank in range(3)]
+    training.trains_on(3, 12)
+    has_checkpoint(machine)
+    due = machine.data("jobs", "train")["ranks"][1]["node"]
+    plan = machine.data("maintain", "plan", "--window=now+1h", f"--nodes={due}", "--work=none", "--soak=1s")
+    assert "restart on fewer nodes" in str(plan)
+    machine.do("maintain", "apply", plan["id"], *AGREED)
+    training.trains_on(2)
+    training.trains_on(3)
+    training.stop_soon()
+    assert [one.status() for one in nodes] == [0] * 3
+    assert [training.repeated_steps(attempt) for attempt in (1, 2)] == [0, 0]
+    assert machine.data("digest")["waiting"] == []
+    training.check_same_training(tmp_path / "reference", full_ranks=3)
+
+
 @pytest.mark.matrix
 def test_a_plain_script_starts_on_two_nodes_and_grows_with_its_own_checkpoint(machine) -> None:
     training = ResizedTraining(machine.folder, "plain")

@@ -6,13 +6,16 @@ import pytest
 from msgspec.structs import replace
 from textual.pilot import Pilot
 
-from gridagent.wire import StepEntry
+from gridagent.wire import Protection, StepEntry
+from gridagent.wire.protection import Restarts
+from gridagent.wire.sizes import Sizes
 from gridctl.errors import Refused
 from gridctl.model.display.live import JobRow, Live
 from gridctl.model.fleet import Job, Rank
 from gridctl.model.recovery.fixes import WAIT, Fix, Stall
 from gridctl.model.recovery.protection import JobProtection
 from gridctl.model.recovery.quorum import Quorum
+from gridctl.model.recovery.sizes import SmallerSpan
 from gridctl.model.runs import Run, StepRun
 from gridctl.tui.data.series import JobPoints
 from gridctl.tui.views.chooser import Chooser
@@ -128,6 +131,21 @@ def test_it_shows_what_protection_is_wanted_and_missing() -> None:
         await pilot.press("3", "enter")
         await world.until(pilot, lambda: "NO spare: none is parked" in world.page("job"))
         assert "snapshots wanted: as advised" in world.page("job")
+
+    play(world, test)
+
+
+def test_it_shows_the_size_of_a_smaller_job_and_what_that_has_cost() -> None:
+    world = world_with()
+    protection = Protection(restarts=Restarts(used=1, most=9, attempt=1, sizes=Sizes(2, 4)))
+    world.answers.known["jobs"] = [replace(JOB, ranks=[replace(RANK, protection=protection), LOST])]
+    span = SmallerSpan(job="llm", from_unix_s=T0 - 80, until_unix_s=T0, ranks=2, full_ranks=4)
+    world.answers.known["/v1/protection?job=llm"] = [JobProtection(job="llm", smaller=[span])]
+
+    async def test(pilot: Pilot[None]) -> None:
+        await pilot.press("3", "enter")
+        await world.until(pilot, lambda: "2 of 4 ranks, within --nnodes 2:4" in world.page("job"))
+        await world.until(pilot, lambda: "2 ranks for 80 s, which cost about 40 s" in world.page("job"))
 
     play(world, test)
 

@@ -4,6 +4,7 @@ import os
 import sys
 
 import common
+import torch
 import transformers
 
 
@@ -35,3 +36,4 @@ arguments = transformers.TrainingArguments(
     report_to=[],
 )
 Logging(common.Model(), arguments, train_dataset=common.samples(), callbacks=[Stop()]).train()
+torch.distributed.destroy_process_group()  # else gloo's threads may abort the process as it exits
