@@ -44,12 +44,14 @@ SAVES = 4
 class Pair:
     """The same script under torchrun ("bare") and under gridctl ("ours")."""
 
-    def __init__(self, machine: Workstation, framework: str, layers: int) -> None:
+    def __init__(self, machine: Workstation, framework: str, layers: int, budget: str = "1%") -> None:
         self.machine, self.folder = machine, machine.folder
         self._write("turn", "")
         self._write("wait", "0")
         (self.folder / ".gridctl").mkdir()
-        self._write(".gridctl/policy.toml", "[proofs]\nafter_s = 86400\n")
+        self._write(
+            ".gridctl/policy.toml", f'[proofs]\nafter_s = 86400\n[[protect]]\noverhead = "{budget}"\n'
+        )
         torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
         arguments = [framework, str(layers)]
         began_s = time.monotonic()

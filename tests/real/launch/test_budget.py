@@ -8,7 +8,17 @@ from collections.abc import Iterator
 import pytest
 
 from support.fleets.agents import wait_for
-from support.fleets.one_line import COMMAND, SESSION, TRAINER, Training, Workstation, swap_live, workstation
+from support.fleets.one_line import (
+    AGREED,
+    COMMAND,
+    SESSION,
+    TRAINER,
+    Training,
+    Workstation,
+    swap_live,
+    workstation,
+)
+from support.marks import in_full
 
 
 @pytest.fixture
@@ -68,6 +78,7 @@ def test_by_default_short_steps_have_no_vote_and_each_kill_is_proved(machine, sc
     assert "of the training time (steps" in page
     assert "back to a snapshot" in page
     check_accounts_agree(machine)
+    assert "__composable_api" not in machine.launchers[0].log + json.dumps(recoveries(machine))
     training.stop_soon()
     assert machine.launchers[0].status() == 0
     training.check_against_torchrun(machine.folder / "reference", *arguments)
@@ -90,6 +101,31 @@ def test_a_job_without_votes_survives_a_swap_and_then_the_loss_of_a_node(machine
     training.stop_soon()
     assert nodes[0].status() == 0
     training.check_against_torchrun(machine.folder / "reference", *arguments)
+
+
+@pytest.mark.parametrize("script", in_full(SESSION, TRAINER), ids=["ddp", "trainer"])
+def test_a_job_that_sends_its_state_once_is_proved_swapped_and_recovered(machine, script) -> None:
+    def sends_once() -> None:
+        wait_for("all ranks send once", lambda: all(one.get("sends_once") for one in protections(machine)))
+        training.advances(8)
+
+    training = Training(machine.folder, script, 3)
+    (machine.folder / ".gridctl").mkdir()
+    (machine.folder / ".gridctl/policy.toml").write_text('[[protect]]\noverhead = "100%"\n')
+    nodes = machine.nodes(3, spares=1)
+    training.advances()
+    sends_once()
+    wait_for("a proof", lambda: "replica" in machine.gridctl("prove", "train", *AGREED).stdout)
+    sends_once()
+    swap_live(machine, machine.data("jobs", "train")["ranks"][1]["node"])
+    sends_once()
+    os.kill(training.pid(0), signal.SIGKILL)
+    wait_for("the recovery", lambda: len(recoveries(machine)) == 2)
+    sends_once()
+    assert not any(one.get("goes_back") for one in protections(machine))
+    training.stop_soon()
+    assert nodes[0].status() == 0
+    training.check_against_torchrun(machine.folder / "reference")
 
 
 @pytest.mark.matrix

@@ -10,6 +10,7 @@ import pytest
 from support.fleets.agents import wait_for
 from support.fleets.batch_job import AGREED, MASTER, BatchJob, InstalledFleet
 from support.fleets.one_line import COUNTER, SESSION
+from support.fleets.resized import ResizedTraining, files_of
 from support.marks import in_full
 from support.services.images import MOUNTED, Image, tool
 from support.services.slurm_nodes import missing, site_cluster
@@ -188,3 +189,24 @@ def test_a_missing_mount_or_variable_is_reported_with_its_flag() -> None:
             assert text in done.stderr, line
             assert ("no time to save" in done.stderr) == text.startswith(("put", "write")), line
             assert bool(done.returncode) == (wait not in line), done.stderr
+
+
+@pytest.mark.matrix
+@pytest.mark.timeout(900)
+def test_without_a_spare_a_drain_shrinks_the_job_until_its_node_is_resumed(tmp_path) -> None:
+    line = "srun --no-kill gridctl launch --nnodes 2:3 -- python train.py ddp 2"
+    with site_cluster(nodes=3) as cluster:
+        fleet = InstalledFleet(cluster)
+        with BatchJob(cluster, SESSION, line, fleet=fleet, files=files_of("own_loop")) as job:
+            training = ResizedTraining(job.folder, "own_loop", "ddp", "2")
+            training.trains_on(3, 15)
+            job.takes_checkpoints()
+            cluster("scontrol", "update", "NodeName=n2", "State=DRAIN", "Reason=bad cable")
+            training.trains_on(2, 15)
+            assert [rank["node"] for rank in job.ranks()] == ["n1", "n3"]
+            cluster("scontrol", "update", "NodeName=n2", "State=RESUME")
+            training.trains_on(3)
+            training.stop_soon()
+            job.ends("COMPLETED")
+            assert [training.repeated_steps(attempt) for attempt in (1, 2)] == [0, 0]
+            training.check_same_training(tmp_path / "reference", full_ranks=3)

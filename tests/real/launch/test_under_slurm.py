@@ -125,11 +125,8 @@ def test_one_batch_script_outlives_every_fault_with_the_undisturbed_losses(tmp_p
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(
-    ("script", "cause"),
-    in_full(("with_trainer", "loss"), ("own_loop fsdp 1", "loss"), ("own_loop ddp 1", "drain")),
-)
-def test_without_a_spare_the_job_goes_on_two_nodes_and_returns_to_four(tmp_path, script, cause) -> None:
+@pytest.mark.parametrize("script", in_full("with_trainer", "own_loop fsdp 1"))
+def test_without_a_spare_the_job_goes_on_two_nodes_and_returns_to_four(tmp_path, script) -> None:
     name, *arguments = script.split()
     line = f"srun --no-kill gridctl launch --nnodes 2:4 -- python train.py {' '.join(arguments)}"
     with (
@@ -139,15 +136,9 @@ def test_without_a_spare_the_job_goes_on_two_nodes_and_returns_to_four(tmp_path,
         training = ResizedTraining(job.folder, name, *arguments)
         training.trains_on(4, 15)
         wait_for("a checkpoint", lambda: job.data("checkpoint", "ls"))
-        if cause == "drain":
-            cluster("scontrol", "update", "NodeName=n2", "State=DRAIN", "Reason=bad cable")
-            training.trains_on(2, 15)
-            assert training.repeated_steps(1) == 0
-            cluster("scontrol", "update", "NodeName=n2", "State=RESUME")
-        else:
-            cluster.cut("n2")
-            training.trains_on(2, 15)
-            cluster.reconnect("n2")
+        cluster.cut("n2")
+        training.trains_on(2, 15)
+        cluster.reconnect("n2")
         training.trains_on(4)
         training.stop_soon()
         job.ends("COMPLETED")
