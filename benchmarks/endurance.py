@@ -9,7 +9,7 @@
 time of a step, and GRIDCTL_DEMO_SAVE_STEPS the interval of the plain script's checkpoints.
 
 usage: python benchmarks/endurance.py [night|torchrun] [--scripts ddp fsdp trainer plain] [--faults 100]
-                                      [--only KIND ...] [--launch] [--overhead 1%|off]
+                                      [--only KIND ...] [--launch] [--overhead 1%|100%|off]
 """
 
 import argparse
@@ -54,8 +54,12 @@ def with_overhead(overhead: str) -> str:
     return f'{POLICY}[[protect]]\noverhead = "{overhead}"\n'
 
 
-def has_no_votes(fleet: NightFleet) -> bool:
-    return all(rank.protection.goes_back for rank in fleet.job().ranks)
+def follows_budget(fleet: NightFleet) -> bool:
+    """Each generation begins as if it had no budget."""
+    job = fleet.job()
+    if job.replication and job.replication.cadence.goes_back:
+        return all(rank.protection.goes_back for rank in job.ranks)
+    return all(rank.protection.sends_once for rank in job.ranks)
 
 
 def night(kind: type[NightFleet], script: str, count: int, seed: int, only: list[str], overhead: str) -> bool:
@@ -69,10 +73,8 @@ def night(kind: type[NightFleet], script: str, count: int, seed: int, only: list
         fleet.launch()
         for number, fault in enumerate(faults[:count], 1):
             try:
-                if (
-                    overhead != "off" and script != "plain" and number % 4
-                ):  # each generation begins with votes
-                    fleet.until(partial(has_no_votes, fleet), "the ranks to stop voting")
+                if overhead != "off" and script != "plain" and number % 4:
+                    fleet.until(partial(follows_budget, fleet), "the ranks to follow their budget")
                 outcome = suffer(fleet, fault, rng, kinds)
             except DemoError as error:
                 print(f"{script}: fault {number} needed a person: {error}")
@@ -150,7 +152,7 @@ def main() -> None:
     parser.add_argument("--kills", type=int, default=5)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--launch", action="store_true", help="a night with `gridctl launch` on each node")
-    parser.add_argument("--overhead", default="1%", help='the budget; "off" recovers step by step')
+    parser.add_argument("--overhead", default="1%", help='the budget; "100%%" and "off" recover step by step')
     options = parser.parse_args()
     if options.part != "night":
         beside_torchrun(options.kills, options.seed)
