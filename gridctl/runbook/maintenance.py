@@ -271,9 +271,7 @@ def _schedule(
         ):
             yield replace(entry, why=why, blocked=True)
         else:
-            due = _due_node(fleet, entry, cost, on[entry.node])
-            lacks_spares = due.ranks + due.spares > pool[due.kind]
-            stops.append(replace(due, shrinks=lacks_spares and _can_shrink(fleet.nodes[entry.node])))
+            stops.append(_due_node(fleet, entry, cost, on[entry.node], pool))
     for stop, number in rounds(stops, pool, terms.max_parallel, terms.per_rack):
         entry, at_unix_s = wanted[stop.node][1], start_unix_s + (number or 0) * terms.per_node_s
         delayed = [f"as of now: {why}" for why in delays(fleet, entry, terms, at_unix_s, end_unix_s)]
@@ -302,7 +300,9 @@ def _can_shrink(node: Node) -> bool:
     return all(one and one.sizes and len(one.sizes.world_sizes()) > 1 for one in restarts)
 
 
-def _due_node(fleet: FleetView, entry: MaintenanceEntry, cost: float, parked: int) -> DueNode:
+def _due_node(
+    fleet: FleetView, entry: MaintenanceEntry, cost: float, parked: int, pool: Counter[Hashable]
+) -> DueNode:
     status, jobs = fleet.nodes[entry.node].status, fleet.jobs_on[entry.node]
     ranks = active_ranks(fleet.nodes[entry.node])
     seats = [p.seat for p in ranks] + [p.seat for p in (status.spares if status else [])]
@@ -314,15 +314,17 @@ def _due_node(fleet: FleetView, entry: MaintenanceEntry, cost: float, parked: in
         or (freed and fleet.holds)
         for seat in seats
     )
+    kind = _kind(fleet, entry.node)
     return DueNode(
         node=entry.node,
         rack=entry.rack,
-        kind=_kind(fleet, entry.node),
+        kind=kind,
         ranks=len(ranks),
         spares=parked,
         priority=max((job.priority for job in jobs), default=0),
         cost_per_gpu_h_saved=cost,
         parks=entry.work != "evict" and all(parks),
+        shrinks=len(ranks) + parked > pool[kind] and _can_shrink(fleet.nodes[entry.node]),
     )
 
 

@@ -543,7 +543,7 @@ class Session:
             can_meet=attempts.enabled,
             is_healthy=self._losses.bad_loss is None,
             may_go_back=not obstacle,
-            is_proving=attempts.buddy_exchange.is_check_due,
+            may_send_once=attempts.may_send_once,
         )
 
     def _why_votes_are_needed(self) -> str:

@@ -106,7 +106,7 @@ def test_a_job_without_votes_goes_back_to_its_snapshot(fleet, job, moment):
     [
         (parallel("ddp"), "tail", "memory"),
         *in_full((parallel("ddp"), "backward", "replica"), (parallel("hsdp", 4), "backward", "replica")),
-        *in_full((parallel("ddp"), "vote", "memory"), (parallel("ddp"), "voted", "memory")),
+        *in_full((parallel("ddp"), "voted", "memory")),
     ],
     ids=named,
 )

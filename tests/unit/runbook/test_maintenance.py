@@ -12,6 +12,8 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from gridagent.wire import LoadReport
+from gridagent.wire.protection import Protection, Restarts
+from gridagent.wire.sizes import Sizes
 from gridctl.assess import acceptance
 from gridctl.assess.timetable import DueNode, order, rounds
 from gridctl.control.maintenance.manager import Blockers, up_to_date
@@ -147,6 +149,21 @@ def test_no_spare_in_the_rack() -> None:
     assert "may move to another" in whys(planned(scene(apart)))["n1"]
     strict = planned(scene(apart, policy=Policy(require_same_rack=True)))
     assert whys(strict) == dict.fromkeys(NAMES[:3], "too few spares in its rack")
+
+
+def test_only_for_lack_of_spares_a_job_with_a_range_shrinks_for_one_node_at_a_time() -> None:
+    def with_range(view):
+        protection = Protection(restarts=Restarts(used=0, most=9, attempt=0, sizes=Sizes(2, 3)))
+        for name, node in view.nodes.items():
+            ranks = [replace(rank, protection=protection) for rank in node.status.ranks]
+            view.nodes[name] = replace(node, status=replace(node.status, ranks=ranks))
+        return view
+
+    assert not any(entry.shrinks for entry in planned(with_range(scene())).entries)
+    made = planned(with_range(scene({"n4": {"spares": []}})), max_parallel=4, per_rack=4)
+    assert sorted(minutes(made)) == [("n1", 0), ("n2", 25), ("n3", 50), ("n4", 0)]
+    assert [entry.node for entry in made.entries if entry.shrinks] == ["n1", "n2", "n3"]
+    assert "not bit-identical" in whys(made)["n1"]
 
 
 def test_a_job_needs_a_fresh_checkpoint() -> None:

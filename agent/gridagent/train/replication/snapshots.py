@@ -114,14 +114,14 @@ class Snapshots:
         self._runtime.send_hello()
         return {}
 
-    def step_ended(self, *, can_meet: bool, is_healthy: bool, may_go_back: bool, is_proving: bool) -> None:
+    def step_ended(self, *, can_meet: bool, is_healthy: bool, may_go_back: bool, may_send_once: bool) -> None:
         """Take a snapshot if one is due after this step. Runs in the training thread.
 
         Args:
             can_meet: the rank's steps are attempts, so that it survives a failed collective.
             is_healthy: its loss is as usual. Otherwise the job may need the snapshots that it has.
             may_go_back: nothing needs its steps to be repeatable.
-            is_proving: a proof needs the ranks to wait for their buddy states.
+            may_send_once: nothing needs it to wait for its buddy state.
         """
         runtime, replication = self._runtime, self.replication
         if self._agreement.epoch != runtime.epoch:
@@ -129,7 +129,7 @@ class Snapshots:
         needs_meetings = can_meet and replication is not None and replication.cadence.is_budgeted
         takes_part = needs_meetings or self._agreement.has_begun
         if takes_part and self._agreement.is_due(replication.series if replication else ""):
-            self._meet(replication if needs_meetings else None, is_healthy, may_go_back, is_proving)
+            self._meet(replication if needs_meetings else None, is_healthy, may_go_back, may_send_once)
         if replication is None or (needs_meetings and self._agreement.has_begun):
             return
         if is_healthy and not runtime.step % replication.cadence.memory_steps:
@@ -137,7 +137,7 @@ class Snapshots:
             self._take(replication, is_agreed=False)
 
     def _meet(
-        self, replication: wire.Replication | None, is_healthy: bool, may_go_back: bool, is_proving: bool
+        self, replication: wire.Replication | None, is_healthy: bool, may_go_back: bool, may_send_once: bool
     ) -> None:
         runtime = self._runtime
         before = (self.goes_back, self.sends_once)
@@ -152,7 +152,7 @@ class Snapshots:
             own = Proposal(
                 takes_snapshot=is_due,
                 goes_back=replication.cadence.goes_back and may_go_back and is_stored,
-                sends_once=may_go_back and is_stored and not is_proving,
+                sends_once=may_go_back and is_stored and may_send_once,
                 next_step=min(own.next_step, (runtime.step // every + 1) * every),
             )
         agreed = self._agreement.meet(own)

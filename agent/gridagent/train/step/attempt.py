@@ -176,6 +176,16 @@ class Attempts:
         """Why one of the checked steps could not have been repeated, or ""."""
         return self._first_steps.blocker
 
+    @property
+    def may_send_once(self) -> bool:
+        """Whether this rank can do without waiting for its peer's state.
+
+        It might notice a death during the update in a collective between two steps, from where only an
+        adapter can go back to a snapshot.
+        """
+        can_go_back = self.restarts or not self._calls_between.has_seen_any
+        return can_go_back and not self.buddy_exchange.is_check_due
+
     def abandon(self) -> None:
         """Prepare a rollback to an earlier step: drop the aborted step, if any, and the buddy states."""
         if self.goes_back:
