@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-RELEASES = ("9a4530d", "dbd376b4", "20c8c06a", "e37f5a9d")
+RELEASES = ("9a4530d", "dbd376b4", "20c8c06a", "dc8c3c4d")
 HERE = Path(__file__).parent
 
 
