@@ -24,6 +24,8 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
@@ -44,7 +46,7 @@ SAVES = 4
 class Pair:
     """The same script under torchrun ("bare") and under gridctl ("ours")."""
 
-    def __init__(self, machine: Workstation, framework: str, layers: int, budget: str = "1%") -> None:
+    def __init__(self, machine: Workstation, framework: str, layers: int, budget: str) -> None:
         self.machine, self.folder = machine, machine.folder
         self._write("turn", "")
         self._write("wait", "0")
@@ -114,6 +116,18 @@ class Pair:
         (self.folder / "draft").replace(self.folder / name)
 
 
+@contextmanager
+def running_pair(framework: str, layers: int, budget: str = "1%") -> Iterator[Pair]:
+    """Start both jobs in a temporary folder, and end them afterwards."""
+    with tempfile.TemporaryDirectory() as folder, workstation(Path(folder), is_quiet=True) as machine:
+        pair = Pair(machine, framework, layers, budget)
+        try:
+            yield pair
+        finally:
+            pair.bare.terminate()
+            pair.bare.wait()
+
+
 def measure(pair: Pair, wanted_s: float, rounds: int) -> str:
     pair.fill_steps(wanted_s)
     steps = max(1, round(TURN_S / (pair.turn("bare", 2) / 2)))
@@ -147,13 +161,8 @@ def main() -> None:
     options = parser.parse_args()
     print("framework  layers  step     recovery  steps           saving  with loss     DCP")
     for framework, layers, step_s in itertools.product(options.frameworks, options.layers, options.steps_s):
-        with tempfile.TemporaryDirectory() as folder, workstation(Path(folder), is_quiet=True) as machine:
-            pair = Pair(machine, framework, layers)
-            try:
-                print(f"{framework:10} {layers:6}  {measure(pair, step_s, options.rounds)}", flush=True)
-            finally:
-                pair.bare.terminate()
-                pair.bare.wait()
+        with running_pair(framework, layers) as pair:
+            print(f"{framework:10} {layers:6}  {measure(pair, step_s, options.rounds)}", flush=True)
 
 
 if __name__ == "__main__":

@@ -9,10 +9,8 @@ are too noisy. It includes the vote, and leaves out the thread that sends the st
 
 import argparse
 import itertools
-import tempfile
-from pathlib import Path
 
-from budget import Pair, workstation
+from budget import Pair, running_pair
 
 #: Enough for the first snapshot, and for the ranks to find that their updates are regular.
 STEPS = 150
@@ -33,13 +31,8 @@ def main() -> None:
     options = parser.parse_args()
     print("budget  layers  cost      share of the bare step")
     for budget, layers in itertools.product(options.budgets, options.layers):
-        with tempfile.TemporaryDirectory() as folder, workstation(Path(folder), is_quiet=True) as machine:
-            pair = Pair(machine, "trainer", layers, budget)
-            try:
-                print(f"{budget:7} {layers:6}  {measure(pair)}", flush=True)
-            finally:
-                pair.bare.terminate()
-                pair.bare.wait()
+        with running_pair("trainer", layers, budget) as pair:
+            print(f"{budget:7} {layers:6}  {measure(pair)}", flush=True)
 
 
 if __name__ == "__main__":
