@@ -2,6 +2,7 @@
 
 import argparse
 import gc
+import importlib
 import json
 import os
 import re
@@ -20,6 +21,7 @@ from gridagent.launcher import quorum_options
 from gridagent.launcher.pod.reports import REPORT_TO, note_exit_status
 from gridagent.launcher.runner import options as restart_options
 from gridagent.wire.exits import EXIT_REQUEUE
+from gridagent.wire.levels import LIVE, level_of
 from gridagent.wire.preemption import AUTO_RESUME, POOL_JOB
 from gridagent.wire.runner import LAUNCHED
 
@@ -235,11 +237,10 @@ def _run_rank(home: Home, config: AgentConfig, job: str, argv: list[str], *, res
     from gridagent.exits.starts import announce_start
     from gridagent.launcher import hook
     from gridagent.launcher.detect import SUPERVISED, launcher_name
-    from gridagent.launcher.spec import LaunchError, command_to_run, place_in_job, register
+    from gridagent.launcher.spec import LaunchError, place_in_job, register
     from gridagent.local.environment import resumes_by_itself
     from gridagent.output.capture import capture, label
 
-    command = command_to_run(argv)
     has_peers = place_in_job()[1] > 1 or resumes_by_itself()  # alone too, somebody must requeue it
     supervised = has_peers and "GRIDAGENT_SLOT" not in os.environ and launcher_name(os.environ)
     if supervised:
@@ -249,15 +250,16 @@ def _run_rank(home: Home, config: AgentConfig, job: str, argv: list[str], *, res
     label(job, place_in_job()[0])
     if resumes:
         environment["GRIDAGENT_RESUME"] = "1"
-    if (wrapper := hook.wrapper_of(argv, config.env_allow)) or not hook.is_own_python(argv[0]):
-        environment = hook.with_hook(environment, wrapper)
+    wrapper = hook.wrapper_of(argv, config.env_allow)
+    if wrapper or not hook.is_own_python(argv[0]) or environment.get("GRIDAGENT_AUTO") == "1":
+        environment = hook.for_rank(environment, wrapper)
     has_node_pid = REPORT_TO not in os.environ
     if has_node_pid and not supervised:
         announce_start(environment, os.getpid())
     if not _agent_is_listening(home):
         print_notice(f"no agent is running in {home.root}: ranks here cannot move until one starts")
     try:
-        return _run(command, environment, home if supervised else None)
+        return _run(argv, environment, home if supervised else None)
     except LaunchError as error:
         if has_node_pid:
             announce_start(environment, os.getpid(), str(error))
@@ -375,6 +377,10 @@ def _park(arguments: argparse.Namespace) -> int:
     print_notice(f"spare {place} {config.node}, {activity}")
     os.environ["GRIDAGENT_ROLE"] = "spare"
     gc.disable()  # until `park.main` has imported all: collections would take a fifth of that time
+    importlib.import_module("gridagent.train")  # the start-up hook chooses the level now
+    if level_of(os.environ) != LIVE:
+        print_notice("this spare waits for a restart, since the job's ranks cannot move live")
+        return EXIT_FAILED
     from gridagent.train import park
     from gridagent.train.supervisors import REPORTER
 

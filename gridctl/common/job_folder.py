@@ -5,6 +5,8 @@ waiting/GROUP/                launchers that wait for each other
 jobs/NAME/job.json            the command, by which a later launch recognises the job
 jobs/NAME/controller/         the controller's home: keys, journal, history
 jobs/NAME/checkpoints/        the shared tier
+jobs/NAME/saves/              what Trainer or Lightning saves for gridctl, at the level `checkpoint`
+jobs/NAME/lowering.json       the lower level at which the job stays, since gridctl has made it fail
 jobs/NAME/output/NODE/        a copy of what the ranks have printed, and of the agent's log
 jobs/NAME/starts/N/           one start of the job: its nodes, and how it ended
 jobs/NAME/terms/N             a `Term`; the launcher that created the highest one runs the controller
@@ -83,6 +85,14 @@ class JobFolder:
     @property
     def checkpoints(self) -> Path:
         return self.path / "checkpoints"
+
+    @property
+    def saves(self) -> Path:
+        return self.path / "saves"
+
+    @property
+    def lowering_file(self) -> Path:
+        return self.path / "lowering.json"
 
     @property
     def output(self) -> Path:

@@ -5,11 +5,12 @@ from dataclasses import dataclass, field
 
 import msgspec
 
+from gridagent.wire.levels import Lowering
 from gridctl.detect.job.dead_jobs import FOLLOWS_S, ORDER_S, Ending
 from gridctl.model import topics
 from gridctl.model.cluster.scheduler import JOB_END
 from gridctl.model.records import Audit, Note, RecordData, given
-from gridctl.model.recovery.ladder import NO_RUNG, UNDOES_GROWTH, LadderEvent, Trouble
+from gridctl.model.recovery.ladder import LOWERS, NO_RUNG, UNDOES_GROWTH, LadderEvent, Trouble
 
 #: A home that replaces a lost one still reports the deaths of this long before its first record.
 RECENT_S = 86400.0
@@ -29,6 +30,7 @@ class LadderRecovery:
     refusal_codes: dict[str, str] = field(default_factory=dict)  #: rung -> the code of that refusal
     doubted: str = ""  #: the node without which the job is to be tried
     ranks_before_growth: int = 0  #: the size to which the job goes back; 0: it keeps its size
+    lowering: Lowering | None = None  #: the level at which the job is to be tried
     has_waited: bool = False
     is_tested: bool = False  #: the job's nodes are, or were
     deadline_unix_s: float = 0.0  #: when the job is given up, unless a rung is tried first; 0: one may be
@@ -54,6 +56,8 @@ class LadderRecovery:
             self.is_tested = True
         elif event.event == "doubts":
             self.doubted = event.node
+        elif event.event == LOWERS:
+            self.lowering = event.lowering
         elif event.event == "gave-up":
             self.gave_up, self.lacks_rung = True, event.code == NO_RUNG
             self.exit_status, self.exit_why = event.status, given(note.text)

@@ -4,16 +4,17 @@ from collections.abc import Iterator
 
 from gridagent.common.plural import plural
 from gridagent.wire.exits import EXIT_LEFT
+from gridagent.wire.levels import LIVE, RESTART, LevelStatus, Lowering
 from gridctl.common.job_folder import Ending
 from gridctl.launch.gathering import Launch
 from gridctl.launch.records import Start
-from gridctl.launch.script import SESSION, UNKNOWN
 
 
-def first_lines(
-    launch: Launch, job: str, start: Start, *, is_continued: bool, restarts_max: int, notifies: bool
-) -> list[str]:
-    """Return what the job is protected against, and what would give more. `notifies`: it has a receiver."""
+def first_lines(launch: Launch, job: str, start: Start, *, restarts_max: int, notifies: bool) -> list[str]:
+    """Return what protects any job, and what would give more. `notifies`: it has a receiver.
+
+    What a higher level adds is promised only once the ranks have reported it, by `level_lines`.
+    """
     place = launch.place
     nodes = start.training_nodes or place.nodes
     size = f"{plural(nodes * launch.ranks_per_node, 'rank')} on {plural(nodes, 'node')}"
@@ -22,8 +23,6 @@ def first_lines(
     if spares := len(start.nodes) - nodes:
         size += f", and {plural(spares, 'spare node')}"
     note, *changes = start.notes
-    if is_continued and launch.script.framework and not start.may_have_checkpoint:
-        changes.append("gridctl has no checkpoint of it, so it begins again unless the script loads its own")
     if start.in_site_fleet:
         heading = (
             "it has joined the site's fleet. As far as the site's policy allows, it is protected against:"
@@ -37,27 +36,47 @@ def first_lines(
         *changes,
         heading,
         *(f"  {line}" for line in _protections(launch, restarts_max, spares)),
+        _expected_level(start, launch.script.framework),
         *(f"for more: {line}" for line in _advice(launch, start, notifies=notifies)),
         where,
     ]
 
 
+def level_lines(status: LevelStatus) -> list[str]:
+    """Return the level that the ranks have reported, and how the job recovers at it."""
+    level, why = status.in_effect
+    head = f"its ranks report the level {level}" + (f": {why}" if why else "")
+    if level == RESTART:
+        return [head]
+    when = "" if status.report.saves_when_asked else ", after its first checkpoint"
+    crash = "the rank is replaced while the others wait, or else all restart"
+    return [
+        head,
+        *([f"  a crash: {crash}"] if level == LIVE else []),
+        f"  {'a hang' if level == LIVE else 'a crash or a hang'}: all ranks restart from the last checkpoint",
+        f"  preemption or SIGTERM{when}: it saves, and the same line continues there",
+    ]
+
+
+def own_fault_line(job: str, lowering: Lowering) -> str:
+    """Return the line that clears the script."""
+    return (
+        f"the fault was gridctl's, and not the script's: {job} works at the level {lowering.level}, and stays"
+        f" there. Please report it, with `gridctl doctor --bundle` ({lowering.why})"
+    )
+
+
+def _expected_level(start: Start, framework: str) -> str:
+    if not framework:
+        return "its level is restart: no Trainer, Lightning or Session is in use"
+    if start.level == RESTART:
+        return f"its level is restart: {start.level_why}"
+    why = f", since {start.level_why}" if start.level_why else ""
+    return f"its level will be at most {start.level}{why}; the ranks report it when they begin to train"
+
+
 def _protections(launch: Launch, restarts_max: int, spares: int) -> Iterator[str]:
-    framework = launch.script.framework
-    restarts = f"up to {plural(restarts_max, 'time')}"
-    if framework == UNKNOWN:
-        yield f"a crash or a hang: all ranks restart, {restarts}. The script must load its own checkpoint"
-        yield (
-            "if the command turns out to run Trainer, Lightning or a Session: only a crashed rank is"
-            " replaced, and gridctl takes the checkpoints, also at a preemption"
-        )
-    elif framework:
-        how = "its Session" if framework == SESSION else f"the adapter for {framework}"
-        yield f"a crash: through {how}, the rank is replaced while the others wait, or else all restart"
-        yield f"a hang: all ranks restart from the last checkpoint, {restarts}"
-        yield "preemption or SIGTERM, after its first checkpoint: it saves, and the same line continues there"
-    else:
-        yield f"a crash or a hang: all ranks restart, {restarts}. The script must load its own checkpoint"
+    yield f"a crash or a hang: all ranks restart, up to {plural(restarts_max, 'time')}"
     if spares:
         yield "a node that fails or is lost: a spare takes its ranks"
     if sizes := launch.place.sizes:
@@ -67,13 +86,11 @@ def _protections(launch: Launch, restarts_max: int, spares: int) -> Iterator[str
 
 
 def _advice(launch: Launch, start: Start, *, notifies: bool) -> Iterator[str]:
-    if launch.script.lacks_agent:
-        python = launch.script.command[0]
-        yield f"{python} is another release of Python: with this gridctl installed there, ranks move live"
-    elif not launch.script.framework:
+    if not launch.script.framework:
         yield (
-            "with Trainer, Lightning or five lines (docs/train/own-loop.md), only a crashed rank restarts,"
-            " and gridctl takes the checkpoints. If a library makes the trainer, add --framework"
+            "the script must load its own checkpoint. With Trainer, Lightning or five lines"
+            " (docs/train/own-loop.md), only a crashed rank restarts, and gridctl takes the checkpoints. If a"
+            " library makes the trainer, add --framework"
         )
     if scripts := [word for word in launch.script.command if word.endswith(".sh")]:
         yield (

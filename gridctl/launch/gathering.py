@@ -1,24 +1,30 @@
 """Wait in the job's folder for the other nodes. The first of them then starts the job, and seats all."""
 
 import contextlib
+import os
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+import msgspec
 from msgspec.structs import replace
 
 from gridagent.common.plural import plural
+from gridagent.launcher.site.gridagent_levels.saves import has_saves
+from gridagent.launcher.site.gridagent_levels.stack import visible_gpu
+from gridagent.wire.levels import CHECKPOINT
 from gridctl.common import shared_files
-from gridctl.common.job_folder import Ending
+from gridctl.common.job_folder import Ending, JobFolder
 from gridctl.errors import ConfigError, GridctlError, UsageError
-from gridctl.launch import jobs, settings
+from gridctl.launch import jobs, levels, settings
 from gridctl.launch.notices import NOTIFY_IGNORED, LaunchFailed, folder_problem, say
 from gridctl.launch.records import Applicant, Seat, Start, start_file
 from gridctl.launch.request import Place
 from gridctl.launch.script import Script
 from gridctl.launch.waiting_room import WaitingRoom, node_name
 from gridctl.model.cluster import hostlist
+from gridctl.model.recovery.protection import Protect, table_for
 
 #: Training does not wait longer for its spares: they can join later.
 _SPARES_S = 3.0
@@ -43,6 +49,7 @@ class Launch:
     master_port: int  #: as given; 0: any
     notify: str
     node_check: str = ""  #: a shell command
+    protect: str = ""  #: a level, or "auto"; "": as the policy says
 
     @property
     def world_size(self) -> int:
@@ -231,8 +238,7 @@ def _begin(launch: Launch, chosen: Sequence[Applicant]) -> list[Seat]:
 def _seat_all(launch: Launch, chosen: Sequence[Applicant]) -> list[Seat]:
     place, first = launch.place, chosen[0]
     in_site_fleet = all(applicant.has_site_agent for applicant in chosen)
-    if not in_site_fleet:
-        settings.check(launch.top)
+    tables = [] if in_site_fleet else settings.check(launch.top)
     wanted = jobs.describe(launch.script, launch.wish, launch.world_size, in_site_fleet=in_site_fleet)
     choice = jobs.choose(launch.top, wanted, launch.wish, place)
     names: list[str] = []
@@ -255,6 +261,7 @@ def _seat_all(launch: Launch, chosen: Sequence[Applicant]) -> list[Seat]:
         notes=[choice.note, *_last_end(choice), *_changes(launch, chosen, in_site_fleet=in_site_fleet)],
     )
     try:
+        start = _with_level(start, launch, job, table_for(tables, job.name), is_continued=not choice.is_new)
         if not in_site_fleet:
             jobs.prepare_keys(job)
             settings.prepare_home(job, launch.notify)
@@ -264,6 +271,45 @@ def _seat_all(launch: Launch, chosen: Sequence[Applicant]) -> list[Seat]:
             shared_files.overwrite(job.ending_file(choice.start), Ending(status=_EXIT_FAILED))
         raise
     return [Seat(job=job.name, start=choice.start, node=name, position=at) for at, name in enumerate(names)]
+
+
+def _with_level(start: Start, launch: Launch, job: JobFolder, table: Protect, *, is_continued: bool) -> Start:
+    """Return the start with the highest level that its ranks may have. Raises `OSError`."""
+    job.saves.mkdir(mode=0o700, exist_ok=True)
+    has_gpus = bool(visible_gpu(os.environ))
+    never_moves = levels.why_never_moves(
+        nodes=launch.place.total, ranks=launch.ranks_per_node, has_gpus=has_gpus
+    )
+    facts = levels.Facts(
+        asked=launch.protect or table.level,
+        asked_by="--protect" if launch.protect else "policy.toml",
+        framework=launch.script.framework,
+        why_never_moves="" if start.in_site_fleet else never_moves,
+        lowering=levels.kept_lowering(job),
+        has_checkpoint=start.may_have_checkpoint,
+        has_saves=has_saves(str(job.saves)),
+    )
+    level, why = levels.allowed_level(facts)
+    notes = list(start.notes)
+    is_loadable = levels.loads_our_checkpoints(level, facts.framework)
+    is_lowered = facts.lowering is not None and facts.lowering.level == level
+    if facts.framework and facts.has_checkpoint and not (is_loadable or facts.has_saves or is_lowered):
+        notes.append(f"the level {level} CANNOT LOAD its checkpoints; they are kept for `--protect live`")
+    elif facts.has_saves and level != CHECKPOINT and not facts.has_checkpoint:
+        notes.append(
+            f"the level {level} CANNOT LOAD its checkpoints; they are kept for `--protect checkpoint`"
+        )
+    elif facts.framework and is_continued and not (facts.has_checkpoint or facts.has_saves):
+        notes.append("gridctl has no checkpoint of it, so it begins again unless the script loads its own")
+    return replace(
+        start,
+        level=level,
+        level_why=why,
+        lowering=msgspec.json.encode(facts.lowering).decode() if is_lowered else "",
+        save_every=levels.save_interval(table),
+        may_have_checkpoint=start.may_have_checkpoint and is_loadable,
+        notes=notes,
+    )
 
 
 def _last_end(choice: jobs.Choice) -> list[str]:

@@ -3,6 +3,7 @@
 import argparse
 import os
 import secrets
+import shutil
 import signal
 import socket
 from collections.abc import Mapping
@@ -16,10 +17,11 @@ from gridagent.launcher.relay import why_sigterm_is_lost
 from gridagent.launcher.runner import options as restart_options
 from gridagent.local.names import job_name_error
 from gridagent.wire.exits import EXIT_REQUEUE
+from gridagent.wire.levels import CHECKPOINT, LEVELS, LIVE, SESSION
 from gridctl.common import shared_files
 from gridctl.common.job_folder import JOBS, JobFolder
 from gridctl.errors import UsageError
-from gridctl.launch import address, banner, jobs, request, settings, site
+from gridctl.launch import address, banner, jobs, levels, request, settings, site
 from gridctl.launch import script as scripts
 from gridctl.launch.gathering import Launch, gather
 from gridctl.launch.node import Node
@@ -27,6 +29,7 @@ from gridctl.launch.notices import LaunchFailed, folder_problem, say
 from gridctl.launch.processes import Signals, adopt_orphans
 from gridctl.launch.records import Applicant, Seat, Start, start_file
 from gridctl.launch.runners import rank_variables
+from gridctl.model.recovery.protection import AUTO
 
 #: In a site's fleet, a name gets a suffix and the user's number.
 _NAME_CHARS_MAX = 43
@@ -46,6 +49,7 @@ class Options:
     notify: str = ""
     node_check: str = ""
     framework: bool | None = None  #: None: by the script's imports
+    protect: str = ""  #: a level, or "auto"; "": as the policy says
     restarts: Mapping[str, str] = field(default_factory=dict)  #: options of `gridagent exec` -> their values
     ignored: tuple[str, ...] = ()  #: torchrun's flags that were given and have no effect
 
@@ -56,6 +60,10 @@ def check(options: Options) -> None:
         raise UsageError(f"--job: {flaw}")
     if len(options.wish.name) > _NAME_CHARS_MAX:
         raise UsageError(f"--job: a name may have at most {_NAME_CHARS_MAX} characters")
+    if options.protect not in ("", AUTO, *LEVELS):
+        raise UsageError(
+            f"invalid --protect {options.protect[:40]!a}: give auto, restart, checkpoint or live"
+        )
     if options.notify:
         settings.receiver_for(options.notify)
     parser = argparse.ArgumentParser()
@@ -103,6 +111,8 @@ def run(options: Options) -> int:
         if seat.position:
             port.close()
         ending = node.run()
+    if ending.status == 0 and ending.speaker == seat.node:  # nothing will ever resume from them
+        shutil.rmtree(job.saves, ignore_errors=True)
     if not launch.place.shares_log or ending.speaker == seat.node:
         say(*banner.last_lines(job.name, ending))
     if launch.place.scheduler == "slurm" and ending.status == EXIT_REQUEUE and not seat.position:
@@ -113,9 +123,10 @@ def run(options: Options) -> int:
 def _resolve(options: Options) -> Launch:
     flags = options.rendezvous
     script = scripts.inspect(options.command, os.environ)
-    if options.framework is not None and script.framework != scripts.SESSION:
-        found = script.framework.removeprefix(scripts.UNKNOWN) or "its trainer"
-        script = replace(script, framework=found if options.framework else "")
+    if options.framework is not None and script.framework != SESSION:
+        script = replace(script, framework=(script.framework or scripts.UNKNOWN) if options.framework else "")
+    elif options.protect in (CHECKPOINT, LIVE) and not script.framework:  # a library may make the trainer
+        script = replace(script, framework=scripts.UNKNOWN)
     if not (flags.nnodes or flags.standalone) and (why := why_place_is_lost(os.environ)):
         raise UsageError(why)
     place = request.find_place(flags, os.environ, socket.gethostname(), f"{script.digest} {options.wish}")
@@ -143,6 +154,7 @@ def _resolve(options: Options) -> Launch:
         master_port=flags.master_port,
         notify=options.notify,
         node_check=options.node_check,
+        protect=options.protect or (LIVE if options.framework else ""),
     )
 
 
@@ -159,7 +171,7 @@ def _address(options: Options, launch: Launch) -> str:
 
 def _runner_options(options: Options, launch: Launch) -> list[str]:
     words = ["--auto-resume", *(f"{option}={value}" for option, value in options.restarts.items())]
-    if launch.script.framework and not launch.script.lacks_agent:
+    if launch.script.framework:
         words.append("--auto")
     if sizes := launch.place.sizes:
         words += [f"--nnodes={sizes.text}", f"--any-size={'yes' if sizes.any_size else 'no'}"]
@@ -180,10 +192,7 @@ def _prepare(
     elif not (launch.place.shares_log and seat.position):
         notifies = bool(launch.notify) or (launch.top / "notify.toml").exists()
         restarts_max = int(options.restarts["--max-restarts"])
-        lines = banner.first_lines(
-            launch, job.name, start, is_continued=seat.start > 1, restarts_max=restarts_max, notifies=notifies
-        )
-        say(*lines)
+        say(*banner.first_lines(launch, job.name, start, restarts_max=restarts_max, notifies=notifies))
     program = [launch.script.python, "-P", "-m", "gridagent", "exec", f"--job={job.name}"]
     program += _runner_options(options, launch)
     if not start.may_have_checkpoint:
@@ -196,4 +205,5 @@ def _prepare(
         run_id=options.rendezvous.rdzv_id or job.name,
         role=options.role,
     )
+    environ |= levels.rank_variables(job, seat.start, start, launch.script.framework)
     return Node(launch, job, seat, start, own_address, program, environ, signals)

@@ -11,8 +11,9 @@ from collections.abc import Mapping, Sequence
 from gridagent.launcher.relay import NOTICES, Witness
 from gridagent.launcher.runner.tree import descendants
 from gridagent.wire.exits import EXIT_LEFT, EXIT_REQUEUE
+from gridagent.wire.levels import RESTART
 from gridctl.common.job_folder import Ending, JobFolder
-from gridctl.launch import parts, verdicts
+from gridctl.launch import banner, levels, parts, verdicts
 from gridctl.launch.gathering import Launch
 from gridctl.launch.leader import Leader
 from gridctl.launch.membership import Membership
@@ -72,6 +73,9 @@ class Node:
         self._kill_s: float | None = None  #: when runners that were told to end are killed
         self._done_s: float | None = None  #: since when all runners have exited
         self._url = ""
+        #: The level that the job's log has named last.
+        self._level = RESTART if start.level == RESTART or not launch.script.framework else ""
+        self._kept = ""  #: the level at which the job has been told to stay
         self._witness = Witness(own_session=True)
 
     def run(self) -> Ending:
@@ -104,6 +108,7 @@ class Node:
         while True:
             self._pass_signals_on(membership)
             self._runners.poll()
+            self._announce_levels()
             self._tend_agent()
             own = self._report(membership)
             membership.report(own)
@@ -113,6 +118,18 @@ class Node:
             timeout_s = _EAGER_TICK_S if is_starting else _TICK_S
             if select.select([self._signals.pipe, *self._runners.pipes], [], [], timeout_s)[0]:
                 time.sleep(_EAGER_TICK_S / 5)  # a runner closes its pipe a moment before it can be waited for
+
+    def _announce_levels(self) -> None:
+        """Say what the ranks have reported that protects the job, and keep a step down that has helped."""
+        for level in self._runners.take_levels():
+            lowering = level.lowering
+            if lowering and lowering.is_confirmed and lowering.level not in (self._start.level, self._kept):
+                self._kept = lowering.level
+                levels.keep_lowering(self._job, lowering)
+                say(banner.own_fault_line(self._job.name, lowering))
+            if level.in_effect[0] != self._level:
+                self._level = level.in_effect[0]
+                say(*banner.level_lines(level))
 
     def _tend_agent(self) -> None:
         if (agent := self._agent) is None:

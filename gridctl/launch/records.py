@@ -63,6 +63,10 @@ class Start(msgspec.Struct, frozen=True, kw_only=True):
     may_have_checkpoint: bool
     notes: list[str]  #: for the first lines: whether it continues an earlier start, and what it had to change
     training_nodes: int = 0  #: the first so many of `nodes`; 0: as many as --nnodes says
+    level: str = "live"  #: the highest that its ranks may have
+    level_why: str = ""
+    lowering: str = ""  #: the `Lowering` that keeps it there, as JSON
+    save_every: str = ""  #: as `gridagent_levels.SAVE_EVERY`
 
 
 class Stop(msgspec.Struct, frozen=True):

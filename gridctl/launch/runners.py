@@ -6,8 +6,11 @@ import subprocess
 import time
 from collections.abc import Mapping, Sequence
 
+import msgspec
+
 from gridagent.launcher.relay import NOTICES
-from gridagent.wire.runner import HAS_ROSTER, LAUNCHED, STATE_PIPE
+from gridagent.wire.levels import LevelStatus
+from gridagent.wire.runner import HAS_LEVEL, HAS_ROSTER, LAUNCHED, STATE_PIPE
 from gridctl.launch.notices import say
 from gridctl.launch.records import RunnerExit, Start
 
@@ -58,6 +61,8 @@ class _Runner:
         self.failure: tuple[float, int] | None = None
         self.was_signalled = False
         self.has_roster = False
+        self.levels: list[LevelStatus] = []  #: that it has reported as rank 0, and nobody has taken yet
+        self._unread = b""
         self.pipe, writer = os.pipe()
         os.set_blocking(self.pipe, False)
         try:
@@ -75,9 +80,13 @@ class _Runner:
 
     def read(self) -> None:
         with contextlib.suppress(BlockingIOError):
-            for line in os.read(self.pipe, 1 << 16).decode().splitlines():
+            *lines, self._unread = (self._unread + os.read(self.pipe, 1 << 16)).split(b"\n")
+            for line in map(bytes.decode, lines):
                 if line == HAS_ROSTER:
                     self.has_roster = True
+                    continue
+                if line.startswith(HAS_LEVEL):
+                    self.levels.append(msgspec.json.decode(line.removeprefix(HAS_LEVEL), type=LevelStatus))
                     continue
                 self.state, status = line.split()
                 self.failure = (time.time(), int(status)) if self.state == "failed" else None
@@ -103,6 +112,7 @@ class Runners:
         self._replacements = [0] * self._count
         self.exits: list[RunnerExit] = []
         self.has_roster = False  #: one of them has had one
+        self._levels: list[LevelStatus] = []
 
     @property
     def pipes(self) -> list[int]:
@@ -134,6 +144,8 @@ class Runners:
             status = runner.process.poll()
             runner.read()
             self.has_roster = self.has_roster or runner.has_roster
+            self._levels += runner.levels
+            runner.levels = []
             if status is None:
                 continue
             os.close(runner.pipe)
@@ -143,6 +155,12 @@ class Runners:
             shell_status = 128 - status if status < 0 else status
             has_finished, never_started = runner.state == "finished", not (runner.state or runner.is_spare)
             self.exits.append(RunnerExit(shell_status, has_finished, runner.was_signalled, never_started))
+
+    def take_levels(self) -> list[LevelStatus]:
+        """Return what rank 0 has reported of its level since the last call, if it runs on this node."""
+        levels = self._levels
+        self._levels = []
+        return levels
 
     def send_signal(self, number: int) -> None:
         """Pass a signal on. USR1 and USR2 would kill a runner that is still starting, so it gets neither."""

@@ -16,12 +16,12 @@ from pathlib import Path
 
 from gridagent.common.script import is_direct, is_python, script_args
 from gridagent.launcher.command import starts_launcher
-from gridagent.launcher.hook import is_own_python, with_hook
+from gridagent.launcher.hook import is_own_python
 from gridagent.local.environment import ALWAYS_COMPARED
+from gridagent.wire.levels import SESSION
 from gridctl import __version__
 from gridctl.errors import UsageError
 
-SESSION = "Session"
 #: For a wrapper or a library, whose process shows only at run time whether it has an adapter or a `Session`.
 UNKNOWN = "unknown"
 #: Package -> the trainer with an adapter that it has or builds on.
@@ -35,6 +35,7 @@ _FRAMEWORKS = {
 }
 #: Many libraries also name a framework in the extras for their own tests.
 _TRAINING_EXTRAS = ("torch", "train")
+_TRAINER = re.compile("Trainer|LightningCLI")
 _CONFIG_ENDINGS = (".yaml", ".yml", ".toml", ".gin", ".cfg", ".ini")
 _FILES_MAX, _FILE_BYTES_MAX = 300, 4 << 20
 _PROBE_S = 120.0
@@ -52,7 +53,6 @@ class Script:
         str  #: Trainer, Lightning, torchtitan, `SESSION`, `UNKNOWN`, or "" if its ranks can only be restarted
     )
     python: str  #: the interpreter for its runners
-    lacks_agent: bool = False  #: the script's own Python neither has this gridagent nor can borrow it
 
     @property
     def python_with_torch(self) -> str:
@@ -106,16 +106,14 @@ def inspect(command: list[str], environ: Mapping[str, str]) -> Script:
     sources = _own_sources(entries, words[1] if is_module else "", environ)
     files = {str(path): content for path, (content, _) in sources.items()}
     files |= {path: content for path in _named_files(command) if (content := _content(Path(path)))}
-    python, has_agent = _runners_python(command[0], environ) if words else (sys.executable, True)
     patterns = "|".join(pattern.replace("*", ".*") for pattern in ALWAYS_COMPARED)
     return Script(
         command=command,
         name=re.sub("[^A-Za-z0-9_.-]+", "_", name)[:36].strip("._-") or "job",
         files={os.path.relpath(path): hashlib.sha256(data).hexdigest()[:16] for path, data in files.items()},
         variables={key: value for key, value in environ.items() if re.fullmatch(patterns, key)},
-        framework=(_framework(sources) or ("" if words else UNKNOWN)) if has_agent else "",
-        python=python,
-        lacks_agent=not has_agent,
+        framework=_framework(sources) or ("" if words else UNKNOWN),
+        python=_runners_python(command[0], environ) if words else sys.executable,
     )
 
 
@@ -133,16 +131,12 @@ def count_ranks(text: str, python: str) -> int:
     return int(done.stdout.split()[-1])
 
 
-def _runners_python(program: str, environ: Mapping[str, str]) -> tuple[str, bool]:
-    """Return the Python for the runners, and whether `program` has this gridagent or can borrow it."""
-    if _has_this_agent(program, environ):
-        return shutil.which(program) or sys.executable, True
-    return sys.executable, _has_this_agent(program, with_hook(environ, None))
-
-
-def _has_this_agent(program: str, environ: Mapping[str, str]) -> bool:
+def _runners_python(program: str, environ: Mapping[str, str]) -> str:
+    """Return the Python for the runners: the script's own if that has this gridagent."""
     code = "import gridagent; print(gridagent.__version__)"
-    return is_own_python(program) or _run_python(program, code, environ).stdout.strip() == __version__
+    if is_own_python(program) or _run_python(program, code, environ).stdout.strip() == __version__:
+        return shutil.which(program) or sys.executable
+    return sys.executable
 
 
 def _run_python(
@@ -222,14 +216,19 @@ def _own_sources(
     return found
 
 
-def _imports(content: bytes) -> Iterator[tuple[int, str]]:
-    """Yield the level and the dotted name of everything that a source imports."""
+def _nodes(content: bytes) -> Iterator[ast.AST]:
+    """Yield the parts of a source; none if it is invalid, since the rank's own Python will say so."""
     try:
         with warnings.catch_warnings(action="ignore"):
             tree = ast.parse(content)
-    except (SyntaxError, ValueError, RecursionError):  # the rank's own Python will say what is wrong
+    except (SyntaxError, ValueError, RecursionError):
         return
-    for node in ast.walk(tree):
+    yield from ast.walk(tree)
+
+
+def _imports(content: bytes) -> Iterator[tuple[int, str]]:
+    """Yield the level and the dotted name of everything that a source imports."""
+    for node in _nodes(content):
         if isinstance(node, ast.Import):
             yield from ((0, alias.name) for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -240,7 +239,7 @@ def _framework(sources: Mapping[Path, tuple[bytes, set[str]]]) -> str:
     imported = {name for _, names in sources.values() for name in names}
     if any(name.startswith("gridagent.train") for name in imported):
         return SESSION
-    has_trainer = any(b"Trainer" in content or b"LightningCLI" in content for content, _ in sources.values())
+    has_trainer = any(_names_trainer(content) for content, _ in sources.values())
     packages = {name.partition(".")[0] for name in imported}
     found = [framework for package, framework in _FRAMEWORKS.items() if package in packages]
     # Lightning and torchtitan scripts often take only their models from transformers.
@@ -248,6 +247,16 @@ def _framework(sources: Mapping[Path, tuple[bytes, set[str]]]) -> str:
         return found[-1]
     libraries = packages - sys.stdlib_module_names - {"transformers"}
     return UNKNOWN if any(map(_builds_on_framework, _distributions(libraries))) else ""
+
+
+def _names_trainer(content: bytes) -> bool:
+    """Return whether a source has a trainer in its code, and not only in a comment or a docstring."""
+    if not _TRAINER.search(content.decode(errors="replace")):
+        return False
+    nodes = list(_nodes(content))
+    docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+    words = (value for node in nodes if node not in docstrings for _, value in ast.iter_fields(node))
+    return any(isinstance(word, str) and _TRAINER.search(word) for word in words)
 
 
 def _distributions(packages: set[str]) -> set[str]:

@@ -10,6 +10,7 @@ from gridctl.common import shared_files
 from gridctl.common.job_folder import JobFolder
 from gridctl.errors import UsageError
 from gridctl.home import Home
+from gridctl.model.recovery.protection import Protect
 
 _MAIL_ADDRESS = re.compile(r"(?:mailto:)?([^@\s:/]+@[^@\s:/]+)")
 
@@ -19,17 +20,22 @@ def toml(values: Mapping[str, object]) -> str:
     return "".join(f"{key} = {json.dumps(value, ensure_ascii=False)}\n" for key, value in values.items())
 
 
-def check(top: Path) -> None:
-    """Raise `ConfigError` for a mistake in the folder's files, with which the controller could not start."""
+def check(top: Path) -> list[Protect]:
+    """Return the policy's `[[protect]]` tables.
+
+    Raises `ConfigError` for a mistake in the folder's files, with which the controller could not start.
+    """
+    tables: list[Protect] = []
     policy_text = (top / "policy.toml").read_bytes() if "policy.toml" in shared_files.names(top) else b""
     if re.search(rb"(?m)^\s*[^#\s]", policy_text):  # loading takes a while, and most have only comments
         from gridctl.config.files import load_policy
 
-        load_policy(Home.at(top))
+        tables = list(load_policy(Home.at(top)).protect)
     if (top / "notify.toml").exists():
         from gridctl.notify.config import load
 
         load(top / "notify.toml")
+    return tables
 
 
 def receiver_for(target: str) -> dict[str, object]:

@@ -9,6 +9,7 @@ from typing import NoReturn
 
 from gridagent.errors import AgentError
 from gridagent.home import DEFAULT_HOME, Home
+from gridagent.wire.levels import LEVEL, LEVELS
 from gridctl.launch.gathering import Launch
 from gridctl.launch.notices import NOTIFY_IGNORED, say
 
@@ -66,5 +67,7 @@ def become_pod_launcher(launch: Launch, runner_options: Sequence[str]) -> NoRetu
         os.environ["MASTER_ADDR"] = launch.master_addr
     if launch.master_port:
         os.environ["MASTER_PORT"] = str(launch.master_port)
+    if launch.protect in LEVELS:
+        os.environ[LEVEL] = launch.protect
     sys.stderr.flush()
     os.execv(script.python, [script.python, *words])

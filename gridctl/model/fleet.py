@@ -19,6 +19,7 @@ from gridagent.wire import (
     Seat,
     SpareStatus,
 )
+from gridagent.wire.levels import lowest
 from gridagent.wire.runner import Split
 from gridagent.wire.sizes import Sizes
 from gridctl.model.recovery.quorum import Quorum, Voice, job_state, quorum_of
@@ -171,9 +172,18 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
         return next((rank.protection.skips for rank in ranks if rank.protection.skips is not None), [])
 
     @property
+    def level(self) -> str:
+        """The lowest level of protection that a rank reports; "" if its launcher gives it none."""
+        active = [rank for rank in self.ranks if rank.state in ACTIVE_STATES]
+        return lowest(*(rank.protection.level for rank in active or self.ranks))
+
+    @property
     def restart_facts(self) -> list[tuple[str, str]]:
-        """Return labels and texts about the job's size, restarts and skipped steps."""
+        """Return labels and texts about the job's level, size, restarts and skipped steps."""
         facts = []
+        if level := self.level:
+            why = next(r.protection.level_why for r in self.ranks if r.protection.level == level)
+            facts.append(("level", f"{level}: {why}" if why else level))
         if sizes := self.sizes:
             ranks = self.world_size - len(self.absent)
             facts.append(("size", f"{ranks} of {sizes.full_ranks} ranks, within --nnodes {sizes.text}"))

@@ -30,11 +30,3 @@ def is_shell(program: str) -> bool:
 def is_direct(argv: Sequence[str]) -> bool:
     """Return whether a command is `python SCRIPT ...` or `python -m MODULE ...`."""
     return bool(script_args(argv)) and is_python(argv[0])
-
-
-def with_auto(argv: Sequence[str]) -> list[str]:
-    """Return the command line that runs `python ...` under `gridagent.train.auto`; [] for any other."""
-    if not is_direct(argv):
-        return []
-    words = script_args(argv)
-    return [*argv[: -len(words)], "-m", "gridagent.train.auto", *words]

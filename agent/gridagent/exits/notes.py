@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from gridagent.exits.process import catches
+from gridagent.launcher.site.gridagent_levels.signals import has_native_handler
 from gridagent.users.claims import SECONDS_MAX
 from gridagent.users.untrusted import read_start
 
@@ -120,11 +120,6 @@ def read_file(path: Path, uid: int | None = None) -> bytes:
 def _create(path: Path) -> int:
     path.parent.mkdir(mode=0o700, exist_ok=True)
     return os.open(path, _APPEND, 0o600)
-
-
-def has_native_handler(number: int) -> bool:
-    """Return whether a handler that Python does not know of, perhaps `faulthandler`'s own, is installed."""
-    return catches("self", number) and not callable(signal.getsignal(number))
 
 
 def _mute_in_children(descriptor: int) -> None:

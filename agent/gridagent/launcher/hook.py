@@ -53,6 +53,7 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=True):
     place: dict[str, str] = {}  #: A wrapper's rank variables, until one of its processes has joined the job.
     program: str = ""  #: of a spare: the `program_key` of the job's ranks
     park: list[str] = []  #: Until the spare is parked: the arguments of `gridagent` that park it.
+    adapts: bool = False  #: The first Python is the rank, and gets the adapters or callbacks of its level.
 
     def to_text(self) -> str:
         return json.dumps(msgspec.to_builtins(self))  # msgspec's JSON refuses a path that is not UTF-8
@@ -115,6 +116,14 @@ def with_hook(
         place["LOCAL_WORLD_SIZE"] = str(local_world_size({**environ, **place}))
     settings = Settings(sys.implementation.cache_tag, lent_folders(), wrapper, place, program, list(park))
     return with_site({**environ, HOOK: settings.to_text()})
+
+
+def for_rank(environ: Mapping[str, str], wrapper: Wrapper | None) -> dict[str, str]:
+    """Return the environment of a rank's command. Below a wrapper, the hook finds the rank by itself."""
+    environ = with_hook(environ, wrapper)
+    if wrapper is None and environ.get("GRIDAGENT_AUTO") == "1":
+        environ[HOOK] = msgspec.structs.replace(read_settings(environ), adapts=True).to_text()
+    return environ
 
 
 def with_site(environ: Mapping[str, str]) -> dict[str, str]:

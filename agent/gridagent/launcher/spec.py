@@ -9,7 +9,6 @@ import msgspec
 
 from gridagent.common.notice import print_notice
 from gridagent.common.redact import is_secret
-from gridagent.common.script import with_auto
 from gridagent.errors import AgentError
 from gridagent.home import PODS_FOLDER, AgentConfig, Home
 from gridagent.host.fsync import write_file
@@ -155,11 +154,6 @@ def place_in_job(*, or_alone: bool = False) -> tuple[int, int, int]:
             " `gridagent exec` for each rank, e.g. with srun or torchrun --no-python"
         ) from None
     return rank, world_size, local_rank
-
-
-def command_to_run(argv: list[str]) -> list[str]:
-    """Apply GRIDAGENT_AUTO to a direct command. Below a wrapper the hook does that."""
-    return (os.environ.get("GRIDAGENT_AUTO") == "1" and with_auto(argv)) or argv
 
 
 def register(home: Home, config: AgentConfig, job: str, argv: list[str]) -> dict[str, str]:

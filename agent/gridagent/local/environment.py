@@ -17,6 +17,7 @@ from gridagent.exits import process
 from gridagent.launcher.detect import SUPERVISED, describe_launcher
 from gridagent.launcher.notices import CONTACT
 from gridagent.launcher.runner.options import VARIABLES as RESTART_VARIABLES
+from gridagent.launcher.site.gridagent_levels import VARIABLES as LEVEL_VARIABLES
 from gridagent.wire import LaunchSpec, PodRef, Seat, exits
 from gridagent.wire.preemption import AUTO_RESUME
 from gridagent.wire.runner import LAUNCHED, SKIP_STEPS
@@ -49,6 +50,7 @@ JOB_VARIABLES = (
     *("GRIDAGENT_HOLD_S", "GRIDAGENT_CUDA_INNER", "GRIDAGENT_TENANT", "GRIDAGENT_AUTO"),
     *("GRIDAGENT_RECOVERY", AUTO_RESUME),
     *RESTART_VARIABLES,
+    *LEVEL_VARIABLES,
     ATTEMPT,
     SKIP_STEPS,
     FIRST_BATCH,

@@ -16,6 +16,7 @@ from gridagent.launcher.hook import root_folder
 from gridagent.users.accounts import Accounts
 from gridagent.users.rights import guest_uid
 from gridagent.wire import Gpu, Hello, Owner, Progress, Protection, RankStatus, SpareStatus, StepEntry
+from gridagent.wire.levels import LevelReport
 from gridagent.wire.protection import Restarts
 from gridagent.wire.runner import RunnerStatus, Split
 
@@ -235,14 +236,15 @@ def _no_loss(loss: float | None) -> str:
     return "none" if loss is None else "" if math.isfinite(loss) else str(loss)
 
 
-def _restarts_of(runner: RunnerStatus) -> Restarts:
-    return Restarts(runner.restarts, runner.restarts_max, runner.attempt, runner.sizes)
+def _with_runners_word(protection: Protection, runner: RunnerStatus) -> Protection:
+    restarts = Restarts(runner.restarts, runner.restarts_max, runner.attempt, runner.sizes)
+    level, why = runner.level.in_effect if runner.level else ("", "")
+    return replace(protection, restarts=restarts, level=level, level_why=why)
 
 
 def with_restarts(rank: RankStatus, runner: RunnerStatus) -> RankStatus:
     """Add what only the runner above a rank's process knows."""
-    protection = replace(rank.protection, restarts=_restarts_of(runner))
-    return replace(rank, protection=protection)
+    return replace(rank, protection=_with_runners_word(rank.protection, runner))
 
 
 def sessionless_rank(runner: RunnerStatus) -> RankStatus | None:
@@ -251,6 +253,9 @@ def sessionless_rank(runner: RunnerStatus) -> RankStatus | None:
         return None
     runs = runner.state in ("running", "cancelled") and not runner.gone
     step, loss = runner.activity.step, runner.activity.loss
+    report = runner.level.report if runner.level else LevelReport()
+    # Megatron-LM leaves a NaN out of its line. A framework's callback may just not know the loss.
+    is_left_out = bool(step) and loss is None and not report.step
     return RankStatus(
         job=runner.job,
         rank=runner.rank,
@@ -260,11 +265,11 @@ def sessionless_rank(runner: RunnerStatus) -> RankStatus | None:
         epoch=0,
         step=step,
         loss=loss,
-        no_loss="" if step and loss is None else _no_loss(loss),  # Megatron-LM leaves a NaN out of its line
+        no_loss="" if is_left_out else _no_loss(loss),
         connected=runs and runner.connected,
         state="training" if runs else "finished" if runner.state == "finished" else "lost",
         gpus=runner.gpus,
-        protection=Protection(sessionless=True, restarts=_restarts_of(runner)),
+        protection=_with_runners_word(Protection(sessionless=True, trouble=report.trouble), runner),
         seat=runner.seat,
         owner=runner.owner,
         split=runner.activity.split,

@@ -3,6 +3,7 @@
 import os
 
 from gridagent.common.log_level import set_up_agent_log
+from gridagent.launcher.site.gridagent_levels import workers
 from gridagent.train.collectives import backend, batched_p2p, functional, object_collectives
 from gridagent.train.collectives.failures import StepAborted
 from gridagent.train.collectives.group import GroupError
@@ -11,7 +12,6 @@ from gridagent.train.errors import SessionError
 from gridagent.train.frameworks import enable
 from gridagent.train.frameworks.accelerate import AccelerateSession
 from gridagent.train.output_guard import hold_outputs_if_resuming
-from gridagent.train.preemption import workers
 from gridagent.train.quorum import without_agent
 from gridagent.train.session import Session
 from gridagent.train.state.inventory import StateError

@@ -3,8 +3,6 @@
 import atexit
 import contextlib
 import functools
-import gc
-import io
 import os
 import signal
 import sys
@@ -17,6 +15,7 @@ from gridagent.common.notice import print_notice
 from gridagent.common.redact import redacted_text
 from gridagent.exits import notes
 from gridagent.launcher.pod.reports import report_now
+from gridagent.launcher.site.gridagent_levels.signals import flush_files
 from gridagent.local.environment import EXIT_REQUEUE, release_exit_status
 from gridagent.local.program import end_wrapper
 from gridagent.network.bundle import finish_sending
@@ -51,14 +50,6 @@ def end_process(runtime: Runtime, reason: str, status: int, why: str = "") -> No
     if not status:
         end_wrapper()
     os._exit(status or release_exit_status())
-
-
-def flush_files() -> None:
-    """Flush every file that the script has left open."""
-    for found in gc.get_objects():
-        if type(found) in (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom):
-            with contextlib.suppress(OSError, ValueError, RuntimeError):
-                found.flush()
 
 
 def close_at_exit() -> None:

@@ -31,6 +31,7 @@ from gridagent.common.notice import print_notice
 from gridagent.common.plural import plural
 from gridagent.launcher.hook import read_settings
 from gridagent.launcher.pod.reports import RankReport, keep_reporting
+from gridagent.launcher.site.gridagent_levels.report import tell
 from gridagent.local.environment import hold_s, resumes_by_itself
 from gridagent.local.names import job_name_error
 from gridagent.local.surroundings import seal
@@ -74,6 +75,7 @@ from gridagent.train.step_reports import StepReporter, as_number
 from gridagent.train.supervisors import REPORTER
 from gridagent.train.support import untested
 from gridagent.train.warm_up import WarmUp
+from gridagent.wire.levels import RESTART, SESSION, level_of
 from gridagent.wire.quorum import is_wanted
 from gridagent.wire.sizes import SizeLimits
 
@@ -150,6 +152,7 @@ class Session:
         CONTEXT.session = self  # from here on the link's thread calls into the session
         CONTEXT.is_catching_up = False
         self._connect(unsupported_reason)
+        tell(level=level_of(os.environ) if runtime.link else RESTART, framework=SESSION)
         if resumes_by_itself():
             self._preemptions.watch()
         close_at_exit()

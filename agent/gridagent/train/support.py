@@ -7,18 +7,10 @@ from importlib import metadata
 from typing import Any
 
 from gridagent.common.notice import print_notice
+from gridagent.launcher.site.gridagent_levels import RESTART
+from gridagent.launcher.site.gridagent_levels.report import tell
+from gridagent.launcher.site.gridagent_levels.stack import is_tested
 from gridagent.local.environment import ATTEMPT
-
-#: The rows of docs/reference/frameworks.md. Any other release is trusted once a proof has passed.
-TESTED = {
-    "transformers": ("4.57", "5.0", "5.27"),
-    "accelerate": ("1.0", "1.16"),
-    "lightning": ("2.2", "2.5", "2.6"),
-    "pytorch_lightning": ("2.2", "2.5", "2.6"),
-    "torchtitan": ("0.2.2",),  # its patch releases rearrange the trainer too
-    "deepspeed": ("0.20",),
-    "megatron.core": ("0.16",),
-}
 
 
 class Notices:
@@ -50,6 +42,7 @@ class Notices:
             restarts = ". gridctl still restarts it"
         else:
             restarts = ". --max-restarts adds restarts"
+        tell(level=RESTART, why=why)
         self.show(f"WARNING: training continues without handover: {why}{restarts}")
 
 
@@ -62,7 +55,7 @@ def untested(*packages: str) -> str:
     """Return the first of these packages, with its version, that is not among the tested ones; or ""."""
     for package in packages:
         version = version_of(package)
-        if not any(f"{version}.".startswith(f"{tested}.") for tested in TESTED[package]):
+        if not is_tested(package, version):
             return f"{package} {version}"
     return ""
 

@@ -155,6 +155,9 @@ class Protection(Message):
     moves_shares: bool = False  #: it and its agent follow `Member.shares`
     sessionless: bool = False  #: its runner reports it, since it has no `Session`, or none yet
     restarts: Restarts | None = None  #: set by its agent; None: it has no runner
+    #: Set by its agent: its level of protection, and why that is not "live". "": its launcher gave it none.
+    level: str = ""
+    level_why: str = ""
     #: Digest of its script, arguments, groups and trained parameters. "": it or its agent has no shadow
     #: steps.
     structure: str = ""

@@ -7,6 +7,7 @@ from typing import Annotated
 
 import msgspec
 
+from gridagent.wire.levels import LevelStatus, Lowering
 from gridagent.wire.maintenance import Seat
 from gridagent.wire.message import Count, Message
 from gridagent.wire.owner import Owner
@@ -20,6 +21,8 @@ MAX_RESTARTS = "GRIDAGENT_MAX_RESTARTS"
 LAUNCHED, STATE_PIPE = "GRIDAGENT_LAUNCHED", "GRIDAGENT_STATE_PIPE"
 #: A line in that pipe: the runner has got a roster.
 HAS_ROSTER = "roster"
+#: The first word of a line in that pipe from rank 0's runner. A `LevelStatus` follows, as JSON.
+HAS_LEVEL = "level"
 #: The steps that a restarted rank skips, separated by commas.
 SKIP_STEPS = "GRIDAGENT_SKIP_STEPS"
 #: Its `Launcher.name`.
@@ -49,6 +52,8 @@ class Failure(Message):
     #: the error, its next lines, and the errors that it was raised from. Since 0.3 these decide, not `kind`
     lines: list[str] = []
     storage: str = ""  #: what was wrong with the job's folders just after it
+    is_from_agent: bool = False  #: gridagent's code has raised it, or has crashed
+    is_through_agent: bool = False  #: gridagent's code has called what did
 
 
 class Split(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -127,6 +132,7 @@ class RunnerStatus(Message):
     sizes: Sizes | None = None  #: None: the job's size never changes
     startup_s: float = 0.0  #: the longest that a rank of it took to have a `Session`; 0: none had one
     last_startup_s: float = 0.0  #: that of its latest rank, which may have begun in a warm Python
+    level: LevelStatus | None = None  #: None: its launcher has given it no level, so it has the highest
     # The agent sets these.
     id: str = ""
     pid: int = 0
@@ -202,6 +208,7 @@ class Start(Message):
     resume: bool = False  #: wait for one of gridctl's checkpoints
     skips: list[int] | None = None  #: as in `Protection`; None: the command gets no `SKIP_STEPS`
     first_batch: FirstBatch | None = None
+    lowering: Lowering | None = None  #: the job's last step down
 
 
 def runner_of(spare: str) -> str:

@@ -176,6 +176,8 @@ JOBS = (
     Column("step", lambda j: j.step),
     Column("nodes", lambda j: sorted({rank.node for rank in j.ranks})),
 )
+#: Shown if a job has one, as those of `gridctl launch` do.
+LEVEL = Column("level", lambda j: j.level)
 #: Shown while a job that has ended is listed.
 ENDED = Column("ended_why", lambda j: j.ended_why, wraps=True, label="first exit")
 
@@ -323,7 +325,9 @@ def jobs(
         if not name:
             empty = ended or "no jobs: `gridagent exec --job NAME -- ...` starts a rank"
             is_wanted = output is Format.table and any(job.ended_why for job in found)
-            return listing(found, (JOBS[0], state, *JOBS[2:], *([ENDED] if is_wanted else [])), empty, where)
+            levels = [LEVEL] if output is Format.table and any(job.level for job in found) else []
+            columns = (JOBS[0], state, *JOBS[2:], *levels, *([ENDED] if is_wanted else []))
+            return listing(found, columns, empty, where)
         by_name = {job.name: job for job in found}
         job = by_name.get(job_names.full_name(name, by_name))
         if job is None:

@@ -85,6 +85,13 @@ def launch(
         str,
         typer.Option("--continue", metavar="JOB", help="Continue this job, though the command has changed."),
     ] = "",
+    protect: Annotated[
+        str,
+        typer.Option(
+            metavar="LEVEL",
+            help="Use at most the level restart, checkpoint or live. Default: auto, the best that works.",
+        ),
+    ] = "",
     framework: Annotated[
         bool | None,
         typer.Option(
@@ -199,6 +206,7 @@ def launch(
         notify=notify,
         node_check=node_check,
         framework=framework,
+        protect=protect.strip().lower(),
         restarts={option: value for option, value in restarts.items() if value},
         ignored=tuple(context.meta["ignored"]),
     )

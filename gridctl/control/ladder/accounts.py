@@ -11,7 +11,7 @@ from gridctl.model import topics
 from gridctl.model.display import units
 from gridctl.model.display.digest import FaultRecord
 from gridctl.model.records import Note
-from gridctl.model.recovery.launches import launches
+from gridctl.model.recovery.launches import Launch, launches
 
 #: A new controller journals the records that its predecessor had no time for, up to this age.
 _OWED_S = 3600.0
@@ -43,6 +43,18 @@ def note_first_step(fleet: KnownFleet, record: StreamRecord) -> None:
     )
     with skip_if_refused(f"journaling the first step of {job}", repeats=True):
         fleet.state.write(note)
+
+
+def note_own_fault(fleet: KnownFleet, launch: Launch) -> None:
+    """Journal, once, that a job works at a lower level, so that its failure was gridctl's."""
+    lowering = launch.lowering
+    if lowering is None or not lowering.is_confirmed:
+        return
+    key = ("own-fault", launch.job, lowering.level)
+    if key not in fleet.state.journaled_keys:
+        text = f"{launch.job} works at the level {lowering.level}, and stays there: {lowering.text}"
+        with skip_if_refused(f"journaling the level of {launch.job}", repeats=True):
+            fleet.state.write(Note(job=launch.job, text=text, key=list(key)))
 
 
 def journal_recoveries(fleet: KnownFleet) -> None:

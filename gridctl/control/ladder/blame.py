@@ -1,4 +1,4 @@
-"""Find out by experiment whether a job fails because of a node or of its script."""
+"""Find out by experiment whether a job fails because of a node, of gridctl, or of its script."""
 
 import time
 from collections.abc import Iterable
@@ -9,12 +9,12 @@ from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.ladder import records
 from gridctl.control.maintenance.node_tests import NodeTests
-from gridctl.detect.job import repeats, troubles
+from gridctl.detect.job import own_faults, repeats, troubles
 from gridctl.detect.job.troubles import JobObservation
 from gridctl.journal.recoveries import LadderRecovery
 from gridctl.model.fleet import spares
 from gridctl.model.health.node_tests import PASSED, UNKNOWN
-from gridctl.model.recovery.ladder import Trouble
+from gridctl.model.recovery.ladder import LOWERS, Trouble
 from gridctl.model.recovery.launches import Runner
 
 #: The wait for each round of a node test. It is short: a plain bug must end its job within two minutes.
@@ -26,8 +26,8 @@ _STORAGE_FAILURES = 3
 class Blame:
     """Finds out, during one job's recoveries, whether a node or the script causes its failures.
 
-    It tests the job's nodes, and has the next attempt run without a suspect node. Its methods raise
-    `Refused`.
+    It tests the job's nodes, and has the next attempt run without a suspect node, or with less of gridctl in
+    its ranks. Its methods raise `Refused`.
     """
 
     def __init__(self, fleet: KnownFleet, monitor: IncidentMonitor, tests: NodeTests, job: str) -> None:
@@ -101,6 +101,28 @@ class Blame:
             return False
         text = f"{why}, but only on {node}: the next attempt runs without that node"
         records.note(self._state, self._job, "doubts", text, node=node)
+        return True
+
+    def suspects_gridctl(
+        self, recovery: LadderRecovery, trouble: Trouble, first: Trouble | None, observed: JobObservation
+    ) -> bool:
+        """Have the next attempt run one level lower, if gridctl could have caused the failure.
+
+        Returns whether the attempt will do so. `first` is the first of the failures that would be blamed on
+        the script; None if the job would be given up only because its restarts are used.
+        """
+        since_unix_s = (first or trouble).since_unix_s
+        row = [*(one for one in recovery.earlier if one.since_unix_s >= since_unix_s), trouble]
+        lowering = own_faults.lowering_for(
+            row,
+            [runner.of for runner in observed.holders.values() if runner.answers],
+            has_checkpoint=self._job in self._state.saved,
+            needs_evidence=first is None,
+        )
+        if lowering is None:
+            return False
+        text = f"gridctl may be the cause, so {self._job} is tried at the level {lowering.level}"
+        records.note(self._state, self._job, LOWERS, text, lowering=lowering)
         return True
 
     def bad_node(self, recovery: LadderRecovery, now: Trouble, observed: JobObservation) -> str:

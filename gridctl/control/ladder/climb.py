@@ -168,7 +168,7 @@ class Climb:
             text = f"unless it goes on by itself, it is restarted in {trouble.due_unix_s - time.time():.0f} s"
             self._note_wait(recovery, text)
             return False
-        if armed and self._undoes_growth(recovery, trouble, observed):
+        if armed and (recovery.lowering or self._undoes_growth(recovery, trouble, observed)):
             return await self._next_rung(recovery, trouble, observed)
         if trouble.kind == NOT_RESTORED and armed:
             self._fleet.checks.may_start(self._job)
@@ -351,11 +351,18 @@ class Climb:
         *,
         armed: bool,
     ) -> bool:
-        """Give up the job if it would only fail again, and return whether it was given up."""
+        """Give up the job if it would only fail again, unless gridctl may be the cause.
+
+        Returns whether it was given up, or is to be tried one level lower.
+        """
         launch = observed.launch
         first = verdict[1] if verdict else trouble
         is_spent = launch and launch.restarts >= launch.restarts_max and not trouble.is_outage
         is_spent = is_spent and not troubles.may_go_on_live(observed)
+        if armed and (verdict or is_spent):
+            self._fleet.checks.may_start(self._job)
+            if self._blame.suspects_gridctl(recovery, trouble, verdict[1] if verdict else None, observed):
+                return True
         if verdict:
             why = verdict[0]
         elif is_spent:
@@ -439,6 +446,7 @@ class Climb:
             self._job,
             recovery.incident,
             self._blame.bad_node(recovery, trouble, observed),
+            is_free=trouble.is_outage or recovery.lowering is not None,
         )
         for way, rung in self._ways(rungs, recovery, trouble, observed):
             counted = "restart" if way == "smaller" else way
@@ -471,7 +479,10 @@ class Climb:
             "smaller": ("smaller", partial(rungs.restart, may_shrink=True)),
         }
         may_be_live = self._fleet.policy.unattended and not (
-            recovery.doubted or recovery.ranks_before_growth or self._blame.failed_nodes(observed)
+            recovery.doubted
+            or recovery.lowering
+            or recovery.ranks_before_growth
+            or self._blame.failed_nodes(observed)
         )
         ways = troubles.ways(trouble, observed, is_fenced=self._is_fenced(), may_be_live=may_be_live)
         return [named[way] for way in ways]

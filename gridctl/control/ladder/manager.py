@@ -146,6 +146,7 @@ class Ladder:
         launch = observed.launch
         if launch is None or not launch.id or not launch.answering:
             return
+        accounts.note_own_fault(self._fleet, launch)
         absent = observed.job.absent if observed.job and observed.ranks else []
         states = [runner.of.state for runner in observed.holders.values()]
         is_saving = (job, "cancel") in self._tasks or _may_yet_save(observed, launch)

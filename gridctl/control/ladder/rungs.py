@@ -49,6 +49,7 @@ class Rungs:
         job: The job's name.
         incident: The incident to which the plans belong.
         bad_node: A node that still answers, but that the ranks should leave; "" for none.
+        is_free: A restart does not count against --max-restarts, since the script is not its cause.
     """
 
     def __init__(
@@ -60,6 +61,8 @@ class Rungs:
         job: str,
         incident: str,
         bad_node: str,
+        *,
+        is_free: bool = False,
     ) -> None:
         self._poll = poll
         self._ops = ops
@@ -67,6 +70,7 @@ class Rungs:
         self._observer = observer
         self._job = job
         self._bad_node = bad_node
+        self._is_free = is_free
         self._request = Request(job=job, incident=incident, who=PROPOSER)
 
     async def fence(self, trouble: Trouble) -> Plan:
@@ -114,7 +118,7 @@ class Rungs:
         """Start all ranks again; with `may_shrink`, as many as there is room for."""
         if (launch := self._observer.of(self._job).launch) is None:
             raise Refused("not-possible", f"{self._job} was started without --max-restarts")
-        if launch.restarts >= launch.restarts_max and not trouble.is_outage:
+        if launch.restarts >= launch.restarts_max and not self._is_free:
             raise Refused("restarts-used", f"all {launch.restarts_max} restarts of --max-restarts are used")
         plan = None
         if self._bad_node:

@@ -6,6 +6,7 @@ import time
 from msgspec.structs import replace
 
 from gridagent.wire import LaunchSpec, Protection
+from gridagent.wire.levels import lowest
 from gridctl.control.fleet.polling.inventory import awaits_test
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
@@ -57,6 +58,10 @@ async def plan_restart(inputs: Inputs, request: Request) -> Plan:
     check_lent(launch.job, placement.spares.values(), preview=inputs.preview)
     saved = fleet.state.saved.get(launch.job)
     may_have_ours = saved or (job and not job.sessionless) or any(r.of.resumes for r in launch.runners)
+    lowering = (recovery and recovery.lowering) or launch.lowering
+    if not launch.loads_our_checkpoints(lowering.level if lowering else _loaded_level(launch)):
+        may_have_ours = False
+        saved = saved if saved and saved.state == "told" else None
     catalog = await fleet.catalogs.of(launch.job) if may_have_ours else Catalog([])
     if request.before_step >= 0:
         resume = resume_before(request.before_step, launch, job, catalog, now_unix_s)
@@ -68,10 +73,26 @@ async def plan_restart(inputs: Inputs, request: Request) -> Plan:
     spec = await _spec(fleet.agents, launch) if placement.spares else None
     known = fleet.state.incidents.open_for(request.node, launch.job) if request.node else None
     incident = request.incident or (recovery.incident if recovery else known.id if known else new_id("i"))
-    counts = stalled and not (recovery and recovery.trouble.is_outage)
-    restart = Restart(request, launch, job, placement, resume, nodes, skips, stalled=stalled, counts=counts)
+    counts = stalled and not (recovery and (recovery.trouble.is_outage or recovery.lowering))
+    restart = Restart(
+        request,
+        launch,
+        job,
+        placement,
+        resume,
+        nodes,
+        skips,
+        stalled=stalled,
+        counts=counts,
+        lowering=lowering,
+    )
     plan = restart.plan(spec, fleet.policy, (new_id("p"), incident), now_unix_s)
     return gates.with_digest(adapt_to_drain(plan, fleet.state.incidents.get(incident)))
+
+
+def _loaded_level(launch: Launch) -> str:
+    """Return the level that the job's ranks have chosen, or else the highest that they may."""
+    return lowest(launch.allowed_level, *(level.report.loaded for level in launch.levels))
 
 
 async def _from_snapshots(inputs: Inputs, job: Job, resume: Resume, catalog: Catalog) -> Resume:

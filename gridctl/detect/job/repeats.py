@@ -28,7 +28,7 @@ def script_failure(trouble: Trouble, earlier: Sequence[Trouble]) -> tuple[str, T
         return _follows_script(trouble, earlier)
     if trouble.kind in _OUTSIDE:
         return None
-    own = [found for found in earlier if found.kind not in _OUTSIDE]
+    own = [found for found in earlier if found.kind not in _OUTSIDE and _counts_for(trouble, found)]
     if trouble.kind == "out_of_memory" and not _has_passed(trouble, own[-1] if own else None):
         return "it is out of memory", trouble
     if (
@@ -46,6 +46,16 @@ def script_failure(trouble: Trouble, earlier: Sequence[Trouble]) -> tuple[str, T
     if len(last) == _FAILURES_WITHOUT_PROGRESS and not has_progressed:
         return f"it failed {len(last)} times without progress", last[0]
     return None
+
+
+def _counts_for(trouble: Trouble, before: Trouble) -> bool:
+    """Return whether an earlier failure says anything of this one. At a higher level it may be ours."""
+    is_alike = (before.kind, before.signature, before.status) == (
+        trouble.kind,
+        trouble.signature,
+        trouble.status,
+    )
+    return before.level == trouble.level or is_alike
 
 
 def _follows_script(trouble: Trouble, earlier: Sequence[Trouble]) -> tuple[str, Trouble] | None:

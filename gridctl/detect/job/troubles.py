@@ -115,6 +115,7 @@ def find(observed: JobObservation, hangs: Hangs, *, early: bool = False) -> Trou
         found,
         launch=launch.id,
         attempt=launch.attempt,
+        level=launch.allowed_level,
         ran_s=max(0.0, found.since_unix_s - launch.started_unix_s),
         checkpoint_unix_s=launch.checkpoint_unix_s,
     )

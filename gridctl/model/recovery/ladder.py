@@ -2,6 +2,8 @@
 
 import msgspec
 
+from gridagent.wire.levels import Lowering
+
 #: The rungs, best first. Fencing is none: it turns a hang into a stall.
 RUNGS = ("standby", "replica", "snapshot", "restart", "shrink", "requeue")
 
@@ -21,6 +23,8 @@ STACKS_RULE = "job.stacks"
 _BLIND_PROGRESS_S = 60.0
 #: The event with which a job that has failed by growing is sent back to its earlier size.
 UNDOES_GROWTH = "undoes-growth"
+#: The event with which a job is restarted one level lower, in case that gridctl makes it fail.
+LOWERS = "lowers"
 
 
 class Trouble(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -42,6 +46,7 @@ class Trouble(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     due_unix_s: float = 0.0  #: of a hang: when to restart, unless the job has gone on by then
     launch: str = ""  #: "": the job has no runners
     attempt: int = 0
+    level: str = ""  #: the highest that the attempt was allowed; "": its launcher gives none
     epoch: int = 0
     step: int = -1  #: -1: the job reports none
     ran_s: float = 0.0  #: since the attempt began
@@ -76,9 +81,9 @@ class Trouble(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 class LadderEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The value of `ladder` in a journal note, which also has `incident`, `job`, `node` and `text`.
 
-    A recovery is one "trouble", any number of "refused", "waits", "tests", "doubts", `UNDOES_GROWTH`, "stuck"
-    and "tried". It ends with "recovered", "gave-up" (a person is needed) or "ended" (the job was cancelled,
-    or went on by itself).
+    A recovery is one "trouble", any number of "refused", "waits", "tests", "doubts", `UNDOES_GROWTH`,
+    `LOWERS`, "stuck" and "tried". It ends with "recovered", "gave-up" (a person is needed) or "ended" (the
+    job was cancelled, or went on by itself).
     A later "tried" withdraws a "gave-up" whose code is `NO_RUNG`.
     """
 
@@ -91,4 +96,5 @@ class LadderEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     due_unix_s: float = 0.0  #: of "stuck": every rung is refused, and the job is given up then
     status: int = 0  #: of "gave-up": the job's processes are ended with it; 0: they are left to wait
     ranks: int = 0  #: of `UNDOES_GROWTH`: the size to which the job goes back
+    lowering: Lowering | None = None  #: of `LOWERS`
     stalled_s: float = 0.0  #: of "recovered": from the fault until the run ended

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 
 import msgspec
 
+from gridagent.wire.levels import CHECKPOINT, RESTART, SESSION, LevelStatus, Lowering, lowest
 from gridagent.wire.runner import OWN_LAUNCHER, RunnerStatus
 from gridagent.wire.sizes import Sizes
 from gridctl.model.fleet import Node
@@ -78,6 +79,33 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
             default=None,
         )
         return newest.sizes if newest else None
+
+    @property
+    def levels(self) -> list[LevelStatus]:
+        """Those of its runners; [] if its launcher gives none."""
+        return [runner.of.level for runner in self.runners if runner.of.level]
+
+    @property
+    def allowed_level(self) -> str:
+        """The highest level that its ranks may have; "" if its launcher gives none."""
+        return lowest(*(level.allowed for level in self.levels))
+
+    @property
+    def lowering(self) -> Lowering | None:
+        """Its last step down, which a runner that has joined since does not know of."""
+        known = [level.lowering for level in self.levels if level.lowering]
+        return max(known, key=lambda one: (one.level == self.allowed_level, one.is_confirmed), default=None)
+
+    @property
+    def saves_when_asked(self) -> bool:
+        """Whether a framework's callback in each rank saves before a planned restart, and waits for it."""
+        levels = [runner.of.level for runner in self.holders.values()]
+        return bool(levels) and all(level and level.report.saves_when_asked for level in levels)
+
+    def loads_our_checkpoints(self, level: str) -> bool:
+        """Return whether its ranks would load a checkpoint in gridctl's format at this level."""
+        has_trainer = any(one.report.framework not in ("", SESSION) for one in self.levels)
+        return level != RESTART and not (level == CHECKPOINT and has_trainer)
 
     @property
     def checkpoint_unix_s(self) -> float:

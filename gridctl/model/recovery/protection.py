@@ -20,6 +20,8 @@ CHECKPOINTS, SNAPSHOTS, SPARE = "checkpoints", "snapshots", "spare"
 #: The runbook that sets each. Checkpoints come first: without one, a job has nothing to restart from.
 RUNBOOK_OF = {CHECKPOINTS: "checkpoint", SNAPSHOTS: "replicate"}
 ADVISED: Literal["advised"] = "advised"
+#: In place of a level: the highest that is shown to work, and from which the job can gain.
+AUTO = "auto"
 _INTERVAL_MAX = 10**9
 
 
@@ -52,6 +54,8 @@ class Protect(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     """`[[protect]]` of policy.toml: defaults for the jobs for which no operator has set anything."""
 
     jobs: Annotated[str, OR_LIST] = "*"  #: names or patterns
+    #: as `gridctl launch --protect`, which overrides it; read from the job's own folder when the job starts
+    level: Literal["auto", "restart", "checkpoint", "live"] = "auto"
     snapshots: bool | int | str = ""  #: a number of steps, a time, "advised" or "off"; "": as `auto` has it
     checkpoints: bool | int | str = ""  #: the same, for checkpoints
     #: the share of the training time that all protection together may take, such as "1%"; "off": no budget;

@@ -94,6 +94,10 @@ def _lineage_unix_s(launch: Launch) -> float:
 
 def _after_waiting(launch: Launch, since: str, *, never_saved: bool) -> Resume:
     """Wait for the script's next checkpoint. `since`: what is lost if none comes."""
+    if launch.saves_when_asked:
+        return Resume(
+            text="none: the framework saves at the ranks' next common step, and waits", wait_s=_WAIT_S
+        )
     asks = next((r.of.checkpoint_signal for r in launch.answering if r.of.checkpoint_signal), "")
     every_s = max(runner.of.activity.checkpoint_every_s for runner in launch.runners)
     wait_s = _WAIT_S if asks else min(_WAIT_S_MAX, max(_WAIT_S, 1.5 * every_s))

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from gridagent.common.plural import plural
 from gridagent.wire import Blocker, LaunchSpec, Member, plain
+from gridagent.wire.levels import Lowering
 from gridagent.wire.preemption import Preempt
 from gridagent.wire.runner import FENCE_S, AwaitCheckpoint, Roster, Stop, runner_of
 from gridctl.model.fleet import ACTIVE_STATES, Job, Node, Spare, join_names, state_of
@@ -41,7 +42,7 @@ _PAUSE_S = 20.0
 class Restart:
     """One plan's parts. `stalled`: the job has failed. `counts`: it is one of --max-restarts.
 
-    `skips` are the steps that the job skips so far.
+    `skips` are the steps that the job skips so far, and `lowering` its last step down to a lower level.
     """
 
     def __init__(
@@ -56,10 +57,12 @@ class Restart:
         *,
         stalled: bool,
         counts: bool,
+        lowering: Lowering | None = None,
     ) -> None:
         self._request, self._launch, self._placement, self._resume = request, launch, placement, resume
         self._nodes, self._stalled, self._counts = nodes, stalled, counts
         self._job, self._skips = job, skips
+        self._lowering = lowering
         self._resize = None
         if placement.world_size != launch.world_size:
             self._resize = Resize(ranks_from=launch.world_size, ranks_to=placement.world_size)
@@ -270,6 +273,8 @@ class Restart:
                 order["skips"] = skipping.skips_after(self._request, self._skips, self._resume.step)
             if launch.sizes and launch.sizes.limits and launch.sizes.limits.first_batch:
                 order["first_batch"] = plain(launch.sizes.limits.first_batch)
+            if self._lowering:
+                order["lowering"] = plain(self._lowering)
             if member.session in rank_of or member.session in self._runners:
                 calls.append(self._call(member, "runner.start", order, 15.0, LEFT))
         text = (
@@ -291,6 +296,8 @@ class Restart:
         launch = self._launch
         if self._resize:
             yield from resizing.notes(launch, self._resize.ranks_to)
+        if self._lowering and self._lowering.level != launch.allowed_level:
+            yield f"the ranks start at the level {self._lowering.level}: {self._lowering.text}"
         if self._counts:
             yield f"restart {launch.restarts + 1} of the {launch.restarts_max} that --max-restarts allows"
         yield "the job pauses for as long as its script takes to start and to load its checkpoint"

@@ -42,6 +42,7 @@ class Monitor:
         self._ended = threading.Event()
         self._checkpoints = checkpoints
         self._look_s = 0.0
+        self._saved_unix_s = 0.0  #: when a framework last saved for gridctl
         self._progress = Progress()
         self._stacks_files: dict[int, str] = {}  #: by pid
         self._usage: dict[int, tuple[float, int]] = {}  #: pid -> CPU time used or waited for, bytes moved
@@ -54,6 +55,9 @@ class Monitor:
         if seen is not child:
             return Activity(**{name: getattr(activity, name) for name in kept})
         step, loss = child.output.iteration if child else (0, None)
+        for report in child.level_reports.values() if child else ():
+            if report.step:
+                step, loss = report.step, report.loss
         return replace(activity, step=step, loss=loss, split=child.split if child else None)
 
     @property
@@ -66,6 +70,7 @@ class Monitor:
         Whether the attempt made progress may depend on its last checkpoint.
         """
         if self.child:
+            self._note_saves(self.child)
             self.child = None
             self._ended.set()
 
@@ -108,6 +113,10 @@ class Monitor:
             child = self.child
             self._latest = child, self._sample(child, time.time())
 
+    def _note_saves(self, child: Child) -> None:
+        saved_unix_s = (report.saved_unix_s for report in child.level_reports.values())
+        self._saved_unix_s = max([self._saved_unix_s, *saved_unix_s])
+
     def _written_bytes(self) -> int | None:
         """Return how much the rank has written, other than its output; None if that is unknown."""
         if (child := self.child) is None:
@@ -130,6 +139,7 @@ class Monitor:
         collectives, in_collective = child.collectives if child else (-1, False)
         progress = self._progress
         if child:
+            self._note_saves(child)
             progress.take(self._observe(child, processes, files, saved, collectives))
         progressed = child is None or progress.has_progressed
         busy = progressed or progress.has_worked or "D" in states
@@ -143,7 +153,7 @@ class Monitor:
             collectives=collectives,
             in_collective=in_collective,
             saving=bool(saved),
-            checkpoint_unix_s=self._checkpoints.written_unix_s,
+            checkpoint_unix_s=max(self._checkpoints.written_unix_s, self._saved_unix_s),
             checkpoint_every_s=self._checkpoints.every_s,
         )
 

@@ -20,11 +20,13 @@ from gridagent.launcher.runner.tree import Process, Tree, oom_kills, read_proces
 from gridagent.launcher.supervisor import die_with
 from gridagent.local.environment import TASK
 from gridagent.output.capture import open_channels
+from gridagent.wire.levels import LevelReport
 from gridagent.wire.runner import Split, Stack
 
 _STACKS_MAX = 64
 _FRAMES_MAX = 60
 _KILLED = -9
+_LEVEL_REPORT = b'{"level_report"'
 
 
 class Collectives(msgspec.Struct, tag=True):
@@ -57,6 +59,7 @@ class Child:
         self._inbox = inbox
         self.relay = Relay(pid, None, to_group=True)
         self.report = RankReport()  #: from its `Session`, if it has one
+        self.level_reports: dict[int, LevelReport] = {}  #: by pid; replaced as a whole, for other threads
         self.task = ""  #: its `Seat.task`, if this runner has started it
         self._reporter = 0  #: the pid of that session
         self.environment: dict[str, str] = {}
@@ -166,7 +169,9 @@ class Child:
             status = None if read_process(self.pid) else _KILLED
         for sender, data in self._inbox.receive():
             with contextlib.suppress(msgspec.MsgspecError):
-                if b'"Collectives"' in data:
+                if data.startswith(_LEVEL_REPORT):
+                    self._take_level_report(sender, msgspec.json.decode(data)["level_report"])
+                elif b'"Collectives"' in data:
                     counts = msgspec.json.decode(data, type=Collectives)
                     self._counts[sender] = counts
                 else:
@@ -174,6 +179,10 @@ class Child:
                     self._reporter = sender
         said = self.report.status
         return said if status is not None and said is not None and not self._process else status
+
+    def _take_level_report(self, sender: int, fields: dict[str, object]) -> None:
+        before = msgspec.structs.asdict(self.level_reports.get(sender, LevelReport()))
+        self.level_reports = {**self.level_reports, sender: msgspec.convert(before | fields, LevelReport)}
 
     @property
     def inbox_to_wait_on(self) -> Inbox | None:

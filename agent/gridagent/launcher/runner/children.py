@@ -5,7 +5,7 @@ import os
 from collections.abc import Collection, Mapping, Sequence
 
 from gridagent.common.log_level import trace_log
-from gridagent.launcher.hook import with_hook
+from gridagent.launcher.hook import for_rank
 from gridagent.launcher.runner.child import Child
 from gridagent.launcher.runner.tree import Tree, descendants
 from gridagent.launcher.site.gridagent_warm import EXIT_NOT_WARM
@@ -63,7 +63,7 @@ class Children:
         if self._warm is None and self._warm_ups < FAILURES_MAX:
             self._warm_ups += 1
             with contextlib.suppress(OSError):
-                self._warm = Child.warm_up(argv, with_hook(os.environ, None), self._pids)
+                self._warm = Child.warm_up(argv, for_rank(os.environ, None), self._pids)
             self._pids.update([self._warm.pid] if self._warm else [])
 
     def end_warm(self) -> None:

@@ -8,6 +8,8 @@ import itertools
 import re
 import signal
 
+from msgspec.structs import replace
+
 from gridagent.common.log_lines import without_trace_lines
 from gridagent.common.redact import redacted_text
 from gridagent.local.environment import EXIT_REQUEUE
@@ -24,6 +26,14 @@ _TRACEBACK = re.compile(
     re.MULTILINE,
 )
 _FRAME = re.compile(r'File "([^"\n]*)", line ([0-9]+)')
+#: What `faulthandler` prints as a process crashes: the innermost frame first.
+_CRASH = re.compile(r"^Fatal Python error: .*\n\s*Stack .*\n((?:  File .*\n)+)", re.MULTILINE)
+_OF_AGENT = re.compile(r"/gridagent/(?:\w+/)*\w+\.py$")
+#: These run the script or its trainer, and so are in every traceback.
+_AROUND_SCRIPT = re.compile(
+    r"/(?:gridagent_warm|auto|park|cli|__main__|gridagent_levels/(?:trainer|lightning))\.py$"
+)
+_STANDARD_LIBRARY = re.compile(r"/lib\w*/python3[\w.]*/(?!site-packages/|dist-packages/)|^<")
 _OUT_OF_MEMORY = re.compile(
     r"MemoryError|out of memory|can't allocate memory|Cannot allocate memory|std::bad_alloc|ALLOC_FAILED"
 )
@@ -47,11 +57,25 @@ _NCCL_CAUSE = re.compile(r"^Last error:\n(.*)", re.MULTILINE)
 
 def describe(status: int, output: str, t_unix_s: float, *, oom_killed: bool = False) -> Failure:
     """Return the failure of a process that ended with `status`, negative for a signal."""
+    output = without_trace_lines(_PREFIX.sub("", output.replace("\r\n", "\n")))
+    failure = _without_origin(status, output, t_unix_s, oom_killed=oom_killed)
+    tracebacks = [found["frames"] for found in _TRACEBACK.finditer(output) if not found["ignored"]]
+    if crash := _CRASH.search(output):
+        files = [file for file, _ in reversed(_FRAME.findall(crash[1]))]
+    else:
+        files = [file for file, _ in _FRAME.findall(tracebacks[-1])] if failure.where else []
+    files = [file for file in files if not _STANDARD_LIBRARY.search(file)]
+    return replace(
+        failure,
+        is_from_agent=bool(files and _OF_AGENT.search(files[-1]) and "gridagent_warm" not in files[-1]),
+        is_through_agent=any(_OF_AGENT.search(file) and not _AROUND_SCRIPT.search(file) for file in files),
+    )
+
+
+def _without_origin(status: int, output: str, t_unix_s: float, *, oom_killed: bool) -> Failure:
     number = -status if status < 0 else status - 128  # the latter from a shell
     by_signal = number in set(signal.Signals)
     how = f"killed by {signal.Signals(number).name}" if by_signal else f"exited with status {status}"
-    output = _PREFIX.sub("", output.replace("\r\n", "\n"))
-    output = without_trace_lines(output)
     if oom_killed:
         return Failure("out_of_memory", f"out of memory: {how}", status, t_unix_s)
     if by_signal and number != signal.SIGABRT:

@@ -10,7 +10,7 @@ import os
 import secrets
 import signal
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from pathlib import Path
 from typing import Any, TypeVar
@@ -31,7 +31,7 @@ from gridagent.launcher.pod.reports import REPORT_TO, RankReport
 from gridagent.launcher.registry import announce
 from gridagent.launcher.relay import NOTICES, Witness
 from gridagent.launcher.requeue import requeue_if_due, status_after
-from gridagent.launcher.runner import failure, place
+from gridagent.launcher.runner import failure, levels, place
 from gridagent.launcher.runner.activity import Monitor
 from gridagent.launcher.runner.calls import Calls
 from gridagent.launcher.runner.cancellation import TERMINATING_SIGNALS, Cancellation
@@ -46,12 +46,14 @@ from gridagent.launcher.runner.state_pipe import StatePipe
 from gridagent.launcher.runner.storage import StorageTest
 from gridagent.launcher.runner.timers import Timers
 from gridagent.launcher.runner.user_command import UserCommand
+from gridagent.launcher.site.gridagent_levels import SAVE_SIGNAL
 from gridagent.launcher.spec import LaunchError, own_gpus, session_environment
 from gridagent.local.agent_link import Link, LinkError
 from gridagent.local.environment import ATTEMPT, EXIT_LEFT, EXIT_REQUEUE, hold_s, seat_from_environment
 from gridagent.local.program import hidden_status_of, status_of_task
 from gridagent.output.capture import drain, label
 from gridagent.users.names import own_uid, session_of
+from gridagent.wire.levels import LIVE, LevelReport, Lowering, level_of
 from gridagent.wire.runner import (
     FENCE_S,
     LAUNCHED,
@@ -180,6 +182,10 @@ class Runner:
     def was_cancelled(self) -> bool:
         return self._cancellation.is_requested
 
+    @property
+    def _level_report(self) -> LevelReport:
+        return self._status.level.report if self._status.level else LevelReport()
+
     def run(self, rank: int, spare: Child | None = None) -> int:
         """Run as `rank`, or with -1 as a spare, and return the job's exit status.
 
@@ -274,6 +280,7 @@ class Runner:
         self._asked_to_save = False
         self._parking.on_rank_running()
         self._enter("running", rank=rank, failure=None, process="", parking=False, started_unix_s=time.time())
+        self._follow_level(())
 
     def _kill(self) -> bool:
         """Kill the rank or spare, and return whether none of its processes is left."""
@@ -316,6 +323,10 @@ class Runner:
         has_rank = self._status.rank >= 0 and not self._status.parking
         self._monitor.child = child if has_rank and not self._status.suspended else None
         self._monitor.looks = self._status.rank == 0
+        if has_rank:
+            self._follow_level(
+                child.level_reports.values(), has_finished=status == 0 and not self.was_cancelled
+            )
         is_orphaned = status is None and has_rank and self._command.wrapper and child.has_lost_session
         if is_orphaned and (hidden := hidden_status_of(self._home.socket, child.task)):
             status = hidden  # the other ranks must not wait for the wrapper's remaining lines
@@ -342,6 +353,30 @@ class Runner:
             self._change(sizes=replace(status.sizes, limits=report.size_limits))
         self._change(rank=report.ranks[0], process=report.session)
 
+    def _follow_level(self, reports: Iterable[LevelReport], *, has_finished: bool = False) -> None:
+        """Keep what the rank says of its level, and notice when a step down has cured its failure."""
+        if (before := self._status.level) is None:
+            return
+        level = levels.with_report(before, reports)
+        ran_s = time.time() - self._status.started_unix_s
+        if level.lowering and levels.is_confirmed_now(level, ran_s, has_finished=has_finished):
+            level = levels.lowered(level, replace(level.lowering, is_confirmed=True))
+        self._change(level=level)
+        has_news = (level.report.level, level.lowering) != (before.report.level, before.lowering)
+        if has_news and level.report.level and self._status.rank == 0:
+            self._state_pipe.tell_level(level)
+
+    def _lower(self, lowering: Lowering | None) -> None:
+        level = self._status.level
+        if level is None or lowering is None or lowering.level == level.allowed:
+            return
+        self._change(level=levels.lowered(level, lowering))
+        if self._status.local_rank <= 0:
+            print_notice(
+                f"{self._status.job} keeps failing ({lowering.why}). In case that gridctl is the cause, it"
+                f" starts again at the level {lowering.level}"
+            )
+
     def _child_exited(self, child: Child, status: int, *, has_rank: bool) -> None:
         report = child.report
         ended_unix_s = time.time()
@@ -357,8 +392,8 @@ class Runner:
             self._parking.on_spare_exit(status)
         elif self.was_cancelled:
             self._cancellation.rank_status = status
-        elif report.leaving:
-            self._finish(End(EXIT_REQUEUE, report.leaving))
+        elif leaving := report.leaving or self._level_report.leaving:
+            self._finish(End(EXIT_REQUEUE, leaving))
         elif status == EXIT_LEFT and report.session:
             self._enter("idle", rank=-1, process="")
         elif self._asked_to_save:  # some scripts save and exit with 0, which does not mean that they are done
@@ -391,10 +426,14 @@ class Runner:
         state = self._status.state
         if self.was_cancelled or self._stuck or self._status.awaits_test or self._parking.has_given_up:
             return
-        if state in ("idle", "failed") and self._parking.is_useful and not self._child:
+        may_park = self._parking.is_useful and self._may_be_live()
+        if state in ("idle", "failed") and may_park and not self._child:
             self._park()
         elif self._options.keeps_warm and self._timers.in_state_s > _WARM_AFTER_S and self._expects_rank():
             self._children.keep_warm(self._command.argv)
+
+    def _may_be_live(self) -> bool:
+        return level_of(os.environ) == LIVE and self._level_report.loaded in ("", LIVE)
 
     def _expects_rank(self) -> bool:
         """Return whether the next restart is likely to start a rank here."""
@@ -546,7 +585,10 @@ class Runner:
         restart is then due anyway.
         """
         before_unix_s = self._monitor.activity.checkpoint_unix_s
-        if order.signal and (number := self._options.checkpoint_signal) and (child := self._child):
+        child = self._child
+        if order.signal and child and self._level_report.saves_when_asked:
+            child.tree.signal_handlers(SAVE_SIGNAL)
+        elif order.signal and child and (number := self._options.checkpoint_signal):
             self._asked_to_save = True  # first, since the script may exit at once
             self._asked_to_save = child.tree.signal_handlers(number)
         seen = self._monitor.await_checkpoint(order, before_unix_s, lambda: self._status.state == "running")
@@ -579,6 +621,7 @@ class Runner:
         self._set_roster(order.roster, afresh=True)
         self._rendezvous.release()
         self._has_served = True
+        self._lower(order.lowering)
         if order.rank < 0:
             self._enter("idle", rank=-1, failure=None)
             return
@@ -667,6 +710,7 @@ def _first_status(status: RunnerStatus, options: Options, host: str, *, has_stor
     """Return `status` with what the options and the launcher's environment say."""
     sizes = read_sizes(os.environ)
     node_rank = os.environ.get("GROUP_RANK", "") if has_store else ""
+    has_adapter = "GRIDAGENT_AUTO" in os.environ and level_of(os.environ) == LIVE
     return replace(
         status,
         restarts_max=options.restarts_max,
@@ -677,5 +721,6 @@ def _first_status(status: RunnerStatus, options: Options, host: str, *, has_stor
         checkpoint_signal=options.checkpoint_signal.name if options.checkpoint_signal else "",
         gpus=own_gpus(os.environ.get("CUDA_VISIBLE_DEVICES", ""), max(status.local_rank, 0)),
         seat=seat_from_environment(os.environ),
-        sizes=sizes and replace(sizes, expects_session=status.resumes or "GRIDAGENT_AUTO" in os.environ),
+        level=levels.level_from(os.environ),
+        sizes=sizes and replace(sizes, expects_session=status.resumes or has_adapter),
     )

@@ -5,7 +5,10 @@ import ctypes
 import os
 import signal
 
-from gridagent.wire.runner import HAS_ROSTER, STATE_PIPE
+import msgspec
+
+from gridagent.wire.levels import LevelStatus
+from gridagent.wire.runner import HAS_LEVEL, HAS_ROSTER, STATE_PIPE
 
 _PR_SET_PDEATHSIG = 1
 
@@ -31,6 +34,10 @@ class StatePipe:
     def tell_roster(self) -> None:
         """Report that a controller has seen all ranks of the job, and so can restart it."""
         self._write(HAS_ROSTER)
+
+    def tell_level(self, level: LevelStatus) -> None:
+        """Report the level of rank 0, and whether it has had to step down."""
+        self._write(f"{HAS_LEVEL} {msgspec.json.encode(level).decode()}")
 
     def _write(self, line: str) -> None:
         if self._descriptor >= 0:

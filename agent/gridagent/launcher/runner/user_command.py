@@ -7,7 +7,7 @@ from importlib.util import find_spec
 from gridagent.home import AgentConfig, Home
 from gridagent.launcher import hook
 from gridagent.launcher.runner import place
-from gridagent.launcher.spec import command_to_run, register
+from gridagent.launcher.spec import register
 
 
 class UserCommand:
@@ -28,9 +28,8 @@ class UserCommand:
         self._home = home
         self._config = config
         self.argv = argv
-        self._rank_argv = wrapped[0] if wrapped else command_to_run(argv)
+        self._rank_argv = wrapped[0] if wrapped else argv
         self.folder = wrapped[1] if wrapped else None
-        self._spare_argv = self._rank_argv if wrapped else argv
         inherited = hook.read_settings(os.environ).wrapper if wrapped else None
         self.wrapper = inherited or hook.wrapper_of(argv, config.env_allow)
         self.roots = [hook.root_folder()]
@@ -54,11 +53,11 @@ class UserCommand:
             }
         if resume:
             environment["GRIDAGENT_RESUME"] = "1"
-        return place.with_local_rank(self._rank_argv, local_rank), hook.with_hook(environment, self.wrapper)
+        return place.with_local_rank(self._rank_argv, local_rank), hook.for_rank(environment, self.wrapper)
 
     def prepare_spare(self, *, replaces: bool) -> tuple[Sequence[str], Mapping[str, str]]:
         """Return a spare's command line and environment. With `replaces`, it follows a failed rank."""
         park = ["park", f"--home={self._home.root.absolute()}"]
         return hook.spare_line(
-            self._spare_argv, os.environ, self.wrapper, self.program, park, replaces=replaces
+            self._rank_argv, os.environ, self.wrapper, self.program, park, replaces=replaces
         )

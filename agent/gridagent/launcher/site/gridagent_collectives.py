@@ -50,16 +50,16 @@ def is_waiting(counts: dict[str, tuple[int, int]]) -> bool:
     return any(begun > done and overtaken < _OVERTAKEN_MAX for begun, done, overtaken in _seen.values())
 
 
-def _is_at_prompt() -> bool:
+def _is_at_prompt(phases: Any) -> bool:
     """Return whether a thread is at the prompt of pdb, or of a debugger that builds on it."""
     import traceback
 
     prompt = sys.modules["pdb"].Pdb.interaction.__code__ if "pdb" in sys.modules else None
-    stacks = map(traceback.walk_stack, sys._current_frames().values()) if prompt else ()
+    stacks = map(traceback.walk_stack, phases.current_frames().values()) if prompt else ()
     return any(frame.f_code is prompt for stack in stacks for frame, _ in stack)
 
 
-def _report(split: list[float] | None) -> bool:
+def _report(phases: Any) -> bool:
     """Send a report to the runner, and return whether it was delivered.
 
     Raises `ConnectionRefusedError` if there is no runner.
@@ -67,9 +67,10 @@ def _report(split: list[float] | None) -> bool:
     import json
     import socket
 
+    split = phases.split()
     message: dict[str, object] = {"type": "Collectives", "begun": -1, "pending": False, "split": split}
     with contextlib.suppress(Exception):  # another release of torch; the script must not notice
-        message["debugged"] = _is_at_prompt()
+        message["debugged"] = _is_at_prompt(phases)
         message["begun"], message["pending"] = _counts()
     try:
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as runner:
@@ -103,7 +104,7 @@ def start_reporting(phases: Any) -> None:
                 continue
             due_s = time.monotonic() + _REPORT_S - phases.SAMPLE_S
             try:
-                was_heard = _report(phases.split()) or was_heard
+                was_heard = _report(phases) or was_heard
             except ConnectionRefusedError:
                 if was_heard and is_runners_child:
                     os.kill(pid, 9)

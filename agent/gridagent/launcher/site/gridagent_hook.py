@@ -1,8 +1,8 @@
 """Runs at the start of every Python below a rank's command. `launcher/hook.py` writes its settings.
 
-It lends gridagent to a Python that lacks it. Below a wrapper, such as a shell script, `uv run` or a
-container, it also does what gridagent cannot do from outside: it enables the adapters, takes the place of a
-torchrun, and turns the training process into a spare.
+It lends gridagent to a Python that lacks it, and has the process's level of protection loaded. Below a
+wrapper, such as a shell script, `uv run` or a container, it also does what gridagent cannot do from outside:
+it takes the place of a torchrun, and turns the training process into a spare.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ if TYPE_CHECKING:
     from types import ModuleType
     from typing import Any
 
+    from gridagent.launcher.site.gridagent_levels.loading import Loader
+
 #: The variable with the settings, as JSON.
 HOOK = "GRIDAGENT_HOOK"
 #: See `exits/stacks.py`. The signal is SIGRTMAX-3, which no common library uses.
 STACKS_FILE, STACKS_SIGNAL = "gridagent-stacks", 61
 #: gridagent, and what it needs in a training process besides torch.
 _LENT = ("gridagent", "msgspec", "cryptography", "cffi", "_cffi_backend", "pycparser", "blake3")
-#: The packages with the trainers that have an adapter.
-_FRAMEWORKS = ("transformers", "lightning", "pytorch_lightning", "torchtitan")
 #: Launchers that would join the job themselves if they saw a rank's variables, and then start the rank.
 _EAGER_LAUNCHERS = ("trl.cli",)
 
@@ -47,12 +47,17 @@ def program_key(argv: Sequence[str]) -> str:
     return f"{zlib.crc32(os.fsencode(name)):08x}"
 
 
-def start(on_distributed: Callable[[], None], on_training: Callable[[], None]) -> None:
+def start(
+    on_distributed: Callable[[], None],
+    on_training: Callable[[], None],
+    make_loader: Callable[[ImportWatch], Loader],
+) -> None:
     """Set this Python up according to the settings in `HOOK`.
 
     Args:
         on_distributed: Called when this Python imports torch.distributed.
         on_training: Called when this Python turns out to be a wrapper's training process.
+        make_loader: Returns what loads the process's level.
     """
     global started_in
     settings = json.loads(os.environ.get(HOOK) or "{}")
@@ -70,6 +75,9 @@ def start(on_distributed: Callable[[], None], on_training: Callable[[], None]) -
             faulthandler.register(STACKS_SIGNAL, os.memfd_create(STACKS_FILE))
     imports = ImportWatch()
     imports.before["torch.distributed"] = on_distributed
+    loader = make_loader(imports)
+    if _forget("adapts"):  # the processes that the rank starts do not train
+        loader.adapt_after_torch()
     if place := settings.get("place"):
         imports.after["torch.distributed.launcher.api"] = functools.partial(_replace_torchrun, place)
         imports.after["torch.distributed.distributed_c10d"] = functools.partial(_notice_joining, on_training)
@@ -78,7 +86,7 @@ def start(on_distributed: Callable[[], None], on_training: Callable[[], None]) -
         imports.before.update(dict.fromkeys(_EAGER_LAUNCHERS, functools.partial(_hide_place, place)))
         is_the_rank = os.environ.get("WORLD_SIZE", "1") == place["WORLD_SIZE"] and not settings.get("park")
         if is_the_rank and os.environ.get("GRIDAGENT_AUTO") == "1":
-            imports.before.update(dict.fromkeys(_FRAMEWORKS, _enable_adapters))
+            loader.adapt_before_framework()
     sys.meta_path.insert(0, imports)
 
 
@@ -134,6 +142,13 @@ class ImportWatch:
         self.after: dict[str, Callable[[ModuleType], None]] = {}
         self._finding: set[str] = set()
 
+    def when_loaded(self, name: str, then: Callable[[ModuleType], None]) -> None:
+        """Call a function once a module is loaded, which may be now. Its import must not be under way."""
+        if name in sys.modules:
+            then(sys.modules[name])
+        else:
+            self.after[name] = then
+
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         if name in self.before:
             self.before.pop(name)()
@@ -157,16 +172,6 @@ class ImportWatch:
 
             vars(spec.loader)["exec_module"] = execute_and_call
         return spec
-
-
-def _enable_adapters() -> None:
-    try:
-        importlib.import_module("gridagent.train").enable()
-    except ImportError as error:
-        _say(
-            f"ranks cannot move live, since {sys.executable} cannot load gridagent ({error}):"
-            " see docs/train/containers.md"
-        )
 
 
 def _notice_alone(on_training: Callable[[], None]) -> None:

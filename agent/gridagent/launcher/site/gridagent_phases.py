@@ -7,6 +7,7 @@ need no change of the script and never wait for the device; so time on a GPU cou
 from __future__ import annotations
 
 import contextlib
+import gc
 import os
 import sys
 import time
@@ -14,6 +15,7 @@ import time
 TYPE_CHECKING = False  # importing typing would slow the start of every Python
 if TYPE_CHECKING:
     from types import CodeType, FrameType
+    from typing import Any
 
 SAMPLE_S = 0.04
 #: A longer gap means that the process was stopped.
@@ -29,6 +31,23 @@ _OF_DATA = (
 _OF_LIBRARY = r"/(?:torch|gridagent|deepspeed|megatron|accelerate)/"
 _OF_PIPELINE = r"/pipelining/|/pipeline_parallel/|/runtime/pipe/|distributed_c10d.py:i?(?:send|recv)$"
 _WAITS = r"\.(?:wait|synchronize|item|tolist|cpu)\("
+
+
+def current_frames() -> dict[int, FrameType]:
+    """Return the innermost frame of each thread.
+
+    Before Python 3.11.12, a garbage collection inside `sys._current_frames` can deadlock the process. So the
+    collector is off meanwhile. One call of `map` does all that, so that no other thread runs in between.
+    """
+    if not ((3, 11) <= sys.version_info < (3, 11, 12) and gc.isenabled()):
+        return sys._current_frames()
+    import operator
+
+    calls: Any = (gc.isenabled, gc.disable, sys._current_frames, gc.enable)
+    was_enabled, _, frames, _ = list(map(operator.call, calls))
+    if not was_enabled:  # the script has turned it off a moment ago
+        gc.disable()
+    return dict(frames)
 
 
 class Sampler:
@@ -59,7 +78,7 @@ class Sampler:
         last_s = self._sampled_s
         self._sampled_s = now_s
         passed_s = now_s - last_s
-        frame = sys._current_frames().get(self._main.ident or 0)
+        frame = current_frames().get(self._main.ident or 0)
         if frame is None or passed_s > _GAP_S_MAX:
             return
         phase = self.phase_of(frame)

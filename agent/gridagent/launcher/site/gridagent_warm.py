@@ -24,6 +24,7 @@ import sys
 import sysconfig
 import time
 import types
+import zipfile
 from collections.abc import Iterator
 
 #: The first optimizer and the first checkpoint import these, which takes seconds.
@@ -69,8 +70,6 @@ def _preload(words: list[str]) -> None:
     files = [f"{stem}{end}" for stem in stems for end in ("/__main__.py", ".py")] or words[:1]
     with open(next(filter(os.path.isfile, files)), "rb") as file:
         source = file.read()
-    if os.environ.get("GRIDAGENT_AUTO") == "1":  # which comes before the script in a cold start too
-        importlib.import_module("gridagent.train")
     names: dict[str, object] = {}
     for package, statement in leading_imports(source):
         if not _is_library(package):
@@ -171,17 +170,19 @@ def _poll_for_store() -> None:
     vars(module)["_create_c10d_store"] = create_once_up
 
 
-def _run(words: list[str]) -> None:
+def run_as_main(words: list[str]) -> None:
     """Run `SCRIPT ARGS` or `-m MODULE ARGS` as Python does: `__main__` lasts until the process ends."""
-    _set_path(words)
-    sys.modules["gridagent_warm"] = sys.modules["__main__"]
+    sys.modules["gridagent_warm"] = sys.modules["__main__"]  # or its globals would be cleared
     main = sys.modules["__main__"] = types.ModuleType("__main__")
     if words[0] == "-m":
         sys.argv[:] = ["-m", *words[2:]]
         runpy._run_module_as_main(words[1])  # type: ignore[attr-defined]
         return
     sys.argv[:] = words
-    main.__file__ = os.path.abspath(words[0])
+    if not words[0].endswith(".py") and (os.path.isdir(words[0]) or zipfile.is_zipfile(words[0])):
+        runpy.run_path(words[0], run_name="__main__")
+        return
+    main.__file__ = os.path.join(os.getcwd(), words[0])
     with open(main.__file__, "rb") as file:
         code = compile(file.read(), main.__file__, "exec")
     exec(code, vars(main))
@@ -215,4 +216,5 @@ if __name__ == "__main__":
         if _guard := sys.modules.get("gridagent.train.output_guard"):
             _guard.hold_outputs_if_resuming()
         _poll_for_store()
-        _run(_order["words"])
+        _set_path(_order["words"])
+        run_as_main(_order["words"])

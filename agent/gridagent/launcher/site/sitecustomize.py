@@ -9,10 +9,11 @@ if __name__ == "sitecustomize":
     _collectives = importlib.import_module("gridagent_collectives")
     _phases = importlib.import_module("gridagent_phases")
     _status = importlib.import_module("gridagent_status")
+    _loading = importlib.import_module("gridagent_levels.loading")
     # An installed gridagent may have added a folder like this one.
     _suffix = os.path.join("gridagent", "launcher", "site")
     sys.path[:] = [entry for entry in sys.path if not entry.endswith(_suffix)]
-    _hook.start(lambda: _collectives.start_reporting(_phases), _status.watch_exit)
+    _hook.start(lambda: _collectives.start_reporting(_phases), _status.watch_exit, _loading.Loader)
     _this = sys.modules.pop(__name__)
     try:
         importlib.import_module(__name__)

@@ -14,6 +14,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from gridagent.launcher.site.gridagent_hook import ImportWatch
 from gridagent.train.context import CONTEXT
 from gridagent.train.support import NOTICES
+from gridagent.wire.levels import LIVE, level_of
 
 #: The module that holds a framework's trainer -> its adapter.
 _ADAPTERS = {
@@ -29,17 +30,16 @@ _IMPORTS = ImportWatch()
 def enable() -> None:
     """Give this script's `transformers.Trainer`, Lightning or torchtitan trainer a session. Idempotent.
 
-    Call it before the process group is made. Without an agent it changes nothing.
+    Call it before the process group is made. Without an agent, or below the level `live`, it does nothing.
     """
-    if _IMPORTS in sys.meta_path:
+    if _IMPORTS in sys.meta_path or level_of(os.environ) != LIVE:
         return
     if not (os.environ.get("GRIDAGENT_SOCKET") or CONTEXT.registry.fake_group_factory):
         NOTICES.warn_no_handover("there is no agent here (start the script with `gridagent exec`)")
         return
-    _IMPORTS.after.update(dict.fromkeys(_ADAPTERS, _install))
     sys.meta_path.insert(0, _IMPORTS)
-    for name in _ADAPTERS.keys() & sys.modules.keys():
-        _install(sys.modules[name])
+    for name in _ADAPTERS:
+        _IMPORTS.when_loaded(name, _install)
 
     def stepped(*_: Any) -> None:
         if CONTEXT.session is None and not NOTICES.given:

@@ -12,6 +12,7 @@ from typing import Any
 import torch.distributed as dist
 from torch import nn
 
+from gridagent.launcher.site.gridagent_levels.report import tell
 from gridagent.train import runs
 from gridagent.train.collectives.fake_group import FakeGroup
 from gridagent.train.collectives.group import ForwardingGroup
@@ -148,6 +149,7 @@ class Run:
         self.session = session = _AdaptedSession(
             resizing, model=model, **objects, start_hooks=start_hooks.OBSERVED
         )
+        tell(framework=package)
         runs.join_later_run(session.state)
         self.muted = not session.is_owner  #: suppress side effects that the rank has already had
         self._is_started = session.is_owner

@@ -18,11 +18,11 @@ from msgspec.structs import replace
 from gridagent.checkpoint.rpc import CheckpointError
 from gridagent.common.notice import print_notice
 from gridagent.launcher.runner.options import read_options
+from gridagent.launcher.site.gridagent_levels.signals import HeldSignals, flush_files
 from gridagent.local.environment import hold_s, resumes_by_itself
 from gridagent.train.checkpoint.saving import Saver
-from gridagent.train.exit import flush_files, note_end, requeue
+from gridagent.train.exit import note_end, requeue
 from gridagent.train.preemption.boundary import CommonCheckpoint
-from gridagent.train.preemption.signals import HeldSignals
 from gridagent.train.runtime import Runtime
 from gridagent.wire import plain
 from gridagent.wire.preemption import Preempt, Preemption

@@ -1,7 +1,11 @@
 """Hold back the signals with which a scheduler gives notice, and let them take their course later."""
 
+from __future__ import annotations
+
 import _signal  # type: ignore[import-not-found]
 import contextlib
+import gc
+import io
 import os
 import signal
 import threading
@@ -10,17 +14,32 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
-from gridagent.exits.notes import has_native_handler
-from gridagent.train.preemption.workers import NOT_HELD, NOTICES, die_of
+from .workers import NOT_HELD, NOTICES, die_of
 
 #: A signal often comes twice: from Slurm, and through a supervisor.
 _REPEAT_S = 1.0
 
 
+def has_native_handler(number: int) -> bool:
+    """Return whether a handler that Python does not know of, perhaps `faulthandler`'s own, is installed."""
+    with contextlib.suppress(OSError), open("/proc/self/status", "rb") as status:
+        caught = next(int(line.split()[1], 16) for line in status if line.startswith(b"SigCgt:"))
+        return bool(caught >> (number - 1) & 1) and not callable(signal.getsignal(number))
+    return False
+
+
+def flush_files() -> None:
+    """Flush every file that the script has left open, before its process ends without Python's clean-up."""
+    for found in gc.get_objects():
+        if type(found) in (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom):
+            with contextlib.suppress(OSError, ValueError, RuntimeError):
+                found.flush()
+
+
 class _Handler:
     """Stands in for one handler. A framework may chain to it, or put it back later."""
 
-    def __init__(self, signals: "HeldSignals", previous: Any) -> None:
+    def __init__(self, signals: HeldSignals, previous: Any) -> None:
         self.previous, self._signals = previous, signals
 
     def __call__(self, number: int, frame: FrameType | None) -> None:

@@ -4,6 +4,8 @@ Slurm signals every process of a step, and torchrun the whole process group. A w
 the step which the rank must still finish.
 """
 
+from __future__ import annotations
+
 import ctypes
 import mmap
 import os
@@ -11,8 +13,6 @@ import signal
 import subprocess
 import threading
 from typing import Any
-
-from torch.utils.data._utils import signal_handling
 
 NOTICES = (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
 #: By signal: 1 if the rank does not hold it. Forked workers share this memory. Spawned ones do not, so they
@@ -22,6 +22,8 @@ NOT_HELD = mmap.mmap(-1, signal.NSIG)
 
 def install() -> None:
     """Have each worker that starts from now on leave the `NOTICES` to its rank."""
+    from torch.utils.data._utils import signal_handling
+
     set_handlers = signal_handling._set_worker_signal_handlers
 
     def set_ours_too() -> None:

@@ -1,0 +1,37 @@
+"""Chooses a training process's level of protection, and is all that the two lower levels need inside it.
+
+This package runs in the user's Python, which may lack gridagent. It uses the standard library, and public
+interfaces of torch and the frameworks. Its modules import each other by relative names, since the start-up
+hook imports it as `gridagent_levels`.
+"""
+
+#: The script runs as Python starts it, and is only observed.
+RESTART = "restart"
+#: The job also takes checkpoints for gridctl, on torch's own process groups.
+CHECKPOINT = "checkpoint"
+#: The job also has gridagent's process groups, snapshots and spares.
+LIVE = "live"
+#: Lowest first.
+LEVELS = (RESTART, CHECKPOINT, LIVE)
+
+#: What takes a job's steps, if it is not a plain loop.
+SESSION, TRAINER, LIGHTNING = "Session", "Trainer", "Lightning"
+
+#: The highest level that a process may have. The hook lowers it before it loads anything, if it must.
+LEVEL = "GRIDAGENT_LEVEL"
+#: Why that is not `LIVE`.
+LEVEL_WHY = "GRIDAGENT_LEVEL_WHY"
+#: A `wire.levels.Lowering` as JSON, once the job has failed at a higher level.
+LOWERED = "GRIDAGENT_LOWERED"
+#: The framework that the script's imports suggest, for the self-test.
+FRAMEWORK = "GRIDAGENT_FRAMEWORK"
+#: The folder of the job's present start, in which its ranks agree on their level.
+START_FOLDER = "GRIDAGENT_START_FOLDER"
+#: The folder for the checkpoints that a framework writes for gridctl.
+SAVES_FOLDER = "GRIDAGENT_SAVES_FOLDER"
+#: The policy's interval between those: a number of steps, seconds with an "s", or "off".
+SAVE_EVERY = "GRIDAGENT_SAVE_EVERY"
+VARIABLES = (LEVEL, LEVEL_WHY, LOWERED, FRAMEWORK, START_FOLDER, SAVES_FOLDER, SAVE_EVERY)
+
+#: With this a runner asks its rank to save before a planned restart. It is SIGRTMAX-4.
+SAVE_SIGNAL = 60

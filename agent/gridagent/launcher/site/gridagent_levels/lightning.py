@@ -1,0 +1,314 @@
+"""The level `checkpoint` for Lightning.
+
+A callback calls `trainer.save_checkpoint` as a batch begins, when the step before is wholly done.
+Lightning's own resume begins the epoch's data anew, with fresh random numbers. So each rank stores its random
+state beside the checkpoint, and a resumed run passes over the batches that it has trained on.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import json
+import os
+import random
+import sys
+from collections.abc import Iterator
+from types import ModuleType
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader
+
+from . import LIGHTNING
+from .report import say, tell
+from .saves import RunSaves, Save
+from .saving import Saver, Unprotected, begin_run, give_up, protect_workers
+
+_CHECKPOINT_FILE = "state.ckpt"
+#: These start the training several times, and restore it by themselves.
+_TUNERS = ("LearningRateFinder", "BatchSizeFinder")
+
+
+def install(module: ModuleType) -> None:
+    """Have each `Trainer.fit()` resume from the job's newest checkpoint, and save for gridctl."""
+    fit = module.Trainer.fit
+    signature = inspect.signature(fit)
+    callback_class = type("GridctlCheckpoints", (_Checkpoints, module.Callback), {})
+
+    @functools.wraps(fit)
+    def fit_with_callback(trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        try:
+            call = signature.bind(trainer, *args, **kwargs)
+            _check(trainer)
+            saves, is_first_run = begin_run(trainer.default_root_dir)
+            callback = callback_class(trainer, saves, _resume(call, saves, is_first_run=is_first_run))
+            protect_workers()
+        except Exception as error:
+            give_up(error)
+            callback = None
+        if callback is None:
+            return fit(trainer, *args, **kwargs)
+        trainer.callbacks.append(callback)
+        try:
+            return fit(*call.args, **call.kwargs)
+        finally:
+            callback.close()
+            with contextlib.suppress(ValueError):
+                trainer.callbacks.remove(callback)
+
+    module.Trainer.fit = fit_with_callback
+
+
+def _check(trainer: Any) -> None:
+    """Raise `Unprotected` if a save for gridctl could disturb this trainer."""
+    if any(kind.__name__ in _TUNERS for callback in trainer.callbacks for kind in type(callback).__mro__):
+        raise Unprotected("a tuner starts the training several times")
+    if trainer.fast_dev_run:
+        raise Unprotected("it is only a trial run")
+    starts_processes = getattr(trainer.strategy.launcher, "is_interactive_compatible", False) or (
+        "MultiProcessing" in type(trainer.strategy.launcher).__name__
+    )
+    if starts_processes or trainer.world_size != int(os.environ.get("WORLD_SIZE", "1")):
+        raise Unprotected("Lightning's processes are not the job's ranks")
+
+
+def _resume(call: inspect.BoundArguments, saves: RunSaves, *, is_first_run: bool) -> dict[str, Any] | None:
+    """Point the call at the job's newest checkpoint. Return this rank's position, if that one has it."""
+    ours, own = saves.newest(is_first_run=is_first_run)
+    if own and call.arguments.get("ckpt_path") and own.step > (ours.step if ours else 0):
+        return None  # the script resumes by itself, from a later step
+    newest: Save | None = ours or (own if own and own.path else None)
+    if newest is None:
+        return None
+    path = os.path.join(newest.path, _CHECKPOINT_FILE) if ours else newest.path
+    position = None
+    with contextlib.suppress(OSError), open(_position_file(newest.path), encoding="utf-8") as file:
+        position = dict(json.load(file))
+    call.arguments["ckpt_path"] = path
+    if "weights_only" in call.signature.parameters:  # the job has written it itself
+        call.arguments["weights_only"] = False
+    say(f"Lightning resumes from step {newest.step}, in {path}")
+    tell(is_busy=True)
+    return position
+
+
+def _position_file(folder: str) -> str:
+    return os.path.join(folder, f"position-{os.environ.get('RANK', '0')}.json")
+
+
+def _generators(trainer: Any) -> dict[str, Any]:
+    """Return the loader's own generators, by a name that is the same in every process."""
+    loader = trainer.train_dataloader
+    found = {name: getattr(owner, "generator", None) for name, owner in _parts_of(loader).items()}
+    return {name: generator for name, generator in found.items() if isinstance(generator, torch.Generator)}
+
+
+def _parts_of(loader: Any) -> dict[str, Any]:
+    sampler = getattr(loader, "sampler", None)
+    return {"loader": loader, "sampler": sampler, "batches": getattr(loader, "batch_sampler", None)}
+
+
+def _read_random_state(trainer: Any) -> dict[str, Any]:
+    state: dict[str, Any] = {"python": random.getstate(), "torch": torch.get_rng_state()}
+    if (numpy := sys.modules.get("numpy")) is not None:
+        state["numpy"] = numpy.random.get_state()
+    if (device := trainer.strategy.root_device).type == "cuda":
+        state["cuda"] = torch.cuda.get_rng_state(device)
+    return {**state, **{name: generator.get_state() for name, generator in _generators(trainer).items()}}
+
+
+def _set_random_state(trainer: Any, state: dict[str, Any]) -> None:
+    """`state` is a result of `_read_random_state` that has been through JSON."""
+
+    def as_tensor(name: str) -> torch.Tensor:
+        return torch.tensor(state[name], dtype=torch.uint8, device="cpu")
+
+    version, numbers, gauss = state["python"]
+    random.setstate((version, tuple(numbers), gauss))
+    torch.set_rng_state(as_tensor("torch"))
+    if "numpy" in state and (numpy := sys.modules.get("numpy")) is not None:
+        numpy.random.set_state(tuple(state["numpy"]))
+    if "cuda" in state:
+        torch.cuda.set_rng_state(as_tensor("cuda"), trainer.strategy.root_device)
+    for name, generator in _generators(trainer).items():
+        if name in state:
+            generator.set_state(as_tensor(name))
+
+
+def _keeps_its_position(loaders: Any) -> bool:
+    """Return whether Lightning's checkpoint holds the position of a loader, or of each of several."""
+    if isinstance(loaders, (list, tuple, dict)):
+        return all(map(_keeps_its_position, loaders.values() if isinstance(loaders, dict) else loaders))
+    return hasattr(loaders, "state_dict") and hasattr(loaders, "load_state_dict")
+
+
+class _Checkpoints:
+    """The callback."""
+
+    def __init__(self, trainer: Any, saves: RunSaves, position: dict[str, Any] | None) -> None:
+        self._trainer = trainer
+        self._saves = saves
+        self._saver: Saver | None = None
+        self._position = position  #: to which a resumed run has yet to return
+        self._epoch_state = position["epoch_state"] if position else None  #: the random state as it began
+        self._fetch_state: dict[str, Any] | None = None  #: before the batch at which a save is due
+        self._loader_states: Any = None
+        self._has_stepped = True  #: the last batch has ended with an update
+        self._step = 0
+        self._is_saving = False
+        self._changes = contextlib.ExitStack()
+        if position:
+            self._pass_over_batches()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A script that pickles or copies its trainer gets one without this callback's state."""
+        return type(self).__mro__[2], ()
+
+    def close(self) -> None:
+        self._changes.close()
+        if self._saver and self._saver.is_on:
+            self._saver.close()
+
+    def on_train_start(self, trainer: Any, model: Any) -> None:
+        parameters = sum(parameter.numel() for parameter in model.parameters())
+        self._step = trainer.global_step
+        device = trainer.strategy.root_device
+        self._saver = Saver(LIGHTNING, self._saves, device, parameters, trainer.global_step)
+
+    def on_train_epoch_start(self, trainer: Any, model: Any) -> None:
+        if self._saver and self._position is None:
+            with self._saver.guard():
+                # The first epoch's iterator exists by now. A new process makes the same one by itself.
+                self._epoch_state = _read_random_state(trainer) if trainer.current_epoch else None
+            self._note_state_before_fetch()
+
+    def on_train_batch_start(self, trainer: Any, model: Any, batch: Any, batch_idx: int) -> None:
+        if self._position is not None:
+            self._changes.close()
+            _set_random_state(trainer, self._position["batch_state"])
+            self._position = None
+        if self._saver and self._saver.is_due:
+            self._save(batch_idx)
+
+    def on_train_batch_end(self, trainer: Any, model: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
+        self._has_stepped = trainer.global_step != self._step
+        self._step = trainer.global_step
+        if self._saver and self._has_stepped:
+            self._saver.step_ended(trainer.global_step)
+        self._note_state_before_fetch()
+
+    def on_validation_end(self, trainer: Any, model: Any) -> None:
+        self._note_state_before_fetch()
+
+    def on_train_end(self, trainer: Any, model: Any) -> None:
+        if self._saver:
+            self._saver.close(has_finished=True)
+
+    def on_save_checkpoint(self, trainer: Any, model: Any, checkpoint: dict[str, Any]) -> None:
+        if not self._is_saving:
+            if self._saver and self._saver.is_on:
+                self._saver.script_has_saved(trainer.global_step, "")
+            return
+        # The batch that has just been fetched is yet to be trained on.
+        loop = checkpoint["loops"]["fit_loop"]
+        progress = loop["epoch_loop.batch_progress"]
+        progress["is_last_batch"] = False
+        for counts in (progress["total"], progress["current"]):
+            counts["ready"] = counts["completed"]
+        if self._loader_states is not None:
+            loop["state_dict"] = self._loader_states
+
+    def _note_state_before_fetch(self) -> None:
+        if self._saver and self._saver.is_due:
+            with self._saver.guard():
+                self._fetch_state = _read_random_state(self._trainer)
+                if _keeps_its_position(self._trainer.train_dataloader):
+                    self._loader_states = self._trainer.fit_loop.on_save_checkpoint()
+
+    def _save(self, batch_index: int) -> None:
+        assert self._saver is not None
+        trainer = self._trainer
+        loader = trainer.train_dataloader
+        is_stateful = _keeps_its_position(loader)
+        # Other loaders cannot be brought back to the middle of an epoch, and no loader to the start of one.
+        can_return = bool(batch_index) if is_stateful else isinstance(loader, DataLoader) or not batch_index
+        if not self._saver.begin_save(trainer.global_step, must_wait=not (can_return and self._has_stepped)):
+            return
+        folder = os.path.join(self._saves.new_path(), f"checkpoint-{trainer.global_step}")
+        errors: list[Exception] = []
+        with _collected(errors):
+            os.makedirs(folder, exist_ok=True)
+            position = {
+                "batches": 0 if is_stateful else batch_index,
+                "epoch_state": None if is_stateful else self._epoch_state,
+                "fetch_state": self._fetch_state if batch_index else None,
+                "batch_state": _read_random_state(trainer),
+            }
+            with open(_position_file(folder), "w", encoding="utf-8") as file:
+                json.dump(position, file, default=lambda array: array.tolist())
+        self._is_saving = True
+        try:
+            with _shielded_writes(trainer.strategy, errors):
+                trainer.save_checkpoint(os.path.join(folder, _CHECKPOINT_FILE))
+        finally:
+            self._is_saving = False
+        self._saver.end_save(trainer.global_step, folder, errors[0] if errors else None)
+
+    def _pass_over_batches(self) -> None:
+        """Until the first batch begins, have the training loader's iterators start at the saved position."""
+        iterate = DataLoader.__iter__
+
+        def iterate_from_position(loader: Any) -> Any:
+            if loader is not self._trainer.train_dataloader or self._position is None:
+                return iterate(loader)
+            first = None if self._position["epoch_state"] else iterate(loader)
+            return self._batches(self._position, lambda: iterate(loader) if first is None else first)
+
+        DataLoader.__iter__ = iterate_from_position  # type: ignore[method-assign]
+        self._changes.callback(setattr, DataLoader, "__iter__", iterate)
+
+    def _batches(self, position: dict[str, Any], make_iterator: Any) -> Iterator[Any]:
+        trainer = self._trainer
+        if position["epoch_state"]:
+            for part in (trainer.train_dataloader.sampler, trainer.train_dataloader.batch_sampler):
+                for sampler in (part, getattr(part, "sampler", None)):
+                    if sampler is not None and hasattr(sampler, "set_epoch"):
+                        sampler.set_epoch(trainer.current_epoch)
+            _set_random_state(trainer, position["epoch_state"])
+        batches = make_iterator()
+        for _ in range(position["batches"]):
+            next(batches, None)
+        if position["fetch_state"]:
+            _set_random_state(trainer, position["fetch_state"])
+        yield from batches
+
+
+@contextlib.contextmanager
+def _collected(errors: list[Exception]) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:
+        errors.append(error)
+
+
+@contextlib.contextmanager
+def _shielded_writes(strategy: Any, errors: list[Exception]) -> Iterator[None]:
+    """Have the save written before it returns, and keep an error of that, such as a full disk, in `errors`.
+
+    An error that left `save_checkpoint` would keep this rank from the barrier at its end.
+    """
+    before = strategy.checkpoint_io
+    writer = getattr(before, "checkpoint_io", None) or before  # below an asynchronous one
+
+    class Shielded:
+        def save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
+            with _collected(errors):
+                writer.save_checkpoint(*args, **kwargs)
+
+    strategy.checkpoint_io = Shielded()
+    try:
+        yield
+    finally:
+        strategy.checkpoint_io = before

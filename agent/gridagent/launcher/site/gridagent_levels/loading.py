@@ -1,0 +1,140 @@
+"""Load what a process's level needs, at the moment at which its script imports torch or a framework.
+
+Nothing is imported before the script's first line, so that whatever the script sets there takes effect.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import faulthandler
+import functools
+import importlib
+import importlib.machinery
+import os
+import sys
+
+from . import CHECKPOINT, FRAMEWORK, LEVEL, LIGHTNING, LIVE, LOWERED, RESTART, SESSION, TRAINER
+
+TYPE_CHECKING = False  # importing typing would slow the start of every Python
+if TYPE_CHECKING:
+    from importlib.machinery import ModuleSpec
+    from types import ModuleType
+
+    from ..gridagent_hook import ImportWatch
+
+#: The packages with the trainers that have an adapter -> their framework.
+_PACKAGES = {
+    "transformers": TRAINER,
+    "lightning": LIGHTNING,
+    "pytorch_lightning": LIGHTNING,
+    "torchtitan": "torchtitan",
+}
+#: The module that holds a framework's trainer -> the module of this package with its callback.
+_CALLBACKS = {
+    "transformers.trainer": "trainer",
+    "lightning.pytorch": "lightning",
+    "pytorch_lightning": "lightning",
+}
+_LIBRARY = "gridagent.train"
+
+
+class Loader:
+    """Chooses the level of this process when it is first needed, and loads the adapters or the callbacks."""
+
+    def __init__(self, imports: ImportWatch) -> None:
+        self._imports = imports
+        self._level = ""
+        self._has_adapted = False
+        if LEVEL in os.environ and "GRIDAGENT_TRIAL" not in os.environ:
+            sys.meta_path.insert(0, _SessionFinder(self))
+            sys.meta_path.append(_EmptyAgent())
+
+    def adapt_after_torch(self) -> None:
+        """Adapt a process that is known to be the rank. It may join its group before it imports a trainer."""
+        for module in ("torch", _LIBRARY):
+            self._imports.after[module] = lambda _: self._adapt(os.environ.get(FRAMEWORK, ""))
+
+    def adapt_before_framework(self) -> None:
+        """Adapt a process below a wrapper, where most Pythons with torch do not train."""
+        for package, framework in _PACKAGES.items():
+            self._imports.before[package] = functools.partial(self._adapt, framework)
+
+    def level_for(self, framework: str) -> str:
+        """Return the level of this process. The first call chooses it, and tells the runner."""
+        from .report import one_line, tell
+
+        if self._level or LEVEL not in os.environ:
+            return self._level or LIVE
+        try:
+            from .choosing import choose
+
+            self._level, why = choose(os.environ[LEVEL], framework)
+        except Exception as error:
+            self._level, why = RESTART, f"gridagent cannot choose a level ({one_line(error)})"
+        os.environ[LEVEL] = self._level
+        if self._level != RESTART and not faulthandler.is_enabled():
+            with contextlib.suppress(OSError, RuntimeError):  # a crash then shows whether it was in our code
+                faulthandler.enable(2, all_threads=False)
+        tell(loaded=self._level, why=why, level=RESTART if self._level == RESTART else "")
+        return self._level
+
+    def _adapt(self, framework: str) -> None:
+        if self._has_adapted:
+            return
+        library = sys.modules.get(_LIBRARY)
+        if library is not None and not hasattr(library, "enable"):  # its own import has brought us here
+            return
+        self._has_adapted = True
+        level = self.level_for(framework)
+        if level == LIVE and not self._enable_adapters():
+            level = CHECKPOINT
+        if level == CHECKPOINT:
+            for name in _CALLBACKS:
+                self._imports.when_loaded(name, _add_callback)
+
+    def _enable_adapters(self) -> bool:
+        from .report import one_line, say, tell
+
+        try:
+            importlib.import_module(_LIBRARY).enable()
+        except Exception as error:
+            why = f"{sys.executable} cannot load gridagent ({one_line(error)})"
+            say(f"ranks cannot move live, since {why}: see docs/train/containers.md")
+            if LEVEL in os.environ:
+                self._level = os.environ[LEVEL] = CHECKPOINT
+            tell(why=why)
+            return False
+        return True
+
+
+def _add_callback(module: ModuleType) -> None:
+    from .report import one_line, tell
+
+    try:
+        importlib.import_module(f"{__package__}.{_CALLBACKS[module.__name__]}").install(module)
+    except Exception as error:
+        tell(level=RESTART, why=f"gridagent's callback does not fit {module.__name__} ({one_line(error)})")
+
+
+class _SessionFinder:
+    """Has the level chosen before a script imports `gridagent.train`, and stands in for that if need be."""
+
+    def __init__(self, loader: Loader) -> None:
+        self._loader = loader
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        if name != _LIBRARY:
+            return None
+        from importlib.util import spec_from_file_location
+
+        level = self._loader.level_for(SESSION)
+        if level != RESTART or (path and LOWERED not in os.environ):
+            return None
+        return spec_from_file_location(name, os.path.join(os.path.dirname(__file__), "plain_session.py"))
+
+
+class _EmptyAgent:
+    """Gives a Python that lacks gridagent an empty one, in which `_SessionFinder` can put its stand-in."""
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        return importlib.machinery.ModuleSpec(name, None, is_package=True) if name == "gridagent" else None

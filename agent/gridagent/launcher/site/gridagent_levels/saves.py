@@ -1,0 +1,131 @@
+"""The list of the checkpoints, in a framework's own format, from which a job's next process may resume.
+
+It is one file in the job's folder, which only rank 0 writes. A *run* is one call of `train()` or `fit()`, and
+is known by its output folder. Functions raise `OSError`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import os
+import shutil
+from typing import Any, NamedTuple
+
+from . import SAVES_FOLDER
+
+INDEX = "index.json"
+
+
+class Save(NamedTuple):
+    """A complete checkpoint."""
+
+    step: int
+    path: str  #: "": the script has saved, but it is not known where
+    modified_ns: int  #: of `path`; if that has changed, another job has written there
+
+
+class RunSaves:
+    """The saves of one run: the newest that gridctl has asked for, and the script's own newest.
+
+    Args:
+        folder: The job's folder for them.
+        output: The run's output folder.
+    """
+
+    def __init__(self, folder: str, output: str) -> None:
+        self._folder = folder
+        self._key = os.path.abspath(output)
+
+    def new_path(self) -> str:
+        """Return the folder into which the framework saves for gridctl."""
+        return os.path.join(self._folder, hashlib.sha256(os.fsencode(self._key)).hexdigest()[:12])
+
+    def newest(self, *, is_first_run: bool) -> tuple[Save | None, Save | None]:
+        """Return gridctl's save and the script's own.
+
+        An output folder with a date in its name is another one in each process. So the first run of a process
+        also continues the job's only run, unless that has finished and the script may have skipped it.
+        """
+        runs = self._read()
+        run = runs.get(self._key, {})
+        if not run and is_first_run and len(runs) == 1:
+            only = next(iter(runs.values()))
+            run = {} if only.get("has_finished") else only
+        return _intact(run.get("ours")), _intact(run.get("own"))
+
+    def add_ours(self, step: int, path: str) -> None:
+        """Record a save that gridctl has asked for, and delete the one before it."""
+        before = self._change(ours=Save(step, path, os.stat(path).st_mtime_ns)).get("ours")
+        if before and before[1] != path and before[1].startswith(self._folder + os.sep):
+            shutil.rmtree(before[1], ignore_errors=True)
+
+    def add_own(self, step: int, path: str) -> None:
+        """Record a save that the script has made by itself."""
+        path = path and os.path.abspath(path)
+        self._change(own=Save(step, path, os.stat(path).st_mtime_ns if path else 0))
+
+    def note_finished(self) -> None:
+        self._change(has_finished=True)
+
+    def forget(self) -> None:
+        """Drop the run's saves, since another run has the same output folder and could be taken for it."""
+        self._change(ours=None, own=None, is_ambiguous=True)
+        shutil.rmtree(self.new_path(), ignore_errors=True)
+
+    def is_ambiguous(self) -> bool:
+        return bool(self._read().get(self._key, {}).get("is_ambiguous"))
+
+    def _read(self) -> dict[str, dict[str, Any]]:
+        if INDEX not in os.listdir(self._folder):
+            return {}
+        with (
+            contextlib.suppress(ValueError),
+            open(os.path.join(self._folder, INDEX), encoding="utf-8") as file,
+        ):
+            return dict(json.load(file))
+        return {}
+
+    def _change(self, **fields: object) -> dict[str, Any]:
+        """Change fields of the run, and return it as it was before."""
+        runs = self._read()
+        unfinished = [key for key, run in runs.items() if not run.get("has_finished")]
+        if self._key not in runs and len(runs) == 1 and unfinished:  # see `newest`
+            runs = {self._key: runs[unfinished[0]]}
+        before = runs.get(self._key, {})
+        runs[self._key] = {**before, **fields}
+        draft = os.path.join(self._folder, f".{INDEX}")
+        with open(draft, "w", encoding="utf-8") as file:
+            json.dump(runs, file)
+            file.flush()
+            os.fsync(file.fileno())
+        os.replace(draft, os.path.join(self._folder, INDEX))
+        return before
+
+
+def _intact(fields: list[Any] | None) -> Save | None:
+    if not fields:
+        return None
+    save = Save(*fields)
+    with contextlib.suppress(OSError):
+        if not save.path or os.stat(save.path).st_mtime_ns == save.modified_ns:
+            return save
+    return None
+
+
+def note_own_save(output: str, step: int, path: str) -> None:
+    """Record a script's save at the level `live`, in case that the job has to go on at a lower one."""
+    if folder := os.environ.get(SAVES_FOLDER):
+        with contextlib.suppress(OSError):
+            RunSaves(folder, output).add_own(step, path)
+
+
+def has_saves(folder: str) -> bool:
+    """Return whether a framework has saved there for gridctl."""
+    with (
+        contextlib.suppress(OSError, ValueError),
+        open(os.path.join(folder, INDEX), encoding="utf-8") as file,
+    ):
+        return any(run.get("ours") for run in json.load(file).values())
+    return False

@@ -1,0 +1,164 @@
+"""Find out in child processes whether a level works on a stack, and remember the answer for this user."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import glob
+import hashlib
+import json
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+
+from . import LEVEL, LIVE
+from .report import say
+from .stack import Stack
+
+#: A trial takes seconds. The rest is for a first import of torch from a slow file system.
+_DEADLINE_S = 180.0
+#: A busy GPU or a full disk also fails a trial, so a failure is tried again after this long.
+_FAILURE_KEPT_S = 86_400.0
+_POLL_S = 0.05
+#: A trial is a job of its own: it must not take the place of this rank, in any launcher or framework.
+_OF_THIS_JOB = re.compile(
+    r"(GRIDAGENT|SLURM|TORCHELASTIC|PET|OMPI|PMIX?|ACCELERATE|FSDP|MASTER|GROUP|ROLE|LOCAL|PL)_.*"
+    r"|RANK|WORLD_SIZE|NODE_RANK"
+)
+_LENDING = ("python_tag", "folders")
+
+
+def failure_at(level: str, stack: Stack) -> str:
+    """Return how the trial of a level has failed on this stack; "" if it has passed."""
+    path = os.path.join(_cache_folder(), f"{_key(level, stack)}.json")
+    with _first_of_node(path):
+        if (known := _remembered(path)) is not None:
+            return known
+        say(f"testing level {level} with {stack.text}; this is done once")
+        try:
+            failure = _run_trial(level, stack)
+        except (OSError, TimeoutError) as error:  # this says nothing about the stack
+            return str(error)
+        with contextlib.suppress(OSError), open(path, "w", encoding="utf-8") as file:
+            json.dump({"level": level, "stack": stack._asdict(), "failure": failure}, file)
+        return failure
+
+
+def _cache_folder() -> str:
+    cache = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
+    folder = os.path.join(cache, "gridctl", "self-tests")
+    with contextlib.suppress(OSError):
+        os.makedirs(folder, exist_ok=True)
+    if os.access(folder, os.W_OK):
+        return folder
+    return os.path.dirname(os.environ.get("GRIDAGENT_SOCKET", ""))  # the ranks of this node share it
+
+
+def _key(level: str, stack: Stack) -> str:
+    """A new gridagent, which may fit another torch, changes the key too."""
+    digest = hashlib.sha256(repr((level, stack)).encode())
+    here = os.path.dirname(__file__)
+    sources = [os.path.join(here, "*.py"), os.path.join(here, "..", "..", "..", "__init__.py")]
+    for path in sorted(path for pattern in sources for path in glob.glob(pattern)):
+        with open(path, "rb") as file:
+            digest.update(file.read())
+    return digest.hexdigest()[:24]
+
+
+@contextlib.contextmanager
+def _first_of_node(path: str) -> Iterator[None]:
+    """Have the node's ranks take turns, so that only the first runs the trial."""
+    with contextlib.ExitStack() as stack:
+        with contextlib.suppress(OSError):
+            lock = stack.enter_context(open(f"{path}.{socket.gethostname()}.lock", "a"))
+            fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
+def _remembered(path: str) -> str | None:
+    with contextlib.suppress(OSError, ValueError, KeyError, TypeError), open(path, encoding="utf-8") as file:
+        failure = str(json.load(file)["failure"])
+        if not failure or time.time() - os.stat(path).st_mtime < _FAILURE_KEPT_S:
+            return failure
+    return None
+
+
+def _run_trial(level: str, stack: Stack) -> str:
+    """Return the last words of the first rank that fails; "" if none does. Raises `TimeoutError`."""
+    has_one_gpu = bool(stack.gpu) and _count_gpus() == 1
+    ranks = 2 if level == LIVE and not has_one_gpu else 1
+    with tempfile.TemporaryDirectory(prefix="gridctl-self-test-") as folder, contextlib.ExitStack() as ends:
+        environ = _trial_environment(level, folder, ranks)
+        command = [sys.executable, "-m", "gridagent_levels.trial", level, stack.framework]
+        processes = {}
+        for rank in range(ranks):
+            log = os.path.join(folder, f"rank-{rank}.log")
+            processes[log] = process = subprocess.Popen(
+                command,
+                env={**environ, "RANK": str(rank), "LOCAL_RANK": str(rank)},
+                cwd=folder,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                stderr=ends.enter_context(open(log, "wb")),
+            )
+            ends.callback(process.wait)
+            ends.callback(process.kill)
+        return _first_failure(processes)
+
+
+def _first_failure(processes: dict[str, subprocess.Popen[bytes]]) -> str:
+    until_s = time.monotonic() + _DEADLINE_S
+    while time.monotonic() < until_s:
+        statuses = {log: process.poll() for log, process in processes.items()}
+        for log, status in statuses.items():
+            if status:
+                return signal.Signals(-status).name if status < 0 else _last_error(log)
+        if None not in statuses.values():
+            return ""
+        time.sleep(_POLL_S)
+    raise TimeoutError(f"it has not ended within {_DEADLINE_S:.0f} s")
+
+
+def _last_error(log: str) -> str:
+    with open(log, encoding="utf-8", errors="replace") as file:
+        text = file.read()
+    errors = re.findall(r"^(?:\[rank[0-9]+\]: )?([\w.]*(?:Error|Exception)\b.*)", text, re.MULTILINE)
+    lines: list[str] = errors or text.strip().splitlines() or ["it says nothing"]
+    return lines[-1][:200]
+
+
+def _count_gpus() -> int:
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+    return len(visible.split(",")) if visible else len(glob.glob("/dev/nvidia[0-9]*"))
+
+
+def _trial_environment(level: str, folder: str, ranks: int) -> dict[str, str]:
+    with socket.socket() as free:
+        free.bind(("127.0.0.1", 0))
+        port = free.getsockname()[1]
+    settings = json.loads(os.environ.get("GRIDAGENT_HOOK") or "{}")
+    site = os.path.dirname(os.path.dirname(__file__))
+    return {
+        **{name: value for name, value in os.environ.items() if not _OF_THIS_JOB.fullmatch(name)},
+        "GRIDAGENT_HOOK": json.dumps({name: settings[name] for name in _LENDING if name in settings}),
+        "GRIDAGENT_TRIAL": "1",
+        "GRIDAGENT_SOCKET": os.path.join(folder, "no-agent.sock"),
+        LEVEL: level,
+        "PYTHONPATH": os.pathsep.join([site, *(os.path.abspath(entry) for entry in _python_path())]),
+        "MASTER_ADDR": "127.0.0.1",
+        "MASTER_PORT": str(port),
+        "WORLD_SIZE": str(ranks),
+        "LOCAL_WORLD_SIZE": str(ranks),
+        "GROUP_RANK": "0",
+        "TORCHELASTIC_RUN_ID": "self-test",
+    }
+
+
+def _python_path() -> list[str]:
+    return [entry for entry in os.environ.get("PYTHONPATH", "").split(os.pathsep) if entry]

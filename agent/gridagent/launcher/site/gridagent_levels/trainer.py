@@ -1,0 +1,235 @@
+"""The level `checkpoint` for `transformers.Trainer`.
+
+A callback sets `control.should_save`, and for that one save points the arguments at gridctl's folder. So the
+save neither rotates the script's checkpoints, nor becomes its best one, nor is shown to its callbacks.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import functools
+import json
+import os
+from collections.abc import Callable, Iterator
+from types import ModuleType
+from typing import Any
+
+from . import TRAINER
+from .report import say, tell
+from .saves import RunSaves, Save
+from .saving import Saver, Unprotected, begin_run, give_up, protect_workers
+
+_STATE_FILE = "trainer_state.json"
+
+
+def install(module: ModuleType) -> None:
+    """Have each `Trainer.train()` resume from the job's newest checkpoint, and save for gridctl."""
+    train = module.Trainer.train
+    callback_class = type("GridctlCheckpoints", (_Checkpoints, module.TrainerCallback), {})
+
+    @functools.wraps(train)
+    def train_with_callback(
+        trainer: Any, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any
+    ) -> Any:
+        try:
+            _check(trainer, module)
+            saves, is_first_run = begin_run(trainer.args.output_dir)
+            newer = _newer_than_scripts(trainer, saves, resume_from_checkpoint, is_first_run=is_first_run)
+            callback = callback_class(trainer, saves, newer)
+            protect_workers()
+            trainer.add_callback(callback)
+        except Exception as error:
+            give_up(error)
+            callback = None
+        if callback is None:
+            return train(trainer, resume_from_checkpoint, *args, **kwargs)
+        try:
+            return train(trainer, newer.path if newer else resume_from_checkpoint, *args, **kwargs)
+        finally:
+            callback.close()
+            trainer.remove_callback(callback)
+
+    module.Trainer.train = train_with_callback
+
+
+def _check(trainer: Any, module: ModuleType) -> None:
+    """Raise `Unprotected` if a save for gridctl could disturb this trainer."""
+    if trainer.hp_search_backend is not None:
+        raise Unprotected("a hyperparameter search starts the training several times")
+    if trainer.args.world_size != int(os.environ.get("WORLD_SIZE", "1")):
+        raise Unprotected("each of its ranks trains alone")
+    name = "_get_output_dir"
+    if getattr(type(trainer), name, None) is not getattr(module.Trainer, name, None):
+        raise Unprotected(f"{type(trainer).__name__} chooses the folder of its checkpoints by itself")
+
+
+def _newer_than_scripts(trainer: Any, saves: RunSaves, wanted: Any, *, is_first_run: bool) -> Save | None:
+    """Return the job's newest save, unless the script is about to resume from a later step by itself."""
+    from transformers.trainer_utils import get_last_checkpoint
+
+    ours, own = saves.newest(is_first_run=is_first_run)
+    if own and not _can_resume_from(own.path, trainer.args):
+        own = None
+    newest = max(filter(None, (ours, own)), key=lambda save: save.step, default=None)
+    if newest is None:
+        return None
+    with contextlib.suppress(OSError, ValueError, TypeError):  # the script's may be torn, or gone by now
+        path = get_last_checkpoint(trainer.args.output_dir) if wanted is True else wanted
+        if path and _read_state(path)["global_step"] > newest.step:
+            return None
+    say(f"Trainer resumes from step {newest.step}, in {newest.path}")
+    tell(is_busy=True)
+    return newest
+
+
+def _can_resume_from(path: str, args: Any) -> bool:
+    """Return whether a checkpoint of the script's is whole, and not its last, which Trainer would overrun.
+
+    A rank writes its random state last. With `save_only_model` there is none, and no optimizer either.
+    """
+    names = [f"rng_state_{rank}.pth" for rank in range(args.world_size)]
+    wanted = {_STATE_FILE, *(names if args.world_size > 1 else ["rng_state.pth"])}
+    if not wanted <= set(os.listdir(path)):
+        return False
+    state = _read_state(path)
+    control = (state.get("stateful_callbacks") or {}).get("TrainerControl", {}).get("args", {})
+    return state["global_step"] < state["max_steps"] and not control.get("should_training_stop")
+
+
+def _read_state(path: str) -> dict[str, Any]:
+    with open(os.path.join(path, _STATE_FILE), encoding="utf-8") as file:
+        return dict(json.load(file))
+
+
+@contextlib.contextmanager
+def _changed(owner: Any, **values: Any) -> Iterator[None]:
+    """Set attributes of an object for a while."""
+    before = {name: vars(owner)[name] for name in values if name in vars(owner)}
+    vars(owner).update(values)
+    try:
+        yield
+    finally:
+        for name in values:
+            vars(owner).pop(name, None)
+        vars(owner).update(before)
+
+
+class _Checkpoints:
+    """The callback. It is the last in the list, and so sees what the others want done after a step."""
+
+    def __init__(self, trainer: Any, saves: RunSaves, resumed: Save | None) -> None:
+        self._trainer = trainer
+        self._saves = saves
+        self._resumed = resumed
+        self._saver: Saver | None = None
+        self._loss: float | None = None
+        self._changes = contextlib.ExitStack()  #: of the save that is under way
+        self._error: Exception | None = None  #: of that save
+
+    def close(self) -> None:
+        self._changes.close()
+        if self._saver and self._saver.is_on:
+            self._saver.close()
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        parameters = sum(parameter.numel() for parameter in self._trainer.model.parameters())
+        self._saver = Saver(TRAINER, self._saves, args.device, parameters, state.global_step)
+        with self._saver.guard():
+            if self._resumed and not args.restore_callback_states_from_checkpoint:
+                self._restore_callbacks(_read_state(self._resumed.path).get("stateful_callbacks") or {})
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        assert self._saver is not None
+        self._saver.step_ended(state.global_step, self._loss)
+        if self._saver.is_due and control.should_log:  # callbacks may write into the output folder then
+            self._changes.enter_context(_changed(self._trainer, log=self._log_and_ask))
+        elif self._saver.is_due:
+            self._ask_for_save(control)
+
+    def on_log(self, args: Any, state: Any, control: Any, logs: Any = None, **_: Any) -> None:
+        if isinstance(logs, dict) and isinstance(logs.get("loss"), float):
+            self._loss = logs["loss"]
+
+    def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        if self._saver and not args.save_only_model:
+            path = os.path.join(args.output_dir, f"checkpoint-{state.global_step}")
+            self._saver.script_has_saved(state.global_step, path)
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        if self._saver:
+            self._saver.close(has_finished=True)
+
+    def _restore_callbacks(self, states: dict[str, Any]) -> None:
+        """Give callbacks such as early stopping their counters back, which Trainer does only on request."""
+        for callback in self._trainer.callback_handler.callbacks:
+            state = states.get(type(callback).__name__)
+            if isinstance(state, dict):
+                vars(callback).update(state.get("attributes", {}))
+
+    def _log_and_ask(self, *args: Any, **kwargs: Any) -> None:
+        """Stands in for one call of the trainer's `log`. Unlike `on_log`, that runs on every rank."""
+        self._changes.close()
+        self._trainer.log(*args, **kwargs)
+        self._ask_for_save(self._trainer.control)
+
+    def _ask_for_save(self, control: Any) -> None:
+        """Have Trainer save for gridctl after this step. If the step is not fit for that, try after the next.
+
+        An evaluation or a save of the script's needs its own output folder. And Trainer does not repeat the
+        end of an epoch when it resumes, so a save waits for the next epoch unless each has only one step.
+        """
+        assert self._saver is not None
+        state = self._trainer.state
+        ends_epoch = control.should_epoch_stop or float(state.epoch).is_integer()
+        is_taken = control.should_evaluate or control.should_save or control.should_training_stop
+        must_wait = is_taken or (ends_epoch and state.max_steps > state.num_train_epochs)
+        if self._saver.begin_save(state.global_step, must_wait=bool(must_wait)):
+            self._redirect()
+            control.should_save = True
+
+    def _redirect(self) -> None:
+        trainer = self._trainer
+        state = trainer.state
+        self._error = None
+        arguments = {
+            "output_dir": self._saves.new_path(),
+            "save_strategy": type(trainer.args.save_strategy)("no"),
+            "save_total_limit": None,
+            "save_only_model": False,
+            "save_on_each_node": False,
+            "push_to_hub": False,
+        }
+        kept = {"total_flos": state.total_flos, "stateful_callbacks": copy.deepcopy(state.stateful_callbacks)}
+        methods = {"current_flos": trainer.current_flos, **self._shielded_save()}
+        for owner, values in ((trainer.args, arguments), (state, kept), (trainer, methods)):
+            self._changes.enter_context(_changed(owner, **values))
+        self._changes.enter_context(_changed(trainer.callback_handler, on_save=self._end_save))
+
+    def _shielded_save(self) -> dict[str, Callable[..., None]]:
+        """Return a stand-in for Trainer's saving method that keeps an error, such as a full disk, to itself.
+
+        Trainer has no public way to do so. Without that method, or with a sharded model, whose other ranks
+        would wait in a collective, the error ends the process, and the job restarts.
+        """
+        trainer = self._trainer
+        save = getattr(trainer, "_save_checkpoint", None)
+        if save is None or trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled:
+            return {}
+
+        def shielded(*args: Any, **kwargs: Any) -> None:
+            try:
+                save(*args, **kwargs)
+            except Exception as error:
+                self._error = error
+
+        return {"_save_checkpoint": shielded}
+
+    def _end_save(self, args: Any, state: Any, control: Any, **_: Any) -> Any:
+        """Stands in for the handler's `on_save`."""
+        assert self._saver is not None
+        self._changes.close()
+        control.should_save = False
+        path = os.path.join(self._saves.new_path(), f"checkpoint-{state.global_step}")
+        self._saver.end_save(state.global_step, path, self._error)
+        return control

@@ -1,0 +1,146 @@
+"""The self-test's job: `python -m gridagent_levels.trial LEVEL FRAMEWORK`, as each rank. It exits with 0 if
+the level works.
+
+It trains a tiny model for a few steps, with the framework if that has a trainer.
+
+* `live`: the job trains on gridagent's process groups, with a session that can read the rank's state.
+* `checkpoint`: a run that is resumed from a save for gridctl ends with the weights of the undisturbed run.
+"""
+
+from __future__ import annotations
+
+import importlib
+import importlib.util
+import os
+import sys
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from . import LIGHTNING, LIVE, SAVE_EVERY, SAVES_FOLDER, TRAINER, saving
+
+_STEPS, _SAVE_STEPS, _WIDTH, _SAMPLES = 6, 4, 8, 64
+_sessions: list[Any] = []  #: that the steps have run in
+_steps_run: list[None] = []
+
+
+class _Model(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        torch.manual_seed(0)
+        self.layers = nn.Sequential(nn.Linear(_WIDTH, _WIDTH), nn.Dropout(0.1), nn.Linear(_WIDTH, _WIDTH))
+
+    def forward(self, inputs: torch.Tensor) -> dict[str, torch.Tensor]:
+        _steps_run.append(None)
+        if library := sys.modules.get("gridagent.train"):
+            _sessions.append(library.CONTEXT.session)
+        return {"loss": nn.functional.mse_loss(self.layers(inputs), inputs.sin())}
+
+
+def _samples() -> Any:
+    generator = torch.Generator().manual_seed(1)
+    return [{"inputs": row} for row in torch.randn(_SAMPLES, _WIDTH, generator=generator)]
+
+
+def _with_trainer() -> nn.Module:
+    import transformers
+
+    model = _Model()
+    arguments = transformers.TrainingArguments(
+        "out",
+        max_steps=_STEPS,
+        per_device_train_batch_size=2,
+        save_strategy="no",
+        report_to=[],
+        use_cpu=not torch.cuda.is_available(),
+    )
+    transformers.Trainer(model=model, args=arguments, train_dataset=_samples()).train()
+    return model
+
+
+def _lightning() -> Any:
+    return importlib.import_module(
+        "lightning.pytorch" if importlib.util.find_spec("lightning") else "pytorch_lightning"
+    )
+
+
+def _with_lightning() -> nn.Module:
+    lightning = _lightning()
+    model = _Model()
+    methods = {
+        "training_step": lambda _self, batch, batch_idx: model(**batch)["loss"],
+        "configure_optimizers": lambda _self: torch.optim.AdamW(model.parameters()),
+    }
+    module = type("Module", (lightning.LightningModule,), methods)()
+    module.model = model
+    ranks = int(os.environ["WORLD_SIZE"])
+    trainer = lightning.Trainer(
+        max_steps=_STEPS, devices=ranks, strategy="ddp", logger=False, enable_checkpointing=False
+    )
+    trainer.fit(module, torch.utils.data.DataLoader(_samples(), batch_size=2))
+    return model
+
+
+def _with_session() -> nn.Module:
+    from gridagent.train import Session
+
+    has_gpu = torch.cuda.is_available()
+    device = torch.device("cuda", int(os.environ["LOCAL_RANK"])) if has_gpu else torch.device("cpu")
+    if has_gpu:
+        torch.cuda.set_device(device)
+    dist.init_process_group("nccl" if has_gpu else "gloo")
+    model = nn.parallel.DistributedDataParallel(_Model().to(device))
+    optimizer = torch.optim.AdamW(model.parameters())
+    session = Session(model=model, optimizer=optimizer)
+    for _ in session.steps(_STEPS):
+        with session.attempt():
+            loss = model(torch.randn(2, _WIDTH).to(device))["loss"]
+            loss.backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            session.end_step(loss=loss)
+    _expect(bool(session.close()), "the state cannot be read")
+    return model
+
+
+def _weights(model: nn.Module) -> torch.Tensor:
+    return torch.cat([parameter.detach().flatten().cpu() for parameter in model.parameters()])
+
+
+def _expect(holds: bool, otherwise: str) -> None:
+    if not holds:
+        raise RuntimeError(otherwise)
+
+
+def _try_live(framework: str) -> None:
+    importlib.import_module("gridagent.train").enable()
+    weights = _weights({TRAINER: _with_trainer, LIGHTNING: _with_lightning}.get(framework, _with_session)())
+    _expect(len(_sessions) == _STEPS and all(_sessions), "the adapter has not given the steps a session")
+    gathered: list[Any] = [None] * dist.get_world_size()
+    dist.all_gather_object(gathered, weights.tolist())  # noqa: TID251 - gridagent replaces it
+    _expect(all(one == gathered[0] for one in gathered), "the ranks' weights differ")
+    dist.destroy_process_group()
+
+
+def _try_checkpoint(framework: str) -> None:
+    if framework not in (TRAINER, LIGHTNING):
+        _with_session()
+        return
+    os.environ.update({SAVES_FOLDER: os.getcwd(), SAVE_EVERY: str(_SAVE_STEPS)})
+    module = _lightning() if framework == LIGHTNING else importlib.import_module("transformers.trainer")
+    importlib.import_module(f"{__package__}.{framework.lower()}").install(module)
+    train = _with_lightning if framework == LIGHTNING else _with_trainer
+    undisturbed = _weights(train())
+    saving.forget_runs()
+    _steps_run.clear()
+    resumed = _weights(train())
+    _expect(len(_steps_run) == _STEPS - _SAVE_STEPS, "the run has not resumed from its save")
+    _expect(torch.allclose(undisturbed, resumed), "the resumed run ends with other weights")
+
+
+if __name__ == "__main__":
+    (_try_live if sys.argv[1] == LIVE else _try_checkpoint)(sys.argv[2])
+    sys.stderr.flush()
+    os._exit(0)  # torch's own clean-up may abort, which says nothing about the level

@@ -1,0 +1,74 @@
+"""Tell whether gridctl's own code in the ranks could have caused a job's failure. Pure.
+
+Before the script is blamed for such a failure, the job runs one level lower.
+"""
+
+import signal
+from collections.abc import Iterable, Sequence
+
+from gridagent.wire.levels import CHECKPOINT, LIVE, RESTART, SESSION, LevelReport, Lowering
+from gridagent.wire.runner import Failure, RunnerStatus
+from gridctl.model.recovery.ladder import Trouble
+
+#: Nothing that gridagent does before the first step makes a script raise these.
+_TYPOS = ("SyntaxError", "IndentationError", "TabError", "NameError", "ModuleNotFoundError")
+#: With these a `Session` tells a script that it is used wrongly.
+_MISUSE = ("SessionError", "StateError")
+_CRASHES = (signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT, signal.SIGILL, signal.SIGFPE)
+
+
+def lowering_for(
+    row: Sequence[Trouble], runners: Iterable[RunnerStatus], *, has_checkpoint: bool, needs_evidence: bool
+) -> Lowering | None:
+    """Return the step down that would tell gridctl's fault from the script's; None if it cannot be ours.
+
+    Args:
+        row: The failures for which the job would be given up, the newest last.
+        runners: Those of the job's ranks.
+        has_checkpoint: The job has one of gridctl's, which the level `restart` could not load.
+        needs_evidence: The user's limit of restarts is reached, so a mere possibility is not enough.
+    """
+    trouble = row[-1]
+    ranks = [runner for runner in runners if runner.level and trouble.rank in (-1, runner.rank)]
+    for runner in ranks:
+        assert runner.level is not None
+        report = runner.level.report
+        has_evidence = _points_to_agent(runner.failure, report)
+        if report.loaded == LIVE and (
+            has_evidence or not (needs_evidence or _is_typo(trouble, runner.failure))
+        ):
+            return _step_down(CHECKPOINT, row)
+        # The level `restart` may cost the job all that it has learnt, so it takes more than a possibility.
+        is_cheap = not (has_checkpoint or needs_evidence) and _may_be_session(trouble, runner.failure, report)
+        if report.loaded == CHECKPOINT and (is_cheap or (has_evidence and not _is_misuse(runner.failure))):
+            return _step_down(RESTART, row)
+    return None
+
+
+def _step_down(level: str, row: Sequence[Trouble]) -> Lowering:
+    step = max(trouble.step for trouble in row)
+    return Lowering(level=level, why=row[0].text, step=step, ran_s=max(trouble.ran_s for trouble in row))
+
+
+def _points_to_agent(failure: Failure | None, report: LevelReport) -> bool:
+    return report.is_busy or bool(failure and failure.is_from_agent)
+
+
+def _error_type(failure: Failure | None) -> str:
+    return failure.text.partition(":")[0].rpartition(".")[2] if failure else ""
+
+
+def _is_typo(trouble: Trouble, failure: Failure | None) -> bool:
+    return _error_type(failure) in _TYPOS and not trouble.has_trained
+
+
+def _is_misuse(failure: Failure | None) -> bool:
+    return _error_type(failure) in _MISUSE
+
+
+def _may_be_session(trouble: Trouble, failure: Failure | None, report: LevelReport) -> bool:
+    """Return whether the code of a `Session` was at work when the rank failed, or may have been."""
+    if failure and failure.is_through_agent:
+        return not _is_misuse(failure)
+    has_no_traceback = trouble.kind in ("hang", "status") or -trouble.status in _CRASHES
+    return report.framework == SESSION and has_no_traceback

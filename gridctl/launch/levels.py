@@ -1,0 +1,96 @@
+"""Decide the highest level of protection that a job may have, and keep a step down for its later starts.
+
+The ranks may lower it further, once they know their stack (`gridagent_levels/choosing.py`).
+"""
+
+import contextlib
+from dataclasses import dataclass
+
+from gridagent.launcher.site import gridagent_levels as names
+from gridagent.wire.levels import CHECKPOINT, LIVE, SESSION, Lowering
+from gridctl.common import shared_files
+from gridctl.common.job_folder import JobFolder
+from gridctl.launch.records import Start
+from gridctl.model.recovery.protection import AUTO, Interval, Protect
+
+
+@dataclass(frozen=True, kw_only=True)
+class Facts:
+    """What the level depends on."""
+
+    asked: str  #: by --protect, or by the policy
+    asked_by: str
+    framework: str  #: as in `Script`
+    why_never_moves: str  #: why its ranks could not move live anyway; "" if they could
+    lowering: Lowering | None  #: an earlier start has shown that a higher level makes it fail
+    has_checkpoint: bool  #: in gridctl's format, which a framework loads only at the level `live`
+    has_saves: bool  #: in its framework's format, which is loaded only at the level `checkpoint`
+
+
+def allowed_level(facts: Facts) -> tuple[str, str]:
+    """Return the highest level that the job may have, and why it is not `LIVE`. Pure."""
+    if facts.asked != AUTO:
+        return facts.asked, "" if facts.asked == LIVE else f"{facts.asked_by} says so"
+    if facts.lowering:
+        return facts.lowering.level, f"{facts.lowering.text}; `--protect live` tries again"
+    if facts.has_checkpoint and facts.framework != SESSION:
+        return LIVE, ""
+    if facts.has_saves:
+        return CHECKPOINT, "it continues from a checkpoint of that level"
+    if facts.why_never_moves and facts.framework != "torchtitan":  # which has no callback
+        return CHECKPOINT, facts.why_never_moves
+    return LIVE, ""
+
+
+def why_never_moves(*, nodes: int, ranks: int, has_gpus: bool) -> str:
+    """Return why a job with a fleet of its own cannot gain from the level `live`, or "". Pure.
+
+    Args:
+        nodes: With its spares.
+        ranks: On each node.
+        has_gpus: Its ranks could use GPUs.
+    """
+    if nodes > 1:
+        return ""
+    if ranks == 1:
+        return "a single rank has no peer to recover it from"
+    return "the ranks of a job on one node's GPUs have nowhere to move" if has_gpus else ""
+
+
+def loads_our_checkpoints(level: str, framework: str) -> bool:
+    """Return whether a script of this framework, or of an unknown one, may wait for gridctl's checkpoint."""
+    return level == LIVE or (level == CHECKPOINT and framework not in (names.TRAINER, names.LIGHTNING))
+
+
+def save_interval(table: Protect) -> str:
+    """Return the policy's interval between checkpoints as `SAVE_EVERY` has it."""
+    interval = table.interval("checkpoints")
+    if not isinstance(interval, Interval):
+        return ""
+    if interval.time_s:
+        return f"{interval.time_s}s"
+    return str(interval.steps or "off")
+
+
+def rank_variables(job: JobFolder, number: int, start: Start, framework: str) -> dict[str, str]:
+    """Return the variables with which the ranks of a start find their level."""
+    return {
+        names.LEVEL: start.level,
+        names.LEVEL_WHY: start.level_why,
+        names.LOWERED: start.lowering,
+        names.FRAMEWORK: framework,
+        names.START_FOLDER: str(job.start(number)),
+        names.SAVES_FOLDER: str(job.saves),
+        names.SAVE_EVERY: start.save_every,
+    }
+
+
+def kept_lowering(job: JobFolder) -> Lowering | None:
+    """Return the step down that an earlier start has confirmed. Raises `OSError`."""
+    return shared_files.read(job.lowering_file, Lowering)
+
+
+def keep_lowering(job: JobFolder, lowering: Lowering) -> None:
+    """Have later starts stay at that level. If the folder fails, they find the fault again."""
+    with contextlib.suppress(OSError):
+        shared_files.overwrite(job.lowering_file, lowering)
