@@ -1,6 +1,7 @@
 # On a fresh machine with Python 3.11 to 3.13, pip, venv and make: `make demo`, `make test`. No other setup is needed.
 .DEFAULT_GOAL := demo
-.PHONY: demo test lint types imports wheels lowest ci test-tools matrix mutants matrix-cases matrix-examples matrix-torch matrix-slurm support bench docs pictures clean
+.PHONY: demo test lint types imports wheels lowest ci left-out checks newest-torch newest-torch-tools system-packages test-tools \
+	matrix matrix-tools matrix-cases matrix-examples matrix-torch matrix-slurm matrix-sample mutants support bench docs pictures clean
 
 PYTHON ?= $(shell for p in python3 python3.13 python3.12 python3.11; do \
 	$$p -c 'import sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 13))' 2>/dev/null && echo $$p && break; done)
@@ -9,13 +10,9 @@ BIN := .venv/bin
 WORKERS ?= $(if $(WHOLE)$(filter matrix%,$(MAKECMDGOALS)),4,3)
 # xdist can wait for ever after it has replaced a crashed worker.
 PYTEST := $(BIN)/python -m pytest -q -n $(WORKERS) --dist loadfile --no-loadscope-reorder --max-worker-restart=0
-# A real Secret Service on a private bus, for the tests of the CA's key; compilers, for the simulated GPU and the stubs of NVML and AMD SMI;
-# Prometheus, which validates the agent's metrics; Alertmanager, for notifications; tmux and Chromium, for the console;
-# iproute2, for network partitions; Slurm; PostgreSQL; etcd and OpenSSL, for Kubernetes; systemd, which verifies the units;
-# Open MPI, for restarts under mpirun; PgBouncer; Debian's pip, for the documented training image; bubblewrap, for pyxis.
-TEST_PACKAGES := gnome-keyring dbus gcc g++ libc6-dev python3-dev prometheus prometheus-alertmanager tmux chromium iproute2 \
-	slurmctld slurmd slurm-client slurmrestd slurm-wlm-jwt-plugin munge postgresql etcd-server swtpm swtpm-tools tpm2-tools gnutls-bin nftables openssl systemd openmpi-bin \
-	pgbouncer python3-pip bubblewrap
+PLAN := $(BIN)/python .ci/plan.py $(if $(EVERYTHING),--everything)
+# RECORD=1 writes .ci/durations.txt and .ci/passed.txt. LEAVE_OUT names areas of .ci/areas.toml, as `make left-out` prints them.
+RECORDING := $(if $(RECORD),--record-durations --record-areas)
 # From conda-forge: Debian has no API server.
 KUBERNETES := kubernetes-server=1.34 kubernetes-node=1.34 kubernetes-client=1.34 kubernetes-helm=4
 # DeepSpeed, and what it needs besides torch and the packages of the tests.
@@ -27,6 +24,8 @@ PUBLIC := trl==1.20.0 peft==0.22.0 sentence-transformers==6.3.0 timm==1.0.32 dif
 COMPANIONS := wandb tensorboard mlflow-skinny mpi4py
 # Programs that submit training, for `make matrix`, with what they need.
 LAUNCHERS := submitit hydra-submitit-launcher hydra-core omegaconf antlr4-python3-runtime==4.9.3 cloudpickle
+# Tensor subclasses, such as 8-bit optimizers, for `make matrix`.
+TORCHAO := torchao==0.18.0
 # The extras of the frameworks that the demo and the tests run. torchtitan is 1 GB, and only for `make matrix`.
 FRAMEWORKS := trainer lightning accelerate
 # Other releases for `make matrix`, each with what it needs in place of the installed packages.
@@ -54,32 +53,53 @@ demo: .venv/with-demo $(FRAMEWORK:%=.venv/with-%) $(APART)
 	@$(if $(APART),export PYTHONPATH="$(CURDIR)/$(APART)";) if [ -t 0 ]; then $(BIN)/gridctl demo $(ARGS); \
 	else $(BIN)/gridctl demo --yes --reason "make demo without a terminal" $(ARGS); fi
 
-test-tools: .venv/ready .venv/test-packages .venv/duckdb-1 .venv/kubernetes .venv/apptainer .venv/deepspeed .venv/companions
+# The only target that changes the machine, besides `ci`. It takes root.
+system-packages:
+	bash .ci/system-packages
+
+# What the tests outside the matrix need, beyond the sample's needs.
+test-tools: .venv/ready .venv/duckdb-1 .venv/deepspeed .venv/companions $(if $(filter kubernetes,$(LEAVE_OUT)),,.venv/kubernetes)
+
+matrix-tools: .venv/with-torchtitan test-tools .venv/apptainer .venv/conda .venv/public .venv/launchers .venv/torchao .venv/python-3.10 \
+	$(RELEASES:%=.venv/releases/%)
+	@bash .ci/system-packages --check || true
 
 # A sample, by the marks `quick` and `costly`; `make test WHOLE=1`, as in CI, runs all but those marked `matrix`.
-test: test-tools
-	$(PYTEST) -m "not matrix" $(if $(WHOLE),,--sample) $(ARGS)
+# Tests skip without their system packages, so an area must not be recorded as passed then.
+test: .venv/ready $(if $(WHOLE),test-tools)
+	@bash .ci/system-packages --check || [ -z "$(RECORD)" ]
+	$(PYTEST) -m "not matrix" $(if $(WHOLE),,--sample) $(LEAVE_OUT:%=--leave-out=%) $(RECORDING) $(ARGS)
 
 # Takes hours. ARGS=FOLDER runs only that folder's cases. RESUME=FOLDER notes there what has passed, and leaves that out.
 matrix: matrix-cases $(if $(ARGS),,matrix-examples matrix-torch matrix-slurm)
 # pytest exits with 5 if no test is left.
 resumable = $(if $(RESUME),mkdir -p "$(RESUME)" && { $(1) --resume="$$(cd "$(RESUME)" && pwd)/$@" || [ $$? = 5 ]; },$(1))
 
-matrix-cases: .venv/with-torchtitan test-tools .venv/public .venv/launchers .venv/conda $(RELEASES:%=.venv/releases/%)
-	$(call resumable,$(PYTEST) -m "matrix and not alone" $(ARGS))
+matrix-cases: matrix-tools
+	$(call resumable,$(PYTEST) -m "matrix and not alone" $(RECORDING) $(ARGS))
 	$(call resumable,$(PYTEST) -n0 -m alone $(ARGS)) || [ $$? = 5 ]
 
-matrix-examples: test-tools
+matrix-examples: .venv/ready
 	$(call resumable,$(PYTEST) --hypothesis-profile many $(or $(ARGS),tests/unit tests/tui))
 
-matrix-torch: .venv/ready
-	$(call resumable,PYTHON=$(BIN)/python bash .ci/newest-torch)
+matrix-torch: newest-torch
+	$(call resumable,PYTHON=$(BIN)/python bash .ci/newest-torch long)
 
 matrix-slurm: test-tools
 	PYTHON=$(BIN)/python bash .ci/newer-slurm
 
+# The matrix cases that CI runs for this commit.
+matrix-sample: .venv/ready .venv/duckdb-1 .venv/deepspeed .venv/companions
+	$(PLAN) --workers $(WORKERS) cases $(ELAPSED_S:%=--elapsed-s %)
+
+newest-torch-tools: .venv/ready
+	PYTHON=$(BIN)/python bash .ci/newest-torch install
+
+newest-torch: newest-torch-tools
+	PYTHON=$(BIN)/python bash .ci/newest-torch short
+
 # The tables of docs/reference/frameworks.md.
-support: .venv/with-torchtitan test-tools .venv/public .venv/launchers .venv/conda $(RELEASES:%=.venv/releases/%)
+support: matrix-tools
 	-$(BIN)/python -m pytest -q -o junit_family=xunit1 --junitxml=.venv/support.xml \
 		tests/real/train/test_frameworks.py tests/real/train/test_torchtitan.py tests/real/train/test_releases.py tests/real/train/test_parallelisms.py \
 		tests/real/launch/test_lines.py tests/real/launch/test_programs.py tests/real/launch/test_on_a_workstation.py
@@ -111,11 +131,15 @@ types: .venv/ready
 imports: .venv/ready
 	$(BIN)/lint-imports
 
-wheels: .venv/ready
-	bash .ci/wheels
+wheels lowest: .venv/ready
+	WORKERS=$(WORKERS) $(if $(RECORD),$(PLAN) record $@,bash .ci/$@)
 
-lowest: .venv/ready
-	WORKERS=$(WORKERS) bash .ci/lowest
+# Prints the areas that have not changed since they last passed.
+left-out: .venv/ready
+	@$(PLAN) left-out
+
+# What CI does before its tests, the longest first.
+checks: types newest-torch-tools $(filter-out $(LEAVE_OUT),wheels lowest) test-tools docs lint imports
 
 ci:
 	bash .ci/run
@@ -159,9 +183,15 @@ $(FRAMEWORKS:%=.venv/with-%): .venv/with-%: .venv/with-demo
 .venv/deepspeed: | .venv/with-demo
 	DS_ACCELERATOR=cpu DS_BUILD_OPS=0 $(INSTALL) --no-deps --upgrade --target $@ $(DEEPSPEED)
 
-# Kept apart for the same reason.
+# These are kept apart for the same reason.
 .venv/public: .venv/ready
 	$(INSTALL) --no-deps --upgrade --target $@ $(PUBLIC)
+
+.venv/torchao: | .venv/ready
+	$(INSTALL) --no-deps --upgrade --target $@ $(TORCHAO)
+
+.venv/python-3.10: | .venv/ready
+	@bash .ci/oldest-python
 
 .venv/launchers: | .venv/ready
 	$(INSTALL) --no-deps --upgrade --target $@ $(LAUNCHERS)
@@ -196,11 +226,3 @@ $(FRAMEWORKS:%=.venv/with-%): .venv/with-%: .venv/with-demo
 	elif command -v micromamba >/dev/null \
 		&& micromamba create -q -y -p "$(CURDIR)/$@" --override-channels -c conda-forge $(KUBERNETES) >/dev/null; then :; \
 	else rm -rf $@; echo "skipping the tests with Kubernetes. To run them: install micromamba, or put kube-apiserver, kubectl and helm on the PATH" >&2; fi
-
-# Tests whose packages are missing skip themselves and say so.
-.venv/test-packages: .venv/ready
-	@if command -v dpkg >/dev/null && dpkg -s $(TEST_PACKAGES) >/dev/null 2>&1; then :; \
-	elif command -v apt-get >/dev/null && [ "$$(id -u)" = 0 ] \
-		&& { apt-get -qq update; DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends $(TEST_PACKAGES) >/dev/null; }; then :; \
-	else echo "skipping the tests with a real Secret Service, stubs of NVML and AMD SMI, Prometheus, Alertmanager, Slurm, PostgreSQL, Kubernetes, tmux or a browser. To run them: apt-get install $(TEST_PACKAGES), as root" >&2; fi
-	@touch $@

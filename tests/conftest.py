@@ -5,7 +5,6 @@ import os
 import shutil
 import signal
 import sys
-import zlib
 from collections.abc import Generator
 from contextlib import suppress
 from pathlib import Path
@@ -14,6 +13,10 @@ import pytest
 from _pytest import runner
 from _pytest.assertion import rewrite
 from hypothesis import HealthCheck, settings
+
+from support.ci.areas import Area, area_of, read_areas
+from support.ci.durations import file_of, read_durations
+from support.ci.recorder import Recorder
 
 # Hundreds of processes import our modules; without bytecode files each would compile them again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -46,6 +49,9 @@ REAL = (
     "tests/scenarios/incidents/test_fleet_day.py",
 )
 PASSED = pytest.StashKey[bool]()
+AREAS = pytest.StashKey[dict[str, Area]]()
+#: Assumed for a file or a matrix case without a recorded duration, so that it starts early.
+UNRECORDED_S = 60
 #: Test file -> programs that it needs and a fresh machine lacks. In CI a missing one is a failure.
 NEEDED = {
     "trust/test_keyring.py": ("gnome-keyring-daemon", "dbus-daemon", "dbus-send"),
@@ -65,12 +71,27 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--sample", action="store_true", help="what `make test` runs: see `quick` and `costly`")
     parser.addoption("--resume", type=Path, help="leave out the tests in this file, and add those that pass")
     parser.addoption("--cuda", action="store_true", help="run the tests marked `device` on real GPUs")
+    parser.addoption(
+        "--leave-out", action="append", default=[], metavar="AREA", help="run only this area's `quick` tests"
+    )
+    parser.addoption("--record-durations", action="store_true", help="update .ci/durations.txt")
+    parser.addoption("--record-areas", action="store_true", help="update .ci/passed.txt")
 
 
 def pytest_configure(config: pytest.Config) -> None:
     # Linux divides the cores among sessions, and each rank has one: in a shared one, workers would starve.
     if hasattr(config, "workerinput"):
         os.setsid()
+    config.stash[AREAS] = read_areas(config.rootpath)
+    if unknown := sorted(set(config.getoption("--leave-out")) - config.stash[AREAS].keys()):
+        raise pytest.UsageError(f".ci/areas.toml has no area {unknown[0]}")
+    if config.getoption("--record-durations") or config.getoption("--record-areas"):
+        config.pluginmanager.register(Recorder(config))
+
+
+def is_left_out(file: str, config: pytest.Config) -> bool:
+    names = config.getoption("--leave-out")
+    return bool(names) and area_of(file, config.stash[AREAS]) in names
 
 
 def pytest_collection(session: pytest.Session) -> None:
@@ -78,7 +99,8 @@ def pytest_collection(session: pytest.Session) -> None:
     config = session.config
     if not (worker := getattr(config, "workerinput", None)):
         return
-    files = [file for folder in config.args for file in sorted(Path(folder).absolute().rglob("test_*.py"))]
+    folders = [Path(file_of(word)).absolute() for word in config.args]
+    files = [file for folder in folders for file in sorted(folder.rglob("test_*.py"))]
     for file in files[int(worker["workerid"].removeprefix("gw")) :: worker["workercount"]]:
         cached = rewrite.get_cache_dir(file) / f"{file.stem}{rewrite.PYC_TAIL}"
         if cached.exists() or pytest_ignore_collect(file, config) or not rewrite.try_makedirs(cached.parent):
@@ -89,9 +111,11 @@ def pytest_collection(session: pytest.Session) -> None:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Do not import a file of which `sample` would keep nothing."""
-    sampled = config.getoption("--sample") and collection_path.match("test_*.py")
-    if sampled and collection_path.as_posix().removeprefix(f"{config.rootpath}/").startswith(REAL):
+    """Do not import a file of which `--sample` or `--leave-out` would keep nothing."""
+    if not collection_path.match("test_*.py"):
+        return None
+    file = collection_path.as_posix().removeprefix(f"{config.rootpath}/")
+    if is_left_out(file, config) or (config.getoption("--sample") and file.startswith(REAL)):
         return "mark.quick" not in collection_path.read_text() or None
     return None
 
@@ -137,27 +161,41 @@ def sample(items: list[pytest.Item]) -> list[pytest.Item]:
     return [item for item in items if item in kept]
 
 
-def mixed(items: list[pytest.Item]) -> list[pytest.Item]:
-    """Order the files so that no worker is left alone with a long one, and waiting overlaps computing."""
-    costly = {item.path for item in items if item.get_closest_marker("costly")}
+def longest_first(items: list[pytest.Item], durations: dict[str, int]) -> list[pytest.Item]:
+    """Order the files so that no worker is left alone with a long one. Those with real processes lead."""
+    files_s: dict[str, float] = {}
+    counted = set()
+    for item in items:
+        file = file_of(item.nodeid)
+        name = item.nodeid if item.get_closest_marker("matrix") else file
+        if name not in counted:
+            counted.add(name)
+            files_s[file] = files_s.get(file, 0) + durations.get(name, UNRECORDED_S)
 
-    def place(item: pytest.Item) -> tuple[int, int]:
-        file = item.nodeid.partition("::")[0]
-        if file.startswith((*REAL, "tests/matrix/")):
-            return 0, 0
-        return 1 if item.path in costly else 2, zlib.crc32(file.encode())
+    def place(item: pytest.Item) -> tuple[bool, float]:
+        file = file_of(item.nodeid)
+        return not file.startswith((*REAL, "tests/matrix/")), -files_s[file]
 
     return sorted(items, key=place)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_finish(session: pytest.Session) -> None:
+    """Order what `-m` and `-k` have left, before xdist hands it out."""
+    if hasattr(session.config, "workerinput"):
+        session.items[:] = longest_first(session.items, read_durations(session.config.rootpath))
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if config.getoption("--sample"):
         items[:] = sample(items)
+    left_out = {file for file in {file_of(item.nodeid) for item in items} if is_left_out(file, config)}
+    items[:] = [
+        item for item in items if file_of(item.nodeid) not in left_out or item.get_closest_marker("quick")
+    ]
     if (resume := config.getoption("--resume")) and resume.exists():
         passed = set(resume.read_text().splitlines())
         items[:] = [item for item in items if item.nodeid not in passed]
-    if hasattr(config, "workerinput"):
-        items[:] = mixed(items)
     for item in items:
         if item.get_closest_marker("matrix") and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(1800))

@@ -59,7 +59,7 @@ def wait_for_proof_in_sql(machine: Workstation, run: str) -> None:
     [
         pytest.param(SESSION, (), id="ddp"),
         pytest.param(SESSION, ("--fsdp",), id="fsdp2", marks=pytest.mark.matrix),
-        pytest.param(TRAINER, (), id="trainer", marks=pytest.mark.matrix),
+        pytest.param(TRAINER, (), id="trainer"),
         pytest.param(TRAINER.with_name("train_lightning.py"), (), id="lightning", marks=pytest.mark.matrix),
     ],
 )

@@ -104,8 +104,7 @@ def test_a_batch_whose_tensors_are_replaced_by_equal_copies_is_repeated(machine)
     check_final_state(machine, training, "copy")
 
 
-@pytest.mark.matrix
-@pytest.mark.parametrize("votes", [True, False])
+@pytest.mark.parametrize("votes", [*in_full(True), False])
 def test_a_death_after_the_update_goes_back_to_a_snapshot(machine, votes) -> None:
     training, run = killed(machine, "late", votes=votes)
     assert (run["identity"], run["repeats"]) == ("yes", "identical")

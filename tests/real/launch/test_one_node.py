@@ -132,6 +132,7 @@ def test_a_kill_a_hang_and_a_preemption_change_no_loss(machine, tmp_path, script
     training.check_against_torchrun(tmp_path / "reference")
 
 
+@pytest.mark.newest_torch
 def test_ranks_get_the_variables_that_torchrun_gives_them(machine, tmp_path) -> None:
     ours, theirs = Training(machine.folder, COUNTER, 2), Training(tmp_path / "torchrun", COUNTER, 2)
     flags = [

@@ -15,7 +15,7 @@ from support.fleets.agents import wait_for
 from support.fleets.one_line import AGREED, Launcher, Workstation, workstation
 from support.fleets.resized import SAMPLES, ResizedTraining
 from support.manual import page_shows
-from support.marks import in_full
+from support.marks import first_in_ci, in_full
 
 SNAPSHOT_STEPS = 10
 RARE_CHECKPOINTS = f'[[protect]]\ncheckpoints = "1h"\nsnapshots = {SNAPSHOT_STEPS}\n'
@@ -102,7 +102,9 @@ def is_far_past_its_checkpoint(machine: Workstation, training: ResizedTraining) 
 
 @pytest.mark.parametrize(
     "script",
-    in_full("own_loop ddp 1", "own_loop fsdp 1", "own_loop hsdp 1", "with_trainer", "with_lightning zero2"),
+    first_in_ci(
+        "own_loop ddp 1", "own_loop fsdp 1", "own_loop hsdp 1", "with_trainer", "with_lightning zero2"
+    ),
 )
 def test_a_smaller_job_resumes_from_its_snapshots(machine, tmp_path, monkeypatch, script) -> None:
     training = training_of(script, machine, monkeypatch)

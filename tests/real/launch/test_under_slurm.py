@@ -89,7 +89,7 @@ def test_without_cgroups_a_preemption_loses_no_step_and_the_batch_node_changes_n
         job.training.check_against_torchrun(tmp_path / "reference")
 
 
-@pytest.mark.parametrize("script", in_full(PLAIN, TRAINER, COUNTER), ids=["plain", "trainer", "counter"])
+@pytest.mark.parametrize("script", [*in_full(PLAIN, TRAINER), COUNTER], ids=["plain", "trainer", "counter"])
 def test_one_batch_script_outlives_every_fault_with_the_undisturbed_losses(tmp_path, script) -> None:
     with site_cluster(nodes=5) as cluster, BatchJob(cluster, script) as job:
         training = job.training

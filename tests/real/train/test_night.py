@@ -20,7 +20,6 @@ class Ranks(RestartFleet):
     exit_statuses = NightFleet.exit_statuses
 
 
-@matrix
 def test_a_short_night():
     rng = Random(3)
     with restart_fleet(spares=1, script="ddp", kind=Ranks) as fleet:
