@@ -84,6 +84,14 @@ A script may read these. Do not set them.
 | `GRIDAGENT_LAUNCHED` | Tells a runner that `gridctl launch` has started it, and will requeue the job. |
 | `GRIDAGENT_FIRST_BATCH` | After a restart: the batch size and accumulation with which a job of `--nnodes MIN:MAX` began. |
 | `GRIDAGENT_RANKS_PER_NODE` | How many ranks make one node of `--nnodes`, as of the job's start. |
+| `GRIDAGENT_LEVEL` | The highest [level](../train/levels.md) that a rank may have; once it has chosen, its level. |
+| `GRIDAGENT_LEVEL_WHY` | Why that is not `live`. |
+| `GRIDAGENT_LOWERED` | The failure after which the job runs at that level. |
+| `GRIDAGENT_FRAMEWORK` | The framework that the script's imports suggest, for the self-test. |
+| `GRIDAGENT_TRIAL` | `1` in the processes of the self-test. |
+| `GRIDAGENT_START_FOLDER` | Where the ranks of one start agree on their level. |
+| `GRIDAGENT_SAVES_FOLDER` | Where Trainer or Lightning saves for gridctl. |
+| `GRIDAGENT_SAVE_EVERY` | The policy's interval between those saves. |
 | `GRIDAGENT_STATE_PIPE` | Where a runner reports to `gridctl launch`. |
 | `GRIDAGENT_LIFELINE` | The pipe whose closing stops a job's own agent or controller. |
 | `GRIDCTL_DEMO` | Marks the processes of `gridctl demo`, and names its temporary folder. |

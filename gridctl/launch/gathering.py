@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from gridagent.common.plural import plural
 from gridagent.launcher.site.gridagent_levels.saves import has_saves
 from gridagent.launcher.site.gridagent_levels.stack import visible_gpu
-from gridagent.wire.levels import CHECKPOINT
+from gridagent.wire.levels import CHECKPOINT, LEVELS
 from gridctl.common import shared_files
 from gridctl.common.job_folder import Ending, JobFolder
 from gridctl.errors import ConfigError, GridctlError, UsageError
@@ -301,6 +301,8 @@ def _with_level(start: Start, launch: Launch, job: JobFolder, table: Protect, *,
         )
     elif facts.framework and is_continued and not (facts.has_checkpoint or facts.has_saves):
         notes.append("gridctl has no checkpoint of it, so it begins again unless the script loads its own")
+    if facts.lowering and LEVELS.index(level) > LEVELS.index(facts.lowering.level):
+        job.lowering_file.unlink(missing_ok=True)  # the user tries the higher level again
     return replace(
         start,
         level=level,

@@ -254,7 +254,8 @@ def _names_trainer(content: bytes) -> bool:
     if not _TRAINER.search(content.decode(errors="replace")):
         return False
     nodes = list(_nodes(content))
-    docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+    statements = (node.value for node in nodes if isinstance(node, ast.Expr))
+    docstrings = {value for value in statements if isinstance(value, ast.Constant)}
     words = (value for node in nodes if node not in docstrings for _, value in ast.iter_fields(node))
     return any(isinstance(word, str) and _TRAINER.search(word) for word in words)
 

@@ -25,7 +25,7 @@ from gridctl.model.policy import Policy
 from gridctl.model.recovery import ladder
 from gridctl.model.recovery.divergence import DIVERGED, Case
 from gridctl.model.recovery.fixes import FOLLOW, NOTHING, OVERDUE_S, PARK, PERSON, WAIT, Fix, Stall
-from gridctl.model.recovery.ladder import Trouble
+from gridctl.model.recovery.ladder import Trouble, Way
 from gridctl.model.recovery.quorum import LEFT_OUT, QUORUM_LOST
 from gridctl.model.runbooks import (
     EVACUATE_DEVICE,
@@ -226,19 +226,19 @@ def _rungs(scene: Scene, name: str, observed: JobObservation, trouble: Trouble) 
     leaves = node if is_lost or (node and scene.is_faulty(node)) else ""
     dead = [r for r in observed.ranks if r.state in GIVEN_UP or (r.node == node and trouble.kind == "lost")]
     for way in troubles.ways(trouble, observed):
-        if way == "fence":
+        if way is Way.FENCE:
             how = f"stop waiting for {node}" if is_lost else f"kill the frozen rank {trouble.rank} on {node}"
             yield Fix(action=FENCE, text=f"{how}, then replace it", job=name, node=node, rank=trouble.rank)
-        elif way == "restart":
+        elif way is Way.RESTART:
             yield from _restart(scene, name, observed, leaves)
-        elif way == "smaller" and is_lost:
+        elif way is Way.SMALLER and is_lost:
             yield from _smaller(name, observed)
-        elif way == "shrink" and is_lost and job:  # on a node that answers, a spare can be parked
+        elif way is Way.SHRINK and is_lost and job:  # on a node that answers, a spare can be parked
             staying = [rank for rank in job.ranks if rank not in dead]
             if not any(blocker.fatal for blocker in shrinking.blockers(job, staying, scene.policy)):
                 text = f"no spare is usable; treat {node} as dead, and go on without {_named(dead)}"
                 yield Fix(action=RECOVER_NODE, text=text, job=name, node=node, assume_dead=True, shrink=True)
-        elif way == "live" and job:
+        elif way is Way.LIVE and job:
             yield _live(scene, job, dead, leaves, is_lost=is_lost)
 
 

@@ -2,8 +2,6 @@
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
-from functools import partial
 
 from msgspec.structs import replace
 
@@ -34,7 +32,7 @@ from gridctl.model import topics
 from gridctl.model.fleet import ACTIVE_STATES
 from gridctl.model.plans import PROPOSER, Gate, Plan, Request
 from gridctl.model.records import Note
-from gridctl.model.recovery.ladder import NO_RUNG, NOT_RESTORED, UNDOES_GROWTH, Trouble
+from gridctl.model.recovery.ladder import NO_RUNG, NOT_RESTORED, UNDOES_GROWTH, Trouble, Way
 from gridctl.model.refusals import PASSING
 from gridctl.model.runbooks import FENCE, RESTART
 from gridctl.model.runs import ENDS
@@ -45,9 +43,6 @@ _RETRY_S = 2.0
 _LAST_CHANCE_S = 60.0
 #: A script is blamed only once a checkpoint from just before its failure has had time to be reported.
 _LAST_CHECKPOINT_S = 4.0
-#: How often each way of recovering may be tried in one recovery.
-_TRIES_MAX = {"fence": 3, "live": 3, "restart": 4, "shrink": 2}
-_WAY_NAMES = {"live": "live recovery", "smaller": "restart on fewer nodes", "requeue": "end of the job yet"}
 #: After a temporary refusal, the same rung is retried for this long before the next one is tried.
 _PASSING_S = 8.0
 #: Refusals that no other rung would avoid: a person, another controller or a full disk is in the way.
@@ -61,7 +56,6 @@ _HELD_BACK = (
     "disk-full",
     "no-database",
 )
-_Rung = Callable[[Trouble], Awaitable[Plan]]
 
 
 def is_armed(fleet: KnownFleet, job: str, observed: JobObservation, nodes: set[str]) -> bool:
@@ -87,8 +81,6 @@ class Climb:
     * The ladder is not armed: plan a restart for a person to confirm.
     * The ladder is armed: test the nodes, pause, or try the best rung that is possible.
     * The job was given up: end its processes, unless a rung has become possible after all.
-
-    A *way* is one method of `Rungs`, under the name that `troubles.ways` gives it.
 
     Args:
         fleet: The policy, the journal and the last poll.
@@ -121,12 +113,12 @@ class Climb:
         self._allocations = allocations
         self._job = job
         self._blame = blame
-        self._refused_s: dict[str, float] = {}  #: way -> since when it is refused
+        self._refused_s: dict[Way, float] = {}  #: way -> since when it is refused
         self._has_told_some = False  #: Some processes were told to end, so it is too late to recover the job.
         self._troubled_s = 0.0  #: since when the job has had a trouble that its run does not address
         self._evicted: set[str] = set()
         self._is_located = False  #: the open recovery needs no more stacks
-        self._noted: set[tuple[str, str, str]] = set()  #: incident, way and code of the refusals so far
+        self._noted: set[tuple[str, str, str]] = set()  #: incident, rung and code of the refusals so far
 
     async def run(self) -> None:
         """Work on the job's recovery until nothing more is due.
@@ -397,7 +389,7 @@ class Climb:
         try:
             await self._runs.plan(request, poll_only=self._observer.nodes_of(self._job, with_spares=True))
         except Refused as error:
-            self._note_refusal(recovery, RESTART, error)
+            self._note_refusal(recovery, Way.RESTART, error)
             return
         why = self._state.rollout.why_not_armed(self._fleet.policy, self._job, {recovery.trouble.node} - {""})
         text = f"operator needed: {why or 'a restart is not armed'}. Run `gridctl fix {self._job}`"
@@ -448,13 +440,12 @@ class Climb:
             self._blame.bad_node(recovery, trouble, observed),
             is_free=trouble.is_outage or recovery.lowering is not None,
         )
-        for way, rung in self._ways(rungs, recovery, trouble, observed):
-            counted = "restart" if way == "smaller" else way
-            tried = [self._state.run(run) for name, run in recovery.tried if _way_of(name) == counted]
-            if len(tried) >= _TRIES_MAX[counted] or sum(run.code == "not-possible" for run in tried) > 1:
+        for way in self._ways(recovery, trouble, observed):
+            tried = [self._state.run(run) for rung, run in recovery.tried if rung in way.rungs]
+            if len(tried) >= way.tries_max or sum(run.code == "not-possible" for run in tried) > 1:
                 continue  # One "not-possible" may be the spare's fault, but two point to the script.
             try:
-                await self._apply(await rung(trouble), trouble)
+                await self._apply(await rungs.plan(way, trouble), trouble)
             except Refused as error:
                 if error.code in _HELD_BACK:
                     raise
@@ -467,25 +458,14 @@ class Climb:
             return True
         return False
 
-    def _ways(
-        self, rungs: Rungs, recovery: LadderRecovery, trouble: Trouble, observed: JobObservation
-    ) -> list[tuple[str, _Rung]]:
-        named: dict[str, tuple[str, _Rung]] = {
-            "fence": ("fence", rungs.fence),
-            "live": ("live", rungs.live),
-            "restart": ("restart", rungs.restart),
-            "differing": ("live", rungs.live_with_differences),
-            "shrink": ("shrink", rungs.shrink),
-            "smaller": ("smaller", partial(rungs.restart, may_shrink=True)),
-        }
+    def _ways(self, recovery: LadderRecovery, trouble: Trouble, observed: JobObservation) -> list[Way]:
         may_be_live = self._fleet.policy.unattended and not (
             recovery.doubted
             or recovery.lowering
             or recovery.ranks_before_growth
             or self._blame.failed_nodes(observed)
         )
-        ways = troubles.ways(trouble, observed, is_fenced=self._is_fenced(), may_be_live=may_be_live)
-        return [named[way] for way in ways]
+        return troubles.ways(trouble, observed, is_fenced=self._is_fenced(), may_be_live=may_be_live)
 
     def _is_fenced(self) -> bool:
         return any(rung == FENCE for rung, _ in self._state.recoveries.open[self._job].tried)
@@ -502,12 +482,13 @@ class Climb:
             await self._runs.wait(run.id, _PASSING_S)
             await asyncio.sleep(_PAUSE_S)
 
-    def _note_refusal(self, recovery: LadderRecovery, way: str, error: Refused) -> None:
-        rung = "replica" if way == "live" else way
-        is_repeat = (recovery.incident, way, error.code) in self._noted
-        self._noted.add((recovery.incident, way, error.code))
+    def _note_refusal(self, recovery: LadderRecovery, way: Way | None, error: Refused) -> None:
+        """Journal why a way is refused, unless that is known. None stands for the job's end."""
+        rung = "smaller" if way is Way.SMALLER else way.rungs[0] if way else "requeue"
+        is_repeat = (recovery.incident, rung, error.code) in self._noted
+        self._noted.add((recovery.incident, rung, error.code))
         if not (is_repeat or recovery.refusal_codes.get(rung) == error.code):
-            text = f"no {_WAY_NAMES.get(way, way)}: {error.text} ({error.code})"
+            text = f"no {way.label if way else 'end of the job yet'}: {error.text} ({error.code})"
             records.note(self._state, self._job, "refused", text, rung=rung, code=error.code)
 
     # -------------------------------------------------------------------------------------- giving up
@@ -548,7 +529,7 @@ class Climb:
             refusals = [error]
         await self._observer.refresh(self._job)
         if refusals and self._observer.of(self._job).is_alive:
-            self._note_refusal(recovery, "requeue", refusals[0])
+            self._note_refusal(recovery, None, refusals[0])
         await asyncio.sleep(_RETRY_S)
         return True
 
@@ -561,10 +542,6 @@ def _may_pass(refusal: Refused, observed: JobObservation) -> bool:
     if refusal.code == "node-unreachable" and len(troubles.lost_nodes(observed)) > 1:
         return False
     return refusal.code in PASSING
-
-
-def _way_of(rung: str) -> str:
-    return rung if rung in _TRIES_MAX else "live"
 
 
 def _is_unreported(observed: JobObservation, trouble: Trouble) -> bool:

@@ -3,6 +3,8 @@
 import asyncio
 import time
 from collections import Counter
+from collections.abc import Awaitable, Callable
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -18,7 +20,7 @@ from gridctl.journal.rollout import by_standbys
 from gridctl.journal.state import POLICY
 from gridctl.model.fleet import Rank, spares, state_of
 from gridctl.model.plans import NOT_PROVEN, PROPOSER, Plan, Request
-from gridctl.model.recovery.ladder import Trouble
+from gridctl.model.recovery.ladder import Trouble, Way
 from gridctl.model.recovery.launches import Runner
 from gridctl.model.recovery.proofs import STEPS_DIFFER
 from gridctl.model.runbooks import FENCE, RECOVER_NODE, RECOVER_RANK, RESTART
@@ -72,6 +74,18 @@ class Rungs:
         self._bad_node = bad_node
         self._is_free = is_free
         self._request = Request(job=job, incident=incident, who=PROPOSER)
+
+    async def plan(self, way: Way, trouble: Trouble) -> Plan:
+        """Plan one way of the ladder."""
+        planners: dict[Way, Callable[[Trouble], Awaitable[Plan]]] = {
+            Way.FENCE: self.fence,
+            Way.LIVE: self.live,
+            Way.RESTART: self.restart,
+            Way.DIFFERING: self.live_with_differences,
+            Way.SHRINK: self.shrink,
+            Way.SMALLER: partial(self.restart, may_shrink=True),
+        }
+        return await planners[way](trouble)
 
     async def fence(self, trouble: Trouble) -> Plan:
         """Make the other ranks stop waiting for one that is stopped, or whose node is lost."""
@@ -238,7 +252,7 @@ def _parked_for(job: str, observed: JobObservation, names: set[str]) -> list[str
 
 
 def rung_of(plan: Plan) -> str:
-    """Return which of `RUNGS` a plan is, or "fence"."""
+    """Return the rung under which a plan is journaled: see `Way`."""
     if plan.traits.fences or plan.traits.restarts:
         return plan.runbook
     if plan.request and plan.request.shrink:

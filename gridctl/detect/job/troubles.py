@@ -16,7 +16,7 @@ from gridctl.detect.job.death_report import describe
 from gridctl.detect.job.silence import Silence
 from gridctl.model.fleet import ACTIVE_STATES, GIVEN_UP, Job, Node, Rank, join_names
 from gridctl.model.policy import Hangs
-from gridctl.model.recovery.ladder import NOT_RESTORED, Trouble
+from gridctl.model.recovery.ladder import NOT_RESTORED, Trouble, Way
 from gridctl.model.recovery.launches import Launch, Runner
 
 if TYPE_CHECKING:
@@ -131,28 +131,20 @@ def may_go_on_live(observed: JobObservation) -> bool:
 
 def ways(
     trouble: Trouble, observed: JobObservation, *, is_fenced: bool = False, may_be_live: bool = True
-) -> list[str]:
-    """Return the ways to get a job going, best first.
-
-    They are fence, live, restart, differing (live too), shrink (live too), and smaller (a restart).
-    """
-    smaller = ["smaller"] if observed.launch and observed.launch.sizes else []
-    if not (may_be_live and may_go_on_live(observed)) or trouble.kind == "hang":
-        return ["restart", *smaller]
+) -> list[Way]:
+    """Return the ways of the ladder that fit this trouble, best first."""
+    can_be_live = may_be_live and may_go_on_live(observed) and trouble.kind != "hang"
     is_waited_for = trouble.kind == "stopped" or (
         trouble.kind == "lost"
         and bool(observed.job and observed.job.state != "standing")
         and not (observed.is_stalled and is_fenced)
     )
-    shrinks = any(rank.protection.shrinks for rank in observed.ranks)
-    return [
-        *(["fence"] if is_waited_for else []),
-        "live",
-        "restart",
-        "differing",
-        *(["shrink"] if shrinks else []),
-        *smaller,
-    ]
+    applies = {
+        Way.FENCE: is_waited_for,
+        Way.SHRINK: any(rank.protection.shrinks for rank in observed.ranks),
+        Way.SMALLER: bool(observed.launch and observed.launch.sizes),
+    }
+    return [way for way in Way if applies.get(way, True) and (can_be_live or not way.is_live)]
 
 
 def is_ending(observed: JobObservation) -> bool:

@@ -1,11 +1,37 @@
 """The recovery ladder: what can be wrong with a job, the ways to get it going, and the record of both."""
 
+import enum
+
 import msgspec
 
 from gridagent.wire.levels import Lowering
 
-#: The rungs, best first. Fencing is none: it turns a hang into a stall.
-RUNGS = ("standby", "replica", "snapshot", "restart", "shrink", "requeue")
+
+class Way(enum.Enum):
+    """The ladder: the ways to get a job going, best first.
+
+    Args:
+        label: What the journal calls it.
+        rungs: The rungs under which its runs are journaled. Ways with the same rungs share their tries.
+        tries_max: How often it may be tried in one recovery.
+        is_live: The surviving ranks must be able to wait in their processes.
+    """
+
+    #: This only turns a hang into a stall.
+    FENCE = "fence", ("fence",), 3, True
+    LIVE = "live recovery", ("replica", "standby", "snapshot"), 3, True
+    RESTART = "restart", ("restart",), 4, False
+    #: Live, on a spare that is known to differ from the rank.
+    DIFFERING = "live recovery on a spare that differs", ("replica", "standby", "snapshot"), 3, True
+    SHRINK = "shrink", ("shrink",), 2, True
+    SMALLER = "restart on fewer nodes", ("restart",), 4, False
+
+    def __init__(self, label: str, rungs: tuple[str, ...], tries_max: int, is_live: bool) -> None:
+        self.label = label
+        self.rungs = rungs
+        self.tries_max = tries_max
+        self.is_live = is_live
+
 
 #: Kinds of the incidents that the ladder opens. It also continues those of `detect/job/dead_ranks.py`.
 JOB_FAILED = "job_failed"
@@ -88,7 +114,7 @@ class LadderEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     """
 
     event: str
-    rung: str = ""  #: one of `RUNGS`, or "fence"
+    rung: str = ""  #: one of a `Way`'s; of "refused" also "smaller", or "requeue" for the job's end
     run: str = ""
     trouble: Trouble | None = None  #: of "trouble"
     node: str = ""  #: of "doubts": the next attempt runs without it, to tell the node from the script

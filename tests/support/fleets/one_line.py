@@ -82,15 +82,22 @@ class Training:
             for rank in range(self.ranks)
         ]
 
-    def check_against_torchrun(self, folder: Path, *arguments: str) -> None:
+    def run_under_torchrun(
+        self, steps: int, *arguments: str, python: str = sys.executable, **more: str
+    ) -> None:
+        self.stop_at(steps)
+        torchrun = [python, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
+        environ = {**os.environ, **PACE, "GRIDCTL_DEMO_STEP_S": "0", **more}
+        words = [*torchrun, f"--nproc-per-node={self.ranks}", *COMMAND[1:], *arguments]
+        done = subprocess.run(
+            words, cwd=self.folder, env=environ, capture_output=True, text=True, check=False
+        )
+        assert done.returncode == 0, done.stderr
+
+    def check_against_torchrun(self, folder: Path, *arguments: str, **more: str) -> None:
         """Run the same script undisturbed and without gridctl's launcher, and compare."""
         reference = Training(folder, self.script, self.ranks)
-        reference.stop_at(int((self.folder / "stop").read_text()))
-        torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
-        environ = {**os.environ, **PACE, "GRIDCTL_DEMO_STEP_S": "0"}
-        words = [*torchrun, f"--nproc-per-node={self.ranks}", *COMMAND[1:], *arguments]
-        done = subprocess.run(words, cwd=folder, env=environ, capture_output=True, text=True, check=False)
-        assert done.returncode == 0, done.stderr
+        reference.run_under_torchrun(int((self.folder / "stop").read_text()), *arguments, **more)
         assert self.result() == reference.result()
 
 

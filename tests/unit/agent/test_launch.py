@@ -8,11 +8,12 @@ import sys
 
 import pytest
 
+from gridagent.launcher import hook
 from gridagent.launcher.command import default_job, rewrite_launcher_command
 from gridagent.launcher.detect import launcher_name, parse_address
 from gridagent.launcher.notices import Ended, Holding
 from gridagent.launcher.outcome import GRACE_S, SILENT_S, Outcome
-from gridagent.launcher.spec import LaunchError, command_to_run
+from gridagent.launcher.spec import LaunchError
 from gridagent.local.environment import EXIT_LEFT, EXIT_REQUEUE, carried_variables, variable_digests
 from gridagent.local.names import job_name_error
 from gridctl.runbook.engine.references import resolve
@@ -21,18 +22,19 @@ HOLD_S = 600.0
 
 
 @pytest.mark.parametrize(
-    ("given", "run"),
+    ("given", "is_the_rank"),
     [
-        ("python train.py -u", "python -m gridagent.train.auto train.py -u"),
-        ("/v/bin/python3.12 -u -m lm.train 1", "/v/bin/python3.12 -u -m gridagent.train.auto -m lm.train 1"),
-        ("bash train.sh", ""),
-        ("python -c pass", ""),
-        ("./train.py", ""),
+        ("python train.py -u", True),
+        ("/v/bin/python3.12 -u -m lm.train 1", True),
+        ("bash train.sh", False),
+        ("python -c pass", False),
+        ("./train.py", False),
     ],
 )
-def test_auto_wraps_a_python_command_and_leaves_any_other_to_the_hook(given, run, monkeypatch):
+def test_auto_adapts_a_python_command_at_once_and_any_other_at_its_framework(given, is_the_rank, monkeypatch):
     monkeypatch.setenv("GRIDAGENT_AUTO", "1")
-    assert command_to_run(given.split()) == (run or given).split()
+    environ = hook.for_rank(os.environ, hook.wrapper_of(given.split(), []))
+    assert hook.read_settings(environ).adapts == is_the_rank
     assert "GRIDAGENT_AUTO" in carried_variables(os.environ, ())
 
 

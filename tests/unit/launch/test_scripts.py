@@ -22,7 +22,7 @@ COMMAND = ["python", "train.py", "--config=run.yaml", "--results", "results.json
 @pytest.fixture(autouse=True)
 def _project(tmp_path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(script, "_has_this_agent", lambda *_: True)  # whichever `python` is on the PATH
+    monkeypatch.setattr(script, "is_own_python", lambda _: True)  # whichever `python` is on the PATH
     Path("model").mkdir()
     for name, text in FILES.items():
         Path(name).write_text(text)
@@ -59,6 +59,8 @@ def test_the_record_keeps_no_secret() -> None:
         ("", ""),
         ("from transformers import AutoModel", ""),
         ("from transformers import Trainer", "Trainer"),
+        ('"""Not for Trainer."""\nimport transformers  # nor Trainer', ""),
+        ("import transformers\ngetattr(transformers, 'Trainer')", "Trainer"),
         ("from trl import SFTTrainer", "Trainer"),
         ("import transformers, lightning as L\nL.Trainer()", "Lightning"),
         ("from gridagent.train import Session\nfrom transformers import Trainer", script.SESSION),

@@ -1,0 +1,292 @@
+"""The three levels of protection, and the way down when gridctl's own code makes a job fail."""
+
+import json
+import os
+import re
+import shutil
+import signal
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import gridagent
+from support.fleets.agents import wait_for
+from support.fleets.one_line import (
+    AGREED,
+    COMMAND,
+    SESSION,
+    TRAINER,
+    Training,
+    Workstation,
+    swap_live,
+    workstation,
+)
+from support.marks import first_in_ci, in_full
+
+LIGHTNING = TRAINER.with_name("train_lightning.py")
+SCRIPTS = {"trainer": TRAINER, "lightning": LIGHTNING, "session": SESSION}
+OLD_PYTHON = Path(sys.prefix, "python-3.10", "bin", "python")
+SEGFAULT = "__import__('ctypes').string_at(0)"
+#: A file of gridagent, and the line before which a fault is planted.
+END_STEP = ("train/session.py", "        now_s = time.perf_counter()\n")
+MEETING = ("launcher/site/gridagent_levels/saving.py", "        self._began_s = time.monotonic()\n")
+
+
+@pytest.fixture
+def machine(tmp_path) -> Iterator[Workstation]:
+    with workstation(tmp_path / "work") as machine:
+        yield machine
+
+
+def save_every(machine: Workstation, steps: int) -> None:
+    (machine.folder / ".gridctl").mkdir(mode=0o700)
+    (machine.folder / ".gridctl" / "policy.toml").write_text(f"[[protect]]\ncheckpoints = {steps}\n")
+
+
+def plant(machine: Workstation, *faults: tuple[tuple[str, str], str]) -> None:
+    """Have the machine run a copy of gridagent with these faults in it."""
+    copy = machine.folder.parent / "planted" / "gridagent"
+    shutil.copytree(Path(gridagent.__file__).parent, copy)
+    for (name, line), statement in faults:
+        source = (copy / name).read_text()
+        assert source.count(line) == 1
+        (copy / name).write_text(source.replace(line, f"        {statement}\n{line}"))
+    machine.environ["PYTHONPATH"] = str(copy.parent)
+
+
+def repeated_steps(training: Training) -> int:
+    steps = [row[0] for row in training.rows(0)]
+    return len(steps) - len(set(steps))
+
+
+def starts(training: Training) -> int:
+    return len({row[3] for row in training.rows(0)})
+
+
+def survive_kill_swap_and_preemption(machine: Workstation, training: Training, *flags: str, command=COMMAND):
+    """Run a job at the level `checkpoint` on two nodes and a spare, and return its first log."""
+    save_every(machine, 17)
+    size = ("--nnodes=2", "--spares=1", *flags)
+    launchers = [machine.node(rank, *size, command=command) for rank in range(3)]
+    launchers[0].says("its ranks report the level checkpoint")
+    wait_for("a save", lambda: training.step() > 20)
+    os.kill(training.pid(1), signal.SIGKILL)
+    wait_for("a new process trains", lambda: starts(training) == 2)
+    training.advances()
+    rows = training.rows(0)
+    assert next(row[0] for row in rows if row[3] == training.pid(0)) >= 17
+    assert "level:" in (shown := machine.do("jobs", "train"))
+    assert "checkpoint" in shown.partition("level:")[2].splitlines()[0]
+
+    repeated = repeated_steps(training)
+    node = machine.data("jobs", "train")["ranks"][1]["node"]
+    plan = wait_for("a plan", lambda: machine.data("swap", "plan", node))
+    assert "work lost: none" in plan["cost"]["basis"]
+    machine.do("swap", "apply", plan["id"], *AGREED)
+    wait_for("the spare trains", lambda: starts(training) == 3)
+    training.advances()
+    for launcher in launchers:
+        launcher.signal_all(signal.SIGTERM)  # as Slurm does
+    assert [launcher.status() for launcher in launchers] == [75] * 3
+
+    training.stop_soon()
+    again = [machine.node(rank, *size, command=command) for rank in range(3)]
+    assert [launcher.status() for launcher in again] == [0] * 3
+    assert repeated_steps(training) == repeated
+    assert not training.job().saves.exists()
+    return launchers[0].log
+
+
+@pytest.mark.parametrize("script", ["trainer", "lightning"])
+def test_the_level_checkpoint_loses_no_step_to_a_swap_or_a_preemption(machine, tmp_path, script) -> None:
+    training = Training(machine.folder, SCRIPTS[script], 2)
+    survive_kill_swap_and_preemption(machine, training, "--protect=checkpoint")
+    training.check_against_torchrun(tmp_path / "reference")
+    assert not list((machine.folder / "out").glob("checkpoint*"))
+
+
+@pytest.mark.matrix
+@pytest.mark.skipif(not OLD_PYTHON.exists(), reason="`make matrix` installs Python 3.10 with torch 2.6")
+def test_an_old_torch_in_a_python_without_gridagent_gets_the_level_checkpoint(machine, tmp_path) -> None:
+    training = Training(machine.folder, TRAINER, 2)
+    demo = tmp_path / "library" / "gridctl" / "demo"  # the script's own modules, and nothing else of ours
+    demo.mkdir(parents=True)
+    for name in ("record.py", "model.py"):
+        shutil.copy(TRAINER.with_name(name), demo)
+    machine.environ["PYTHONPATH"] = str(demo.parents[1])
+    log = survive_kill_swap_and_preemption(machine, training, command=(str(OLD_PYTHON), *COMMAND[1:]))
+    assert "the job's Python 3.10" in log
+    training.check_against_torchrun(
+        tmp_path / "reference", python=str(OLD_PYTHON), PYTHONPATH=str(demo.parents[1])
+    )
+
+
+@pytest.mark.matrix
+@pytest.mark.newest_torch
+def test_by_default_an_unchanged_trainer_is_live_through_a_kill_and_a_swap(machine, tmp_path) -> None:
+    training = Training(machine.folder, TRAINER, 2)
+    launchers = machine.nodes(2, 1)
+    launchers[0].says("its ranks report the level live")
+    training.advances(20)
+    survivor = training.pid(0)
+    os.kill(killed := training.pid(1), signal.SIGKILL)
+    wait_for("a new process trains", lambda: training.pid(1) != killed)
+    training.advances()
+    swap_live(machine, machine.data("jobs", "train")["ranks"][1]["node"])
+    training.advances()
+    assert training.pid(0) == survivor
+    training.stop_soon()
+    assert [launcher.status() for launcher in launchers] == [0] * 3
+    training.check_against_torchrun(tmp_path / "reference")
+
+
+@pytest.mark.parametrize(
+    ("script", "faults", "level"),
+    first_in_ci(
+        ("session", [(END_STEP, f"self.step == 3 and {SEGFAULT}")], "restart"),
+        ("trainer", [(END_STEP, f"self.step == 3 and {SEGFAULT}")], "checkpoint"),
+        ("lightning", [(END_STEP, "self.step == 3 and os._exit(1)")], "checkpoint"),
+        ("trainer", [(END_STEP, "1 / (self.step - 3)"), (MEETING, SEGFAULT)], "restart"),
+    ),
+)
+def test_a_crash_in_our_own_code_lowers_the_level_and_is_called_ours(
+    machine, tmp_path, script, faults, level
+):
+    training = Training(machine.folder, SCRIPTS[script], 2)
+    training.stop_at(30)
+    if len(faults) > 1:
+        save_every(machine, 4)
+    plant(machine, *faults)
+    launcher = machine.launch("--nproc-per-node=2")
+    assert launcher.status() == 0
+    assert f"the fault was gridctl's, and not the script's: train works at the level {level}" in launcher.log
+    assert "the script of train fails" not in launcher.log
+    assert json.loads(training.job().lowering_file.read_text())["level"] == level
+    reference = Training(tmp_path / "reference", SCRIPTS[script], 2)
+    reference.run_under_torchrun(30)
+    assert [losses for losses, _ in training.result()] == [losses for losses, _ in reference.result()]
+
+
+BUG = """\
+import os, pathlib, torch, transformers
+with open("starts", "a") as starts:
+    print(os.environ["RANK"], os.environ["GRIDAGENT_LEVEL"], file=starts)
+class Model(torch.nn.Linear):
+    def forward(self, inputs):
+        return {"loss": super().forward(inputs).sum()}
+class Bug(transformers.TrainerCallback):
+    def on_step_end(self, args, state, control, **_):
+        if state.global_step == 7 and not pathlib.Path("fixed").exists():
+            raise KeyError("the script's own")
+arguments = transformers.TrainingArguments("out", max_steps=9, save_steps=5, use_cpu=True, disable_tqdm=True)
+data = [{"inputs": torch.ones(2)}] * 400
+transformers.Trainer(Model(2, 2), arguments, train_dataset=data, callbacks=[Bug()]).train()
+"""
+
+
+@pytest.mark.matrix
+def test_a_script_that_fails_one_level_lower_too_is_blamed_and_keeps_its_level(machine) -> None:
+    (machine.folder / "train.py").write_text(BUG)
+    launcher = machine.launch("--nproc-per-node=2")
+    assert launcher.status() == 1
+    assert "Trainer resumes from step 5" in launcher.log
+    assert "the script of train fails" in launcher.log
+    assert "the fault was gridctl's" not in launcher.log
+    assert "restart" not in (machine.folder / "starts").read_text()
+    (machine.folder / "fixed").touch()
+    again = machine.launch("--nproc-per-node=2")
+    assert again.status() == 0
+    assert "its ranks report the level live" in again.log
+
+
+FIRST_LINES = '''\
+"""It names a Trainer here."""
+import json, os, sys
+seen = {"file": __file__, "argv": sys.argv, "path": sys.path[0], "has_torch": "torch" in sys.modules}
+os.environ["OMP_NUM_THREADS"] = "2"
+import torch, torch.distributed as dist
+if len(sys.argv) > 99:
+    from transformers import %s
+dist.init_process_group("gloo")
+seen |= {"threads": torch.get_num_threads(), "group": type(dist.group.WORLD).__name__}
+json.dump(seen, open(f"seen-{dist.get_rank()}", "w"))
+dist.destroy_process_group()
+'''
+
+
+@pytest.mark.parametrize(
+    ("imported", "flags", "group"),
+    [
+        pytest.param("Trainer", [], "ForwardingGroup", marks=pytest.mark.quick),
+        ("AutoModel", [], "ProcessGroup"),
+        *in_full(("Trainer", ["--protect=checkpoint"], "ProcessGroup")),
+        *in_full(("Trainer", ["--protect=restart"], "ProcessGroup")),
+    ],
+)
+def test_a_script_starts_as_python_starts_it_and_is_promised_nothing_by_its_words(
+    machine, imported, flags, group
+):
+    (machine.folder / "train.py").write_text(FIRST_LINES % imported)
+    launcher = machine.launch("--nproc-per-node=2", *flags)
+    assert launcher.status() == 0
+    assert json.loads((machine.folder / "seen-0").read_text()) == {
+        "file": str(machine.folder / "train.py"),
+        "argv": list(COMMAND[1:]),
+        "path": str(machine.folder),
+        "has_torch": False,
+        "threads": min(2, os.cpu_count() or 1),
+        "group": group,
+    }
+    assert "the rank is replaced" not in launcher.log
+
+
+#: What the level `live` uses of torch's private names, as far as torch itself can do without.
+PRIVATE = [
+    "torch._C._dynamo.eval_frame:_FrameAction",
+    "torch._C._dynamo.eval_frame:set_code_exec_strategy",
+    "torch.distributed.distributed_c10d:_new_process_group_helper",
+    "torch.distributed.distributed_c10d:_world",
+    "torch.distributed.distributed_c10d:_get_default_timeout",
+    "torch.distributed.distributed_c10d:_get_default_store",
+    "torch.distributed.distributed_c10d:_object_to_tensor",
+    "torch._C._distributed_c10d:_register_work",
+    "torch.utils.data._utils.signal_handling:_set_worker_signal_handlers",
+]
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("script", ["trainer", "session"])
+@pytest.mark.parametrize("private", PRIVATE)
+def test_the_job_finishes_without_any_one_of_torchs_private_names(machine, private, script) -> None:
+    """The name is changed in our code, which to us is the same as a torch that has renamed it."""
+    training = Training(machine.folder, SCRIPTS[script], 2)
+    training.stop_at(20)
+    plant(machine)
+    name = private.partition(":")[2]
+    users = [path for path in Path(machine.environ["PYTHONPATH"]).rglob("*.py") if name in path.read_text()]
+    assert users
+    for path in users:
+        path.write_text(re.sub(rf"\b{name}\b", f"{name}_as_it_was", path.read_text()))
+    launcher = machine.launch("--nproc-per-node=2")
+    assert launcher.status() == 0
+    assert training.step() == 19
+
+
+@pytest.mark.parametrize("script", first_in_ci("trainer", "lightning"))
+def test_a_save_for_gridctl_that_cannot_be_written_does_not_reach_the_script(machine, script) -> None:
+    training = Training(machine.folder, SCRIPTS[script], 1)
+    source = (machine.folder / "train.py").read_text()
+    limit = "import resource, signal, sys\nsys.dont_write_bytecode = True  # or it would be cut off\n"
+    limit += "signal.signal(signal.SIGXFSZ, signal.SIG_IGN)\n"
+    limit += "resource.setrlimit(resource.RLIMIT_FSIZE, (100_000, 100_000))\nimport torch.distributed\n"
+    limit += "torch.distributed.init_process_group('gloo')\n"
+    (machine.folder / "train.py").write_text(limit + source)
+    training.stop_at(15)
+    save_every(machine, 4)
+    launcher = machine.launch()
+    assert launcher.status() == 0
+    assert "its ranks report the level checkpoint: a single rank has no peer" in launcher.log
+    assert launcher.log.count("could not be saved for gridctl") == 1
+    assert (starts(training), training.step()) == (1, 14)
