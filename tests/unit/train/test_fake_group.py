@@ -1,6 +1,5 @@
 """The fake process group answers every torch collective as a real group would, without peers."""
 
-import re
 import subprocess
 import sys
 from datetime import timedelta
@@ -12,7 +11,7 @@ from torch.distributed import HashStore
 from torch.nn.parallel import DistributedDataParallel
 
 from gridagent.train.collectives.fake_group import FakeGroup, FakeStore
-from gridagent.train.collectives.group import COLLECTIVES, ForwardingGroup, GroupRegistry, unknown_methods
+from gridagent.train.collectives.group import COLLECTIVES, ForwardingGroup, GroupRegistry
 
 
 def test_the_fake_group_implements_every_forwarded_collective() -> None:
@@ -21,25 +20,41 @@ def test_the_fake_group_implements_every_forwarded_collective() -> None:
     assert all(name in vars(ForwardingGroup) for name in COLLECTIVES)
 
 
-def test_this_torch_is_known() -> None:
-    """Only torch 2.14's experimental hooks, windows and reconfiguration are refused."""
-    assert [name for name in unknown_methods() if not re.search("_hook$|window|reconfigure", name)] == []
-
-
 @pytest.mark.costly
-def test_an_unknown_method_fails_only_when_it_is_called() -> None:
+def test_what_a_newer_torch_adds_reaches_the_inner_group() -> None:
     script = """
-import torch.distributed as dist
-dist.ProcessGroup.all_reduce_sparse = lambda self: None
-import gridagent.train
+import datetime, torch, torch.distributed as dist
+
+def sum_twice(self, tensor):
+    "sum_twice(self, tensor: torch.Tensor) -> c10d::Work"
+    return self.allreduce([tensor.mul_(2)])
+
+hooked = []
+dist.ProcessGroup.sum_twice = sum_twice
+dist.ProcessGroup.register_some_hook = lambda self, hook: hooked.append((self, hook))
+dist.ProcessGroup.count_backends = lambda self: len(self._device_types)
+dist.ProcessGroup.open_channel = lambda self: self._get_backend(torch.device("cpu"))
+dist.ProcessGroup.supports_more = property(lambda self: type(self) is dist.ProcessGroup)
+
+from gridagent.train import CONTEXT
+from gridagent.train.collectives import backend, own_connections
+
+backend.register(registry := CONTEXT.registry)
 dist.init_process_group("grid", store=dist.HashStore(), rank=0, world_size=1)
-dist.barrier()
-print("trained", flush=True)
-dist.group.WORLD.all_reduce_sparse()
+world = dist.group.WORLD
+world.sum_twice(value := torch.ones(1)).wait()
+assert (value.item(), "sum_twice" in registry.methods) == (2, True)
+assert world.supports_more
+assert world.count_backends() == len(world.inner._device_types)
+world.register_some_hook(print)
+following = world.build(dist.HashStore(), datetime.timedelta(seconds=60))
+assert hooked == [(world.inner, print), (following, print)]
+assert own_connections.library_in_use([]) == ""
+assert world.open_channel().name() == "gloo"
+assert own_connections.library_in_use([]) == "ProcessGroup.open_channel"
 """
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
-    assert done.stdout == "trained\n"
-    assert "GroupError: ProcessGroup.all_reduce_sparse of torch" in done.stderr
+    assert done.returncode == 0, done.stderr
 
 
 def one_rank(name: str, fake: FakeGroup | None) -> ForwardingGroup:

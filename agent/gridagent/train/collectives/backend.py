@@ -44,6 +44,22 @@ def register(registry: GroupRegistry) -> None:
         dist.Backend(default_cuda_backend()) if backend == _BACKEND_NAME else backend
     )
     c10d._new_process_group_helper = _hooked(inspect.unwrap(c10d._new_process_group_helper), registry)
+    if attach := getattr(c10d, "_maybe_attach_flight_recorder", None):
+        vars(c10d)["_maybe_attach_flight_recorder"] = _unless_forwarding(inspect.unwrap(attach))
+
+
+def _unless_forwarding(attach: Callable[..., None]) -> Callable[..., None]:
+    """Keep the flight recorder of torch 2.16 off forwarding groups, in which it would find no backend.
+
+    It cannot go on the inner group either: it keeps that alive, and no other thread may take it off.
+    """
+
+    @functools.wraps(attach)
+    def attach_to_torchs_own(group: Any, *args: Any, **kwargs: Any) -> None:
+        if not isinstance(group, ForwardingGroup):
+            attach(group, *args, **kwargs)
+
+    return attach_to_torchs_own
 
 
 def _hooked(make: Callable[..., Any], registry: GroupRegistry) -> Callable[..., Any]:
@@ -53,6 +69,8 @@ def _hooked(make: Callable[..., Any], registry: GroupRegistry) -> Callable[..., 
     def make_group(*args: Any, **kwargs: Any) -> Any:
         call = signature.bind(*args, **kwargs)
         named = _served_as(str(call.arguments["backend"]))
+        if call.arguments.get("enable_reconfigure"):  # the script changes this group's members by itself
+            named = ""
         if registry.fake_group_factory is None:  # a spare has no peers yet
             _call_the_roll(call.arguments, named)
         if not named:

@@ -15,6 +15,7 @@ aborts; its `reconfigure` changes a group in place, which leaves no way back.
 import contextlib
 import functools
 import inspect
+import re
 import sys
 import threading
 import time
@@ -32,14 +33,14 @@ from torch.distributed import distributed_c10d as c10d
 
 from gridagent.errors import GridagentError
 from gridagent.train import device, trace
-from gridagent.train.collectives import nccl, sockets
+from gridagent.train.collectives import nccl, own_connections, sockets
 from gridagent.train.collectives.device_work import Completion, DeviceWork
 from gridagent.train.collectives.failures import FailureHandler, StepAborted, tensors_in
 from gridagent.train.collectives.inner import default_cuda_backend, inner_group, leave_together
 from gridagent.train.collectives.no_compile import untraced
 from gridagent.train.collectives.startup import Phase, Recording
 
-#: Every collective of `ProcessGroup` in torch 2.9 to 2.14, forwarded one by one.
+#: Every collective of `ProcessGroup` in torch 2.9 to 2.16, forwarded one by one.
 COLLECTIVES = (
     "_allgather_base",
     "_end_coalescing",
@@ -78,13 +79,14 @@ _OF_SOME_MEMBERS = frozenset(("send", "recv", "recv_anysource", "_end_coalescing
 
 #: The members of `ProcessGroup` that are not collectives: implemented here or by the base class.
 _NOT_COLLECTIVES = frozenset(  # a list of forty quoted words reads worse
-    "BackendType CUSTOM GLOO MPI NCCL UCC UNDEFINED XCCL _backend_id _device_types _enable_collectives_timing"
-    " _get_backend _get_backend_name _get_sequence_number_for_group _has_hooks _id _pybind11_conduit_v1_"
-    " _register_backend _register_on_completion_hook _set_default_backend _set_group_desc _set_group_name"
-    " _set_sequence_number_for_group _wait_for_pending_works abort bound_device_id boxed get_group_store"
-    " group_desc group_name merge_remote_group name rank set_timeout shutdown size split_group unbox"
-    " use_pg_for_symm_mem_rendezvous _add_ephemeral_timeout get_backend".split()
+    "BackendType CUSTOM GLOO MPI NCCL UCC UNDEFINED XCCL _backend_id _device_types _get_backend"
+    " _get_backend_name _get_sequence_number_for_group _has_hooks _id _pybind11_conduit_v1_ _register_backend"
+    " _set_default_backend _set_group_desc _set_group_name _set_sequence_number_for_group abort"
+    " bound_device_id boxed get_group_store group_desc group_name name rank set_timeout shutdown size"
+    " split_group unbox _add_ephemeral_timeout get_backend".split()
 )
+#: The end of a collective's signature, which pybind11 writes into the docstring.
+_RETURNS_WORK = re.compile(r"-> \S*\bWork$", re.MULTILINE)
 
 
 class GroupError(GridagentError, RuntimeError):
@@ -173,6 +175,7 @@ class ForwardingGroup(ProcessGroup):
         self._pending: deque[tuple[str, Any]] = deque()
         self._queued: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()  #: by inner group
         self.blocked_in = ""  #: a collective that is waited for, and is not among the pending ones
+        self._set_up: list[Callable[[Any], object]] = []  #: gives an inner group the script's hooks and flags
 
     def forward(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Run one collective on the inner group, and track its work until it has completed."""
@@ -281,8 +284,27 @@ class ForwardingGroup(ProcessGroup):
         """Return a new inner group for this one. Blocks until all members arrive."""
         trace.info("creating group %s of %s ranks on %s", self._name, self.size(), self.cuda_backend)
         inner = inner_group(store, self.rank(), self.size(), timeout, self.cuda_backend, self.settings)
+        for set_up in self._set_up:
+            set_up(inner)
         trace.info("created group %s", self._name)
         return inner
+
+    def set_up(self, change: Callable[[Any], object]) -> object:
+        """Apply a change to the inner group, and to that of each later generation."""
+        result = change(self._live()) if self.registry.fake_group_factory is None else None
+        self._set_up.append(change)
+        return result
+
+    def pass_on(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Call a method on the inner group that is no collective, and that this class does not implement."""
+        if method.endswith("_hook"):
+            return self.set_up(lambda inner: getattr(inner, method)(*args, **kwargs))
+        if self.registry.fake_group_factory is not None:
+            return getattr(super(), method)(*args, **kwargs)
+        result = getattr(self._live(), method)(*args, **kwargs)
+        if not isinstance(result, str | int | float | None):  # such as a window, tied to this generation
+            own_connections.note(f"ProcessGroup.{method}")
+        return result
 
     def in_flight(self) -> int:
         """Return the number of collectives that were started and have not completed."""
@@ -413,27 +435,40 @@ def _forwarder(method: str) -> Callable[..., Any]:
     return call
 
 
-def _refuser(method: str) -> Callable[..., Any]:
-    def call(*_args: Any, **_kwargs: Any) -> Any:
-        raise GroupError(
-            f"ProcessGroup.{method} of torch {torch.__version__} is not supported by this gridagent. "
-            "Use a tested version of torch (see constraints.txt) or a newer gridagent."
-        )
+def _passer(method: str) -> Callable[..., Any]:
+    def call(self: ForwardingGroup, *args: Any, **kwargs: Any) -> Any:
+        return self.pass_on(method, args, kwargs)
 
+    call.__name__ = method
     return call
 
 
-def unknown_methods() -> list[str]:
-    """Return the methods of this torch's `ProcessGroup` that are neither forwarded nor known to be local."""
-    known = _NOT_COLLECTIVES.union(COLLECTIVES)
-    names = (name for name in dir(ProcessGroup) if not name.startswith("__") and name not in known)
-    return [name for name in names if inspect.isroutine(getattr(ProcessGroup, name))]
+def _inner_property(name: str) -> property:
+    def read(self: ForwardingGroup) -> Any:
+        return getattr(self.inner, name, False)  # a spare's group supports nothing
+
+    def write(self: ForwardingGroup, value: Any) -> None:
+        self.set_up(lambda inner: setattr(inner, name, value))
+
+    return property(read, write)
+
+
+def _add_other_members() -> None:
+    """Give whatever else this torch's `ProcessGroup` has to the inner group, which has the backends."""
+    for name in set(dir(ProcessGroup)) - _NOT_COLLECTIVES - set(COLLECTIVES):
+        member = getattr(ProcessGroup, name, None)
+        if name.startswith("__"):
+            continue
+        if isinstance(member, property):
+            setattr(ForwardingGroup, name, _inner_property(name))
+        elif inspect.isroutine(member):
+            is_collective = _RETURNS_WORK.search(member.__doc__ or "")
+            setattr(ForwardingGroup, name, _forwarder(name) if is_collective else _passer(name))
 
 
 for _method in COLLECTIVES:
     setattr(ForwardingGroup, _method, _forwarder(_method))
-for _method in unknown_methods():
-    setattr(ForwardingGroup, _method, _refuser(_method))
+_add_other_members()
 untraced(ForwardingGroup)
 
 

@@ -6,11 +6,21 @@ from collections.abc import Iterable
 from gridagent.train.state.engine import Engine
 from gridagent.train.state.instances import instances
 
+_noted: list[str] = []
+
+
+def note(name: str) -> None:
+    """Record that the script has used something that stays connected to the job's present members."""
+    if name not in _noted:
+        _noted.append(name)
+
 
 def library_in_use(engines: Iterable[Engine]) -> str:
     """Return the name of such a library, or ""."""
     if name := next((engine.connected_by for engine in engines if engine.connected_by), ""):
         return name
+    if _noted:
+        return _noted[0]
     return "DeepEP" if _has_deep_ep_buffer() else ""
 
 
