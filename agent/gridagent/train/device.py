@@ -1,5 +1,7 @@
 """The rank's accelerator, through `torch.accelerator`: CUDA, ROCm and any other take the same lines.
 
+Before torch 2.9 that module lacks much, and the device's own, such as `torch.cuda`, stands in for it.
+
 The current device and stream belong to a thread, and a new thread starts on device 0, which is another
 rank's. So the session binds the rank's device here, and other threads enter it with `selected` or `after`.
 Without a bound device, as in a CPU job on a GPU node, nothing here touches an accelerator.
@@ -19,8 +21,30 @@ _bound: torch.device | None = None
 
 def accelerator_type() -> str:
     """Return the type of the accelerator that this process can use, such as "cuda"; "" if there is none."""
-    found = torch.accelerator.current_accelerator(check_available=True)
-    return found.type if found else ""
+    if not _has_common_module():
+        kind = torch._C._get_accelerator().type  # the one that torch was built for
+        return kind if kind != "cpu" and torch.get_device_module(kind).is_available() else ""
+    accelerator = torch.accelerator.current_accelerator(check_available=True)
+    return accelerator.type if accelerator else ""
+
+
+def _has_common_module() -> bool:
+    return hasattr(getattr(torch, "accelerator", None), "memory_reserved")
+
+
+def _runtime() -> Any:
+    """Return the module that has the functions for streams and memory."""
+    return torch.accelerator if _has_common_module() else torch.get_device_module()
+
+
+def count() -> int:
+    """Return the number of accelerators that this process sees."""
+    return int(_runtime().device_count()) if accelerator_type() else 0
+
+
+def current_index() -> int:
+    """Return the index of the calling thread's current accelerator."""
+    return int(module().current_device())
 
 
 def bind(device: torch.device | None) -> None:
@@ -41,7 +65,10 @@ def module() -> Any:
 
 def selected() -> contextlib.AbstractContextManager[Any]:
     """Make the rank's device the calling thread's current one."""
-    return torch.accelerator.device_index(_bound.index) if _bound else contextlib.nullcontext()
+    if _bound is None:
+        return contextlib.nullcontext()
+    select = torch.accelerator.device_index if _has_common_module() else _runtime().device
+    return select(_bound.index)
 
 
 def free_bytes() -> int | None:
@@ -53,7 +80,7 @@ def spare_bytes() -> int | None:
     """Return the device memory that training leaves at its peak; None on the CPU."""
     if _bound is None:
         return None
-    cache_bytes = torch.accelerator.memory_reserved(_bound) - torch.accelerator.max_memory_allocated(_bound)
+    cache_bytes = int(_runtime().memory_reserved(_bound) - _runtime().max_memory_allocated(_bound))
     return (free_bytes() or 0) + max(0, cache_bytes)
 
 
@@ -62,28 +89,33 @@ def is_capturing() -> bool:
     return bool(torch.get_device_module().is_current_stream_capturing())
 
 
+def _stream_of(device: torch.device) -> torch.Stream:
+    stream: torch.Stream = _runtime().current_stream(device)
+    return stream
+
+
 def record_event() -> torch.Event | None:
     """Return an event that completes once the work queued on the calling thread's stream has run."""
-    return torch.accelerator.current_stream(_bound).record_event() if _bound else None
+    return _stream_of(_bound).record_event() if _bound else None
 
 
 def synchronize() -> None:
     """Wait until the calling thread's stream has run its work. Other streams are not waited for."""
     if _bound:
-        torch.accelerator.current_stream(_bound).synchronize()
+        _stream_of(_bound).synchronize()
 
 
 def synchronize_all() -> None:
     """Wait until every stream of the rank's device has run its work."""
     if _bound:
-        torch.accelerator.synchronize(_bound)
+        _runtime().synchronize(_bound)
 
 
 def follow(streams: Iterable[torch.Stream]) -> None:
     """Make the calling thread's stream wait for what these have been given. The host does not wait."""
     for stream in streams:
         if stream.device == _bound and not is_capturing():
-            torch.accelerator.current_stream(_bound).wait_stream(stream)
+            _stream_of(_bound).wait_stream(stream)
 
 
 @contextlib.contextmanager
@@ -108,24 +140,25 @@ def on_stream(stream: torch.Stream | None) -> Iterator[None]:
     if stream is None:
         yield
         return
-    before = torch.accelerator.current_stream(stream.device)
-    torch.accelerator.set_stream(stream)
+    before = _stream_of(stream.device)
+    _runtime().set_stream(stream)
     try:
         yield
     finally:
-        torch.accelerator.set_stream(before)
+        _runtime().set_stream(before)
 
 
 @functools.cache
 def _side_stream(device: torch.device, _purpose: str) -> torch.Stream:
     # Streams come from shared pools, and DDP's callbacks cycle through all those of normal priority.
-    return torch.Stream(device, priority=-1)
+    make = torch.Stream if _has_common_module() else _runtime().Stream
+    return make(device, priority=-1)
 
 
 def prefetched(copy: Tensor) -> Tensor:
     """Start to bring a small copy, which is never written to, onto the host, for `on_host`. Return it."""
     if not copy.is_cpu and _bound and not is_capturing():
-        stream = torch.accelerator.current_stream(copy.device)
+        stream = _stream_of(copy.device)
         vars(copy)[_PREFETCHED] = copy.to("cpu", non_blocking=True), stream.record_event(), stream
     return copy
 

@@ -102,7 +102,7 @@ class Rank:
         shard = wire.Shard(self.job, self.order, 0, self.step, 0, 1, time.time())
         writer = CheckpointWriter(lambda: self.line, stager, shard, list(tiers))
         if error := writer.start().exception(DEADLINE_S):
-            raise error.failures[0][0]
+            raise error
         return writer.tier_errors
 
     def spread(self, *tiers: str) -> Checkpoint:

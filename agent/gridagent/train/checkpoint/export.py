@@ -8,6 +8,7 @@ import math
 import mmap
 import os
 import tempfile
+import warnings
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Protocol
@@ -53,7 +54,9 @@ def write(source: Source, folder: Path, form: str, module: str = "") -> list[str
         state = _state_dict(ranks, source.manifests[0].shard.step, notes)
         try:
             writer = dcp.FileSystemWriter(folder, per_thread_copy_ahead=0)  # never through a GPU's stream
-            dcp.save(state, storage_writer=writer, no_dist=True)
+            with warnings.catch_warnings():
+                warnings.filterwarnings("ignore", "torch.distributed is disabled")  # on purpose
+                dcp.save(state, storage_writer=writer, no_dist=True)
         except dcp.CheckpointException as error:
             raise CheckpointError(str(error.failures[0][0])) from error
     return sorted(notes.union(source.manifests[0].shard.caveats))

@@ -7,7 +7,6 @@ so it also converts the snapshots of dead ones.
 import contextlib
 
 from msgspec.structs import replace
-from torch.distributed.checkpoint import CheckpointException
 
 from gridagent import wire
 from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
@@ -49,5 +48,5 @@ def write_shard(
     with contextlib.closing(RpcConnection(server)) as connection:
         try:
             CheckpointWriter(lambda: connection, stager, shard, tiers=[]).start().result()
-        except CheckpointException as error:
-            raise CheckpointError(str(error.failures[0][0])) from error
+        except Exception as error:
+            raise CheckpointError(str(error)) from error

@@ -1,16 +1,16 @@
-"""A DCP `StorageReader` over ranks' manifests. DCP's planner maps the stored pieces to this rank's."""
+"""The reader of a checkpoint, by its ranks' manifests. DCP maps the stored pieces to this rank's."""
 
 import bisect
 import math
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable
-from typing import Any
 
 import torch
 import torch.distributed.checkpoint as dcp
 from msgspec.structs import replace
 from torch import Tensor
-from torch.distributed.checkpoint.metadata import MetadataIndex, TensorProperties
+from torch.distributed.checkpoint.metadata import TensorProperties
+from torch.distributed.checkpoint.planner_helpers import create_read_items_for_chunk_list
 
 from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
 from gridagent.host.memory import MemoryClaim
@@ -38,17 +38,7 @@ def _with_shared_items(manifests: list[Manifest]) -> dict[int, Manifest]:
     return {one.shard.rank: replace(one, items=[*one.items, *shared[one.shard.rank]]) for one in manifests}
 
 
-class _Planner(dcp.DefaultLoadPlanner):
-    def set_up_planner(self, state_dict: Any, metadata: Any = None, is_coordinator: bool = False) -> None:
-        super().set_up_planner({}, metadata, is_coordinator)  # it would drop values that are not tensors
-        self.state_dict = state_dict
-
-    def lookup_tensor(self, index: MetadataIndex) -> Tensor:
-        piece: Piece = self.state_dict[index.fqn]
-        return piece.tensor
-
-
-class ChunkReader(dcp.StorageReader):
+class ChunkReader:
     """Reads a checkpoint. `fetch` returns a decrypted chunk by rank and index. Raises `CheckpointError`."""
 
     def __init__(self, manifests: list[Manifest], fetch: Callable[[int, int], bytes]) -> None:
@@ -75,15 +65,38 @@ class ChunkReader(dcp.StorageReader):
 
     def load(self, pieces: dict[str, Piece], claim: MemoryClaim | None = None) -> None:
         """Fill every element of the pieces' tensors."""
-        self._wanted = {key: piece for key, piece in pieces.items() if piece.tensor.numel()}
-        self._claim = claim
-        for key in self._wanted.keys() - self.stored.keys():
+        wanted = {key: piece for key, piece in pieces.items() if piece.tensor.numel()}
+        reads = [
+            (*self.stored[key][read.storage_index.index or 0], read, piece.tensor)
+            for key, piece in wanted.items()
+            for read in self._plan(key, piece)
+        ]
+        for rank, item, read, tensor in sorted(reads, key=lambda entry: (entry[0], entry[1].at)):
+            try:
+                stored = self.tensor(rank, item)[_slices(read.storage_offsets, read.lengths)]
+                filled = tensor.detach()[_slices(read.dest_offsets, read.lengths)].copy_(stored)
+                if claim:
+                    claim.filled(filled.nbytes)
+            except Exception as error:
+                raise CheckpointError(str(error)) from error
+
+    def _plan(self, key: str, piece: Piece) -> list[dcp.ReadItem]:
+        """Return what to read for a piece, after checking that stored ones cover every element of it."""
+        if not (found := self.stored.get(key)):
             self.require_all(f"another rank stores {key}")
-        planner = _Planner(flatten_state_dict=False, flatten_sharded_tensors=False)
-        try:
-            dcp.load(dict(self._wanted), storage_reader=self, planner=planner, no_dist=True)
-        except dcp.CheckpointException as error:
-            raise CheckpointError(str(error.failures[0][0])) from error
+            raise CheckpointError(f"{key} is not in the checkpoint")
+        first = found[0][1]
+        shape = global_shape(first)
+        if shape != (wanted := global_shape(piece.item)):
+            raise CheckpointError(f"{key} was saved with shape {list(shape)}, and has {list(wanted)} now")
+        boxes = [box_of(item) for _, item in found]
+        stored = dcp.TensorStorageMetadata(TensorProperties(dtype=dtype_of(first)), shape, boxes)
+        reads = create_read_items_for_chunk_list(key, stored, [box_of(piece.item)])
+        covered = sum(math.prod(read.lengths) for read in reads)
+        if covered != piece.tensor.numel():
+            self.require_all(f"{key} is sharded differently now")
+            raise CheckpointError(f"{covered} of {piece.tensor.numel()} elements of {key} are stored")
+        return reads
 
     def tensor(self, rank: int, item: Item) -> Tensor:
         """Return the item as `rank` stored it. Each chunk is verified against that rank's hash."""
@@ -109,58 +122,9 @@ class ChunkReader(dcp.StorageReader):
             self._last = ((rank, index), content)
         return self._last[1]
 
-    def read_metadata(self, *args: Any, **kwargs: Any) -> dcp.Metadata:
-        return dcp.Metadata(
-            {
-                key: dcp.TensorStorageMetadata(
-                    TensorProperties(dtype=dtype_of(found[0][1])),
-                    global_shape(found[0][1]),
-                    [box_of(item) for _, item in found],
-                )
-                for key, found in self.stored.items()
-            }
-        )
 
-    def prepare_local_plan(self, plan: dcp.LoadPlan) -> dcp.LoadPlan:
-        """Check that stored pieces cover every element: DCP would leave the others unchanged."""
-        covered: Counter[str] = Counter()
-        for read in plan.items:
-            covered[read.dest_index.fqn] += math.prod(read.lengths)
-        for key, piece in self._wanted.items():
-            if covered[key] != piece.tensor.numel():
-                self.require_all(f"{key} is sharded differently now")
-                raise CheckpointError(
-                    f"{covered[key]} of {piece.tensor.numel()} elements of {key} are stored"
-                )
-        return plan
-
-    def read_data(self, plan: dcp.LoadPlan, planner: dcp.LoadPlanner) -> torch.futures.Future[None]:
-        reads = [(*self.stored[r.storage_index.fqn][r.storage_index.index or 0], r) for r in plan.items]
-        for rank, item, read in sorted(reads, key=lambda entry: (entry[0], entry[1].at)):
-            box = tuple(slice(at, at + n) for at, n in zip(read.storage_offsets, read.lengths, strict=True))
-            filled = planner.resolve_tensor(read).copy_(self.tensor(rank, item)[box])
-            if self._claim:
-                self._claim.filled(filled.nbytes)
-        done: torch.futures.Future[None] = torch.futures.Future()
-        done.set_result(None)
-        return done
-
-    # Required by DCP, and unused here.
-
-    def reset(self, checkpoint_id: Any = None) -> None:
-        pass
-
-    def set_up_storage_reader(
-        self, metadata: dcp.Metadata, is_coordinator: bool, *args: Any, **kwargs: Any
-    ) -> None:
-        pass
-
-    def prepare_global_plan(self, plans: list[dcp.LoadPlan]) -> list[dcp.LoadPlan]:
-        return plans
-
-    @classmethod
-    def validate_checkpoint_id(cls, checkpoint_id: Any) -> bool:
-        return False
+def _slices(offsets: torch.Size, lengths: torch.Size) -> tuple[slice, ...]:
+    return tuple(slice(at, at + length) for at, length in zip(offsets, lengths, strict=True))
 
 
 class CheckpointReader(ChunkReader):

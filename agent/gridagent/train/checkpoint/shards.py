@@ -1,11 +1,10 @@
-"""Describe a rank's entries to DCP's planners: which are parts of a shared tensor, and who stores them.
+"""Describe a rank's entries for a checkpoint: which are parts of a shared tensor, and who stores them.
 
 `state_dict()` itself is not called: its hooks may run collectives.
 """
 
 import functools
 import hashlib
-import warnings
 import zlib
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
@@ -15,9 +14,7 @@ from typing import Any
 import torch
 from msgspec.structs import replace
 from torch import Size, Tensor, nn
-from torch.distributed.checkpoint.metadata import ChunkStorageMetadata, MetadataIndex, TensorProperties
-from torch.distributed.checkpoint.planner import TensorWriteData, WriteItem, WriteItemType
-from torch.distributed.tensor._utils import _compute_local_shape_and_global_offset
+from torch.distributed.checkpoint.metadata import ChunkStorageMetadata
 
 from gridagent.train.state.hashes import hash_of
 from gridagent.train.state.inventory import RankState, StateEntry, is_sharded
@@ -30,9 +27,6 @@ _WRAPPERS = frozenset(("_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped
 
 CHUNK_BYTES = 8 << 20
 _Box = tuple[tuple[int, ...], tuple[int, ...], int, Sequence[int]]
-
-# Each rank plans by itself on purpose: a collective here could meet one of the training's, or a dead peer.
-warnings.filterwarnings("ignore", "torch.distributed is disabled, unavailable or uninitialized")
 
 
 def plain_name(path: str) -> str:
@@ -71,21 +65,10 @@ def _persistent(module: nn.Module, prefix: str) -> Iterator[tuple[str, Any]]:
 
 @dataclass
 class Piece:
-    """A local tensor and its placement. Implements DCP's protocol for objects that know their sharding."""
+    """A local tensor and its placement."""
 
     item: Item
     tensor: Tensor
-
-    def size(self) -> Size:
-        return global_shape(self.item)
-
-    def __create_chunk_list__(self) -> list[ChunkStorageMetadata]:
-        return [box_of(self.item)]
-
-    def __create_write_items__(self, name: str, _self: object) -> list[WriteItem]:
-        box = box_of(self.item)
-        data = TensorWriteData(box, TensorProperties(dtype=self.tensor.dtype), self.size())
-        return [WriteItem(MetadataIndex(name, box.offsets), WriteItemType.SHARD, tensor_data=data)]
 
 
 def global_shape(item: Item) -> Size:
@@ -176,8 +159,12 @@ class Placement:
 
 
 @functools.cache
-def _box(shape: Size, mesh: Any, placements: Any, rank: int) -> _Box:
+def _box(shape: Size, mesh: Any, placements: Any, rank: int) -> _Box | None:
     """Return the shape and offset of a rank's part, its replica index, and the ranks of all replicas."""
+    try:
+        from torch.distributed.tensor._utils import _compute_local_shape_and_global_offset
+    except ImportError:  # each rank then stores its part as its own, for a job of the same size
+        return None
     coordinate = (mesh.mesh == rank).nonzero()[0].tolist()
     replica, place = 0, list(coordinate)
     for dim, placement in enumerate(placements):

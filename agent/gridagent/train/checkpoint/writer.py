@@ -1,14 +1,11 @@
-"""A DCP `StorageWriter` that passes each staged chunk to the checkpoint server while it hashes the next."""
+"""The writer of a shard: it passes each staged chunk to the checkpoint server while it hashes the next."""
 
 import itertools
+import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from typing import Any
 
-import torch
-import torch.distributed.checkpoint as dcp
 from msgspec.structs import replace
-from torch.distributed.checkpoint.storage import WriteResult
 
 from gridagent.checkpoint.rpc import CheckpointError, RpcConnection, lower_priority
 from gridagent.train.checkpoint.shards import CHUNK_BYTES, digest_of, hashes_of
@@ -20,7 +17,7 @@ from gridagent.wire import Chunk, Item, Shard
 _TIMEOUT_S, _TIMEOUT_BYTES_PER_S = 120.0, 5e6
 
 
-class CheckpointWriter(dcp.StorageWriter):
+class CheckpointWriter:
     """Writes one shard. `connect` returns the server connection; `tiers` are the targets besides the disk."""
 
     def __init__(
@@ -36,32 +33,35 @@ class CheckpointWriter(dcp.StorageWriter):
         self._connect, self._stager, self._shard, self._tiers = connect, stager, shard, tiers
         self.tier_errors: list[str] = []  #: errors of the other tiers, as the server reports them
 
-    def start(self) -> Future[Any]:
+    def start(self) -> Future[None]:
         """Start the save. Returns once training may continue up to the next optimizer step."""
-        planner = dcp.DefaultSavePlanner(flatten_state_dict=False, flatten_sharded_tensors=False)
-        begun: Any = dcp.async_save(
-            {}, storage_writer=self, planner=planner, async_stager=self._stager, no_dist=True
-        )
-        written: Future[Any] = begun.upload_completion
+        staged = self._stager.stage({})
+        written: Future[None] = Future()
+
+        def write() -> None:
+            try:
+                staged.result()
+                self._send()
+                self._commit()
+            except BaseException as error:  # somebody waits for the future
+                written.set_exception(error)
+            else:
+                written.set_result(None)
+
+        threading.Thread(target=write, name="gridagent-checkpoint").start()
         return written
 
-    def write_data(
-        self, plan: dcp.SavePlan, planner: dcp.SavePlanner
-    ) -> torch.futures.Future[list[WriteResult]]:
+    def _send(self) -> None:
         lower_priority()
         items, self._connection = self._stager.items, self._connect()
         shared = [item for _, item in sorted(items.items()) if item.checksum]
         replicas = digest_of(f"{i.name} {i.offset}" for i in shared), digest_of(i.checksum for i in shared)
         shard = replace(self._shard, replicas=replicas, needs=self._stager.needs)
         self._connection.call("begin", [shard], type(None), files=[self._stager.buffer.file])
-        planned = {write.index.fqn: write.index for write in plan.items}
-        for chunk in self._chunks([item for item in items.values() if item.name in planned]):
+        for chunk in self._chunks([item for item in items.values() if item.at >= 0]):
             self._connection.call("put", [[chunk]], type(None))
-        done: torch.futures.Future[list[WriteResult]] = torch.futures.Future()
-        done.set_result([WriteResult(index, items[name].bytes, None) for name, index in planned.items()])
-        return done
 
-    def finish(self, metadata: dcp.Metadata, results: list[list[WriteResult]]) -> None:
+    def _commit(self) -> None:
         items, timeout_s = (
             list(self._stager.items.values()),
             _TIMEOUT_S + self._stager.size_bytes / _TIMEOUT_BYTES_PER_S,
@@ -99,21 +99,3 @@ class CheckpointWriter(dcp.StorageWriter):
 
     def _set_digest(self, item: Item, hashes: list[str]) -> None:
         self._stager.items[item.name] = replace(item, digest=digest_of(hashes))
-
-    # Required by DCP, and unused here.
-
-    def reset(self, checkpoint_id: Any = None) -> None:
-        pass
-
-    def set_up_storage_writer(self, is_coordinator: bool, *args: Any, **kwargs: Any) -> None:
-        pass
-
-    def prepare_local_plan(self, plan: dcp.SavePlan) -> dcp.SavePlan:
-        return plan
-
-    def prepare_global_plan(self, plans: list[dcp.SavePlan]) -> list[dcp.SavePlan]:
-        return plans
-
-    @classmethod
-    def validate_checkpoint_id(cls, checkpoint_id: Any) -> bool:
-        return False

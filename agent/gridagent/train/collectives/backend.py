@@ -7,6 +7,7 @@ are given the name that the script asked for, because libraries branch on `get_b
 
 import functools
 import inspect
+import operator
 from collections.abc import Callable
 from typing import Any
 
@@ -14,12 +15,25 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
-from gridagent.train.collectives import nccl
+from gridagent.train.collectives import nccl, no_compile
 from gridagent.train.collectives.group import BackendRequest, ForwardingGroup, GroupError, GroupRegistry
 from gridagent.train.collectives.inner import default_cuda_backend
 from gridagent.train.collectives.roll_call import RollCall
 
 _BACKEND_NAME = "grid"
+#: Private names below `torch`. They are checked before anything is hooked, so that a refusal changes nothing.
+_NEEDED = (
+    "_C._distributed_c10d._create_work_from_future",
+    "_C._distributed_c10d._register_work",
+    "distributed.ProcessGroupGloo._Options",
+    "distributed.distributed_c10d._get_default_group",
+    "distributed.distributed_c10d._get_default_store",
+    "distributed.distributed_c10d._get_default_timeout",
+    "distributed.distributed_c10d._new_process_group_helper",
+    "distributed.distributed_c10d._object_to_tensor",
+    "distributed.distributed_c10d._tensor_to_object",
+    "distributed.distributed_c10d._world",
+)
 _taken_over = False
 
 
@@ -33,10 +47,16 @@ def register(registry: GroupRegistry) -> None:
     """Register the backend "grid" and hook torch's group factory.
 
     Raises:
-        GroupError: this torch has no gloo.
+        GroupError: this torch has no gloo, or lacks a name without which no group works.
     """
     if not dist.is_gloo_available():
         raise GroupError(f"torch {torch.__version__} was built without gloo, which gridagent needs")
+    for path in _NEEDED:
+        try:
+            operator.attrgetter(path)(torch)
+        except AttributeError as error:
+            raise GroupError(f"torch {torch.__version__} has no {path}, which gridagent needs") from error
+    no_compile.install()
     devices = ["cpu", *dist.Backend.backend_capability["nccl"]]
     dist.Backend.register_backend(_BACKEND_NAME, registry.create, extended_api=True, devices=devices)
     default_timeout = c10d._get_default_timeout  # NCCL's is shorter than gloo's

@@ -10,11 +10,12 @@ from torch.distributed import distributed_c10d as c10d
 
 from gridagent.train.collectives.group import ForwardingGroup
 
-_torchs_own = FunctionType(c10d.batch_isend_irecv.__code__, vars(c10d))
+_TORCHS_OWN = "_gridagent_unbatched"
 
 
 def install() -> None:
     """Replace the function's code, so that modules that have imported it by name are served too."""
+    vars(c10d).setdefault(_TORCHS_OWN, FunctionType(c10d.batch_isend_irecv.__code__, vars(c10d)))
     vars(c10d)[_gridagent_batch.__name__] = _gridagent_batch
     c10d.batch_isend_irecv.__code__ = _entry.__code__
 
@@ -27,7 +28,7 @@ def _gridagent_batch(operations: list[Any]) -> Any:
     c10d._check_p2p_op_list(operations)
     group, first = operations[0].group, operations[0].tensor
     if not isinstance(group, ForwardingGroup) or not group.has_nccl or first.is_cpu:
-        return _torchs_own(operations)
+        return vars(c10d)[_TORCHS_OWN](operations)
     group._start_coalescing(first.device)
     try:
         for operation in operations:

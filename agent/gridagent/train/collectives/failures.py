@@ -32,12 +32,12 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch._C._distributed_c10d import _create_work_from_future  # type: ignore[attr-defined]
 
 from gridagent.errors import GridagentError
 from gridagent.train import device, trace
 from gridagent.train.collectives import nccl, sockets
 from gridagent.train.collectives.device_work import DeviceWork, InFlight
+from gridagent.train.collectives.fake_group import work_of
 from gridagent.train.collectives.no_compile import untraced
 from gridagent.train.collectives.waits import EndCallback, Waits
 
@@ -395,7 +395,7 @@ def _future(args: tuple[Any, ...]) -> Any:
 
 def finished_work(args: tuple[Any, ...]) -> Any:
     """Return completed work whose future holds the first argument, the collective's tensors."""
-    return _create_work_from_future(_future(args))
+    return work_of(_future(args))
 
 
 def fill(method: str, args: tuple[Any, ...]) -> None:

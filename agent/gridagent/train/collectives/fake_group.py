@@ -14,14 +14,18 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch._C._distributed_c10d import _create_work_from_future  # type: ignore[attr-defined]
 from torch.distributed import Store
+
+
+def work_of(future: Any) -> Any:
+    """Return work that completes with the future."""
+    return torch._C._distributed_c10d._create_work_from_future(future)  # type: ignore[attr-defined]
 
 
 def _done(value: Any) -> Any:
     future: torch.futures.Future[Any] = torch.futures.Future()
     future.set_result(value)
-    return _create_work_from_future(future)
+    return work_of(future)
 
 
 class _Received(dist.Work):

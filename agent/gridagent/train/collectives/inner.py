@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch.distributed import PrefixStore, ProcessGroup, ProcessGroupGloo, Store
+from torch.distributed import PrefixStore, ProcessGroup, Store
 
 from gridagent.host.open_files import make_room
 from gridagent.train import device
@@ -35,11 +35,11 @@ def inner_group(
     make_room(size)  # gloo connects to every peer, and says so itself if it cannot
     group = ProcessGroup(store, rank, size)
     group._set_default_backend(ProcessGroup.BackendType.GLOO)
-    options = ProcessGroupGloo._Options()  # type: ignore[attr-defined]
+    options = dist.ProcessGroupGloo._Options()  # type: ignore[attr-defined]
     options._timeout = timeout
-    options._devices = [ProcessGroupGloo.create_device(hostname=node_address())]
+    options._devices = [dist.ProcessGroupGloo.create_device(hostname=node_address())]
     with sockets.tracking(group):
-        gloo = ProcessGroupGloo(store, rank, size, options)  # torch's own keys: a peer may have no agent
+        gloo = dist.ProcessGroupGloo(store, rank, size, options)
     _start_sequence(gloo)
     group._register_backend(torch.device("cpu"), ProcessGroup.BackendType.GLOO, gloo)
     group._set_group_name(f"inner-{rank}-{size}")  # type: ignore[arg-type]  # NCCL keeps the script's name

@@ -5,16 +5,36 @@ In `torch.compile(DDP(model))` the reducer calls our process groups while Dynamo
 """
 
 from types import FunctionType
-from typing import TypeVar
+from typing import Any, TypeVar
 
-from torch._C._dynamo.eval_frame import _FrameAction, _FrameExecStrategy, set_code_exec_strategy
+import torch
 
 T = TypeVar("T", bound=type)
 
+_waiting: list[type] = []
+_installed = False
+
 
 def untraced(kind: T) -> T:
-    """Make Dynamo skip the methods that the class has now, and everything that they call."""
-    for method in vars(kind).values():
-        if isinstance(method, FunctionType):
-            set_code_exec_strategy(method.__code__, _FrameExecStrategy(_FrameAction.SKIP, _FrameAction.SKIP))
+    """Make Dynamo skip the class's methods, and everything that they call, once `install` was called."""
+    _waiting.append(kind)
+    if _installed:
+        install()
     return kind
+
+
+def install() -> None:
+    """Tell Dynamo of the `untraced` classes. A torch that lacks the private means for it traces them."""
+    global _installed
+    _installed = True
+    native: Any = torch._C
+    try:
+        frames = native._dynamo.eval_frame
+        set_strategy = frames.set_code_exec_strategy
+        skip = frames._FrameExecStrategy(frames._FrameAction.SKIP, frames._FrameAction.SKIP)
+    except (AttributeError, TypeError):
+        return
+    while _waiting:
+        for method in vars(_waiting.pop()).values():
+            if isinstance(method, FunctionType):
+                set_strategy(method.__code__, skip)
