@@ -44,6 +44,22 @@ def test_a_failure_that_nothing_repeats_still_ends_the_process(gpus, tmp_path, c
     assert "entries" in pickle.loads((tmp_path / "trace-0").read_bytes())
 
 
+def test_a_group_with_a_device_splits_and_its_parts_outlast_a_generation(gpus, tmp_path):
+    passes(gpus.run(tmp_path, "split_groups", 4))
+
+
+def test_a_subgroup_connects_gloo_only_when_it_needs_it(gpus, tmp_path):
+    passes(gpus.run(tmp_path, "gloo_on_demand", 2))
+
+
+def test_a_new_communicator_is_warmed_with_the_jobs_sizes(gpus, tmp_path):
+    passes(gpus.run(tmp_path, "warming", 2))
+
+
+def test_a_torch_without_the_common_module_reaches_its_device(gpus, tmp_path):
+    passes(gpus.run(tmp_path, "device_of_an_older_torch"))
+
+
 def test_a_groups_options_outlast_a_generation(gpus, tmp_path):
     passes(gpus.run(tmp_path, "options_last", 2, TORCH_NCCL_ASYNC_ERROR_HANDLING="1"))
 

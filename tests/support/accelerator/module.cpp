@@ -23,18 +23,33 @@ PYBIND11_MODULE(_simulated_gpu, module) {
     current_queue({kType, current_device}).launch([=] { std::this_thread::sleep_for(cycles * 1ns); });
   });
 
-  py::class_<Nccl, c10d::Backend, c10::intrusive_ptr<Nccl>> nccl(module, "ProcessGroupNCCL");
-  py::class_<Nccl::Options, c10d::Backend::Options, c10::intrusive_ptr<Nccl::Options>>(nccl, "Options", py::dynamic_attr())
-      .def(py::init<bool>(), py::arg("is_high_priority_stream") = false)
+  py::class_<Nccl, c10d::Backend, c10::intrusive_ptr<Nccl>> nccl(module, kRewritten ? "ProcessGroupNCCL2" : "ProcessGroupNCCL");
+  py::class_<Nccl::Options, c10d::Backend::Options, c10::intrusive_ptr<Nccl::Options>> options(nccl, "Options", py::dynamic_attr());
+  options.def(py::init<bool>(), py::arg("is_high_priority_stream") = false)
+      .def("__deepcopy__", [](const Nccl::Options& self, py::dict) { return c10::make_intrusive<Nccl::Options>(self); })
       .def_readwrite("config", &Nccl::Options::config)
       .def_readwrite("is_high_priority_stream", &Nccl::Options::is_high_priority_stream);
-  nccl.def(py::init<c10::intrusive_ptr<c10d::Store>, int, int, c10::intrusive_ptr<Nccl::Options>>())
-      .def_readonly("options", &Nccl::options)
+  nccl.def_readonly("options", &Nccl::options)
       .def("get_error", [](Nccl& self) { return self.getError(); })
-      .def("perform_nocolor_split", [](Nccl&, c10::Device) {})
+      .def("perform_nocolor_split", [](Nccl&, c10::Device) { nocolor_splits++; })
+      .def_static("get_runtime_nccl_version", [] { return std::tuple(0, 0, 0); });
+  module.def("nocolor_splits", [] { return nocolor_splits.load(); });
+#if SIM_REWRITTEN
+  module.attr("ProcessGroupNCCL") = nccl;
+  options.def_readwrite("lazy_init", &Nccl::Options::lazy_init);
+  nccl.def(py::init([](c10::intrusive_ptr<c10d::Store> store, int rank, int size, c10::intrusive_ptr<Nccl::Options> wanted,
+                       std::optional<c10::Device> device) {
+             py::gil_scoped_release released;
+             auto made = c10::make_intrusive<Nccl>(store, rank, size, wanted);
+             made->setBoundDeviceId(device);
+             return made;
+           }),
+           py::arg("store"), py::arg("rank"), py::arg("size"), py::arg("options"), py::arg("device_id") = py::none());
+#else
+  nccl.def(py::init<c10::intrusive_ptr<c10d::Store>, int, int, c10::intrusive_ptr<Nccl::Options>>())
       .def("_is_initialized", &Nccl::connected)
       .def("_set_default_timeout", &Nccl::setTimeout)
       .def("_group_start", [](Nccl&) { group_depth++; })
-      .def("_group_end", [](Nccl&) { group_depth--; })
-      .def_static("get_runtime_nccl_version", [] { return std::tuple(0, 0, 0); });
+      .def("_group_end", [](Nccl&) { group_depth--; });
+#endif
 }

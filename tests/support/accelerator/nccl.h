@@ -2,6 +2,7 @@
 #pragma once
 
 #include <c10/core/StreamGuard.h>
+#include <torch/version.h>
 
 #include <torch/csrc/distributed/c10d/Backend.hpp>
 
@@ -14,8 +15,13 @@ using Tensors = std::vector<Tensor>;
 using Clock = std::chrono::steady_clock;
 using WorkPtr = c10::intrusive_ptr<c10d::Work>;
 
+// From torch 2.16 on, this stands for ProcessGroupNCCL2.
+#define SIM_REWRITTEN (TORCH_VERSION_MAJOR * 100 + TORCH_VERSION_MINOR >= 216)
+constexpr bool kRewritten = SIM_REWRITTEN;
+
 inline thread_local int group_depth = 0;  // of ncclGroupStart
 inline std::atomic<int> launched_collectives{0};
+inline std::atomic<int> nocolor_splits{0};  // NCCL would wait in each for all ranks of the parent
 using Nodes = std::vector<std::string>;
 
 struct Launched {
@@ -42,9 +48,10 @@ class Work final : public c10d::Work {
   bool wait(std::chrono::milliseconds timeout) override {
     launched_.end.block(current_queue(launched_.communicator->stream.device()));
     bool late = false;
+    if (kRewritten) isCompleted();
     while (timeout != kNoTimeout && !isCompleted() && !(late = Clock::now() - launched_.began > timeout))
       std::this_thread::sleep_for(1ms);
-    if (late || failed_) launched_.communicator->abort();
+    if (!kRewritten && (late || failed_)) launched_.communicator->abort();
     TORCH_CHECK_WITH(DistBackendError, !late && !failed_, late ? "collective operation timeout" : "NCCL communicator failed");
     return true;
   }
@@ -106,6 +113,7 @@ class Nccl final : public c10d::Backend {
     explicit Options(bool high) : Backend::Options("nccl", 10min), is_high_priority_stream(high) {}
     bool is_high_priority_stream;
     int config = 0;  // stands for ncclConfig_t
+    bool lazy_init = false;
   };
 
   Nccl(c10::intrusive_ptr<c10d::Store> store, int rank, int size, c10::intrusive_ptr<Options> options)
@@ -113,8 +121,8 @@ class Nccl final : public c10d::Backend {
     std::iota(everyone_.begin(), everyone_.end(), 0);
     const int handling = std::stoi(c10::utils::get_env("TORCH_NCCL_ASYNC_ERROR_HANDLING").value_or("3"));
     const auto sleep = 4ms * std::stoi(c10::utils::get_env("TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC").value_or("15000"));
-    if (at::globalContext().deterministicAlgorithms()) setenv("NCCL_ALGO", "^NVLS", false);
-    watchdog_ = std::thread([=, this] { watch(handling, sleep); });
+    if (!kRewritten) choose_algorithms();
+    watchdog_ = std::thread([=, this] { watch(handling, kRewritten ? 0ms : sleep); });
   }
 
   ~Nccl() override {
@@ -122,8 +130,9 @@ class Nccl final : public c10d::Backend {
     watchdog_.join();
   }
 
-  const std::string getBackendName() const override { return "nccl"; }
-  bool supportsSplitting() const override { return true; }
+  const std::string getBackendName() const override { return kRewritten ? "nccl2" : "nccl"; }
+  bool supportsSplitting() const override { return !options->lazy_init || !communicators_.empty(); }
+  c10::intrusive_ptr<Backend::Options> getBackendOptions() override { return options; }
   bool supportsCoalescing() const override { return true; }
   void setSequenceNumberForGroup() override {}
   uint64_t getSequenceNumberForGroup() override { return sequence_; }
@@ -135,14 +144,36 @@ class Nccl final : public c10d::Backend {
     return !communicators_.empty();
   }
 
+#if SIM_REWRITTEN
+  // Registering the backend with a group calls this too, with that group's device.
+  void setBoundDeviceId(std::optional<at::Device> device) override {
+    if (!device && connected()) return;
+    const auto& ranks = options->global_ranks_in_group;
+    bound_device_id_ = device.value_or(at::Device(kType, (ranks.empty() ? rank_ : ranks[rank_]) % visible_count));
+    if (!options->lazy_init) connect(everyone_, *bound_device_id_, "all");
+  }
+
+  void eagerConnectSingleDevice(at::Device device) override { setBoundDeviceId(device); }
+
+  c10::intrusive_ptr<Backend> split(const c10::intrusive_ptr<c10d::Store>& store, const std::vector<int>& ranks,
+                                    const c10::intrusive_ptr<Backend::Options>& wanted) override {
+    const auto own = std::find(ranks.begin(), ranks.end(), rank_);
+    if (own == ranks.end()) return nullptr;
+    auto child = c10::make_intrusive<Nccl>(store, own - ranks.begin(), ranks.size(), c10::static_intrusive_pointer_cast<Options>(wanted));
+    child->setBoundDeviceId(bound_device_id_);
+    return child;
+  }
+#else
   void eagerConnectSingleDevice(at::Device device) override {
     connect(everyone_, device, "all");
     eager_ = true;
   }
+#endif
 
   void abort() override {
     // No NCCL group of the caller's reaches the thread in which torch aborts, and there each waits for the device.
     close();
+    if (kRewritten) error_ = c10d::ErrorType::COMM_ERROR;
     for (auto& [_, communicator] : communicators_)
       for (Queue* queue : queues[communicator->stream.device_index()])
         if (queue) queue->wait(queue->position());
@@ -258,6 +289,10 @@ class Nccl final : public c10d::Backend {
   const c10::intrusive_ptr<Options> options;
 
  private:
+  static void choose_algorithms() {
+    if (at::globalContext().deterministicAlgorithms()) setenv("NCCL_ALGO", "^NVLS", false);
+  }
+
   Tensors divide(const Tensor& tensor, const std::vector<int64_t>& rows = {}) {
     return rows.empty() ? tensor.detach().view(-1).tensor_split(size_) : tensor.detach().split_with_sizes(rows);
   }
@@ -275,6 +310,8 @@ class Nccl final : public c10d::Backend {
   // Without `async` the kernel goes on the caller's stream, and there is no work to return.
   WorkPtr launch(const Kernel& kernel, const Tensors& outputs, bool async, int peer) {
     TORCH_CHECK(!group_depth, "this thread has left an NCCL group open: nothing would be launched");
+    TORCH_CHECK(!kRewritten || error_ == c10d::ErrorType::SUCCESS, "NCCL operation failed or timed out");
+    TORCH_CHECK(!kRewritten || kernel.device == bound_device_id_, "Expected tensor on the device that the backend is bound to");
     const std::vector pair{std::min(rank_, peer), std::max(rank_, peer)};
     const auto communicator = peer < 0 || eager_ ? connect(everyone_, *kernel.device, "all")
                                                  : connect(pair, *kernel.device, c10::Join(":", pair));
@@ -300,6 +337,7 @@ class Nccl final : public c10d::Backend {
     std::unique_lock lock(mutex_);
     if (!communicators_.contains(key)) {
       lock.unlock();
+      if (kRewritten) choose_algorithms();
       auto made = std::make_shared<Communicator>(*store_, key, rank_, peers, device, -options->is_high_priority_stream);
       lock.lock();
       communicators_[key] = made;
@@ -348,7 +386,7 @@ class Nccl final : public c10d::Backend {
   std::optional<Kernel> batch_;
   std::atomic<c10d::ErrorType> error_{c10d::ErrorType::SUCCESS};
   std::atomic<uint64_t> sequence_{0};
-  bool closed_ = false, eager_ = false;
+  bool closed_ = false, eager_ = kRewritten;
   std::thread watchdog_;
 };
 

@@ -3,6 +3,7 @@
 The first ones use torch alone, and hold the simulation to what CUDA and NCCL do.
 """
 
+import contextlib
 import faulthandler
 import os
 import subprocess
@@ -55,7 +56,7 @@ def _outlive_rank_1(backend="nccl", timeout_s=600):
     gpu.synchronize()
     if RANK == 1:
         os._exit(0)
-    nccl_of()._set_default_timeout(timedelta(seconds=timeout_s))
+    dist.group.WORLD.set_timeout(timedelta(seconds=timeout_s))
     dist.all_reduce(value)
     return value
 
@@ -75,6 +76,109 @@ def _registry():
     return CONTEXT.registry
 
 
+def _is_connected(group=None):
+    from gridagent.train.rehearsal.assumptions import is_connected
+
+    return is_connected(nccl_of(group))
+
+
+def _next_generation():
+    store = dist.PrefixStore("next", dist.distributed_c10d._get_default_store())
+    _registry().switch(_registry().build(store, timedelta(seconds=60)), store)
+
+
+def _sum_over(group, value):
+    dist.all_reduce(value, group=group)
+    return value.item()
+
+
+def split_groups():
+    """Four ranks. Both rows give their halves the same name."""
+    from torch.distributed.device_mesh import init_device_mesh
+
+    registry = _registry()
+    dist.init_process_group("nccl", device_id=DEVICE)
+    assert dist.group.WORLD.bound_device_id == DEVICE
+    mesh = init_device_mesh(KIND, (2, 2))
+    row, column = mesh.get_group(1), mesh.get_group(0)
+    halves = dist.split_group(row, [[0, 1]])
+    some = dist.split_group(split_ranks=[[1, 2]])
+    dist.new_group([0, 3])
+    assert (some in registry.groups(), registry.foreign_group()) == (RANK in (1, 2), "")
+    assert _is_connected(row)
+    for generation in range(2):
+        if generation:
+            _next_generation()
+        sums = [_sum_over(group, ones() * RANK) for group in (row, column, halves)]
+        assert sums == [[1, 2, 1], [1, 4, 1], [5, 2, 5], [5, 4, 5]][RANK]
+    assert KIND != "sim" or gpu.native.nocolor_splits() == 0
+    dist.barrier()
+
+
+def gloo_on_demand():
+    from gridagent.train.collectives import sockets
+
+    _registry()
+    dist.init_process_group("nccl")
+    group, mixed = dist.new_group(), dist.new_group(backend=f"cpu:gloo,{KIND}:nccl")
+    assert _sum_over(group, ones()) == 2
+    dist.all_gather_object(ranks := [None, None], RANK, group=group)
+    assert ranks == [0, 1]
+    assert [len(sockets.of_group(one.inner)) for one in (dist.group.WORLD, group, mixed)] == [1, 0, 1]
+    dist.barrier(group)
+    assert (_sum_over(group, torch.ones(1)), len(sockets.of_group(group.inner))) == (2, 1)
+    assert "NCCL_RUNTIME_CONNECT" not in os.environ
+    dist.barrier()
+
+
+def warming():
+    """Only rank 0 knows the job's sizes, as if rank 1 were a spare."""
+    from gridagent.train import device
+    from gridagent.train.collectives import message_sizes, nccl
+
+    _registry()
+    device.bind(DEVICE)
+    dist.init_process_group("nccl")
+    dist.all_reduce(ones(256))
+    dist.all_reduce(ones(300))
+    dist.broadcast(ones(16), 0)
+    dist.all_gather_single(ones(2048), ones(1024))
+    dist.reduce_scatter_single(ones(32), ones(64))
+    if RANK == 1:
+        message_sizes._seen.clear()
+    gpu.synchronize()
+    _next_generation()
+    with torch.profiler.profile(record_shapes=True) as profile:
+        nccl.prove(dist.group.WORLD.inner)
+    ran = [
+        (event.name, event.input_shapes[0]) for event in profile.events() if event.name.startswith("c10d::")
+    ]
+    assert [name for name, _ in ran[2:]] == [
+        f"c10d::{name}_" for name in ("allreduce", "_allgather_base", "_reduce_scatter_base", "broadcast")
+    ]
+    assert [shape for _, shape in ran[3:5]] == [[2048], [32]]
+    dist.barrier()
+
+
+def device_of_an_older_torch():
+    """Before 2.9 the device's own module serves."""
+    from gridagent.train import device
+
+    del torch.accelerator.memory_reserved
+    device.bind(DEVICE)
+    assert (device.accelerator_type(), device.count(), device.current_index()) == (
+        KIND,
+        gpu.device_count(),
+        0,
+    )
+    gpu._sleep(CYCLES)
+    value, main = ones() * 3, gpu.current_stream()
+    with device.after(device.record_event()):
+        assert gpu.current_stream() != main
+        assert value.item() == 3
+    assert device.on_host(device.prefetched(value)).item() == 3
+
+
 def watchdog_without_attempts():
     _registry()
     watchdog()
@@ -84,7 +188,7 @@ def options_last():
     registry = _registry()
     dist.init_process_group("grid", device_id=DEVICE)
     assert (dist.get_backend(), dist.group.WORLD.timeout) == ("nccl", timedelta(minutes=10))
-    assert nccl_of()._is_initialized()
+    assert _is_connected()
     group = dist.new_group([0, 1], pg_options=dist.ProcessGroupNCCL.Options(is_high_priority_stream=True))
     store = dist.distributed_c10d._get_default_store()
     registry.switch(registry.build(dist.PrefixStore("next", store), timedelta(seconds=60)), store)
@@ -244,7 +348,8 @@ def collective_after_an_error_of_nccl():
     while nccl_of().get_error().name == "SUCCESS":
         time.sleep(0.01)
     began_s = time.monotonic()
-    dist.all_reduce(ones())
+    with contextlib.suppress(dist.DistError):  # as the rewritten backend does, though with a plain error
+        dist.all_reduce(ones())
     assert time.monotonic() - began_s < 30
     nccl_of().abort()
 
@@ -284,8 +389,10 @@ def connection_beside_training():
     _registry()
     device.bind(DEVICE)
     dist.init_process_group("nccl")
+    _next_generation()
+    assert not _is_connected()
     nccl.connect(dist.group.WORLD.inner, eager=False)
-    assert nccl_of()._is_initialized()
+    assert _is_connected()
     assert KIND != "sim" or gpu.native.launched_collectives() == 0
     dist.barrier()
 

@@ -5,17 +5,18 @@ the hook is on `_new_process_group_helper`, through which torch makes every grou
 are given the name that the script asked for, because libraries branch on `get_backend()`.
 """
 
+import contextlib
 import functools
 import inspect
 import operator
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
-from gridagent.train.collectives import nccl, no_compile
+from gridagent.train.collectives import nccl, no_compile, symmetric_memory
 from gridagent.train.collectives.group import BackendRequest, ForwardingGroup, GroupError, GroupRegistry
 from gridagent.train.collectives.inner import default_cuda_backend
 from gridagent.train.collectives.roll_call import RollCall
@@ -57,6 +58,7 @@ def register(registry: GroupRegistry) -> None:
         except AttributeError as error:
             raise GroupError(f"torch {torch.__version__} has no {path}, which gridagent needs") from error
     no_compile.install()
+    symmetric_memory.install(registry)
     devices = ["cpu", *dist.Backend.backend_capability["nccl"]]
     dist.Backend.register_backend(_BACKEND_NAME, registry.create, extended_api=True, devices=devices)
     default_timeout = c10d._get_default_timeout  # NCCL's is shorter than gloo's
@@ -94,13 +96,20 @@ def _hooked(make: Callable[..., Any], registry: GroupRegistry) -> Callable[..., 
         if registry.fake_group_factory is None:  # a spare has no peers yet
             _call_the_roll(call.arguments, named)
         if not named:
-            return make(*args, **kwargs)
+            with _no_splitting():
+                return make(*args, **kwargs)
         config = c10d.BackendConfig(dist.Backend(named))
         cuda = "nccl" if _names_nccl(named) else "gloo"
-        eager = call.arguments.get("device_id") is not None
-        request = BackendRequest(cuda, call.arguments.get("backend_options"), eager)
+        is_subgroup = bool(call.arguments["global_ranks_in_group"])
+        request = BackendRequest(
+            cuda,
+            call.arguments.get("backend_options"),
+            call.arguments.get("device_id"),
+            gloo_on_demand=is_subgroup and "gloo" not in config.get_device_backend_map().values(),
+        )
         call.arguments.update(backend=_BACKEND_NAME, backend_options=request)
-        group, store = make(*call.args, **call.kwargs)
+        with _no_splitting():
+            group, store = make(*call.args, **call.kwargs)
         # Otherwise this rank is not a member, or torch has found an older group by its tag.
         if isinstance(group, ForwardingGroup) and c10d._world.pg_map[group][0] == _BACKEND_NAME:
             c10d._world.pg_map[group] = (named, store)
@@ -108,6 +117,21 @@ def _hooked(make: Callable[..., Any], registry: GroupRegistry) -> Callable[..., 
         return group, store
 
     return make_group
+
+
+@contextlib.contextmanager
+def _no_splitting() -> Iterator[None]:
+    """Hide the world's device, for which torch would have non-members wait in a split of its communicator."""
+    world: Any = dist.group.WORLD
+    if not isinstance(world, ForwardingGroup):
+        yield
+        return
+    bound = world.bound_device_id
+    world.bound_device_id = None
+    try:
+        yield
+    finally:
+        world.bound_device_id = bound
 
 
 def _call_the_roll(arguments: dict[str, Any], served_as: str) -> None:

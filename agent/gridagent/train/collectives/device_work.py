@@ -15,8 +15,9 @@ from gridagent.train.collectives.no_compile import untraced
 class Completion:
     """Tells when a work's kernel has run. Once that was waited for, it keeps none of its tensors."""
 
-    def __init__(self, work: Any) -> None:
+    def __init__(self, work: Any, backend: Any = None) -> None:
         self._source, self.is_recorded = work, False
+        self._backend = backend  #: the rewritten backend's works point at it, and do not keep it alive
         self.number = 0  #: among its communicator's collectives, from 1; 0 if only some members take part
 
     def record(self, event: torch.Event) -> None:
@@ -33,9 +34,9 @@ class Completion:
 class DeviceWork(dist.Work):
     """NCCL's work. For a synchronous call it returns none, as the kernel is on the caller's stream."""
 
-    def __init__(self, work: Any, target: torch.device) -> None:
+    def __init__(self, work: Any, target: torch.device, backend: Any = None) -> None:
         super().__init__()
-        self._work, self._target, self.completion = work, target, Completion(work)
+        self._work, self._target, self.completion = work, target, Completion(work, backend)
         if work is None:
             self.wait()
 

@@ -192,12 +192,13 @@ class FailureHandler:
         """Detect a peer's death that gloo does not report."""
         before: set[object] = set()
         since_s: dict[object, float] = {}
+        watch = sockets.EndWatch()
         while True:
-            time.sleep(_POLL_S)
+            has_ended = watch.wait(self._peers(), _POLL_S)
             now_s, pending = time.monotonic(), self._waits.pending()
             lasting, before = before & pending, pending
             is_queued = bool(self.guarded)  # asking the device could hang
-            disconnected = (lasting or is_queued) and self._disconnected()
+            disconnected = has_ended and (lasting or is_queued) and self._disconnected()
             since_s = {key: since_s.get(key, now_s) for key in lasting if disconnected}
             late = any(now_s - since_s[key] > self.grace_s for key in since_s.keys() & self._waits.pending())
             if late or (is_queued and disconnected):

@@ -9,12 +9,15 @@ is replayed (startup.py).
 
 import importlib
 from datetime import timedelta
+from types import SimpleNamespace
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.distributed import Store
+
+from gridagent.train.collectives import nccl
 
 
 def work_of(future: Any) -> Any:
@@ -48,8 +51,9 @@ class _Received(dist.Work):
 class FakeGroup:
     """The inner group of a spare. Outputs have the right shapes; nothing leaves the process."""
 
-    supports_splitting = False  #: torch reads this when `init_process_group` is given a `device_id`
+    supports_splitting = True  #: as on a rank, so that torch makes and names the same groups
     supports_coalescing = False
+    options = SimpleNamespace(_timeout=None)  #: torch copies a backend's for a split
 
     def __init__(self, rank: int, size: int, buckets: list[list[int]] | None = None) -> None:
         self._rank = rank
@@ -191,6 +195,17 @@ class FakeGroup:
 
     def _get_backend(self, _device: torch.device) -> Any:
         return self
+
+    def name(self) -> str:
+        if not nccl.is_usable():
+            return "gloo"
+        return "nccl2" if nccl.is_rewritten() else "nccl"
+
+    def eager_connect_single_device(self, _device: torch.device) -> None:
+        return None
+
+    def _set_sequence_number_for_group(self) -> None:
+        return None
 
     def set_timeout(self, _timeout: timedelta) -> None:
         return None

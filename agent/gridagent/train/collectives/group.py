@@ -22,7 +22,7 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Any
 
@@ -33,10 +33,17 @@ from torch.distributed import distributed_c10d as c10d
 
 from gridagent.errors import GridagentError
 from gridagent.train import device, trace
-from gridagent.train.collectives import nccl, own_connections, sockets
+from gridagent.train.collectives import message_sizes, nccl, own_connections, sockets
 from gridagent.train.collectives.device_work import Completion, DeviceWork
 from gridagent.train.collectives.failures import FailureHandler, StepAborted, tensors_in
-from gridagent.train.collectives.inner import default_cuda_backend, inner_group, leave_together
+from gridagent.train.collectives.inner import (
+    GlooOnDemand,
+    default_cuda_backend,
+    inner_group,
+    interface_count,
+    leave_together,
+    torchs_group,
+)
 from gridagent.train.collectives.no_compile import untraced
 from gridagent.train.collectives.startup import Phase, Recording
 
@@ -99,7 +106,8 @@ class BackendRequest:
 
     cuda_backend: str = "gloo"
     options: Any = None  #: `pg_options`
-    eager: bool = False  #: it gave a `device_id`
+    device: torch.device | None = None  #: `device_id`
+    gloo_on_demand: bool = False  #: it is a subgroup, and its backend does not name gloo
 
 
 @untraced
@@ -155,16 +163,28 @@ class ForwardingGroup(ProcessGroup):
     `rank` and `size` never change: a handover keeps the world size and the order of ranks.
     """
 
-    def __init__(self, registry: "GroupRegistry", name: str, ranks: list[int], rank: int, timeout: timedelta):
-        super().__init__(rank, len(ranks))  # type: ignore[call-arg]  # torch's stub knows one of two
+    def __init__(
+        self,
+        registry: "GroupRegistry",
+        name: str,
+        ranks: list[int],
+        rank: int,
+        timeout: timedelta,
+        store: Store | None = None,
+    ):
+        try:
+            super().__init__(store, rank, len(ranks))  # type: ignore[arg-type]
+        except TypeError:  # torch 2.13 takes no store from a subclass: see symmetric_memory.py
+            super().__init__(rank, len(ranks))  # type: ignore[call-arg]  # torch's stub knows one of two
         self.registry = registry
-        self.key = name
+        self.key = name  #: unique in the job, which the name of a split group is not
         self.ranks = ranks
         self.timeout = timeout
         self.inner: Any = None
         self.cuda_backend = "gloo"  #: or "nccl"; CPU tensors always go through gloo
         self.settings = nccl.Settings(name, ranks)
-        self.eager = False  #: see `BackendRequest`
+        self.eager = False  #: NCCL connects before its first use
+        self.gloo_on_demand = False
         self.has_nccl = False
         self.used_nccl = False  #: it has carried a tensor of the device
         self._batch: Any = None  #: the inner group between `_start_coalescing` and `_end_coalescing`
@@ -253,19 +273,26 @@ class ForwardingGroup(ProcessGroup):
     def start(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Start a collective on the inner group and return its work. Neither guards nor records it."""
         inner, self._batch = self._batch or self.inner, None
-        work = getattr(inner, method)(*args, **kwargs)
+        try:
+            work = getattr(inner, method)(*args, **kwargs)
+        except RuntimeError as error:
+            # The rewritten backend raises a plain error once it has failed.
+            if self.has_nccl and not isinstance(error, dist.DistError) and nccl.first_error([inner]):
+                raise dist.DistBackendError(str(error)) from error
+            raise
         target = _device_of(args) if self.has_nccl else None
         if target and not device.current():  # there is no Session yet, or its model is on the host
             device.bind(target)
         if target is None or self.registry.fake_group_factory is not None:
             return _WaitedWork(work) if method in _FINISH_IN_WAIT and work is not None else work
         self.used_nccl = True
+        message_sizes.note(self.settings.name, method, args)
         if method == "_start_coalescing":
             self._batch = inner
         elif device.is_capturing():  # nothing runs now, and its events must not be queried
             self.registry.captured = True
         else:
-            work = DeviceWork(work, target)
+            work = DeviceWork(work, target, inner._get_backend(target) if nccl.is_rewritten() else None)
             if method not in _OF_SOME_MEMBERS:
                 work.completion.number = self._queued[inner] = self._queued.get(inner, 0) + 1
         return work
@@ -280,10 +307,16 @@ class ForwardingGroup(ProcessGroup):
             pending.append((method, work.completion if isinstance(work, DeviceWork) else work))
         return work
 
-    def build(self, store: Store, timeout: timedelta) -> ProcessGroup:
-        """Return a new inner group for this one. Blocks until all members arrive."""
+    def build(self, store: Store, timeout: timedelta, *, is_first: bool = False) -> Any:
+        """Return a new inner group for this one. May block until all members arrive."""
         trace.info("creating group %s of %s ranks on %s", self._name, self.size(), self.cuda_backend)
-        inner = inner_group(store, self.rank(), self.size(), timeout, self.cuda_backend, self.settings)
+        settings = replace(self.settings, is_first=is_first)
+        place = store, self.rank(), self.size(), timeout
+        inner: Any
+        if self.gloo_on_demand:
+            inner = GlooOnDemand(*place, settings)
+        else:
+            inner = inner_group(*place, self.cuda_backend, settings, all_interfaces=True)
         for set_up in self._set_up:
             set_up(inner)
         trace.info("created group %s", self._name)
@@ -385,7 +418,47 @@ class ForwardingGroup(ProcessGroup):
 
     @property
     def _device_types(self) -> list[torch.device]:
-        return [torch.device(kind) for kind in ("cpu", device.accelerator_type()) if kind]
+        host = "" if self.gloo_on_demand else "cpu"  # else torch would send objects through gloo
+        return [torch.device(kind) for kind in (host, device.accelerator_type()) if kind]
+
+    def get_group_store(self) -> Store:
+        """Return this group's part of the present generation's store."""
+        return PrefixStore(f"store/{self.key}", c10d._get_default_store())
+
+    def split_group(  # type: ignore[override]
+        self,
+        ranks: list[int],
+        timeout: timedelta | None = None,
+        opts: Any = None,
+        group_name: str | None = None,
+        group_desc: str | None = None,
+        device_types: list[torch.device] | None = None,
+    ) -> "ForwardingGroup | None":
+        """Return a group of some members, by their ranks in this one; None for the others.
+
+        It connects by itself: a split of the communicator would not outlast a generation.
+        """
+        if self.rank() not in ranks:
+            return None
+        name = group_name or f"{self._name}:split:{ranks}"
+        members = [self.ranks[rank] for rank in ranks]
+        key = f"{self.key}/{name}"
+        store = PrefixStore(f"split/{key}", c10d._get_default_store())
+        place = ranks.index(self.rank())
+        child = ForwardingGroup(self.registry, name, members, place, timeout or self.timeout, store)
+        child.key = key
+        child._desc = group_desc or f"{self._desc}:split"
+        child.settings = replace(child.settings, options=self.settings.options)
+        named = c10d._world.pg_backend_config.get(self, "")
+        has_host = "gloo" in named and (device_types is None or torch.device("cpu") in device_types)
+        request = BackendRequest(self.cuda_backend, opts, self.bound_device_id, gloo_on_demand=not has_host)
+        self.registry.add(child, store, request)
+        if child.eager and self.registry.fake_group_factory is None:
+            for backend in nccl.backends_of([child.inner]):
+                backend.eager_connect_single_device(child.bound_device_id or backend.bound_device_id)
+        return child
+
+    splitGroup = split_group
 
     def _get_backend(self, device: torch.device) -> Any:
         return self._live()._get_backend(device)
@@ -448,7 +521,7 @@ def _inner_property(name: str) -> property:
         return getattr(self.inner, name, False)  # a spare's group supports nothing
 
     def write(self: ForwardingGroup, value: Any) -> None:
-        self.set_up(lambda inner: setattr(inner, name, value))
+        self.set_up(lambda inner: setattr(torchs_group(inner), name, value))
 
     return property(read, write)
 
@@ -508,7 +581,7 @@ class GroupRegistry:
         """Return the peers' sockets; empty if one might be the script's own, whose end would stop the job."""
         for world in self.groups()[:1]:
             size = getattr(inner := world.inner, "survivors_group", world).size()
-            if len(found := sockets.of_group(inner)) == size - 1:
+            if len(found := sockets.of_group(inner)) in (size - 1, (size - 1) * interface_count()):
                 return found
         return {}
 
@@ -516,11 +589,15 @@ class GroupRegistry:
         """Handle the errors and timeouts that torch's watchdog finds, in its place."""
         while True:
             time.sleep(_ERROR_POLL_S)
-            if why := nccl.first_error(group.inner for group in self.groups()):
+            # Twice: the first may have found a group that a handover has just retired and aborted.
+            if self._nccl_error() and (why := self._nccl_error()):
                 if self.failures is not None and self.failures.can_survive():
                     self.failures.fail(why)
                 elif nccl.wants_exit_on_error():
                     nccl.end_process(why)
+
+    def _nccl_error(self) -> str:
+        return nccl.first_error(group.inner for group in self.groups())
 
     def leave(self) -> None:
         """Call this before the process closes its groups after a normal end: see `leave_together`."""
@@ -533,30 +610,35 @@ class GroupRegistry:
 
     def create(self, options: Any, request: BackendRequest | None = None) -> ForwardingGroup:
         """Make one group: torch's factory call (extended API). backend.py supplies `request`."""
-        request = request or BackendRequest()
-        if self.failures is not None and self.failures.failure:
-            raise StepAborted("cannot create a process group now: a peer is gone")
         ranks = list(options.global_ranks_in_group) or list(range(options.group_size))
         name = str(options.group_id)
-        group = ForwardingGroup(self, name, ranks, options.group_rank, options.timeout)
-        group.cuda_backend, group.eager = request.cuda_backend, request.eager
+        group = ForwardingGroup(self, name, ranks, options.group_rank, options.timeout, options.store)
+        self.add(group, options.store, request or BackendRequest())
+        return group
+
+    def add(self, group: ForwardingGroup, store: Store, request: BackendRequest) -> None:
+        """Give a new group its first inner group, and keep it among the live ones."""
+        if self.failures is not None and self.failures.failure:
+            raise StepAborted("cannot create a process group now: a peer is gone")
+        group.cuda_backend = request.cuda_backend
+        group.bound_device_id = request.device
         group.has_nccl = request.cuda_backend == default_cuda_backend() == "nccl"
-        if group.has_nccl and (given := request.options) is not None:
-            group.settings = nccl.Settings(name, ranks, given.is_high_priority_stream, given.config)
         if group.has_nccl:
+            options = nccl.options_of(request.options) or group.settings.options
+            group.settings = replace(group.settings, options=options, device=request.device)
+            group.eager = nccl.connects_at_creation(group.settings)
+            group.gloo_on_demand = request.gloo_on_demand
             nccl.choose_algorithms()
-            nccl.connect_at_creation()
         if group.has_nccl and not self._watching:
             self._watching = True
             threading.Thread(target=self._watch_nccl, name="gridagent-nccl", daemon=True).start()
         if self.fake_group_factory is not None:
-            trace.info("creating group %s of %s ranks without connections", name, options.group_size)
-            group.inner = self.fake_group_factory(options.group_rank, options.group_size)
+            trace.info("creating group %s of %s ranks without connections", group.group_name, group.size())
+            group.inner = self.fake_group_factory(group.rank(), group.size())
         else:
-            group.inner = group.build(options.store, group.timeout)
-        self._groups[name] = weakref.ref(group)
+            group.inner = group.build(store, group.timeout, is_first=True)
+        self._groups[group.key] = weakref.ref(group)
         self.created += 1
-        return group
 
     def forget(self, group: ForwardingGroup) -> None:
         if self._groups.pop(group.key, None) is not None:
@@ -613,7 +695,7 @@ class GroupRegistry:
         Runs beside training. Every process builds in creation order, so that they cannot deadlock.
         """
         return {
-            group.key: group.build(PrefixStore(f"group/{group.group_name}", store), timeout)
+            group.key: group.build(PrefixStore(f"group/{group.key}", store), timeout)
             for group in self.groups()
         }
 

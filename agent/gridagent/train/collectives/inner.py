@@ -10,8 +10,9 @@ import torch.distributed as dist
 from torch.distributed import PrefixStore, ProcessGroup, Store
 
 from gridagent.host.open_files import make_room
-from gridagent.train import device
+from gridagent.train import device, trace
 from gridagent.train.collectives import nccl, sockets
+from gridagent.train.collectives.failures import tensors_in
 
 _LEAVING_TAG = 0x67726970
 _LEAVING_S = 60.0
@@ -30,27 +31,111 @@ def inner_group(
     timeout: timedelta,
     cuda_backend: str = "gloo",
     settings: nccl.Settings | None = None,
+    *,
+    all_interfaces: bool = False,
 ) -> ProcessGroup:
-    """Return a full `ProcessGroup`: gloo for CPU tensors, and `cuda_backend` for an accelerator's."""
-    make_room(size)  # gloo connects to every peer, and says so itself if it cannot
-    group = ProcessGroup(store, rank, size)
-    group._set_default_backend(ProcessGroup.BackendType.GLOO)
-    options = dist.ProcessGroupGloo._Options()  # type: ignore[attr-defined]
-    options._timeout = timeout
-    options._devices = [dist.ProcessGroupGloo.create_device(hostname=node_address())]
+    """Return a full `ProcessGroup`: gloo for CPU tensors, and `cuda_backend` for an accelerator's.
+
+    gloo uses the first interface of GLOO_SOCKET_IFNAME, or as torch does, `all_interfaces`.
+    """
+    group = _without_backends(store, rank, size, ProcessGroup.BackendType.GLOO)
     with sockets.tracking(group):
-        gloo = dist.ProcessGroupGloo(store, rank, size, options)
-    _start_sequence(gloo)
+        gloo = _gloo(store, rank, size, timeout, all_interfaces=all_interfaces)
     group._register_backend(torch.device("cpu"), ProcessGroup.BackendType.GLOO, gloo)
     group._set_group_name(f"inner-{rank}-{size}")  # type: ignore[arg-type]  # NCCL keeps the script's name
     accelerator = device.accelerator_type()
     if cuda_backend == default_cuda_backend() == "nccl":
-        backend = nccl.create(PrefixStore("nccl", store), rank, size, timeout, settings or nccl.Settings())
-        _start_sequence(backend)
-        group._register_backend(torch.device(accelerator), ProcessGroup.BackendType.NCCL, backend)
+        _add_nccl(group, store, rank, size, timeout, settings or nccl.Settings())
     elif accelerator in dist.Backend.backend_capability["gloo"]:
         group._register_backend(torch.device(accelerator), ProcessGroup.BackendType.GLOO, gloo)
     return group
+
+
+class GlooOnDemand:
+    """An NCCL group that connects gloo at its first collective on the host, if it ever has one.
+
+    gloo connects every pair of members, and a job may have many large groups. Only the world's connections
+    are needed to notice a death.
+    """
+
+    def __init__(self, store: Store, rank: int, size: int, timeout: timedelta, settings: nccl.Settings):
+        self.torchs_group = _without_backends(store, rank, size, ProcessGroup.BackendType.NCCL)
+        self.has_gloo = False
+        self._place = store, rank, size
+        self._timeout = timeout
+        _add_nccl(self.torchs_group, store, rank, size, timeout, settings)
+
+    def set_timeout(self, timeout: timedelta) -> None:
+        self._timeout = timeout
+        self.torchs_group.set_timeout(timeout)
+
+    def __getattr__(self, name: str) -> Any:
+        member = getattr(self.torchs_group, name)
+        if self.has_gloo or not callable(member):
+            return member
+
+        def call(*args: Any, **kwargs: Any) -> Any:
+            first = next(tensors_in(args), None)
+            if not self.has_gloo and (name.endswith("barrier") or (first is not None and first.is_cpu)):
+                with sockets.tracking(self):
+                    gloo = _gloo(*self._place, self._timeout, all_interfaces=True)
+                self.torchs_group._register_backend(torch.device("cpu"), ProcessGroup.BackendType.GLOO, gloo)
+                self.has_gloo = True
+            return member(*args, **kwargs)
+
+        return call
+
+
+def torchs_group(inner: Any) -> Any:
+    """Return the `ProcessGroup` itself, also of a `GlooOnDemand`."""
+    return getattr(inner, "torchs_group", inner)
+
+
+def _without_backends(store: Store, rank: int, size: int, default: Any) -> ProcessGroup:
+    group = ProcessGroup(store, rank, size)
+    group._set_default_backend(default)
+    return group
+
+
+def _gloo(store: Store, rank: int, size: int, timeout: timedelta, *, all_interfaces: bool) -> Any:
+    options = dist.ProcessGroupGloo._Options()  # type: ignore[attr-defined]
+    options._timeout = timeout
+    options._devices = devices = _gloo_devices()[: None if all_interfaces else 1]
+    options._threads = 2 * len(devices)  # as torch has it
+    make_room(size * len(devices))  # gloo connects to every peer, and says so itself if it cannot
+    # With torch's own keys: a peer may have no agent.
+    gloo = dist.ProcessGroupGloo(store, rank, size, options)
+    _start_sequence(gloo)
+    return gloo
+
+
+def _interfaces() -> list[str]:
+    return list(filter(None, os.environ.get("GLOO_SOCKET_IFNAME", "").split(",")))
+
+
+def interface_count() -> int:
+    """Return how many connections a group of the script should have to each peer."""
+    return len(_interfaces()) or 1
+
+
+def _gloo_devices() -> list[Any]:
+    """Return gloo's listeners: on the interfaces of GLOO_SOCKET_IFNAME, else at the node's address."""
+    try:
+        named = [dist.ProcessGroupGloo.create_device(interface=name) for name in _interfaces()]
+    except RuntimeError as error:  # a job that names only NCCL runs under torchrun with any value
+        trace.info("GLOO_SOCKET_IFNAME is not used: %s", error)
+        named = []
+    return named or [dist.ProcessGroupGloo.create_device(hostname=node_address())]
+
+
+def _add_nccl(
+    group: ProcessGroup, store: Store, rank: int, size: int, timeout: timedelta, settings: nccl.Settings
+) -> None:
+    backend = nccl.create(PrefixStore("nccl", store), rank, size, timeout, settings)
+    _start_sequence(backend)
+    if nccl.is_rewritten():  # registering binds the backend to the group's device, or to a guess
+        group.bound_device_id = nccl.device_for(settings, rank)
+    group._register_backend(torch.device(device.accelerator_type()), ProcessGroup.BackendType.NCCL, backend)
 
 
 def _start_sequence(backend: Any) -> None:

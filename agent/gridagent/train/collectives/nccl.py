@@ -1,11 +1,14 @@
-"""Create, connect, watch and abort NCCL backends. On ROCm, RCCL has the same name and class."""
+"""Create, connect, watch and abort NCCL backends. On ROCm, RCCL has the same name and class.
+
+From torch 2.16 on, `ProcessGroupNCCL` is the rewritten `ProcessGroupNCCL2`: see `is_rewritten`.
+"""
 
 import contextlib
 import faulthandler
 import os
 import threading
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -16,6 +19,7 @@ from torch.distributed import ProcessGroup, Store
 
 from gridagent.common.notice import print_notice
 from gridagent.train import device, trace
+from gridagent.train.collectives import message_sizes
 from gridagent.train.collectives.keyed_store import KeyedStore
 from gridagent.wire.session import COMMUNICATOR_BYTES
 
@@ -29,6 +33,8 @@ _POLLERS = {"TORCH_NCCL_DUMP_ON_TIMEOUT": "1", "TORCH_NCCL_PROPAGATE_ERROR": "0"
 _SLEEP, _SLEEP_DEFAULT_MS, _SLEEP_MS = "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC", "15000", "10"
 _ALGORITHMS, _DETERMINISTIC_ALGORITHMS = "NCCL_ALGO", "^NVLS"
 _DUMP_S = 2.0
+#: What `create` sets itself, and what ties a backend to another of its generation.
+_OWN_OPTIONS = ("backend", "global_ranks_in_group", "group_name", "split_color", "split_from")
 _creating, _emptied = threading.Lock(), threading.Event()
 
 
@@ -39,7 +45,42 @@ class Settings:
     name: str = ""
     ranks: Sequence[int] = ()  #: in the job
     high_priority: bool = False
-    config: Any = None  #: of the script's `pg_options`
+    options: Mapping[str, Any] = field(default_factory=dict, repr=False)  #: see `options_of`; may hold a key
+    device: torch.device | None = None  #: the script's `device_id`
+    is_first: bool = False  #: the script is making the group, and waits for it
+
+
+def options_of(given: Any) -> dict[str, Any] | None:
+    """Return the values of a script's `pg_options`; None if those are not NCCL's."""
+    if not isinstance(given, dist.ProcessGroupNCCL.Options):
+        return None
+    names = [name for name in dir(given) if not name.startswith("_") and name not in _OWN_OPTIONS]
+    members = {name: getattr(type(given), name, None) for name in names}
+    return {name: getattr(given, name) for name in names if getattr(members[name], "fset", None)}
+
+
+def is_rewritten() -> bool:
+    """Return whether this torch's backend is `ProcessGroupNCCL2`.
+
+    That one belongs to one device, connects when it is made unless it is told otherwise, runs single sends on
+    the group's communicator, and raises from each collective after an error.
+    """
+    return dist.is_nccl_available() and dist.ProcessGroupNCCL is getattr(dist, "ProcessGroupNCCL2", None)
+
+
+def connects_at_creation(settings: Settings) -> bool:
+    """Return whether torch would have connected this group before its first use."""
+    if is_rewritten():
+        return not settings.options.get("lazy_init")
+    return settings.device is not None
+
+
+def device_for(settings: Settings, rank: int) -> torch.device:
+    """Return the device of a rewritten backend. If nobody has named one, guess as torch does."""
+    if known := settings.device or device.current():
+        return known
+    index = int(os.environ.get("LOCAL_RANK", settings.ranks[rank] if settings.ranks else rank))
+    return torch.device(device.accelerator_type(), index % device.count())
 
 
 def is_usable() -> bool:
@@ -52,8 +93,13 @@ def create(store: Store, rank: int, size: int, timeout: timedelta, settings: Set
     options: Any = dist.ProcessGroupNCCL.Options(settings.high_priority)
     options._timeout = timeout
     options.group_name, options.global_ranks_in_group = settings.name, list(settings.ranks)
-    if settings.config is not None:
-        options.config = settings.config
+    for name, value in settings.options.items():
+        setattr(options, name, value)
+    bound: tuple[torch.device, ...] = ()
+    if is_rewritten():
+        bound = (device_for(settings, rank),)
+        if not settings.is_first:  # nothing interrupts NCCL while it connects: see `connect`
+            options.lazy_init = True
     with _creating:
         before = {name: _setting(name) for name in _SWITCHES}
         if isinstance(getattr(store, "_underlying_non_prefix_store", store), KeyedStore):
@@ -64,18 +110,9 @@ def create(store: Store, rank: int, size: int, timeout: timedelta, settings: Set
             os.environ[_ALGORITHMS] = ""  # all of them, where torch would choose: see `choose_algorithms`
             _emptied.set()
         try:
-            return dist.ProcessGroupNCCL(store, rank, size, options)
+            return dist.ProcessGroupNCCL(store, rank, size, options, *bound)
         finally:
             os.environ.update(before)  # never unset: that would race with getenv in NCCL's threads
-
-
-def connect_at_creation() -> None:
-    """Have NCCL connect all algorithms with each communicator, unless the site has chosen otherwise.
-
-    Else it connects each at its first use, which after a handover lies beyond the commit. NCCL reads the
-    variable once, so it must be set before the first communicator.
-    """
-    os.environ.setdefault("NCCL_RUNTIME_CONNECT", "0")
 
 
 def choose_algorithms() -> None:
@@ -92,6 +129,7 @@ def backends_of(inners: Iterable[Any]) -> Iterator[Any]:
     """Yield the NCCL backend of each inner group that has one."""
     for inner in inners:
         group = getattr(inner, "survivors_group", inner)
+        group = getattr(group, "torchs_group", group)
         if dist.is_nccl_available() and isinstance(group, ProcessGroup):
             backends = map(group._get_backend, group._device_types)
             yield from (backend for backend in backends if isinstance(backend, dist.ProcessGroupNCCL))
@@ -109,8 +147,11 @@ def abort(inners: Iterable[Any]) -> None:
     """Abort the groups' communicators, which ends their kernels and frees their device memory."""
 
     def abort_one(backend: Any) -> None:
-        with device.selected():
-            backend.abort()
+        try:
+            with device.selected():
+                backend.abort()
+        except RuntimeError as error:
+            trace.info("a communicator was not aborted cleanly: %s", error)
 
     # An abort waits for the device, where another communicator's kernel may spin: pytorch issue 119797.
     # NCCL's groups are no help, since torch aborts in a thread of its own.
@@ -151,7 +192,7 @@ def connect(inner: Any, *, eager: bool) -> None:
     Args:
         eager: the script gave a `device_id`. torch then also runs single sends on this communicator.
     """
-    if eager:
+    if eager and not is_rewritten():
         for backend in backends_of([inner]):
             backend.eager_connect_single_device(device.current())
     else:  # NCCL discards an empty collective
@@ -159,11 +200,13 @@ def connect(inner: Any, *, eager: bool) -> None:
 
 
 def prove(inner: Any) -> None:
-    """Reduce a device tensor over a group. May block forever, or raise `RuntimeError`."""
+    """Reduce a device tensor over a group, and warm it. May block forever, or raise `RuntimeError`."""
     total = torch.full((1,), inner.rank() + 1, dtype=torch.int64, device=device.current())
     inner.allreduce([total]).wait()
     if (found := total.item()) != (expected := inner.size() * (inner.size() + 1) // 2):
         raise RuntimeError(f"an all-reduce on the device gave {found}, not {expected}")
+    for backend in backends_of([inner]):
+        message_sizes.warm(inner, backend.options.group_name)
 
 
 def dump_flight_recorder() -> None:

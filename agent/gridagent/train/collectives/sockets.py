@@ -5,11 +5,14 @@ group's timeout (half an hour, unless the script sets another). Shutting down th
 """
 
 import os
+import select
 import socket
 import stat
+import time
 import weakref
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
+from itertools import cycle, islice
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +20,9 @@ from gridagent.local.agent_link import LIVENESS_SOCKETS
 
 #: Inode -> descriptor.
 Sockets = dict[int, int]
+
+#: How many sockets `EndWatch` looks at one by one after each wait.
+_CHECKED_PER_WAIT = 8
 
 _sockets_by_group: weakref.WeakKeyDictionary[object, Sockets] = weakref.WeakKeyDictionary()
 
@@ -59,6 +65,34 @@ def still_open(sockets: Sockets) -> Sockets:
             if os.fstat(descriptor).st_ino == inode:
                 found[inode] = descriptor
     return found
+
+
+class EndWatch:
+    """Waits for the end of any of a group's connections, in one system call, and so without the GIL."""
+
+    def __init__(self) -> None:
+        self._follow({})
+
+    def _follow(self, sockets: Sockets) -> None:
+        self._sockets = sockets
+        self._turns = cycle(sockets.items())
+        self._has_ended = False
+        self._poll = select.poll()
+        for descriptor in sockets.values():
+            self._poll.register(descriptor, select.POLLRDHUP)
+
+    def wait(self, sockets: Sockets, timeout_s: float) -> bool:
+        """Return whether one has ended. Only the call that finds this out returns before the timeout."""
+        if sockets is not self._sockets:
+            self._follow(sockets)
+        if self._has_ended:
+            time.sleep(timeout_s)
+        elif self._poll.poll(timeout_s * 1000):
+            self._has_ended = True
+        else:  # between two calls gloo may have closed one, whose descriptor is another file's by now
+            few = dict(islice(self._turns, _CHECKED_PER_WAIT))
+            self._has_ended = still_open(few) != few
+        return self._has_ended
 
 
 def sever(sockets: Sockets) -> None:

@@ -16,6 +16,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from gridagent.train.collectives import nccl
 from gridagent.wire.session import COMMUNICATOR_BYTES
 
 _MIB = 1 << 20
@@ -80,18 +81,21 @@ class Checks:
         began_s = time.monotonic()
         try:
             dist.all_reduce(self._ones())
-        except dist.DistError:
+        except RuntimeError:
             error += ", and the next collective raises"
         _expect(time.monotonic() - began_s < 10, "the next collective waits for the watchdog")
         self._abort([group])
         return str(error)
 
     def connecting(self) -> None:
-        dist.init_process_group("nccl")
+        options: Any = dist.ProcessGroupNCCL.Options()
+        if nccl.is_rewritten():
+            options.lazy_init = True
+        dist.init_process_group("nccl", pg_options=options)
         store, empty = dist.distributed_c10d._get_default_store(), self._ones(0)
-        _expect(not self._backend()._is_initialized(), "a group connects before its first use")
+        _expect(not is_connected(self._backend()), "a group connects before its first use")
         dist.all_reduce(empty)
-        _expect(self._backend()._is_initialized(), "an empty all-reduce does not connect")
+        _expect(is_connected(self._backend()), "an empty all-reduce does not connect")
         if self._rank == 0:  # a kernel would wait for rank 1
             dist.all_reduce(empty)
             self._gpu.synchronize()
@@ -170,7 +174,7 @@ class Checks:
             os._exit(0)
         time.sleep(0.5)
         for group in made:
-            self._backend(group)._set_default_timeout(timedelta(seconds=timeout_s))
+            (group or dist.group.WORLD).set_timeout(timedelta(seconds=timeout_s))
             dist.all_reduce(self._ones(), group=group, async_op=True)
         return made
 
@@ -188,6 +192,11 @@ class Checks:
 
     def _free_bytes(self) -> int:
         return int(self._gpu.mem_get_info(self._device)[0])
+
+
+def is_connected(backend: Any) -> bool:
+    """Return whether an NCCL backend has a communicator."""
+    return bool(backend.supports_splitting if nccl.is_rewritten() else backend._is_initialized())
 
 
 def _expect(holds: bool, otherwise: str) -> None:

@@ -29,11 +29,24 @@ def register():
     torch._register_device_module("sim", sys.modules[__name__])
     torch.utils.generate_methods_for_privateuse1_backend(for_storage=True)
     dist.ProcessGroupNCCL = c10d.ProcessGroupNCCL = native.ProcessGroupNCCL
+    if hasattr(native, "ProcessGroupNCCL2"):
+        dist.ProcessGroupNCCL2 = c10d.ProcessGroupNCCL2 = native.ProcessGroupNCCL2
+        c10d._nccl2_device = _device_of_group
     c10d._NCCL_AVAILABLE, c10d.default_pg_nccl_timeout = True, timedelta(minutes=10)
     dist.Backend.backend_capability["nccl"] = ["sim"]
     dist.Backend.default_device_backend_map["sim"] = "nccl"
     torch._C._nccl_version, torch._C._nccl_version_suffix = int, bytes  # for torch's log records
     torch._C._distributed_c10d._dump_nccl_trace = torch._C._distributed_c10d._dump_fr_trace
+
+
+def _device_of_group(options):
+    """Bind a group that has no device to one, as torch does for CUDA alone."""
+    group = options.process_group
+    if group.bound_device_id is None:
+        ranks = options.global_ranks_in_group or range(options.group_size)
+        index = int(os.environ.get("LOCAL_RANK", ranks[options.group_rank]))
+        group.bound_device_id = torch.device("sim", index % device_count())
+    return group.bound_device_id
 
 
 def _uuid(number):
