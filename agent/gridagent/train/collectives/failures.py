@@ -32,12 +32,12 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch._C._distributed_c10d import _create_work_from_future  # type: ignore[attr-defined]
 
 from gridagent.errors import GridagentError
 from gridagent.train import device, trace
 from gridagent.train.collectives import nccl, sockets
 from gridagent.train.collectives.device_work import DeviceWork, InFlight
+from gridagent.train.collectives.fake_group import work_of
 from gridagent.train.collectives.no_compile import untraced
 from gridagent.train.collectives.waits import EndCallback, Waits
 
@@ -192,12 +192,13 @@ class FailureHandler:
         """Detect a peer's death that gloo does not report."""
         before: set[object] = set()
         since_s: dict[object, float] = {}
+        watch = sockets.EndWatch()
         while True:
-            time.sleep(_POLL_S)
+            has_ended = watch.wait(self._peers(), _POLL_S)
             now_s, pending = time.monotonic(), self._waits.pending()
             lasting, before = before & pending, pending
             is_queued = bool(self.guarded)  # asking the device could hang
-            disconnected = (lasting or is_queued) and self._disconnected()
+            disconnected = has_ended and (lasting or is_queued) and self._disconnected()
             since_s = {key: since_s.get(key, now_s) for key in lasting if disconnected}
             late = any(now_s - since_s[key] > self.grace_s for key in since_s.keys() & self._waits.pending())
             if late or (is_queued and disconnected):
@@ -395,7 +396,7 @@ def _future(args: tuple[Any, ...]) -> Any:
 
 def finished_work(args: tuple[Any, ...]) -> Any:
     """Return completed work whose future holds the first argument, the collective's tensors."""
-    return _create_work_from_future(_future(args))
+    return work_of(_future(args))
 
 
 def fill(method: str, args: tuple[Any, ...]) -> None:
