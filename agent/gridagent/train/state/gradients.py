@@ -8,7 +8,10 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Any
 
+import torch
 from torch import Tensor, nn
+
+from gridagent.train.state.tensors import shard_of
 
 #: Steps to watch. A script clears its gradients the same way in every step.
 _STEPS = 3
@@ -56,5 +59,10 @@ class GradientWatch:
 
 
 def _has_gradient(parameter: Tensor) -> bool:
-    gradient = getattr(parameter.grad, "_local_tensor", parameter.grad)
-    return gradient is not None and bool((gradient.to_dense() if gradient.is_sparse else gradient).any())
+    if parameter.grad is None:
+        return False
+    gradient = shard_of(parameter.grad)
+    try:
+        return bool((gradient if gradient.layout == torch.strided else gradient.to_dense()).any())
+    except Exception:  # a subclass need not implement `any`
+        return True

@@ -21,7 +21,6 @@ import torch
 from torch import Tensor, nn
 
 from gridagent.common.plural import plural
-from gridagent.errors import GridagentError
 from gridagent.train import device
 from gridagent.train.data.loaders import ReplayedLoader, adapt, is_loader, unwrapped
 from gridagent.train.state import earlier, registered
@@ -43,6 +42,9 @@ from gridagent.train.state.optimizers import (
 from gridagent.train.state.packing import PackError, memory_of, pack, put_back, unpack, unpack_on_host
 from gridagent.train.state.rng import DEVICE_RNG, Rng, scramble
 from gridagent.train.state.shares import SHARES, HeldShares, pack_shares, unpack_shares
+from gridagent.train.state.tensors import PART_MARK, is_wrapper, parts, plain, shard_of
+from gridagent.train.state.tensors import StateError as StateError
+from gridagent.train.state.tensors import local as local
 from gridagent.train.variables.baseline import Snapshot
 from gridagent.train.variables.encoding import HIDDEN_POSITION
 from gridagent.train.variables.kinds import Registered
@@ -56,15 +58,13 @@ CATEGORIES = ("parameters", "optimizer", "buffers", "rng", "other")
 VARIABLES = "session.variables"
 #: The entry by which a checkpoint's modules are recognised. Earlier releases kept changed attributes in it.
 ATTRIBUTES = "#attributes"
-
-
-class StateError(GridagentError):
-    """The state cannot be captured or restored; the message says which part and why."""
+#: Begins the tuple that stands for a wrapper among an optimizer's packed values.
+_WRAPPER = "tensor subclass"
 
 
 @dataclass(frozen=True, slots=True)
 class StateEntry:
-    """One part of the state. `data` is a live local tensor, or packed bytes."""
+    """One part of the state. `data` is a live plain tensor (see `tensors.py`), or packed bytes."""
 
     name: str
     category: str
@@ -85,16 +85,9 @@ class StateEntry:
         )
 
 
-def local(tensor: Tensor) -> Tensor:
-    """Return this rank's shard of a DTensor or of ZeRO-3, or any other tensor, detached and sharing memory.
-
-    Raises `StateError` for a sparse tensor.
-    """
-    inner = getattr(tensor, "ds_tensor", getattr(tensor, "_local_tensor", tensor))
-    result: Tensor = inner.detach()
-    if result.layout != torch.strided:
-        raise StateError(f"the state contains a tensor with layout {result.layout}, which cannot be moved")
-    return result
+def tensor_entries(name: str, category: str, tensor: Tensor) -> list[StateEntry]:
+    """Return the entry of a tensor, or those of a wrapper's parts. Raises `StateError`."""
+    return [StateEntry(key, category, part) for key, part in parts(tensor, name).items()]
 
 
 def flat_bytes(tensor: Tensor) -> Tensor:
@@ -219,7 +212,8 @@ class RankState:
             for index, parameter in enumerate(indexed(optimizer)):
                 if id(parameter) in drifting:
                     names.update(f"{name}/{index}/{key}" for key in optimizer.state.get(parameter, ()))
-        return [entry for entry in self.inventory(loaders=False) if entry.name in names]
+        entries = self.inventory(loaders=False)
+        return [entry for entry in entries if names & {entry.name, entry.name.partition(PART_MARK)[0]}]
 
     def _parameter_names(self) -> dict[int, str]:
         return {
@@ -236,9 +230,9 @@ class RankState:
         device.synchronize_all()  # a side stream of the script may still write, for instance an EMA
         if why := next(filter(None, (engine.blocker for engine in self.engines)), ""):
             raise StateError(why)
-        entries = [
-            StateEntry(name, "optimizer", tensor.detach()) for name, tensor in self.engine_tensors().items()
-        ]
+        entries: list[StateEntry] = []
+        for name, tensor in self.engine_tensors().items():
+            entries += tensor_entries(name, "optimizer", tensor)
         for name, module in self.modules.items():
             entries += _module_entries(name, unwrap(module))
         entries += self.marker_entries()
@@ -476,10 +470,11 @@ def _tensor(entry: StateEntry) -> Tensor:
 
 
 def _module_entries(name: str, module: nn.Module) -> list[StateEntry]:
-    entries = [
-        StateEntry(f"{name}/{key}", "parameters", local(value)) for key, value in module.named_parameters()
-    ]
-    entries += [StateEntry(f"{name}/{key}", "buffers", local(value)) for key, value in module.named_buffers()]
+    entries: list[StateEntry] = []
+    for key, parameter in module.named_parameters():
+        entries += tensor_entries(f"{name}/{key}", "parameters", parameter)
+    for key, buffer in module.named_buffers():
+        entries += tensor_entries(f"{name}/{key}", "buffers", buffer)
     for path, child in with_extra_state(module):
         entries += tree_entries(f"{name}/{path}#extra", "buffers", child.get_extra_state())
     return entries
@@ -546,7 +541,7 @@ def tree_entries(name: str, category: str, tree: Any) -> list[StateEntry]:
     except PackError as error:
         raise StateError(str(error)) from error
     entries = [StateEntry(name, category, packed)]
-    entries += [StateEntry(f"{name}#{i}", category, local(tensor)) for i, tensor in enumerate(tensors)]
+    entries += [StateEntry(f"{name}#{i}", category, plain(one, name)) for i, one in enumerate(tensors)]
     return entries
 
 
@@ -595,23 +590,49 @@ def _optimizer_entries(
     for index, parameter in enumerate(indexed(optimizer)):
         for key, value in optimizer.state.get(parameter, {}).items():
             if isinstance(value, Tensor):
-                entries.append(StateEntry(f"{name}/{index}/{key}", "optimizer", local(value)))
-                value = ("sharded" if is_sharded(value) else "tensor",)
+                entries += tensor_entries(f"{name}/{index}/{key}", "optimizer", value)
+                value = _reference(f"{name}/{index}/{key}", value)
             states.setdefault(index, {})[key] = value
     groups: list[dict[str, Any]] = []
     for number, group in enumerate(optimizer.param_groups):
-        plain = {key: value for key, value in group.items() if key not in ("params", "param_names")}
-        for key, value in plain.items():
+        settings = {key: value for key, value in group.items() if key not in ("params", "param_names")}
+        for key, value in settings.items():
             if isinstance(value, Tensor):
-                entries.append(StateEntry(f"{name}/group{number}/{key}", "optimizer", local(value)))
-                plain[key] = ("tensor",)
-        groups.append(plain)
+                path = f"{name}/group{number}/{key}"
+                entries.append(StateEntry(path, "optimizer", plain(value, path)))
+                settings[key] = ("tensor",)
+        groups.append(settings)
     shared = {key: value for key, value in optimizer.state.items() if isinstance(key, str)}
     scalars: dict[str, Any] = {"state": states, "groups": groups, "shared": shared}
     scalars |= {"zeroed": indices} if (indices := zeroed(optimizer)) else {}
     scalars |= {"members": members} if members else {}
     entries += tree_entries(f"{name}#scalars", "optimizer", scalars)
     return entries + tree_entries(f"{name}#further", "optimizer", extra_state(optimizer))
+
+
+def _reference(name: str, value: Tensor) -> tuple[Any, ...]:
+    """Return what stands for a tensor in the packed tree; for a wrapper, how to make one of its parts."""
+    form = "sharded" if is_sharded(value) else "tensor"
+    if not is_wrapper(shard_of(value)):
+        return (form,)
+    try:
+        return (_WRAPPER, form, list(parts(value, name)), pack(value, [], name))
+    except PackError as error:
+        raise StateError(str(error)) from error
+
+
+def _apply_wrapper(
+    name: str, current: Any, parameter: Tensor, reference: tuple[Any, ...], received: dict[str, StateEntry]
+) -> Tensor:
+    """Return the optimizer's `current` wrapper if the parts have landed in it, else a new one."""
+    _, form, part_names, packed = reference
+    landed = [_tensor(received[part_name]) for part_name in part_names]
+    if isinstance(current, Tensor) and _reference(name, current) == reference:
+        pairs = zip(parts(current).values(), landed, strict=True)
+        if all(ours.data_ptr() == theirs.data_ptr() for ours, theirs in pairs):
+            return current
+    made: Tensor = unpack(packed, landed)
+    return like_parameter(made, parameter) if form == "sharded" else made
 
 
 def _apply_optimizer(
@@ -627,16 +648,30 @@ def _apply_optimizer(
         for key in [key for key in state if key not in wanted]:
             del state[key]
         for key, value in wanted.items():
+            path = f"{name}/{index}/{key}"
             if _is_reference(value):
-                landed = _tensor(received[f"{name}/{index}/{key}"])
-                current = state.get(key)  # LBFGS starts with a number where it later has a tensor
-                if not isinstance(current, Tensor) or local(current).data_ptr() != landed.data_ptr():
+                landed = _tensor(received[path])
+                if not _has_landed_in(state.get(key), landed):
                     landed = landed.to(_state_device(optimizer, parameter, key, landed))
                     state[key] = like_parameter(landed, parameter) if value == ("sharded",) else landed
+            elif isinstance(value, tuple) and value[:1] == (_WRAPPER,):
+                state[key] = _apply_wrapper(path, state.get(key), parameter, value, received)
             else:
                 state[key] = value
+    _apply_groups(name, optimizer, scalars["groups"], received)
+
+
+def _has_landed_in(current: Any, landed: Tensor) -> bool:
+    if not isinstance(current, Tensor):  # LBFGS starts with a number where it later has a tensor
+        return False
+    return not is_wrapper(shard := shard_of(current)) and plain(shard).data_ptr() == landed.data_ptr()
+
+
+def _apply_groups(
+    name: str, optimizer: torch.optim.Optimizer, groups: list[dict[str, Any]], received: dict[str, StateEntry]
+) -> None:
     for number, group in enumerate(optimizer.param_groups):
-        for key, value in scalars["groups"][number].items():
+        for key, value in groups[number].items():
             if _is_reference(value):
                 landed = _tensor(received[f"{name}/group{number}/{key}"])
                 if not isinstance(group.get(key), Tensor) or group[key].data_ptr() != landed.data_ptr():

@@ -3,10 +3,12 @@
 `pack` encodes a tree as msgpack and moves its tensors into a list; `unpack` is the inverse, and `put_back`
 loads the values into an existing dict. Other types are refused by name, so that the receiver never runs
 received code. A subclass (a namedtuple, an IntEnum, a defaultdict) is sent as its plain value and type name;
-the receiver rebuilds it with its own type of that name.
+the receiver rebuilds it with its own type of that name. A wrapper (`tensors.py`) is sent as its parts, and
+rebuilt by its class's `__tensor_unflatten__`.
 """
 
 import ctypes
+import dataclasses
 import sys
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Mapping, MutableMapping
@@ -19,6 +21,7 @@ from torch import nn
 
 from gridagent.errors import GridagentError
 from gridagent.train.device import selected
+from gridagent.train.state.tensors import StateError, describe_unreadable, flatten, is_wrapper, shard_of
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder().decode
@@ -130,8 +133,7 @@ def _to_plain(value: Any, tensors: list[torch.Tensor], path: str) -> Any:
     if kind is int:
         return value if -(1 << 63) <= value < 1 << 64 else ["i", str(value)]
     if isinstance(value, torch.Tensor):
-        tensors.append(value)
-        return ["T", len(tensors) - 1, *_tensor_metadata(value)]
+        return _tensor_to_plain(value, tensors, path)
     numpy = sys.modules.get("numpy")
     if numpy is not None and isinstance(value, numpy.generic | numpy.ndarray):  # first: float64 is a float
         return _array_to_plain(value, path)
@@ -162,6 +164,40 @@ def _pairs(value: Mapping[Any, Any], tensors: list[torch.Tensor], path: str) -> 
         plain_key = _to_plain(key, tensors, path)
         pairs.append([plain_key, _to_plain(item, tensors, f"{path}.{key}")])
     return pairs
+
+
+def _tensor_to_plain(tensor: torch.Tensor, tensors: list[torch.Tensor], path: str) -> list[Any]:
+    if not is_wrapper(shard := shard_of(tensor)):
+        tensors.append(tensor)
+        return ["T", len(tensors) - 1, *_tensor_metadata(tensor)]
+    try:
+        inner, context = flatten(shard)
+    except StateError as error:
+        raise PackError(f"{path or 'state'}: {error}") from error
+    encoded = {key: _to_plain(part, tensors, f"{path}.{key}") for key, part in inner.items()}
+    outer = [list(shard.shape), list(shard.stride()), shard.requires_grad and shard.is_leaf]
+    return ["W", _name(type(shard)), encoded, _context_to_plain(context, path), *outer]
+
+
+def _context_to_plain(value: Any, path: str) -> Any:
+    """Encode what a wrapper is made of besides tensors: plain values, dtypes, enums and records of these."""
+    kind = type(value)
+    if kind in _NATIVE_TYPES or kind is int:
+        return value
+    if isinstance(value, torch.dtype):
+        return ["dtype", str(value).removeprefix("torch.")]
+    if isinstance(value, torch.device):
+        return ["device", value.type]
+    if isinstance(value, Enum):
+        return ["enum", value.name, _name(kind)]
+    if isinstance(value, list | tuple):
+        return ["sequence", [_context_to_plain(item, path) for item in value], _name(kind)]
+    if kind is dict:
+        return ["dict", [[_context_to_plain(one, path) for one in pair] for pair in value.items()]]
+    if dataclasses.is_dataclass(kind):
+        fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(kind)}
+        return ["record", _context_to_plain(fields, path), _name(kind)]
+    raise PackError(f"{path or 'state'}: a tensor subclass that holds a {kind.__name__} cannot be moved")
 
 
 def _tensor_metadata(tensor: torch.Tensor) -> tuple[Any, ...]:
@@ -212,6 +248,8 @@ class _Reader:
             return int(encoded[1])
         if kind == "T":
             return self._tensor(encoded[1], encoded[2:], own, path)
+        if kind == "W":
+            return self._wrapper(encoded, own, path)
         if kind == "s":
             import numpy
 
@@ -282,9 +320,28 @@ class _Reader:
         made.requires_grad_(grad)
         return self._unknown(made, name, path) if name else made
 
+    def _wrapper(self, encoded: list[Any], own: Any, path: str) -> Any:
+        _, name, inner, context, shape, stride, grad = encoded
+        shard = shard_of(own) if isinstance(own, torch.Tensor) else None
+        own_inner, own_context = flatten(shard) if _fits(shard, name, torch.Tensor) else ({}, None)
+        made = {key: self.read(part, own_inner.get(key), f"{path}.{key}") for key, part in inner.items()}
+        is_filled = made.keys() == own_inner.keys() and all(made[key] is own_inner[key] for key in made)
+        if made and is_filled and _context_to_plain(own_context, path) == context:
+            return own
+        if shard is not own and shard is not None:
+            raise PackError(f"{path}: received a {name}, which does not fit the sharded tensor here")
+        kind = _class_named(name, torch.Tensor)
+        try:
+            wrapper = kind.__tensor_unflatten__(made, _context(context), torch.Size(shape), tuple(stride))
+        except Exception as error:  # the subclass's own code may raise anything
+            raise PackError(f"{path}: {name} cannot be rebuilt: {type(error).__name__}: {error}") from error
+        return wrapper.requires_grad_() if grad else wrapper
+
     def _filled(self, own: torch.Tensor, given: torch.Tensor, device: str) -> bool:
         """Fill `own` if it matches and may be written to. Return whether it now holds the value."""
         inner = getattr(own, "_local_tensor", own)  # a DTensor's
+        if describe_unreadable(inner):
+            return False
         if (inner.shape, inner.dtype, inner.device.type) != (given.shape, given.dtype, device):
             return False
         if (inner.data_ptr(), inner.stride()) == (given.data_ptr(), given.stride()):
@@ -332,6 +389,49 @@ class _HostReader(_Reader):
     def _tensor(self, index: int, more: list[Any], own: Any, path: str) -> torch.Tensor:
         return self._tensors[index]
 
+    def _wrapper(self, encoded: list[Any], own: Any, path: str) -> Any:
+        """Return the parts by attribute: this machine may lack the class too."""
+        return {key: self.read(part, None, path) for key, part in encoded[2].items()}
+
+
+def _context(encoded: Any) -> Any:
+    """Undo `_context_to_plain`."""
+    match encoded:
+        case ["dtype", name] if isinstance(dtype := vars(torch).get(name), torch.dtype):
+            return dtype
+        case ["device", kind]:
+            with selected():
+                return torch.empty(0, device=kind).device
+        case ["enum", member, name]:
+            return _class_named(name, Enum)[member]
+        case ["sequence", items, name]:
+            kind = _class_named(name, (list, tuple))
+            return getattr(kind, "_make", kind)([_context(item) for item in items])
+        case ["dict", pairs]:
+            return {_context(key): _context(item) for key, item in pairs}
+        case ["record", fields, name] if dataclasses.is_dataclass(kind := _class_named(name, object)):
+            record = object.__new__(_class_named(name, object))
+            for key, item in _context(fields).items():
+                object.__setattr__(record, key, item)  # it may be frozen
+            return record
+        case list():
+            raise ValueError(f"unknown value {encoded[:1]}")
+    return encoded
+
+
+def _class_named(name: str, bases: type | tuple[type, ...]) -> Any:
+    """Return the class with this `_name`, which this process need not have packed. Imports nothing."""
+    found: Any = _types.get(name)
+    words = name.split(".")
+    for count in range(len(words) - 1, 0, -1):  # where the module's name ends is not recorded
+        if not isinstance(found, type):
+            found = sys.modules.get(".".join(words[:count]))
+            for word in words[count:]:
+                found = getattr(found, "__dict__", {}).get(word)
+    if not (isinstance(found, type) and issubclass(found, bases)):
+        raise PackError(f"received a {name}, but this process has not imported that class")
+    return found
+
 
 def _fits(own: Any, name: str, plain: type) -> bool:
     """Return whether `own` has the named type; "" names `plain` itself."""
@@ -357,12 +457,19 @@ def _existing_value(own: Any, key: Any, encoded: Any) -> Any:
 
 
 def memory_of(tensor: torch.Tensor) -> memoryview:
-    """Return a writable byte view of a contiguous CPU tensor (torch offers none without numpy)."""
+    """Return a writable byte view of a contiguous CPU tensor (torch offers none without numpy).
+
+    Raises `StateError` or `PackError` for any other: reading at its address would crash the process.
+    """
+    if what := describe_unreadable(tensor):
+        raise StateError(f"{what} cannot be read as bytes")
     count = tensor.numel() * tensor.element_size()
     if count == 0:
         return memoryview(bytearray())
-    if not tensor.is_cpu:  # reading the address would crash the process
+    if not tensor.is_cpu:
         raise PackError(f"expected a tensor in host memory, not on {tensor.device}")
+    if tensor.storage_offset() * tensor.element_size() + count > tensor.untyped_storage().nbytes():
+        raise StateError("a tensor that is larger than its memory cannot be read as bytes")
     array = (ctypes.c_char * count).from_address(tensor.data_ptr())
     array.owner = tensor  # type: ignore[attr-defined]  # the view keeps the memory alive
     return memoryview(array).cast("B")

@@ -8,7 +8,7 @@ objects are not saved: nothing may change them before the vote, and `rewind` ref
 import contextlib
 import hashlib
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import chain
 from operator import attrgetter
@@ -24,7 +24,6 @@ from gridagent.train.state.inventory import (
     StateEntry,
     StateError,
     load_object,
-    local,
     object_entries,
     tree_entries,
 )
@@ -32,6 +31,7 @@ from gridagent.train.state.modules import load_extra_state, unwrap, with_extra_s
 from gridagent.train.state.optimizers import SCALER_ATTRIBUTES, SavedGroups
 from gridagent.train.state.packing import PackError, memory_of, unpack
 from gridagent.train.state.rng import Rng
+from gridagent.train.state.tensors import is_wrapper, parts, plain, shard_of
 from gridagent.train.step.write_marks import WriteMarks
 from gridagent.train.variables.baseline import Snapshot
 
@@ -44,6 +44,19 @@ _version = attrgetter("_version")
 
 def _mark(tensor: Tensor) -> tuple[int, int]:
     return getattr(tensor, "_local_tensor", tensor).data_ptr(), tensor._version
+
+
+def _wrapper_marks(wrappers: Iterable[Tensor]) -> list[int]:
+    """A write to a part leaves the wrapper's own version as it is."""
+    return [part._version for wrapper in wrappers for part in parts(wrapper).values()]
+
+
+def _readable_parts(buffer: Tensor) -> Mapping[str, Tensor | None]:
+    """Return the `parts`; None for a buffer that cannot be read, whose error is raised at each try."""
+    try:
+        return parts(buffer)
+    except StateError:
+        return {"": None}
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +77,7 @@ class Buffers:
     def __init__(self, state: RankState) -> None:
         self.names: list[str] = []
         self.extra: list[tuple[str, nn.Module]] = []
-        self._places: list[tuple[dict[str, Tensor | None], str]] = []
+        self._places: list[tuple[dict[str, Tensor | None], str, str]] = []
         self._small: dict[tuple[torch.dtype, torch.device], list[int]] = {}
         self._large: list[int] = []
         self._clones: dict[int, Tensor] = {}
@@ -73,21 +86,22 @@ class Buffers:
             self.extra += [(f"{name}/{path}#extra", child) for path, child in with_extra_state(module)]
             for path, buffer in module.named_buffers():
                 owner, _, key = path.rpartition(".")
-                index = len(self.names)
-                self.names.append(f"{name}/{path}")
-                self._places.append((module.get_submodule(owner)._buffers, key))
-                if buffer.numel() * buffer.element_size() <= SMALL_BYTES:
-                    self._small.setdefault((buffer.dtype, buffer.device), []).append(index)
-                else:
-                    self._large.append(index)
+                for suffix, part in _readable_parts(buffer).items():
+                    index = len(self.names)
+                    self.names.append(f"{name}/{path}{suffix}")
+                    self._places.append((module.get_submodule(owner)._buffers, key, suffix))
+                    if part is not None and part.nbytes <= SMALL_BYTES:
+                        self._small.setdefault((part.dtype, part.device), []).append(index)
+                    else:
+                        self._large.append(index)
 
     def live(self, index: int) -> Tensor:
-        """Return the current buffer, which the script may have replaced by another tensor."""
-        place, key = self._places[index]
+        """Return the current buffer or its part. The script may have replaced it by another tensor."""
+        place, key, suffix = self._places[index]
         buffer = place.get(key)
-        if buffer is None:
+        if buffer is None or (part := parts(buffer).get(suffix)) is None:
             raise StateError(f"{self.names[index]} is no longer a buffer")
-        return local(buffer)
+        return part
 
     def copy(self) -> BufferCopy:
         """Copy the current values."""
@@ -249,7 +263,7 @@ def digest_of(tensor: Tensor) -> bytes:
     if known is None or known[0]() is not tensor or known[1] != tensor._version:
         if len(_digests) >= _DIGESTS_MAX:
             _digests.clear()
-        content = hashlib.sha256(memory_of(local(tensor).detach().cpu().contiguous())).digest()
+        content = hashlib.sha256(memory_of(plain(tensor).cpu().contiguous())).digest()
         known = _digests[id(tensor)] = (weakref.ref(tensor), tensor._version, content)
     return known[2]
 
@@ -285,7 +299,8 @@ class Window:
         self._extra: list[SavedObject] = []
         self._trees: dict[str, SavedObject] = {}
         self.variables = Snapshot(failure="no step has begun")
-        self._parameter_marks = WriteMarks(lambda: list(map(_version, parameters)))
+        wrappers = [parameter for parameter in parameters if is_wrapper(shard_of(parameter))]
+        self._parameter_marks = WriteMarks(lambda: [*map(_version, parameters), *_wrapper_marks(wrappers)])
         self._optimizer_marks = WriteMarks(lambda: _optimizer_marks(state))
         self._groups: list[SavedGroups] = []
         self.ended_trees: dict[str, SavedObject] = {}  #: at the end of the previous step
@@ -358,7 +373,7 @@ class Window:
         for kept in self._trees.values():
             pairs = zip(kept.tensors, kept.copies, strict=True)
             tensors += [tensor for tensor, copy in pairs if copy is None]
-        return checksum_of_all(map(local, tensors))
+        return checksum_of_all(part for tensor in tensors for part in parts(tensor).values())
 
     def _keep(self, may_compute_marks: bool) -> None:
         state = self._state
@@ -465,7 +480,15 @@ def _optimizer_marks(state: RankState) -> list[Any]:
     values = [value for slots in chain.from_iterable(states) for value in slots.values()]
     if set(map(type, values)) <= {Tensor}:
         return [*map(Tensor.data_ptr, values), *map(_version, values)]
-    return [_mark(value) if isinstance(value, Tensor) else value for value in values]
+    marks: list[Any] = []
+    for value in values:
+        if not isinstance(value, Tensor):
+            marks.append(value)
+        elif is_wrapper(shard_of(value)):
+            marks += [value._version, *map(_mark, parts(value).values())]
+        else:
+            marks.append(_mark(value))
+    return marks
 
 
 def _error_from(read: Callable[[], None]) -> str:

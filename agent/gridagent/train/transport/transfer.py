@@ -19,6 +19,7 @@ from torch import Tensor
 from gridagent.train.state.hashes import known_hashes
 from gridagent.train.state.inventory import ATTRIBUTES, RankState, StateEntry, category_digests
 from gridagent.train.state.inventory import digests as state_digests
+from gridagent.train.state.tensors import computable
 from gridagent.train.transport.encrypted import GATHER_BYTES
 from gridagent.train.transport.fault_injection import NO_DAMAGE, Damage
 from gridagent.train.transport.interface import Transport
@@ -225,6 +226,7 @@ class _Finiteness:
                     self._check(wanted, tensor)
 
     def _check(self, wanted: ManifestEntry, values: Tensor) -> None:
+        values = computable(values)
         if _sum_is_finite(values):
             return
         if (torch.isnan(values) if wanted.category == "buffers" else ~torch.isfinite(values)).any():
@@ -232,7 +234,7 @@ class _Finiteness:
 
 
 def _sum_is_finite(tensor: Tensor) -> bool:
-    return not tensor.is_floating_point() or math.isfinite(tensor.sum().item())
+    return not tensor.is_floating_point() or math.isfinite(computable(tensor).sum().item())
 
 
 def _compare(

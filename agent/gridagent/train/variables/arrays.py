@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from gridagent.train import device
 from gridagent.train.state.fingerprint import checksum
 from gridagent.train.state.packing import memory_of
+from gridagent.train.state.tensors import describe_unreadable
 from gridagent.train.variables.values import dtype_named
 
 #: Up to this size a change is found for certain. Beyond it, only if it bumps the version or hits a sample.
@@ -36,11 +37,9 @@ def memory(value: Any) -> Tensor | None:
     if type(value).__name__ == "AsyncCollectiveTensor":
         value = value.wait()  # type: ignore[attr-defined]
     inner: Tensor = getattr(value, "_local_tensor", value)
-    is_plain = type(inner) in (Tensor, nn.Parameter) and inner.layout == torch.strided
-    if not is_plain or inner.is_meta or inner.is_quantized or inner.is_nested or inner.is_conj():
+    if type(inner) not in (Tensor, nn.Parameter) or describe_unreadable(inner) or inner.is_conj():
         return None
-    # FSDP frees the storage of a gathered parameter, and keeps the tensor.
-    return None if inner.numel() and not inner.untyped_storage().nbytes() else inner.detach()
+    return inner.detach()
 
 
 def _numpy_memory(array: Any) -> Tensor | None:

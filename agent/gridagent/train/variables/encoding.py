@@ -259,6 +259,8 @@ class Encoder:
             if hasattr(type(value), "__next__"):
                 return (STUCK, f"{HIDDEN_POSITION} ({type(value).__name__})")
             return self._cannot_move(f"a {type(value).__name__} cannot be sent")
+        if kind is kinds.WRAPPER and not self._is_start:  # a new process can fill one, but not make one
+            return (STUCK, f"such a {type(value).__name__} cannot be sent")
         if kind is kinds.ARRAY and (refused := self._refuse_array(value)):
             return refused
         self._objects_left -= 1

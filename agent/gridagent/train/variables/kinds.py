@@ -24,6 +24,7 @@ from torch.utils.data import DataLoader
 
 from gridagent.train import device
 from gridagent.train.state.packing import memory_of, pack, unpack
+from gridagent.train.state.tensors import is_wrapper, shard_of
 from gridagent.train.variables import interpreter, process
 from gridagent.train.variables.scopes import LOOP, SCALARS, Scope, Stack, frame_slots
 
@@ -200,6 +201,19 @@ class Instance(Kind):
                 slots[name].__set__(value, item)
             elif attributes is not None:
                 attributes[name] = item
+
+
+class Wrapper(Instance):
+    """A tensor subclass that keeps its values in other tensors, such as a quantised weight."""
+
+    tag = "tensor subclass"
+
+    def attributes(self, value: Any, around: Surroundings) -> dict[str, Any]:
+        found = super().attributes(value, around)
+        return {name: item for name, item in found.items() if isinstance(item, Tensor)}
+
+    def make(self, kind: type, content: Any) -> Any:
+        raise TypeError("this process has no such tensor")
 
 
 def _iterates_plainly(kind: type[Any]) -> bool:
@@ -546,6 +560,7 @@ INSTANCE, MODULE, OPTIMIZER, VALUES, GLOBALS, IMPORT = (
 )
 CLASS, FUNCTION, CELL, GENERATOR, ITERATOR = Class(), Function(), Cell(), Generator(), Iterator()
 RANDOM, BYTES, ARRAY = Random(), Bytes(), Array()
+WRAPPER = Wrapper()
 BY_TAG: dict[str, Kind] = {kind.tag: kind for kind in list(globals().values()) if isinstance(kind, Kind)}
 _EXACT: dict[type, Kind] = {
     types.CellType: CELL,
@@ -574,6 +589,8 @@ def kind_of(value: Any, stack: Stack) -> Kind | Leaf:
         return IMPORT if kind is types.ModuleType and stack.is_script(vars(value)) else Leaf.HANDLE
     if kind in interpreter.ITERATORS:
         return ITERATOR if interpreter.has_position(value) else Leaf.OPAQUE
+    if issubclass(kind, Tensor) and shard_of(value) is value and is_wrapper(value):
+        return WRAPPER
     return kind_of_class(kind)
 
 
