@@ -1,4 +1,4 @@
-"""A node's private folders: one on its disk for sockets and spools, and one in memory for snapshots."""
+"""A node's private folders: one on its disk for sockets and spools, and one for snapshots."""
 
 import contextlib
 import fcntl
@@ -16,6 +16,9 @@ _PREFIX = "gridctl-node-"
 #: Unix sockets below the folder must fit into 107 bytes.
 _PARENT_CHARS_MAX = 50
 _FREE_BYTES_MIN = 128 << 20
+_SHM = "/dev/shm"
+#: Docker gives a container 64 MB.
+_SHM_BYTES_MIN = 1 << 30
 #: Sockets and locks are not to be had on these.
 _NETWORK_TYPES = ("nfs", "lustre", "gpfs", "ceph", "beegfs", "cifs", "smb", "wekafs", "fuse.")
 #: A younger folder may not have been locked yet.
@@ -30,7 +33,7 @@ class Scratch:
     def __init__(self) -> None:
         self._locks: list[int] = []
         self.disk = self._make([os.environ.get("TMPDIR", ""), "/tmp", "/var/tmp", "/dev/shm"])
-        self.memory = self._make(["/dev/shm"], fallback=self.disk)
+        self.memory = self._make([] if _should_spare_shm() else [_SHM], fallback=self.disk)
         self._janitor = subprocess.Popen(
             ["/bin/sh", "-c", _JANITOR, "sh", self.disk, self.memory],
             stdin=subprocess.PIPE,
@@ -68,6 +71,19 @@ class Scratch:
         if fallback:
             return fallback
         raise LaunchFailed(f"this node has no temporary folder ({'; '.join(problems)}): set TMPDIR to one")
+
+
+def _should_spare_shm() -> bool:
+    """Return whether /dev/shm is so small that loaders and NCCL need all of it, and the disk may be used.
+
+    Kubernetes evicts a pod that writes more to its disk than a limit which the pod cannot see.
+    """
+    if "KUBERNETES_SERVICE_HOST" in os.environ:
+        return False
+    try:
+        return 0 < shutil.disk_usage(_SHM).total < _SHM_BYTES_MIN
+    except OSError:
+        return True
 
 
 def _why_unfit(parent: str) -> str:

@@ -50,12 +50,14 @@ CHECKPOINT_MAX_S = 1800.0
 #: A derived interval is changed only once it is off by more than this factor; under a budget, once it is
 #: too short by the second.
 DRIFT, BUDGET_DRIFT = 2.0, 1.25
-#: Multiples of a rank's state that its node holds in memory, and the share of free memory they may take.
-SNAPSHOT_COPIES, STAGING_COPIES, BUDDY_COPIES, MEMORY_SHARE = 4, 1, 3, 0.5
+#: Multiples of a rank's state that its node holds in memory.
+SNAPSHOT_COPIES, STAGING_COPIES, BUDDY_COPIES = 4, 1, 3
 #: The same for snapshots that overlap: of these the buddy keeps only one.
-OVERLAPPING_COPIES, OVERLAPPING_SHARE = 3, 0.6
-#: Staging alone may take more: without it the job has no checkpoint at all.
-STAGING_SHARE = 0.8
+OVERLAPPING_COPIES = 3
+#: All advised copies together take at most this share of the job's memory limit.
+LIMIT_SHARE = 0.25
+#: They also take at most this share of what is free at the job's peak. The rest is for the script's own save.
+FREE_SHARE = 0.5
 #: A job that may start again on other nodes sends every so many to the object store, and the one when it
 #: stops.
 OBJECT_EACH = 12
@@ -68,9 +70,16 @@ class Measures(msgspec.Struct, frozen=True, kw_only=True):
 
     state_bytes: int  #: of one rank
     mtti_s: float  #: mean time between the job's interruptions
-    free_bytes: float = math.inf  #: the least free memory per rank on any of its nodes
+    limit_bytes: float = math.inf  #: the least memory per rank on any of its nodes: a cgroup's, or the host's
+    free_bytes: float = math.inf  #: the same for what is free at the job's peak
+    wants_checkpoints: bool = False
     has_store: bool = False  #: all its nodes have an object store
     has_shared: bool = False  #: all its nodes write checkpoints to a shared folder
+
+    @property
+    def allowed_bytes(self) -> float:
+        """The memory per rank that advised snapshots and checkpoints may take together."""
+        return min(LIMIT_SHARE * self.limit_bytes, FREE_SHARE * self.free_bytes)
 
 
 def is_protectable(job: Job) -> bool:
@@ -176,8 +185,8 @@ def _cadence(job: Job, wanted: Wanted, measures: Measures | None, replica_is_dis
         every_s = max(measured_s, snapshot_pause_s(job, measures.state_bytes)) / OVERHEAD
     cadence = Cadence(math.ceil(every_s / step_s(job)), overlaps=bool(wanted.budget), goes_back=goes_back)
     if is_new:
-        share = OVERLAPPING_SHARE if cadence.overlaps else MEMORY_SHARE
-        _check_fits(snapshot_copies(job, cadence) * measures.state_bytes, share * measures.free_bytes)
+        left_bytes = max(0.0, measures.allowed_bytes - _checkpoints_bytes(job, measures))
+        _check_fits(snapshot_copies(job, cadence) * measures.state_bytes, left_bytes)
     return cadence
 
 
@@ -200,7 +209,7 @@ def _schedule(job: Job, wanted: Wanted, measures: Measures | None) -> Schedule:
         return replace(schedule, every_steps=every.steps, every_s=every.time_s)
     assert measures is not None
     if not found:
-        schedule = _with_advised_tiers(_within_memory(schedule, measures), job, measures)
+        schedule = _with_advised_tiers(_within_memory(schedule, job, measures), job, measures)
     share = OVERHEAD
     if wanted.budget:
         goes_back = bool(job.replication and job.replication.cadence.goes_back)
@@ -274,9 +283,28 @@ def _check_fits(need_bytes: float, most_bytes: float) -> None:
         raise Refused("not-possible", f"{need}, and may take {units.size(most_bytes)}")
 
 
-def _within_memory(schedule: Schedule, measures: Measures) -> Schedule:
-    _check_fits(STAGING_COPIES * measures.state_bytes, STAGING_SHARE * measures.free_bytes)
-    if (STAGING_COPIES + BUDDY_COPIES) * measures.state_bytes > MEMORY_SHARE * measures.free_bytes:
+def staged_bytes(job: Job, state_bytes: int) -> float:
+    """Return the size of a rank's part of a checkpoint. Replicas divide their state among them."""
+    if known := [saving.size_bytes for rank in job.ranks if (saving := rank.protection.saving)]:
+        return max(known) or state_bytes
+    return state_bytes / len(job.ranks) if _sharers(job) > 1 else state_bytes
+
+
+def _checkpoints_bytes(job: Job, measures: Measures) -> float:
+    """Return the memory per rank that checkpoints take, or are about to. They come before snapshots."""
+    part_bytes = staged_bytes(job, measures.state_bytes)
+    if schedules := [setting for setting in in_force(job, CHECKPOINTS) if isinstance(setting, Schedule)]:
+        has_buddy = any(schedule.memory_each for schedule in schedules)
+        return (STAGING_COPIES + (BUDDY_COPIES if has_buddy else 0)) * part_bytes
+    will_fit = STAGING_COPIES * part_bytes <= measures.allowed_bytes
+    return STAGING_COPIES * part_bytes if measures.wants_checkpoints and will_fit else 0.0
+
+
+def _within_memory(schedule: Schedule, job: Job, measures: Measures) -> Schedule:
+    part_bytes = staged_bytes(job, measures.state_bytes)
+    _check_fits(STAGING_COPIES * part_bytes, measures.allowed_bytes)
+    copies = snapshot_copies(job, job.replication.cadence) if job.replication else 0
+    if (STAGING_COPIES + BUDDY_COPIES) * part_bytes + copies * measures.state_bytes > measures.allowed_bytes:
         return replace(schedule, memory_each=0)
     return schedule
 

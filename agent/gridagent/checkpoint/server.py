@@ -89,7 +89,7 @@ class _ClientConnection:
     def __init__(self, server: CheckpointServer, connection: socket.socket, guest: Owner | None) -> None:
         self._server, self._places, self._connection = server, server.places, connection
         self._writer = Writer(server.places)
-        self._guest, self._inode = guest, 0
+        self._guest = guest
         self._memory: memoryview | GuestMemory = memoryview(b"")
         self._schedule = Schedule()
         self._launch, self._redeemed = b"", ""
@@ -126,8 +126,8 @@ class _ClientConnection:
     def _map(self, file: int) -> None:
         if self._guest:
             self._memory = GuestMemory(file)
-        elif (inode := os.fstat(file).st_ino) != self._inode:
-            self._memory, self._inode = memoryview(mmap.mmap(file, 0, prot=mmap.PROT_READ)), inode
+        else:
+            self._memory = memoryview(mmap.mmap(file, 0, prot=mmap.PROT_READ))
 
     # ------------------------------------------------------------------------------ a rank writes
 
@@ -142,6 +142,7 @@ class _ClientConnection:
         self._launch = msgspec.json.encode(self._server.launches.get(shard.job, shard.rank))
         self._schedule = shard.order.schedule
         self._writer.begin(msgspec.structs.replace(shard, owner=self._guest), self._memory)
+        self._memory = memoryview(b"")  # the writer has it until the commit
 
     @_verb
     def put(self, chunks: list[Chunk]) -> None:

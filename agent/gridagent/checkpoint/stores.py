@@ -134,7 +134,7 @@ class OwnFolder(Folder):
         if self._in_memory:
             self.prepare(folder := path.rpartition("/")[0])
             try:
-                MemoryClaim(len(content), "the buddy's copy", self.root)
+                MemoryClaim(len(content), "the buddy's copy", self.root, is_optional=True)
             except OSError:
                 self._remove_unfinished(folder)
                 raise

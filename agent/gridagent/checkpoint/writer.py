@@ -116,6 +116,8 @@ class Writer:
         except OSError:
             self.abandon()
             raise
+        finally:
+            self._memory = memoryview(b"")  # a rank that is short of memory must be able to free it
         self._born, self._puts, self._chunks = {c.digest: c.born for c in content.chunks}, {}, []
         late = [tier for tier in tiers if not self._start_copy(tier, content, signed)]
         self._late = dict.fromkeys(late, (content, signed))

@@ -23,6 +23,7 @@ from gridagent.checkpoint.shared_parent import is_safe, reclaim
 from gridagent.errors import OpFailed
 from gridagent.home import AgentConfig, Home
 from gridagent.host.fsync import sync_folder
+from gridagent.host.memory import size_of
 from gridagent.identity import write_file
 from gridagent.users.rights import is_guest
 from gridagent.wire import Snapshot
@@ -191,6 +192,16 @@ class SnapshotStore:
         """Delete the series from memory."""
         for folder in (*_glob(self.roots["memory"], series), *_glob(self._shelves, f"{series}.*")):
             _remove(folder)
+
+    def held_bytes(self) -> int:
+        """Return the size of all snapshots in the memory tier."""
+        root = self.roots["memory"]
+        return size_of(root, "*/*.snapshot") if is_safe(root) else 0
+
+    def give_back(self) -> None:
+        """Delete all snapshots from the memory tier. The series go on."""
+        for path in _glob(self.roots["memory"], "*/*.snapshot"):
+            path.unlink(missing_ok=True)
 
     def purge(self) -> list[Path]:
         """Delete all series from memory and disk, and return the folders that are still there."""

@@ -14,7 +14,7 @@ import msgspec
 from gridagent import identity
 from gridagent.checkpoint.orders import Orders
 from gridagent.errors import OpFailed, Refused
-from gridagent.host.memory import MemoryClaim
+from gridagent.host.memory import MemoryClaim, pressure
 from gridagent.lanes.client import PeerClient
 from gridagent.lanes.pacing import Flow
 from gridagent.lanes.routes import Routes
@@ -24,7 +24,7 @@ from gridagent.ops.snapshot_store import MEMORY_KEPT, SnapshotStore, atomic_writ
 from gridagent.sessions.server import Sessions
 from gridagent.sessions.state import Session
 from gridagent.telemetry.spool import Spool
-from gridagent.wire import Ask, Holder, OpRequest, Replication, Series, Snapshot, plain
+from gridagent.wire import Ask, Holder, OpRequest, RankStatus, Replication, Series, Snapshot, plain
 from gridagent.wire.lanes import Part, Receipt
 
 _PIECE_BYTES = 1 << 20
@@ -83,6 +83,8 @@ class Snapshots:
         self._assemblies: dict[tuple[str, str, int, bool], Assembly] = {}  #: by sender, series, rank, wanted
         self._storing: dict[tuple[str, int, str], asyncio.Task[None]] = {}  #: by series, rank and tier
         self._store_errors: dict[tuple[str, int, str], str] = {}  #: why the last store failed
+        self._given_back_bytes = 0  #: no snapshot is kept until there is room for so much again
+        self._short_pid: int | None = None  #: a rank of the job that has needed the memory
 
     def check(self, request: OpRequest) -> None:
         """Raise `Refused` for invalid args."""
@@ -142,9 +144,9 @@ class Snapshots:
         """Receive another node's snapshot. Raises `OSError`, or `Refused` if no operator announced it."""
         snapshot = self._admit(sender, snapshot)
         if not wanted:
-            await asyncio.to_thread(self.snapshot_store.make_room_for_copy, snapshot)
+            await asyncio.to_thread(self._make_room_for_copy, snapshot)
         path = self.snapshot_store.path(snapshot, wanted=wanted)
-        claim = MemoryClaim(snapshot.bytes, "the snapshot", path.parent)
+        claim = MemoryClaim(snapshot.bytes, "the snapshot", path.parent, is_optional=not wanted)
         with atomic_write(path) as file:
             async for piece in pieces:
                 claim.filled(file.write(piece))
@@ -166,7 +168,11 @@ class Snapshots:
             path = self.snapshot_store.path(snapshot, wanted=wanted)
             assembly = self._assemblies[key] = Assembly(part.upload, snapshot, path)
             if not wanted:
-                await asyncio.to_thread(self.snapshot_store.make_room_for_copy, snapshot)
+                try:
+                    await asyncio.to_thread(self._make_room_for_copy, snapshot)
+                except OSError:
+                    assembly.discard()
+                    raise
         if (assembly.number, assembly.snapshot) != (part.upload, snapshot):
             raise Refused("bad-request", "this part is not of the rank's latest upload")
         at = part.offset
@@ -178,6 +184,37 @@ class Snapshots:
             await asyncio.to_thread(self.snapshot_store.prune, snapshot, MEMORY_KEPT)
         return Receipt(assembly.stored)
 
+    def _make_room_for_copy(self, coming: Snapshot) -> None:
+        """Raises `OSError` if this node's own job needs the room."""
+        self.snapshot_store.make_room_for_copy(coming)
+        self._check_relief()
+        MemoryClaim(coming.bytes, "the snapshot", self.snapshot_store.roots["memory"], is_optional=True)
+
+    def _give_back_if_short(self, ranks: list[RankStatus]) -> None:
+        """Delete the snapshots in memory if the ranks need it, but never while a recovery may need them."""
+        if {rank.state for rank in ranks} != {"training"} or not all(rank.connected for rank in ranks):
+            return
+        store = self.snapshot_store
+        if not (held_bytes := store.held_bytes()):
+            return
+        # In a fleet, each job has its own cgroup.
+        for pid in {rank.job: rank.pid for rank in ranks}.values():
+            if where := pressure(held_bytes, store.roots["memory"], pid):
+                self._given_back_bytes = held_bytes
+                self._short_pid = pid
+                asyncio.get_running_loop().run_in_executor(None, store.give_back)  # it may take seconds
+                text = f"{where} is short of memory: {held_bytes / 1e6:,.0f} MB of snapshots were deleted"
+                self._spool.append("note", {"text": text})
+                return
+
+    def _check_relief(self) -> None:
+        """Raise `OSError` while what was given back would have to be given back again."""
+        if self._given_back_bytes:
+            what = "keeping snapshots again"
+            folder = self.snapshot_store.roots["memory"]
+            MemoryClaim(self._given_back_bytes, what, folder, is_optional=True, pid=self._short_pid)
+            self._given_back_bytes = 0
+
     def _admit(self, sender: str, snapshot: Snapshot) -> Snapshot:
         if sender not in self.snapshot_store.senders(snapshot.series):
             raise Refused(
@@ -186,7 +223,7 @@ class Snapshots:
         return msgspec.structs.replace(snapshot, tier="memory")
 
     def sweep(self, sessions: Sessions) -> None:
-        """Delete what ended jobs have left."""
+        """Delete what ended jobs have left, and what running ones have no memory for."""
         for key in [key for key, assembly in self._assemblies.items() if assembly.expired]:
             self._assemblies.pop(key).discard()
         if not self.snapshot_store.series:
@@ -201,6 +238,7 @@ class Snapshots:
             self.snapshot_store.free(series)
         with contextlib.suppress(OSError):
             self.snapshot_store.sweep(written)
+            self._give_back_if_short(sessions.ranks())
 
     async def _listed(self, tier: str, series: str, ranks: set[int] | None) -> list[Snapshot]:
         try:
@@ -224,6 +262,11 @@ class Snapshots:
     async def _accept_snapshot(self, session: Session, taken: Snapshot) -> None:
         replication = self._replication(session, taken)
         path, cadence = self.snapshot_store.take_draft(taken, session.owner), replication.cadence
+        try:
+            self._check_relief()
+        except OSError:
+            path.unlink(missing_ok=True)
+            raise
         taken = msgspec.structs.replace(taken, bytes=path.stat().st_size)
         await asyncio.to_thread(self.snapshot_store.prune, taken, MEMORY_KEPT)
         tiers = {tier: n for tier, n in (("disk", cadence.disk_steps), ("remote", cadence.remote_steps)) if n}

@@ -327,10 +327,17 @@ class Protector:
             if (sample := fleet.devices.samples_for(node).get("node"))
             and isinstance(free_mib := sample.values.get("mem_avail_mib"), int | float)
         ]
+        limit_bytes = [
+            status.memory_bytes / count
+            for node, count in ranks_on.items()
+            if (status := fleet.nodes[node].status) and status.memory_bytes
+        ]
         return protection.Measures(
             state_bytes=sum(report.state_bytes.values()),
             mtti_s=_HOUR_S / max(per_day / 24 + last_hour, 1e-9),
+            limit_bytes=min(limit_bytes, default=math.inf),
             free_bytes=min(free_bytes, default=math.inf),
+            wants_checkpoints=protection.is_on(wanted_for(fleet, job).get(CHECKPOINTS)),
             has_store=all((status := fleet.nodes[node].status) and status.object_store for node in ranks_on),
             has_shared=all_share(ranks_on, fleet.nodes),
         )

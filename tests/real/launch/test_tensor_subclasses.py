@@ -61,7 +61,7 @@ def test_a_kill_goes_back_to_a_snapshot_and_then_to_a_checkpoint(machine, monkey
 
 
 @pytest.mark.matrix
-def test_a_replica_and_a_swap_change_no_loss(machine, monkeypatch) -> None:
+def test_a_swap_and_a_kill_between_votes_change_no_loss(machine, monkeypatch) -> None:
     training = prepared(machine, monkeypatch, 'snapshots = 10\noverhead = "off"')
     for at in range(3):
         machine.node(at, "--nnodes=2", "--spares=1", command=(*COMMAND, "Quantised"))

@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from gridagent.train.checkpoint import staging
 from gridagent.train.checkpoint.loading import vitals
 from gridagent.train.checkpoint.shards import Placement
 from gridagent.train.checkpoint.staging import Stager, StagingBuffer, TornCopyError
@@ -171,20 +172,23 @@ def test_statistics(value: float, why: str) -> None:
 
 
 @pytest.mark.parametrize("written", ["parameter", "moment"])
-def test_what_is_written_after_the_boundary_is_in_no_checkpoint(written: str) -> None:
+def test_what_is_written_after_the_boundary_is_in_no_checkpoint(
+    written: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     model, go = torch.nn.Linear(4, 4), threading.Event()
     optimizer = torch.optim.Adam(model.parameters())
     model(torch.ones(4)).sum().backward()
     optimizer.step()
 
-    class Slow(StagingBuffer):
+    class Slow(staging.SharedMemory):
         def tensor(self, item: Any) -> torch.Tensor:
             assert threading.current_thread().name != "gridagent-staging" or go.wait(60)
             return super().tensor(item)
 
     state, before = RankState({"model": model, "optimizer": optimizer}), model.weight.detach().clone()
     stager = Stager(state.inventory(), Placement(state, 0, 1), overlap=True)
-    stager.buffer = Slow(stager.size_bytes)
+    monkeypatch.setattr(staging, "SharedMemory", Slow)
+    stager.buffer = StagingBuffer(stager.size_bytes)
     staged = stager.stage({})
     (model.weight.data if written == "parameter" else optimizer.state[model.weight]["exp_avg"]).add_(1)
     go.set()

@@ -147,3 +147,18 @@ def test_spares_are_judged_as_a_plan_would() -> None:
     assert not why["same"]
     assert "different gridctl-agent code" in why["code"]
     assert why["torch"].startswith("torch:")
+
+
+def test_advice_takes_a_quarter_of_the_limit_and_checkpoints_come_first() -> None:
+    def fits(what: str, limit_bytes: int, *, wants_checkpoints: bool = False) -> bool:
+        measures = Measures(
+            state_bytes=100, mtti_s=1e6, limit_bytes=limit_bytes, wants_checkpoints=wants_checkpoints
+        )
+        try:
+            return change(job_with(), what, Wanted(ADVISED, ""), measures) is not None
+        except Refused:
+            return False
+
+    assert [fits(CHECKPOINTS, limit_bytes) for limit_bytes in (399, 400)] == [False, True]
+    assert [fits(SNAPSHOTS, limit_bytes) for limit_bytes in (1599, 1600)] == [False, True]
+    assert [fits(SNAPSHOTS, size, wants_checkpoints=True) for size in (1999, 2000)] == [False, True]

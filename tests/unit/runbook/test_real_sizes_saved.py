@@ -8,7 +8,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from gridagent.wire import Cadence, Checkpointing, Copy, Costs, Schedule, Shard, Terms
+from gridagent.wire import Cadence, Checkpointing, Copy, Costs, Replication, Schedule, Shard, Terms
 from gridctl.assess.checkpoints import Marks, assemble
 from gridctl.errors import Refused
 from gridctl.model.fleet import jobs
@@ -46,11 +46,18 @@ def pause_s(shape):
 
 
 def advice(shape, what, host_gb):
-    free_bytes = 0.9 * host_gb * GB / RANKS_PER_NODE
-    sizes = {"state_bytes": size_of(shape), "free_bytes": free_bytes}
-    measures = protection.Measures(mtti_s=GPU_MTTI_S / shape.gpus, **sizes)
+    """Snapshots are turned on first, as by the controller."""
+    limit_bytes = host_gb * GB / RANKS_PER_NODE
+    sizes = {"state_bytes": size_of(shape), "limit_bytes": limit_bytes, "free_bytes": 0.9 * limit_bytes}
+    measures = protection.Measures(mtti_s=GPU_MTTI_S / shape.gpus, wants_checkpoints=True, **sizes)
+    job = job_of(shape)
+    if what == CHECKPOINTS and (snapshots := advice(shape, SNAPSHOTS, host_gb)):
+        order = Replication("ab" * 8, snapshots.cadence)
+        job = replace(
+            job, ranks=[replace(r, protection=replace(r.protection, replication=order)) for r in job.ranks]
+        )
     try:
-        return protection.change(job_of(shape), what, Wanted(ADVISED, "", DEFAULT_BUDGET), measures)
+        return protection.change(job, what, Wanted(ADVISED, "", DEFAULT_BUDGET), measures)
     except Refused:
         return None
 
@@ -87,11 +94,12 @@ def test_advice_fits_memory_and_leaves_the_slowest_link_mostly_free(shape, host_
         assert copies <= 3
         assert copy_s < 0.25 * every_s
         assert pause_s(shape) < min(60, DEFAULT_BUDGET / 2 * every_s)
-    assert request or host_gb < 2000
+    assert request or 4 * node_bytes > host_gb * GB / 4
     if request := advice(shape, CHECKPOINTS, host_gb):
-        copies += 1 + 3 * request.schedule.memory_each
+        copies += (1 + 3 * request.schedule.memory_each) / (shape.gpus if shape.ways == 1 else 1)
         assert max(copy_s, node_bytes / GB) <= 0.25 * request.schedule.every_s
-    assert copies * node_bytes < 0.9 * host_gb * GB
+    assert request or host_gb < 2000
+    assert copies * node_bytes <= host_gb * GB / 4
 
 
 def test_a_command_that_cannot_fit_is_refused_and_a_long_pause_is_named():

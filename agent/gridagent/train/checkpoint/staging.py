@@ -4,9 +4,11 @@ Per-parameter optimizer state is copied during the next forward and backward pas
 writes it, and that step waits. All else, which a script may write at any time, is copied at the boundary.
 """
 
+import logging
 import mmap
 import os
 import threading
+import time
 import weakref
 from concurrent.futures import Future
 from typing import Any
@@ -17,6 +19,7 @@ from torch import Tensor
 from torch.distributed.checkpoint.staging import AsyncStager
 
 from gridagent.checkpoint.rpc import CheckpointError
+from gridagent.host import memory
 from gridagent.host.memfd import memfd_create
 from gridagent.host.memory import STEP_BYTES, MemoryClaim
 from gridagent.train import device
@@ -29,7 +32,10 @@ from gridagent.train.transport import frames, partial
 from gridagent.train.transport.pieces import chunks
 from gridagent.wire import PARTS, Item
 
+_log = logging.getLogger("gridagent.train")
 _ALIGN_BYTES = 64
+#: A script that gathers its state fills a few GB of memory in this time.
+_WATCH_S = 0.5
 #: Smaller items share chunks.
 SMALL_BYTES = 256 << 10
 
@@ -39,11 +45,49 @@ class TornCopyError(CheckpointError):
 
 
 class StagingBuffer:
+    """Staging memory that is kept between checkpoints, and given back when the job needs it.
+
+    Then `view` is empty, so the next checkpoint asks for a new buffer, and is missed while there is no room.
+    One that is being written keeps the memory until it is done. Raises `OSError`.
+    """
+
+    def __init__(self, size_bytes: int) -> None:
+        self._memory: SharedMemory | None = SharedMemory(size_bytes)
+        if len(self.view) >= memory.SMALL_BYTES:
+            watch = threading.Thread(target=_watch, args=(weakref.ref(self),), name="gridagent-memory")
+            watch.daemon = True
+            watch.start()
+
+    @property
+    def view(self) -> memoryview:
+        return shared.view if (shared := self._memory) else memoryview(b"")
+
+    def borrow(self) -> "SharedMemory":
+        """Return the memory, which lives as long as the caller keeps it. Raises `CheckpointError`."""
+        if (shared := self._memory) is None:
+            raise CheckpointError("the job is short of memory")
+        return shared
+
+    def give_back_if_short(self) -> bool:
+        """Drop the memory if the job is short of it, and return whether it has been dropped."""
+        if where := memory.pressure(len(self.view)):
+            _log.warning("%s is short of memory: gridagent gives back what checkpoints are staged in", where)
+            self._memory = None
+        return self._memory is None
+
+
+def _watch(reference: "weakref.ref[StagingBuffer]") -> None:
+    while (buffer := reference()) is not None and not buffer.give_back_if_short():
+        del buffer  # its owner may drop it
+        time.sleep(_WATCH_S)
+
+
+class SharedMemory:
     """Shared memory, allocated in full up front, so that a missing page cannot raise a signal in a copy."""
 
     def __init__(self, size_bytes: int) -> None:
         size_bytes += CHUNK_BYTES // 8  # packed values grow
-        claim = MemoryClaim(size_bytes, "staging the checkpoint")
+        claim = MemoryClaim(size_bytes, "staging the checkpoint", is_optional=True)
         self.file = memfd_create("gridagent-checkpoint")
         close = weakref.finalize(self, os.close, self.file)
         try:
@@ -72,8 +116,6 @@ def part_of(item: Item) -> str:
 class Stager(AsyncStager):
     """Stages one checkpoint. Create it at the boundary, and set `buffer` before calling `stage`."""
 
-    buffer: StagingBuffer
-
     def __init__(self, entries: list[StateEntry], placement: Placement, *, overlap: bool) -> None:
         self.items: dict[str, Item] = {}  #: all of the rank's items, whether this rank stores them or not
         self.size_bytes = 0
@@ -91,6 +133,14 @@ class Stager(AsyncStager):
                 self.size_bytes += _aligned(item.bytes)
             if replicated:
                 self._replicated.add(item.name)
+
+    @property
+    def buffer(self) -> SharedMemory:
+        return self._buffer
+
+    @buffer.setter
+    def buffer(self, buffer: StagingBuffer) -> None:
+        self._buffer = buffer.borrow()
 
     def stage(self, state_dict: dict[str, Any]) -> Future[dict[str, Any]]:
         """Start the copy. Return a future of this rank's pieces, which may fail with `TornCopyError`."""
