@@ -108,9 +108,7 @@ def _start(out: ParentSocket) -> tuple[str, list[GpuReader]]:
     try:
         import pynvml as nvml
     except ImportError as error:
-        raise PackageMissing(
-            "nvidia-ml-py is missing: in a clone of gridctl, pip install './agent[nvml]'"
-        ) from error
+        raise PackageMissing("nvidia-ml-py is missing: in a clone of gridctl, pip install ./agent") from error
     if why := why_closed():
         raise Unusable(why)
     load_nvml()
