@@ -3,6 +3,8 @@
 import os
 import shutil
 import signal
+import subprocess
+import sys
 from collections.abc import Iterator
 
 import pytest
@@ -76,12 +78,12 @@ def test_a_swap_and_a_kill_between_votes_change_no_loss(machine, monkeypatch) ->
 
 @pytest.mark.matrix
 def test_a_subclass_that_cannot_move_costs_only_the_protection(machine, monkeypatch) -> None:
-    training = prepared(machine, monkeypatch, "snapshots = 10\ncheckpoints = 10")
-    launcher = machine.launch("--nproc-per-node=2", command=(*COMMAND, "Opaque"))
+    training = prepared(machine, monkeypatch, "snapshots = 10\ncheckpoints = 10\ngrace_s = 1")
+    machine.launch("--nproc-per-node=2", command=(*COMMAND, "Opaque"))
     training.advances(25)
     wait_for(
         "it says why",
-        lambda: "class Opaque" in launcher.log + machine.do("digest") + str(protection(machine)),
+        lambda: "class Opaque" in str(machine.data("incidents")),
     )
     finish(machine, training, "Opaque")
     assert len({row[3] for row in training.rows(0)}) == 1
@@ -92,6 +94,9 @@ def test_a_subclass_that_cannot_move_costs_only_the_protection(machine, monkeypa
 def test_trainer_with_the_8_bit_optimizer_of_torchao(machine, monkeypatch, is_killed) -> None:
     pytest.importorskip("torchao")
     training = prepared(machine, monkeypatch, "snapshots = 10\ncheckpoints = 10", "quantised_trainer.py")
+    compiling = Training(machine.folder.parent / "compiling", training.script, 1)
+    compiling.stop_at(1)  # fills Inductor's cache, which takes longer than a launched job is waited for
+    subprocess.run([sys.executable, *COMMAND[1:]], cwd=compiling.folder, env=machine.environ, check=True)
     machine.launch("--nproc-per-node=2")
     training.advances(25)
     wait_for("a checkpoint", lambda: (protection(machine).get("saving") or {}).get("step", 0) > 0)
