@@ -6,6 +6,7 @@ Ranks and agents fill it at the same time and know nothing of each other, so eac
 
 import contextlib
 import errno
+import functools
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -89,7 +90,8 @@ class MemoryClaim:
         if self._left_bytes >= SMALL_BYTES:
             for room in _memory_rooms(self._optional_bytes, self._pid):
                 room.require(self._left_bytes, self._what)
-        if self._file is not None and self._left_bytes > 0:  # Docker's /dev/shm has only 64 MB
+        least_bytes = 1 if self._optional_bytes else SMALL_BYTES  # Docker's /dev/shm has only 64 MB
+        if self._file is not None and self._left_bytes >= least_bytes:
             for room in _folder_rooms(self._file, self._optional_bytes):
                 room.require(self._left_bytes, self._what)
 
@@ -173,14 +175,21 @@ def _folder_rooms(file: Path | int, optional_bytes: int) -> Iterator[_Room]:
         return
     reserve_bytes = min(RESERVE_SHARE * size_bytes, _FOLDER_RESERVE_BYTES_MAX)
     margin_bytes = min(_SHM_SHARE * size_bytes - reserve_bytes, _FOLDER_MARGIN_BYTES_MAX)
-    if not (optional_bytes and _is_in_shm(file)):
-        margin_bytes = min(margin_bytes, _DISK_MARGIN_COPIES * optional_bytes)
+    device = os.stat(file).st_dev
+    if not (optional_bytes and os.path.isdir(_SHM) and device == _SHM.stat().st_dev):
+        copies = 0 if _is_tmpfs(device) else _DISK_MARGIN_COPIES  # another tmpfs was made for snapshots
+        margin_bytes = min(margin_bytes, copies * optional_bytes)
     free_bytes = found.f_bavail * found.f_frsize
     yield _Room("the file system of snapshot_memory", free_bytes - reserve_bytes, margin_bytes)
 
 
-def _is_in_shm(file: Path | int) -> bool:
-    return os.path.isdir(_SHM) and os.stat(file).st_dev == _SHM.stat().st_dev
+@functools.cache
+def _is_tmpfs(device: int) -> bool:
+    with contextlib.suppress(OSError):
+        for line in Path("/proc/self/mountinfo").read_text(errors="replace").splitlines():
+            if line.split()[2] == f"{os.major(device)}:{os.minor(device)}":
+                return line.partition(" - ")[2].startswith("tmpfs ")
+    return False
 
 
 def _cgroup_limits(files: _CgroupFiles, name: str) -> Iterator[Limit]:
