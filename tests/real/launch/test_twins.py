@@ -1,0 +1,130 @@
+"""Healthy jobs that a seed draws come out the same under torchrun and under `gridctl launch`.
+
+`python -m support.twins` runs any range of seeds.
+"""
+
+import os
+import subprocess
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from support.marks import first_in_ci, in_full
+from support.twins import jobs, running
+from support.twins.comparison import differences
+from support.twins.jobs import Job
+
+TESTS = Path(__file__).parents[2]
+#: Cheap seeds, by their kind.
+IN_CI = {"trainer": 1, "lightning": 2, "session": 0}
+
+
+def check_seed(seed: int, folder: Path) -> None:
+    """The command forks its own process, which pytest's must not be."""
+    command = [sys.executable, "-m", "support.twins", str(seed), str(seed), f"--folder={folder}"]
+    environ = {**os.environ, "PYTHONPATH": str(TESTS)}
+    done = subprocess.run(command, env=environ, capture_output=True, text=True, check=False)
+    for file in [*folder.glob("*/differences.txt"), *folder.glob("*/gridctl/output.log")]:
+        print(file.read_text(errors="replace")[-6000:])
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert done.stdout.startswith(f"same {seed}: {jobs.kind_of(seed)}")
+
+
+@pytest.mark.parametrize(("kind", "seed"), IN_CI.items())
+def test_each_kind_of_job_has_an_equal_twin(tmp_path, kind, seed) -> None:
+    assert jobs.kind_of(seed) == kind
+    check_seed(seed, tmp_path)
+
+
+@pytest.mark.parametrize("seed", in_full(*(seed for seed in range(16) if seed not in IN_CI.values())))
+def test_a_seed_has_an_equal_twin(tmp_path, seed) -> None:
+    check_seed(seed, tmp_path)
+
+
+TRAINER = Job(
+    kind="trainer",
+    ranks=2,
+    is_long=False,
+    habits=[],
+    settings={
+        "model": "gpt2",
+        "arguments": {"output_dir": "out", "use_cpu": True, "per_device_train_batch_size": 4},
+    },
+)
+LIGHTNING = Job(
+    kind="lightning",
+    ranks=1,
+    is_long=False,
+    habits=[],
+    settings={
+        "package": "lightning.pytorch",
+        "arguments": {"accelerator": "cpu", "strategy": "ddp", "max_epochs": 3},
+        "callbacks": {},
+        "optimizer": "SGD",
+        "optimizer_arguments": {},
+        "scheduler": None,
+        "scheduler_arguments": {},
+        "batch_norm": False,
+    },
+)
+#: Gives the script a release of its framework in which a private name is another.
+RENAMING = """\
+import importlib.machinery, re
+read = importlib.machinery.SourceFileLoader.get_code
+def get_code(loader, module):
+    text = loader.get_source(module) if module.startswith({modules!r}) else ""
+    if {name!r} not in text:
+        return read(loader, module)
+    return compile(re.sub(r"\\b{name}\\b", "{name}_now", text), loader.path, "exec")
+importlib.machinery.SourceFileLoader.get_code = get_code
+"""
+
+
+def check_job(job: Job, folder: Path, first_lines: str = "") -> str:
+    """Compare the twins of a job, and return the output under gridctl."""
+    start = folder / "start"
+    job.write(start)
+    (start / "train.py").write_text(first_lines + (start / "train.py").read_text())
+    reference = running.under_torchrun(job, start)
+    assert reference.status == 0, reference.log
+    assert reference.losses()["losses-0"]
+    twin = running.under_gridctl(job, start, [], pause_s=0.0)
+    assert differences(reference, twin) == [], twin.log
+    return twin.log
+
+
+@pytest.mark.matrix
+def test_a_scheduler_may_begin_within_a_fit_and_a_step_may_return_numbers(tmp_path) -> None:
+    averaging = {"StochasticWeightAveraging": {"swa_lrs": 0.01, "swa_epoch_start": 2}}
+    job = replace(
+        LIGHTNING,
+        habits=["manual_optimization", "returns_numbers"],
+        settings=LIGHTNING.settings | {"callbacks": averaging},
+    )
+    assert "handover enabled" in check_job(job, tmp_path)
+
+
+@pytest.mark.matrix
+def test_a_trainer_with_its_own_loop_over_batches_trains_without_handover(tmp_path) -> None:
+    log = check_job(replace(TRAINER, habits=["subclass_with_epoch"]), tmp_path)
+    assert "has a _run_epoch of its own" in log
+
+
+@pytest.mark.parametrize(
+    ("job", "modules", "name"),
+    first_in_ci(
+        (LIGHTNING, "lightning.", "_signal_connector"),
+        (LIGHTNING, "lightning.", "_PrefetchDataFetcher"),
+        (LIGHTNING, "lightning.", "_callback_metrics"),
+        (LIGHTNING, "lightning.", "_data_fetcher"),
+        (TRAINER, "transformers.trainer", "hp_search_backend"),
+        (TRAINER, "transformers.trainer", "model_wrapped"),
+    ),
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_an_adapter_that_cannot_set_itself_up_lets_the_script_train(tmp_path, job, modules, name) -> None:
+    log = check_job(job, tmp_path, RENAMING.format(modules=modules, name=name))
+    assert "training continues without handover" in log
+    assert "handover enabled" not in log

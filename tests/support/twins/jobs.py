@@ -1,0 +1,96 @@
+"""The generator: a seed's job, and its files. Nothing here runs a job."""
+
+import json
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from support.twins import lightning_jobs, loop_jobs, trainer_jobs
+from support.twins.options import Dice
+
+_SCRIPTS = Path(__file__).with_name("scripts")
+#: Kind -> what draws its settings, and its files. The first file becomes train.py.
+KINDS = {
+    "trainer": (trainer_jobs, ("with_trainer.py", "common.py")),
+    "lightning": (lightning_jobs, ("with_lightning.py", "common.py", "pieces.py")),
+    "loop": (loop_jobs, ("with_loop.py", "common.py", "pieces.py", "training.py")),
+    "session": (loop_jobs, ("with_session.py", "common.py", "pieces.py", "training.py")),
+}
+#: Habits of any script.
+HABITS = (
+    "reads_its_path",
+    "reads_its_place",
+    "sets_threads",
+    "names_trainer",
+    "handles_sigterm",
+    "keeps_a_log_open",
+    "runs_a_program",
+    "saves_at_exit",
+    "calls_exit",
+)
+#: For the habits that hide much else of a job.
+_CHANCES = {"subclass_with_epoch": 0.03}
+#: gridctl begins its snapshots and checkpoints within this time.
+LONG_S = 28.0
+# The output guard can hide what `open` writes, so a spare or a warm-up would not count as a start.
+_COUNT_START = """\
+if __name__ == "__main__":
+    import io, os
+    with io.FileIO("../starts", "a") as starts:
+        starts.write(os.environ.get("RANK", "none").encode() + b"\\n")
+"""
+
+
+@dataclass(frozen=True)
+class Job:
+    """A job that may be healthy: only running it shows."""
+
+    kind: str
+    ranks: int
+    is_long: bool  #: under gridctl its steps wait, so that it trains for `LONG_S`
+    habits: list[str]
+    settings: dict[str, Any]
+
+    def files(self) -> dict[str, str]:
+        script, *modules = KINDS[self.kind][1]
+        head = ""
+        if "names_trainer" in self.habits:
+            head += '"""Trains as the Trainer of transformers or of Lightning would."""\n'
+        if "sets_threads" in self.habits:
+            head += 'import os; os.environ["OMP_NUM_THREADS"] = "3"\n'
+        text = head + _COUNT_START + (_SCRIPTS / script).read_text()
+        if self.kind == "lightning":
+            text = text.replace("lightning.pytorch", self.settings["package"])
+        files = {"train.py": text}
+        files |= {name: (_SCRIPTS / name).read_text() for name in modules}
+        return files | {"job.json": json.dumps(asdict(self), indent=1)}
+
+    def write(self, folder: Path) -> None:
+        folder.mkdir(parents=True)
+        for name, text in self.files().items():
+            (folder / name).write_text(text)
+
+
+def kind_of(seed: int) -> str:
+    return Dice(str(seed)).weighted("kind", {"trainer": 8, "lightning": 7, "loop": 2, "session": 3})
+
+
+def level_of(seed: int) -> str:
+    """Return the value for `--protect`. It is no part of the job."""
+    return Dice(str(seed)).weighted("protect", {"auto": 6, "checkpoint": 3, "restart": 1})
+
+
+def draw(seed: int, attempt: int = 0) -> Job:
+    """Return a seed's job. If that is not healthy, the next attempt gives one of the same kind."""
+    fixed = Dice(str(seed))
+    dice = fixed.within(attempt)
+    kind = kind_of(seed)
+    source = KINDS[kind][0]
+    habits = [habit for habit in (*HABITS, *source.HABITS) if dice.happens(habit, _CHANCES.get(habit, 0.15))]
+    return Job(
+        kind=kind,
+        ranks=fixed.weighted("ranks", {2: 5, 1: 1}),
+        is_long=fixed.happens("long", 0.5),
+        habits=habits,
+        settings=source.draw(dice, habits),
+    )
