@@ -96,13 +96,9 @@ def check_job(job: Job, folder: Path, first_lines: str = "") -> str:
 
 
 @pytest.mark.matrix
-def test_a_scheduler_may_begin_within_a_fit_and_a_step_may_return_numbers(tmp_path) -> None:
+def test_a_scheduler_may_begin_within_a_fit(tmp_path) -> None:
     averaging = {"StochasticWeightAveraging": {"swa_lrs": 0.01, "swa_epoch_start": 2}}
-    job = replace(
-        LIGHTNING,
-        habits=["manual_optimization", "returns_numbers"],
-        settings=LIGHTNING.settings | {"callbacks": averaging},
-    )
+    job = replace(LIGHTNING, settings=LIGHTNING.settings | {"callbacks": averaging})
     assert "handover enabled" in check_job(job, tmp_path)
 
 

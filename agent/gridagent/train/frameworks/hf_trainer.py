@@ -32,14 +32,16 @@ from gridagent.train.frameworks.run import (
     uses_tracker,
     warn_on_train,
 )
+from gridagent.train.frameworks.set_up import SetUp, Unsupported, require
 from gridagent.train.frameworks.start_hooks import observing
 from gridagent.train.resizing import Resizing
 from gridagent.train.state import earlier
-from gridagent.train.support import NOTICES, missing
+from gridagent.train.support import NOTICES
 from gridagent.train.variables.bytecode import position_in
 from gridagent.train.variables.interpreter import call_from_line, variables_of
 from gridagent.train.wrapping import replaced, wrap, wrapped
 
+_MODULE = "transformers.trainer"
 _METHODS = (
     "_inner_training_loop _maybe_log_save_evaluate _evaluate _load_rng_state _save_checkpoint _get_output_dir"
     " get_batch_samples"
@@ -60,19 +62,43 @@ _TRACKERS = "transformers.integrations"
 
 def install(module: ModuleType) -> None:
     """Give `Trainer.train()` a session."""
-    if not (why := missing("transformers", [(module.Trainer, _METHODS), (module, "skip_first_batches")])):
-        loop = inspect.unwrap(module.Trainer._inner_training_loop)
-        line = _line_of_epochs(loop.__code__)
-        found = SimpleNamespace(**dict.fromkeys(loop.__code__.co_varnames + loop.__code__.co_cellvars))
-        why = missing("transformers", [(found, f"{_VARIABLES} train_dataloader {' '.join(_LOG_ARGUMENTS)}")])
-    if why or not line:
-        warn_on_train(module.Trainer, "train", why or "Trainer has no loop over epochs that gridagent knows")
-        return
-    enter = functools.partial(call_from_line, loop, line)
-    wrap(module.Trainer, "_inner_training_loop", functools.partial(_train, module, enter))
-    wrap(module.CallbackHandler, "call_event", _call_event)
-    for owner in (module.Trainer, module.PreTrainedModel):  # a spare's weights are not the job's
-        wrap(owner, "push_to_hub", lambda push, *a, **k: None if is_warming() else push(*a, **k))
+    with SetUp("transformers") as set_up:
+        require(
+            "transformers",
+            (module.Trainer, f"{_METHODS} training_step push_to_hub"),
+            (module, "skip_first_batches CallbackHandler PreTrainedModel TrainOutput"),
+        )
+        enter = _entrance(inspect.unwrap(module.Trainer._inner_training_loop))
+        wrap(module.CallbackHandler, "call_event", _call_event)
+        for owner in (module.Trainer, module.PreTrainedModel):  # a spare's weights are not the job's
+            wrap(owner, "push_to_hub", lambda push, *a, **k: None if is_warming() else push(*a, **k))
+        wrap(module.Trainer, "_inner_training_loop", functools.partial(_train, module, enter))
+    if set_up.why:
+        warn_on_train(module.Trainer, "train", set_up.why)
+
+
+class _Probe:
+    """Stands for the first epoch's number, and leaves Trainer's loop as soon as that reads it."""
+
+    def __index__(self) -> int:
+        raise Restart
+
+
+def _entrance(loop: Any) -> Callable[..., Any]:
+    """Return a function that runs Trainer's method from its loop over epochs on. Raises `Unsupported`.
+
+    It is tried here: a run that has left the loop could not go on if the entrance failed.
+    """
+    found = SimpleNamespace(**dict.fromkeys(loop.__code__.co_varnames + loop.__code__.co_cellvars))
+    require("transformers", (found, f"{_VARIABLES} train_dataloader {' '.join(_LOG_ARGUMENTS)}"))
+    line = _line_of_epochs(loop.__code__)
+    if line and loop.__globals__.get("__name__") == _MODULE:
+        enter = functools.partial(call_from_line, loop, line)
+        try:
+            enter({"epochs_trained": _Probe(), "num_train_epochs": 0})
+        except Restart:
+            return enter
+    raise Unsupported("Trainer has no loop over epochs that gridagent knows")
 
 
 def _line_of_epochs(code: Any) -> int:
@@ -91,7 +117,7 @@ def _variables_beside(name: str) -> dict[str, Any]:
     """Return the variables of the nearest of Trainer's running methods that has one of this name."""
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
-        if frame.f_globals.get("__name__") == "transformers.trainer" and name in frame.f_code.co_varnames:
+        if frame.f_globals.get("__name__") == _MODULE and name in frame.f_code.co_varnames:
             return variables_of(frame)
         frame = frame.f_back
     return {}
@@ -102,18 +128,23 @@ def _train(
 ) -> Any:
     begun: list[_TrainerRun] = []
     variables: dict[str, Any] = {}
-    why, output = session_blocker() or _unsupported(trainer), None
+    output = None
     resizing = Resizing(runs.number(), ranks_min=2)
+    with SetUp("transformers") as set_up:
+        if why := session_blocker() or _unsupported(module, trainer):
+            raise Unsupported(why)
+        runs.begin(trainer.args.output_dir)
 
     def begin(call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        if why:
-            NOTICES.warn_no_handover(why)
-        elif not (begun or runs.has_ended()):
-            begun.append(_TrainerRun(trainer, module, resizing))
+        if not (set_up.why or begun or runs.has_ended()):
+            with set_up:
+                begun.append(_TrainerRun(trainer, module, resizing))
+        if set_up.why:
+            NOTICES.warn_no_handover(set_up.why)
         return call(*args, **kwargs)
 
     def leave(call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        if why or variables:
+        if set_up.why or variables:
             return call(*args, **kwargs)
         variables.update(_variables_beside("num_train_epochs"))
         raise Restart
@@ -123,8 +154,6 @@ def _train(
         vars(trainer.state).update(outcome["state"])
         output = module.TrainOutput(*outcome["output"])
 
-    if not why:
-        runs.begin(trainer.args.output_dir)
     handler = trainer.callback_handler
     with (
         wrapped(handler, "on_train_begin", begin),
@@ -140,7 +169,7 @@ def _train(
             state = {key: value for key, value in vars(trainer.state).items() if key not in _NOT_OUTCOME}
             state["log_history"] = state["log_history"][-_LOGS:]
             run.end({"state": state, "output": [*(output or ())]})
-    if not why and runs.has_ended():
+    if not set_up.why and runs.has_ended():
         with runs.skipping(take):
             output = output or enter(variables | {"num_train_epochs": 0})
     return output
@@ -191,12 +220,21 @@ def _own_call_event_held_back(module: ModuleType, handler: Any) -> contextlib.Ab
     return wrapped(handler, "call_event", call)
 
 
-def _unsupported(trainer: Any) -> str:
+def _unsupported(module: ModuleType, trainer: Any) -> str:
     if trainer.args.auto_find_batch_size or trainer.hp_search_backend is not None:
         return "auto_find_batch_size and hyperparameter searches start the training several times"
     if trainer.args.ignore_data_skip:
         return "with ignore_data_skip Trainer cannot continue in the middle of an epoch"
+    if _replaces(type(trainer), module.Trainer, "_run_epoch"):  # it would find the loop's loader empty
+        return f"{type(trainer).__name__} has a _run_epoch of its own"
     return ""
+
+
+def _replaces(kind: type, base: type, method: str) -> bool:
+    """Return whether a class overrides a method of its base, and does not call the base's."""
+    owners = kind.__mro__[: kind.__mro__.index(base)]
+    overrides = [inspect.unwrap(vars(owner)[method]) for owner in owners if method in vars(owner)]
+    return any(method not in override.__code__.co_names for override in overrides)
 
 
 class _Loader(DispatchedLoader):
@@ -275,19 +313,23 @@ class _TrainerRun(Run):
             "trainer": trainer,
             "step": self._step,
         }
+        callbacks = trainer.callback_handler.callbacks
+        self._reporting = [one for one in callbacks if _only_reports(one) or uses_tracker(one)]
+        earlier_entries = self._earlier_entries(model)
+        wrappers = [(*resumer, self._skip_batches), *self._wrappers()]
+        require("transformers", *((owner, name) for owner, name, _ in wrappers))
         super().__init__("transformers", model, objects, step=trainer.state.global_step, resizing=resizing)
-        callbacks, state = trainer.callback_handler.callbacks, self.session.state
+        state = self.session.state
         state.own_objects += filter(_only_reports, callbacks)
         state.own_attributes += [
             (trainer, ("_eval_dataloaders", "_memory_tracker", "_created_lr_scheduler")),
             (trainer.callback_handler, ("eval_dataloader", _SELECTED)),
             (trainer.accelerator, ("_dataloaders",)),
         ]
-        self._reporting = [one for one in callbacks if _only_reports(one) or uses_tracker(one)]
         self.hold_back(one for one in self._reporting if not _only_reports(one))
-        state.earlier_entries |= self._earlier_entries(model)
-        self.wrap(resumer[0], resumer[1], self._skip_batches)
-        self._wrap_loop()
+        state.earlier_entries |= earlier_entries
+        for owner, name, wrapper in wrappers:
+            self.wrap(owner, name, wrapper)
 
     def _earlier_entries(self, model: Any) -> dict[str, Callable[[Any], None]]:
         trainer = self._trainer
@@ -308,17 +350,19 @@ class _TrainerRun(Run):
             ),
         }
 
-    def _wrap_loop(self) -> None:
+    def _wrappers(self) -> list[tuple[Any, str, Callable[..., Any]]]:
         trainer = self._trainer
-        self.wrap(trainer, "get_batch_samples", self._begin_step)
-        self.wrap(trainer, "training_step", self._training_step)
-        self.wrap(trainer, "_maybe_log_save_evaluate", self._log_save_evaluate)
-        self.wrap(trainer, "_evaluate", lambda call, *a, **k: {} if is_warming() else call(*a, **k))
-        self.wrap(trainer, "_load_rng_state", lambda call, path: None if self._reentered else call(path))
-        self.wrap(trainer, "_save_checkpoint", self._save)
-        self.wrap(trainer.callback_handler, "on_epoch_begin", self._on_epoch_begin)
-        self.wrap(trainer.callback_handler, "on_step_end", self._on_step_end)
-        self.wrap(trainer.callback_handler, "call_event", self._call_some)
+        return [
+            (trainer, "get_batch_samples", self._begin_step),
+            (trainer, "training_step", self._training_step),
+            (trainer, "_maybe_log_save_evaluate", self._log_save_evaluate),
+            (trainer, "_evaluate", lambda call, *a, **k: {} if is_warming() else call(*a, **k)),
+            (trainer, "_load_rng_state", lambda call, path: None if self._reentered else call(path)),
+            (trainer, "_save_checkpoint", self._save),
+            (trainer.callback_handler, "on_epoch_begin", self._on_epoch_begin),
+            (trainer.callback_handler, "on_step_end", self._on_step_end),
+            (trainer.callback_handler, "call_event", self._call_some),
+        ]
 
     # The loop.
 

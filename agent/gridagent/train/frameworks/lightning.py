@@ -32,9 +32,10 @@ from gridagent.train.frameworks.run import (
     uses_tracker,
     warn_on_train,
 )
+from gridagent.train.frameworks.set_up import SetUp, Unsupported, require
 from gridagent.train.frameworks.start_hooks import observing
 from gridagent.train.state import earlier
-from gridagent.train.support import NOTICES, missing
+from gridagent.train.support import NOTICES
 from gridagent.train.wrapping import replaced, wrap
 
 #: What Lightning keeps on the script's module while it calls it.
@@ -52,23 +53,25 @@ _START_HOOKS = ("on_fit_start", "on_train_start", "on_train_epoch_start")
 
 def install(package: ModuleType) -> None:
     """Give `Trainer.fit()` a session."""
-    hooks = importlib.import_module(f"{package.__name__}.trainer.call")
-    loops = importlib.import_module(f"{package.__name__}.loops")
-    needs = [
-        (package.Trainer, "_run_stage"),
-        (hooks, "_call_setup_hook _call_callback_hooks _call_lightning_module_hook"),
-        *((loops, name) for name in _LOOP_METHODS),
-        *((getattr(loops, name, None), methods) for name, methods in _LOOP_METHODS.items()),
-    ]
-    if why := missing(package.__name__.partition(".")[0], needs):
-        warn_on_train(package.Trainer, "fit", why)
-        return
-    lightning_sizes.install(package)
-    note_openings(package)
-    adapter = _Adapter(package, hooks)
-    wrap(hooks, "_call_setup_hook", adapter.setup)
-    wrap(hooks, "_call_callback_hooks", adapter.call_callbacks)
-    wrap(package.Trainer, "_run_stage", adapter.run_stage)
+    name = package.__name__.partition(".")[0]
+    with SetUp(name) as set_up:
+        hooks = importlib.import_module(f"{package.__name__}.trainer.call")
+        loops = importlib.import_module(f"{package.__name__}.loops")
+        require(
+            name,
+            (package.Trainer, "_run_stage"),
+            (hooks, "_call_setup_hook _call_callback_hooks _call_lightning_module_hook"),
+            *((loops, loop) for loop in _LOOP_METHODS),
+            *((getattr(loops, loop, None), methods) for loop, methods in _LOOP_METHODS.items()),
+        )
+        adapter = _Adapter(package, hooks)
+        note_openings(package)
+        lightning_sizes.install(package)
+        wrap(hooks, "_call_setup_hook", adapter.setup)
+        wrap(hooks, "_call_callback_hooks", adapter.call_callbacks)
+        wrap(package.Trainer, "_run_stage", adapter.run_stage)
+    if set_up.why:
+        warn_on_train(package.Trainer, "fit", set_up.why)
 
 
 class _Adapter:
@@ -76,6 +79,7 @@ class _Adapter:
 
     def __init__(self, package: ModuleType, hooks: ModuleType) -> None:
         self.package, self.hooks = package, hooks
+        self.name = package.__name__.partition(".")[0]
         self.call_hooks = hooks._call_callback_hooks  #: Lightning's own
         self.rank_zero_only = package.utilities.rank_zero_only
         self._run: _FitRun | None = None
@@ -109,14 +113,18 @@ class _Adapter:
     def run_stage(self, run_stage: Callable[[Any], Any], trainer: Any) -> Any:
         if not trainer.training:
             return run_stage(trainer)
-        if why := session_blocker() or self._unsupported(trainer):
-            NOTICES.warn_no_handover(why)
+        with SetUp(self.name) as set_up:
+            if why := session_blocker() or self._unsupported(trainer):
+                raise Unsupported(why)
+            counters = Counters(_counters(trainer), _LOADER_ATTRIBUTES)
+            outcome = Outcome(trainer, self.package.callbacks, counters)
+            runs.begin((trainer.default_root_dir, getattr(trainer.checkpoint_callback, "dirpath", None)))
+            self._run = None if runs.has_ended() else _FitRun(self, trainer)
+        if set_up.why:
+            NOTICES.warn_no_handover(set_up.why)
             self.rank_zero_only.rank = trainer.global_rank
             return run_stage(trainer)
-        runs.begin((trainer.default_root_dir, getattr(trainer.checkpoint_callback, "dirpath", None)))
-        outcome = Outcome(trainer, self.package.callbacks, Counters(_counters(trainer), _LOADER_ATTRIBUTES))
-        if not runs.has_ended():
-            run = self._run = _FitRun(self, trainer)
+        if (run := self._run) is not None:
             try:
                 with contextlib.suppress(runs.SkipRun):
                     run_stage(trainer)
@@ -162,12 +170,16 @@ class _FitRun(Run):
         self._is_within_epoch = False  #: the epoch's loop is entered again, after the job has gone back
         self._redone_unix_s = (0.0, 0.0)  #: checkpoints from this time span are saved again
         model, resizing = trainer.strategy.model, lightning_sizes.resizing_of(trainer)
-        kinds = {
+        updaters = {
             "optimizer": trainer.optimizers,
             "scheduler": [c.scheduler for c in trainer.lr_scheduler_configs],
         }
         objects = {
-            **{f"{kind}{i or ''}": value for kind, values in kinds.items() for i, value in enumerate(values)},
+            **{
+                f"{kind}{i or ''}": value
+                for kind, values in updaters.items()
+                for i, value in enumerate(values)
+            },
             "scaler": getattr(trainer.precision_plugin, "scaler", None),
             "loader": self._loader,
             "counters": lightning_sizes.Progress(_counters(trainer), _LOADER_ATTRIBUTES, self._loader),
@@ -179,23 +191,40 @@ class _FitRun(Run):
         self._validation = objects["validation"]
         for owner in (trainer.datamodule, trainer.lightning_module):
             getattr(owner, "hparams", None)  # made at first use, for which a spare saves no checkpoint
-        package = adapter.package.__name__.partition(".")[0]
-        super().__init__(package, model, objects, step=self._loop._batches_that_stepped, resizing=resizing)
-        self._sort_parts()
-        self._wrap_loop()
+        own_objects, own_attributes = self._own_parts()
+        wrappers = self._wrappers()
+        require(adapter.name, *((owner, name) for owner, name, _ in wrappers))
+        self._advance_end = self._loop.on_advance_end
+        earlier_entries = self._earlier_entries()
+        kinds = adapter.package.callbacks
+        quiet = (kinds.ProgressBar, kinds.Checkpoint, kinds.ModelSummary, kinds.DeviceStatsMonitor)
+        self._reporting = [one for one in trainer.callbacks if isinstance(one, quiet) or uses_tracker(one)]
+        super().__init__(
+            adapter.name, model, objects, step=self._loop._batches_that_stepped, resizing=resizing
+        )
+        self.session.state.own_objects += own_objects
+        self.session.state.own_attributes += own_attributes
+        self.session.state.earlier_entries |= earlier_entries
+        self.hold_back(one for one in self._reporting if not isinstance(one, quiet))
+        self.session.proofs.replaying.skipped_files.add(inspect.getfile(kinds.ModelCheckpoint))
+        self._wrapped.enter_context(self._loader.attached())
+        for owner, name, wrapper in wrappers:
+            self.wrap(owner, name, wrapper)
+        for optimizer in trainer.optimizers:
+            _pass_for_method(optimizer.step)
 
-    def _sort_parts(self) -> None:
-        """Tell the session what stays with the process, and what a spare does not run."""
-        trainer, state, kinds = self._trainer, self.session.state, self._adapter.package.callbacks
+    def _own_parts(self) -> tuple[list[Any], list[tuple[Any, tuple[str, ...]]]]:
+        """Return the objects and the attributes that stay with the process."""
+        trainer, kinds = self._trainer, self._adapter.package.callbacks
         bars = [one for one in trainer.callbacks if isinstance(one, kinds.ProgressBar)]
         loops = (trainer.fit_loop, self._loop, self._loop.val_loop)
-        state.own_objects += [
+        objects = [
             *bars,
             trainer.profiler,
             trainer._signal_connector,
             trainer.strategy.cluster_environment,
         ]
-        state.own_attributes += [
+        attributes = [
             (trainer.lightning_module, _MODULE_INTERNALS),
             (trainer.lightning_module, ("_metric_attributes",)),  # its keys are this process's addresses
             (trainer._checkpoint_connector, ("_loaded_checkpoint",)),
@@ -203,26 +232,25 @@ class _FitRun(Run):
             *((loop, (*_LOADER_ATTRIBUTES, "_results")) for loop in loops),
             *((logger, ("_experiment",)) for logger in trainer.loggers),
         ]
-        quiet = (kinds.ProgressBar, kinds.Checkpoint, kinds.ModelSummary, kinds.DeviceStatsMonitor)
-        self._reporting = [one for one in trainer.callbacks if isinstance(one, quiet) or uses_tracker(one)]
-        self.hold_back(one for one in self._reporting if not isinstance(one, quiet))
-        self.session.proofs.replaying.skipped_files.add(inspect.getfile(kinds.ModelCheckpoint))
-        parts = [part for part in (*trainer.callbacks, *trainer.loggers) if part not in bars]
+        return objects, attributes
+
+    def _earlier_entries(self) -> dict[str, Callable[[Any], None]]:
+        trainer, bar = self._trainer, self._adapter.package.callbacks.ProgressBar
+        parts = [part for part in (*trainer.callbacks, *trainer.loggers) if not isinstance(part, bar)]
         named = {f"{index} {type(part).__name__}": part for index, part in enumerate(parts)}
-        state.earlier_entries |= {
+        return {
             "callbacks": functools.partial(earlier.set_objects, named),
             "trainer": functools.partial(
                 earlier.set_objects, {"logged": trainer._logger_connector, "step": self._step}
             ),
             "globals": lambda changed: earlier.set_globals(
-                state.variables.objects() | {"datamodule": trainer.datamodule}, changed
+                self.session.state.variables.objects() | {"datamodule": trainer.datamodule}, changed
             ),
         }
 
-    def _wrap_loop(self) -> None:
+    def _wrappers(self) -> list[tuple[Any, str, Callable[..., Any]]]:
         trainer, loop = self._trainer, self._loop
-        self._advance_end = loop.on_advance_end
-        wrappers: list[tuple[Any, str, Callable[..., Any]]] = [
+        return [
             (loop, "reset", self._unless_within_epoch),
             (loop, "on_run_start", self._unless_within_epoch),
             (loop, "advance", self._advance),
@@ -238,14 +266,11 @@ class _FitRun(Run):
                 (optimizer, "step", functools.partial(self._optimizer_step, optimizer))
                 for optimizer in trainer.optimizers
             ),
+            (self._adapter.package.callbacks.ModelCheckpoint, "file_exists", self._file_exists),
         ]
-        for owner, name, wrapper in wrappers:
-            self.wrap(owner, name, wrapper)
-        self.wrap(self._adapter.package.callbacks.ModelCheckpoint, "file_exists", self._file_exists)
 
     def unwrap(self) -> None:
         """Restore the trainer's original methods."""
-        self._loader.detach()
         self._wrapped.close()
 
     # The loop.
@@ -441,6 +466,11 @@ class _FitRun(Run):
                 if isinstance(logger, self._adapter.package.loggers.CSVLogger):
                     _continue_csv(logger)
         super().unmute()
+
+
+def _pass_for_method(step: Any) -> None:
+    """Give a wrapped `optimizer.step` the `__func__` that torch's schedulers read when one is made."""
+    step.__func__ = lambda _optimizer, *args, **kwargs: step(*args, **kwargs)
 
 
 def _counters(trainer: Any) -> dict[str, Any]:

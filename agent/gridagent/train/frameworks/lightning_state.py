@@ -12,6 +12,7 @@ from gridagent.train.collectives.fake_group import FakeGroup
 from gridagent.train.context import CONTEXT
 from gridagent.train.data.loaders import LoaderSettings, ReplayedLoader, with_samplers
 from gridagent.train.data.sampler_state import noting_changes
+from gridagent.train.frameworks.set_up import Unsupported, require
 from gridagent.train.state.rng import Rng
 from gridagent.train.wrapping import wrap, wrapped
 
@@ -29,11 +30,17 @@ def note_openings(package: ModuleType) -> None:
     """Have each fetcher remember how it was opened. `estimated_stepping_batches` does that before the fit."""
 
     def iterate(original: Callable[[Any], Any], fetcher: Any) -> Any:
-        loaders = list(fetcher.combined_loader.flattened)
-        rng, settings = Rng.read({}), LoaderSettings(loaders).state_dict()
-        with noting_changes(loaders) as changed:
+        vars(fetcher).pop(_OPENED, None)
+        with contextlib.ExitStack() as noting:
+            try:
+                loaders = list(fetcher.combined_loader.flattened)
+                rng, settings = Rng.read({}), LoaderSettings(loaders).state_dict()
+                changed = noting.enter_context(noting_changes(loaders))
+            except Exception:  # a fit that needs the note finds it missing, and runs without handover
+                rng = None
             iterator = original(fetcher)
-        vars(fetcher)[_OPENED] = rng, with_samplers(settings, changed)
+        if rng is not None:
+            vars(fetcher)[_OPENED] = rng, with_samplers(settings, changed)
         return iterator
 
     wrap(
@@ -53,26 +60,29 @@ class Fetcher(ReplayedLoader):
         super().__init__(fit_loop)
         self._loop, self._opening = fit_loop, False
         self._loaded_epoch = -1
-
-        def iterate(original: Callable[[Any], Any], fetcher: Any) -> Any:
-            if self._opening or fetcher is not fit_loop._data_fetcher:
-                return original(fetcher)
-            self._loaded_epoch = -1  # Lightning may have made new loaders
-            opened()
-            return fetcher
-
+        self._opened = opened
+        require(type(fit_loop).__module__.partition(".")[0], (fit_loop, "_data_fetcher _combined_loader"))
         fetchers = importlib.import_module(type(fit_loop).__module__.replace("fit_loop", "fetchers"))
-        self._attached = contextlib.ExitStack()
-        self._attached.enter_context(wrapped(fetchers._PrefetchDataFetcher, "__iter__", iterate))
+        self._kind = fetchers._PrefetchDataFetcher
+        if self.fetcher is not None and _OPENED not in vars(self.fetcher):
+            raise Unsupported("gridagent could not read the state with which the training loader was opened")
 
     @property
     def fetcher(self) -> Any:
         """The current fetcher: Lightning makes a new one whenever it reloads the loaders."""
         return self._loop._data_fetcher
 
-    def detach(self) -> None:
-        """Return control of the fetcher to Lightning."""
-        self._attached.close()
+    def attached(self) -> contextlib.AbstractContextManager[None]:
+        """Take control of the fetcher from Lightning for the duration of a block."""
+
+        def iterate(original: Callable[[Any], Any], fetcher: Any) -> Any:
+            if self._opening or fetcher is not self.fetcher:
+                return original(fetcher)
+            self._loaded_epoch = -1  # Lightning may have made new loaders
+            self._opened()
+            return fetcher
+
+        return wrapped(self._kind, "__iter__", iterate)
 
     @contextlib.contextmanager
     def as_when_opened(self) -> Iterator[None]:
@@ -179,6 +189,7 @@ class Outcome:
         self._trainer, self._counters = trainer, counters
         watching = (kinds.ModelCheckpoint, kinds.EarlyStopping)
         self._callbacks = [one for one in trainer.callbacks if isinstance(one, watching)]
+        self.state_dict()  # a name that this release lacks must show before the fit, not after it
 
     def state_dict(self) -> dict[str, Any]:
         return {

@@ -25,7 +25,7 @@ def observing(model: nn.Module | None) -> Iterator[None]:
     """Note whether the block changes a parameter."""
     before = _marks(model)
     yield
-    OBSERVED["change_parameters"] |= _marks(model) != before
+    OBSERVED["change_parameters"] |= before is None or _marks(model) != before
 
 
 @contextlib.contextmanager
@@ -50,11 +50,17 @@ def undone(state: RankState) -> Iterator[None]:
         rng.put_back()
 
 
-def _marks(model: nn.Module | None) -> tuple[list[int], str]:
-    """Return the parameters' versions, and a checksum of their first elements for writes through `.data`."""
-    parameters = [p for p in (model.parameters() if model is not None else ()) if _is_readable(p)]
-    samples = (local(parameter).reshape(-1)[:_SAMPLED] for parameter in parameters)
-    return [parameter._version for parameter in parameters], checksum_of_all(samples)
+def _marks(model: nn.Module | None) -> tuple[list[int], str] | None:
+    """Return the parameters' versions, and a checksum of their first elements for writes through `.data`.
+
+    None if they cannot be read. That must not stop the script.
+    """
+    try:
+        parameters = [p for p in (model.parameters() if model is not None else ()) if _is_readable(p)]
+        samples = (local(parameter).reshape(-1)[:_SAMPLED] for parameter in parameters)
+        return [parameter._version for parameter in parameters], checksum_of_all(samples)
+    except Exception:
+        return None
 
 
 def _is_readable(parameter: nn.Parameter) -> bool:

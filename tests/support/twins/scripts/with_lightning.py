@@ -68,7 +68,7 @@ class Model(pl.LightningModule):
             self.optimizers().step()
             pieces.step_scheduler(self.lr_schedulers(), 1.0)
         if has("returns_numbers"):
-            return {"loss": loss if self.automatic_optimization else loss.item(), "samples": len(labels)}
+            return {"loss": loss, "value": loss.item(), "samples": len(labels)}
         return loss
 
     def on_train_batch_start(self, batch, batch_idx):
