@@ -18,6 +18,7 @@ HABITS = (
     "stream",
     "two_loaders",
     "loader_workers",
+    "sparse_batches",
     "resumes",
     "second_trainer",
     "trains_again",

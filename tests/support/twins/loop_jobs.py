@@ -8,6 +8,7 @@ from support.twins.options import GPU, Dice, Options, lacks, parameters_of
 HABITS = (
     "stream",
     "loader_workers",
+    "sparse_batches",
     "resumes",
     "evaluates",
     "averages_weights",

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from gridagent.errors import GridagentError
@@ -40,12 +41,12 @@ def marks(batch: Any) -> tuple[list[Mark], list[Tensor]]:
         tensors.append(tensor)
         return _identity_mark(tensor)
 
-    return list(_marks(batch, 0, mark)), tensors
+    return _all_marks(batch, mark), tensors
 
 
 def contents(batch: Any) -> list[Mark]:
     """Return marks that are equal for batches with equal content. Raises `Opaque` as `marks` does."""
-    return list(_marks(batch, 0, _content_mark))
+    return _all_marks(batch, _content_mark)
 
 
 class Sample:
@@ -56,8 +57,8 @@ class Sample:
 
     def __init__(self, batch: Any) -> None:
         try:
-            self._marks = list(_marks(batch, 0, _sampled))
-        except (Opaque, RuntimeError):  # RuntimeError: sparse or nested tensors
+            self._marks = _all_marks(batch, _sampled)
+        except Opaque:
             self._marks = []
 
     @cached_property
@@ -94,9 +95,27 @@ def _content_mark(tensor: Tensor) -> Mark:
     return ("tensor", str(tensor.dtype), tuple(tensor.shape), hashlib.sha256(data).digest())
 
 
+def _all_marks(batch: Any, mark_tensor: Callable[[Tensor], Mark]) -> list[Mark]:
+    """Raises only `Opaque`: a batch that cannot be read must not stop the script."""
+    try:
+        return list(_marks(batch, 0, mark_tensor))
+    except Opaque:
+        raise
+    except Exception as error:  # from a container's own code, or from torch
+        raise Opaque(f"a value that cannot be read ({type(error).__name__}: {error})") from error
+
+
+def _is_dense(tensor: Tensor) -> bool:
+    """Return whether its elements lie in its own memory. A subclass that dispatches may have none."""
+    dispatches = type(tensor).__torch_dispatch__ is not Tensor.__torch_dispatch__
+    return tensor.layout == torch.strided and not (tensor.is_nested or tensor.is_meta or dispatches)
+
+
 def _marks(value: Any, depth: int, mark_tensor: Callable[[Tensor], Mark]) -> Iterator[Mark]:
     if depth > _DEPTH_MAX:
         raise Opaque("a structure that is nested too deeply or contains itself")
+    if isinstance(value, Tensor) and not _is_dense(value):
+        raise Opaque("a tensor that is sparse or nested, or has no memory of its own")
     own = mark_tensor(value) if isinstance(value, Tensor) else _leaf_mark(value)
     if own is not None:
         yield own

@@ -5,7 +5,7 @@ import torch
 from common import SETTINGS, has
 from torch import nn
 from torch.optim import lr_scheduler
-from torch.utils.data import DataLoader, IterableDataset, TensorDataset
+from torch.utils.data import DataLoader, IterableDataset, TensorDataset, default_collate
 
 FEATURES = 64
 
@@ -35,7 +35,14 @@ def training_data():
     return Stream() if has("stream") else table(2 * common.SAMPLES, seed=0)
 
 
+def sparse(samples):
+    inputs, labels = default_collate(samples)
+    return inputs.to_sparse(), labels
+
+
 def loader(data, batch_size=4, **more):
+    if has("sparse_batches"):
+        more["collate_fn"] = sparse
     if has("loader_workers"):
         more |= {"num_workers": 1, "persistent_workers": SETTINGS["batch_norm"]}
     return DataLoader(data, batch_size=batch_size, **more)

@@ -40,7 +40,7 @@ class Training:
     def _gradients(self, inputs, labels):
         self.model.zero_grad()
         parts = 2 if has("accumulates") else 1
-        for some_inputs, some_labels in zip(inputs.chunk(parts), labels.chunk(parts), strict=True):
+        for some_inputs, some_labels in zip(inputs.to_dense().chunk(parts), labels.chunk(parts), strict=True):
             with torch.autocast("cpu", enabled=has("autocast")):
                 loss = nn.functional.cross_entropy(self.model(some_inputs), some_labels)
             loss.backward()

@@ -51,7 +51,7 @@ class Model(pl.LightningModule):
         return training_loader(self.batch_size)
 
     def forward(self, inputs):
-        return self.head(self.backbone(inputs))
+        return self.head(self.backbone(inputs.to_dense()))
 
     def training_step(self, batch, batch_idx):
         inputs, labels = batch[0] if has("two_loaders") else batch

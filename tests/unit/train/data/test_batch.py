@@ -9,8 +9,9 @@ import numpy as np
 import pytest
 import torch
 from torch import Tensor
+from torch.testing._internal.two_tensor import TwoTensor
 
-from gridagent.train.data.batch import Opaque, marks
+from gridagent.train.data.batch import Batch, Opaque, Sample, marks
 
 
 def test_marks_see_a_write_into_a_batch() -> None:
@@ -58,3 +59,31 @@ def test_a_value_that_cannot_be_tracked_raises(value: object) -> None:
     loop.append(loop)
     with pytest.raises(Opaque, match="contains itself"):
         marks(loop)
+
+
+class Unreadable(UserDict):
+    def __getitem__(self, key: str) -> Any:
+        raise OSError("its file is closed")
+
+
+def made_for_inference() -> Tensor:
+    with torch.inference_mode():
+        return torch.ones(2)
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")  # torch calls some of these layouts prototypes
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: torch.eye(2).to_sparse(),
+        lambda: torch.eye(2).to_sparse_csr(),
+        lambda: torch.nested.nested_tensor([torch.ones(1), torch.ones(2)]),
+        lambda: TwoTensor(torch.ones(2), torch.ones(2)),
+        made_for_inference,
+        lambda: Unreadable(x=1),
+    ],
+)
+def test_a_batch_that_cannot_be_read_is_not_reused_and_raises_nothing(make: Callable[[], Any]) -> None:
+    batch = {"x": make()}
+    assert Batch.capture(0, batch).reuse_problem().startswith("cannot check whether")
+    assert bool(Sample(batch).digest) == (make is made_for_inference)
