@@ -15,13 +15,13 @@ from support.twins.running import Run
 
 #: Runs apart, since the frameworks take seconds to import and stay in the process.
 SURVEY = """
-import hashlib, json, sys
+import json
 from support.twins import jobs, lightning_jobs, loop_jobs, trainer_jobs
 
 first = [jobs.draw(seed, attempt).files() for seed in range(40) for attempt in range(2)]
 for files in first:
     compile(files["train.py"], "train.py", "exec")
-drawn = [jobs.draw(seed) for seed in range(int(sys.argv[1]))]
+drawn = [jobs.draw(seed) for seed in range(3000)]
 never = []
 for kind, source in (("trainer", trainer_jobs), ("lightning", lightning_jobs)):
     options = source.arguments()
@@ -37,7 +37,7 @@ for kind, (source, _) in jobs.KINDS.items():
     habits = {habit for job in drawn if job.kind == kind for habit in job.habits}
     never += {*jobs.HABITS, *source.HABITS} - habits
 print(json.dumps({
-    "digest": hashlib.sha256(json.dumps(first).encode()).hexdigest(),
+    "repeats": first[::2] == [job.files() for job in drawn[:40]],
     "distinct": len({files["job.json"] for files in first}),
     "never": never,
     "optimizers": trainer_jobs.arguments().values("optim"),
@@ -45,18 +45,20 @@ print(json.dumps({
 """
 
 
-def survey(seeds: int, hash_seed: str) -> dict:
-    environ = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[1]), "PYTHONHASHSEED": hash_seed}
-    return json.loads(subprocess.check_output([sys.executable, "-c", SURVEY, str(seeds)], env=environ))
-
-
 @pytest.mark.costly
-def test_seeds_give_the_same_jobs_in_any_process_and_reach_every_option() -> None:
-    found = survey(3000, hash_seed="1")
+def test_seeds_reach_every_option_and_always_give_the_same_jobs() -> None:
+    environ = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[1])}
+    found = json.loads(subprocess.check_output([sys.executable, "-c", SURVEY], env=environ))
     assert found["never"] == [], "give each new option of a framework values, or a reason to leave it out"
     assert {"adamw_torch", "adafactor", "sgd"} <= set(found["optimizers"])
     assert found["distinct"] == 80
-    assert survey(0, hash_seed="2")["digest"] == found["digest"]
+    assert found["repeats"]
+
+
+def test_choices_depend_neither_on_the_process_nor_on_the_order_of_a_list() -> None:
+    assert [jobs.kind_of(seed) for seed in range(4)] == ["session", "trainer", "lightning", "loop"]
+    for seed in range(50):
+        assert Dice(str(seed)).pick("a", "xyz") == Dice(str(seed)).pick("a", "zyx")
 
 
 def test_a_new_option_leaves_the_other_choices_of_a_seed_alone() -> None:
