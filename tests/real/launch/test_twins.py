@@ -90,7 +90,7 @@ def check_job(job: Job, folder: Path, first_lines: str = "") -> str:
     reference = running.under_torchrun(job, start)
     assert reference.status == 0, reference.log
     assert reference.losses()["losses-0"]
-    twin = running.under_gridctl(job, start, [], pause_s=0.0)
+    twin = running.under_gridctl(job, start, ["--protect=live"], pause_s=0.0)
     assert differences(reference, twin) == [], twin.log
     return twin.log
 

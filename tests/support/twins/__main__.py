@@ -75,7 +75,6 @@ def _prepare_forks(wanted: list[int]) -> None:
             importlib.import_module(module)
     gc.freeze()
     gc.enable()
-    running.has_levels()
 
 
 def main() -> int:

@@ -4,7 +4,6 @@ Every run takes place in `SEED/work`, and is then moved aside. So the paths in t
 """
 
 import contextlib
-import functools
 import json
 import multiprocessing
 import multiprocessing.connection
@@ -209,10 +208,3 @@ def _be_rank(rank: int, work: Path, log: Path, environ: dict[str, str]) -> None:
     sys.path.insert(0, str(work))
     sys.argv = ["train.py"]
     runpy.run_path(str(work / "train.py"), run_name="__main__")
-
-
-@functools.cache
-def has_levels() -> bool:
-    """Return whether this gridctl has `--protect`."""
-    command = [sys.executable, "-P", "-m", "gridctl", "launch", "--help"]
-    return "--protect" in subprocess.check_output(command, text=True, env={**os.environ, "NO_COLOR": "1"})

@@ -3,6 +3,7 @@
 import hashlib
 import importlib.metadata
 import json
+import re
 import shutil
 import sys
 from dataclasses import replace
@@ -69,7 +70,7 @@ def _try(job: Job, start: Path) -> Run:
 def judge(seed: int, folder: Path) -> tuple[bool, str]:
     """Return whether the twins agree, and a line about them. The run under gridctl is kept only if not."""
     job, reference = healthy_job(seed, folder)
-    level = jobs.level_of(seed) if running.has_levels() else "auto"
+    level = jobs.level_of(seed)
     flags = [] if level == "auto" else [f"--protect={level}"]
     batches = len(reference.losses()["losses-0"])
     pause_s = min(jobs.LONG_S / batches, _PAUSE_S_MAX) if job.is_long else 0.0
@@ -77,6 +78,8 @@ def judge(seed: int, folder: Path) -> tuple[bool, str]:
     found = differences(reference, twin)
     length = "long" if job.is_long else "short"
     line = f"{job.kind}, ranks {job.ranks}, {length}, {level}, CPU {reference.cpu_s:.0f} + {twin.cpu_s:.0f} s"
+    if given_up := re.search("without handover: (.{1,120})", twin.log):  # the twins then agree too easily
+        line += f", without handover ({given_up[1]})"
     (folder / "differences.txt").write_text("".join(f"{one}\n" for one in found))
     if found:
         return False, f"{line}: {found[0]} ({len(found)} in {folder / 'differences.txt'})"

@@ -96,6 +96,10 @@ class Model(pl.LightningModule):
 class Writing(pl.Callback):
     """Leaves a trace of every hook in the output folder."""
 
+    def on_save_checkpoint(self, trainer, module, checkpoint):
+        """This leaves its trace in the checkpoint. A save for gridctl needs that too, and so must call it."""
+        checkpoint["written_at"] = trainer.global_step
+
 
 def _tracing(hook):
     def write(self, trainer, *args, **kwargs):
@@ -107,7 +111,7 @@ def _tracing(hook):
 
 
 for _hook in vars(pl.Callback):
-    if _hook.startswith("on_"):
+    if _hook.startswith("on_") and _hook not in vars(Writing):
         setattr(Writing, _hook, _tracing(_hook))
 
 
@@ -138,7 +142,8 @@ class ProgressBar(pl.callbacks.ProgressBar):
 
 class OwnTrainer(pl.Trainer):
     def save_checkpoint(self, filepath, *args, **kwargs):
-        common.note("saves", filepath)
+        if ".gridctl" not in str(filepath):  # a save for gridctl must use the script's own way of saving
+            common.note("saves", filepath)
         super().save_checkpoint(filepath, *args, **kwargs)
 
 
