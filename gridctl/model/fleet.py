@@ -215,6 +215,14 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
         return any(rank.protection.sessionless for rank in self.ranks)
 
     @property
+    def why_not_live(self) -> str:
+        """Say why it can have no spares, snapshots or proofs; "" if it can."""
+        if self.sessionless:
+            return "its script has no Session"
+        level = next((rank.protection.level for rank in self.ranks if not rank.protection.is_live), "")
+        return f"it runs at the level {level}" if level else ""
+
+    @property
     def attempts(self) -> bool:
         """Return whether the job stalls and waits when a rank dies.
 

@@ -96,7 +96,7 @@ def delays(
         yield f"it is in someone else's reservation {theirs.name}"
     yield from _late_job_reasons(fleet, entry, end_unix_s - terms.per_node_s)
     # The restart that moves any other job waits for its next checkpoint anyway.
-    moved_live = {rank.job for rank in active_ranks(node) if not rank.protection.sessionless}
+    moved_live = {rank.job for rank in active_ranks(node) if rank.protection.is_live}
     for name in sorted(moved_live) if terms.checkpoint_age_s else ():
         last = fleet.saved.get(name)
         usable = last and last.state in ("told", "written", "verified")
@@ -349,7 +349,7 @@ def _notes(maintenance: Maintenance, fleet: FleetView) -> Iterator[str]:
         ranks = (
             r for v in maintenance.entries if v.node in fleet.nodes for r in active_ranks(fleet.nodes[v.node])
         )
-        if any(rank.protection.sessionless for rank in ranks):
+        if not all(rank.protection.is_live for rank in ranks):
             yield "a job that cannot move live is restarted without the node, after its next checkpoint"
     powered_off = (v.node for v in maintenance.entries if v.work in POWERS_OFF)
     if any(job.scheduler == SLURM for name in powered_off for job in fleet.jobs_on[name]):

@@ -107,6 +107,11 @@ def build(
         raise Refused("bad-request", "disk and remote snapshots are copied from memory: --every cannot be 0")
     if not every:
         return _stop(job, members, nodes)
+    if job.why_not_live:
+        raise Refused(
+            "not-possible",
+            f"{job.name} cannot take snapshots: {job.why_not_live}. Use `gridctl checkpoint start`",
+        )
     if cadence.disk_steps % every or cadence.remote_steps % every:
         raise Refused(
             "bad-request", f"disk and remote snapshots are copied from memory: use multiples of {every} steps"

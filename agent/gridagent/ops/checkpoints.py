@@ -42,6 +42,7 @@ from gridagent.wire import (
     plain,
 )
 from gridagent.wire.lanes import Pacing, PathChange
+from gridagent.wire.levels import LEVEL, LIVE
 
 T = TypeVar("T")
 
@@ -269,7 +270,7 @@ class Checkpoints:
                 stderr=stderr,
                 start_new_session=True,
                 cwd="/" if owner else None,
-                env=child_environment(owner),
+                env=child_environment(owner) | {LEVEL: LIVE},  # it runs alone, against fake groups
                 **child_options(owner),
             )
             assert child.stdout is not None

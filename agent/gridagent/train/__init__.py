@@ -3,7 +3,6 @@
 import os
 
 from gridagent.common.log_level import set_up_agent_log
-from gridagent.train.collectives import backend, batched_p2p, functional, object_collectives
 from gridagent.train.collectives.failures import StepAborted
 from gridagent.train.collectives.group import GroupError
 from gridagent.train.context import CONTEXT
@@ -11,11 +10,10 @@ from gridagent.train.errors import SessionError
 from gridagent.train.frameworks import enable
 from gridagent.train.frameworks.accelerate import AccelerateSession
 from gridagent.train.output_guard import hold_outputs_if_resuming
+from gridagent.train.own_groups import alias_grid_backend
 from gridagent.train.preemption import workers
-from gridagent.train.quorum import without_agent
 from gridagent.train.session import Session
 from gridagent.train.state.inventory import StateError
-from gridagent.wire.quorum import is_wanted
 
 __all__ = [
     "CONTEXT",
@@ -28,16 +26,29 @@ __all__ = [
     "enable",
 ]
 
+
+def _install_groups() -> None:
+    """Hook into torch's distributed package. The modules are imported here, as they use its private names."""
+    from gridagent.train.collectives import backend, batched_p2p, functional, object_collectives
+    from gridagent.train.quorum import without_agent
+
+    backend.register(CONTEXT.registry)
+    object_collectives.install()
+    batched_p2p.install()
+    functional.install()
+    if CONTEXT.needs_forwarding_groups:
+        backend.take_over()
+        CONTEXT.registry.recording.enabled = True
+    if os.environ.pop(without_agent.REJOIN, "") == "1":  # the loader's workers must not inherit it
+        without_agent.rejoin(CONTEXT.registry)
+
+
 set_up_agent_log()
-backend.register(CONTEXT.registry)
-object_collectives.install()
-batched_p2p.install()
-functional.install()
-if os.environ.get("GRIDAGENT_SOCKET") or is_wanted(os.environ):
-    backend.take_over()
-    CONTEXT.registry.recording.enabled = True
-if os.environ.get("GRIDAGENT_SOCKET") and not is_wanted(os.environ):
+if CONTEXT.agent_socket and not CONTEXT.takes_quorum_steps:
     workers.install()
-hold_outputs_if_resuming()
-if os.environ.pop(without_agent.REJOIN, "") == "1":  # the loader's workers must not inherit it
-    without_agent.rejoin(CONTEXT.registry)
+if CONTEXT.waits_for_checkpoint:
+    hold_outputs_if_resuming()
+if CONTEXT.is_live:
+    _install_groups()
+else:
+    alias_grid_backend()

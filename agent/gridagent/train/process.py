@@ -19,6 +19,8 @@ from gridagent.train.collectives.group import GroupRegistry
 from gridagent.train.collectives.startup import Recording
 from gridagent.train.numerics import numeric_facts
 from gridagent.users.names import own_uid, session_of
+from gridagent.wire import levels
+from gridagent.wire.quorum import is_wanted
 
 
 @dataclass
@@ -78,6 +80,7 @@ class Context:
     """All that outlasts a session. `park` fills in the spare's fields before the user's script starts."""
 
     def __init__(self) -> None:
+        self.level = levels.level_of(os.environ)  #: fixed at import, which is when torch is patched or not
         self.registry = GroupRegistry()
         self.identity, self.startup = Identity(self.registry.recording), Startup()
         self.link: Link | None = None
@@ -87,6 +90,28 @@ class Context:
         self.is_catching_up = False  #: it has skipped a run, and not reached the job's present one yet
 
     @property
+    def is_live(self) -> bool:
+        """Whether the process may have gridagent's process groups, and all that needs them."""
+        return self.level == levels.LIVE
+
+    @property
+    def agent_socket(self) -> str:
+        """The path of the agent's socket; "" if there is no agent, or the level has no use for one."""
+        if self.level == levels.RESTART:
+            return ""
+        return os.environ.get("GRIDAGENT_SOCKET", "")
+
+    @property
+    def takes_quorum_steps(self) -> bool:
+        """Whether the job does. Below the level `live`, its steps are synchronous whatever it asks for."""
+        return self.is_live and is_wanted(os.environ)
+
+    @property
+    def needs_forwarding_groups(self) -> bool:
+        """Whether the groups that the script makes must be gridagent's."""
+        return self.takes_quorum_steps or (self.is_live and bool(self.agent_socket))
+
+    @property
     def warms_up_for(self) -> wire.Specialise | None:
         """`spare`, unless the process has had its rank since an earlier run."""
         return None if self.last_run else self.spare
@@ -94,6 +119,8 @@ class Context:
     @property
     def waits_for_checkpoint(self) -> bool:
         """Whether a session that begins now does."""
+        if self.level == levels.RESTART:
+            return False
         return os.environ.get("GRIDAGENT_RESUME") == "1" and not (self.spare or self.last_run)
 
     def say_hello(self) -> wire.Hello:
@@ -119,8 +146,7 @@ class Context:
 
     def connect(self) -> Link | None:
         """Return the link to this node's agent, starting it on first use; None without an agent."""
-        path = os.environ.get("GRIDAGENT_SOCKET")
-        if self.link is None and path:
+        if self.link is None and (path := self.agent_socket):
             self.link = Link(path, self.say_hello)
             self.link.start()
         return self.link

@@ -50,7 +50,7 @@ def describe(
     try:
         found = [*runtime.state.blockers(aborted=parts.attempts.is_aborted), *parts.feeds.blockers()]
         blockers += [wire.Blocker(code=code, text=text, fatal=fatal) for code, text, fatal in found]
-        if foreign := registry.foreign_group():
+        if runtime.is_live and (foreign := registry.foreign_group()):
             text = f"{foreign}: a spare cannot join it. Create it with gloo, nccl or the default backend"
             blockers.append(wire.Blocker(code="foreign-group", text=text, fatal=True))
         if parts.attempts.is_aborted and (why := donor_blocker(runtime, parts.attempts)):
@@ -78,7 +78,7 @@ def describe(
         pid=os.getpid(),
         state_bytes=sizes,
         groups=registry.describe(),
-        groups_made=registry.made,
+        groups_made=registry.made if runtime.is_live else 0,
         buckets=buckets,
         inventory=inventory,
         facts=runtime.identity.facts(),
@@ -103,7 +103,7 @@ def describe(
         startup_s=runtime.startup.took_s,
         collective_bytes=registry.first_step_bytes,
         # As if it coordinated: a plan asks only the ranks that move, and a job's ranks have like limits.
-        file_shortage=make_room_for_handover(runtime, runtime.world_size),
+        file_shortage=make_room_for_handover(runtime, runtime.world_size) if runtime.is_live else "",
         quick_hash=known_hashes()[0],
         micro_batch_s=rebalancer.micro_batch_s,
         step_s_median=statistics.median(step_times_s) if step_times_s else 0.0,
@@ -141,7 +141,7 @@ def _device_blockers(runtime: Runtime) -> Iterator[wire.Blocker]:
             " give each rank one GPU, and move the model there before the Session is created"
         )
         yield wire.Blocker(code="state-cannot-move", text=text, fatal=True)
-    if library := library_in_use(runtime.state.engines):
+    if runtime.is_live and (library := library_in_use(runtime.state.engines)):
         text = f"{library} has connections of its own, which a spare cannot join: restart the job instead"
         yield wire.Blocker(code="foreign-group", text=text, fatal=True)
     if runtime.registry.captured:
@@ -212,8 +212,9 @@ def build_hello(parts: Parts, portion: int) -> wire.Hello:
         state="frozen" if runtime.frozen else "standing" if blocked else "training",
         ward=ward if blocked else -1,
         protection=wire.Protection(
+            level=runtime.level,
             attempts=attempts.enabled,
-            buddy=attempts.buddy_exchange.ring.buddy,
+            buddy=attempts.buddy_exchange.ring.buddy if runtime.is_live else -1,
             sharded=attempts.buddy_exchange.sharded,
             shrinks=parts.sharing.possible,
             absent=runtime.absent,

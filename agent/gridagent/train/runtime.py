@@ -37,6 +37,8 @@ class Runtime:
         enter_generation: Callable[[int], None],
         restored: Callable[[], None] = lambda: None,
     ) -> None:
+        self.level = context.level
+        self.is_live = context.is_live
         self.registry = context.registry
         self.identity = context.identity
         self.startup = context.startup

@@ -10,7 +10,8 @@
 The end of a step is a boundary, at which a rank may move to another node. If a peer dies within an attempt,
 the job goes on once that rank has a new process (see `gridagent.train.step.attempt`).
 
-Without an agent, the script trains as it would without a session.
+At the level `checkpoint`, a session only reports steps, takes checkpoints and resumes from them, on torch's
+own process groups. Without an agent, the script trains as it would without a session.
 """
 
 import functools
@@ -58,7 +59,6 @@ from gridagent.train.output_guard import OUTPUTS, Protected
 from gridagent.train.preemption.stopping import Preemptions
 from gridagent.train.proof.proving import Proofs
 from gridagent.train.quorum.eligibility import refuse
-from gridagent.train.quorum.session import QuorumSession
 from gridagent.train.rehearsal.tracer import tracer_for
 from gridagent.train.replication.snapshots import Snapshots, diverged_entry
 from gridagent.train.report import StructureWatch, build_hello, describe
@@ -74,7 +74,7 @@ from gridagent.train.step_reports import StepReporter, as_number
 from gridagent.train.supervisors import REPORTER
 from gridagent.train.support import untested
 from gridagent.train.warm_up import WarmUp
-from gridagent.wire.quorum import is_wanted
+from gridagent.wire import levels
 from gridagent.wire.sizes import SizeLimits
 
 _log = logging.getLogger("gridagent.train")
@@ -107,8 +107,10 @@ class Session:
     is_adapted = False  #: a framework's loop ends the steps, not the script's
 
     def __new__(cls, *args: Any, **objects: Any) -> Any:
-        if not is_wanted(os.environ):
+        if not CONTEXT.takes_quorum_steps:
             return super().__new__(cls)
+        from gridagent.train.quorum.session import QuorumSession
+
         if cls is not Session:
             refuse(cls.__name__, "use Session in a loop of your own")
         _check_group()
@@ -205,6 +207,20 @@ class Session:
         """Return why the script must train without handover even if there is an agent, else ""."""
         return ""
 
+    def _live_handlers(self) -> dict[str, Callable[[dict[str, Any]], Any]]:
+        """Return the handlers of the commands that need gridagent's process groups."""
+        handlers: dict[str, Callable[[dict[str, Any]], Any]] = {
+            "shadow": self.standbys.begin,
+            "prove": self.proofs.prove,
+            "startup": functools.partial(
+                startup_transfer.send, self.runtime.agent, CONTEXT.registry.recording, self.rank
+            ),
+            "replicate": self.snapshots.replicate,
+            "convert": lambda args: self.runtime.at_boundary(lambda: self._convert(args), hold_s()),
+            **self.handovers.handlers,
+        }
+        return handlers if CONTEXT.is_live else dict.fromkeys(handlers, _refuse_below_live)
+
     def _connect(self, unsupported_reason: str) -> None:
         if flaw := job_name_error(self.job):
             unsupported_reason = f"GRIDAGENT_JOB: {flaw}"
@@ -212,6 +228,10 @@ class Session:
         self.runtime.has_agent = CONTEXT.link is not None
         if unsupported_reason:
             _log.warning("%s. Training runs without handover", unsupported_reason)
+        elif CONTEXT.level == levels.RESTART:
+            _log.warning(
+                "at the level restart, a Session takes no checkpoints: training runs without handover"
+            )
         elif self.runtime.link is None:
             _log.warning("no gridagent found (GRIDAGENT_SOCKET is not set): training runs without handover")
         else:
@@ -221,20 +241,14 @@ class Session:
                     self.runtime.at_boundary(self._describe, self._patience_s())
                 ),
                 "digest": lambda _args: self.runtime.at_boundary(self._digest),
-                "shadow": self.standbys.begin,
-                "prove": self.proofs.prove,
-                "startup": functools.partial(
-                    startup_transfer.send, self.runtime.link, CONTEXT.registry.recording, self.rank
-                ),
-                "replicate": self.snapshots.replicate,
                 "portions": self.rebalancer.request_counts,
                 "checkpoint": self.saver.configure,
-                "convert": lambda args: self.runtime.at_boundary(lambda: self._convert(args), hold_s()),
                 "seal": lambda args: seal(
                     self.job, args, read_settings(os.environ).wrapper, CONTEXT.identity.seat.program
                 ),
                 "preempt": self._preemptions.handle,
-                **self.handovers.handlers,
+                "requeue": self.handovers.requeue,
+                **self._live_handlers(),
             }
             if resuming := self.resuming:
                 self.runtime.link.handlers |= {
@@ -517,6 +531,9 @@ class Session:
     def _check_variables(self) -> None:
         if self.runtime.link is None:
             return
+        if not self.runtime.is_live:  # each checkpoint takes a close look, and there are no proofs
+            self.state.variables.step_ended(looks=False)
+            return
         self.state.variables.effort = _EFFORT_WITH_BUDGET if self.snapshots.is_budgeted else 1.0
         has_looked = self.state.variables.step_ended(looks=not self.attempts.goes_back)
         self._structure.step_ended(has_looked=has_looked)
@@ -769,11 +786,14 @@ def _watch_for_mismatches() -> None:
     MismatchWatch(CONTEXT.registry, position, found)
 
 
+def _refuse_below_live(_args: dict[str, Any]) -> None:
+    raise SessionError(f"the job runs at the level {CONTEXT.level}, without spares, snapshots or proofs")
+
+
 def _check_group() -> None:
     if not dist.is_initialized():
         raise SessionError("call torch.distributed.init_process_group() before creating a Session")
-    is_served = os.environ.get("GRIDAGENT_SOCKET") or is_wanted(os.environ)
-    if is_served and not isinstance(dist.group.WORLD, ForwardingGroup):
+    if CONTEXT.needs_forwarding_groups and not isinstance(dist.group.WORLD, ForwardingGroup):
         raise SessionError("import gridagent.train before init_process_group(), and use gloo or nccl")
 
 
@@ -788,5 +808,5 @@ def _bind_device(state: RankState) -> None:
         )
     device.bind(own if gpu else None)
     CONTEXT.identity.use_gpu(gpu)
-    if gpu and (socket := os.environ.get("GRIDAGENT_SOCKET")):
+    if gpu and (socket := CONTEXT.agent_socket):
         gpu_choice.claim(gpu, Path(socket).parent)

@@ -5,6 +5,7 @@ from typing import Annotated
 import msgspec
 
 from gridagent.wire.checkpoint import DEFAULT_TENANT, Saving
+from gridagent.wire.levels import LIVE
 from gridagent.wire.message import Count, Message, Series
 from gridagent.wire.preemption import Preemption
 from gridagent.wire.quorum import QuorumStatus
@@ -172,6 +173,12 @@ class Protection(Message):
     aborted_step: AbortedStep | None = None  #: the last that it could compare
     costs: Costs | None = None  #: None: it or its agent is too old to follow a budget
     converts: bool = False  #: it and its agent can write a snapshot as a checkpoint's shard
+    level: str = ""  #: one of `levels.LEVELS`; "": it or its agent is too old to say
+
+    @property
+    def is_live(self) -> bool:
+        """Whether the rank has a session at the level `live`, which spares, snapshots and proofs need."""
+        return not self.sessionless and self.level in ("", LIVE)
 
 
 class Following(Message):

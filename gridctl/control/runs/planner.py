@@ -144,9 +144,9 @@ async def _build_or_restart(inputs: Inputs, request: Request) -> Plan:
         is_live = launch.sizes is None or bool(job and job.absent)
         return await BUILDERS[request.runbook if is_live else RESTART](inputs, request)
     try:
-        if job and not job.sessionless:
+        why = job.why_not_live if job else "its script has no Session"
+        if not why:
             return await BUILDERS[request.runbook](inputs, request)
-        why = "its script has no Session"
     except Refused as error:
         may_shrink = launch.sizes is not None and error.code in _LACK_OF_SPARES and not request.to
         is_stalled = request.traits.needs_stall

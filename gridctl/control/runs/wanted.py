@@ -3,7 +3,7 @@
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.fleet.tenants.tenancy import Tenancy
 from gridctl.model.fleet import Job
-from gridctl.model.recovery.protection import ADVISED, CHECKPOINTS, RUNBOOK_OF, Wanted, table_for
+from gridctl.model.recovery.protection import ADVISED, CHECKPOINTS, RUNBOOK_OF, SNAPSHOTS, Wanted, table_for
 from gridctl.runbook.lifetimes import resumes_by_itself
 from gridctl.runbook.protection import by_policy
 
@@ -23,6 +23,8 @@ def wanted_for(fleet: FleetState, job: Job) -> dict[str, Wanted]:
         or by_policy(policy, job.name, what, armed=armed)
         for what in RUNBOOK_OF
     }
+    if job.why_not_live:
+        del found[SNAPSHOTS]
     if resumes_by_itself(job):
         found[CHECKPOINTS] = found[CHECKPOINTS] or Wanted(ADVISED, "--auto-resume", budget_for(fleet, job))
     return {what: wanted for what, wanted in found.items() if wanted}

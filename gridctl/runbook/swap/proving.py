@@ -93,9 +93,7 @@ def select_for_proof(
     if not here:
         raise Refused("nothing-to-move", f"rank {request.rank} of {job.name} does not run on {request.node}")
     if job.state == "training" and not here[0].protection.structure:
-        why = (
-            "its script has no Session, so that only a restart can recover it" if job.sessionless else _OLDER
-        )
+        why = f"{job.why_not_live}, so that only a restart can recover it" if job.why_not_live else _OLDER
         raise Refused("not-possible", f"{job.name} has no shadow steps: {why}")
     request = replace(request, rank=here[0].rank)
     first = select(request, _parked_only(nodes), policy, claims, None, known)

@@ -240,6 +240,8 @@ def _job_blockers(
     request: Request, job: Job, staying: list[Rank], nodes: Mapping[str, Node], policy: Policy
 ) -> Iterator[Blocker]:
     yield from preflight.job_blockers(job)
+    if job.why_not_live and not job.sessionless:
+        yield fatal("not-possible", f"{job.name} cannot use a spare: {job.why_not_live}")
     if not request.shrink:
         yield from tenant_domain.job_blockers(job)
     for name in sorted({rank.node for rank in job.ranks}):

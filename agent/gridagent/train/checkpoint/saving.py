@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 from msgspec.structs import replace
-from torch.distributed import distributed_c10d as c10d
 
 from gridagent import wire
 from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
 from gridagent.common.redact import redacted_argv
 from gridagent.local.agent_link import LIVENESS_SOCKETS
+from gridagent.train.job_store import job_store
 from gridagent.train.process import Identity
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.shares import SHARES
@@ -205,7 +205,10 @@ class Saver:
         from gridagent.train.checkpoint.staging import Stager
 
         runtime, state, rank = self._runtime, self._runtime.state, self._rank
-        state.variables.note_hidden_writes()
+        if runtime.is_live:
+            state.variables.note_hidden_writes()
+        else:  # the steps have not looked
+            state.variables.look_closely()
         entries = partial.live_inventory(state) if rank == runtime.rank else share_entries(state, rank)
         placement = Placement(state, rank, runtime.world_size)
         return Stager([entry for entry in entries if entry.name != SHARES], placement, overlap=self._overlap)
@@ -345,7 +348,7 @@ class CheckpointTimer:
             return step // schedule.every_steps
         proposal = self._number + 1 if time.monotonic() - self._last_s >= schedule.every_s else -1
         answer: queue.SimpleQueue[int] = queue.SimpleQueue()
-        args = (c10d._get_default_store(), f"gridagent/checkpoint/{step}", proposal, answer)
+        args = (job_store(), f"gridagent/checkpoint/{step}", proposal, answer)
         threading.Thread(target=self._agree, args=args, daemon=True).start()  # the store's host may be frozen
         try:
             number = answer.get(timeout=_STORE_S)

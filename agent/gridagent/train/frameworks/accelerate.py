@@ -55,7 +55,7 @@ class AccelerateSession(Session):
             self.state.own_attributes.append((accelerator, ("_dataloaders",)))
             wrap(type(self._loader), "__iter__", self._iterate)
         self.runtime.untested = untested("accelerate") or self.runtime.untested
-        if self.is_owner and self.runtime.link is not None:
+        if self.is_owner and self.runtime.link is not None and self.runtime.is_live:
             NOTICES.enabled("accelerate", "", self.rank, self.job, self.runtime.untested)
 
     def _make_resizing(self) -> Resizing:

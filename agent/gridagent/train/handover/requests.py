@@ -58,7 +58,6 @@ class Handovers:
             "release": self._release,
             "retire": self._retire,
             "interrupt": self._interrupt,
-            "requeue": self._requeue,
         }
 
     # Called by the training thread.
@@ -223,7 +222,8 @@ class Handovers:
             sockets.sever(sockets.for_groups(group.inner for group in self._runtime.registry.groups()))
         return {}
 
-    def _requeue(self, args: dict[str, Any]) -> Any:
+    def requeue(self, args: dict[str, Any]) -> Any:
+        """Handle the command of that name, which a rank follows at any level."""
         threading.Timer(0.2, requeue, args=(self._runtime, str(args["why"]))).start()  # after the reply
         return {}
 

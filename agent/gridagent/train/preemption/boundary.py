@@ -7,10 +7,9 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from torch.distributed import distributed_c10d as c10d
-
 from gridagent.checkpoint.rpc import CheckpointError
 from gridagent.train.checkpoint.saving import Saver
+from gridagent.train.job_store import job_store
 from gridagent.train.runtime import Runtime
 from gridagent.wire.preemption import Saved
 
@@ -36,7 +35,7 @@ class CommonCheckpoint:
         ranks = sorted(set(range(runtime.world_size)).difference(runtime.absent))
         restarts = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")  # torchrun's store outlives them
         prefix = f"gridagent/preempt/{restarts}/{self._epoch}/{name}"
-        self._agreement = Agreement(c10d._get_default_store(), prefix, runtime.rank, ranks)
+        self._agreement = Agreement(job_store(), prefix, runtime.rank, ranks)
         self._is_deciding, self._step = False, -1
         self._decided, self._taken = threading.Event(), threading.Event()
         self.may_go_on = threading.Event()  #: the training thread waits for it at the boundary

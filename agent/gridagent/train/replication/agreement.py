@@ -13,9 +13,9 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch.distributed import distributed_c10d as c10d
 
 from gridagent.train.collectives.failures import CollectiveError
+from gridagent.train.job_store import job_store
 from gridagent.train.runtime import Runtime
 from gridagent.train.step.buddy_exchange import world_call
 
@@ -95,7 +95,7 @@ class Agreement:
     def _look_for_first_meeting(self, series: str) -> None:
         """The vote of the next step lies between the last rank's entry and everybody's next look."""
         runtime = self._runtime
-        store: Any = c10d._get_default_store()
+        store = job_store()
         if not self._key:
             self._key = f"gridagent/meetings/{series}/{runtime.registry.recording.run}/{self.epoch}"
             if store.add(self._key, 1) == runtime.world_size - len(runtime.absent):

@@ -505,7 +505,7 @@ class Attempts:
                 self.disabled_reason or "another rank reports that its steps cannot run as attempts"
             )
         if self.disabled_reason:
-            if runtime.has_agent and runtime.world_size > 1:
+            if runtime.is_live and runtime.has_agent and runtime.world_size > 1:
                 _log.warning(
                     "steps cannot be repeated, so the job is lost if a peer dies: %s", self.disabled_reason
                 )

@@ -5,10 +5,10 @@ import os
 import time
 
 import torch.distributed as dist
-from torch.distributed import distributed_c10d as c10d
 
 from gridagent.train.collectives.tally import Tally, named, poll_interval_s
 from gridagent.train.errors import SessionError
+from gridagent.train.job_store import job_store
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import RankState, StateError
 from gridagent.train.step.undo import Buffers
@@ -30,8 +30,11 @@ def all_eligible(runtime: Runtime, eligible: bool) -> bool:
 
     Raises `SessionError` if a rank does not arrive within the group's timeout.
     """
+    if not runtime.is_live:  # it need not wait, but a rank on another node may have a higher level
+        job_store().set(_VERDICT, "0")
+        return False
     timeout_s = getattr(dist.group.WORLD, "timeout", dist.default_pg_timeout).total_seconds()
-    return vote(c10d._get_default_store(), runtime.rank, runtime.world_size, eligible, timeout_s)
+    return vote(job_store(), runtime.rank, runtime.world_size, eligible, timeout_s)
 
 
 def vote(store: dist.Store, rank: int, ranks: int, eligible: bool, timeout_s: float) -> bool:
@@ -61,6 +64,8 @@ def vote(store: dist.Store, rank: int, ranks: int, eligible: bool, timeout_s: fl
 
 def ineligible_reason(runtime: Runtime) -> str:
     """Return why a step of this session cannot be repeated; "" if it can."""
+    if not runtime.is_live:
+        return f"the job runs at the level {runtime.level}"
     if not runtime.has_agent:
         return "there is no agent on this node"
     if os.environ.get("GRIDAGENT_RECOVERY") == "0":
