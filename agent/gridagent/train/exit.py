@@ -93,7 +93,7 @@ def _watch_exit() -> None:
         flush_files()
         if not any(failures):
             if CONTEXT.session and CONTEXT.session.is_owner:
-                CONTEXT.session.close()
+                CONTEXT.session.finish()
             elif CONTEXT.is_catching_up and CONTEXT.waits_for_checkpoint:
                 print_notice("the script has ended before the training run of its checkpoint")
                 note_end("raised", "the script has fewer training runs than its checkpoint", 1)

@@ -89,6 +89,7 @@ def describe(
         unverified=[
             *registry.recording.unverified(runtime.state.modules.values()),
             *doubtful,
+            *filter(None, [runtime.tracking.failure]),
             *([_REPLACED.format(name=replaced)] if replaced else []),
             *unverified_numerics(runtime.state.modules.values()),
             *allocator.unverified(),

@@ -14,6 +14,7 @@ from gridagent.local.agent_link import Link
 from gridagent.local.environment import skipped_steps
 from gridagent.train import trace
 from gridagent.train.errors import SessionError
+from gridagent.train.guard import Guard
 from gridagent.train.mailbox import Mailbox
 from gridagent.train.process import Context
 from gridagent.train.state.inventory import RankState
@@ -83,6 +84,9 @@ class Runtime:
         self.mailbox = Mailbox(
             lacks_rank=lambda: not self.is_owner or self.frozen, is_aborted=lambda: self.aborted
         )
+        #: After an error in this, a move or a restore may miss part of the state.
+        self.tracking = Guard("tracking of the script's state")
+        self._hello_guard = Guard("status report")
         self._hello_lock = threading.Lock()
         trace.follow(self)
 
@@ -132,13 +136,16 @@ class Runtime:
 
     def let_go(self) -> None:
         """Drop all that leads to the script's objects. Threads and exit handlers keep a runtime for good."""
-        hello, self.link = self.hello(), None
-        self.state, self.hello = RankState(), lambda: hello
+        self.link = None
+        with self._hello_guard:
+            hello = self.hello()
+            self.hello = lambda: hello
+        self.state = RankState()
         self.enter_generation, self._restored = lambda _: None, lambda: None
 
     def send_hello(self) -> None:
         """Send the agent the current `hello`. May be called from any thread."""
         if (link := self.link) is not None:
-            with self._hello_lock:  # otherwise an older hello might arrive last
+            with self._hello_guard, self._hello_lock:  # otherwise an older hello might arrive last
                 link.flush()  # first, because the agent takes the step from the last message
                 link.send(self.hello())

@@ -50,6 +50,7 @@ from gridagent.train.data.loops import Loops
 from gridagent.train.engines import state_of
 from gridagent.train.errors import SessionError
 from gridagent.train.exit import close_at_exit, note_end, requeue
+from gridagent.train.guard import Guard
 from gridagent.train.handover import startup_transfer
 from gridagent.train.handover.parts import Parts
 from gridagent.train.handover.requests import Handovers
@@ -64,7 +65,7 @@ from gridagent.train.replication.snapshots import Snapshots, diverged_entry
 from gridagent.train.report import StructureWatch, build_hello, describe
 from gridagent.train.resizing import Resizing
 from gridagent.train.runtime import Runtime
-from gridagent.train.state.inventory import RankState, StateError, digests
+from gridagent.train.state.inventory import RankState, digests
 from gridagent.train.step.attempt import Attempts
 from gridagent.train.step.fsdp import fully_sharded
 from gridagent.train.step.rebalance import Rebalancer
@@ -141,7 +142,10 @@ class Session:
         self._callbacks: list[Callable[[], None]] = []
         self.starting: Callable[[], None] = lambda: None  #: a framework adapter's hook, called on takeover
         self.restored: Callable[[], None] = lambda: None  #: likewise, once the rank's state is in place
+        self.is_closed = False
         self._final_digests: dict[str, str] | None = None
+        self._reporting = Guard("report to the agent")
+        self._watching_signals = Guard("watch for a preemption")
         self._batches_taken = 0  #: batches since the last step ended
         self._resizing = self._make_resizing()
         self._resizing.adopt_engines(self.state.engines)
@@ -153,7 +157,8 @@ class Session:
         CONTEXT.is_catching_up = False
         self._connect(unsupported_reason)
         if resumes_by_itself():
-            self._preemptions.watch()
+            with self._watching_signals:
+                self._preemptions.watch()
         close_at_exit()
         if not self.runtime.is_owner:
             OUTPUTS.hold(Protected.ALL)
@@ -257,7 +262,7 @@ class Session:
                     "resume": resuming.resume,
                 }
             if CONTEXT.warms_up_for is None:
-                self.runtime.link.send(self.hello())
+                self.runtime.send_hello()
             _report_to_launchers(
                 self.runtime,
                 lambda: self.ranks,
@@ -491,15 +496,16 @@ class Session:
         self._batches_taken = 0
         if self.attempts.used:
             self.attempts.ended()
-        self.feeds.step_ended(self.runtime.step)
-        if self.state.gradients.steps_left:
-            self.state.gradients.step_ended(self.state.modules.values())
+        with self.runtime.tracking:
+            self.feeds.step_ended(self.runtime.step)
+            if self.state.gradients.steps_left:
+                self.state.gradients.step_ended(self.state.modules.values())
         if self.runtime.link is not None:
-            loss = as_number(loss)
-            grad_norm = as_number(grad_norm)
-            with self._meter.in_step:
+            loss = self._number(loss)
+            grad_norm = self._number(grad_norm)
+            with self._meter.in_step, self._reporting:
                 self._reporter.step_ended(step_s, loss, grad_norm)
-        self._protect(loss, step_s)
+            self._protect(loss, step_s)
         if self._tracer is not None:
             self._tracer.step_ended(as_number(loss))
         takeovers = self.runtime.takeovers
@@ -514,7 +520,8 @@ class Session:
         if self.runtime.takeovers != takeovers:
             self.loops.resume(self.runtime.step, restored=True)
         with self._meter.in_step:
-            self._preemptions.watch()
+            with self._watching_signals:
+                self._preemptions.watch()
             self._skips.prepare()
             self.attempts.between_steps()
 
@@ -525,43 +532,61 @@ class Session:
             return False
 
     def _prefetched(self, value: Any) -> Any:
-        is_needed = self.runtime.link is not None and type(value) is torch.Tensor and not value.is_cpu
-        return device.prefetched(value.detach()) if is_needed else value
+        if self.runtime.link is not None and type(value) is torch.Tensor and not value.is_cpu:
+            with self._reporting:
+                return device.prefetched(value.detach())
+        return value
+
+    def _number(self, value: Any) -> float | None:
+        with self._reporting:
+            return as_number(value)
+        return None
 
     def _check_variables(self) -> None:
         if self.runtime.link is None:
             return
-        if not self.runtime.is_live:  # each checkpoint takes a close look, and there are no proofs
-            self.state.variables.step_ended(looks=False)
-            return
-        self.state.variables.effort = _EFFORT_WITH_BUDGET if self.snapshots.is_budgeted else 1.0
-        has_looked = self.state.variables.step_ended(looks=not self.attempts.goes_back)
-        self._structure.step_ended(has_looked=has_looked)
+        variables = self.state.variables
+        with self.runtime.tracking:
+            if not self.runtime.is_live:  # each checkpoint takes a close look, and there are no proofs
+                variables.step_ended(looks=False)
+                return
+            variables.effort = _EFFORT_WITH_BUDGET if self.snapshots.is_budgeted else 1.0
+            has_looked = variables.step_ended(looks=not self.attempts.goes_back)
+            self._structure.step_ended(has_looked=has_looked)
 
-    def _protect(self, loss: Any, step_s: float) -> None:
+    def _protect(self, loss: float | None, step_s: float) -> None:
         """Pass the state at this boundary on to a standby, a snapshot and a checkpoint, where one is due."""
         if self.standbys.leader is not None:
-            self.standbys.step_ended()
-        if self.runtime.link is not None and self.runtime.is_owner:
+            with self.standbys.guard:
+                self.standbys.step_ended()
+        if self.runtime.is_owner:
             self._measure_and_take_snapshot()
+        with self.saver.guard:
+            self._take_checkpoint(loss, step_s)
+        with self.proofs.guard:
+            self.proofs.step_ended(loss)
+
+    def _take_checkpoint(self, loss: float | None, step_s: float) -> None:
         if self._is_unsaved_run:  # a script that skips finished runs could not load an earlier one's
             self._is_unsaved_run = False
-            self.saver.save_now(as_number(loss), step_s)
-        elif self.saver.status is not None and not self._preemptions.step_ended(as_number(loss), step_s):
-            self.saver.step_ended(as_number(loss), step_s)
-        if self.runtime.link is not None:
-            self.proofs.step_ended(loss)
+            self.saver.save_now(loss, step_s)
+        elif self.saver.status is not None and not self._preemptions.step_ended(loss, step_s):
+            self.saver.step_ended(loss, step_s)
 
     def _measure_and_take_snapshot(self) -> None:
         attempts = self.attempts
         obstacle = self._why_votes_are_needed()
-        self._meter.step_ended(can_be_undone=attempts.enabled and not attempts.goes_back, obstacle=obstacle)
-        self.snapshots.step_ended(
-            can_meet=attempts.enabled,
-            is_healthy=self._losses.bad_loss is None,
-            may_go_back=not obstacle,
-            may_send_once=attempts.may_send_once,
-        )
+        with self._reporting:
+            self._meter.step_ended(
+                can_be_undone=attempts.enabled and not attempts.goes_back, obstacle=obstacle
+            )
+        with self.snapshots.guard:
+            self.snapshots.step_ended(
+                can_meet=attempts.enabled,
+                is_healthy=self._losses.bad_loss is None,
+                may_go_back=not obstacle,
+                may_send_once=attempts.may_send_once,
+            )
 
     def _why_votes_are_needed(self) -> str:
         if self.standbys.leader is not None:
@@ -580,45 +605,57 @@ class Session:
             size_bytes: its size, if the script knows that.
         """
         if self.runtime.is_owner:
-            self.runtime.report_saved(path, size_bytes)
+            with self._reporting:
+                self.runtime.report_saved(path, size_bytes)
 
     def close(self) -> dict[str, str]:
         """End the session after the last step and return the digests of the final state, by category.
 
         The digests also go to the agent, as proof of the run's result. They are empty if part of the state
-        cannot be digested. A script that ends without an error need not call this.
+        cannot be digested. A script that has no use for them need not call this.
         """
-        if self._final_digests is not None:
-            return self._final_digests
+        self.finish(with_digests=not self.is_adapted)  # a framework's adapter has no use for them
+        return self._final_digests or {}
+
+    def finish(self, *, with_digests: bool = False) -> None:
+        """End the session. Digests are optional, since they read the whole state."""
+        was_closed = self.is_closed
+        if not was_closed:
+            self._close_parts()
+        if with_digests and self._final_digests is None:
+            self._final_digests = {}
+            with Guard("digest of the final state"):
+                self._final_digests = digests(self.state.inventory())
+        if not was_closed:
+            self._leave_job()
+
+    def _close_parts(self) -> None:
         if self.resuming is not None:
             self.resuming.closing()
         self.handovers.refuse("training has finished")
-        self._preemptions.close()
-        self._skips.close()
-        self.standbys.close()
-        self.proofs.close()
-        self.snapshots.close()
-        self.saver.close()
+        closing = Guard("clean-up")
+        for part in (self._preemptions, self._skips, self.standbys, self.proofs, self.snapshots, self.saver):
+            with closing:
+                part.close()
         if self.runtime.link is not None:
             self.runtime.link.wait_for_commands(_SETTLE_S)
-        try:
-            final_digests = digests(self.state.inventory())
-        except StateError as error:
-            _log.warning("cannot compute digests of the final state: %s", error)
-            final_digests = {}
-        if self.runtime.link is not None and self.runtime.is_owner and not self.runtime.leaving:
-            note_end("finished")
-            self.runtime.link.close(
-                wire.Farewell(
-                    reason="finished", step=self.runtime.step, epoch=self.runtime.epoch, digests=final_digests
-                )
+
+    def _leave_job(self) -> None:
+        runtime = self.runtime
+        if runtime.link is not None and runtime.is_owner and not runtime.leaving:
+            with self._reporting:
+                note_end("finished")
+            farewell = wire.Farewell(
+                reason="finished", step=runtime.step, epoch=runtime.epoch, digests=self._final_digests or {}
             )
-        self.attempts.buddy_exchange.close()
-        self.attempts.stop()
-        self.state.variables.release()
+            with self._reporting:
+                runtime.link.close(farewell)
+        closing = Guard("clean-up")
+        for close in (self.attempts.buddy_exchange.close, self.attempts.stop, self.state.variables.release):
+            with closing:
+                close()
         CONTEXT.session = None
-        self._final_digests = final_digests
-        return final_digests
+        self.is_closed = True
 
     def end_run(self) -> None:
         """After `close`, or in place of it if the run is skipped: let the next run have a session."""

@@ -9,6 +9,7 @@ import torch
 from gridagent import wire
 from gridagent.train import device
 from gridagent.train.checkpoint.saving import Saver
+from gridagent.train.guard import Guard
 from gridagent.train.losses import LossWatch
 from gridagent.train.process import Context
 from gridagent.train.resizing import Resizing
@@ -33,30 +34,40 @@ class StepReporter:
         #: The next report is the job's first, and so says how long the start took.
         self._starting_up = context.spare is None and not context.registry.recording.run
         self._has_announced_size = runtime.rank != 0 or context.warms_up_for is not None
+        # One for each, since a job whose steps are not reported looks hung.
+        self._step_guard = Guard("report of the steps")
+        self._loss_guard = Guard("watch of the loss")
 
     def step_ended(self, step_s: float, loss: float | None, grad_norm: float | None) -> None:
         """Note a step that has been counted, and report it if this process holds its rank."""
         runtime = self._runtime
+        self.step_times_s.append(step_s)
+        with runtime.tracking:
+            self._note_first_steps(step_s)
+        if not runtime.is_owner:
+            return
+        with self._step_guard:
+            entry = self._entry(step_s, loss, grad_norm)
+            runtime.agent.step(runtime.job, runtime.rank, runtime.epoch, entry)
+        if loss is None:
+            return
+        with self._loss_guard:
+            before = self._losses.bad_loss
+            self._losses.take(runtime.step - 1, loss, time.time())
+            if self._losses.bad_loss != before:
+                runtime.send_hello()
+
+    def _note_first_steps(self, step_s: float) -> None:
+        runtime = self._runtime
         startup = runtime.startup
         startup.took_s = startup.took_s or max(step_s, process_age_s() - startup.parked_s)
-        self.step_times_s.append(step_s)
         if len(self.step_times_s) == 1:  # by now the optimizer has its state, and the loop its accumulation
             self._resizing.adopt_state(runtime.state)
         if len(self.step_times_s) == _LAYOUT_STEPS:
             runtime.state.note_layout()
-        if not runtime.is_owner:
-            return
-        if not self._has_announced_size:
+        if runtime.is_owner and not self._has_announced_size:
             self._has_announced_size = True
             self._resizing.announce()
-        entry = self._entry(step_s, loss, grad_norm)
-        runtime.agent.step(runtime.job, runtime.rank, runtime.epoch, entry)
-        if loss is None:
-            return
-        before = self._losses.bad_loss
-        self._losses.take(runtime.step - 1, loss, time.time())
-        if self._losses.bad_loss != before:
-            runtime.send_hello()
 
     def _entry(self, step_s: float, loss: float | None, grad_norm: float | None) -> wire.StepEntry:
         startup_s = max(step_s, process_age_s()) if self._starting_up else None

@@ -21,6 +21,7 @@ from gridagent import wire
 from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
 from gridagent.common.redact import redacted_argv
 from gridagent.local.agent_link import LIVENESS_SOCKETS
+from gridagent.train.guard import Guard
 from gridagent.train.job_store import job_store
 from gridagent.train.process import Identity
 from gridagent.train.runtime import Runtime
@@ -85,6 +86,8 @@ class Saver:
         self._urgent_at = (-1, -1)  #: generation and step
         self._urgent: Future[tuple[str, str]] = Future()
         self.total_stall_s = 0.0  #: what all checkpoints have cost the training thread
+        #: An error is reported as a missed checkpoint, and the next one is tried all the same.
+        self.guard = Guard("checkpoint", lambda text: self._missed(runtime.step, text), logs=False)
 
     @property
     def report(self) -> wire.Saving | None:
@@ -141,17 +144,15 @@ class Saver:
         self, order: wire.Checkpointing, loss: float | None, step_s: float, due: Callable[[], int | None]
     ) -> None:
         began_s = time.perf_counter()
-        try:
+        with self.guard:
             if not self._prepared:
                 self._prepare()
             if (number := due()) is not None:
                 self._take(shard := self._shard(order, loss, step_s), number)
                 self._take_adopted(shard, number)
-        except Exception as error:  # also from a registered object's own code
-            self._missed(self._runtime.step, error)
         self.total_stall_s += time.perf_counter() - began_s
 
-    def wait_for_staging(self, *_: Any) -> None:
+    def wait_for_staging(self) -> None:
         """Wait until staging has finished, so that the optimizers' state may be written."""
         for saver in (self, *self._adopted.values()):
             if saver._staged.is_set():
@@ -183,7 +184,7 @@ class Saver:
         """Reserve staging memory before the first checkpoint: fresh memory is several times slower."""
         self._prepared = True
         for optimizer in self._runtime.state.optimizers.values():
-            optimizer.register_step_pre_hook(self.wait_for_staging)
+            optimizer.register_step_pre_hook(self.guard.around(self.wait_for_staging))
 
         def reserve(size_bytes: int) -> None:
             try:
@@ -228,6 +229,8 @@ class Saver:
         self._wait()
         self.taken = [taken for taken in self.taken if taken[0] < runtime.step][-_PARENTS_MAX:]
         caveats = runtime.state.caveats()[:_CAVEATS_MAX]
+        if runtime.tracking.failure:
+            caveats.append(runtime.tracking.failure)
         if skipped := [str(step) for step in runtime.skips if step < runtime.step]:
             caveats.append(f"the job has skipped step {', '.join(skipped)}")
         return wire.Shard(
@@ -260,7 +263,13 @@ class Saver:
         written = writer.start()
         self._staged, self._stall_s = stager.done, time.perf_counter() - began_s
         self._free.clear()
-        written.add_done_callback(lambda done: self._written(done, shard, writer, began_s))
+
+        def finish(done: Future[Any]) -> None:
+            with self.guard:
+                self._written(done, shard, writer, began_s)
+            self._free.set()
+
+        written.add_done_callback(finish)
 
     def _take_adopted(self, own: wire.Shard, number: int) -> None:
         runtime, before = self._runtime, self._adopted
@@ -273,11 +282,9 @@ class Saver:
             saver.status, saver.taken = saver.status or wire.Saving(own.order), []
             if number == _URGENT:
                 saver._urgent_at, saver._urgent = self._urgent_at, Future()
-            try:
+            with saver.guard:
                 saver._wait()
                 saver._take(replace(own, rank=rank, loss=""), number)
-            except Exception as error:  # also from a registered object's own code
-                saver._missed(own.step, error)
 
     def _written(
         self, done: Future[Any], shard: wire.Shard, writer: "CheckpointWriter", began_s: float
@@ -290,13 +297,12 @@ class Saver:
             # An abandoned server may still be reading that memory.
             if self._connection and self._connection.broken:
                 self._buffer = None
-            self._missed(shard.step, cause)
+            self._missed(shard.step, str(cause))
         else:
             self.taken.append((shard.step, shard.checkpoint))
             write_s, trouble = time.perf_counter() - began_s, "; ".join(writer.tier_errors)
             self._update_status(step=shard.step, stall_s=self._stall_s, write_s=write_s, trouble=trouble)
             self._report_urgent(shard.step, shard.checkpoint, trouble)
-        self._free.set()
 
     def _connect(self) -> RpcConnection:
         if self._connection and not self._connection.broken:
@@ -309,9 +315,9 @@ class Saver:
         LIVENESS_SOCKETS.add(self._connection.socket)
         return self._connection
 
-    def _missed(self, step: int, error: BaseException) -> None:
-        self._update_status(missed=1, trouble=f"step {step} has no checkpoint: {error}")
-        self._report_urgent(step, "", str(error))
+    def _missed(self, step: int, why: str) -> None:
+        self._update_status(missed=1, trouble=f"step {step} has no checkpoint: {why}")
+        self._report_urgent(step, "", why)
 
     def _report_urgent(self, step: int, name: str, trouble: str) -> None:
         if step == self._urgent_at[1] and not self._urgent.done():

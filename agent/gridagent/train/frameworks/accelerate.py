@@ -88,11 +88,7 @@ class AccelerateSession(Session):
             self._end_if_stepped()
 
     def _iterate(self, iterate: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
-        return (
-            self.batches(loader)
-            if loader is self._loader and self._final_digests is None
-            else iterate(loader)
-        )
+        return self.batches(loader) if loader is self._loader and not self.is_closed else iterate(loader)
 
     def _step(self, accelerator: Any, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         result = step(*args, **kwargs)

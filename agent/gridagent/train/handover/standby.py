@@ -13,6 +13,7 @@ from gridagent.train import device
 from gridagent.train.data import preview
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.errors import HandoverError
+from gridagent.train.guard import Guard
 from gridagent.train.handover.channels import MEET_TIMEOUT_S, Channels
 from gridagent.train.replication.follower import Follower
 from gridagent.train.replication.leader import Leader
@@ -46,6 +47,7 @@ class Standbys:
         self._attempts = attempts
         self._channels: Channels | None = None
         self._expecting_leader = threading.Event()
+        self.guard = Guard("hot standby", lambda _why: self._drop())
 
     def begin(self, args: dict[str, Any]) -> Any:
         """Handle the command `shadow` at either end; block until the standby is hot.
@@ -106,19 +108,24 @@ class Standbys:
         assert self.leader is not None
         self.leader.step_ended()
         if self.leader.drop_reason:
-            self.close()
-            self.dropped_sessions.append(self._standby_session)
-            self._runtime.send_hello()
+            self._drop()
         elif (lost := self.leader.measured().lost_paths) != self.lost_paths:
             self.lost_paths = lost
             self._runtime.send_hello()
 
     def close(self) -> None:
         """Stop leading the standby, if there is one."""
-        if self.leader is not None:
-            self.leader.close()
+        if (leader := self.leader) is not None:
             self.leader = None
             self.lost_paths = []
+            leader.close()
+
+    def _drop(self) -> None:
+        self.dropped_sessions.append(self._standby_session)
+        try:
+            self.close()
+        finally:
+            self._runtime.send_hello()
 
     def _lead(self, transport: Transport, spare: str) -> Leader:
         if self.leader is not None:

@@ -21,6 +21,7 @@ from gridagent.local import command_progress
 from gridagent.train.data import preview
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.errors import HandoverError
+from gridagent.train.guard import Guard
 from gridagent.train.handover.channels import MEET_TIMEOUT_S, Channels
 from gridagent.train.proof.recorder import Recorder
 from gridagent.train.proof.replaying import Replaying
@@ -74,6 +75,7 @@ class Proofs:
         self._channels: dict[str, Channels] = {}
         self._expecting = threading.Condition()
         self._rebuilt: dict[str, Proof] = {}  #: as a donor, by handover
+        self.guard = Guard("proof", self._stop_leading)
 
     # ------------------------------------------------------------------------------ the training thread
 
@@ -138,9 +140,17 @@ class Proofs:
     def close(self) -> None:
         """End the proof, since training has ended."""
         self.replaying.close()
-        if (leading := self._leading) is not None:
-            leading.recorder.end("training has finished") if leading.recorder else leading.leader.close()
+        self._stop_leading("training has finished")
+
+    def _stop_leading(self, why: str) -> None:
+        leading = self._leading
         self._runtime.registry.tape = self._leading = None
+        if leading is None:
+            return
+        if leading.recorder:
+            leading.recorder.end(why)
+        else:
+            leading.leader.close()
 
     # ------------------------------------------------------------------------------ threads of the link
 

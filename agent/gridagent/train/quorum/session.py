@@ -21,6 +21,7 @@ from gridagent.train.data.loaders import unwrapped
 from gridagent.train.data.loops import Loops
 from gridagent.train.errors import SessionError
 from gridagent.train.exit import close_at_exit, note_end, requeue
+from gridagent.train.guard import Guard
 from gridagent.train.output_guard import OUTPUTS, Protected
 from gridagent.train.quorum import eligibility, membership, record, without_agent
 from gridagent.train.quorum.agreement import Rules
@@ -46,7 +47,7 @@ _LINGER_S, _LINGER_STEPS = 60.0, 10
 class QuorumSession:
     """One rank's membership in a job with quorum steps. Raises `SessionError` for what they rule out."""
 
-    epoch = first_epoch = 0
+    generation = epoch = first_epoch = 0  #: there are no handovers
 
     def __init__(self, state: RankState) -> None:
         settings = membership.settings_of(os.environ)
@@ -55,7 +56,7 @@ class QuorumSession:
         self.rank, self.world_size = runtime.rank, runtime.world_size
         self.job, self.tenant = runtime.job, runtime.tenant
         self._callbacks: list[Callable[[], None]] = []
-        self._final_digests: dict[str, str] | None = None
+        self._final_digests: dict[str, str] | None = None  #: None until it is closed
         supervisors = self._join(settings)
         self._stepping = Stepping(runtime, Replica(self._mesh, self._voter or self._replay), self._watch)
         self._mesh.services["state"] = self._stepping.shared.serve
@@ -149,7 +150,7 @@ class QuorumSession:
     def _close_if_clean(self, pid: int) -> None:
         """Slower replicas need the final state. Python sets `last_value` for an uncaught exception."""
         if pid == os.getpid() and not hasattr(sys, "last_value"):
-            self.close()
+            self.finish()
 
     def hello(self) -> wire.Hello:
         return self._reporting.hello(self._watch.status)
@@ -265,12 +266,20 @@ class QuorumSession:
 
     def close(self) -> dict[str, str]:
         """Give slower replicas the final state, and return its digests."""
+        self.finish(with_digests=True)
+        return self._final_digests or {}
+
+    def finish(self, *, with_digests: bool = False) -> None:
+        """Give slower replicas the final state. Digests are optional, since they read all of it."""
         if self._final_digests is not None:
-            return self._final_digests
+            return
         self._begin()
         self._watch.stop()
-        self._final_digests = digests(self._stepping.shared.entries())
-        del self._final_digests["rng"]
+        self._final_digests = {}
+        if with_digests:
+            with Guard("digest of the final state"):
+                self._final_digests = digests(self._stepping.shared.entries())
+                del self._final_digests["rng"]
         self._mesh.close(_LINGER_S + _LINGER_STEPS * max(self._reporting.step_times_s, default=0.0))
         if self._mesh.is_outrun():  # it must neither count as finished nor save its state as the final one
             if sys.exc_info()[1]:
@@ -291,7 +300,6 @@ class QuorumSession:
                 wire.Farewell(reason="finished", step=self.step, digests=self._final_digests)
             )
         CONTEXT.session = None
-        return self._final_digests
 
     def _begin(self) -> None:
         if self._stepping.has_begun:

@@ -28,6 +28,7 @@ from gridagent.host.memory import MemoryClaim
 from gridagent.local.agent_link import Link, LinkError
 from gridagent.train import device
 from gridagent.train.costs import CostMeter, Stopwatch
+from gridagent.train.guard import Guard
 from gridagent.train.replication import splitting
 from gridagent.train.replication.agreement import Agreement, Proposal
 from gridagent.train.replication.host_copy import HostCopy, TornError
@@ -84,6 +85,9 @@ class Snapshots:
         self._storing: threading.Thread | None = None
         self._pause = Stopwatch()  #: what the last snapshot has cost the training thread
         self._tried_epoch = self._stored_epoch = -1  #: the generations of the last try and the last success
+        #: An error is reported in `last_error`, and the next snapshot is tried all the same.
+        self.guard = Guard("snapshot", self._set_error, logs=False)
+        self._meetings = Guard("agreement on snapshots", self._leave_meetings)
 
     @property
     def are_taken(self) -> bool:
@@ -126,10 +130,12 @@ class Snapshots:
         runtime, replication = self._runtime, self.replication
         if self._agreement.epoch != runtime.epoch:
             self._agreement = Agreement(runtime)
+        can_meet = can_meet and not self._meetings.failure
         needs_meetings = can_meet and replication is not None and replication.cadence.is_budgeted
         takes_part = needs_meetings or self._agreement.has_begun
-        if takes_part and self._agreement.is_due(replication.series if replication else ""):
-            self._meet(replication if needs_meetings else None, is_healthy, may_go_back, may_send_once)
+        with self._meetings:
+            if takes_part and self._agreement.is_due(replication.series if replication else ""):
+                self._meet(replication if needs_meetings else None, is_healthy, may_go_back, may_send_once)
         if replication is None or (needs_meetings and self._agreement.has_begun):
             return
         if is_healthy and not runtime.step % replication.cadence.memory_steps:
@@ -143,77 +149,116 @@ class Snapshots:
         before = (self.goes_back, self.sends_once)
         own = Proposal(False, False, False, runtime.step + self._agreement.quiet_steps())
         if replication is not None:
-            every = replication.cadence.memory_steps
-            # A new generation has ranks on other nodes, and the ranks' costs are not measured yet.
-            is_due = is_healthy and (self._tried_epoch != runtime.epoch or not runtime.step % every)
-            if is_due:  # so all have stored the last one before anybody drops the one before
-                self.wait_for_copy()
-            is_stored = self._stored_epoch == runtime.epoch and not self.last_error
-            own = Proposal(
-                takes_snapshot=is_due,
-                goes_back=replication.cadence.goes_back and may_go_back and is_stored,
-                sends_once=may_go_back and is_stored and may_send_once,
-                next_step=min(own.next_step, (runtime.step // every + 1) * every),
-            )
+            with self.guard:  # the others wait for this rank, even if it has nothing to propose
+                own = self._proposal(replication, own.next_step, is_healthy, may_go_back, may_send_once)
         agreed = self._agreement.meet(own)
         if agreed and agreed.takes_snapshot and replication is not None:
             self._take(replication, is_agreed=True)
         if (self.goes_back, self.sends_once) != before:
             runtime.send_hello()
 
+    def _proposal(
+        self,
+        replication: wire.Replication,
+        latest_step: int,
+        is_healthy: bool,
+        may_go_back: bool,
+        may_send_once: bool,
+    ) -> Proposal:
+        runtime = self._runtime
+        every = replication.cadence.memory_steps
+        # A new generation has ranks on other nodes, and the ranks' costs are not measured yet.
+        is_due = is_healthy and (self._tried_epoch != runtime.epoch or not runtime.step % every)
+        if is_due:  # so all have stored the last one before anybody drops the one before
+            self.wait_for_copy()
+        is_stored = self._stored_epoch == runtime.epoch and not self.last_error
+        return Proposal(
+            takes_snapshot=is_due,
+            goes_back=replication.cadence.goes_back and may_go_back and is_stored,
+            sends_once=may_go_back and is_stored and may_send_once,
+            next_step=min(latest_step, (runtime.step // every + 1) * every),
+        )
+
+    def _leave_meetings(self, why: str) -> None:
+        """Abort the next step on all ranks, since they may be waiting for this one in a meeting.
+
+        In later generations this rank stays away, so that the job keeps its votes.
+        """
+        self._runtime.registry.tolerate_failures().fail(
+            f"the meeting before step {self._runtime.step}: {why}"
+        )
+
     def _take(self, replication: wire.Replication, *, is_agreed: bool) -> None:
-        runtime, began_s = self._runtime, time.monotonic()
+        """Begin a snapshot. If it `is_agreed`, all ranks call this together."""
+        runtime = self._runtime
+        began_s = time.monotonic()
         taken = wire.Snapshot(replication.series, runtime.rank, runtime.epoch, runtime.step)
-        self._tried_epoch = runtime.epoch if is_agreed else self._tried_epoch
-        self._pause = Stopwatch()
+        if is_agreed:
+            self._tried_epoch = runtime.epoch
+        may_split = is_agreed and not runtime.absent
         making_room = threading.Thread(target=self._make_room, args=(taken,), daemon=True)
-        making_room.start()
-        with self._pause:
-            try:
-                entries, split = self._own_entries(may_split=is_agreed and not runtime.absent)
-                MemoryClaim(sum(entry.nbytes for entry in entries), "a snapshot")
-                self._host_copy = copy = HostCopy(entries, overlaps=self._can_overlap())
-            except Exception as error:  # memory is full, or a registered object's own code fails
-                self._set_error(str(error))
-                return
-
-        def store() -> None:
-            making_room.join()
-            self._store(replication, taken, copy, split, began_s)
-
-        self._storing = threading.Thread(target=store, name="gridagent-snapshot", daemon=True)
-        self._storing.start()
-
-    def _own_entries(self, *, may_split: bool) -> tuple[list[StateEntry], Split]:
-        """Return the live entries that this rank stores. With `may_split`, all ranks call this together."""
-        state = self._runtime.state
+        self._pause = Stopwatch()
+        entries: list[StateEntry] | None = None
         checksums = [secrets.randbits(63) for _ in splitting.CATEGORIES]  # equal to nobody's
-        try:
-            if self.goes_back:  # the steps have not looked
-                state.variables.look_closely()
-            else:
-                state.variables.note_hidden_writes()
-            entries = partial.live_inventory(state)
-            if may_split:
-                checksums = splitting.checksums(entries)
-        finally:
+        with self._pause:
+            with self.guard:
+                making_room.start()
+                live = self._live_entries()
+                if may_split:
+                    checksums = splitting.checksums(live)
+                entries = live
             checksums_by_rank = self._agreement.gather(checksums) if may_split else []
-        if may_split and not checksums_by_rank:  # the other ranks may count on this one's part
-            raise StateError("a rank was lost as the snapshot began")
+        if entries is None:
+            return
+
+        def store(copy: HostCopy, split: Split) -> None:
+            with self.guard:
+                making_room.join()
+                self._store(replication, taken, copy, split, began_s)
+            copy.is_done.set()  # also after an error, since the next update waits for it
+
+        with self.guard:
+            if may_split and not checksums_by_rank:  # the other ranks may count on this one's part
+                raise StateError("a rank was lost as the snapshot began")
+            with self._pause:
+                copy, split = self._copy_own_part(entries, checksums_by_rank)
+            storing = threading.Thread(
+                target=store, args=(copy, split), name="gridagent-snapshot", daemon=True
+            )
+            storing.start()
+            # Only now, since the next update would wait forever for a thread that has not started.
+            self._host_copy = copy
+            self._storing = storing
+
+    def _live_entries(self) -> list[StateEntry]:
+        state = self._runtime.state
+        if self.goes_back:  # the steps have not looked
+            state.variables.look_closely()
+        else:
+            state.variables.note_hidden_writes()
+        return partial.live_inventory(state)
+
+    def _copy_own_part(
+        self, entries: list[StateEntry], checksums_by_rank: list[list[int]]
+    ) -> tuple[HostCopy, Split]:
+        """Begin to copy the entries that no other rank stores."""
         split = splitting.split(entries, self._runtime.rank, checksums_by_rank)
         elsewhere = set(split.elsewhere)
-        return [entry for entry in entries if entry.name not in elsewhere], split
+        own = [entry for entry in entries if entry.name not in elsewhere]
+        MemoryClaim(sum(entry.nbytes for entry in own), "a snapshot")
+        return HostCopy(own, overlaps=self._can_overlap()), split
 
     def _can_overlap(self) -> bool:
         """An engine, or a wrapper around the optimizer, may write its state before any hook is called."""
         if self._may_overlap is None:
             state = self._runtime.state
             self._may_overlap = not (state.engines or wrapper_optimizer(state))
+            hook = self.guard.around(self.wait_for_host_copy)
             for optimizer in state.optimizers.values() if self._may_overlap else ():
-                self._hooks.enter_context(optimizer.register_step_pre_hook(self.wait_for_host_copy))
+                self._hooks.enter_context(optimizer.register_step_pre_hook(hook))
         return self._may_overlap
 
-    def wait_for_host_copy(self, *_: Any) -> None:
+    def wait_for_host_copy(self) -> None:
         """Wait until no snapshot reads the live state any more."""
         if (copy := self._host_copy) is not None:
             with self._pause:
@@ -223,7 +268,8 @@ class Snapshots:
     def before_update(self) -> None:
         """Wait for the last snapshot, unless it may overlap further steps."""
         if self._storing is not None and not ((order := self.replication) and order.cadence.overlaps):
-            self.wait_for_copy()
+            with self.guard:
+                self.wait_for_copy()
 
     def wait_for_copy(self) -> None:
         """Wait until the buddy has the last snapshot, or storing it has failed."""
