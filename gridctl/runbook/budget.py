@@ -3,6 +3,7 @@
 import math
 
 from gridagent.wire import Cadence, Costs
+from gridagent.wire.protection import RecoveryMode, mode_of
 from gridctl.model.fleet import ACTIVE_STATES, Job
 from gridctl.model.recovery.budget import KillLoss, Overhead
 from gridctl.model.recovery.protection import Interval, Wanted
@@ -14,11 +15,24 @@ _KEEP_UNDO_SHARE, _RESUME_UNDO_SHARE = 0.5, 0.35
 _MEASURED_SHARE = 0.8
 #: Snapshots and checkpoints get at least this share of the budget, however much the steps take.
 _SAVING_SHARE_MIN = 0.2
+#: Ranks differ only while a report is on its way, or a new rank has not begun a step. The first here counts.
+_PRECEDENCE = (
+    RecoveryMode.QUORUM,
+    RecoveryMode.SNAPSHOT,
+    RecoveryMode.REPLICA_ELSE_SNAPSHOT,
+    RecoveryMode.REPLICA,
+    RecoveryMode.RESTART,
+)
 
 
 def step_s(job: Job) -> float:
     """Return the job's step time; 0 before its first step."""
     return max(rank.step_s_median for rank in job.ranks)
+
+
+def job_mode(job: Job) -> RecoveryMode:
+    """Return the mode that the job's ranks report."""
+    return min((mode_of(rank.protection) for rank in job.ranks), key=_PRECEDENCE.index)
 
 
 def can_follow(job: Job) -> bool:
@@ -78,7 +92,7 @@ def overhead(job: Job, budget: float, snapshots_wanted: Wanted | None) -> Overhe
         stall_s = max(saving.stall_s for rank in job.ranks if (saving := rank.protection.saving))
         checkpoints = stall_s / (schedule.every_s or schedule.every_steps * each_s)
     obstacle = _why_votes_stay(job, snapshots_wanted)
-    has_votes = not any(rank.protection.goes_back for rank in job.ranks)
+    has_votes = job_mode(job).has_votes
     is_leaving = bool(budget) and should_go_back(job, budget, replica_is_disproved=False)
     return Overhead(
         steps=in_step_s / each_s,
@@ -102,12 +116,11 @@ def _why_votes_stay(job: Job, snapshots_wanted: Wanted | None) -> str:
 
 def kill_loss(job: Job) -> KillLoss | None:
     """Return what the death of a rank without a standby would lose; None if the job cannot go on live."""
-    if not job.attempts:
+    mode = job_mode(job)
+    if mode in (RecoveryMode.RESTART, RecoveryMode.QUORUM):
         return None
-    if not is_sharded(job) and not any(rank.protection.goes_back for rank in job.ranks):
-        return KillLoss(
-            source="replica", update_goes_back=any(rank.protection.sends_once for rank in job.ranks)
-        )
+    if mode.has_votes and not is_sharded(job):
+        return KillLoss(source="replica", update_goes_back=mode is RecoveryMode.REPLICA_ELSE_SNAPSHOT)
     if job.replication is None or not (each_s := step_s(job)):
         return None
     steps = job.replication.cadence.memory_steps

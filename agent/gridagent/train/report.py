@@ -7,6 +7,7 @@ import sys
 from collections.abc import Iterator, Sequence
 
 from gridagent import wire
+from gridagent.common.notice import print_notice
 from gridagent.local.environment import resumes_by_itself
 from gridagent.train import allocator, device, gpu_choice
 from gridagent.train.collectives.own_connections import library_in_use
@@ -18,10 +19,12 @@ from gridagent.train.replication.reconstruct import donor_blocker, variable_doub
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.hashes import known_hashes
 from gridagent.train.state.inventory import CATEGORIES, StateError, inventory_digest
+from gridagent.train.step.mode import AGREED_MODES, Choice
 from gridagent.train.step.rebalance import Rebalancer
 from gridagent.train.transport.negotiation import job_backend
 from gridagent.train.variables import variables
 from gridagent.train.variables.records import Stuck
+from gridagent.wire.protection import RecoveryMode, mode_phrase
 
 _NOT_FINAL = (
     "rank {rank} did not report the end of its last step: variables that the script changes after the"
@@ -175,6 +178,24 @@ class StructureWatch:
             self._runtime.send_hello()
 
 
+class ModeWatch:
+    """Tells the agent, and the job's log, when the mode of recovery is first known or has changed."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        self._runtime = runtime
+        self._last: Choice | None = None
+
+    def step_ended(self, choice: Choice | None, *, speaks_for_job: bool) -> None:
+        """Report `choice` if it is new. Only the rank that `speaks_for_job` prints it."""
+        last = self._last
+        if choice is None or choice == last:
+            return
+        self._last = choice
+        self._runtime.send_hello()
+        if speaks_for_job and (last is None or last.mode is not choice.mode):
+            print_notice(f"if a rank dies, {mode_phrase(choice.mode)} ({choice.reason})")
+
+
 def structure_of(runtime: Runtime) -> str:
     """Return a digest that changes when a proof has become outdated."""
     state, registry = runtime.state, runtime.registry
@@ -194,8 +215,10 @@ def build_hello(parts: Parts, portion: int) -> wire.Hello:
     attempts, follower = parts.attempts, parts.standbys.follower
     # A rank that is applying a last step before its recovery counts as blocked.
     blocked = attempts.is_aborted or (attempts.broken and runtime.mailbox.stop_at >= 0)
+    choice = parts.snapshots.choice
+    mode = choice.mode if choice else None
     # A rank that relies on snapshots may lack its peer's state, but has the recording that a spare needs.
-    relies_on_snapshots = attempts.goes_back or parts.snapshots.sends_once
+    relies_on_snapshots = attempts.mode in AGREED_MODES or mode in AGREED_MODES
     ward = attempts.buddy_exchange.ring.peer if relies_on_snapshots else attempts.buddy_exchange.peer_rank
     return wire.Hello(
         role="rank" if runtime.is_owner or runtime.frozen or runtime.resuming else "spare",
@@ -243,8 +266,10 @@ def build_hello(parts: Parts, portion: int) -> wire.Hello:
             bad_loss=parts.losses.bad_loss,
             skips=runtime.skips,
             must_go_back=attempts.must_go_back if attempts.is_aborted else "",
-            goes_back=parts.snapshots.goes_back,
-            sends_once=parts.snapshots.sends_once,
+            mode=mode.value if mode else "",
+            mode_reason=choice.reason if choice else "",
+            goes_back=mode is RecoveryMode.SNAPSHOT,
+            sends_once=mode in AGREED_MODES,
             aborted_step=attempts.probe.compared,
             costs=parts.meter.costs,
         ),

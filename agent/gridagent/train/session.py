@@ -62,12 +62,13 @@ from gridagent.train.proof.proving import Proofs
 from gridagent.train.quorum.eligibility import refuse
 from gridagent.train.rehearsal.tracer import tracer_for
 from gridagent.train.replication.snapshots import Snapshots, diverged_entry
-from gridagent.train.report import StructureWatch, build_hello, describe
+from gridagent.train.report import ModeWatch, StructureWatch, build_hello, describe
 from gridagent.train.resizing import Resizing
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import RankState, digests
 from gridagent.train.step.attempt import Attempts
 from gridagent.train.step.fsdp import fully_sharded
+from gridagent.train.step.mode import RankFacts
 from gridagent.train.step.rebalance import Rebalancer
 from gridagent.train.step.shrink import Shares
 from gridagent.train.step.skips import Skips
@@ -76,6 +77,7 @@ from gridagent.train.supervisors import REPORTER
 from gridagent.train.support import untested
 from gridagent.train.warm_up import WarmUp
 from gridagent.wire import levels
+from gridagent.wire.protection import RecoveryMode
 from gridagent.wire.sizes import SizeLimits
 
 _log = logging.getLogger("gridagent.train")
@@ -180,6 +182,7 @@ class Session:
             runtime, self.feeds, self.attempts, self.standbys.check_loaders, lambda: CONTEXT.session is None
         )
         self._structure = StructureWatch(runtime, self.proofs)
+        self._modes = ModeWatch(runtime)
         if CONTEXT.last_run:
             self.saver.status, self.saver.taken = CONTEXT.last_run.checkpoints
         self._is_unsaved_run = bool(self.saver.status and self.saver.status.order.schedule.every_steps)
@@ -551,7 +554,7 @@ class Session:
                 variables.step_ended(looks=False)
                 return
             variables.effort = _EFFORT_WITH_BUDGET if self.snapshots.is_budgeted else 1.0
-            has_looked = variables.step_ended(looks=not self.attempts.goes_back)
+            has_looked = variables.step_ended(looks=self.attempts.mode is not RecoveryMode.SNAPSHOT)
             self._structure.step_ended(has_looked=has_looked)
 
     def _protect(self, loss: float | None, step_s: float) -> None:
@@ -575,18 +578,18 @@ class Session:
 
     def _measure_and_take_snapshot(self) -> None:
         attempts = self.attempts
-        obstacle = self._why_votes_are_needed()
+        facts = RankFacts(
+            why_no_attempts=attempts.why_not_enabled,
+            why_votes=self._why_votes_are_needed(),
+            why_waits_for_buddy=attempts.why_it_waits_for_buddy(),
+            is_sharded=attempts.buddy_exchange.sharded,
+        )
         with self._reporting:
-            self._meter.step_ended(
-                can_be_undone=attempts.enabled and not attempts.goes_back, obstacle=obstacle
-            )
+            self._meter.step_ended(can_be_undone=attempts.mode.has_votes, obstacle=facts.why_votes)
         with self.snapshots.guard:
-            self.snapshots.step_ended(
-                can_meet=attempts.enabled,
-                is_healthy=self._losses.bad_loss is None,
-                may_go_back=not obstacle,
-                may_send_once=attempts.may_send_once,
-            )
+            self.snapshots.step_ended(facts, is_healthy=self._losses.bad_loss is None)
+        with self._reporting:
+            self._modes.step_ended(self.snapshots.choice, speaks_for_job=0 in self.ranks)
 
     def _why_votes_are_needed(self) -> str:
         if self.standbys.leader is not None:

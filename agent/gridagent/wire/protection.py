@@ -1,5 +1,6 @@
 """Messages about what preserves a rank's state if its process dies: hot standbys and snapshots."""
 
+import enum
 from typing import Annotated
 
 import msgspec
@@ -15,6 +16,36 @@ from gridagent.wire.sizes import Sizes
 TIERS = ("memory", "disk", "remote")
 #: A rank knows its usual loss after the first of these, and a spike has lasted after the second.
 BASELINE_STEPS, SPIKE_STEPS = 20, 20
+
+
+class RecoveryMode(enum.Enum):
+    """How a job goes on after the death of a rank. `gridagent.train.step.mode` chooses it."""
+
+    RESTART = "restart"  #: the ranks cannot wait for a replacement
+    SNAPSHOT = "snapshot"  #: they wait, but keep nothing to undo a step with
+    REPLICA_ELSE_SNAPSHOT = "replica_else_snapshot"  #: they vote, and send their state only after the update
+    REPLICA = "replica"  #: they vote, and each buddy has its peer's state by then
+    QUORUM = "quorum"  #: the other replicas do not wait
+
+    @property
+    def has_votes(self) -> bool:
+        """Whether the ranks vote on each step, and can undo it."""
+        return self in (RecoveryMode.REPLICA, RecoveryMode.REPLICA_ELSE_SNAPSHOT)
+
+
+_MODE_NAMES = frozenset(mode.value for mode in RecoveryMode)
+_MODE_PHRASES = {
+    RecoveryMode.RESTART: "the job must restart from a checkpoint",
+    RecoveryMode.SNAPSHOT: "all ranks go back to a snapshot",
+    RecoveryMode.REPLICA_ELSE_SNAPSHOT: "the step is repeated; in an update, all ranks go back to a snapshot",
+    RecoveryMode.REPLICA: "the step is repeated",
+    RecoveryMode.QUORUM: "the other replicas train on",
+}
+
+
+def mode_phrase(mode: RecoveryMode) -> str:
+    """Return the words that complete "If a rank dies, ..."."""
+    return _MODE_PHRASES[mode]
 
 
 class Cadence(Message):
@@ -168,17 +199,34 @@ class Protection(Message):
     bad_loss: BadLoss | None = None
     skips: list[int] | None = None  #: steps whose update it drops; None: it or its agent is too old to
     must_go_back: str = ""  #: while it is blocked in an aborted step: why only a snapshot can recover the job
-    goes_back: bool = False  #: all ranks follow `Cadence.goes_back` now
-    sends_once: bool = False  #: a death during the update takes the job back to a snapshot
+    goes_back: bool = False  #: for older readers: `mode` is snapshot
+    sends_once: bool = False  #: for older readers: `mode` is snapshot or replica_else_snapshot
     aborted_step: AbortedStep | None = None  #: the last that it could compare
     costs: Costs | None = None  #: None: it or its agent is too old to follow a budget
     converts: bool = False  #: it and its agent can write a snapshot as a checkpoint's shard
     level: str = ""  #: one of `levels.LEVELS`; "": it or its agent is too old to say
+    mode: str = ""  #: a `RecoveryMode`; "": no step has ended yet, or a release is too old. See `mode_of`.
+    mode_reason: str = ""
 
     @property
     def is_live(self) -> bool:
         """Whether the rank has a session at the level `live`, which spares, snapshots and proofs need."""
         return not self.sessionless and self.level in ("", LIVE)
+
+
+def mode_of(protection: Protection) -> RecoveryMode:
+    """Return the mode that a rank reports. If it names none that we know, its other fields tell it."""
+    if protection.mode in _MODE_NAMES:
+        return RecoveryMode(protection.mode)
+    if protection.quorum:
+        return RecoveryMode.QUORUM
+    if not protection.attempts:
+        return RecoveryMode.RESTART
+    if protection.goes_back:
+        return RecoveryMode.SNAPSHOT
+    if protection.sends_once:
+        return RecoveryMode.REPLICA_ELSE_SNAPSHOT
+    return RecoveryMode.REPLICA
 
 
 class Following(Message):

@@ -47,6 +47,8 @@ def killed(machine: Workstation, kind: str, *, votes: bool = True, **policy: str
     wait_for("the kind of recovery", lambda: protection(machine).get("goes_back", False) != votes)
     if "budget" in policy:
         wait_for("the ranks send once", lambda: protection(machine).get("sends_once"))
+        assert protection(machine)["mode"] == "replica_else_snapshot"
+        machine.launchers[0].says("if a rank dies, the step is repeated; in an update, all ranks go back")
         assert "during an update, the steps since" in " ".join(machine.do("jobs", "train").split())
     (machine.folder / "out" / "kill").touch()
     (machine.folder / "at").write_text(str(training.step() // 10 * 10 + 35))

@@ -51,8 +51,12 @@ def test_a_kill_goes_back_to_a_checkpoint_and_sigterm_loses_no_step(machine, tmp
     wait_until_checkpoints_are_on(machine)
     wait_for("a checkpoint", lambda: all(one["saving"].get("step", -1) > 0 for one in protections(machine)))
     for one in protections(machine):
-        assert one["level"] == "checkpoint"
+        assert (one["level"], one["mode"]) == ("checkpoint", "restart")
         assert (one["attempts"], one["replication"], one["structure"]) == (False, None, "")
+    assert (
+        launcher.log.count("the job must restart from a checkpoint (the job runs at the level checkpoint)")
+        == 1
+    )
     assert "level checkpoint" in machine.gridctl("snapshot", "train", "--every=5", *AGREED).stderr
 
     first = training.pid(0)

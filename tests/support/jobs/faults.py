@@ -89,7 +89,8 @@ class Fault:
             case "vote":
                 memory.exchange = self.around(memory.exchange, before=False)  # type: ignore[method-assign]
             case "voted":
-                attempts._try_vote = self.spoil(attempts._try_vote)  # type: ignore[method-assign]
+                voting = attempts._voting_steps
+                voting._try_vote = self.spoil(voting._try_vote)  # type: ignore[method-assign]
             case "tail":
                 optimizer.register_step_post_hook(self.hook)
             case _:
@@ -138,9 +139,9 @@ class Fault:
 
         return call
 
-    def spoil(self, function: Callable[[], str]) -> Callable[[], str]:
-        def call() -> str:
-            why = function()
+    def spoil(self, function: Callable[..., str]) -> Callable[..., str]:
+        def call(*args: Any) -> str:
+            why = function(*args)
             if self.now():
                 self.done.touch()
                 if self.act == "kill":

@@ -155,7 +155,7 @@ class Run:
             "modules": functools.partial(earlier.set_objects, dict(unwrap(model).named_modules())),
             "globals": lambda changed: earlier.set_globals(session.state.variables.objects(), changed),
         }
-        session.attempts.restarts = True
+        session.attempts.adapter_repeats_step = True
         session.restored, session.starting = self._on_restore, self._take_over
         self._takeovers = session.takeovers
         self._wrapped = contextlib.ExitStack()

@@ -258,7 +258,7 @@ def _copy_snapshot(loaded: dict[str, StateEntry], state: RankState) -> dict[str,
 
 def _check_between(runtime: Runtime, attempts: Attempts, order: wire.HandoverJoin) -> None:
     """Raise `HandoverError` if this rank could not repeat the code between two steps with the others."""
-    if order.back_to and attempts.blocked_between and not attempts.restarts:
+    if order.back_to and attempts.blocked_between and not attempts.adapter_repeats_step:
         raise HandoverError(
             f"rank {runtime.rank} is blocked in a collective between two steps and cannot roll back"
             " to a snapshot from there: requeue the job"

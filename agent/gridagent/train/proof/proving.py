@@ -37,6 +37,7 @@ from gridagent.train.transport.interface import Transport
 from gridagent.train.transport.pieces import TransferError
 from gridagent.train.variables.variables import describe
 from gridagent.wire.proof import Proof, Prove, delay_steps
+from gridagent.wire.protection import RecoveryMode
 
 PURPOSE = "proof"
 _POLL_S = 0.01
@@ -160,7 +161,9 @@ class Proofs:
         source, target = order.members
         until_s = time.monotonic() + _left_s(order)
         if self._runtime.identity.session_id == order.donor:
-            self._wait(lambda: order.handover in self._rebuilt or self._attempts.goes_back, order)
+            self._wait(
+                lambda: order.handover in self._rebuilt or self._attempts.mode is RecoveryMode.SNAPSHOT, order
+            )
             return wire.plain(
                 self._rebuilt.get(order.handover, Proof(no_replica="the rank sent no checksums"))
             )
@@ -322,6 +325,4 @@ def rebuild_peer(runtime: Runtime, attempts: Attempts) -> Proof:
 
 def why_no_recovery(attempts: Attempts) -> str:
     """Return why this rank could not repeat its step after a peer's death; "" if it could."""
-    if not attempts.enabled:
-        return attempts.disabled_reason or "its steps do not run within session.attempt()"
-    return attempts.known_blocker
+    return attempts.why_not_enabled or attempts.known_blocker

@@ -15,6 +15,8 @@ from gridagent.train.quorum.membership import admit
 from gridagent.train.quorum.mesh import Mesh
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import StateEntry, inventory_digest
+from gridagent.train.step.mode import RankFacts, choose_mode
+from gridagent.wire.protection import RecoveryMode
 from gridagent.wire.quorum import QUORUM_STEPS, Admit, QuorumStatus
 
 _REFUSED = ("open", "join", "cut", "shadow", "startup", "replicate", "portions", "checkpoint", "interrupt")
@@ -48,11 +50,18 @@ class Reporting:
         }
 
     def hello(self, status: QuorumStatus) -> wire.Hello:
+        choice = choose_mode(RecoveryMode.QUORUM, RankFacts())
         return wire.Hello(
             **self._identity(),
             session=self._runtime.identity.session_id,
             state="standing" if status.stalled else "training",
-            protection=wire.Protection(tenant=self._runtime.tenant, quorum=status),
+            protection=wire.Protection(
+                tenant=self._runtime.tenant,
+                quorum=status,
+                level=self._runtime.level,
+                mode=choice.mode.value,
+                mode_reason=choice.reason,
+            ),
             seat=self._runtime.identity.seat,
             program=self._runtime.identity.program,
             roots=self._runtime.identity.roots,

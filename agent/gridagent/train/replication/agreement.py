@@ -1,4 +1,4 @@
-"""Let all ranks of a generation agree on when to take a snapshot, and on whether to do without votes.
+"""Let all ranks of a generation agree on when to take a snapshot, and on the mode of recovery.
 
 Orders reach the ranks at different times, but all must change their collectives at the same step. So every
 generation begins with votes. Each rank counts itself in the job's store once it has its order, and the last
@@ -6,6 +6,7 @@ one names the first boundary for a meeting. A meeting is one small all-reduce, w
 A process of an earlier release never counts itself, so that its job keeps its votes.
 """
 
+import itertools
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -18,6 +19,8 @@ from gridagent.train.collectives.failures import CollectiveError
 from gridagent.train.job_store import job_store
 from gridagent.train.runtime import Runtime
 from gridagent.train.step.buddy_exchange import world_call
+from gridagent.train.step.mode import AGREED_MODES, Choice
+from gridagent.wire.protection import RecoveryMode
 
 #: A new order or a new standby takes effect within this time, unless meetings would cost more than the share.
 _APART_S, _COST_SHARE = 5.0, 0.0005
@@ -28,8 +31,7 @@ class Proposal:
     """What one rank wants at a meeting. The outcome is what all want."""
 
     takes_snapshot: bool  #: at this boundary
-    goes_back: bool  #: from now on, a death takes the job back to a snapshot
-    sends_once: bool  #: from now on, that holds at least for a death during the update
+    modes: frozenset[RecoveryMode]  #: those of `AGREED_MODES` that may hold from now on
     next_step: int  #: the boundary of the next meeting, at the latest
 
 
@@ -41,8 +43,7 @@ class Agreement:
 
     def __init__(self, runtime: Runtime) -> None:
         self.epoch = runtime.epoch
-        self.goes_back = False
-        self.sends_once = False
+        self.choice: Choice | None = None  #: what has followed from the last meeting
         self._runtime = runtime
         self._key = ""  #: in the store, once this rank has counted itself
         self._next_step: int | None = None
@@ -70,19 +71,17 @@ class Agreement:
     def meet(self, own: Proposal) -> Proposal | None:
         """Return what all ranks want; None if one of them is gone."""
         began_s = time.monotonic()
-        values = torch.tensor(
-            [own.takes_snapshot, own.goes_back, own.sends_once, own.next_step], device="cpu"
-        )
+        accepts = [mode in own.modes for mode in AGREED_MODES]
+        values = torch.tensor([own.takes_snapshot, *accepts, own.next_step], device="cpu")
         options: Any = dist.AllreduceOptions()
         options.reduceOp = dist.ReduceOp.MIN
         if not self._guarded(lambda: world_call("allreduce", [values], options).wait()):
             return None
-        takes_snapshot, goes_back, sends_once, self._next_step = values.tolist()
-        self.goes_back = bool(goes_back)
-        self.sends_once = bool(sends_once)
+        takes_snapshot, *accepts, self._next_step = values.tolist()
+        modes = frozenset(itertools.compress(AGREED_MODES, accepts))
         self._last_meeting = (self._runtime.step, time.monotonic())
         self._shortest_s = min(self._shortest_s, time.monotonic() - began_s)
-        return Proposal(bool(takes_snapshot), self.goes_back, self.sends_once, self._next_step)
+        return Proposal(bool(takes_snapshot), modes, self._next_step)
 
     def gather(self, values: list[int]) -> list[list[int]]:
         """After `meet`, return these values of every rank; nothing if one of them is gone."""

@@ -13,6 +13,7 @@ import secrets
 import threading
 import time
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 from io import FileIO
 from pathlib import Path
 from typing import Any, BinaryIO, Literal
@@ -37,10 +38,11 @@ from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import StateEntry, StateError, digests
 from gridagent.train.state.shares import SHARES, unpack_shares
 from gridagent.train.step.eligibility import wrapper_optimizer
+from gridagent.train.step.mode import Choice, RankFacts, acceptable_modes, choose_mode, wanted_mode
 from gridagent.train.transport import partial
 from gridagent.train.transport.encrypted import FRAME_BYTES_MAX, Buffer
 from gridagent.train.transport.partial import Head
-from gridagent.wire.protection import EscrowKey, SnapshotKey
+from gridagent.wire.protection import EscrowKey, RecoveryMode, SnapshotKey
 
 _log = logging.getLogger("gridagent.train")
 #: An unresponsive agent blocks training for this many seconds, plus one per this many bytes.
@@ -79,6 +81,7 @@ class Snapshots:
         self._folder = Path()
         self._keys = snapshot_file.WriterKeys()
         self._agreement = Agreement(runtime)
+        self._facts: RankFacts | None = None  #: as of the last step
         self._hooks = contextlib.ExitStack()
         self._may_overlap: bool | None = None  #: None until the optimizers have our hooks
         self._host_copy: HostCopy | None = None
@@ -95,14 +98,24 @@ class Snapshots:
         return self.replication is not None
 
     @property
-    def goes_back(self) -> bool:
-        """Whether all ranks have agreed that snapshots are the job's only live recovery."""
-        return self._agreement.goes_back and self._agreement.epoch == self._runtime.epoch
+    def agreed_mode(self) -> RecoveryMode:
+        """The mode in which all ranks run their attempts. Each generation begins with `REPLICA`."""
+        agreed = self._agreed_choice()
+        return agreed.mode if agreed else RecoveryMode.REPLICA
 
     @property
-    def sends_once(self) -> bool:
-        """Whether all ranks have agreed to send their buddy state only at the end of a step."""
-        return self._agreement.sends_once and self._agreement.epoch == self._runtime.epoch
+    def choice(self) -> Choice | None:
+        """How the job recovers now, and why; None until this process has ended a step as its rank."""
+        if (facts := self._facts) is None:
+            return None
+        if not facts.why_no_attempts and (agreed := self._agreed_choice()):
+            return agreed
+        replication = self.replication
+        return choose_mode(wanted_mode(replication.cadence if replication else None), facts)
+
+    def _agreed_choice(self) -> Choice | None:
+        agreement = self._agreement
+        return agreement.choice if agreement.epoch == self._runtime.epoch else None
 
     @property
     def is_budgeted(self) -> bool:
@@ -118,66 +131,50 @@ class Snapshots:
         self._runtime.send_hello()
         return {}
 
-    def step_ended(self, *, can_meet: bool, is_healthy: bool, may_go_back: bool, may_send_once: bool) -> None:
-        """Take a snapshot if one is due after this step. Runs in the training thread.
+    def step_ended(self, facts: RankFacts, *, is_healthy: bool) -> None:
+        """Meet the other ranks, and take a snapshot, if either is due. Runs in the training thread.
 
         Args:
-            can_meet: the rank's steps are attempts, so that it survives a failed collective.
+            facts: those about the rank's steps. Only a rank with attempts survives a failed meeting.
             is_healthy: its loss is as usual. Otherwise the job may need the snapshots that it has.
-            may_go_back: nothing needs its steps to be repeatable.
-            may_send_once: nothing needs it to wait for its buddy state.
         """
         runtime, replication = self._runtime, self.replication
+        self._facts = facts
         if self._agreement.epoch != runtime.epoch:
             self._agreement = Agreement(runtime)
-        can_meet = can_meet and not self._meetings.failure
+        can_meet = not (facts.why_no_attempts or self._meetings.failure)
         needs_meetings = can_meet and replication is not None and replication.cadence.is_budgeted
         takes_part = needs_meetings or self._agreement.has_begun
         with self._meetings:
             if takes_part and self._agreement.is_due(replication.series if replication else ""):
-                self._meet(replication if needs_meetings else None, is_healthy, may_go_back, may_send_once)
+                self._meet(replication if needs_meetings else None, facts, is_healthy=is_healthy)
         if replication is None or (needs_meetings and self._agreement.has_begun):
             return
         if is_healthy and not runtime.step % replication.cadence.memory_steps:
             self.wait_for_copy()
             self._take(replication, is_agreed=False)
 
-    def _meet(
-        self, replication: wire.Replication | None, is_healthy: bool, may_go_back: bool, may_send_once: bool
-    ) -> None:
+    def _meet(self, replication: wire.Replication | None, facts: RankFacts, *, is_healthy: bool) -> None:
         runtime = self._runtime
-        before = (self.goes_back, self.sends_once)
-        own = Proposal(False, False, False, runtime.step + self._agreement.quiet_steps())
+        wanted = wanted_mode(replication.cadence if replication else None)
+        own = Proposal(False, frozenset(), runtime.step + self._agreement.quiet_steps())
         if replication is not None:
             with self.guard:  # the others wait for this rank, even if it has nothing to propose
-                own = self._proposal(replication, own.next_step, is_healthy, may_go_back, may_send_once)
-        agreed = self._agreement.meet(own)
-        if agreed and agreed.takes_snapshot and replication is not None:
+                every = replication.cadence.memory_steps
+                # A new generation has ranks on other nodes, and the ranks' costs are not measured yet.
+                is_due = is_healthy and (self._tried_epoch != runtime.epoch or not runtime.step % every)
+                if is_due:  # so all have stored the last one before anybody drops the one before
+                    self.wait_for_copy()
+                facts = replace(
+                    facts, has_snapshot=self._stored_epoch == runtime.epoch and not self.last_error
+                )
+                next_step = min(own.next_step, (runtime.step // every + 1) * every)
+                own = Proposal(is_due, acceptable_modes(wanted, facts), next_step)
+        if (agreed := self._agreement.meet(own)) is None:
+            return
+        self._agreement.choice = choose_mode(wanted, replace(facts, accepted=agreed.modes))
+        if agreed.takes_snapshot and replication is not None:
             self._take(replication, is_agreed=True)
-        if (self.goes_back, self.sends_once) != before:
-            runtime.send_hello()
-
-    def _proposal(
-        self,
-        replication: wire.Replication,
-        latest_step: int,
-        is_healthy: bool,
-        may_go_back: bool,
-        may_send_once: bool,
-    ) -> Proposal:
-        runtime = self._runtime
-        every = replication.cadence.memory_steps
-        # A new generation has ranks on other nodes, and the ranks' costs are not measured yet.
-        is_due = is_healthy and (self._tried_epoch != runtime.epoch or not runtime.step % every)
-        if is_due:  # so all have stored the last one before anybody drops the one before
-            self.wait_for_copy()
-        is_stored = self._stored_epoch == runtime.epoch and not self.last_error
-        return Proposal(
-            takes_snapshot=is_due,
-            goes_back=replication.cadence.goes_back and may_go_back and is_stored,
-            sends_once=may_go_back and is_stored and may_send_once,
-            next_step=min(latest_step, (runtime.step // every + 1) * every),
-        )
 
     def _leave_meetings(self, why: str) -> None:
         """Abort the next step on all ranks, since they may be waiting for this one in a meeting.
@@ -232,7 +229,7 @@ class Snapshots:
 
     def _live_entries(self) -> list[StateEntry]:
         state = self._runtime.state
-        if self.goes_back:  # the steps have not looked
+        if self.agreed_mode is RecoveryMode.SNAPSHOT:  # the steps have not looked
             state.variables.look_closely()
         else:
             state.variables.note_hidden_writes()

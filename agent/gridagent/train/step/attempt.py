@@ -8,18 +8,18 @@ is applied.
 A step may have several batches. Its *window* begins with the first batch after `end_step`, and a repeated
 step starts from the state that was saved there.
 
-Voting and saving cost time in every step. A job with snapshots can do without both (`goes_back`): a death
-then takes all its ranks back to a snapshot. The same happens after a death in a step that cannot be undone.
-Between the two lies `sends_once`: the ranks vote, but send their state only at a step's end, without waiting.
+Voting and saving cost time in every step. A job with snapshots can do without both: a death then takes all
+its ranks back to a snapshot. The same happens after a death in a step that cannot be undone. `mode.py`
+chooses between these ways, and `strategies.py` has the work in which they differ.
 """
 
 import functools
 import logging
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Any
 
 from gridagent.train import trace
-from gridagent.train.collectives.failures import CollectiveError, FailureHandler, StepAborted
+from gridagent.train.collectives.failures import FailureHandler, StepAborted
 from gridagent.train.costs import Stopwatch
 from gridagent.train.data.feeds import Feed, Feeds
 from gridagent.train.data.loops import Loops
@@ -29,10 +29,9 @@ from gridagent.train.exit import requeue
 from gridagent.train.output_guard import OUTPUTS
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import StateError
-from gridagent.train.state.rng import Rng
 from gridagent.train.step.batches import StepBatches
 from gridagent.train.step.between_steps import CollectiveLog
-from gridagent.train.step.buddy_exchange import BuddyExchange, world_call
+from gridagent.train.step.buddy_exchange import BuddyExchange
 from gridagent.train.step.ddp import can_disarm, disarm
 from gridagent.train.step.eligibility import all_eligible, ineligible_reason
 from gridagent.train.step.fsdp import forget_step, make_eval_reset
@@ -41,33 +40,18 @@ from gridagent.train.step.probe import GradientProbe
 from gridagent.train.step.progress import Stage, StepProgress
 from gridagent.train.step.script_checks import CallsBetweenSteps, FirstStepsCheck, LoopCheck, RerunGuard
 from gridagent.train.step.stall import Stall
+from gridagent.train.step.strategies import (
+    VOTE_GRACE_S,
+    Snapshots,
+    SnapshotSteps,
+    StepParts,
+    Strategy,
+    VotingSteps,
+)
 from gridagent.train.step.undo import Window
-from gridagent.train.variables.variables import HIDDEN_WRITE, plain_name
+from gridagent.wire.protection import RecoveryMode
 
 _log = logging.getLogger("gridagent.train")
-#: How long a wait may last once a peer's connection has ended: during the vote, and after it. No peer can
-#: finish a step before this rank votes. After the vote a peer may finish, and exit normally.
-_VOTE_GRACE_S, _TAIL_GRACE_S = 5.0, 60.0
-#: Ranks that do not vote leave together, so a connection that ends is a death at any time.
-_NO_VOTE_GRACE_S = 0.05
-_NOT_KEPT = "it keeps nothing to undo a step with, to stay within its budget"
-_NOT_SENT = "the job was interrupted around an update, before all ranks had sent their new state"
-_UPDATE_BEGUN = "a collective failed after its update had begun"
-
-
-class Snapshots(Protocol):
-    """What an attempt needs to know of the rank's snapshots."""
-
-    @property
-    def are_taken(self) -> bool: ...
-
-    @property
-    def goes_back(self) -> bool: ...
-
-    @property
-    def sends_once(self) -> bool: ...
-
-    def before_update(self) -> None: ...
 
 
 class Attempts:
@@ -93,7 +77,7 @@ class Attempts:
         runtime: The state that the session's parts share.
         feeds: Fetches batches from the script's loaders.
         loops: Resumes the script's loops after an aborted step.
-        snapshots: Says whether the job takes snapshots, and whether it relies on them instead of votes.
+        snapshots: Says whether the job takes snapshots, and on which mode the ranks have agreed.
         own_time: Measures the time that gridagent adds to a step.
     """
 
@@ -113,12 +97,27 @@ class Attempts:
         self._loop_check = LoopCheck(feeds, loops)
         self._calls_between = CallsBetweenSteps(runtime.registry)
         self._rerun_guard = RerunGuard(runtime, self.passes)
+        parts = StepParts(
+            runtime=runtime,
+            snapshots=snapshots,
+            own_time=own_time,
+            passes=self.passes,
+            buddy_exchange=self.buddy_exchange,
+            probe=self.probe,
+            first_steps=self._first_steps,
+            rerun_guard=self._rerun_guard,
+            window=lambda: self.window,
+            leave_boundary=self._leave_boundary,
+            why_loop_cannot_resume=self._why_loop_cannot_resume,
+        )
+        self._voting_steps = VotingSteps(parts)
+        self._snapshot_steps = SnapshotSteps(parts)
 
         # How the steps run.
         self.used = False  #: the script calls `attempt`
         self.disabled_reason = ""  #: why attempts are disabled although the script calls `attempt`
-        self.goes_back = False  #: the running step has no vote, and cannot be undone
-        self.restarts = False  #: an adapter restarts an aborted step, wherever it was aborted
+        self._strategy: Strategy = self._voting_steps
+        self.adapter_repeats_step = False  #: a framework's adapter does, wherever the step was aborted
         #: In a spare: does what a rank does as a step begins.
         self.before_step: Callable[[], None] | None = None
 
@@ -133,7 +132,6 @@ class Attempts:
         self._inside = False
         self._fed_now = False  #: the running attempt got its batch from `batches`
         self.ends_step: Callable[[], None] | None = None  #: called when the next attempt exits
-        self.is_voting = False  #: it waits for the other ranks to end the step
         self.blocked_between = False  #: it is blocked in a collective between two steps
 
         # Valid while the rank is blocked.
@@ -162,6 +160,27 @@ class Attempts:
         return self._window is not None and not self._runtime.shrunk_for_good
 
     @property
+    def why_not_enabled(self) -> str:
+        """Why this rank does not wait for recovery; "" if it does. It is known once a step has ended."""
+        if self.enabled:
+            return ""
+        if self._runtime.shrunk_for_good:
+            return "it has shrunk under an older gridagent"
+        if not self._runtime.is_live:
+            return ineligible_reason(self._runtime)
+        return self.disabled_reason or "its steps do not run within session.attempt()"
+
+    @property
+    def mode(self) -> RecoveryMode:
+        """How the running step is protected. After a recovery, that lags the agreed mode until a boundary."""
+        return self._strategy.mode if self.enabled else RecoveryMode.RESTART
+
+    @property
+    def is_voting(self) -> bool:
+        """Whether the rank waits for the others to end the step."""
+        return self._voting_steps.is_voting
+
+    @property
     def broken(self) -> bool:
         """Whether the groups are dropped, so the rank is blocked or will block before it applies a step."""
         return self._failures is not None and bool(self._failures.failure)
@@ -176,40 +195,32 @@ class Attempts:
         """Why one of the checked steps could not have been repeated, or ""."""
         return self._first_steps.blocker
 
-    @property
-    def may_send_once(self) -> bool:
-        """Whether this rank can do without waiting for its peer's state.
+    def why_it_waits_for_buddy(self) -> str:
+        """Return why this rank must have its peer's state before each update; "" if it need not.
 
-        It might notice a death during the update in a collective between two steps, from where only an
-        adapter can go back to a snapshot.
+        Otherwise it might notice a death during the update in a collective between two steps, from where only
+        an adapter can go back to a snapshot.
         """
-        can_go_back = self.restarts or not self._calls_between.has_seen_any
-        return can_go_back and not self.buddy_exchange.is_check_due
+        if self._calls_between.has_seen_any and not self.adapter_repeats_step:
+            return "the script calls collectives between its steps"
+        return "a proof checks its replica" if self.buddy_exchange.is_check_due else ""
 
     def abandon(self) -> None:
         """Prepare a rollback to an earlier step: drop the aborted step, if any, and the buddy states."""
-        if self.goes_back:
-            if self._step.has_begun:
-                self.window.drop_gradients()
-        elif self.must_go_back and self._step.has_begun:
-            self.window.restore()
-        else:
-            self.rewind()
+        self._strategy.abandon(self._step, must_go_back=bool(self.must_go_back))
         self._step.is_abandoned = self.is_aborted
         self._loop_check.state_replaced()
         self.buddy_exchange.forget()
 
     def why_votes_are_needed(self) -> str:
         """Return why this rank could not go back to a snapshot after most deaths; "" if it could."""
-        if not self.restarts and (why := self._calls_between.rollback_blocker()):
+        if not self.adapter_repeats_step and (why := self._calls_between.rollback_blocker()):
             return why
         return self._first_steps.loop_blocker
 
     def why_it_goes_back(self) -> str:
         """Return why a peer's death is known to take this rank back to a snapshot, or ""."""
-        if self.goes_back:
-            return _NOT_KEPT
-        return self.known_blocker if self._snapshots.are_taken and not self._first_steps.loop_blocker else ""
+        return self._strategy.why_it_goes_back()
 
     def unrepeatable_collectives(self) -> str:
         """Return why a new process could not repeat the collectives since the last step; "" if it could."""
@@ -232,20 +243,11 @@ class Attempts:
 
     def repeat_blocker(self) -> str:
         """Return why this process cannot repeat the running step; "" if no reason is known."""
-        if self.goes_back:
-            return _NOT_KEPT
-        if self._step.stage is Stage.NOT_BEGUN or self._window is None:
-            return ""
-        if self._step.stage is Stage.UPDATING:
-            return _UPDATE_BEGUN
-        return self._unrepeatable() or self._window.repeat_blocker()
+        return self._strategy.repeat_blocker(self._step)
 
     def writes_that_peer_may_lack(self) -> list[str]:
         """Return the variables that have hidden writes on this rank, but none in the peer's buddy state."""
-        buddy = self.buddy_exchange.store
-        variables = self._runtime.state.variables
-        peer = buddy.peer_states.get(self._runtime.step) if buddy else None
-        return variables.hidden_writes_missing_from(peer.buddy_state.variables) if peer else []
+        return self._voting_steps.writes_that_peer_may_lack()
 
     def check_next_steps(self) -> None:
         """Find out again, as in the first steps, whether a step could be repeated. See `known_blocker`."""
@@ -256,12 +258,7 @@ class Attempts:
 
         Raises `StateError` if something changed that cannot be restored.
         """
-        if self._step.stage is Stage.NOT_BEGUN or self._window is None:
-            return
-        if why := self._unrepeatable():
-            raise StateError(why)
-        self._window.rewind()
-        self._step.is_rewound = True
+        self._voting_steps.rewind(self._step)
 
     # ------------------------------------------------------------------------ calls of the script
 
@@ -276,8 +273,7 @@ class Attempts:
             self._fed_now = self._step.batches.use()
             if not self._fed_now:
                 with self._own_time:
-                    self._on_first_batch()
-                    self._begin(None)
+                    self._strategy.begin_without_batch(self._step)
             self._calls_between.attempt_begun()
             self._failures.armed = True
             self._failures.grace_s = 0.0
@@ -285,8 +281,7 @@ class Attempts:
                 self._step.stage = Stage.COMPUTING
             if self._fed_now:
                 self._step.fed_attempts += 1
-            if not self.goes_back:
-                self.probe.begin_batch()
+            self._strategy.attempt_begun()
         elif self.before_step and not self._step.attempts:
             self.before_step()
         self._step.attempts += 1
@@ -311,7 +306,7 @@ class Attempts:
 
     def open(self, loader: Any) -> Feed:
         """Begin a pass over `loader`. End it with `passes.close`."""
-        return self.passes.open(loader, between_steps=not (self._step.attempts or self.restarts))
+        return self.passes.open(loader, between_steps=not (self._step.attempts or self.adapter_repeats_step))
 
     def next(self, feed: Feed) -> Any:
         """Return the feed's next batch, or that of the aborted step again. Raises `StopIteration`."""
@@ -319,33 +314,10 @@ class Attempts:
             return self._feeds.next(feed)
         if not (self.used and self._active()):
             return self.passes.next(feed, in_attempt=self._inside)
-        batch = self._next_without_keeping(feed) if self.goes_back else self._next_to_keep(feed)
+        batch = self._strategy.next(self._step, feed, is_inside=self._inside)
         if self._inside and not self._fed_now:
             self._fed_now = True
             self._step.fed_attempts += 1
-        return batch
-
-    def _next_without_keeping(self, feed: Feed) -> Any:
-        batch = self.passes.next(feed, in_attempt=self._inside)
-        with self._own_time:
-            self._begin(None)
-            in_attempt = self._inside and self._step.has_begun
-            self._step.batches.add_without_keeping(in_attempt=in_attempt)
-        return batch
-
-    def _next_to_keep(self, feed: Feed) -> Any:
-        with self._own_time:
-            self._on_first_batch()
-            again = self._step.batches.pop_repeat(feed.loader)
-            before = self._first_steps.variables_before_fetch() if self._step.attempts else None
-        batch = again.value if again else self.passes.next(feed, in_attempt=self._inside)
-        with self._own_time:
-            self._begin(again.rng if again else None)
-            variables = (
-                self._first_steps.variables_after_fetch(again, before) if self._step.attempts else None
-            )
-            in_attempt = self._inside and self._step.has_begun
-            self._step.batches.add(feed.loader, batch, variables, in_attempt=in_attempt)
         return batch
 
     def end_step(self, after_vote: Callable[[], None]) -> None:
@@ -364,36 +336,24 @@ class Attempts:
         if self._step.stage is Stage.NOT_BEGUN:
             raise SessionError("session.end_step() twice in one session.attempt()")
         self.vote()
-        if self._failures.got_placeholder or (self.goes_back and self._failures.failure):
+        if self._strategy.is_update_spoilt():
             raise StepAborted(f"a collective failed after the update had begun: {self._failures.failure}")
         after_vote()
-        if self.enabled and not self.goes_back:
+        if self.enabled:
             with self._own_time:
-                if why := self._send_final_state():
+                if why := self._strategy.send_final_state(self._step):
                     self._failures.fail(why)
 
     def ended(self) -> None:
         """Close the window of a step that has been counted; the next batch begins a new one."""
         if self._step.has_begun and self._window is not None:
             with self._own_time:
-                self._keep_boundary(self._window)
+                self._strategy.keep_boundary()
             self._runtime.state.shares.settle(self._runtime.state.shares.now)
             self._loop_check.step_ended(self._step)
         if self._failures is not None:
             self._failures.armed = False
         self._close()
-
-    def _keep_boundary(self, window: Window) -> None:
-        if self.goes_back:
-            return
-        self.probe.step_ended(self._runtime.epoch, self._runtime.step - 1)
-        if (read := self.buddy_exchange.ended) is None:
-            window.ended()
-        else:
-            window.ended(read.trees, read.variables, may_compute_marks=self._may_compute_marks())
-
-    def _may_compute_marks(self) -> bool:
-        return self._snapshots.sends_once and not (self._first_steps.steps_left or self.known_blocker)
 
     def between_steps(self) -> None:
         """Start recording what the script does from this boundary until its next batch."""
@@ -403,18 +363,21 @@ class Attempts:
             self._follow_agreement()
             self._calls_between.at_boundary()
             self._between.begin()
-            self._rerun_guard.at_boundary(can_repeat=not self.goes_back)
+            self._rerun_guard.at_boundary(can_repeat=self._strategy is self._voting_steps)
 
     def _follow_agreement(self) -> None:
         """Begin or stop voting if the ranks have agreed to. All ranks switch at the same boundary."""
         assert self._failures is not None
-        if self.goes_back == self._snapshots.goes_back:
+        votes = self._snapshots.agreed_mode is not RecoveryMode.SNAPSHOT
+        strategy: Strategy = self._voting_steps if votes else self._snapshot_steps
+        if strategy is self._strategy:
             return
-        self.goes_back = self._snapshots.goes_back
-        self._failures.ranks_vote = self._feeds.sampling = not self.goes_back
+        self._strategy = strategy
+        self._failures.ranks_vote = votes
+        self._feeds.sampling = votes
         self.buddy_exchange.forget()
-        trace.info("steps %s from now on", "have no vote" if self.goes_back else "can be undone")
-        self._hooks.set_backward_exits(self._failures, goes_back=self.goes_back)
+        trace.info("steps %s from now on", "can be undone" if votes else "have no vote")
+        self._hooks.set_backward_exits(self._failures, strategy.mode)
 
     def stop(self) -> None:
         """Stop recording at the end of training: later collectives fail as they would without gridagent."""
@@ -448,7 +411,7 @@ class Attempts:
         if not self._failures.failure:
             self._snapshots.before_update()
             with self._own_time:
-                why = self._confirm_gradients() if self.goes_back else self._enter_vote()
+                why = self._strategy.confirm(self._step)
             if why:  # by now nothing holds the works that failed
                 self._failures.fail(why)
         if self._failures.failure:
@@ -461,32 +424,8 @@ class Attempts:
             "%s: applying the step",
             "another rank saw the vote pass" if self._step.must_apply else "the vote passed",
         )
-        if not self.goes_back:
-            self.buddy_exchange.applied(self._runtime.step)
-            if self._first_steps.steps_left and not self._step.must_apply:
-                self._first_steps.check(self._why_loop_cannot_resume, self.repeat_blocker)
+        self._strategy.update_begins(self._step)
         self._step.stage = Stage.UPDATING
-
-    def _enter_vote(self) -> str:
-        """Enter the vote and wait for its result. Return what has failed, or ""."""
-        trace.debug("entering the vote")
-        self.is_voting = True
-        why = self._try_vote()
-        self.is_voting = False
-        return why
-
-    def _confirm_gradients(self) -> str:
-        """Check, in place of a vote, that the collectives behind the gradients have succeeded.
-
-        Otherwise the script might save an update made from garbage. Returns what has failed, or "".
-        """
-        assert self._failures is not None
-        self._failures.grace_s = _NO_VOTE_GRACE_S
-        try:
-            self._own_time.leave_out(self._failures.confirm_device)
-        except CollectiveError as error:
-            return f"the gradients of step {self._runtime.step}: {error}"
-        return ""
 
     # ---------------------------------------------------------------------------- internals
 
@@ -524,12 +463,12 @@ class Attempts:
         self._feeds.sampling = True
         self._hooks.add_votes(self._before_optimizer, self.vote)
         self._hooks.add_forward_exits(self._failures)
-        self._hooks.set_backward_exits(self._failures, goes_back=self.goes_back)
+        self._hooks.set_backward_exits(self._failures, self._strategy.mode)
         runtime.send_hello()
 
     def _before_optimizer(self, optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         closure = kwargs.get("closure") or any(args[1:])
-        if closure and self.restarts:
+        if closure and self.adapter_repeats_step:
             return  # the adapter's closure votes
         if closure and self._step.has_begun:
             raise SessionError(
@@ -538,38 +477,17 @@ class Attempts:
             )
         self.vote()
 
-    def _on_first_batch(self) -> None:
-        """Handle the script's request for a step's first batch, or the start of a step without one."""
-        if self._step.attempts or self.goes_back:
-            return
-        if self._step.is_repeat_due:
-            self._rerun_guard.check_random_numbers()
-            self._step.is_repeat_due = False
-            self._rerun_guard.undo(self.window)
-        else:
-            self._rerun_guard.at_first_batch()
-
-    def _begin(self, rng: Rng | None) -> None:
-        """Open the window at the step's first batch, and restore `rng` if the batch is a repeated one."""
-        assert self._window is not None
+    def _leave_boundary(self) -> None:
+        """End the time between two steps, at the first batch of the next."""
         assert self._between is not None
-        if self._step.attempts == 0:
-            self._end_evaluation()
-            self._between.end()
-            self.buddy_exchange.begun()
-            OUTPUTS.release()
-        if rng:
-            rng.put_back()
-        if self._step.attempts == 0 and not self.goes_back:
-            self._window.begin(may_compute_marks=self._may_compute_marks())
-
-    def _unrepeatable(self) -> str:
-        """Return why the window's batches cannot be repeated; "" if no reason is known."""
-        return self._step.batches.reuse_blocker() or self._why_loop_cannot_resume()
+        self._end_evaluation()
+        self._between.end()
+        self.buddy_exchange.begun()
+        OUTPUTS.release()
 
     def _why_loop_cannot_resume(self) -> str:
         """Return why the script's loop would not get the right batches after an aborted step."""
-        if self.restarts:
+        if self.adapter_repeats_step:
             return self._step.batches.untracked_loaders()
         return self._loop_check.resume_blocker(self._step)
 
@@ -611,7 +529,8 @@ class Attempts:
         # The script now runs what follows a step, as the new process does.
         assert self._between is not None
         self._between.repeat()
-        if (ended := self.buddy_exchange.ended) and self._loop_check.has_ended_step and not self.restarts:
+        ended = self.buddy_exchange.ended
+        if ended and self._loop_check.has_ended_step and not self.adapter_repeats_step:
             self.window.rewind_further(ended.buffers)
         self._loops.resume(self._runtime.step, restored=False)
         self.passes.trail.rewind()
@@ -635,44 +554,6 @@ class Attempts:
             self._start_over()
             raise StepAborted("the job was rolled back to an earlier step")
 
-    def _send_final_state(self) -> str:
-        """Pass the state at the step's end on to the buddy. Return what has failed, or ""."""
-        try:
-            if self._snapshots.sends_once:
-                self.buddy_exchange.send_in_background(self._runtime.step)
-            else:
-                self.buddy_exchange.check_tail(loaders=self._step.may_have_fetched_since_vote())
-                self.buddy_exchange.exchange_final(self._runtime.step)
-        except CollectiveError as error:
-            self.buddy_exchange.take_pending_sends()
-            return f"the end of step {self._runtime.step}: {error}"
-        return ""
-
-    def _try_vote(self) -> str:
-        """Exchange buddy states and vote. Return what failed, or "".
-
-        The vote is a barrier: a rank that leaves it knows that all entered it with their peer's buddy state.
-        """
-        failures = self._runtime.registry.tolerate_failures()
-        try:
-            self.buddy_exchange.collect()
-            sends_once = self._snapshots.sends_once
-            if not sends_once:
-                self._step.enter_vote()
-                if self.enabled:
-                    self.buddy_exchange.exchange(self._runtime.step)
-            self._own_time.leave_out(failures.confirm_device)  # until then the gradients are only queued
-            if sends_once:  # as late as possible, since from here on a death costs the steps since a snapshot
-                self._step.enter_vote()
-            failures.grace_s = _VOTE_GRACE_S
-            works = [world_call("barrier"), *self.buddy_exchange.take_pending_sends()]
-            failures.wait(lambda: [work.wait() for work in works])
-            failures.grace_s = _TAIL_GRACE_S
-        except CollectiveError as error:
-            self.buddy_exchange.take_pending_sends()
-            return f"the vote on step {self._runtime.step}: {error}"
-        return ""
-
     # ------------------------------------------------------------------------------ blocking
 
     def _block_until_recovery(self, *, midway: bool = False) -> None:
@@ -691,7 +572,7 @@ class Attempts:
             self._rerun_guard.step_aborted(self._window)
         if not self.blocked_between:  # else a forward pass may be under way, which goes on
             forget_step(runtime.state)
-        failures.grace_s = _VOTE_GRACE_S  # `disarm`'s own backward pass must not exit early
+        failures.grace_s = VOTE_GRACE_S  # `disarm`'s own backward pass must not exit early
         if midway or failures.left_early:
             for replica in filter(can_disarm, runtime.state.replicas):
                 disarm(replica)
@@ -702,8 +583,8 @@ class Attempts:
         """Decide whether the step can be repeated, or the job must go back. Exits if neither is possible."""
         runtime = self._runtime
         can_go_back = self._snapshots.are_taken
-        trouble = self.repeat_blocker() or self._why_state_is_missing()
-        if trouble and can_go_back and self.blocked_between and not self.restarts:
+        trouble = self.repeat_blocker() or self._strategy.why_state_is_missing(self._step)
+        if trouble and can_go_back and self.blocked_between and not self.adapter_repeats_step:
             trouble = "the rank was in a collective outside of session.attempt()"
             can_go_back = False
         if trouble and can_go_back and self._step.has_begun and (why := self._why_loop_cannot_resume()):
@@ -712,25 +593,10 @@ class Attempts:
         if trouble and not can_go_back:
             text = f"step {runtime.step} was aborted ({why_aborted}) and cannot be repeated: {trouble}"
             requeue(runtime, text)
-        if self.goes_back:
-            self.must_go_back = trouble
-            self.unsent_writes = []
-            return
-        self.unsent_writes = runtime.state.variables.unsent_writes()
-        doubtful = self.unsent_writes or self.writes_that_peer_may_lack()
-        if doubtful and can_go_back and not trouble:
-            trouble = f"`{plain_name(doubtful[0])}` {HIDDEN_WRITE}"
-        if can_go_back and not trouble and (replaced := runtime.state.replaced_tensor()):
-            trouble = f"{replaced} is not as a new process builds it"
+        self.unsent_writes, doubt = self._strategy.replica_doubts()
+        if can_go_back and not trouble:
+            trouble = doubt
         self.must_go_back = trouble
-
-    def _why_state_is_missing(self) -> str:
-        """Return why a buddy may lack its peer's state at the boundary where the job would go on, or ""."""
-        if not self._snapshots.sends_once:
-            return ""
-        if self.entered or not self.buddy_exchange.has_peer_state(self._runtime.step):
-            return _NOT_SENT
-        return "" if self._step.has_begun else self.window.boundary_blocker()
 
 
 def _should_propagate(error: BaseException | None) -> bool:

@@ -11,6 +11,7 @@ from gridagent.train.collectives.failures import FailureHandler
 from gridagent.train.state.inventory import RankState
 from gridagent.train.step.ddp import add_backward_exits, add_forward_exits
 from gridagent.train.step.probe import GradientProbe
+from gridagent.wire.protection import RecoveryMode
 
 
 class StepHooks:
@@ -39,13 +40,13 @@ class StepHooks:
         for hook in add_forward_exits(self._state, failures):
             self._installed.enter_context(hook)
 
-    def set_backward_exits(self, failures: FailureHandler, *, goes_back: bool) -> None:
+    def set_backward_exits(self, failures: FailureHandler, mode: RecoveryMode) -> None:
         """Install the hooks that leave an aborted backward pass early, unless the job goes back anyway.
 
         Leaving early saves only a part of one step, which is too little for a job that returns to a snapshot.
         """
         self._backward_exits.close()
-        if not goes_back:
+        if mode is not RecoveryMode.SNAPSHOT:
             for hook in add_backward_exits(self._state, failures, self._probe.take):
                 self._backward_exits.enter_context(hook)
 
