@@ -2,6 +2,8 @@
 
 import os
 import signal
+import subprocess
+import sys
 from collections.abc import Iterator
 
 import pytest
@@ -101,3 +103,45 @@ def test_a_swap_is_a_restart_that_loses_no_step(machine, tmp_path) -> None:
     training.stop_soon()
     assert nodes[0].status() == 0
     training.check_against_torchrun(tmp_path / "reference")
+
+
+@pytest.mark.matrix
+def test_an_accelerate_session_continues_after_sigterm(machine, tmp_path) -> None:
+    training = Training(machine.folder, SESSION.with_name("train_accelerate.py"), 2)
+    launcher = machine.launch(TWO)
+    training.advances()
+    wait_until_checkpoints_are_on(machine)
+    assert {one["level"] for one in protections(machine)} == {"checkpoint"}
+    launcher.process.terminate()
+    assert launcher.status() == 75
+    assert "can move" not in launcher.log
+    again = machine.launch(TWO)
+    training.advances()
+    training.stop_soon()
+    assert again.status() == 0
+    training.check_against_torchrun(tmp_path / "reference")
+
+
+def test_at_the_level_restart_a_session_ignores_its_agent_and_waits_for_no_checkpoint(tmp_path) -> None:
+    script = """
+import torch, torch.distributed as dist
+from gridagent.train import Session
+
+dist.init_process_group("grid", store=dist.HashStore(), rank=0, world_size=1)
+session = Session(model=torch.nn.Linear(1, 1))
+for _ in session.steps(9):
+    with session.attempt(end_step=True):
+        pass
+print(type(dist.group.WORLD).__name__, dist.get_backend())
+print(session.is_owner, session.runtime.link, session.step)
+"""
+    ours = {
+        "GRIDAGENT_LEVEL": "restart",
+        "GRIDAGENT_RESUME": "1",
+        "GRIDAGENT_SOCKET": str(tmp_path / "agent"),
+    }
+    done = subprocess.run(
+        [sys.executable, "-c", script], env=os.environ | ours, capture_output=True, text=True, check=False
+    )
+    assert done.stdout == "ProcessGroup gloo\nTrue None 9\n", done.stderr
+    assert "at the level restart" in done.stderr
