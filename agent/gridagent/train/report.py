@@ -7,6 +7,7 @@ import sys
 from collections.abc import Iterator, Sequence
 
 from gridagent import wire
+from gridagent.common.notice import print_notice
 from gridagent.local.environment import resumes_by_itself
 from gridagent.train import allocator, device, gpu_choice
 from gridagent.train.collectives.own_connections import library_in_use
@@ -18,10 +19,12 @@ from gridagent.train.replication.reconstruct import donor_blocker, variable_doub
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.hashes import known_hashes
 from gridagent.train.state.inventory import CATEGORIES, StateError, inventory_digest
+from gridagent.train.step.mode import AGREED_MODES, Choice
 from gridagent.train.step.rebalance import Rebalancer
 from gridagent.train.transport.negotiation import job_backend
 from gridagent.train.variables import variables
 from gridagent.train.variables.records import Stuck
+from gridagent.wire.protection import RecoveryMode, mode_phrase
 
 _NOT_FINAL = (
     "rank {rank} did not report the end of its last step: variables that the script changes after the"
@@ -50,7 +53,7 @@ def describe(
     try:
         found = [*runtime.state.blockers(aborted=parts.attempts.is_aborted), *parts.feeds.blockers()]
         blockers += [wire.Blocker(code=code, text=text, fatal=fatal) for code, text, fatal in found]
-        if foreign := registry.foreign_group():
+        if runtime.is_live and (foreign := registry.foreign_group()):
             text = f"{foreign}: a spare cannot join it. Create it with gloo, nccl or the default backend"
             blockers.append(wire.Blocker(code="foreign-group", text=text, fatal=True))
         if parts.attempts.is_aborted and (why := donor_blocker(runtime, parts.attempts)):
@@ -78,7 +81,7 @@ def describe(
         pid=os.getpid(),
         state_bytes=sizes,
         groups=registry.describe(),
-        groups_made=registry.made,
+        groups_made=registry.made if runtime.is_live else 0,
         buckets=buckets,
         inventory=inventory,
         facts=runtime.identity.facts(),
@@ -89,6 +92,7 @@ def describe(
         unverified=[
             *registry.recording.unverified(runtime.state.modules.values()),
             *doubtful,
+            *filter(None, [runtime.tracking.failure]),
             *([_REPLACED.format(name=replaced)] if replaced else []),
             *unverified_numerics(runtime.state.modules.values()),
             *allocator.unverified(),
@@ -103,7 +107,7 @@ def describe(
         startup_s=runtime.startup.took_s,
         collective_bytes=registry.first_step_bytes,
         # As if it coordinated: a plan asks only the ranks that move, and a job's ranks have like limits.
-        file_shortage=make_room_for_handover(runtime, runtime.world_size),
+        file_shortage=make_room_for_handover(runtime, runtime.world_size) if runtime.is_live else "",
         quick_hash=known_hashes()[0],
         micro_batch_s=rebalancer.micro_batch_s,
         step_s_median=statistics.median(step_times_s) if step_times_s else 0.0,
@@ -141,7 +145,7 @@ def _device_blockers(runtime: Runtime) -> Iterator[wire.Blocker]:
             " give each rank one GPU, and move the model there before the Session is created"
         )
         yield wire.Blocker(code="state-cannot-move", text=text, fatal=True)
-    if library := library_in_use(runtime.state.engines):
+    if runtime.is_live and (library := library_in_use(runtime.state.engines)):
         text = f"{library} has connections of its own, which a spare cannot join: restart the job instead"
         yield wire.Blocker(code="foreign-group", text=text, fatal=True)
     if runtime.registry.captured:
@@ -174,6 +178,24 @@ class StructureWatch:
             self._runtime.send_hello()
 
 
+class ModeWatch:
+    """Tells the agent, and the job's log, when the mode of recovery is first known or has changed."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        self._runtime = runtime
+        self._last: Choice | None = None
+
+    def step_ended(self, choice: Choice | None, *, speaks_for_job: bool) -> None:
+        """Report `choice` if it is new. Only the rank that `speaks_for_job` prints it."""
+        last = self._last
+        if choice is None or choice == last:
+            return
+        self._last = choice
+        self._runtime.send_hello()
+        if speaks_for_job and (last is None or last.mode is not choice.mode):
+            print_notice(f"if a rank dies, {mode_phrase(choice.mode)} ({choice.reason})")
+
+
 def structure_of(runtime: Runtime) -> str:
     """Return a digest that changes when a proof has become outdated."""
     state, registry = runtime.state, runtime.registry
@@ -193,8 +215,10 @@ def build_hello(parts: Parts, portion: int) -> wire.Hello:
     attempts, follower = parts.attempts, parts.standbys.follower
     # A rank that is applying a last step before its recovery counts as blocked.
     blocked = attempts.is_aborted or (attempts.broken and runtime.mailbox.stop_at >= 0)
+    choice = parts.snapshots.choice
+    mode = choice.mode if choice else None
     # A rank that relies on snapshots may lack its peer's state, but has the recording that a spare needs.
-    relies_on_snapshots = attempts.goes_back or parts.snapshots.sends_once
+    relies_on_snapshots = attempts.mode in AGREED_MODES or mode in AGREED_MODES
     ward = attempts.buddy_exchange.ring.peer if relies_on_snapshots else attempts.buddy_exchange.peer_rank
     return wire.Hello(
         role="rank" if runtime.is_owner or runtime.frozen or runtime.resuming else "spare",
@@ -212,8 +236,9 @@ def build_hello(parts: Parts, portion: int) -> wire.Hello:
         state="frozen" if runtime.frozen else "standing" if blocked else "training",
         ward=ward if blocked else -1,
         protection=wire.Protection(
+            level=runtime.level,
             attempts=attempts.enabled,
-            buddy=attempts.buddy_exchange.ring.buddy,
+            buddy=attempts.buddy_exchange.ring.buddy if runtime.is_live else -1,
             sharded=attempts.buddy_exchange.sharded,
             shrinks=parts.sharing.possible,
             absent=runtime.absent,
@@ -241,8 +266,10 @@ def build_hello(parts: Parts, portion: int) -> wire.Hello:
             bad_loss=parts.losses.bad_loss,
             skips=runtime.skips,
             must_go_back=attempts.must_go_back if attempts.is_aborted else "",
-            goes_back=parts.snapshots.goes_back,
-            sends_once=parts.snapshots.sends_once,
+            mode=mode.value if mode else "",
+            mode_reason=choice.reason if choice else "",
+            goes_back=mode is RecoveryMode.SNAPSHOT,
+            sends_once=mode in AGREED_MODES,
             aborted_step=attempts.probe.compared,
             costs=parts.meter.costs,
         ),

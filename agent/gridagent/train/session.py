@@ -10,7 +10,8 @@
 The end of a step is a boundary, at which a rank may move to another node. If a peer dies within an attempt,
 the job goes on once that rank has a new process (see `gridagent.train.step.attempt`).
 
-Without an agent, the script trains as it would without a session.
+At the level `checkpoint`, a session only reports steps, takes checkpoints and resumes from them, on torch's
+own process groups. Without an agent, the script trains as it would without a session.
 """
 
 import functools
@@ -50,6 +51,7 @@ from gridagent.train.data.loops import Loops
 from gridagent.train.engines import state_of
 from gridagent.train.errors import SessionError
 from gridagent.train.exit import close_at_exit, note_end, requeue
+from gridagent.train.guard import Guard
 from gridagent.train.handover import startup_transfer
 from gridagent.train.handover.parts import Parts
 from gridagent.train.handover.requests import Handovers
@@ -59,15 +61,15 @@ from gridagent.train.output_guard import OUTPUTS, Protected
 from gridagent.train.preemption.stopping import Preemptions
 from gridagent.train.proof.proving import Proofs
 from gridagent.train.quorum.eligibility import refuse
-from gridagent.train.quorum.session import QuorumSession
 from gridagent.train.rehearsal.tracer import tracer_for
 from gridagent.train.replication.snapshots import Snapshots, diverged_entry
-from gridagent.train.report import StructureWatch, build_hello, describe
+from gridagent.train.report import ModeWatch, StructureWatch, build_hello, describe
 from gridagent.train.resizing import Resizing
 from gridagent.train.runtime import Runtime
-from gridagent.train.state.inventory import RankState, StateError, digests
+from gridagent.train.state.inventory import RankState, digests
 from gridagent.train.step.attempt import Attempts
 from gridagent.train.step.fsdp import fully_sharded
+from gridagent.train.step.mode import RankFacts
 from gridagent.train.step.rebalance import Rebalancer
 from gridagent.train.step.shrink import Shares
 from gridagent.train.step.skips import Skips
@@ -75,8 +77,8 @@ from gridagent.train.step_reports import StepReporter, as_number
 from gridagent.train.supervisors import REPORTER
 from gridagent.train.support import untested
 from gridagent.train.warm_up import WarmUp
-from gridagent.wire.levels import RESTART, SESSION, level_of
-from gridagent.wire.quorum import is_wanted
+from gridagent.wire import levels
+from gridagent.wire.protection import RecoveryMode
 from gridagent.wire.sizes import SizeLimits
 
 _log = logging.getLogger("gridagent.train")
@@ -109,8 +111,10 @@ class Session:
     is_adapted = False  #: a framework's loop ends the steps, not the script's
 
     def __new__(cls, *args: Any, **objects: Any) -> Any:
-        if not is_wanted(os.environ):
+        if not CONTEXT.takes_quorum_steps:
             return super().__new__(cls)
+        from gridagent.train.quorum.session import QuorumSession
+
         if cls is not Session:
             refuse(cls.__name__, "use Session in a loop of your own")
         _check_group()
@@ -141,7 +145,10 @@ class Session:
         self._callbacks: list[Callable[[], None]] = []
         self.starting: Callable[[], None] = lambda: None  #: a framework adapter's hook, called on takeover
         self.restored: Callable[[], None] = lambda: None  #: likewise, once the rank's state is in place
+        self.is_closed = False
         self._final_digests: dict[str, str] | None = None
+        self._reporting = Guard("report to the agent")
+        self._watching_signals = Guard("watch for a preemption")
         self._batches_taken = 0  #: batches since the last step ended
         self._resizing = self._make_resizing()
         self._resizing.adopt_engines(self.state.engines)
@@ -152,9 +159,10 @@ class Session:
         CONTEXT.session = self  # from here on the link's thread calls into the session
         CONTEXT.is_catching_up = False
         self._connect(unsupported_reason)
-        tell(level=level_of(os.environ) if runtime.link else RESTART, framework=SESSION)
+        tell(level=CONTEXT.level if runtime.link else levels.RESTART, framework=levels.SESSION)
         if resumes_by_itself():
-            self._preemptions.watch()
+            with self._watching_signals:
+                self._preemptions.watch()
         close_at_exit()
         if not self.runtime.is_owner:
             OUTPUTS.hold(Protected.ALL)
@@ -176,6 +184,7 @@ class Session:
             runtime, self.feeds, self.attempts, self.standbys.check_loaders, lambda: CONTEXT.session is None
         )
         self._structure = StructureWatch(runtime, self.proofs)
+        self._modes = ModeWatch(runtime)
         if CONTEXT.last_run:
             self.saver.status, self.saver.taken = CONTEXT.last_run.checkpoints
         self._is_unsaved_run = bool(self.saver.status and self.saver.status.order.schedule.every_steps)
@@ -208,6 +217,20 @@ class Session:
         """Return why the script must train without handover even if there is an agent, else ""."""
         return ""
 
+    def _live_handlers(self) -> dict[str, Callable[[dict[str, Any]], Any]]:
+        """Return the handlers of the commands that need gridagent's process groups."""
+        handlers: dict[str, Callable[[dict[str, Any]], Any]] = {
+            "shadow": self.standbys.begin,
+            "prove": self.proofs.prove,
+            "startup": functools.partial(
+                startup_transfer.send, self.runtime.agent, CONTEXT.registry.recording, self.rank
+            ),
+            "replicate": self.snapshots.replicate,
+            "convert": lambda args: self.runtime.at_boundary(lambda: self._convert(args), hold_s()),
+            **self.handovers.handlers,
+        }
+        return handlers if CONTEXT.is_live else dict.fromkeys(handlers, _refuse_below_live)
+
     def _connect(self, unsupported_reason: str) -> None:
         if flaw := job_name_error(self.job):
             unsupported_reason = f"GRIDAGENT_JOB: {flaw}"
@@ -215,6 +238,10 @@ class Session:
         self.runtime.has_agent = CONTEXT.link is not None
         if unsupported_reason:
             _log.warning("%s. Training runs without handover", unsupported_reason)
+        elif CONTEXT.level == levels.RESTART:
+            _log.warning(
+                "at the level restart, a Session takes no checkpoints: training runs without handover"
+            )
         elif self.runtime.link is None:
             _log.warning("no gridagent found (GRIDAGENT_SOCKET is not set): training runs without handover")
         else:
@@ -224,20 +251,14 @@ class Session:
                     self.runtime.at_boundary(self._describe, self._patience_s())
                 ),
                 "digest": lambda _args: self.runtime.at_boundary(self._digest),
-                "shadow": self.standbys.begin,
-                "prove": self.proofs.prove,
-                "startup": functools.partial(
-                    startup_transfer.send, self.runtime.link, CONTEXT.registry.recording, self.rank
-                ),
-                "replicate": self.snapshots.replicate,
                 "portions": self.rebalancer.request_counts,
                 "checkpoint": self.saver.configure,
-                "convert": lambda args: self.runtime.at_boundary(lambda: self._convert(args), hold_s()),
                 "seal": lambda args: seal(
                     self.job, args, read_settings(os.environ).wrapper, CONTEXT.identity.seat.program
                 ),
                 "preempt": self._preemptions.handle,
-                **self.handovers.handlers,
+                "requeue": self.handovers.requeue,
+                **self._live_handlers(),
             }
             if resuming := self.resuming:
                 self.runtime.link.handlers |= {
@@ -246,7 +267,7 @@ class Session:
                     "resume": resuming.resume,
                 }
             if CONTEXT.warms_up_for is None:
-                self.runtime.link.send(self.hello())
+                self.runtime.send_hello()
             _report_to_launchers(
                 self.runtime,
                 lambda: self.ranks,
@@ -480,15 +501,16 @@ class Session:
         self._batches_taken = 0
         if self.attempts.used:
             self.attempts.ended()
-        self.feeds.step_ended(self.runtime.step)
-        if self.state.gradients.steps_left:
-            self.state.gradients.step_ended(self.state.modules.values())
+        with self.runtime.tracking:
+            self.feeds.step_ended(self.runtime.step)
+            if self.state.gradients.steps_left:
+                self.state.gradients.step_ended(self.state.modules.values())
         if self.runtime.link is not None:
-            loss = as_number(loss)
-            grad_norm = as_number(grad_norm)
-            with self._meter.in_step:
+            loss = self._number(loss)
+            grad_norm = self._number(grad_norm)
+            with self._meter.in_step, self._reporting:
                 self._reporter.step_ended(step_s, loss, grad_norm)
-        self._protect(loss, step_s)
+            self._protect(loss, step_s)
         if self._tracer is not None:
             self._tracer.step_ended(as_number(loss))
         takeovers = self.runtime.takeovers
@@ -503,7 +525,8 @@ class Session:
         if self.runtime.takeovers != takeovers:
             self.loops.resume(self.runtime.step, restored=True)
         with self._meter.in_step:
-            self._preemptions.watch()
+            with self._watching_signals:
+                self._preemptions.watch()
             self._skips.prepare()
             self.attempts.between_steps()
 
@@ -514,40 +537,61 @@ class Session:
             return False
 
     def _prefetched(self, value: Any) -> Any:
-        is_needed = self.runtime.link is not None and type(value) is torch.Tensor and not value.is_cpu
-        return device.prefetched(value.detach()) if is_needed else value
+        if self.runtime.link is not None and type(value) is torch.Tensor and not value.is_cpu:
+            with self._reporting:
+                return device.prefetched(value.detach())
+        return value
+
+    def _number(self, value: Any) -> float | None:
+        with self._reporting:
+            return as_number(value)
+        return None
 
     def _check_variables(self) -> None:
         if self.runtime.link is None:
             return
-        self.state.variables.effort = _EFFORT_WITH_BUDGET if self.snapshots.is_budgeted else 1.0
-        has_looked = self.state.variables.step_ended(looks=not self.attempts.goes_back)
-        self._structure.step_ended(has_looked=has_looked)
+        variables = self.state.variables
+        with self.runtime.tracking:
+            if not self.runtime.is_live:  # each checkpoint takes a close look, and there are no proofs
+                variables.step_ended(looks=False)
+                return
+            variables.effort = _EFFORT_WITH_BUDGET if self.snapshots.is_budgeted else 1.0
+            has_looked = variables.step_ended(looks=self.attempts.mode is not RecoveryMode.SNAPSHOT)
+            self._structure.step_ended(has_looked=has_looked)
 
-    def _protect(self, loss: Any, step_s: float) -> None:
+    def _protect(self, loss: float | None, step_s: float) -> None:
         """Pass the state at this boundary on to a standby, a snapshot and a checkpoint, where one is due."""
         if self.standbys.leader is not None:
-            self.standbys.step_ended()
-        if self.runtime.link is not None and self.runtime.is_owner:
+            with self.standbys.guard:
+                self.standbys.step_ended()
+        if self.runtime.is_owner:
             self._measure_and_take_snapshot()
+        with self.saver.guard:
+            self._take_checkpoint(loss, step_s)
+        with self.proofs.guard:
+            self.proofs.step_ended(loss)
+
+    def _take_checkpoint(self, loss: float | None, step_s: float) -> None:
         if self._is_unsaved_run:  # a script that skips finished runs could not load an earlier one's
             self._is_unsaved_run = False
-            self.saver.save_now(as_number(loss), step_s)
-        elif self.saver.status is not None and not self._preemptions.step_ended(as_number(loss), step_s):
-            self.saver.step_ended(as_number(loss), step_s)
-        if self.runtime.link is not None:
-            self.proofs.step_ended(loss)
+            self.saver.save_now(loss, step_s)
+        elif self.saver.status is not None and not self._preemptions.step_ended(loss, step_s):
+            self.saver.step_ended(loss, step_s)
 
     def _measure_and_take_snapshot(self) -> None:
         attempts = self.attempts
-        obstacle = self._why_votes_are_needed()
-        self._meter.step_ended(can_be_undone=attempts.enabled and not attempts.goes_back, obstacle=obstacle)
-        self.snapshots.step_ended(
-            can_meet=attempts.enabled,
-            is_healthy=self._losses.bad_loss is None,
-            may_go_back=not obstacle,
-            may_send_once=attempts.may_send_once,
+        facts = RankFacts(
+            why_no_attempts=attempts.why_not_enabled,
+            why_votes=self._why_votes_are_needed(),
+            why_waits_for_buddy=attempts.why_it_waits_for_buddy(),
+            is_sharded=attempts.buddy_exchange.sharded,
         )
+        with self._reporting:
+            self._meter.step_ended(can_be_undone=attempts.mode.has_votes, obstacle=facts.why_votes)
+        with self.snapshots.guard:
+            self.snapshots.step_ended(facts, is_healthy=self._losses.bad_loss is None)
+        with self._reporting:
+            self._modes.step_ended(self.snapshots.choice, speaks_for_job=0 in self.ranks)
 
     def _why_votes_are_needed(self) -> str:
         if self.standbys.leader is not None:
@@ -566,45 +610,57 @@ class Session:
             size_bytes: its size, if the script knows that.
         """
         if self.runtime.is_owner:
-            self.runtime.report_saved(path, size_bytes)
+            with self._reporting:
+                self.runtime.report_saved(path, size_bytes)
 
     def close(self) -> dict[str, str]:
         """End the session after the last step and return the digests of the final state, by category.
 
         The digests also go to the agent, as proof of the run's result. They are empty if part of the state
-        cannot be digested. A script that ends without an error need not call this.
+        cannot be digested. A script that has no use for them need not call this.
         """
-        if self._final_digests is not None:
-            return self._final_digests
+        self.finish(with_digests=not self.is_adapted)  # a framework's adapter has no use for them
+        return self._final_digests or {}
+
+    def finish(self, *, with_digests: bool = False) -> None:
+        """End the session. Digests are optional, since they read the whole state."""
+        was_closed = self.is_closed
+        if not was_closed:
+            self._close_parts()
+        if with_digests and self._final_digests is None:
+            self._final_digests = {}
+            with Guard("digest of the final state"):
+                self._final_digests = digests(self.state.inventory())
+        if not was_closed:
+            self._leave_job()
+
+    def _close_parts(self) -> None:
         if self.resuming is not None:
             self.resuming.closing()
         self.handovers.refuse("training has finished")
-        self._preemptions.close()
-        self._skips.close()
-        self.standbys.close()
-        self.proofs.close()
-        self.snapshots.close()
-        self.saver.close()
+        closing = Guard("clean-up")
+        for part in (self._preemptions, self._skips, self.standbys, self.proofs, self.snapshots, self.saver):
+            with closing:
+                part.close()
         if self.runtime.link is not None:
             self.runtime.link.wait_for_commands(_SETTLE_S)
-        try:
-            final_digests = digests(self.state.inventory())
-        except StateError as error:
-            _log.warning("cannot compute digests of the final state: %s", error)
-            final_digests = {}
-        if self.runtime.link is not None and self.runtime.is_owner and not self.runtime.leaving:
-            note_end("finished")
-            self.runtime.link.close(
-                wire.Farewell(
-                    reason="finished", step=self.runtime.step, epoch=self.runtime.epoch, digests=final_digests
-                )
+
+    def _leave_job(self) -> None:
+        runtime = self.runtime
+        if runtime.link is not None and runtime.is_owner and not runtime.leaving:
+            with self._reporting:
+                note_end("finished")
+            farewell = wire.Farewell(
+                reason="finished", step=runtime.step, epoch=runtime.epoch, digests=self._final_digests or {}
             )
-        self.attempts.buddy_exchange.close()
-        self.attempts.stop()
-        self.state.variables.release()
+            with self._reporting:
+                runtime.link.close(farewell)
+        closing = Guard("clean-up")
+        for close in (self.attempts.buddy_exchange.close, self.attempts.stop, self.state.variables.release):
+            with closing:
+                close()
         CONTEXT.session = None
-        self._final_digests = final_digests
-        return final_digests
+        self.is_closed = True
 
     def end_run(self) -> None:
         """After `close`, or in place of it if the run is skipped: let the next run have a session."""
@@ -772,11 +828,14 @@ def _watch_for_mismatches() -> None:
     MismatchWatch(CONTEXT.registry, position, found)
 
 
+def _refuse_below_live(_args: dict[str, Any]) -> None:
+    raise SessionError(f"the job runs at the level {CONTEXT.level}, without spares, snapshots or proofs")
+
+
 def _check_group() -> None:
     if not dist.is_initialized():
         raise SessionError("call torch.distributed.init_process_group() before creating a Session")
-    is_served = os.environ.get("GRIDAGENT_SOCKET") or is_wanted(os.environ)
-    if is_served and not isinstance(dist.group.WORLD, ForwardingGroup):
+    if CONTEXT.needs_forwarding_groups and not isinstance(dist.group.WORLD, ForwardingGroup):
         raise SessionError("import gridagent.train before init_process_group(), and use gloo or nccl")
 
 
@@ -791,5 +850,5 @@ def _bind_device(state: RankState) -> None:
         )
     device.bind(own if gpu else None)
     CONTEXT.identity.use_gpu(gpu)
-    if gpu and (socket := os.environ.get("GRIDAGENT_SOCKET")):
+    if gpu and (socket := CONTEXT.agent_socket):
         gpu_choice.claim(gpu, Path(socket).parent)

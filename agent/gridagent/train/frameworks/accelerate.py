@@ -55,7 +55,7 @@ class AccelerateSession(Session):
             self.state.own_attributes.append((accelerator, ("_dataloaders",)))
             wrap(type(self._loader), "__iter__", self._iterate)
         self.runtime.untested = untested("accelerate") or self.runtime.untested
-        if self.is_owner and self.runtime.link is not None:
+        if self.is_owner and self.runtime.link is not None and self.runtime.is_live:
             NOTICES.enabled("accelerate", "", self.rank, self.job, self.runtime.untested)
 
     def _make_resizing(self) -> Resizing:
@@ -88,11 +88,7 @@ class AccelerateSession(Session):
             self._end_if_stepped()
 
     def _iterate(self, iterate: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
-        return (
-            self.batches(loader)
-            if loader is self._loader and self._final_digests is None
-            else iterate(loader)
-        )
+        return self.batches(loader) if loader is self._loader and not self.is_closed else iterate(loader)
 
     def _step(self, accelerator: Any, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         result = step(*args, **kwargs)

@@ -21,6 +21,7 @@ from gridagent.local import command_progress
 from gridagent.train.data import preview
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.errors import HandoverError
+from gridagent.train.guard import Guard
 from gridagent.train.handover.channels import MEET_TIMEOUT_S, Channels
 from gridagent.train.proof.recorder import Recorder
 from gridagent.train.proof.replaying import Replaying
@@ -36,6 +37,7 @@ from gridagent.train.transport.interface import Transport
 from gridagent.train.transport.pieces import TransferError
 from gridagent.train.variables.variables import describe
 from gridagent.wire.proof import Proof, Prove, delay_steps
+from gridagent.wire.protection import RecoveryMode
 
 PURPOSE = "proof"
 _POLL_S = 0.01
@@ -74,6 +76,7 @@ class Proofs:
         self._channels: dict[str, Channels] = {}
         self._expecting = threading.Condition()
         self._rebuilt: dict[str, Proof] = {}  #: as a donor, by handover
+        self.guard = Guard("proof", self._stop_leading)
 
     # ------------------------------------------------------------------------------ the training thread
 
@@ -138,9 +141,17 @@ class Proofs:
     def close(self) -> None:
         """End the proof, since training has ended."""
         self.replaying.close()
-        if (leading := self._leading) is not None:
-            leading.recorder.end("training has finished") if leading.recorder else leading.leader.close()
+        self._stop_leading("training has finished")
+
+    def _stop_leading(self, why: str) -> None:
+        leading = self._leading
         self._runtime.registry.tape = self._leading = None
+        if leading is None:
+            return
+        if leading.recorder:
+            leading.recorder.end(why)
+        else:
+            leading.leader.close()
 
     # ------------------------------------------------------------------------------ threads of the link
 
@@ -150,7 +161,9 @@ class Proofs:
         source, target = order.members
         until_s = time.monotonic() + _left_s(order)
         if self._runtime.identity.session_id == order.donor:
-            self._wait(lambda: order.handover in self._rebuilt or self._attempts.goes_back, order)
+            self._wait(
+                lambda: order.handover in self._rebuilt or self._attempts.mode is RecoveryMode.SNAPSHOT, order
+            )
             return wire.plain(
                 self._rebuilt.get(order.handover, Proof(no_replica="the rank sent no checksums"))
             )
@@ -312,6 +325,4 @@ def rebuild_peer(runtime: Runtime, attempts: Attempts) -> Proof:
 
 def why_no_recovery(attempts: Attempts) -> str:
     """Return why this rank could not repeat its step after a peer's death; "" if it could."""
-    if not attempts.enabled:
-        return attempts.disabled_reason or "its steps do not run within session.attempt()"
-    return attempts.known_blocker
+    return attempts.why_not_enabled or attempts.known_blocker

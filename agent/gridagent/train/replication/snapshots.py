@@ -13,6 +13,7 @@ import secrets
 import threading
 import time
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 from io import FileIO
 from pathlib import Path
 from typing import Any, BinaryIO, Literal
@@ -28,6 +29,7 @@ from gridagent.host.memory import MemoryClaim
 from gridagent.local.agent_link import Link, LinkError
 from gridagent.train import device
 from gridagent.train.costs import CostMeter, Stopwatch
+from gridagent.train.guard import Guard
 from gridagent.train.replication import splitting
 from gridagent.train.replication.agreement import Agreement, Proposal
 from gridagent.train.replication.host_copy import HostCopy, TornError
@@ -36,10 +38,11 @@ from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import StateEntry, StateError, digests
 from gridagent.train.state.shares import SHARES, unpack_shares
 from gridagent.train.step.eligibility import wrapper_optimizer
+from gridagent.train.step.mode import Choice, RankFacts, acceptable_modes, choose_mode, wanted_mode
 from gridagent.train.transport import partial
 from gridagent.train.transport.encrypted import FRAME_BYTES_MAX, Buffer
 from gridagent.train.transport.partial import Head
-from gridagent.wire.protection import EscrowKey, SnapshotKey
+from gridagent.wire.protection import EscrowKey, RecoveryMode, SnapshotKey
 
 _log = logging.getLogger("gridagent.train")
 #: An unresponsive agent blocks training for this many seconds, plus one per this many bytes.
@@ -78,12 +81,16 @@ class Snapshots:
         self._folder = Path()
         self._keys = snapshot_file.WriterKeys()
         self._agreement = Agreement(runtime)
+        self._facts: RankFacts | None = None  #: as of the last step
         self._hooks = contextlib.ExitStack()
         self._may_overlap: bool | None = None  #: None until the optimizers have our hooks
         self._host_copy: HostCopy | None = None
         self._storing: threading.Thread | None = None
         self._pause = Stopwatch()  #: what the last snapshot has cost the training thread
         self._tried_epoch = self._stored_epoch = -1  #: the generations of the last try and the last success
+        #: An error is reported in `last_error`, and the next snapshot is tried all the same.
+        self.guard = Guard("snapshot", self._set_error, logs=False)
+        self._meetings = Guard("agreement on snapshots", self._leave_meetings)
 
     @property
     def are_taken(self) -> bool:
@@ -91,14 +98,24 @@ class Snapshots:
         return self.replication is not None
 
     @property
-    def goes_back(self) -> bool:
-        """Whether all ranks have agreed that snapshots are the job's only live recovery."""
-        return self._agreement.goes_back and self._agreement.epoch == self._runtime.epoch
+    def agreed_mode(self) -> RecoveryMode:
+        """The mode in which all ranks run their attempts. Each generation begins with `REPLICA`."""
+        agreed = self._agreed_choice()
+        return agreed.mode if agreed else RecoveryMode.REPLICA
 
     @property
-    def sends_once(self) -> bool:
-        """Whether all ranks have agreed to send their buddy state only at the end of a step."""
-        return self._agreement.sends_once and self._agreement.epoch == self._runtime.epoch
+    def choice(self) -> Choice | None:
+        """How the job recovers now, and why; None until this process has ended a step as its rank."""
+        if (facts := self._facts) is None:
+            return None
+        if not facts.why_no_attempts and (agreed := self._agreed_choice()):
+            return agreed
+        replication = self.replication
+        return choose_mode(wanted_mode(replication.cadence if replication else None), facts)
+
+    def _agreed_choice(self) -> Choice | None:
+        agreement = self._agreement
+        return agreement.choice if agreement.epoch == self._runtime.epoch else None
 
     @property
     def is_budgeted(self) -> bool:
@@ -114,106 +131,131 @@ class Snapshots:
         self._runtime.send_hello()
         return {}
 
-    def step_ended(self, *, can_meet: bool, is_healthy: bool, may_go_back: bool, may_send_once: bool) -> None:
-        """Take a snapshot if one is due after this step. Runs in the training thread.
+    def step_ended(self, facts: RankFacts, *, is_healthy: bool) -> None:
+        """Meet the other ranks, and take a snapshot, if either is due. Runs in the training thread.
 
         Args:
-            can_meet: the rank's steps are attempts, so that it survives a failed collective.
+            facts: those about the rank's steps. Only a rank with attempts survives a failed meeting.
             is_healthy: its loss is as usual. Otherwise the job may need the snapshots that it has.
-            may_go_back: nothing needs its steps to be repeatable.
-            may_send_once: nothing needs it to wait for its buddy state.
         """
         runtime, replication = self._runtime, self.replication
+        self._facts = facts
         if self._agreement.epoch != runtime.epoch:
             self._agreement = Agreement(runtime)
+        can_meet = not (facts.why_no_attempts or self._meetings.failure)
         needs_meetings = can_meet and replication is not None and replication.cadence.is_budgeted
         takes_part = needs_meetings or self._agreement.has_begun
-        if takes_part and self._agreement.is_due(replication.series if replication else ""):
-            self._meet(replication if needs_meetings else None, is_healthy, may_go_back, may_send_once)
+        with self._meetings:
+            if takes_part and self._agreement.is_due(replication.series if replication else ""):
+                self._meet(replication if needs_meetings else None, facts, is_healthy=is_healthy)
         if replication is None or (needs_meetings and self._agreement.has_begun):
             return
         if is_healthy and not runtime.step % replication.cadence.memory_steps:
             self.wait_for_copy()
             self._take(replication, is_agreed=False)
 
-    def _meet(
-        self, replication: wire.Replication | None, is_healthy: bool, may_go_back: bool, may_send_once: bool
-    ) -> None:
+    def _meet(self, replication: wire.Replication | None, facts: RankFacts, *, is_healthy: bool) -> None:
         runtime = self._runtime
-        before = (self.goes_back, self.sends_once)
-        own = Proposal(False, False, False, runtime.step + self._agreement.quiet_steps())
+        wanted = wanted_mode(replication.cadence if replication else None)
+        own = Proposal(False, frozenset(), runtime.step + self._agreement.quiet_steps())
         if replication is not None:
-            every = replication.cadence.memory_steps
-            # A new generation has ranks on other nodes, and the ranks' costs are not measured yet.
-            is_due = is_healthy and (self._tried_epoch != runtime.epoch or not runtime.step % every)
-            if is_due:  # so all have stored the last one before anybody drops the one before
-                self.wait_for_copy()
-            is_stored = self._stored_epoch == runtime.epoch and not self.last_error
-            own = Proposal(
-                takes_snapshot=is_due,
-                goes_back=replication.cadence.goes_back and may_go_back and is_stored,
-                sends_once=may_go_back and is_stored and may_send_once,
-                next_step=min(own.next_step, (runtime.step // every + 1) * every),
-            )
-        agreed = self._agreement.meet(own)
-        if agreed and agreed.takes_snapshot and replication is not None:
+            with self.guard:  # the others wait for this rank, even if it has nothing to propose
+                every = replication.cadence.memory_steps
+                # A new generation has ranks on other nodes, and the ranks' costs are not measured yet.
+                is_due = is_healthy and (self._tried_epoch != runtime.epoch or not runtime.step % every)
+                if is_due:  # so all have stored the last one before anybody drops the one before
+                    self.wait_for_copy()
+                facts = replace(
+                    facts, has_snapshot=self._stored_epoch == runtime.epoch and not self.last_error
+                )
+                next_step = min(own.next_step, (runtime.step // every + 1) * every)
+                own = Proposal(is_due, acceptable_modes(wanted, facts), next_step)
+        if (agreed := self._agreement.meet(own)) is None:
+            return
+        self._agreement.choice = choose_mode(wanted, replace(facts, accepted=agreed.modes))
+        if agreed.takes_snapshot and replication is not None:
             self._take(replication, is_agreed=True)
-        if (self.goes_back, self.sends_once) != before:
-            runtime.send_hello()
+
+    def _leave_meetings(self, why: str) -> None:
+        """Abort the next step on all ranks, since they may be waiting for this one in a meeting.
+
+        In later generations this rank stays away, so that the job keeps its votes.
+        """
+        self._runtime.registry.tolerate_failures().fail(
+            f"the meeting before step {self._runtime.step}: {why}"
+        )
 
     def _take(self, replication: wire.Replication, *, is_agreed: bool) -> None:
-        runtime, began_s = self._runtime, time.monotonic()
+        """Begin a snapshot. If it `is_agreed`, all ranks call this together."""
+        runtime = self._runtime
+        began_s = time.monotonic()
         taken = wire.Snapshot(replication.series, runtime.rank, runtime.epoch, runtime.step)
-        self._tried_epoch = runtime.epoch if is_agreed else self._tried_epoch
-        self._pause = Stopwatch()
+        if is_agreed:
+            self._tried_epoch = runtime.epoch
+        may_split = is_agreed and not runtime.absent
         making_room = threading.Thread(target=self._make_room, args=(taken,), daemon=True)
-        making_room.start()
-        with self._pause:
-            try:
-                entries, split = self._own_entries(may_split=is_agreed and not runtime.absent)
-                MemoryClaim(sum(entry.nbytes for entry in entries), "a snapshot")
-                self._host_copy = copy = HostCopy(entries, overlaps=self._can_overlap())
-            except Exception as error:  # memory is full, or a registered object's own code fails
-                self._set_error(str(error))
-                return
-
-        def store() -> None:
-            making_room.join()
-            self._store(replication, taken, copy, split, began_s)
-
-        self._storing = threading.Thread(target=store, name="gridagent-snapshot", daemon=True)
-        self._storing.start()
-
-    def _own_entries(self, *, may_split: bool) -> tuple[list[StateEntry], Split]:
-        """Return the live entries that this rank stores. With `may_split`, all ranks call this together."""
-        state = self._runtime.state
+        self._pause = Stopwatch()
+        entries: list[StateEntry] | None = None
         checksums = [secrets.randbits(63) for _ in splitting.CATEGORIES]  # equal to nobody's
-        try:
-            if self.goes_back:  # the steps have not looked
-                state.variables.look_closely()
-            else:
-                state.variables.note_hidden_writes()
-            entries = partial.live_inventory(state)
-            if may_split:
-                checksums = splitting.checksums(entries)
-        finally:
+        with self._pause:
+            with self.guard:
+                making_room.start()
+                live = self._live_entries()
+                if may_split:
+                    checksums = splitting.checksums(live)
+                entries = live
             checksums_by_rank = self._agreement.gather(checksums) if may_split else []
-        if may_split and not checksums_by_rank:  # the other ranks may count on this one's part
-            raise StateError("a rank was lost as the snapshot began")
+        if entries is None:
+            return
+
+        def store(copy: HostCopy, split: Split) -> None:
+            with self.guard:
+                making_room.join()
+                self._store(replication, taken, copy, split, began_s)
+            copy.is_done.set()  # also after an error, since the next update waits for it
+
+        with self.guard:
+            if may_split and not checksums_by_rank:  # the other ranks may count on this one's part
+                raise StateError("a rank was lost as the snapshot began")
+            with self._pause:
+                copy, split = self._copy_own_part(entries, checksums_by_rank)
+            storing = threading.Thread(
+                target=store, args=(copy, split), name="gridagent-snapshot", daemon=True
+            )
+            storing.start()
+            # Only now, since the next update would wait forever for a thread that has not started.
+            self._host_copy = copy
+            self._storing = storing
+
+    def _live_entries(self) -> list[StateEntry]:
+        state = self._runtime.state
+        if self.agreed_mode is RecoveryMode.SNAPSHOT:  # the steps have not looked
+            state.variables.look_closely()
+        else:
+            state.variables.note_hidden_writes()
+        return partial.live_inventory(state)
+
+    def _copy_own_part(
+        self, entries: list[StateEntry], checksums_by_rank: list[list[int]]
+    ) -> tuple[HostCopy, Split]:
+        """Begin to copy the entries that no other rank stores."""
         split = splitting.split(entries, self._runtime.rank, checksums_by_rank)
         elsewhere = set(split.elsewhere)
-        return [entry for entry in entries if entry.name not in elsewhere], split
+        own = [entry for entry in entries if entry.name not in elsewhere]
+        MemoryClaim(sum(entry.nbytes for entry in own), "a snapshot")
+        return HostCopy(own, overlaps=self._can_overlap()), split
 
     def _can_overlap(self) -> bool:
         """An engine, or a wrapper around the optimizer, may write its state before any hook is called."""
         if self._may_overlap is None:
             state = self._runtime.state
             self._may_overlap = not (state.engines or wrapper_optimizer(state))
+            hook = self.guard.around(self.wait_for_host_copy)
             for optimizer in state.optimizers.values() if self._may_overlap else ():
-                self._hooks.enter_context(optimizer.register_step_pre_hook(self.wait_for_host_copy))
+                self._hooks.enter_context(optimizer.register_step_pre_hook(hook))
         return self._may_overlap
 
-    def wait_for_host_copy(self, *_: Any) -> None:
+    def wait_for_host_copy(self) -> None:
         """Wait until no snapshot reads the live state any more."""
         if (copy := self._host_copy) is not None:
             with self._pause:
@@ -223,7 +265,8 @@ class Snapshots:
     def before_update(self) -> None:
         """Wait for the last snapshot, unless it may overlap further steps."""
         if self._storing is not None and not ((order := self.replication) and order.cadence.overlaps):
-            self.wait_for_copy()
+            with self.guard:
+                self.wait_for_copy()
 
     def wait_for_copy(self) -> None:
         """Wait until the buddy has the last snapshot, or storing it has failed."""
