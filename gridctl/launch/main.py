@@ -15,6 +15,7 @@ from gridagent.launcher import requeue
 from gridagent.launcher.containers import why_place_is_lost
 from gridagent.launcher.relay import why_sigterm_is_lost
 from gridagent.launcher.runner import options as restart_options
+from gridagent.local.gpu_check import why_unmonitored
 from gridagent.local.names import job_name_error
 from gridagent.wire.exits import EXIT_REQUEUE
 from gridagent.wire.levels import CHECKPOINT, LEVELS, LIVE, SESSION
@@ -141,6 +142,8 @@ def _resolve(options: Options) -> Launch:
         place = replace(place, notes=(*place.notes, note))
     if why := why_sigterm_is_lost():
         place = replace(place, notes=(*place.notes, why))
+    if why := why_unmonitored():
+        place = replace(place, notes=(*place.notes, f"{why}. So no warning of theirs can move a rank"))
     top = options.folder.expanduser().absolute()
     if not top.parent.is_dir():
         raise UsageError(f"--folder: {top.parent} does not exist on {socket.gethostname()}: is it mounted?")

@@ -19,7 +19,8 @@ from gridagent.wire import (
     Seat,
     SpareStatus,
 )
-from gridagent.wire.levels import lowest
+from gridagent.wire.levels import CHECKPOINT, lowest
+from gridagent.wire.protection import mode_of, mode_phrase
 from gridagent.wire.runner import Split
 from gridagent.wire.sizes import Sizes
 from gridctl.model.recovery.quorum import Quorum, Voice, job_state, quorum_of
@@ -173,7 +174,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def level(self) -> str:
-        """The lowest level of protection that a rank reports; "" if its launcher gives it none."""
+        """The lowest level of protection that a rank reports; "" if none does."""
         active = [rank for rank in self.ranks if rank.state in ACTIVE_STATES]
         return lowest(*(rank.protection.level for rank in active or self.ranks))
 
@@ -184,6 +185,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
         if level := self.level:
             why = next(r.protection.level_why for r in self.ranks if r.protection.level == level)
             facts.append(("level", f"{level}: {why}" if why else level))
+        if told := next((rank.protection for rank in self.ranks if rank.protection.mode), None):
+            facts.append(("if a rank dies", f"{mode_phrase(mode_of(told))} ({told.mode_reason})"))
         if sizes := self.sizes:
             ranks = self.world_size - len(self.absent)
             facts.append(("size", f"{ranks} of {sizes.full_ranks} ranks, within --nnodes {sizes.text}"))
@@ -227,7 +230,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def why_not_live(self) -> str:
         """Say why it can have no spares, snapshots or proofs; "" if it can."""
-        if self.sessionless:
+        if self.sessionless and self.level != CHECKPOINT:
             return "its script has no Session"
         level = next((rank.protection.level for rank in self.ranks if not rank.protection.is_live), "")
         return f"it runs at the level {level}" if level else ""

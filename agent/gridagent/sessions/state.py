@@ -239,7 +239,7 @@ def _no_loss(loss: float | None) -> str:
 def _with_runners_word(protection: Protection, runner: RunnerStatus) -> Protection:
     restarts = Restarts(runner.restarts, runner.restarts_max, runner.attempt, runner.sizes)
     level, why = runner.level.in_effect if runner.level else ("", "")
-    return replace(protection, restarts=restarts, level=level, level_why=why)
+    return replace(protection, restarts=restarts, level=protection.level or level, level_why=why)
 
 
 def with_restarts(rank: RankStatus, runner: RunnerStatus) -> RankStatus:

@@ -75,7 +75,7 @@ from gridagent.train.step.shrink import Shares
 from gridagent.train.step.skips import Skips
 from gridagent.train.step_reports import StepReporter, as_number
 from gridagent.train.supervisors import REPORTER
-from gridagent.train.support import untested
+from gridagent.train.support import NOTICES, untested
 from gridagent.train.warm_up import WarmUp
 from gridagent.wire import levels
 from gridagent.wire.protection import RecoveryMode
@@ -159,6 +159,7 @@ class Session:
         CONTEXT.session = self  # from here on the link's thread calls into the session
         CONTEXT.is_catching_up = False
         self._connect(unsupported_reason)
+        NOTICES.has_own_session = not self.is_adapted
         tell(level=CONTEXT.level if runtime.link else levels.RESTART, framework=levels.SESSION)
         if resumes_by_itself():
             with self._watching_signals:

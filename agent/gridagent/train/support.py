@@ -18,6 +18,7 @@ class Notices:
 
     def __init__(self) -> None:
         self.given = False
+        self.has_own_session = False  #: which protects the script although its trainer has no adapter
 
     def show(self, text: str) -> None:
         """Print the line."""
@@ -42,7 +43,8 @@ class Notices:
             restarts = ". gridctl still restarts it"
         else:
             restarts = ". --max-restarts adds restarts"
-        tell(level=RESTART, why=why)
+        if not self.has_own_session:
+            tell(level=RESTART, why=why)
         self.show(f"WARNING: training continues without handover: {why}{restarts}")
 
 

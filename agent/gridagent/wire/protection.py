@@ -187,9 +187,6 @@ class Protection(Message):
     moves_shares: bool = False  #: it and its agent follow `Member.shares`
     sessionless: bool = False  #: its runner reports it, since it has no `Session`, or none yet
     restarts: Restarts | None = None  #: set by its agent; None: it has no runner
-    #: Set by its agent: its level of protection, and why that is not "live". "": its launcher gave it none.
-    level: str = ""
-    level_why: str = ""
     #: Digest of its script, arguments, groups and trained parameters. "": it or its agent has no shadow
     #: steps.
     structure: str = ""
@@ -208,6 +205,7 @@ class Protection(Message):
     costs: Costs | None = None  #: None: it or its agent is too old to follow a budget
     converts: bool = False  #: it and its agent can write a snapshot as a checkpoint's shard
     level: str = ""  #: one of `levels.LEVELS`; "": it or its agent is too old to say
+    level_why: str = ""  #: set by its agent: why that is not "live", if its runner knows
     mode: str = ""  #: a `RecoveryMode`; "": no step has ended yet, or a release is too old. See `mode_of`.
     mode_reason: str = ""
 

@@ -176,7 +176,7 @@ JOBS = (
     Column("step", lambda j: j.step),
     Column("nodes", lambda j: sorted({rank.node for rank in j.ranks})),
 )
-#: Shown if a job has one, as those of `gridctl launch` do.
+#: Shown if the ranks of a job report one.
 LEVEL = Column("level", lambda j: j.level)
 #: Shown while a job that has ended is listed.
 ENDED = Column("ended_why", lambda j: j.ended_why, wraps=True, label="first exit")

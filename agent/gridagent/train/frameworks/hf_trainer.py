@@ -18,6 +18,7 @@ from typing import Any
 
 from torch import Tensor
 
+from gridagent.launcher.site.gridagent_levels.saves import note_own_save
 from gridagent.train import runs
 from gridagent.train.collectives.failures import StepAborted
 from gridagent.train.data.dispatch import DispatchedLoader
@@ -496,7 +497,9 @@ class _TrainerRun(Run):
             save(model, trial, *args, **kwargs)
         trainer = self._trainer
         if trainer.is_world_process_zero() and not self.muted:
-            self.session.saved(f"{trainer._get_output_dir(trial)}/checkpoint-{trainer.state.global_step}")
+            path = f"{trainer._get_output_dir(trial)}/checkpoint-{trainer.state.global_step}"
+            self.session.saved(path)
+            note_own_save(trainer.args.output_dir, trainer.state.global_step, path)
 
     # Callbacks.
 

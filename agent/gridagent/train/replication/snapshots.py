@@ -25,7 +25,7 @@ from torch import Tensor
 from gridagent import wire
 from gridagent.checkpoint import snapshot_file
 from gridagent.checkpoint.rpc import CheckpointError
-from gridagent.host.memory import MemoryClaim
+from gridagent.host.memory import MemoryClaim, check_snapshot_fits
 from gridagent.local.agent_link import Link, LinkError
 from gridagent.train import device
 from gridagent.train.costs import CostMeter, Stopwatch
@@ -242,7 +242,7 @@ class Snapshots:
         split = splitting.split(entries, self._runtime.rank, checksums_by_rank)
         elsewhere = set(split.elsewhere)
         own = [entry for entry in entries if entry.name not in elsewhere]
-        MemoryClaim(sum(entry.nbytes for entry in own), "a snapshot")
+        check_snapshot_fits(sum(entry.nbytes for entry in own), self._folder)
         return HostCopy(own, overlaps=self._can_overlap()), split
 
     def _can_overlap(self) -> bool:
@@ -293,7 +293,8 @@ class Snapshots:
                 _draft(self._runtime.agent, self._folder, taken) as file,
                 self._encrypting(file, taken, order) as content,
             ):
-                claim = MemoryClaim(sum(entry.nbytes for entry in entries), "a snapshot", file.fileno())
+                size_bytes = sum(entry.nbytes for entry in entries)
+                claim = MemoryClaim(size_bytes, "a snapshot", file.fileno(), is_optional=True)
                 size_bytes = _write_and_free(content, taken, entries, claim, split)
             timeout_s = _TIMEOUT_S + size_bytes / _TIMEOUT_BYTES_PER_S
             self._runtime.agent.request("snapshot", wire.plain(taken), timeout_s)
