@@ -46,7 +46,7 @@ SAVES = 4
 class Pair:
     """The same script under torchrun ("bare") and under gridctl ("ours")."""
 
-    def __init__(self, machine: Workstation, framework: str, layers: int, budget: str) -> None:
+    def __init__(self, machine: Workstation, framework: str, layers: int, budget: str, level: str) -> None:
         self.machine, self.folder = machine, machine.folder
         self._write("turn", "")
         self._write("wait", "0")
@@ -67,7 +67,7 @@ class Pair:
         wait_for("torchrun's first step", (self.folder / "bare-0.pid").exists)
         self.startup_s = time.monotonic() - began_s
         command = ("python", str(SCRIPT), str(self.folder), "ours", *arguments)
-        machine.launch("--nproc-per-node=2", "--job=train", command=command)
+        machine.launch("--nproc-per-node=2", "--job=train", f"--protect={level}", command=command)
         wait_for("gridctl's first step", (self.folder / "ours-0.pid").exists)
 
     def turn(self, name: str, steps: int, *more: str) -> float:
@@ -117,10 +117,10 @@ class Pair:
 
 
 @contextmanager
-def running_pair(framework: str, layers: int, budget: str = "1%") -> Iterator[Pair]:
+def running_pair(framework: str, layers: int, budget: str = "1%", level: str = "auto") -> Iterator[Pair]:
     """Start both jobs in a temporary folder, and end them afterwards."""
     with tempfile.TemporaryDirectory() as folder, workstation(Path(folder), is_quiet=True) as machine:
-        pair = Pair(machine, framework, layers, budget)
+        pair = Pair(machine, framework, layers, budget, level)
         try:
             yield pair
         finally:

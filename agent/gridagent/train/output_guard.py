@@ -14,6 +14,7 @@ import contextlib
 import enum
 import errno
 import functools
+import gc
 import io
 import os
 import re
@@ -125,6 +126,14 @@ class Outputs:
             self._files += real
             self._created.update(path for _, path in real)
             _redirect(real, lambda _: memfd_create("held"))
+
+    def adopt_open_files(self) -> None:
+        """Note the files that the script has opened for writing before it imported torch, and so us."""
+        for found in gc.get_objects():
+            if type(found) in (io.BufferedWriter, io.BufferedRandom):
+                with contextlib.suppress(OSError, ValueError):  # it is closed
+                    if isinstance(found.name, str) and found.fileno() > 2 and os.path.isfile(found.name):
+                        self._real.append((weakref.ref(found), path_of(found.name)))
 
     def _guard_safetensors(self) -> None:
         """It writes from native code, as in `save_pretrained`."""
@@ -384,3 +393,4 @@ def hold_outputs_if_resuming() -> None:
     """Keep the warm-up of a process that waits for a checkpoint from writing the job's files."""
     if os.environ.get("GRIDAGENT_RESUME") == "1":
         OUTPUTS.hold(Protected.NONE)
+        OUTPUTS.adopt_open_files()

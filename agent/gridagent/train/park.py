@@ -6,6 +6,7 @@ script in this process, against fake process groups, until it is warm. It then b
 """
 
 import atexit
+import builtins
 import gc
 import importlib
 import io
@@ -198,8 +199,7 @@ def run_as_rank(spec: wire.Specialise) -> int:
         os.environ.update(with_site(os.environ))
     set_up_agent_log()  # the rank's level
     CONTEXT.identity.join_job()
-    if threads := launch.env.get("OMP_NUM_THREADS", ""):  # torch is imported: the variable comes too late
-        torch.set_num_threads(int(threads))
+    _follow_thread_count()
     backend.take_over()
     buckets = _buckets(spec.buckets)
     CONTEXT.registry.fake_group_factory = lambda rank, size: FakeGroup(rank, size, buckets)
@@ -222,6 +222,29 @@ def run_as_rank(spec: wire.Specialise) -> int:
         return 1
     _note_script_end(f"it finished within {plural(spec.warmup_steps, 'step')} of step {spec.step}", 0)
     return 0
+
+
+def _follow_thread_count() -> None:
+    """Apply OMP_NUM_THREADS, which torch has read long ago: now, and again when the script imports torch.
+
+    The script may set the variable before that import, which takes effect in a rank.
+    """
+    real_import = builtins.__import__
+
+    def apply() -> None:
+        if (threads := os.environ.get("OMP_NUM_THREADS", "")).isdecimal() and int(threads):
+            torch.set_num_threads(int(threads))
+
+    def import_and_apply(name: str, *args: Any, **kwargs: Any) -> Any:
+        importer = sys._getframe(1).f_globals.get("__name__", "")
+        is_ours = importer.partition(".")[0] in ("torch", "gridagent")
+        if name.partition(".")[0] in ("torch", "gridagent") and not is_ours:
+            builtins.__import__ = real_import
+            apply()
+        return real_import(name, *args, **kwargs)
+
+    apply()
+    builtins.__import__ = import_and_apply
 
 
 def _note_script_end(why: str, status: int) -> None:

@@ -1,4 +1,4 @@
-"""Finds the programs of Kubernetes: where `make test` installs them, or on the PATH."""
+"""Finds the programs of Kubernetes: where `make test WHOLE=1` installs them, or on the PATH."""
 
 import os
 import shutil

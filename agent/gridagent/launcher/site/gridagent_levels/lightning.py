@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import importlib
 import inspect
 import json
 import os
@@ -35,7 +36,7 @@ def install(module: ModuleType) -> None:
     """Have each `Trainer.fit()` resume from the job's newest checkpoint, and save for gridctl."""
     fit = module.Trainer.fit
     signature = inspect.signature(fit)
-    callback_class = type("GridctlCheckpoints", (_Checkpoints, module.Callback), {})
+    callback_class = type("GridctlCheckpoints", (_Checkpoints, module.Callback), {"package": module.__name__})
 
     @functools.wraps(fit)
     def fit_with_callback(trainer: Any, *args: Any, **kwargs: Any) -> Any:
@@ -147,6 +148,8 @@ def _keeps_its_position(loaders: Any) -> bool:
 class _Checkpoints:
     """The callback."""
 
+    package: str  #: Lightning has two names
+
     def __init__(self, trainer: Any, saves: RunSaves, position: dict[str, Any] | None) -> None:
         self._trainer = trainer
         self._saves = saves
@@ -191,6 +194,8 @@ class _Checkpoints:
             self._position = None
         if self._saver and self._saver.is_due:
             self._save(batch_idx)
+            if trainer.received_sigterm:  # Lightning would raise it after this batch, which is not saved
+                raise importlib.import_module(f"{self.package}.utilities.exceptions").SIGTERMException
 
     def on_train_batch_end(self, trainer: Any, model: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
         self._has_stepped = trainer.global_step != self._step

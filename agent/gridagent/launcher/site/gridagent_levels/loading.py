@@ -128,7 +128,7 @@ class _SessionFinder:
         from importlib.util import spec_from_file_location
 
         level = self._loader.level_for(SESSION)
-        if level != RESTART or (path and LOWERED not in os.environ):
+        if level != RESTART or (path and not os.environ.get(LOWERED)):
             return None
         return spec_from_file_location(name, os.path.join(os.path.dirname(__file__), "plain_session.py"))
 
