@@ -356,7 +356,7 @@ class Protector:
 
     def _spares(self, job: Job, with_spares: dict[str, Node]) -> Iterator[tuple[Spare, str]]:
         fleet, described = self._fleet, self._watch(job).described
-        if described and all(rank.node in fleet.nodes for rank in job.ranks):
+        if described and not job.why_not_live and all(rank.node in fleet.nodes for rank in job.ranks):
             nodes = with_spares | {rank.node: fleet.nodes[rank.node] for rank in job.ranks}
             yield from protection.judge_spares(job, *described, nodes, fleet.policy)
 
@@ -369,6 +369,8 @@ class Protector:
                     missing[what] = f"they fail ({why}): remove the cause"
             elif protection.is_on(wanted.get(what)):
                 missing[what] = self._why_not_on(job, what, watch.efforts.get(what))
+        if job.why_not_live:
+            return missing
         reasons = []
         for _, why in self._spares(job, with_spares):
             if not why:

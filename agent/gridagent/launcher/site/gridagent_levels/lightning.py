@@ -22,10 +22,10 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
-from . import LIGHTNING
+from . import LIGHTNING, workers
 from .report import say, tell
 from .saves import RunSaves, Save
-from .saving import Saver, Unprotected, begin_run, give_up, protect_workers
+from .saving import Saver, Unprotected, begin_run, give_up
 
 _CHECKPOINT_FILE = "state.ckpt"
 #: These start the training several times, and restore it by themselves.
@@ -45,7 +45,7 @@ def install(module: ModuleType) -> None:
             _check(trainer)
             saves, is_first_run = begin_run(trainer.default_root_dir)
             callback = callback_class(trainer, saves, _resume(call, saves, is_first_run=is_first_run))
-            protect_workers()
+            workers.install()
         except Exception as error:
             give_up(error)
             callback = None

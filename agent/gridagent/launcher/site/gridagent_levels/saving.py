@@ -18,7 +18,7 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-from . import CHECKPOINT, RESTART, SAVE_EVERY, SAVE_SIGNAL, SAVES_FOLDER, pace, workers
+from . import CHECKPOINT, RESTART, SAVE_EVERY, SAVE_SIGNAL, SAVES_FOLDER, pace
 from .report import one_line, say, tell
 from .saves import RunSaves
 from .signals import HeldSignals, flush_files
@@ -282,13 +282,6 @@ class Saver:
 @functools.lru_cache(maxsize=None)  # noqa: UP033 - Python 3.8 lacks functools.cache
 def _signals_of_process() -> HeldSignals:
     return HeldSignals({signal.SIGTERM})
-
-
-@functools.lru_cache(maxsize=None)  # noqa: UP033
-def protect_workers() -> None:
-    """Keep the workers of later data loaders alive during a notice. Without that, a notice saves nothing."""
-    with contextlib.suppress(AttributeError, ImportError):
-        workers.install()
 
 
 def _flush(folder: str) -> int:

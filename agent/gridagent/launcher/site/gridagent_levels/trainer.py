@@ -15,10 +15,10 @@ from collections.abc import Callable, Iterator
 from types import ModuleType
 from typing import Any
 
-from . import TRAINER
+from . import TRAINER, workers
 from .report import say, tell
 from .saves import RunSaves, Save
-from .saving import Saver, Unprotected, begin_run, give_up, protect_workers
+from .saving import Saver, Unprotected, begin_run, give_up
 
 _STATE_FILE = "trainer_state.json"
 
@@ -37,7 +37,7 @@ def install(module: ModuleType) -> None:
             saves, is_first_run = begin_run(trainer.args.output_dir)
             newer = _newer_than_scripts(trainer, saves, resume_from_checkpoint, is_first_run=is_first_run)
             callback = callback_class(trainer, saves, newer)
-            protect_workers()
+            workers.install()
             trainer.add_callback(callback)
         except Exception as error:
             give_up(error)

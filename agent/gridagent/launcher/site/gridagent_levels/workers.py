@@ -11,6 +11,7 @@ import mmap
 import os
 import signal
 import subprocess
+import sys
 import threading
 from typing import Any
 
@@ -21,10 +22,14 @@ NOT_HELD = mmap.mmap(-1, signal.NSIG)
 
 
 def install() -> None:
-    """Have each worker that starts from now on leave the `NOTICES` to its rank."""
-    from torch.utils.data._utils import signal_handling
+    """Have each worker that starts from now on leave the `NOTICES` to its rank. Idempotent.
 
-    set_handlers = signal_handling._set_worker_signal_handlers
+    torch has no public way to do so. Where its private one is gone, a signal to the workers fails the step.
+    """
+    signal_handling: Any = sys.modules.get("torch.utils.data._utils.signal_handling")
+    set_handlers = getattr(signal_handling, "_set_worker_signal_handlers", None)
+    if set_handlers is None or getattr(set_handlers, "__name__", "") == "set_ours_too":
+        return
 
     def set_ours_too() -> None:
         set_handlers()
