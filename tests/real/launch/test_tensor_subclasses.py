@@ -90,13 +90,16 @@ def test_a_subclass_that_cannot_move_costs_only_the_protection(machine, monkeypa
 
 
 @pytest.mark.matrix
-@pytest.mark.parametrize("is_killed", [False, True], ids=["healthy", "killed"])
+@pytest.mark.parametrize("is_killed", [True, False], ids=["killed", "healthy"])
 def test_trainer_with_the_8_bit_optimizer_of_torchao(machine, monkeypatch, is_killed) -> None:
     pytest.importorskip("torchao")
     training = prepared(machine, monkeypatch, "snapshots = 10\ncheckpoints = 10", "quantised_trainer.py")
-    compiling = Training(machine.folder.parent / "compiling", training.script, 1)
+    compiling = Training(machine.folder.parent / "compiling", training.script, 2)
     compiling.stop_at(1)  # fills Inductor's cache, which takes longer than a launched job is waited for
-    subprocess.run([sys.executable, *COMMAND[1:]], cwd=compiling.folder, env=machine.environ, check=True)
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
+    subprocess.run(
+        [*torchrun, "--nproc-per-node=2", *COMMAND[1:]], cwd=compiling.folder, env=machine.environ, check=True
+    )
     machine.launch("--nproc-per-node=2")
     training.advances(25)
     wait_for("a checkpoint", lambda: (protection(machine).get("saving") or {}).get("step", 0) > 0)
