@@ -37,7 +37,7 @@ Records of kind `log` with source NAME (default: the file's name); `as=kmsg` for
 
 ### `nvml`
 
-Reads NVIDIA GPUs through NVML (`pip install './agent[nvml]'`); takes no options. Interval: {nvml:g} s, firmware values 10 s.
+Reads NVIDIA GPUs through NVML; takes no options. Interval: {nvml:g} s, firmware values 10 s.
 
 `gpu:N` (with `pci`, and every 10 s `uuid`, `serial`, `model`): `lost`, `temp_c`, `temp_margin_c`, `mem_temp_c`, `power_w`, `power_limit_w`, `sm_clock_mhz`, `mem_clock_mhz`, `throttle` (NVML's clock event bits), `util_pct`, `mem_used_mib`, `mem_total_mib`, `processes`, `ecc_sbe_total`, `ecc_dbe_total`, `ecc_sram_ue_total`, `ecc_sram_threshold`, `pcie_replay_total`, `pcie_gen`, `pcie_width` and their `_max`, `recovery_action` (NVML field 230; before driver 565 null, with `recovery_action_supported` 0), `mig_mode`, `mig_mode_pending`; every 10 s: `remap_corr_total`, `remap_uncorr_total`, `remap_pending`, `remap_failed`, `retired_pages`, `nvlink_down`, `nvlink_crc_total`, `nvlink_replay_total`, `nvlink_recovery_total`.
 

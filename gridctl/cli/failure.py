@@ -6,8 +6,8 @@ from contextlib import contextmanager
 from itertools import takewhile
 
 import msgspec
-from typer._click.exceptions import ClickException
 
+from gridctl.cli.click_parts import ClickException
 from gridctl.cli.exits import MEANINGS, Exit
 from gridctl.cli.output import Format, as_json, data_writes, emit_if_possible
 from gridctl.errors import ConfigError, GridctlError, Refused

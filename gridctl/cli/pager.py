@@ -19,7 +19,7 @@ def show(text: str) -> None:
 
 def _only_reads() -> bool:
     """An action must never wait for a pager."""
-    from typer._click.globals import get_current_context
+    from gridctl.cli.click_parts import get_current_context
 
     context = get_current_context(silent=True)
     return context is not None and "yes" not in context.params

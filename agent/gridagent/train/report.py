@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 
 from gridagent import wire
 from gridagent.common.notice import print_notice
+from gridagent.host.memory import limit_and_free_bytes
 from gridagent.local.environment import resumes_by_itself
 from gridagent.train import allocator, device, gpu_choice
 from gridagent.train.collectives.own_connections import library_in_use
@@ -71,6 +72,7 @@ def describe(
         text = f"cannot read the state of a registered object: {type(error).__name__}: {error}"
         blockers.append(wire.Blocker(code="state-cannot-move", text=text, fatal=True))
     differing, doubtful = _variable_findings(parts) if runtime.is_owner else ([], [])
+    memory_limit_bytes, memory_free_bytes = limit_and_free_bytes()
     return wire.SessionReport(
         role="rank" if runtime.is_owner else "spare",
         job=runtime.job,
@@ -101,6 +103,8 @@ def describe(
         untested=runtime.untested,
         autotuned=is_autotuned(),
         backend=job_backend(registry),
+        memory_limit_bytes=memory_limit_bytes,
+        memory_free_bytes=memory_free_bytes,
         device_free_bytes=device.free_bytes(),
         device_spare_bytes=device.spare_bytes(),
         communicators=sum(group.used_nccl or group.eager for group in registry.groups()),

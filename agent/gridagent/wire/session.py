@@ -248,6 +248,8 @@ class SessionReport(Message):
     notes: list[str] = []  #: what a swap changes without an effect on training, such as a logged mean
     backend: str = ""  #: what can send its tensors point to point, such as "nccl"; "": nothing
     device_free_bytes: int | None = None  #: None: it trains on the CPU, or does not say
+    memory_limit_bytes: int = 0  #: the lowest of its cgroups' limits and the host's memory; 0: unknown
+    memory_free_bytes: int = 0  #: of that, at the job's peak
     device_spare_bytes: int | None = None  #: what training leaves at its peak, the allocator's cache included
     communicators: int = 0  #: of NCCL, which a handover has twice
     startup_s: float = 0.0  #: from the start of the script to the end of its first step

@@ -4,11 +4,11 @@ from enum import StrEnum
 from typing import Annotated, Any
 
 import typer
-from typer._click.shell_completion import CompletionItem
 from typer.core import TyperGroup
 
 from gridctl.actions.planning import SWAP
 from gridctl.cli import complete
+from gridctl.cli.click_parts import CompletionItem
 from gridctl.cli.context import DryRun
 from gridctl.cli.runner import Change, changes, proposes
 from gridctl.model.plans import Plan

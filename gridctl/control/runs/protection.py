@@ -332,6 +332,9 @@ class Protector:
             for node, count in ranks_on.items()
             if (status := fleet.nodes[node].status) and status.memory_bytes
         ]
+        if report.memory_limit_bytes:  # one rank's cgroup stands for all: a scheduler limits the nodes alike
+            limit_bytes.append(report.memory_limit_bytes / max(ranks_on.values()))
+            free_bytes.append(report.memory_free_bytes / max(ranks_on.values()))
         return protection.Measures(
             state_bytes=sum(report.state_bytes.values()),
             mtti_s=_HOUR_S / max(per_day / 24 + last_hour, 1e-9),

@@ -52,3 +52,17 @@ def test_staging_memory_is_freed_in_every_process_and_checkpoints_return_with_th
         training.stop_soon()
         assert launcher.status() == 0
         assert len({row[3] for row in training.rows(0)}) == 1
+
+
+@pytest.mark.matrix
+def test_advice_that_exceeds_a_quarter_of_the_cgroups_limit_is_refused(tmp_path) -> None:
+    with workstation(tmp_path / "project") as machine:
+        training = Training(machine.folder, JOBS / "short_of_memory.py", 1)
+        use(machine.folder, 0)
+        (machine.folder / "kernel/sys/fs/cgroup/memory.max").write_text("40000000")
+        launcher = machine.launch()
+        training.advances()
+        refusal = "of memory per rank, and may take 10.0 MB"
+        wait_for("it says why", lambda: refusal in " ".join(machine.do("jobs", "train").split()))
+        training.stop_soon()
+        assert launcher.status() == 0

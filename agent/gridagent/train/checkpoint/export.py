@@ -23,6 +23,7 @@ from gridagent.train.checkpoint.reader import ChunkReader, key_of
 from gridagent.train.checkpoint.shards import Piece, dtype_of, global_shape, plain_name
 from gridagent.train.state.inventory import VARIABLES
 from gridagent.train.state.packing import memory_of, unpack_on_host
+from gridagent.train.state.tensors import PART_MARK
 from gridagent.wire import Item, Manifest
 
 _ALIGN_BYTES = 64
@@ -108,6 +109,8 @@ class _Rank:
 
     def __init__(self, manifest: Manifest, tensors: dict[Any, Tensor], notes: set[str]) -> None:
         self._items, self._tensors, self._notes = {i.name: i for i in manifest.items}, tensors, notes
+        if part := next((name for name in self._items if PART_MARK in name), ""):
+            raise CheckpointError(f"{part} is a part of a tensor subclass, which cannot be exported")
         self.modules = _modules(manifest)
         self.optimizers = [n.removesuffix("#scalars") for n in self._items if n.endswith("#scalars")]
 

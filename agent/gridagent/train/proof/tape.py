@@ -19,9 +19,10 @@ from torch import Tensor
 import gridagent
 from gridagent.train.collectives.failures import OUTPUT_FIRST, tensors_in
 from gridagent.train.proof.comparison import Mark, Marking
-from gridagent.train.state.inventory import RankState, StateEntry, local
+from gridagent.train.state.inventory import RankState, StateEntry
 from gridagent.train.state.modules import unwrap
 from gridagent.train.state.rng import Rng
+from gridagent.train.state.tensors import parts
 from gridagent.train.transport import partial
 from gridagent.train.transport.interface import Transport
 
@@ -151,5 +152,5 @@ def mark_state(state: RankState, loss: Any) -> tuple[dict[str, Marking], bytes]:
     for name, module in state.modules.items():
         for key, tensor in (*unwrap(module).named_parameters(), *unwrap(module).named_buffers()):
             if not tensor.is_meta and (tensor.requires_grad or not isinstance(tensor, torch.nn.Parameter)):
-                markings[f"{name}/{key}"] = Marking(local(tensor))
+                markings |= {path: Marking(part) for path, part in parts(tensor, f"{name}/{key}").items()}
     return markings, hashlib.blake2b(Rng.read(state.generators).pack(), digest_size=8).digest()

@@ -22,6 +22,7 @@ from gridagent.train.state.inventory import (
     received_tree,
 )
 from gridagent.train.state.optimizers import indexed, put_back_groups
+from gridagent.train.state.tensors import is_wrapper
 from gridagent.train.transport import partial
 from gridagent.train.transport.encrypted import ChannelError
 from gridagent.train.transport.interface import Transport
@@ -137,7 +138,11 @@ class Follower:
         places = self._gradients.setdefault(head.about, {})
         for wanted in head.manifest:
             if wanted.name.isdecimal() and wanted.name not in places:
-                buffer = torch.empty_like(local(parameters[int(wanted.name)]))
+                shard = local(parameters[int(wanted.name)])
+                if is_wrapper(shard):  # its gradient is a plain tensor
+                    buffer = torch.empty(shard.shape, dtype=shard.dtype, device=shard.device)
+                else:
+                    buffer = torch.empty_like(shard)
                 places[wanted.name] = StateEntry(wanted.name, wanted.category, buffer)
         return places
 

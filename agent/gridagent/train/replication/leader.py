@@ -30,6 +30,7 @@ from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import RankState, StateEntry, StateError, local, tree_entries
 from gridagent.train.state.modules import unwrap
 from gridagent.train.state.optimizers import SCALER_ATTRIBUTES, indexed, is_wrapped, plain_groups
+from gridagent.train.state.tensors import parts
 from gridagent.train.transport import partial as parcel
 from gridagent.train.transport.encrypted import ChannelError
 from gridagent.train.transport.interface import Transport
@@ -221,10 +222,14 @@ def _units(state: RankState) -> dict[int, dict[str, int]]:
     units: dict[int, dict[str, int]] = {}
     for name, module in state.modules.items():
         for key, parameter in unwrap(module).named_parameters():
-            units.setdefault(id(parameter), {})[f"{name}/{key}"] = local(parameter).nbytes
+            units.setdefault(id(parameter), {}).update(_sizes(parameter, f"{name}/{key}"))
     for name, optimizer in state.optimizers.items():
         for index, trained in enumerate(indexed(optimizer)):
             for key, value in optimizer.state.get(trained, {}).items():
                 if isinstance(value, Tensor):
-                    units.setdefault(id(trained), {})[f"{name}/{index}/{key}"] = local(value).nbytes
+                    units.setdefault(id(trained), {}).update(_sizes(value, f"{name}/{index}/{key}"))
     return units
+
+
+def _sizes(tensor: Tensor, name: str) -> dict[str, int]:
+    return {path: part.nbytes for path, part in parts(tensor, name).items()}

@@ -37,6 +37,7 @@ from gridagent.train.replication.splitting import Split
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import StateEntry, StateError, digests
 from gridagent.train.state.shares import SHARES, unpack_shares
+from gridagent.train.state.tensors import computable
 from gridagent.train.step.eligibility import wrapper_optimizer
 from gridagent.train.step.mode import Choice, RankFacts, acceptable_modes, choose_mode, wanted_mode
 from gridagent.train.transport import partial
@@ -403,6 +404,7 @@ def diverged_entry(entries: Iterable[StateEntry]) -> str:
 
 def _diverged(tensor: Tensor) -> bool:
     """Return whether the tensor holds NaN or infinity. Minus infinity is allowed, because masks use it."""
+    tensor = computable(tensor)
     return not (tensor < torch.inf if tensor.is_floating_point() else tensor.isfinite()).all()
 
 
