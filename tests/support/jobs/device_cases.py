@@ -210,23 +210,31 @@ def _shared_store():
     return {"store": store, "rank": RANK, "world_size": 3}
 
 
+def _lazily():
+    """Return options with which a rank does not wait for members that have given up."""
+    options = dist.ProcessGroupNCCL.Options()
+    if hasattr(options, "lazy_init"):
+        options.lazy_init = True
+    return options
+
+
 def ranks_without_gridagent():
     from gridagent.train.collectives import roll_call
 
     roll_call.PATIENCE_S = float("inf")
     if RANK == 1:
         _registry()
-    dist.init_process_group(os.environ["BACKEND"], **_shared_store())
+    dist.init_process_group(os.environ["BACKEND"], pg_options=_lazily(), **_shared_store())
     if dist.get_backend() == "gloo":
         dist.all_reduce(torch.ones(1))  # nobody leaves while others connect
-        dist.new_group([1, 2], backend="nccl")
+        dist.new_group([1, 2], backend="nccl", pg_options=_lazily())
 
 
 def rank_that_never_imports_gridagent():
     job = _shared_store()
     if RANK == 0:
         _registry()
-    dist.init_process_group("nccl", timeout=timedelta(seconds=0.2), **job)
+    dist.init_process_group("nccl", timeout=timedelta(seconds=0.2), pg_options=_lazily(), **job)
 
 
 def late_ranks():

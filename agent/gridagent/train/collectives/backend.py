@@ -71,7 +71,7 @@ def register(registry: GroupRegistry) -> None:
 
 
 def _unless_forwarding(attach: Callable[..., None]) -> Callable[..., None]:
-    """Keep the flight recorder of torch 2.16 off forwarding groups, in which it would find no backend.
+    """Keep the flight recorder (torch 2.15 on) off forwarding groups, in which it would find no backend.
 
     It cannot go on the inner group either: it keeps that alive, and no other thread may take it off.
     """
