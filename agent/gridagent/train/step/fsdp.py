@@ -74,9 +74,19 @@ def make_eval_reset(state: RankState) -> Callable[[], None]:
         for module in modules:
             fsdp = module._get_fsdp_state()
             if fsdp._is_root and fsdp._comm_ctx.post_forward_order:
-                module.reset_iter_state()
+                _reset(module)
 
     return end
+
+
+def _reset(root: Any) -> None:
+    """Reset FSDP2's iteration, but keep the reduced gradients, which torch 2.16 would drop."""
+    states = root._get_fsdp_state()._state_ctx.all_states
+    groups = [group for state in states for group in state._fsdp_param_groups]
+    kept = [(param, param.sharded_param.grad) for group in groups for param in group.fsdp_params]
+    root.reset_iter_state()
+    for param, gradient in kept:
+        param.sharded_param.grad = gradient
 
 
 def forget_step(state: RankState) -> None:
@@ -93,8 +103,9 @@ def forget_step(state: RankState) -> None:
     for module in fully_sharded(state):
         fsdp = module._get_fsdp_state()
         if fsdp._is_root:
-            module.reset_iter_state()
+            _reset(module)
         for parameter in (param for group in fsdp._fsdp_param_groups for param in group.fsdp_params):
-            parameter.unsharded_accumulated_grad = None
+            if "unsharded_accumulated_grad" in vars(parameter):  # in torch 2.16 it only shows the next one
+                parameter.unsharded_accumulated_grad = None
             if hasattr(parameter, "_unsharded_param"):
                 parameter._unsharded_param.grad = None
