@@ -425,7 +425,7 @@ class ForwardingGroup(ProcessGroup):
         """Return this group's part of the present generation's store."""
         return PrefixStore(f"store/{self.key}", c10d._get_default_store())
 
-    def split_group(  # type: ignore[override]
+    def split_group(
         self,
         ranks: list[int],
         timeout: timedelta | None = None,

@@ -174,7 +174,8 @@ class Checks:
             os._exit(0)
         time.sleep(0.5)
         for group in made:
-            (group or dist.group.WORLD).set_timeout(timedelta(seconds=timeout_s))
+            named: Any = group or dist.group.WORLD
+            named.set_timeout(timedelta(seconds=timeout_s))
             dist.all_reduce(self._ones(), group=group, async_op=True)
         return made
 
