@@ -89,6 +89,20 @@ def steps(
     ]
 
 
+def _check_possible(job: Job, cadence: Cadence) -> None:
+    """Raise `Refused` unless the job can take snapshots at this cadence."""
+    every = cadence.memory_steps
+    if job.why_not_live:
+        raise Refused(
+            "not-possible",
+            f"{job.name} cannot take snapshots: {job.why_not_live}. Use `gridctl checkpoint start`",
+        )
+    if cadence.disk_steps % every or cadence.remote_steps % every:
+        raise Refused(
+            "bad-request", f"disk and remote snapshots are copied from memory: use multiples of {every} steps"
+        )
+
+
 def build(
     job: Job,
     cadence: Cadence,
@@ -107,15 +121,7 @@ def build(
         raise Refused("bad-request", "disk and remote snapshots are copied from memory: --every cannot be 0")
     if not every:
         return _stop(job, members, nodes)
-    if job.why_not_live:
-        raise Refused(
-            "not-possible",
-            f"{job.name} cannot take snapshots: {job.why_not_live}. Use `gridctl checkpoint start`",
-        )
-    if cadence.disk_steps % every or cadence.remote_steps % every:
-        raise Refused(
-            "bad-request", f"disk and remote snapshots are copied from memory: use multiples of {every} steps"
-        )
+    _check_possible(job, cadence)
     size_bytes = sum(report.state_bytes.values())
     kept_bytes = int(protection.snapshot_copies(job, cadence) * size_bytes)
     protection.check_host_memory(job, nodes, kept_bytes, "snapshots")

@@ -13,6 +13,7 @@ from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.runs.loans import check_lent
 from gridctl.control.runs.plan_inputs import Builder, Inputs, new_id, snapshot_copies
 from gridctl.errors import Refused
+from gridctl.model.display.live import Saved
 from gridctl.model.fleet import Job, JobIndex, join_names
 from gridctl.model.plans import PROPOSER, Plan, Request
 from gridctl.model.recovery.checkpoints import Catalog
@@ -56,13 +57,10 @@ async def plan_restart(inputs: Inputs, request: Request) -> Plan:
         _fleet_for(inputs, launch, job, now_unix_s),
     )
     check_lent(launch.job, placement.spares.values(), preview=inputs.preview)
-    saved = fleet.state.saved.get(launch.job)
-    may_have_ours = saved or (job and not job.sessionless) or any(r.of.resumes for r in launch.runners)
     lowering = (recovery and recovery.lowering) or launch.lowering
-    if not launch.loads_our_checkpoints(lowering.level if lowering else _loaded_level(launch)):
-        may_have_ours = False
-        saved = saved if saved and saved.state == "told" else None
-    catalog = await fleet.catalogs.of(launch.job) if may_have_ours else Catalog([])
+    saved, catalog = await _loadable(
+        fleet, launch, job, lowering.level if lowering else _loaded_level(launch)
+    )
     if request.before_step >= 0:
         resume = resume_before(request.before_step, launch, job, catalog, now_unix_s)
     else:
@@ -88,6 +86,17 @@ async def plan_restart(inputs: Inputs, request: Request) -> Plan:
     )
     plan = restart.plan(spec, fleet.policy, (new_id("p"), incident), now_unix_s)
     return gates.with_digest(adapt_to_drain(plan, fleet.state.incidents.get(incident)))
+
+
+async def _loadable(
+    fleet: FleetState, launch: Launch, job: Job | None, level: str
+) -> tuple[Saved | None, Catalog]:
+    """Return the journal's newest checkpoint and gridctl's own ones, as far as ranks at `level` load them."""
+    saved = fleet.state.saved.get(launch.job)
+    if not launch.loads_our_checkpoints(level):
+        return saved if saved and saved.state == "told" else None, Catalog([])
+    may_have_ours = saved or (job and not job.sessionless) or any(r.of.resumes for r in launch.runners)
+    return saved, await fleet.catalogs.of(launch.job) if may_have_ours else Catalog([])
 
 
 def _loaded_level(launch: Launch) -> str:
