@@ -9,6 +9,9 @@ from gridagent.train.state.optimizers import indexed, partitioned
 
 #: What torch's pipeline schedules and stages collect during a step and expect to be empty before the next.
 _PIPELINE_SCRATCH = (
+    "_deferred_stages",
+    "_finalized_stages",
+    "_forward_chunk_states",
     "_internal_losses",
     "backward_state",
     "bwd_cache",
@@ -89,6 +92,14 @@ def _reset(root: Any) -> None:
         param.sharded_param.grad = gradient
 
 
+def _release_receives(stage: Any) -> None:
+    """Drop the buffers that torch 2.16 allocates for each receive. Earlier releases keep theirs for good."""
+    for receives in (*stage.args_recv_info.values(), *stage.grad_recv_info.values()):
+        for receive in receives:
+            if hasattr(receive, "allocate_buffer"):
+                receive.buffer = None
+
+
 def forget_step(state: RankState) -> None:
     """Drop gathered parameters, which may be zeros that no peer sent, gradients and micro-batches."""
     for engine in state.engines:
@@ -100,6 +111,8 @@ def forget_step(state: RankState) -> None:
     for part in (*schedules, *stages):
         for name in _PIPELINE_SCRATCH:
             getattr(part, name, []).clear()
+    for stage in stages:
+        _release_receives(stage)
     for module in fully_sharded(state):
         fsdp = module._get_fsdp_state()
         if fsdp._is_root:
