@@ -22,7 +22,7 @@ def devices_of(modules: Iterable[nn.Module]) -> list[torch.device]:
         if not (tensor.is_cpu or tensor.is_meta):
             found[tensor.device] = True
         elif mesh is not None and mesh.device_type != "cpu":  # FSDP has offloaded it
-            found[torch.device(mesh.device_type, torch.accelerator.current_device_index())] = True
+            found[torch.device(mesh.device_type, device.current_index())] = True
     return list(found)
 
 
@@ -34,7 +34,7 @@ def describe(index: int) -> wire.Gpu:
         uuid=f"GPU-{properties.uuid}",
         pci="" if -1 in pci else "{:04x}:{:02x}:{:02x}".format(*pci),
         index=index,
-        visible=torch.accelerator.device_count(),
+        visible=device.count(),
         by_local_rank=os.environ.get("LOCAL_RANK") == str(index),
     )
 
@@ -68,7 +68,7 @@ def visible_gpus() -> list[wire.Gpu]:
     """Return the GPUs that this process sees."""
     if not hasattr(device.module(), "get_device_properties"):  # the CPU and Apple's MPS have no UUIDs
         return []
-    return [describe(index) for index in range(torch.accelerator.device_count())]
+    return [describe(index) for index in range(device.count())]
 
 
 def choose_for_spare(wanted: str, home: Path) -> wire.Gpu | None:

@@ -69,6 +69,8 @@ def stack(framework="Trainer", *, gpu="", has_agent=True, **versions) -> Stack:
         (stack(torch="2.99.0"), [LIVE], CHECKPOINT, [LIVE, CHECKPOINT]),
         (stack(torch="2.99.0"), [LIVE, CHECKPOINT], RESTART, [LIVE, CHECKPOINT]),
         (stack(torch="2.99.0", gpu="H100"), [], CHECKPOINT, [CHECKPOINT]),
+        (stack(torch="2.15.0", gpu="H100"), [], CHECKPOINT, [CHECKPOINT]),
+        (stack(torch="2.16.0", gpu="H100"), [], LIVE, [LIVE]),
         (stack(gpu="H100"), [], LIVE, [LIVE]),
         (stack(torch="2.4.1"), [], CHECKPOINT, [CHECKPOINT]),
         (stack(transformers="9.0.0"), [], LIVE, [LIVE]),

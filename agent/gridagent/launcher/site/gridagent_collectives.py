@@ -26,12 +26,15 @@ def _counts() -> tuple[int, bool]:
     """Return how many collectives have begun, and whether one is incomplete."""
     import json
 
-    c10d = sys.modules.get("torch._C._distributed_c10d")
+    c10d: Any = sys.modules.get("torch._C._distributed_c10d")
     dumps = filter(None, (getattr(c10d, f"_dump_{kind}_trace_json", None) for kind in ("fr", "nccl")))
+    records = [dump(False, False) for dump in dumps]
+    with contextlib.suppress(AttributeError, TypeError):  # from torch 2.15 on, each backend has a recorder
+        records += [c10d._dump_fr_trace_json(False, False, backend) for backend in ("nccl", "nccl2")]
     counts = {
         f"{index} {name}": (int(group["last_enqueued_collective"]), int(group["last_completed_collective"]))
-        for index, dump in enumerate(dumps)
-        for name, group in json.loads(dump(False, False)).get("pg_status", {}).items()
+        for index, record in enumerate(records)
+        for name, group in json.loads(record).get("pg_status", {}).items()
     }
     return sum(begun for begun, _ in counts.values()) if counts else -1, is_waiting(counts)
 

@@ -16,7 +16,6 @@ from typing import Any
 import torch
 from msgspec.structs import replace
 from torch import Tensor
-from torch.distributed.checkpoint.staging import AsyncStager
 
 from gridagent.checkpoint.rpc import CheckpointError
 from gridagent.host import memory
@@ -113,7 +112,7 @@ def part_of(item: Item) -> str:
     return item.category if item.category in PARTS and "#" not in item.name else "transient"
 
 
-class Stager(AsyncStager):
+class Stager:
     """Stages one checkpoint. Create it at the boundary, and set `buffer` before calling `stage`."""
 
     def __init__(self, entries: list[StateEntry], placement: Placement, *, overlap: bool) -> None:

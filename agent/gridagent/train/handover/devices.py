@@ -7,6 +7,7 @@ wait there for the proof.
 
 import threading
 import time
+import zlib
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future, wait
 from typing import Any
@@ -21,6 +22,8 @@ from gridagent.train.errors import HandoverError
 from gridagent.train.runtime import Runtime
 
 _POLL_S = 0.05
+#: Groups are told apart by a hash of this size. One that collides with a used one is connected needlessly.
+_SLOTS = 1 << 16
 _FABRIC = "Check the spare's fabric"
 
 
@@ -75,7 +78,7 @@ class DeviceConnection:
 
     def _connect_and_prove(self) -> None:
         # A communicator takes device memory, and a spare cannot know which ones the job uses.
-        used = [pair for pair in self._groups if _largest(pair[1], pair[0].used_nccl or pair[0].eager)]
+        used = self._used_by_any_member()
         self._shortage = nccl.make_room(len(used))
         for group, inner in used:
             if not self._over.is_set():
@@ -84,6 +87,18 @@ class DeviceConnection:
         for _, inner in used:
             if not self._over.is_set():
                 nccl.prove(inner)
+
+    def _used_by_any_member(self) -> list[tuple[Any, Any]]:
+        """Agree over the world's gloo: a subgroup would have to connect its own for that."""
+        slots = [zlib.crc32(group.key.encode()) % _SLOTS for group, _ in self._groups]
+        marks = torch.zeros(_SLOTS, dtype=torch.uint8, device="cpu")
+        for slot, (group, _) in zip(slots, self._groups, strict=True):
+            if group.used_nccl or group.eager:
+                marks[slot] = 1
+        options: Any = dist.AllreduceOptions()
+        options.reduceOp = dist.ReduceOp.MAX
+        self._world.allreduce([marks], options).wait()
+        return [pair for slot, pair in zip(slots, self._groups, strict=True) if marks[slot]]
 
     def _wait_for_boundary(self) -> None:
         if (runtime := self._runtime) is not None:

@@ -11,7 +11,6 @@ from typing import Any
 
 import torch
 from torch.utils.data import IterableDataset
-from torch.utils.data.dataloader import _SingleProcessDataLoaderIter
 
 from gridagent.train import device
 from gridagent.train.errors import SessionError
@@ -93,7 +92,8 @@ class Reading:
 
 def _skip(iterator: Any) -> object:
     """Advance by one batch, without loading it if only a sampler decides what follows."""
-    if type(iterator) is _SingleProcessDataLoaderIter and not isinstance(iterator._dataset, IterableDataset):
+    has_no_workers = type(iterator).__name__ == "_SingleProcessDataLoaderIter"
+    if has_no_workers and not isinstance(iterator._dataset, IterableDataset):
         return next(iterator._sampler_iter)
     return next(iterator)
 

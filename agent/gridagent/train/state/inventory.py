@@ -702,14 +702,13 @@ def _is_reference(value: Any) -> bool:
 
 def like_parameter(shard: Tensor, parameter: Tensor) -> Tensor:
     """Return a DTensor laid out as `parameter` (itself a DTensor), with `shard` as its local part."""
-    from torch.distributed.tensor import DTensor
-
-    if not isinstance(parameter, DTensor):
+    if not is_sharded(parameter):
         raise StateError("a sharded optimizer state belongs to a parameter that is not sharded here")
-    sharded: Tensor = DTensor.from_local(
+    dtensor: Any = parameter  # its class is public only from torch 2.5 on
+    sharded: Tensor = type(dtensor).from_local(
         shard,
-        parameter.device_mesh,
-        parameter.placements,
+        dtensor.device_mesh,
+        dtensor.placements,
         run_check=False,
         shape=parameter.shape,
         stride=parameter.stride(),

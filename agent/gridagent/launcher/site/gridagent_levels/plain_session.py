@@ -10,6 +10,19 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+import torch
+import torch.distributed as dist
+
+
+class _OwnBackends:
+    """What the backend "grid" stands for. It is looked up late: the script may still choose its GPUs."""
+
+    def __get__(self, *_: object) -> str:
+        return "cpu:gloo,cuda:nccl" if torch.cuda.is_available() and dist.is_nccl_available() else "gloo"
+
+
+dist.Backend.GRID = _OwnBackends()  # type: ignore[attr-defined]  # `Backend(name)` reads this attribute
+
 
 class SessionError(Exception):
     """Never raised here, like the other errors."""

@@ -26,8 +26,9 @@ TESTED = {
 }
 _PACKAGES = {TRAINER: ("transformers", "accelerate"), LIGHTNING: ("lightning", "pytorch_lightning")}
 _LIVE_TORCH_MIN = (2, 9)
-#: The newest torch with whose NCCL backend gridagent's process groups were compared.
-_NCCL_TORCH_MAX = (2, 14)
+#: The releases of torch with whose NCCL backend gridagent's process groups were compared. In 2.15, "nccl"
+#: means the rewritten backend, while `ProcessGroupNCCL`, which those groups would use, is still the old one.
+_KNOWN_NCCL = frozenset((2, minor) for minor in (9, 10, 11, 12, 13, 14, 16))
 
 
 class Stack(NamedTuple):
@@ -65,7 +66,7 @@ def highest_level(stack: Stack) -> tuple[str, str]:
         )
     if release and release < _LIVE_TORCH_MIN:
         return CHECKPOINT, f"ranks move live from torch 2.9 on, and the job has {torch}"
-    if stack.gpu and release > _NCCL_TORCH_MAX:
+    if stack.gpu and release not in _KNOWN_NCCL:
         return CHECKPOINT, f"gridagent does not know the NCCL backend of torch {torch}"
     return LIVE, ""
 
