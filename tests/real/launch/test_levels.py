@@ -23,6 +23,7 @@ from support.fleets.one_line import (
     swap_live,
     workstation,
 )
+from support.manual import page_shows
 from support.marks import first_in_ci, in_full
 
 LIGHTNING = TRAINER.with_name("train_lightning.py")
@@ -102,7 +103,7 @@ def survive_kill_swap_and_preemption(machine: Workstation, training: Training, *
 @pytest.mark.parametrize("script", ["trainer", "lightning"])
 def test_the_level_checkpoint_loses_no_step_to_a_swap_or_a_preemption(machine, tmp_path, script) -> None:
     training = Training(machine.folder, SCRIPTS[script], 2)
-    survive_kill_swap_and_preemption(machine, training, "--protect=checkpoint")
+    page_shows("train/levels.md", survive_kill_swap_and_preemption(machine, training, "--protect=checkpoint"))
     training.check_against_torchrun(tmp_path / "reference")
     assert not list((machine.folder / "out").glob("checkpoint*"))
 
