@@ -12,12 +12,13 @@ from pathlib import Path
 import pytest
 
 import gridagent
-from support.fleets.agents import wait_for
+from support.fleets.agents import DEADLINE_S, wait_for
 from support.fleets.one_line import (
     AGREED,
     COMMAND,
     SESSION,
     TRAINER,
+    Launcher,
     Training,
     Workstation,
     swap_live,
@@ -55,6 +56,12 @@ def plant(machine: Workstation, *faults: tuple[tuple[str, str], str]) -> None:
         assert source.count(line) == 1
         (copy / name).write_text(source.replace(line, f"        {statement}\n{line}"))
     machine.environ["PYTHONPATH"] = str(copy.parent)
+
+
+def status_after_restarts(launcher: Launcher) -> int:
+    """A job may start five times at each level, and each start has the usual deadline."""
+    launcher.process.wait(10 * DEADLINE_S)
+    return launcher.status()
 
 
 def repeated_steps(training: Training) -> int:
@@ -114,7 +121,7 @@ def test_an_old_torch_in_a_python_without_gridagent_gets_the_level_checkpoint(ma
     training = Training(machine.folder, TRAINER, 2)
     demo = tmp_path / "library" / "gridctl" / "demo"  # the script's own modules, and nothing else of ours
     demo.mkdir(parents=True)
-    for name in ("record.py", "model.py"):
+    for name in ("record.py", "model.py", "trouble.py"):
         shutil.copy(TRAINER.with_name(name), demo)
     machine.environ["PYTHONPATH"] = str(demo.parents[1])
     log = survive_kill_swap_and_preemption(machine, training, command=(str(OLD_PYTHON), *COMMAND[1:]))
@@ -161,7 +168,7 @@ def test_a_crash_in_our_own_code_lowers_the_level_and_is_called_ours(
         save_every(machine, 4)
     plant(machine, *faults)
     launcher = machine.launch("--nproc-per-node=2")
-    assert launcher.status() == 0
+    assert status_after_restarts(launcher) == 0
     assert f"the fault was gridctl's, and not the script's: train works at the level {level}" in launcher.log
     assert "the script of train fails" not in launcher.log
     assert json.loads(training.job().lowering_file.read_text())["level"] == level
@@ -191,7 +198,7 @@ transformers.Trainer(Model(2, 2), arguments, train_dataset=data, callbacks=[Bug(
 def test_a_script_that_fails_one_level_lower_too_is_blamed_and_keeps_its_level(machine) -> None:
     (machine.folder / "train.py").write_text(BUG)
     launcher = machine.launch("--nproc-per-node=2")
-    assert launcher.status() == 1
+    assert status_after_restarts(launcher) == 1
     assert "Trainer resumes from step 5" in launcher.log
     assert "the script of train fails" in launcher.log
     assert "the fault was gridctl's" not in launcher.log
@@ -271,7 +278,7 @@ def test_the_job_finishes_without_any_one_of_torchs_private_names(machine, priva
     for path in users:
         path.write_text(re.sub(rf"\b{name}\b", f"{name}_as_it_was", path.read_text()))
     launcher = machine.launch("--nproc-per-node=2")
-    assert launcher.status() == 0
+    assert status_after_restarts(launcher) == 0
     assert training.step() == 19
 
 
