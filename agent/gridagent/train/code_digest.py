@@ -13,8 +13,8 @@ from pathlib import Path
 from types import ModuleType
 
 #: Left out of the script's digest; at most their version counts. gridagent has its own digest, torch
-#: generates modules, and `__mp_main__` is whatever started this process.
-_NON_SCRIPT_MODULES = sys.stdlib_module_names | {"gridagent", "torch", "__mp_main__"}
+#: generates modules, and `__mp_main__` and `gridagent_warm` are whatever started this process.
+_NON_SCRIPT_MODULES = sys.stdlib_module_names | {"gridagent", "torch", "__mp_main__", "gridagent_warm"}
 _STDLIB = Path(os.__file__).parent
 #: A runner loads modules from here, under other names, into some processes only.
 _OWN = Path(__file__).parent.parent
