@@ -107,7 +107,7 @@ def survive_kill_swap_and_preemption(machine: Workstation, training: Training, *
     return launchers[0].log
 
 
-@pytest.mark.parametrize("script", ["trainer", "lightning"])
+@pytest.mark.parametrize("script", first_in_ci("trainer", "lightning"))
 def test_the_level_checkpoint_loses_no_step_to_a_swap_or_a_preemption(machine, tmp_path, script) -> None:
     training = Training(machine.folder, SCRIPTS[script], 2)
     page_shows("train/levels.md", survive_kill_swap_and_preemption(machine, training, "--protect=checkpoint"))
