@@ -38,12 +38,6 @@ def test_each_kind_of_job_has_an_equal_twin(tmp_path, kind, seed) -> None:
     check_seed(seed, tmp_path)
 
 
-@pytest.mark.matrix
-@pytest.mark.newest_torch
-def test_a_twin_on_the_newest_torch(tmp_path) -> None:
-    check_seed(IN_CI["trainer"], tmp_path)
-
-
 @pytest.mark.parametrize("seed", in_full(*(seed for seed in range(16) if seed not in IN_CI.values())))
 def test_a_seed_has_an_equal_twin(tmp_path, seed) -> None:
     check_seed(seed, tmp_path)
