@@ -83,6 +83,7 @@ def test_a_command_imports_no_other_command() -> None:
     assert mine == {
         "about",
         "app",
+        "click_parts",
         "commands",
         "confirm",
         "context",
@@ -106,7 +107,7 @@ def test_the_training_side_brings_only_torch_msgspec_and_cryptography() -> None:
     foreign = {name for name in new if name.split(".")[0] not in sys.stdlib_module_names}
     packages = (
         "torch msgspec cryptography gridagent.train gridagent.wire gridagent.local gridagent.exits"
-        " gridagent.users gridagent.network gridagent.output"
+        " gridagent.users gridagent.network gridagent.output gridagent.launcher.site.gridagent_levels"
     ).split()
     modules = (
         "errors common.notice common.plural common.redact common.script common.duration host.fsync"
@@ -114,7 +115,7 @@ def test_the_training_side_brings_only_torch_msgspec_and_cryptography() -> None:
         " checkpoint.snapshot_file checkpoint.rpc launcher.detect launcher.notices launcher.exit_barrier"
         " launcher.pod.reports launcher.runner.options launcher.runner.borrowed common.log_level"
         " common.log_lines launcher.hook launcher.site.gridagent_hook launcher.containers"
-        " launcher.site.gridagent_status"
+        " launcher.site.gridagent_status launcher.site.gridagent_warm"
         " launcher.runner.place launcher.runner.tree"
     ).split()
     unexpected = {

@@ -22,9 +22,15 @@ TYPE_CHECKING = False  # importing typing would slow the start of every Python
 if TYPE_CHECKING:
     from importlib.machinery import ModuleSpec
     from types import ModuleType
-    from typing import Any
+    from typing import Any, Protocol
 
-    from gridagent.launcher.site.gridagent_levels.loading import Loader
+    class Loader(Protocol):
+        """Loads the level of a process. See `gridagent_levels/loading.py`."""
+
+        def adapt_after_torch(self) -> None: ...
+
+        def adapt_before_framework(self) -> None: ...
+
 
 #: The variable with the settings, as JSON.
 HOOK = "GRIDAGENT_HOOK"
