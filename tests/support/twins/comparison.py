@@ -15,7 +15,7 @@ from support.twins.running import Run
 
 #: Keys and columns whose values measure the time or the machine. Only their presence is compared.
 _MEASURED = re.compile(
-    r"_runtime$|_per_second$|_preparation_time$|_mem_[cg]pu_|^DeviceStatsMonitor\."  # Trainer, Lightning
+    r"_runtime$|_per_second$|_preparation_time$|_mem_[cg]pu|^DeviceStatsMonitor\."  # Trainer, Lightning
     r"|^time_elapsed$|^(train|validate|test|predict)[/|](time$|.*_per_sec$)"
 )
 #: The reports of Lightning's profilers, which hold nothing but times.
