@@ -128,17 +128,22 @@ def running_pair(framework: str, layers: int, budget: str = "1%", level: str = "
             pair.bare.wait()
 
 
-def measure(pair: Pair, wanted_s: float, rounds: int) -> str:
-    pair.fill_steps(wanted_s)
-    steps = max(1, round(TURN_S / (pair.turn("bare", 2) / 2)))
-    pair.settle(steps)
+def compare_turns(pair: Pair, steps: int, rounds: int) -> tuple[float, float, float]:
+    """Return the time of a turn under torchrun, the share that gridctl adds, and its standard error."""
     times_s: dict[str, list[float]] = {"bare": [], "ours": []}
     for order in itertools.islice(itertools.cycle(itertools.permutations(times_s)), rounds):
         for name in order:
             times_s[name].append(pair.turn(name, steps))
     turn_s = statistics.mean(times_s["bare"])
     added = [(ours - bare) / turn_s for ours, bare in zip(times_s["ours"], times_s["bare"], strict=True)]
-    in_steps, error = statistics.mean(added), statistics.stdev(added) / math.sqrt(rounds)
+    return turn_s, statistics.mean(added), statistics.stdev(added) / math.sqrt(rounds)
+
+
+def measure(pair: Pair, wanted_s: float, rounds: int) -> str:
+    pair.fill_steps(wanted_s)
+    steps = max(1, round(TURN_S / (pair.turn("bare", 2) / 2)))
+    pair.settle(steps)
+    turn_s, in_steps, error = compare_turns(pair, steps, rounds)
     pair.turn("bare", steps, "save")  # the first imports DCP, and makes its group
     save_s = statistics.median(pair.turn("bare", steps, "save") for _ in range(SAVES)) - turn_s
     theirs = math.sqrt(2 * max(save_s, 0.0) / DAY_S) + pair.startup_s / DAY_S

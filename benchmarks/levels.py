@@ -10,10 +10,8 @@ count twice.
 
 import argparse
 import itertools
-import math
-import statistics
 
-from budget import Pair, running_pair
+from budget import Pair, compare_turns, running_pair
 
 STEP_S, TURN_STEPS = 0.1, 20
 
@@ -21,14 +19,8 @@ STEP_S, TURN_STEPS = 0.1, 20
 def measure(pair: Pair, rounds: int) -> str:
     pair.fill_steps(STEP_S)
     pair.turn("ours", 3 * TURN_STEPS)
-    times_s: dict[str, list[float]] = {"bare": [], "ours": []}
-    for order in itertools.islice(itertools.cycle(itertools.permutations(times_s)), rounds):
-        for name in order:
-            times_s[name].append(pair.turn(name, TURN_STEPS))
-    turn_s = statistics.mean(times_s["bare"])
-    added = [(ours - bare) / turn_s for ours, bare in zip(times_s["ours"], times_s["bare"], strict=True)]
-    error = statistics.stdev(added) / math.sqrt(rounds)
-    return f"{turn_s / TURN_STEPS:5.2f} s  {statistics.mean(added):+6.2%} ± {error:.2%}"
+    turn_s, added, error = compare_turns(pair, TURN_STEPS, rounds)
+    return f"{turn_s / TURN_STEPS:5.2f} s  {added:+6.2%} ± {error:.2%}"
 
 
 def main() -> None:
