@@ -7,10 +7,10 @@ from importlib import metadata
 from typing import Any
 
 from gridagent.common.notice import print_notice
-from gridagent.launcher.site.gridagent_levels import RESTART
 from gridagent.launcher.site.gridagent_levels.report import tell
 from gridagent.launcher.site.gridagent_levels.stack import is_tested
 from gridagent.local.environment import ATTEMPT
+from gridagent.wire.levels import LIVE, RESTART, level_of
 
 
 class Notices:
@@ -18,6 +18,7 @@ class Notices:
 
     def __init__(self) -> None:
         self.given = False
+        self.is_trainer_at_work = False  #: its adapter will give the notice
         self.has_own_session = False  #: which protects the script although its trainer has no adapter
 
     def show(self, text: str) -> None:
@@ -43,7 +44,7 @@ class Notices:
             restarts = ". gridctl still restarts it"
         else:
             restarts = ". --max-restarts adds restarts"
-        if not self.has_own_session:
+        if level_of(os.environ) == LIVE and not self.has_own_session:  # else the callback reports
             tell(level=RESTART, why=why)
         self.show(f"WARNING: training continues without handover: {why}{restarts}")
 

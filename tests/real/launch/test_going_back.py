@@ -113,6 +113,13 @@ def test_a_death_after_the_update_goes_back_to_a_snapshot(machine, votes) -> Non
     check_final_state(machine, training, "late")
 
 
+@pytest.mark.parametrize("votes", in_full(True, False))
+def test_a_death_in_an_optimizers_closure_goes_back_to_a_snapshot(machine, votes) -> None:
+    training, run = killed(machine, "closure", votes=votes)
+    assert (run["identity"], run["repeats"]) == ("yes", "identical")
+    check_final_state(machine, training, "closure")
+
+
 @pytest.mark.parametrize("kind", in_full("copy", "update", "data"))
 def test_with_room_in_its_budget_a_job_sends_its_state_once_and_survives_kills(machine, kind) -> None:
     training, run = killed(machine, kind, budget="100%")

@@ -12,12 +12,14 @@ secret  as `change`, and the loss depends on a counter in a file, which no snaps
 counter the loss depends on that counter, and rank 1 dies after its backward pass
 update  rank 1 dies after its update, before it ends the step
 late    there is a collective after the update, and rank 1 dies just before it
+closure LBFGS computes the gradients in a closure, and rank 1 dies in there
 between there is a collective between every two steps
 reshape a buffer is replaced by a longer one
 """
 
 import contextlib
 import copy
+import functools
 import os
 import signal
 import sys
@@ -60,6 +62,14 @@ def count() -> int:
         return file.tell()
 
 
+def evaluate(rows: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
+    optimizer.zero_grad()
+    die_if_due()
+    loss = nn.functional.mse_loss(model(rows), target)
+    loss.backward()
+    return loss
+
+
 dist.init_process_group("gloo")
 library = {"__name__": "library", "path": out / f"log-{dist.get_rank()}"}
 exec(compile(LIBRARY, "/venv/site-packages/library.py", "exec"), library)
@@ -70,6 +80,8 @@ scale = torch.ones(8)
 module.register_buffer("table", torch.zeros(4), persistent=False)
 model = nn.parallel.DistributedDataParallel(module)
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
+if kind == "closure":
+    optimizer = torch.optim.LBFGS(model.parameters(), lr=0.1, max_iter=3, history_size=4)
 data = [{"rows": row} for row in torch.randn(1600, 8)]
 loader = torch.utils.data.DataLoader(data, 32, sampler=torch.utils.data.DistributedSampler(data))
 session = Session(model=model, optimizer=optimizer, loader=loader)
@@ -82,7 +94,7 @@ for _ in session.epochs(10**6):
                 batch["rows"] = batch["rows"].clone()
             elif kind in ("change", "secret"):
                 batch["rows"].mul_(2)
-            if kind not in ("counter", "late", "update"):
+            if kind not in ("counter", "late", "update", "closure"):
                 die_if_due()
             target = (
                 scale * reference(batch["rows"])
@@ -90,11 +102,14 @@ for _ in session.epochs(10**6):
                 + module.table.sum()
                 + (count() % 97 if kind in ("secret", "counter") else 0) / 50
             )
-            loss = nn.functional.mse_loss(model(batch["rows"]), target)
-            loss.backward()
-            if kind == "counter":
-                die_if_due()
-            optimizer.step()
+            if kind == "closure":
+                loss = optimizer.step(functools.partial(evaluate, batch["rows"], target))
+            else:
+                loss = nn.functional.mse_loss(model(batch["rows"]), target)
+                loss.backward()
+                if kind == "counter":
+                    die_if_due()
+                optimizer.step()
             optimizer.zero_grad()
             if kind == "update":
                 die_if_due()

@@ -12,6 +12,8 @@ from typing import Any
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from gridagent.launcher.site.gridagent_hook import ImportWatch
+from gridagent.launcher.site.gridagent_levels import SAVES_FOLDER
+from gridagent.launcher.site.gridagent_levels.loading import add_callback
 from gridagent.train.context import CONTEXT
 from gridagent.train.support import NOTICES
 from gridagent.wire.levels import LIVE, level_of
@@ -42,7 +44,7 @@ def enable() -> None:
         _IMPORTS.when_loaded(name, _install)
 
     def stepped(*_: Any) -> None:
-        if CONTEXT.session is None and not NOTICES.given:
+        if CONTEXT.session is None and not (NOTICES.given or NOTICES.is_trainer_at_work):
             NOTICES.warn_no_handover(
                 "this script trains with neither transformers.Trainer nor Lightning"
                 " (see docs/train/frameworks.md for other loops)"
@@ -53,3 +55,5 @@ def enable() -> None:
 
 def _install(module: ModuleType) -> None:
     importlib.import_module(f"{__name__}.{_ADAPTERS[module.__name__]}").install(module)
+    if SAVES_FOLDER in os.environ:  # for a run that the adapter cannot serve
+        add_callback(module)

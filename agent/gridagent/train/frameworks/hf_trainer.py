@@ -30,6 +30,7 @@ from gridagent.train.frameworks.run import (
     is_shadowing,
     is_warming,
     session_blocker,
+    train_without_handover,
     uses_tracker,
     warn_on_train,
 )
@@ -141,7 +142,7 @@ def _train(
             with set_up:
                 begun.append(_TrainerRun(trainer, module, resizing))
         if set_up.why:
-            NOTICES.warn_no_handover(set_up.why)
+            train_without_handover(set_up.why)
         return call(*args, **kwargs)
 
     def leave(call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -203,7 +204,7 @@ def _call_event(call: Callable[..., Any], handler: Any, event: str, *args: Any, 
     if is_warming() and not vars(handler).get(_SELECTED):
         return args[2]
     if event == "on_train_begin" and not (NOTICES.given or vars(handler).get(_SELECTED)):
-        NOTICES.warn_no_handover("this Trainer has an _inner_training_loop of its own")
+        train_without_handover("this Trainer has an _inner_training_loop of its own")
     if event not in _START_EVENTS:
         return call(handler, event, *args, **kwargs)
     with observing(handler.model):

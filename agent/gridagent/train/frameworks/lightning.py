@@ -30,6 +30,7 @@ from gridagent.train.frameworks.run import (
     is_shadowing,
     is_warming,
     session_blocker,
+    train_without_handover,
     uses_tracker,
     warn_on_train,
 )
@@ -86,6 +87,7 @@ class _Adapter:
         self._run: _FitRun | None = None
 
     def setup(self, setup: Callable[[Any], None], trainer: Any) -> None:
+        NOTICES.is_trainer_at_work = True  # a tuner takes steps before `run_stage` gives the notice
         if is_warming() or CONTEXT.waits_for_checkpoint:
             self.rank_zero_only.rank = max(1, trainer.global_rank)  # loggers then open and write nothing
         with contextlib.ExitStack() as muted:
@@ -122,7 +124,7 @@ class _Adapter:
             runs.begin((trainer.default_root_dir, getattr(trainer.checkpoint_callback, "dirpath", None)))
             self._run = None if runs.has_ended() else _FitRun(self, trainer)
         if set_up.why:
-            NOTICES.warn_no_handover(set_up.why)
+            train_without_handover(set_up.why)
             self.rank_zero_only.rank = trainer.global_rank
             return run_stage(trainer)
         if (run := self._run) is not None:

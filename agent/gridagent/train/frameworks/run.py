@@ -13,6 +13,7 @@ import torch.distributed as dist
 from torch import nn
 
 from gridagent.launcher.site.gridagent_levels.report import tell
+from gridagent.launcher.site.gridagent_levels.stepping_down import step_down
 from gridagent.train import runs
 from gridagent.train.collectives.fake_group import FakeGroup
 from gridagent.train.collectives.group import ForwardingGroup
@@ -30,6 +31,7 @@ from gridagent.train.variables.bytecode import nested_codes
 from gridagent.train.variables.process import TRACKERS, package_of
 from gridagent.train.variables.scopes import SCALARS
 from gridagent.train.wrapping import wrap, wrapped
+from gridagent.wire.levels import LIVE, level_of
 from gridagent.wire.quorum import is_wanted
 
 _log = logging.getLogger("gridagent.train")
@@ -39,11 +41,22 @@ class Restart(BaseException):
     """The rank's state was replaced, so the loop's local variables are stale: enter it again."""
 
 
+def train_without_handover(why: str) -> None:
+    """Say why the run that begins has no session, and have it take checkpoints if it can.
+
+    After a run with a session, a new process would have to load checkpoints of two levels.
+    """
+    has_had_session = CONTEXT.session is not None or CONTEXT.link is not None or CONTEXT.last_run is not None
+    if not (has_had_session or is_warming() or CONTEXT.waits_for_checkpoint):
+        step_down(why)
+    NOTICES.warn_no_handover(why)
+
+
 def warn_on_train(trainer_class: type, method: str, why: str) -> None:
     """Leave a framework unchanged, except for a warning when its training begins."""
 
     def warn(train: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        NOTICES.warn_no_handover(why)
+        train_without_handover(why)
         return train(*args, **kwargs)
 
     wrap(trainer_class, method, warn)
@@ -59,6 +72,8 @@ def is_warming() -> bool:
 
 def session_blocker() -> str:
     """Return why this process cannot have a session now; "" if it can."""
+    if level_of(os.environ) != LIVE:
+        return "an earlier training run has taken it to the level checkpoint"
     if CONTEXT.session is not None and CONTEXT.session.is_adapted:
         return "an earlier training run of the script has not come to its end"
     if CONTEXT.session is not None:

@@ -470,12 +470,7 @@ class Attempts:
         closure = kwargs.get("closure") or any(args[1:])
         if closure and self.adapter_repeats_step:
             return  # the adapter's closure votes
-        if closure and self._step.has_begun:
-            raise SessionError(
-                f"{type(optimizer).__name__}.step() with a closure within session.attempt(): the gradients"
-                " must be complete before the optimizer's step"
-            )
-        self.vote()
+        self.vote()  # any other closure is part of the update: LBFGS changes the weights between its calls
 
     def _leave_boundary(self) -> None:
         """End the time between two steps, at the first batch of the next."""

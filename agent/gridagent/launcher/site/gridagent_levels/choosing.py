@@ -9,6 +9,8 @@ import os
 from . import CHECKPOINT, LEVELS, LIGHTNING, LIVE, RESTART, SESSION, START_FOLDER, TRAINER, self_test
 from .stack import Stack, describe, highest_level, needs_self_test
 
+_NOT_LIVE = "level-lowered.json"
+
 
 def choose(allowed: str, framework: str) -> tuple[str, str]:
     """Return the level of this process, and why it is lower than `allowed`.
@@ -19,12 +21,19 @@ def choose(allowed: str, framework: str) -> tuple[str, str]:
     if allowed == RESTART:
         return RESTART, ""
     folder = os.environ.get(START_FOLDER, "")
+    if allowed == LIVE and (lowered := _read(folder, _NOT_LIVE)):
+        return lowered
     name = f"level-{allowed}-{framework}.json"
     if agreed := _read(folder, name):
         return agreed
     own = _best_on(describe(framework), allowed)
     _offer(folder, name, own)
     return _read(folder, name) or own
+
+
+def rule_out_live(why: str) -> None:
+    """Have this start's later processes choose the level `checkpoint`."""
+    _offer(os.environ.get(START_FOLDER, ""), _NOT_LIVE, (CHECKPOINT, why))
 
 
 def _best_on(stack: Stack, allowed: str) -> tuple[str, str]:

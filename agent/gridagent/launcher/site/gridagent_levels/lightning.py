@@ -22,14 +22,17 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
-from . import LIGHTNING, workers
+from . import LIGHTNING, stepping_down, workers
 from .report import say, tell
 from .saves import RunSaves, Save
 from .saving import Saver, Unprotected, begin_run, give_up
+from .shield import Shield, changed
 
 _CHECKPOINT_FILE = "state.ckpt"
 #: These start the training several times, and restore it by themselves.
 _TUNERS = ("LearningRateFinder", "BatchSizeFinder")
+#: These have collectives within a save.
+_SHARDING = ("FSDPStrategy", "ModelParallelStrategy", "DeepSpeedStrategy")
 
 
 def install(module: ModuleType) -> None:
@@ -40,24 +43,30 @@ def install(module: ModuleType) -> None:
 
     @functools.wraps(fit)
     def fit_with_callback(trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        try:
-            call = signature.bind(trainer, *args, **kwargs)
-            _check(trainer)
-            saves, is_first_run = begin_run(trainer.default_root_dir)
-            callback = callback_class(trainer, saves, _resume(call, saves, is_first_run=is_first_run))
-            workers.install()
-        except Exception as error:
-            give_up(error)
-            callback = None
-        if callback is None:
+        def attach(*, may_resume: bool = False) -> bool:
+            nonlocal args, kwargs
+            try:
+                call = signature.bind(trainer, *args, **kwargs)
+                _check(trainer)
+                saves, is_first_run = begin_run(trainer.default_root_dir)
+                position = _resume(call, saves, is_first_run=is_first_run) if may_resume else None
+                callback = callback_class(trainer, saves, position)
+                workers.install()
+            except Exception as error:
+                give_up(error)
+                return False
+            trainer.callbacks.append(callback)
+            ends.callback(callback.close)
+            args = call.args[1:]
+            kwargs = call.kwargs
+            return True
+
+        with contextlib.ExitStack() as ends:
+            if stepping_down.is_live():
+                ends.enter_context(stepping_down.callback_ready(attach))
+            else:
+                attach(may_resume=True)
             return fit(trainer, *args, **kwargs)
-        trainer.callbacks.append(callback)
-        try:
-            return fit(*call.args, **call.kwargs)
-        finally:
-            callback.close()
-            with contextlib.suppress(ValueError):
-                trainer.callbacks.remove(callback)
 
     module.Trainer.fit = fit_with_callback
 
@@ -173,6 +182,8 @@ class _Checkpoints:
         self._changes.close()
         if self._saver and self._saver.is_on:
             self._saver.close()
+        with contextlib.suppress(ValueError):
+            self._trainer.callbacks.remove(self)
 
     def on_train_start(self, trainer: Any, model: Any) -> None:
         parameters = sum(parameter.numel() for parameter in model.parameters())
@@ -242,8 +253,8 @@ class _Checkpoints:
         if not self._saver.begin_save(trainer.global_step, must_wait=not (can_return and self._has_stepped)):
             return
         folder = os.path.join(self._saves.new_path(), f"checkpoint-{trainer.global_step}")
-        errors: list[Exception] = []
-        with _collected(errors):
+        shield = Shield(folder)
+        with shield.noting():
             os.makedirs(folder, exist_ok=True)
             position = {
                 "batches": 0 if is_stateful else batch_index,
@@ -255,11 +266,10 @@ class _Checkpoints:
                 json.dump(position, file, default=lambda array: array.tolist())
         self._is_saving = True
         try:
-            with _shielded_writes(trainer.strategy, errors):
-                trainer.save_checkpoint(os.path.join(folder, _CHECKPOINT_FILE))
+            _save_within(shield, trainer, os.path.join(folder, _CHECKPOINT_FILE))
         finally:
             self._is_saving = False
-        self._saver.end_save(trainer.global_step, folder, errors[0] if errors else None)
+        self._saver.end_save(trainer.global_step, folder, shield.error)
 
     def _pass_over_batches(self) -> None:
         """Until the first batch begins, have the training loader's iterators start at the saved position."""
@@ -290,30 +300,18 @@ class _Checkpoints:
         yield from batches
 
 
-@contextlib.contextmanager
-def _collected(errors: list[Exception]) -> Iterator[None]:
-    try:
-        yield
-    except Exception as error:
-        errors.append(error)
-
-
-@contextlib.contextmanager
-def _shielded_writes(strategy: Any, errors: list[Exception]) -> Iterator[None]:
-    """Have the save written before it returns, and keep an error of that, such as a full disk, in `errors`.
-
-    An error that left `save_checkpoint` would keep this rank from the barrier at its end.
-    """
-    before = strategy.checkpoint_io
-    writer = getattr(before, "checkpoint_io", None) or before  # below an asynchronous one
-
-    class Shielded:
-        def save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
-            with _collected(errors):
-                writer.save_checkpoint(*args, **kwargs)
-
-    strategy.checkpoint_io = Shielded()
-    try:
-        yield
-    finally:
-        strategy.checkpoint_io = before
+def _save_within(shield: Shield, trainer: Any, path: str) -> None:
+    """Save, have the file written before this returns, and keep the errors in `shield`."""
+    strategy = trainer.strategy
+    is_sharded = any(kind.__name__ in _SHARDING for kind in type(strategy).__mro__)
+    with shield.noting(is_sharded=is_sharded), contextlib.ExitStack() as changes:
+        writer = strategy.checkpoint_io
+        if below := getattr(writer, "checkpoint_io", None):  # an asynchronous one
+            changes.callback(setattr, strategy, "checkpoint_io", writer)
+            strategy.checkpoint_io = writer = below
+        changes.enter_context(changed(writer, save_checkpoint=shield.around(writer.save_checkpoint)))
+        if is_sharded:
+            changes.enter_context(shield.over_writes())
+        else:  # a rank with an error would miss it, and the ranks meet after the save anyway
+            changes.enter_context(changed(strategy, barrier=lambda *_, **__: None))
+        trainer.save_checkpoint(path)

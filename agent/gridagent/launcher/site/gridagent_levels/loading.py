@@ -90,7 +90,7 @@ class Loader:
             level = CHECKPOINT
         if level == CHECKPOINT:
             for name in _CALLBACKS:
-                self._imports.when_loaded(name, _add_callback)
+                self._imports.when_loaded(name, add_callback)
 
     def _enable_adapters(self) -> bool:
         from .report import one_line, say, tell
@@ -107,9 +107,12 @@ class Loader:
         return True
 
 
-def _add_callback(module: ModuleType) -> None:
+def add_callback(module: ModuleType) -> None:
+    """Give the trainer of a module its callback, if there is one for it. Never raises."""
     from .report import one_line, tell
 
+    if module.__name__ not in _CALLBACKS:
+        return
     try:
         importlib.import_module(f"{__package__}.{_CALLBACKS[module.__name__]}").install(module)
     except Exception as error:

@@ -165,7 +165,7 @@ class Saver:
             return False
         return True
 
-    def end_save(self, step: int, path: str, error: Exception | None) -> None:
+    def end_save(self, step: int, path: str, error: BaseException | None) -> None:
         """Record the save once all ranks have written their part. `error`: this rank could not."""
         trouble = one_line(error) if error else ""
         if any(self._meet(bool(error))):

@@ -11,14 +11,15 @@ import copy
 import functools
 import json
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
-from . import TRAINER, workers
+from . import TRAINER, stepping_down, workers
 from .report import say, tell
 from .saves import RunSaves, Save
 from .saving import Saver, Unprotected, begin_run, give_up
+from .shield import Shield, changed
 
 _STATE_FILE = "trainer_state.json"
 
@@ -32,23 +33,30 @@ def install(module: ModuleType) -> None:
     def train_with_callback(
         trainer: Any, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any
     ) -> Any:
-        try:
-            _check(trainer, module)
-            saves, is_first_run = begin_run(trainer.args.output_dir)
-            newer = _newer_than_scripts(trainer, saves, resume_from_checkpoint, is_first_run=is_first_run)
-            callback = callback_class(trainer, saves, newer)
-            workers.install()
-            trainer.add_callback(callback)
-        except Exception as error:
-            give_up(error)
-            callback = None
-        if callback is None:
+        def attach(*, may_resume: bool = False) -> bool:
+            nonlocal resume_from_checkpoint
+            newer = None
+            try:
+                _check(trainer, module)
+                saves, is_first_run = begin_run(trainer.args.output_dir)
+                if may_resume:
+                    newer = _newer_than_scripts(trainer, saves, resume_from_checkpoint, is_first_run)
+                callback = callback_class(trainer, saves, newer)
+                workers.install()
+                trainer.add_callback(callback)
+            except Exception as error:
+                give_up(error)
+                return False
+            ends.callback(callback.close)
+            resume_from_checkpoint = newer.path if newer else resume_from_checkpoint
+            return True
+
+        with contextlib.ExitStack() as ends:
+            if stepping_down.is_live():
+                ends.enter_context(stepping_down.callback_ready(attach))
+            else:
+                attach(may_resume=True)
             return train(trainer, resume_from_checkpoint, *args, **kwargs)
-        try:
-            return train(trainer, newer.path if newer else resume_from_checkpoint, *args, **kwargs)
-        finally:
-            callback.close()
-            trainer.remove_callback(callback)
 
     module.Trainer.train = train_with_callback
 
@@ -64,7 +72,7 @@ def _check(trainer: Any, module: ModuleType) -> None:
         raise Unprotected(f"{type(trainer).__name__} chooses the folder of its checkpoints by itself")
 
 
-def _newer_than_scripts(trainer: Any, saves: RunSaves, wanted: Any, *, is_first_run: bool) -> Save | None:
+def _newer_than_scripts(trainer: Any, saves: RunSaves, wanted: Any, is_first_run: bool) -> Save | None:
     """Return the job's newest save, unless the script is about to resume from a later step by itself."""
     from transformers.trainer_utils import get_last_checkpoint
 
@@ -102,19 +110,6 @@ def _read_state(path: str) -> dict[str, Any]:
         return dict(json.load(file))
 
 
-@contextlib.contextmanager
-def _changed(owner: Any, **values: Any) -> Iterator[None]:
-    """Set attributes of an object for a while."""
-    before = {name: vars(owner)[name] for name in values if name in vars(owner)}
-    vars(owner).update(values)
-    try:
-        yield
-    finally:
-        for name in values:
-            vars(owner).pop(name, None)
-        vars(owner).update(before)
-
-
 class _Checkpoints:
     """The callback. It is the last in the list, and so sees what the others want done after a step."""
 
@@ -125,12 +120,14 @@ class _Checkpoints:
         self._saver: Saver | None = None
         self._loss: float | None = None
         self._changes = contextlib.ExitStack()  #: of the save that is under way
-        self._error: Exception | None = None  #: of that save
+        self._shield: Shield | None = None  #: of that save
 
     def close(self) -> None:
         self._changes.close()
         if self._saver and self._saver.is_on:
             self._saver.close()
+        with contextlib.suppress(ValueError):  # the script has removed it
+            self._trainer.remove_callback(self)
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         parameters = sum(parameter.numel() for parameter in self._trainer.model.parameters())
@@ -139,11 +136,19 @@ class _Checkpoints:
             if self._resumed and not args.restore_callback_states_from_checkpoint:
                 self._restore_callbacks(_read_state(self._resumed.path).get("stateful_callbacks") or {})
 
+    def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        if self._saver and self._shield:  # the script's own saves must not go to our folder
+            self._shield = None
+            self._changes.close()
+            control.should_save = False
+            self._saver.close()
+            give_up(Unprotected(f"{type(self._trainer).__name__} does not save when a callback asks for it"))
+
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         assert self._saver is not None
         self._saver.step_ended(state.global_step, self._loss)
         if self._saver.is_due and control.should_log:  # callbacks may write into the output folder then
-            self._changes.enter_context(_changed(self._trainer, log=self._log_and_ask))
+            self._changes.enter_context(changed(self._trainer, log=self._log_and_ask))
         elif self._saver.is_due:
             self._ask_for_save(control)
 
@@ -191,7 +196,6 @@ class _Checkpoints:
     def _redirect(self) -> None:
         trainer = self._trainer
         state = trainer.state
-        self._error = None
         arguments = {
             "output_dir": self._saves.new_path(),
             "save_strategy": type(trainer.args.save_strategy)("no"),
@@ -201,35 +205,36 @@ class _Checkpoints:
             "push_to_hub": False,
         }
         kept = {"total_flos": state.total_flos, "stateful_callbacks": copy.deepcopy(state.stateful_callbacks)}
-        methods = {"current_flos": trainer.current_flos, **self._shielded_save()}
+        self._shield = Shield(self._saves.new_path())
+        methods = {"current_flos": trainer.current_flos, **self._shielded_methods(self._shield)}
         for owner, values in ((trainer.args, arguments), (state, kept), (trainer, methods)):
-            self._changes.enter_context(_changed(owner, **values))
-        self._changes.enter_context(_changed(trainer.callback_handler, on_save=self._end_save))
+            self._changes.enter_context(changed(owner, **values))
+        self._changes.enter_context(changed(trainer.callback_handler, on_save=self._end_save))
 
-    def _shielded_save(self) -> dict[str, Callable[..., None]]:
-        """Return a stand-in for Trainer's saving method that keeps an error, such as a full disk, to itself.
+    def _shielded_methods(self, shield: Shield) -> dict[str, Callable[..., None]]:
+        """Return stand-ins for Trainer's saving methods that keep an error, such as a full disk, in `shield`.
 
-        Trainer has no public way to do so. Without that method, or with a sharded model, whose other ranks
-        would wait in a collective, the error ends the process, and the job restarts.
+        Trainer has no public way to do so. In a release without these methods, the writes are still shielded.
         """
         trainer = self._trainer
-        save = getattr(trainer, "_save_checkpoint", None)
-        if save is None or trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled:
-            return {}
-
-        def shielded(*args: Any, **kwargs: Any) -> None:
-            try:
-                save(*args, **kwargs)
-            except Exception as error:
-                self._error = error
-
-        return {"_save_checkpoint": shielded}
+        is_sharded = trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled
+        methods = {}
+        if hasattr(trainer, "_save"):  # the weights, which one rank writes
+            methods["_save"] = shield.around(trainer._save)
+        if hasattr(trainer, "_save_checkpoint"):
+            methods["_save_checkpoint"] = shield.around(trainer._save_checkpoint, is_sharded=is_sharded)
+        if is_sharded or "_save_checkpoint" not in methods:
+            self._changes.enter_context(shield.over_writes())
+        return methods
 
     def _end_save(self, args: Any, state: Any, control: Any, **_: Any) -> Any:
         """Stands in for the handler's `on_save`."""
         assert self._saver is not None
+        assert self._shield is not None
+        error = self._shield.error
+        self._shield = None
         self._changes.close()
         control.should_save = False
         path = os.path.join(self._saves.new_path(), f"checkpoint-{state.global_step}")
-        self._saver.end_save(state.global_step, path, self._error)
+        self._saver.end_save(state.global_step, path, error)
         return control
