@@ -1,28 +1,31 @@
 """Name the line of the user's script at which something has happened."""
 
 import os
-import sys
 import threading
 import traceback
 from collections.abc import Iterable
-from types import FrameType
+from typing import TYPE_CHECKING
 
+from gridagent.launcher.site.gridagent_phases import stack_of
 from gridagent.train.variables.process import is_script
+
+if TYPE_CHECKING:
+    from gridagent.launcher.site.gridagent_phases import Place
 
 
 def of_error(error: BaseException) -> str:
     """Return " at train.py:12" for the script's innermost frame of a traceback; "" if it has none."""
-    return _innermost(reversed(list(traceback.walk_tb(error.__traceback__))))
+    frames = reversed(list(traceback.walk_tb(error.__traceback__)))
+    return _innermost((frame.f_code, frame.f_lasti, line, frame.f_globals) for frame, line in frames)
 
 
 def of_training() -> str:
     """Likewise for where the main thread is now. May be called from any thread."""
-    frame = sys._current_frames().get(threading.main_thread().ident or 0)
-    return _innermost(traceback.walk_stack(frame)) if frame else ""
+    return _innermost(stack_of(threading.main_thread().ident or 0))
 
 
-def _innermost(frames: Iterable[tuple[FrameType, int]]) -> str:
-    for frame, line in frames:
-        if is_script(frame.f_globals):
-            return f" at {os.path.basename(frame.f_code.co_filename)}:{line}"
+def _innermost(stack: Iterable["Place"]) -> str:
+    for code, _, line, namespace in stack:
+        if is_script(namespace):
+            return f" at {os.path.basename(code.co_filename)}:{line}"
     return ""

@@ -2,7 +2,6 @@
 
 import json
 import os
-import re
 import shutil
 import signal
 import sys
@@ -11,24 +10,24 @@ from pathlib import Path
 
 import pytest
 
-import gridagent
-from support.fleets.agents import DEADLINE_S, wait_for
+from support.fleets.agents import wait_for
 from support.fleets.one_line import (
     AGREED,
     COMMAND,
     SESSION,
     TRAINER,
-    Launcher,
     Training,
     Workstation,
     swap_live,
     workstation,
 )
+from support.fleets.planting import plant, status_after_restarts
 from support.manual import page_shows
 from support.marks import first_in_ci, in_full
 
 LIGHTNING = TRAINER.with_name("train_lightning.py")
 SCRIPTS = {"trainer": TRAINER, "lightning": LIGHTNING, "session": SESSION}
+RESIZED = Path(__file__).parents[2] / "support" / "jobs" / "resized"
 OLD_PYTHON = Path(sys.prefix, "python-3.10", "bin", "python")
 SEGFAULT = "__import__('ctypes').string_at(0)"
 #: A file of gridagent, and the line before which a fault is planted.
@@ -45,23 +44,6 @@ def machine(tmp_path) -> Iterator[Workstation]:
 def save_every(machine: Workstation, steps: int) -> None:
     (machine.folder / ".gridctl").mkdir(mode=0o700)
     (machine.folder / ".gridctl" / "policy.toml").write_text(f"[[protect]]\ncheckpoints = {steps}\n")
-
-
-def plant(machine: Workstation, *faults: tuple[tuple[str, str], str]) -> None:
-    """Have the machine run a copy of gridagent with these faults in it."""
-    copy = machine.folder.parent / "planted" / "gridagent"
-    shutil.copytree(Path(gridagent.__file__).parent, copy)
-    for (name, line), statement in faults:
-        source = (copy / name).read_text()
-        assert source.count(line) == 1
-        (copy / name).write_text(source.replace(line, f"        {statement}\n{line}"))
-    machine.environ["PYTHONPATH"] = str(copy.parent)
-
-
-def status_after_restarts(launcher: Launcher) -> int:
-    """A job may start five times at each level, and each start has the usual deadline."""
-    launcher.process.wait(10 * DEADLINE_S)
-    return launcher.status()
 
 
 def repeated_steps(training: Training) -> int:
@@ -250,38 +232,6 @@ def test_a_script_starts_as_python_starts_it_and_is_promised_nothing_by_its_word
     assert "the rank is replaced" not in launcher.log
 
 
-#: What the level `live` uses of torch's private names, as far as torch itself can do without.
-PRIVATE = [
-    "torch._C._dynamo.eval_frame:_FrameAction",
-    "torch._C._dynamo.eval_frame:set_code_exec_strategy",
-    "torch.distributed.distributed_c10d:_new_process_group_helper",
-    "torch.distributed.distributed_c10d:_world",
-    "torch.distributed.distributed_c10d:_get_default_timeout",
-    "torch.distributed.distributed_c10d:_get_default_store",
-    "torch.distributed.distributed_c10d:_object_to_tensor",
-    "torch._C._distributed_c10d:_register_work",
-    "torch.utils.data._utils.signal_handling:_set_worker_signal_handlers",
-]
-
-
-@pytest.mark.matrix
-@pytest.mark.parametrize("script", ["trainer", "session"])
-@pytest.mark.parametrize("private", PRIVATE)
-def test_the_job_finishes_without_any_one_of_torchs_private_names(machine, private, script) -> None:
-    """The name is changed in our code, which to us is the same as a torch that has renamed it."""
-    training = Training(machine.folder, SCRIPTS[script], 2)
-    training.stop_at(20)
-    plant(machine)
-    name = private.partition(":")[2]
-    users = [path for path in Path(machine.environ["PYTHONPATH"]).rglob("*.py") if name in path.read_text()]
-    assert users
-    for path in users:
-        path.write_text(re.sub(rf"\b{name}\b", f"{name}_as_it_was", path.read_text()))
-    launcher = machine.launch("--nproc-per-node=2")
-    assert status_after_restarts(launcher) == 0
-    assert training.step() == 19
-
-
 @pytest.mark.parametrize("script", first_in_ci("trainer", "lightning"))
 def test_a_save_for_gridctl_that_cannot_be_written_does_not_reach_the_script(machine, script) -> None:
     training = Training(machine.folder, SCRIPTS[script], 1)
@@ -298,3 +248,86 @@ def test_a_save_for_gridctl_that_cannot_be_written_does_not_reach_the_script(mac
     assert "its ranks report the level checkpoint: a single rank has no peer" in launcher.log
     assert launcher.log.count("could not be saved for gridctl") == 1
     assert (starts(training), training.step()) == (1, 14)
+
+
+#: From its third step on, rank 0 can write only small files.
+FULL_DISK = """\
+import resource, signal, sys
+sys.dont_write_bytecode = True
+signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
+import common
+log = common.log
+def log_and_fill(step, *rest):
+    log(step, *rest)
+    if step == 2 and common.os.environ["RANK"] == "0":
+        resource.setrlimit(resource.RLIMIT_FSIZE, (3000, 3000))
+common.log = log_and_fill
+"""
+BROKEN_HOOK = """\
+import lightning
+lightning.LightningModule.on_save_checkpoint = lambda module, _: 1 / module.global_rank
+"""
+
+
+@pytest.mark.parametrize(
+    ("line", "first_lines"),
+    first_in_ci(
+        ("with_trainer zero3", FULL_DISK),
+        ("with_trainer", FULL_DISK),
+        ("with_lightning zero2", FULL_DISK),
+        ("with_lightning", FULL_DISK),
+        ("with_lightning", BROKEN_HOOK),
+    ),
+    ids=lambda text: {FULL_DISK: "full", BROKEN_HOOK: "hook"}.get(text, text),
+)
+def test_a_save_that_fails_on_one_rank_leaves_no_other_waiting(machine, line, first_lines) -> None:
+    name, *arguments = line.split()
+    source = (RESIZED / f"{name}.py").read_text().replace("4 // per_node", "1")
+    source = source.replace("save_steps=3", 'save_strategy="no"')
+    source = source.replace("max_epochs=200", "max_epochs=200, enable_checkpointing=False")
+    (machine.folder / "train.py").write_text(first_lines + source)
+    shutil.copy(RESIZED / "common.py", machine.folder)
+    (machine.folder / "out").mkdir()
+    (machine.folder / "stop").write_text("7")
+    save_every(machine, 3)
+    more = {"PYTHONPATH": f"{sys.prefix}/deepspeed"} if arguments else {}
+    command = ("python", "train.py", *arguments)
+    launcher = machine.launch("--nproc-per-node=2", "--protect=checkpoint", command=command, **more)
+    assert launcher.status() == 0
+    assert launcher.log.count("could not be saved for gridctl") == 1
+    for rank in range(2):
+        rows = list(map(json.loads, (machine.folder / f"out/batches-{rank}.jsonl").read_text().splitlines()))
+        assert {(row["step"], row["attempt"]) for row in rows} == {(step, 0) for step in range(7)}
+
+
+@pytest.mark.parametrize(
+    ("script", "fault"),
+    first_in_ci(
+        ("trainer", None),
+        ("trainer", ("train/frameworks/hf_trainer.py", "        self._starting: list[Any] | None = None\n")),
+        (
+            "lightning",
+            ("train/frameworks/lightning.py", "        self._loader = Fetcher("),
+        ),
+        ("lightning", ("train/frameworks/lightning.py", "        note_openings(package)\n")),
+    ),
+)
+def test_a_run_that_its_adapter_cannot_serve_gets_the_level_checkpoint(machine, tmp_path, script, fault):
+    training = Training(machine.folder, SCRIPTS[script], 2)
+    if fault:
+        plant(machine, (fault, "1 / 0"))
+    else:
+        source = TRAINER.read_text().replace("use_cpu=True,", "use_cpu=True, auto_find_batch_size=True,")
+        (machine.folder / "train.py").write_text(source)
+    save_every(machine, 17)
+    launcher = machine.launch("--nproc-per-node=2")
+    launcher.says("its ranks report the level checkpoint")
+    wait_for("a save", lambda: training.step() > 20)
+    why = "ZeroDivisionError" if fault else "auto_find_batch_size"
+    wait_for("`jobs` gives the reason", lambda: why in machine.do("jobs", "train"))
+    os.kill(training.pid(1), signal.SIGKILL)
+    wait_for("a new process trains", lambda: starts(training) == 2)
+    assert next(row[0] for row in training.rows(0) if row[3] == training.pid(0)) >= 17
+    training.stop_soon()
+    assert launcher.status() == 0
+    training.check_against_torchrun(tmp_path / "reference")

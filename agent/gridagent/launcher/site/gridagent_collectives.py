@@ -55,11 +55,11 @@ def is_waiting(counts: dict[str, tuple[int, int]]) -> bool:
 
 def _is_at_prompt(phases: Any) -> bool:
     """Return whether a thread is at the prompt of pdb, or of a debugger that builds on it."""
-    import traceback
+    import threading
 
     prompt = sys.modules["pdb"].Pdb.interaction.__code__ if "pdb" in sys.modules else None
-    stacks = map(traceback.walk_stack, phases.current_frames().values()) if prompt else ()
-    return any(frame.f_code is prompt for stack in stacks for frame, _ in stack)
+    threads = threading.enumerate() if prompt else ()
+    return any(code is prompt for thread in threads for code, *_ in phases.stack_of(thread.ident))
 
 
 def _report(phases: Any) -> bool:

@@ -14,8 +14,11 @@ import time
 
 TYPE_CHECKING = False  # importing typing would slow the start of every Python
 if TYPE_CHECKING:
-    from types import CodeType, FrameType
+    from types import CodeType
     from typing import Any
+
+    #: A running function, its instruction and line, and its module's variables.
+    Place = tuple[CodeType, int, int | None, dict[str, Any]]
 
 SAMPLE_S = 0.04
 #: A longer gap means that the process was stopped.
@@ -33,21 +36,34 @@ _OF_PIPELINE = r"/pipelining/|/pipeline_parallel/|/runtime/pipe/|distributed_c10
 _WAITS = r"\.(?:wait|synchronize|item|tolist|cpu)\("
 
 
-def current_frames() -> dict[int, FrameType]:
-    """Return the innermost frame of each thread.
+def stack_of(thread_id: int) -> list[Place]:
+    """Return where a thread is, the innermost call first. Nothing else may read another thread's frames.
 
-    Before Python 3.11.12, a garbage collection inside `sys._current_frames` can deadlock the process. So the
-    collector is off meanwhile. One call of `map` does all that, so that no other thread runs in between.
+    In Python 3.11, asking for a frame may start a garbage collection. The other thread can run meanwhile, and
+    leave that frame: the process then crashes or deadlocks. So the collector is off, and everything happens
+    within one call of `list`, which runs no bytecode and so lets no other thread in.
     """
-    if not ((3, 11) <= sys.version_info < (3, 11, 12) and gc.isenabled()):
-        return sys._current_frames()
-    import operator
+    from itertools import accumulate, chain, compress, repeat, takewhile
+    from operator import attrgetter, methodcaller
 
-    calls: Any = (gc.isenabled, gc.disable, sys._current_frames, gc.enable)
-    was_enabled, _, frames, _ = list(map(operator.call, calls))
-    if not was_enabled:  # the script has turned it off a moment ago
-        gc.disable()
-    return dict(frames)
+    if not getattr(sys, "_is_gil_enabled", lambda: True)():
+        return []
+    call = methodcaller("__call__")
+    was_enabled: list[bool] = []
+    innermost = map(methodcaller("get", thread_id), map(call, [sys._current_frames]))
+    frames = takewhile(bool, accumulate(chain(innermost, repeat("f_back")), getattr))
+    steps: Any = chain(
+        map(was_enabled.append, map(call, [gc.isenabled])),
+        map(call, [gc.disable]),
+        map(attrgetter("f_code", "f_lasti", "f_lineno", "f_globals"), frames),
+        map(call, compress([gc.enable], was_enabled)),
+    )
+    try:
+        return list(filter(None, steps))
+    except BaseException:
+        if any(was_enabled):
+            gc.enable()
+        raise
 
 
 class Sampler:
@@ -78,11 +94,10 @@ class Sampler:
         last_s = self._sampled_s
         self._sampled_s = now_s
         passed_s = now_s - last_s
-        frame = current_frames().get(self._main.ident or 0)
-        if frame is None or passed_s > _GAP_S_MAX:
+        stack = stack_of(self._main.ident or 0)
+        if not stack or passed_s > _GAP_S_MAX:
             return
-        phase = self.phase_of(frame)
-        del frame  # or its variables would outlive their function
+        phase = self.phase_of(stack)
         if phase == _LIBRARY:  # DDP, for one, waits inside backward()
             phase = WAITING if self._is_blocked() else COMPUTE
         if phase == WAITING and self._phase != WAITING:
@@ -100,24 +115,23 @@ class Sampler:
         shares = [round(recent[phase] / recent_s, 2) for phase in (DATA, WAITING)]
         return [*(round(value, 3) for value in seconds), self._waits, *shares, self._is_pipeline]
 
-    def phase_of(self, top: FrameType) -> int:
+    def phase_of(self, stack: list[Place]) -> int:
         if len(self._places) + len(self._is_data) > _CACHED_MAX:  # generated code
             self._places = {}
             self._is_data = {}
             self._codes = []
-        key = id(top.f_code), top.f_lasti
+        top, instruction, line, _ = stack[0]
+        key = id(top), instruction
         if (phase := self._places.get(key)) is None:
-            phase = self._places[key] = _phase_at(top)
-        if "distributed_c10d" in top.f_code.co_filename:  # a loader may broadcast its batches
-            if id(top.f_code) not in self._is_data:
-                self._note(top.f_code)
+            phase = self._places[key] = _phase_at(top.co_filename, line or 0)
+        if "distributed_c10d" in top.co_filename:  # a loader may broadcast its batches
+            if id(top) not in self._is_data:
+                self._note(top)
             return phase
-        frame: FrameType | None = top
-        while frame is not None:
-            is_data = self._is_data.get(id(frame.f_code))
-            if self._note(frame.f_code) if is_data is None else is_data:
+        for code, _, _, _ in stack:
+            is_data = self._is_data.get(id(code))
+            if self._note(code) if is_data is None else is_data:
                 return DATA
-            frame = frame.f_back
         return phase
 
     def _note(self, code: CodeType) -> bool:
@@ -152,11 +166,10 @@ def _has(pattern: str, text: str) -> bool:
     return re.search(pattern, text) is not None
 
 
-def _phase_at(frame: FrameType) -> int:
+def _phase_at(file: str, line: int) -> int:
     import linecache
 
-    file = frame.f_code.co_filename
-    if _has(_WAITS, linecache.getline(file, frame.f_lineno or 0)):
+    if _has(_WAITS, linecache.getline(file, line)):
         return WAITING
     return _LIBRARY if _has(_OF_LIBRARY, file) else COMPUTE
 

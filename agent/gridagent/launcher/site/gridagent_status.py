@@ -87,7 +87,8 @@ def watch_exit() -> None:
 def _outermost_frame() -> FrameType:
     import threading
 
-    frame = sys._current_frames()[threading.main_thread().ident or 0]
+    main = threading.main_thread()
+    frame = sys._getframe() if main is threading.current_thread() else sys._current_frames()[main.ident or 0]
     while frame.f_back is not None:
         frame = frame.f_back
     return frame

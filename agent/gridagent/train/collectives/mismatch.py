@@ -10,10 +10,8 @@ A collective on the device is known to be incomplete if a member has not queued 
 
 import contextlib
 import os
-import sys
 import threading
 import time
-import traceback
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping
 
@@ -22,6 +20,7 @@ import torch
 from torch.distributed import distributed_c10d as c10d
 
 import gridagent
+from gridagent.launcher.site.gridagent_phases import stack_of
 from gridagent.train.collectives.group import ForwardingGroup, GroupRegistry
 from gridagent.train.collectives.tally import named, poll_interval_s
 
@@ -139,13 +138,8 @@ class MismatchWatch:
         numbers = [number for _, _, some in queued for number, _ in some]
         if not (calls or numbers) or 0 in numbers:  # nothing tells whether a send has been received
             return None
-        frames = traceback.walk_stack(sys._current_frames()[self._trainer])
-        outside = (
-            (f.f_code.co_filename, line)
-            for f, line in frames
-            if not f.f_code.co_filename.startswith(_LIBRARIES)
-        )
-        file, line = next(outside, ("?", 0))
+        places = ((code.co_filename, line) for code, _, line, _ in stack_of(self._trainer))
+        file, line = next((place for place in places if not place[0].startswith(_LIBRARIES)), ("?", 0))
         return Waiting(step, f"{os.path.basename(file)}:{line}", tuple(calls), queued)
 
     def _ask(self, epoch: int, waiting: Waiting) -> str:
