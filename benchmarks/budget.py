@@ -24,7 +24,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -48,7 +48,9 @@ class Pair:
 
     def __init__(self, machine: Workstation, framework: str, layers: int, budget: str, level: str) -> None:
         self.machine, self.folder = machine, machine.folder
-        self._write("turn", "")
+        for name in ("bare", "ours"):
+            self._write(f"{name}.turn", "")
+            self._write(f"{name}.turns", "")
         self._write("wait", "0")
         (self.folder / ".gridctl").mkdir()
         self._write(
@@ -72,16 +74,20 @@ class Pair:
 
     def turn(self, name: str, steps: int, *more: str) -> float:
         """Return the seconds that a job has taken for so many steps."""
-        log = self.folder / f"{name}.turns"
-        log.touch()
-        count = len(log.read_text().split())
-        self.begin(name, steps, *more)
-        while len(times := log.read_text().split("\n")[:-1]) == count:
-            time.sleep(0.1)
-        return float(times[-1])
+        return self.begin(name, steps, *more)()
 
-    def begin(self, name: str, steps: int, *more: str) -> None:
-        self._write("turn", " ".join([name, str(steps), str(time.time() + 0.06), *more]))
+    def begin(self, name: str, steps: int, *more: str, delay_s: float = 0.0) -> Callable[[], float]:
+        """Begin a turn, and return a function that waits for its duration."""
+        log = self.folder / f"{name}.turns"
+        count = len(log.read_text().split())
+        self._write(f"{name}.turn", " ".join([str(steps), str(time.time() + 0.06 + delay_s), *more]))
+
+        def duration_s() -> float:
+            while len(times := log.read_text().split("\n")[:-1]) == count:
+                time.sleep(0.1)
+            return float(times[-1])
+
+        return duration_s
 
     def fill_steps(self, step_s: float) -> None:
         self.turn("bare", 3)
@@ -134,9 +140,14 @@ def compare_turns(pair: Pair, steps: int, rounds: int) -> tuple[float, float, fl
     for order in itertools.islice(itertools.cycle(itertools.permutations(times_s)), rounds):
         for name in order:
             times_s[name].append(pair.turn(name, steps))
+    return added_share(times_s)
+
+
+def added_share(times_s: dict[str, list[float]]) -> tuple[float, float, float]:
+    """Like `compare_turns`, from the times of each job's turns."""
     turn_s = statistics.mean(times_s["bare"])
     added = [(ours - bare) / turn_s for ours, bare in zip(times_s["ours"], times_s["bare"], strict=True)]
-    return turn_s, statistics.mean(added), statistics.stdev(added) / math.sqrt(rounds)
+    return turn_s, statistics.mean(added), statistics.stdev(added) / math.sqrt(len(added))
 
 
 def measure(pair: Pair, wanted_s: float, rounds: int) -> str:

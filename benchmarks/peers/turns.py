@@ -1,7 +1,7 @@
 """Let two jobs train in turns, so that the machine's drift hits both alike. See `benchmarks/budget.py`.
 
-FOLDER/turn has a job's name, a number of steps, when to begin, and perhaps "save": then the first step saves
-with DCP's `async_save`. The job adds each turn's duration to FOLDER/NAME.turns.
+FOLDER/NAME.turn has a number of steps, when to begin, and perhaps "save": then the first step saves with
+DCP's `async_save`. The job adds each turn's duration to FOLDER/NAME.turns.
 """
 
 import os
@@ -26,9 +26,9 @@ def step_ended(folder: Path, name: str, model: torch.nn.Module, optimizer: torch
         with (folder / f"{name}.turns").open("a") as log:
             print(time.perf_counter() - began_s, file=log)
     (folder / f"{name}-{dist.get_rank()}.pid").write_text(str(os.getpid()))
-    while not (text := (folder / "turn").read_text()).startswith(name) or text == state.get("last"):
+    while not (text := (folder / f"{name}.turn").read_text()) or text == state.get("last"):
         time.sleep(0.02)
-    _, steps, begin_unix_s, *more = text.split()
+    steps, begin_unix_s, *more = text.split()
     time.sleep(max(0.0, float(begin_unix_s) - time.time()))
     state.update(last=text, left=int(steps), began_s=time.perf_counter())
     if more:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 #: Saves take this share of the training time, as long as that gives one every `_USUAL_S_MAX` or more often.
-_USUAL_SHARE = 0.003
+_USUAL_SHARE = 0.002
 _USUAL_S_MAX = 1800.0
 #: No save is worth more than this share.
 _SHARE_MAX = 0.01
