@@ -57,7 +57,7 @@ def wait_for_proof_in_sql(machine: Workstation, run: str) -> None:
 @pytest.mark.parametrize(
     ("script", "arguments"),
     [
-        pytest.param(SESSION, (), id="ddp"),
+        pytest.param(SESSION, (), id="ddp", marks=pytest.mark.matrix),
         pytest.param(SESSION, ("--fsdp",), id="fsdp2", marks=pytest.mark.matrix),
         pytest.param(TRAINER, (), id="trainer"),
         pytest.param(TRAINER.with_name("train_lightning.py"), (), id="lightning", marks=pytest.mark.matrix),

@@ -135,6 +135,7 @@ def test_by_default_an_unchanged_trainer_is_live_through_a_kill_and_a_swap(machi
 @pytest.mark.parametrize(
     ("script", "faults", "level"),
     first_in_ci(
+        ("session", [(END_STEP, "1 / (self.step - 3)")], "restart"),
         ("session", [(END_STEP, f"self.step == 3 and {SEGFAULT}")], "restart"),
         ("trainer", [(END_STEP, f"self.step == 3 and {SEGFAULT}")], "checkpoint"),
         ("lightning", [(END_STEP, "self.step == 3 and os._exit(1)")], "checkpoint"),
@@ -232,7 +233,7 @@ def test_a_script_starts_as_python_starts_it_and_is_promised_nothing_by_its_word
     assert "the rank is replaced" not in launcher.log
 
 
-@pytest.mark.parametrize("script", first_in_ci("trainer", "lightning"))
+@pytest.mark.parametrize("script", in_full("trainer", "lightning"))
 def test_a_save_for_gridctl_that_cannot_be_written_does_not_reach_the_script(machine, script) -> None:
     training = Training(machine.folder, SCRIPTS[script], 1)
     source = (machine.folder / "train.py").read_text()

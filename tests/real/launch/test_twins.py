@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from support.marks import first_in_ci, in_full
+from support.marks import in_full
 from support.twins import jobs, running
 from support.twins.comparison import differences
 from support.twins.jobs import Job
@@ -110,7 +110,7 @@ def test_a_trainer_with_its_own_loop_over_batches_trains_without_handover(tmp_pa
 
 @pytest.mark.parametrize(
     ("job", "modules", "name"),
-    first_in_ci(
+    in_full(
         (LIGHTNING, "lightning.", "_signal_connector"),
         (LIGHTNING, "lightning.", "_PrefetchDataFetcher"),
         (LIGHTNING, "lightning.", "_callback_metrics"),

@@ -169,7 +169,7 @@ def test_a_fault_is_ours_only_once_the_job_is_past_it() -> None:
 @given(st.floats(0, 1e4))
 def test_saves_stay_within_their_share(save_s) -> None:
     assert save_s <= 0.01 * pace.interval_s(save_s) + 1e-9
-    assert save_s <= 0.003 * pace.interval_s(save_s) + 1e-9 or pace.interval_s(save_s) >= 1800
+    assert save_s <= 0.002 * pace.interval_s(save_s) + 1e-9 or pace.interval_s(save_s) >= 1800
 
 
 @given(st.integers(1, 300), st.floats(0, 10))
