@@ -19,6 +19,8 @@ from support.twins.jobs import Job
 TESTS = Path(__file__).parents[2]
 #: Cheap seeds, by their kind.
 IN_CI = {"trainer": 1, "lightning": 2, "session": 0}
+#: The first ones, and those that have found a difference.
+SEEDS = (*range(16), 68, 82, 114)
 
 
 def check_seed(seed: int, folder: Path) -> None:
@@ -38,7 +40,7 @@ def test_each_kind_of_job_has_an_equal_twin(tmp_path, kind, seed) -> None:
     check_seed(seed, tmp_path)
 
 
-@pytest.mark.parametrize("seed", in_full(*(seed for seed in range(16) if seed not in IN_CI.values())))
+@pytest.mark.parametrize("seed", in_full(*(seed for seed in SEEDS if seed not in IN_CI.values())))
 def test_a_seed_has_an_equal_twin(tmp_path, seed) -> None:
     check_seed(seed, tmp_path)
 

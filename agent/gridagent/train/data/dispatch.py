@@ -5,7 +5,7 @@ and `deliver` has the collectives. The ranks get the same batches.
 """
 
 import importlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from gridagent.train.context import CONTEXT
@@ -63,6 +63,21 @@ class DispatchedLoader(PreparedLoader):
         while not self._is_over:
             yield (count := count + 1)
         loader.iteration += 1
+
+    def fetch_together(self, fetch: Callable[[], list[Any]]) -> list[Any]:
+        """Return the items that `fetch` reads, in an epoch that may have none. All ranks call it.
+
+        Otherwise the other ranks learn of an epoch's end only with its last batch.
+        """
+        if not dispatches(self.wrapped):
+            return fetch()
+        broadcast = importlib.import_module("accelerate.utils").broadcast_object_list
+        if self.wrapped.state.process_index:
+            (self._is_over,) = broadcast([None])
+            return fetch()
+        items = fetch()
+        broadcast([not items])
+        return items
 
     def deliver(self, item: Any) -> Any:
         """Return this rank's batch for an item. All ranks call it, again for a step that is repeated."""

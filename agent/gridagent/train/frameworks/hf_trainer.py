@@ -244,17 +244,17 @@ class _Loader(DispatchedLoader):
 
     def __init__(self, loader: Any, shorten: Callable[[Any, int], Any]) -> None:
         super().__init__(loader)
-        self.whole, self._shorten, self._left_out = loader, shorten, 0
+        self.whole, self._shorten, self.left_out = loader, shorten, 0
 
     def leave_out(self, batches: int) -> None:
         """Make the next iteration begin `batches` batches into the epoch."""
-        if batches != self._left_out:
+        if batches != self.left_out:
             self.close()
             self.wrapped = self._shorten(self.whole, batches) if batches else self.whole
-            self._left_out = batches
+            self.left_out = batches
 
     def state_dict(self) -> dict[str, Any]:
-        return {**super().state_dict(), "left_out": self._left_out}
+        return {**super().state_dict(), "left_out": self.left_out}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         state = self.at_this_size(state)
@@ -437,13 +437,22 @@ class _TrainerRun(Run):
         if self._reentered and (count := self._batches_left(count)) <= 0:
             return [], None
         batches = self._batches()
-        first = list(itertools.islice(batches, 1))
+        first = self._first_of(batches)
         if first:  # else the data has run out before Trainer expected it
             self.unmute()
             self._attempt.enter_context(self.session.attempt())
             self._loss = None
             self._in_step = True
         return collect(map(self._loader.deliver, itertools.chain(first, batches)), count, *args)
+
+    def _first_of(self, batches: Iterator[Any]) -> list[Any]:
+        """Return the next batch, if there is one. A script that resumes may skip all of a stream's."""
+
+        def fetch() -> list[Any]:
+            return list(itertools.islice(batches, 1))
+
+        is_resuming = self._loader.left_out and not (self.session.attempts.used or self._reentered)
+        return self._loader.fetch_together(fetch) if is_resuming and self.session.is_owner else fetch()
 
     def _batches_left(self, wanted: int) -> int:
         """Before release 5.2, a loop that resumes counts the steps of a whole epoch."""
