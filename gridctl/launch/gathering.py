@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from gridagent.common.plural import plural
 from gridagent.launcher.site.gridagent_levels.saves import has_saves
 from gridagent.launcher.site.gridagent_levels.stack import visible_gpu
-from gridagent.wire.levels import CHECKPOINT, LEVELS
+from gridagent.wire.levels import CHECKPOINT, LEVELS, LIVE
 from gridctl.common import shared_files
 from gridctl.common.job_folder import Ending, JobFolder
 from gridctl.errors import ConfigError, GridctlError, UsageError
@@ -294,11 +294,9 @@ def _with_level(start: Start, launch: Launch, job: JobFolder, table: Protect, *,
     is_loadable = levels.loads_our_checkpoints(level, facts.framework)
     is_lowered = facts.lowering is not None and facts.lowering.level == level
     if facts.framework and facts.has_checkpoint and not (is_loadable or facts.has_saves or is_lowered):
-        notes.append(f"the level {level} CANNOT LOAD its checkpoints; they are kept for `--protect live`")
+        notes.append(_cannot_load(level, LIVE))
     elif facts.has_saves and level != CHECKPOINT and not facts.has_checkpoint:
-        notes.append(
-            f"the level {level} CANNOT LOAD its checkpoints; they are kept for `--protect checkpoint`"
-        )
+        notes.append(_cannot_load(level, CHECKPOINT))
     elif facts.framework and is_continued and not (facts.has_checkpoint or facts.has_saves):
         notes.append("gridctl has no checkpoint of it, so it begins again unless the script loads its own")
     if facts.lowering and LEVELS.index(level) > LEVELS.index(facts.lowering.level):
@@ -311,6 +309,13 @@ def _with_level(start: Start, launch: Launch, job: JobFolder, table: Protect, *,
         save_every=levels.save_interval(table),
         may_have_checkpoint=start.may_have_checkpoint and is_loadable,
         notes=notes,
+    )
+
+
+def _cannot_load(level: str, saved_at: str) -> str:
+    return (
+        f"STEPS WILL BE REPEATED: gridctl has saved it at the level {saved_at}, and the level {level} cannot"
+        f" load that. Only the script's own checkpoint is left; `--protect {saved_at}` would lose nothing"
     )
 
 

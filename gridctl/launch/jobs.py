@@ -24,7 +24,8 @@ _POLL_S = 0.2
 #: An issuer lasts 90 days. With a new one at each start, so can each start.
 _RENEW_AFTER_S = 86_400.0
 _POLICY = """\
-# The settings of all jobs in this folder; docs/deploy/policy.md lists them. Changes apply to running jobs.
+# The settings of all jobs in this folder; docs/reference/configuration.md lists them.
+# Changes apply to running jobs, but `level` only from a job's next start.
 # Recovery is unattended unless you set `auto = false` here. Receivers of pages go into notify.toml.
 #
 # [[protect]]

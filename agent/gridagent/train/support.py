@@ -38,13 +38,16 @@ class Notices:
 
     def warn_no_handover(self, why: str) -> None:
         """Warn that the script runs without handover."""
+        is_live = level_of(os.environ) == LIVE
         if "GRIDAGENT_SOCKET" not in os.environ:
             restarts = ""
+        elif not is_live:
+            restarts = ". The job goes on at the level checkpoint"
         elif ATTEMPT in os.environ:
             restarts = ". gridctl still restarts it"
         else:
             restarts = ". --max-restarts adds restarts"
-        if level_of(os.environ) == LIVE and not self.has_own_session:  # else the callback reports
+        if is_live and not self.has_own_session:  # else the callback reports
             tell(level=RESTART, why=why)
         self.show(f"WARNING: training continues without handover: {why}{restarts}")
 

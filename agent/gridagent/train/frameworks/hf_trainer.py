@@ -223,8 +223,10 @@ def _own_call_event_held_back(module: ModuleType, handler: Any) -> contextlib.Ab
 
 
 def _unsupported(module: ModuleType, trainer: Any) -> str:
-    if trainer.args.auto_find_batch_size or trainer.hp_search_backend is not None:
-        return "auto_find_batch_size and hyperparameter searches start the training several times"
+    if trainer.args.auto_find_batch_size:
+        return "ranks cannot move with auto_find_batch_size, which may start the training several times"
+    if trainer.hp_search_backend is not None:
+        return "a hyperparameter search starts the training several times"
     if trainer.args.ignore_data_skip:
         return "with ignore_data_skip Trainer cannot continue in the middle of an epoch"
     if _replaces(type(trainer), module.Trainer, "_run_epoch"):  # it would find the loop's loader empty
