@@ -116,7 +116,7 @@ def test_the_training_side_brings_only_torch_msgspec_and_cryptography() -> None:
         " launcher.pod.reports launcher.runner.options launcher.runner.borrowed common.log_level"
         " common.log_lines launcher.hook launcher.site.gridagent_hook launcher.containers"
         " launcher.site.gridagent_status launcher.site.gridagent_warm"
-        " launcher.runner.place launcher.runner.tree"
+        " launcher.runner.place launcher.runner.tree launcher.site.gridagent_phases"
     ).split()
     unexpected = {
         name
