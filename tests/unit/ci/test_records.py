@@ -95,7 +95,7 @@ def test_every_path_of_the_table_exists():
 
 def test_no_unit_test_can_be_left_out():
     tests = [path for area in read_areas(ROOT).values() for path in area.tests]
-    assert [path for path in tests if not is_named(path, ["tests/real", "tests/compatibility"])] == []
+    assert [path for path in tests if not is_named(path, ["tests/real"])] == []
 
 
 @pytest.mark.parametrize(
