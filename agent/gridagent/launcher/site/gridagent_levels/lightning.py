@@ -43,7 +43,7 @@ def install(module: ModuleType) -> None:
 
     @functools.wraps(fit)
     def fit_with_callback(trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        def attach(*, may_resume: bool = False) -> bool:
+        def attach(may_resume: bool) -> bool:
             nonlocal args, kwargs
             try:
                 call = signature.bind(trainer, *args, **kwargs)
@@ -61,11 +61,7 @@ def install(module: ModuleType) -> None:
             kwargs = call.kwargs
             return True
 
-        with contextlib.ExitStack() as ends:
-            if stepping_down.is_live():
-                ends.enter_context(stepping_down.callback_ready(attach))
-            else:
-                attach(may_resume=True)
+        with contextlib.ExitStack() as ends, stepping_down.with_callback(attach):
             return fit(trainer, *args, **kwargs)
 
     module.Trainer.fit = fit_with_callback

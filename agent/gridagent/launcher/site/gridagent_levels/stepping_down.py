@@ -12,17 +12,24 @@ from collections.abc import Callable, Iterator
 from . import CHECKPOINT, LEVEL, LIVE, choosing
 from .report import tell
 
-_attachers: list[Callable[[], bool]] = []  #: of the runs that are under way, the innermost last
+_attachers: list[Callable[[bool], bool]] = []  #: of the runs that are under way, the innermost last
 
 
-def is_live() -> bool:
+def _is_live() -> bool:
     """Return whether the adapters come first in this process."""
     return os.environ.get(LEVEL) == LIVE
 
 
 @contextlib.contextmanager
-def callback_ready(attach: Callable[[], bool]) -> Iterator[None]:
-    """Enclose a run. `attach` adds its callback, and returns whether that can serve it."""
+def with_callback(attach: Callable[[bool], bool]) -> Iterator[None]:
+    """Enclose a run, and attach its callback: at once, or at `live` only if the run steps down.
+
+    `attach` is told whether the run may still resume, and returns whether the callback can serve it.
+    """
+    if not _is_live():
+        attach(True)
+        yield
+        return
     _attachers.append(attach)
     try:
         yield
@@ -30,14 +37,13 @@ def callback_ready(attach: Callable[[], bool]) -> Iterator[None]:
         _attachers.pop()
 
 
-def step_down(why: str) -> bool:
-    """Have the run take checkpoints through its callback, and return whether it will.
+def step_down(why: str) -> None:
+    """Have the run take checkpoints through its callback, if that can serve it.
 
     The process stays at that level, and the job's later processes begin at it: they must load these saves.
     """
-    if not (_attachers and is_live() and _attachers[-1]()):
-        return False
+    if not (_attachers and _is_live() and _attachers[-1](False)):
+        return
     os.environ[LEVEL] = CHECKPOINT
     choosing.rule_out_live(why)
     tell(why=why)
-    return True

@@ -33,7 +33,7 @@ def install(module: ModuleType) -> None:
     def train_with_callback(
         trainer: Any, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any
     ) -> Any:
-        def attach(*, may_resume: bool = False) -> bool:
+        def attach(may_resume: bool) -> bool:
             nonlocal resume_from_checkpoint
             newer = None
             try:
@@ -51,11 +51,7 @@ def install(module: ModuleType) -> None:
             resume_from_checkpoint = newer.path if newer else resume_from_checkpoint
             return True
 
-        with contextlib.ExitStack() as ends:
-            if stepping_down.is_live():
-                ends.enter_context(stepping_down.callback_ready(attach))
-            else:
-                attach(may_resume=True)
+        with contextlib.ExitStack() as ends, stepping_down.with_callback(attach):
             return train(trainer, resume_from_checkpoint, *args, **kwargs)
 
     module.Trainer.train = train_with_callback
