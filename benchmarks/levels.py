@@ -26,7 +26,7 @@ STEP_S, LAYER_S, ROUND_S = 0.1, 0.05, 2.0
 def measure(pair: Pair, step_s: float, rounds: int) -> str:
     steps = round(ROUND_S / step_s)
     pair.fill_steps(step_s)
-    pair.turn("ours", 3 * steps)
+    pair.turn("ours", 8 * steps)  # beyond the first save, which comes early in order to be timed
     times_s: dict[str, list[float]] = {"bare": [], "ours": []}
     for order in itertools.islice(itertools.cycle(itertools.permutations(times_s)), rounds):
         turns = {name: pair.begin(name, steps, delay_s=at * step_s / 2) for at, name in enumerate(order)}

@@ -11,8 +11,8 @@ _INTERVAL_S_MIN = 10.0
 #: What is assumed until a save has been timed: a slow disk, and two moments for each parameter.
 _BYTES_PER_S = 200e6
 BYTES_PER_PARAMETER = 12
-#: A notice waits at most about this long for the ranks' next meeting.
-_MEETING_S = 1.0
+#: A notice waits at most about this long for the ranks' next meeting, which takes some 3 ms on gloo.
+_MEETING_S = 3.0
 _MEETING_STEPS_MAX = 1000
 
 

@@ -1,6 +1,6 @@
 """What the callbacks for Trainer and Lightning share: when the ranks save, and what follows a notice.
 
-About once a second the ranks *meet*, in one small all-reduce between two steps. So all of them save at the
+Every few seconds the ranks *meet*, in one small all-reduce between two steps. So all of them save at the
 same step, whichever of them has got a signal or has found that a save is due.
 """
 
