@@ -1,0 +1,175 @@
+"""What must hold for every job, whatever happens to it. Each function yields what does not."""
+
+import itertools
+import time
+from collections.abc import Iterator
+
+from gridagent import journal
+from gridagent.wire.exits import EXIT_LEFT, EXIT_REQUEUE
+from gridctl.common import shared_files
+from gridctl.control.in_folder import HistoryReader
+from gridctl.control.incidents import digests
+from gridctl.home import Home
+from gridctl.model.display.digest import RECOVERED, RUNNING
+from support.simulation.clock import EPOCH_UNIX_S
+from support.simulation.faults import PREEMPT, Episode
+from support.simulation.job import Job
+
+#: After its last fault, a job trains or has ended within this time, besides its script's own start and pauses.
+SETTLE_S = 300.0
+#: That is this much longer for a fault that only a silence shows. The same hang may come twice.
+SILENCE_S = 2 * 1800.0
+_SILENT = ("hang_rank", "deadlock")
+#: While one of these lasts, or just after, gridctl may be unable to recover a job.
+_DISABLING = (
+    "fill_folder",
+    "exceed_quota",
+    "stall_mount",
+    "stall_mounts",
+    "cut_agent",
+    "cut_control",
+    "kill_agent",
+)
+_OF_NODES = ("lose_node", "lose_leader", "cut_node", "evict_node", "kill_runner", "lose_spare")
+_OF_RANKS = ("kill_rank", "raise_error", "hang_rank", "deadlock", "kill_runner", "stop_rank")
+#: Runners that cannot hear each other take a job that is quiet for this long for blocked.
+_BLOCKED_S = 8.0
+#: A bug is tried this often: three times, once more on another node, and one level lower.
+_TRIES_OF_BUG = 5
+
+
+def patience_s(job: Job, episodes: list[Episode]) -> float:
+    """Return how long the job may take, after its last fault, to train or to end."""
+    script = job.world.training.script
+    own_s = 2 * (script.start_s + script.step_s) + sum(length_s for length_s, _ in script.pauses.values())
+    return SETTLE_S + own_s + (SILENCE_S if any(one.name in _SILENT for one in episodes) else 0.0)
+
+
+def is_harmed(job: Job, episodes: list[Episode]) -> bool:
+    """Return whether the job has had a fault.
+
+    A node that is cut off from the control network while the job pauses looks exactly like a lost one.
+    """
+    training = job.world.training
+    steps_s = [t_s for t_s, _, _ in training.stepped]
+    longest_s = max(_BLOCKED_S, 1.5 * training.script.step_s)
+    pauses = [(a, b) for a, b in itertools.pairwise([0.0, *steps_s, time.monotonic()]) if b - a > longest_s]
+    cuts = [one for one in episodes if one.name == "cut_control"]
+    is_ambiguous = any(
+        cut.began_s < end_s and begin_s < cut.ended_s for cut in cuts for begin_s, end_s in pauses
+    )
+    has_timed_out = any("Timed out" in rank.output for rank in training.ranks)
+    return is_ambiguous or has_timed_out or any(one.is_harmful for one in episodes)
+
+
+def healthy_job_is_left_alone(job: Job, episodes: list[Episode]) -> Iterator[str]:
+    training = job.world.training
+    if training.script.last_status or is_harmed(job, episodes):
+        return
+    if len(training.ranks) > training.script.world_size:
+        yield "a healthy job was restarted"
+    elif not training.has_finished:
+        yield "a healthy job was ended"
+
+
+def job_ends_rightly(job: Job, episodes: list[Episode]) -> Iterator[str]:
+    training = job.world.training
+    if job.members():
+        yield "the job neither trains nor has ended"
+        return
+    struck = {one.machine for one in episodes if one.name.startswith(("lose_", "evict_"))}
+    machines = [one for one in job.world.machines.values() if one.name in job.seated - struck]
+    statuses = {machine.launcher.status for machine in machines}
+    ended_s = max((machine.left_s for machine in machines), default=0.0)
+    if not statuses <= (allowed := _right_statuses(job, episodes, ended_s)):
+        yield f"the launchers exited with {sorted(statuses)}, not with {sorted(allowed)}"
+    if EXIT_LEFT in statuses:
+        yield "a node that nobody has told to leave has left"
+    if training.script.last_status and len(training.groups) > _TRIES_OF_BUG:
+        yield f"a script that always fails was run {len(training.groups)} times"
+
+
+def _right_statuses(job: Job, episodes: list[Episode], ended_s: float) -> set[int]:
+    training = job.world.training
+    if training.script.last_status:
+        return {training.script.last_status}
+    if training.has_finished:
+        return {0}
+    stepped_s = training.stepped[-1][0] if training.stepped else 0.0
+    recent = {one.name for one in episodes if one.ended_s > stepped_s - 90 and one.began_s < ended_s}
+    lacks_node = any(one.name in _OF_NODES for one in episodes) or bool(recent & {"cut_control", "cut_agent"})
+    allowed = {EXIT_REQUEUE} if lacks_node or recent & {PREEMPT, *_DISABLING} else set()
+    saved_s = max((t_s for t_s, _ in training.writes if t_s < stepped_s - 10), default=0.0)
+    failures = [rank for rank in training.ranks if rank.ended_s > saved_s and (rank.fate or rank.was_struck)]
+    has_timed_out = any("Timed out" in rank.output for rank in training.ranks if rank.ended_s > stepped_s)
+    # As under torchrun, a rank's failure ends a job that gridctl cannot recover, or that keeps failing.
+    if ((failures or has_timed_out) and recent & {*_DISABLING}) or len(failures) > 2:
+        allowed |= {1, 137, EXIT_REQUEUE}
+    return allowed
+
+
+def one_acts_and_one_owns(job: Job, episodes: list[Episode]) -> Iterator[str]:
+    training = job.world.training
+    if not (found := journal.verify(job.folder.home / "journal")).ok:
+        yield f"the journal is damaged: {found.what}"
+    records = list(journal.read(job.folder.home / "journal"))
+    runs = {record.data["run"] for record in records if record.kind == "run"}
+    for machine in job.world.machines.values():
+        for record in machine.agent.spool.records if machine.agent else ():
+            if record.kind == "op" and record.v["kind"] == "runner.stop" and record.v["run"] not in runs:
+                yield f"{machine.name} was stopped by a run that is not in the journal"
+    for t_s, attempt in training.writes:
+        if any(rank.attempt > attempt and rank.began_s < t_s for rank in training.ranks):
+            yield f"attempt {attempt} wrote a checkpoint after its successor had started"
+    for (rank, attempt), count in _count((one.rank, one.attempt) for one in training.ranks).items():
+        if count > 1:
+            yield f"rank {rank} was started twice in attempt {attempt}"
+    for (_, before, _), (_, attempt, _) in itertools.pairwise(training.stepped):
+        if attempt < before:
+            yield f"attempt {attempt} trained beside attempt {before}"
+    if (terms := shared_files.newest(job.folder.terms)) > 1 + _provocations(job, episodes):
+        yield f"the leader changed unprovoked: there were {terms} terms"
+
+
+def _count(values) -> dict:
+    return {value: len(list(same)) for value, same in itertools.groupby(sorted(values))}
+
+
+def _provocations(job: Job, episodes: list[Episode]) -> int:
+    """Return how many changes of the leader the faults explain."""
+    for_all = (
+        "stall_mounts",
+        "exceed_quota",
+        "fill_folder",
+        "suspend_job",
+        "cut_agent",
+        "cut_control",
+        "cut_node",
+    )
+    count = sum(
+        job.nodes + job.spares if one.name in for_all else 1 for one in episodes if one.name not in _OF_RANKS
+    )
+    return count
+
+
+def digest_is_true(job: Job, episodes: list[Episode]) -> Iterator[str]:
+    training = job.world.training
+    reader = HistoryReader(Home(job.folder.home, job.folder.home))
+    digest = digests.gather(reader.fleet, 0.0, time.time(), time.time())
+    stepped = [(t_s + EPOCH_UNIX_S, attempt) for t_s, attempt, _ in training.stepped]
+    recovered = [fault for fault in digest.faults if fault.outcome == RECOVERED]
+    trained = {attempt for _, attempt in stepped if attempt}
+    if len(recovered) > len(trained):
+        yield f"the digest has {len(recovered)} recoveries, but the job trained again only {len(trained)} times"
+    if training.script.last_status and recovered:
+        yield "the digest says that a script which always fails was recovered"
+    if len(digest.faults) + len(digest.swaps) < len(trained) and training.has_finished:
+        yield f"the digest has {len(digest.faults)} faults, but the job trained again {len(trained)} times"
+    is_journaled = not any(
+        one.name in _DISABLING and one.ended_s > time.monotonic() - 300 for one in episodes
+    )
+    if training.has_finished and is_journaled and any(fault.outcome == RUNNING for fault in digest.faults):
+        yield "the job has finished, but the digest says that a recovery is running"
+
+
+ALL = (healthy_job_is_left_alone, job_ends_rightly, one_acts_and_one_owns, digest_is_true)

@@ -1,0 +1,113 @@
+"""One simulated job: its machines, each with a launcher that runs the same line."""
+
+import secrets
+import time
+from pathlib import Path
+
+from gridagent.wire.levels import CHECKPOINT, RESTART
+from gridagent.wire.levels import SESSION as SESSION_FRAMEWORK
+from gridctl.common.job_folder import JOBS, JobFolder
+from gridctl.launch import jobs, main
+from gridctl.launch.gathering import Launch, gather
+from gridctl.launch.notices import LaunchFailed
+from gridctl.launch.records import Applicant
+from gridctl.launch.request import Place
+from gridctl.launch.script import Script as Command
+from support.simulation import seams
+from support.simulation.clock import Process
+from support.simulation.machine import LOG, Machine, Volume
+from support.simulation.script import SESSION, Script, Training
+
+#: The default of `gridctl launch`.
+_RESTARTS_MAX = "100"
+
+
+class Job:
+    """Installs the seams. `nodes` train, each with `ranks_per_node` ranks."""
+
+    def __init__(self, folder: Path, seed: int, script: Script, *, nodes: int, spares: int) -> None:
+        (folder / "out").mkdir()
+        self.world = seams.World(folder, Training(script, folder / "out"))
+        self.volume = Volume()
+        self.folder = JobFolder(folder / ".gridctl" / JOBS / "train")
+        self.nodes = nodes
+        self.spares = spares
+        self.has_been_harmed = False
+        self.has_ended = False  #: so that no node is replaced any more
+        self.seated: set[str] = set()
+        seams.install(self.world, seed)
+
+    def start(self) -> None:
+        for index in range(self.nodes + self.spares):
+            self.add_machine(index)
+
+    def add_machine(self, index: int) -> None:
+        machine = Machine(f"n{len(self.world.machines)}", self.volume, index)
+        self.world.machines[machine.name] = machine
+        machine.launcher = Process("launcher", machine, lambda: self._launch(machine))
+        machine.launcher.on_exit.append(lambda: self._note_exit(machine))
+
+    def wait(self, length_s: float) -> None:
+        """Let time pass, unless the job ends first."""
+        until_s = time.monotonic() + length_s
+        while not self.has_ended and (left_s := until_s - time.monotonic()) > 0:
+            time.sleep(min(left_s, 10.0))
+
+    def members(self) -> list[Machine]:
+        """Return the machines whose launchers run."""
+        return [machine for machine in self.world.machines.values() if machine.launcher.status is None]
+
+    def controllers(self) -> list[Process]:
+        return [one.process for one in self.world.controllers.values() if one.process.status is None]
+
+    def processes(self) -> list[Process]:
+        found = [machine.launcher for machine in self.members()]
+        for process in found:
+            found += [child for child in process.children if child.status is None]
+        return found
+
+    def _note_exit(self, machine: Machine) -> None:
+        machine.left_s = time.monotonic()
+        LOG.note(f"the launcher on {machine.name} exits with {machine.launcher.status}")
+        if not any(one.name in self.seated for one in self.members()):
+            self.has_ended = True
+
+    def _launch(self, machine: Machine) -> int:
+        """Do what `gridctl launch` does once it has read its command line."""
+        script = self.world.training.script
+        has_session = script.kind == SESSION
+        framework = SESSION_FRAMEWORK if has_session else ""
+        words = ["python", "train.py"]
+        group = "group" if self.nodes + self.spares > 1 else ""
+        launch = Launch(
+            top=self.folder.top,
+            place=Place(nodes=self.nodes, spares=self.spares, index=machine.index, group=group, join_s=600.0),
+            script=Command(
+                command=words, name="train", files={}, variables={}, framework=framework, python="python"
+            ),
+            wish=jobs.Wish(),
+            ranks_per_node=script.world_size // self.nodes,
+            master_addr="",
+            master_port=0,
+            notify="",
+            protect=CHECKPOINT if has_session else RESTART,
+        )
+        shape = self.nodes, self.spares, launch.ranks_per_node
+        address = {"host": machine.name, "address": machine.name, "port": 1}
+        own = Applicant(token=secrets.token_hex(8), index=machine.index, shape=shape, **address)
+        options = main.Options(command=words, folder=launch.top, restarts={"--max-restarts": _RESTARTS_MAX})
+        signals = seams.Signals()
+        try:
+            jobs.prepare_folder(launch.top)
+            seat = gather(launch, own, lambda: bool(signals.ending) or self.has_ended)
+            if seat is None or not seat.job or seat.start > 1 or seat.job != self.folder.name:
+                self.has_ended |= bool(seat and seat.job)  # the next start is another simulation's
+                return 1
+            node = main._prepare(options, launch, self.folder, seat, machine.name, signals)
+        except (OSError, LaunchFailed) as error:
+            LOG.note(f"cannot join: {error}")
+            return 1
+        self.seated.add(machine.name)
+        ending = node.run()
+        LOG.note(f"ends: {ending.verdict}: {ending.why}")
+        return ending.status

@@ -1,0 +1,344 @@
+"""The training script: ranks that meet in a collective after each step, save, pause, and may have a bug."""
+
+import os
+import signal
+import time
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from gridagent import wire
+from gridagent.checkpoint import keys
+from gridagent.launcher.pod.reports import RankReport
+from gridagent.local.agent_link import LinkError
+from gridagent.local.environment import hold_s
+from gridagent.wire.exits import EXIT_REQUEUE
+from gridagent.wire.levels import CHECKPOINT
+from support.simulation.agent import Link
+from support.simulation.clock import CLOCK, Event, Process
+from support.simulation.machine import LOG, RANKS, Machine
+
+#: A loop with torch's collectives; one with sockets of its own; one whose `Session` takes our checkpoints.
+PLAIN, SOCKETS, SESSION = "plain", "sockets", "session"
+_LOST_PEER = "RuntimeError: [gloo/transport/tcp/pair.cc:553] Connection closed by peer [10.0.0.1]:1"
+_TIMED_OUT = "RuntimeError: [gloo/transport/tcp/unbound_buffer.cc:81] Timed out waiting 1000ms for recv"
+_MEETING_S = 600.0
+_SAVE_S, _LOAD_S = 1.5, 4.0
+
+
+@dataclass(kw_only=True)
+class Script:
+    """What a seed has chosen."""
+
+    kind: str
+    world_size: int
+    steps: int
+    step_s: float
+    start_s: float  #: for its imports
+    save_every: int
+    timeout_s: float | None  #: of its collectives
+    pauses: dict[int, tuple[float, bool]] = field(default_factory=dict)  #: step -> how long; on a CPU?
+    keeps_one_file: bool = False  #: each save replaces the last
+    reads_folder: bool = False  #: for the data of each step
+    handles_sigterm: bool = False  #: it exits only between two steps
+    resumes: bool = True
+    last_status: int = 0  #: after its last save
+
+
+class Failed(Exception):
+    """The script raises an error."""
+
+
+class Group:
+    """The ranks that have met at one address."""
+
+    def __init__(self) -> None:
+        self.ranks: dict[int, Rank] = {}
+
+    def wake(self) -> None:
+        for rank in self.ranks.values():
+            rank.changed.set()
+
+
+class Training:
+    """All ranks that ever ran the script, and what they have saved."""
+
+    def __init__(self, script: Script, folder: Path) -> None:
+        self.script = script
+        self.folder = folder
+        self.ranks: list[Rank] = []
+        self.groups: dict[tuple[str, str], Group] = {}
+        self.saved_step = 0
+        self.shards: list[wire.Shard] = []
+        self.stepped: list[tuple[float, int, int]] = []  #: time, attempt and step, of rank 0
+        self.writes: list[tuple[float, int]] = []  #: time and attempt of each write to a checkpoint
+        self.has_finished = False
+
+    def living(self) -> list["Rank"]:
+        return [rank for rank in self.ranks if rank.process.status is None]
+
+    def wake(self) -> None:
+        """Have all ranks look again whether they reach each other."""
+        for rank in self.living():
+            rank.changed.set()
+
+    def holdings(self, node: str) -> wire.Holdings:
+        copies = [wire.Copy(one, f"{one.checkpoint}/{one.rank}", "shared", node) for one in self.shards]
+        return wire.Holdings(copies)
+
+    def drop(self, names: list[str]) -> None:
+        self.shards = [shard for shard in self.shards if shard.checkpoint not in names]
+
+
+class Rank:
+    """One process of the script. Its attributes are what its runner can see of it."""
+
+    def __init__(self, training: Training, machine: Machine, environ) -> None:
+        self._training = training
+        self._script = training.script
+        self.machine = machine
+        self.rank = int(environ["RANK"])
+        self.attempt = int(environ["GRIDAGENT_ATTEMPT"])
+        self._group = training.groups.setdefault((environ["MASTER_ADDR"], environ["MASTER_PORT"]), Group())
+        self.began_s = time.monotonic()
+        self.ended_s = float("inf")
+        self.changed = Event()
+        self.step = 0
+        self.collectives = 0
+        self.in_collective = False
+        self.printed_bytes = 0
+        self.writing = ""  #: the file that it has open
+        self.place = "import"
+        self.output = ""
+        self.report = RankReport()
+        self.fate = ""  #: "raise", "hang" or "deadlock": what a fault makes it do at its next step
+        self.was_struck = False  #: by a fault's signal
+        self._busy_s = 0.0
+        self._busy_since_s: float | None = None
+        self._is_told_to_end = False
+        self._session: Session | None = None
+        self.process = Process(f"rank {self.rank}", machine, self._main, environ)
+        self.process.on_exit += [self._note_end, self._group.wake]
+        training.ranks.append(self)
+
+    @property
+    def cpu_s(self) -> float:
+        return self._busy_s + (time.monotonic() - self._busy_since_s if self._busy_since_s else 0.0)
+
+    def _note_end(self) -> None:
+        self.ended_s = time.monotonic()
+        LOG.note(f"rank {self.rank} of attempt {self.attempt} ends with {self.process.status}")
+
+    def _main(self) -> int:
+        try:
+            return self._train()
+        except Failed as error:
+            self.output = (
+                f'Traceback (most recent call last):\n  File "/train.py", line 9, in main\n{error}\n'
+            )
+            return 1
+
+    def _train(self) -> int:
+        script = self._script
+        self.compute(script.start_s * CLOCK.random.uniform(0.8, 1.2))
+        if self.rank in self._group.ranks:
+            raise Failed("DistStoreError: this rank has joined already")
+        self._group.ranks[self.rank] = self
+        self.meet(_MEETING_S)
+        if script.handles_sigterm:
+            self.process.handlers[signal.SIGTERM] = self._on_sigterm
+        if script.kind == SESSION:
+            self._session = Session(self, self._training)
+            if not self._session.begin():
+                return EXIT_REQUEUE
+        elif script.resumes:
+            self.machine.mount.read()
+            self.step = self._training.saved_step
+        while self.step < script.steps:
+            self._step()
+            if self._is_told_to_end:
+                return 0
+        if self._session:
+            self._session.end()
+        self._training.has_finished |= not script.last_status
+        return script.last_status
+
+    def _on_sigterm(self, *_) -> None:
+        self._is_told_to_end = True
+
+    def _step(self) -> None:
+        script = self._script
+        self.place = "step"
+        if script.reads_folder:
+            self.machine.mount.read()
+        self._follow_fate()
+        self.compute(script.step_s)
+        if self.rank == 0 and self.step in script.pauses:
+            self.place = "evaluate"
+            length_s, is_busy = script.pauses[self.step]
+            (self.compute if is_busy else time.sleep)(length_s)
+        self.meet(script.timeout_s)
+        self.step += 1
+        self.printed_bytes += 20
+        if self.rank == 0:
+            self._training.stepped.append((time.monotonic(), self.attempt, self.step))
+        is_due = self.step % script.save_every == 0 or self.step == script.steps
+        if self._session:
+            self._session.end_step(saves=is_due)
+        elif is_due and self.rank == 0:
+            self._save()
+
+    def _follow_fate(self) -> None:
+        if self.fate == "raise":
+            raise Failed(f"ValueError{self.process.pid}: a passing error")
+        if self.fate == "hang":
+            self.place = "read_shard"
+            Event().wait()
+
+    def compute(self, length_s: float) -> None:
+        self._busy_since_s = time.monotonic()
+        time.sleep(length_s)
+        self._busy_s = self.cpu_s
+        self._busy_since_s = None
+
+    def meet(self, timeout_s: float | None) -> None:
+        """Wait in a collective until all ranks have entered it."""
+        self.collectives += 1
+        self.in_collective = True
+        self.place = "all_reduce"
+        self._group.wake()
+        until_s = time.monotonic() + timeout_s if timeout_s else None
+        while not self._has_met():
+            self.changed.clear()
+            if until_s and time.monotonic() >= until_s:
+                raise Failed(_TIMED_OUT)
+            self.changed.wait(until_s and until_s - time.monotonic())
+        self.in_collective = False
+
+    def _has_met(self) -> bool:
+        ranks = self._group.ranks.values()
+        has_met = len(ranks) == self._script.world_size
+        for other in ranks:
+            has_come = other.collectives >= self.collectives and "deadlock" not in (self.fate, other.fate)
+            is_cut = RANKS in (*self.machine.cuts, *other.machine.cuts) and other.machine is not self.machine
+            if not has_come and other.process.status is not None and not (is_cut or other.machine.is_silent):
+                raise Failed(_LOST_PEER)
+            has_met = has_met and has_come and not is_cut
+        return has_met
+
+    def write(self, name: str) -> bool:
+        """Write a checkpoint's file, and return whether there was room. The script goes on without."""
+        self.place = "save"
+        self.writing = name
+        time.sleep(_SAVE_S)
+        try:
+            self.machine.mount.write(grows=True)
+        except OSError:
+            return False
+        finally:
+            self.writing = ""
+        self._training.writes.append((time.monotonic(), self.attempt))
+        return True
+
+    def _save(self) -> None:
+        path = self._training.folder / ("last.pt" if self._script.keeps_one_file else f"step-{self.step}.pt")
+        if self.write(str(path)):
+            for older in sorted(path.parent.iterdir(), key=os.path.getmtime)[:-1]:
+                older.unlink()
+            path.write_bytes(b"state")
+            os.utime(path, (time.time(), time.time()))
+            self._training.saved_step = self.step
+
+
+class Session:
+    """What a `Session` at the level `checkpoint` says to its agent, and how it follows a restore."""
+
+    def __init__(self, rank: Rank, training: Training) -> None:
+        self._rank = rank
+        self._training = training
+        self._id = f"s{rank.process.pid}"
+        self._epoch = 0
+        self._loaded: wire.Shard | None = None
+        self._commanded = Event()
+        self._protection = wire.Protection(
+            resuming=os.environ.get("GRIDAGENT_RESUME") == "1", auto_resume=True, level=CHECKPOINT
+        )
+        self._link = Link("", self._hello)
+        commands = (self.describe, self.checkpoint, self.load, self.probe, self.resume)
+        self._link.handlers = {command.__name__: command for command in commands}
+
+    def _hello(self) -> wire.Hello:
+        rank = self._rank
+        place = "train", rank.rank, self._training.script.world_size, self._epoch, rank.step
+        return wire.Hello("rank", self._id, rank.process.pid, *place, protection=self._protection)
+
+    def _tell(self, **changes) -> None:
+        self._protection = replace(self._protection, **changes)
+        self._rank.report = RankReport([self._rank.rank], self._epoch, session=self._id)
+        self._link.send(self._hello())
+
+    def begin(self) -> bool:
+        """Wait for a checkpoint if the runner says so. Returns False if none has come in time."""
+        self._tell()
+        self._link.start()
+        self._rank.place = "wait_for_checkpoint"
+        while self._protection.resuming:
+            if not self._commanded.wait(hold_s()):
+                return False
+            self._commanded.clear()
+        return True
+
+    def end_step(self, *, saves: bool) -> None:
+        rank = self._rank
+        script = self._training.script
+        entry = wire.StepEntry(rank.step, time.time(), script.step_s, 1.0)
+        self._link.send(wire.Progress("train", rank.rank, self._epoch, [entry]))
+        if saves and (saving := self._protection.saving) and rank.write(""):
+            place = self._epoch, rank.step, rank.rank, script.world_size
+            shard = wire.Shard("train", saving.order, *place, time.time(), node=rank.machine.name)
+            wrapped_key = keys.wrap(saving.order.escrow, bytes(32), keys.key_purpose(shard))
+            self._training.shards.append(replace(shard, wrapped_key=wrapped_key))
+            self._tell(saving=replace(saving, step=rank.step))
+
+    def end(self) -> None:
+        self._link.close(wire.Farewell("finished", self._rank.step, self._epoch))
+
+    # The agent's commands.
+
+    def describe(self, _args):
+        hello = self._hello()
+        place = hello.job, hello.rank, hello.world_size, hello.epoch, hello.step, hello.pid
+        return wire.plain(wire.SessionReport("rank", *place, step_s_median=self._training.script.step_s))
+
+    def checkpoint(self, args):
+        self._tell(saving=wire.Saving(msgspec.convert(args, wire.Checkpointing)))
+
+    def load(self, args):
+        self._check_waits()
+        self._rank.place = "load"
+        time.sleep(_LOAD_S)
+        self._loaded = next(
+            (one for one in self._training.shards if one.checkpoint == args["checkpoint"]), None
+        )
+        if self._loaded is None:
+            raise LinkError("its manifest is gone")
+        return wire.plain(wire.Vitals(magnitude=1.0, count=1))
+
+    def probe(self, _args):
+        self._check_waits()
+        self._rank.meet(self._training.script.timeout_s)
+        return "1.0"
+
+    def resume(self, args):
+        self._check_waits()
+        order = msgspec.convert(args, wire.Resume)
+        self._rank.step = self._loaded.step
+        self._epoch = order.epoch
+        self._tell(resuming=False, saving=wire.Saving(order.order))
+
+    def _check_waits(self) -> None:
+        if not self._protection.resuming:
+            raise LinkError("this process is already training")
+        self._commanded.set()

@@ -1,0 +1,510 @@
+"""Put simulated parts in the place of those through which the product touches its machine."""
+
+import asyncio
+import contextlib
+import itertools
+import logging
+import os
+import random
+import secrets
+import signal
+import socket
+import time
+from pathlib import Path
+from types import SimpleNamespace
+
+import msgspec
+
+from gridagent import journal
+from gridagent.home import AgentConfig
+from gridagent.home import Home as AgentHome
+from gridagent.launcher.runner import activity, calls, checkpoints, peers, state_pipe, tree
+from gridagent.launcher.runner import main as runner
+from gridagent.launcher.runner import options as runner_options
+from gridagent.sessions import server
+from gridagent.wire.runner import STATE_PIPE, Rendezvous, RunnerStatus, Stack
+from gridctl.client import routes
+from gridctl.common import shared_files
+from gridctl.control import in_folder
+from gridctl.control.fleet import state as fleet_state
+from gridctl.control.incidents import digests
+from gridctl.errors import GridctlError, NoResponse
+from gridctl.home import Home
+from gridctl.launch import gathering, leader, membership, node, own_controller, parts, runners, space
+from gridctl.launch import main as launch
+from gridctl.model.fleet import jobs
+from gridctl.ports.agents import READ_S, Agents
+from gridctl.trust import Authority
+from support.simulation.agent import Agent, Link, Network, NoAccounts
+from support.simulation.clock import CLOCK, THREADING, Future, Loop, Process
+from support.simulation.machine import LOG, RUNNERS, Machine, own_mount
+from support.simulation.script import SOCKETS, Rank, Training
+
+_CONTROLLER_START_S = 1.5
+#: The controller's services that a launched job's recovery depends on. The others need hardware or a scheduler.
+_SERVICES = (
+    "following node streams",
+    "following the allocations of jobs",
+    "resuming interrupted runs",
+    "recovering jobs",
+    "running periodic checks",
+    "managing checkpoints",
+    "growing jobs",
+    "protecting jobs",
+)
+
+
+class World:
+    """What all simulated processes share."""
+
+    def __init__(self, folder: Path, training: Training) -> None:
+        self.folder = folder
+        self.training = training
+        self.machines: dict[str, Machine] = {}
+        self.listeners: dict[tuple[str, int], tuple[Process, peers.Peers]] = {}
+        self.controllers: dict[Path, ControllerProcess] = {}  #: by socket
+        self.on_record = lambda: None  #: called after each record of the controller's journal
+
+
+def _nothing(*_, **__) -> None:
+    return None
+
+
+def _stub(**members):
+    """Return a class whose objects have these members, and ignore their arguments."""
+    return lambda *_, **__: SimpleNamespace(**members)
+
+
+def install(world: World, seed: int) -> None:
+    """Change the product's modules for good. Call it once, in a process of its own."""
+    _seed_all(seed)
+    _replace_system()
+    _replace_folder(world)
+    _replace_in_launcher(world)
+    _replace_in_runner(world)
+    _replace_in_controller(world)
+
+
+def _seed_all(seed: int) -> None:
+    CLOCK.random.seed(seed)
+    random.seed(seed)
+    secrets.token_hex = lambda size: random.randbytes(size).hex()
+
+
+class _ToLog(logging.Handler):
+    def emit(self, record: logging.LogRecord) -> None:
+        LOG.note(f"log: {record.getMessage()}")
+        if record.exc_info and not isinstance(record.exc_info[1], OSError | GridctlError):
+            CLOCK.errors.append(f"{CLOCK.process.name}: {self.format(record)}")
+
+
+def _replace_system() -> None:
+    os.getpid = lambda: CLOCK.process.pid
+    os.fsync = _nothing
+    socket.gethostname = lambda: CLOCK.process.machine.name
+    signal.signal = lambda number, handler: CLOCK.process.handlers.update({number: handler})
+    signal.set_wakeup_fd = _nothing
+    for module in (membership, leader, activity, peers):
+        module.threading = THREADING
+    for module in (membership, leader, node, runners, gathering, launch):
+        module.say = lambda *lines: [LOG.note(f"says: {line}") for line in lines]
+    runner.print_notice = lambda line: LOG.note(f"says: {line}")
+    logging.basicConfig(handlers=[_ToLog()], level=logging.WARNING, force=True)
+    logging.getLogger("gridctl.launch").setLevel(logging.DEBUG)  # at which it logs its threads' errors
+
+
+# ------------------------------------------------------------------------------------------------- the folder
+
+
+def _through_mount(owner, name: str, before) -> None:
+    real = getattr(owner, name)
+
+    def call(*args, **options):
+        before(*args)
+        return real(*args, **options)
+
+    setattr(owner, name, call)
+
+
+def _replace_folder(world: World) -> None:
+    def before_record(writer: journal.Journal, line: bytes) -> None:
+        if writer.directory.name == "journal":  # and not an agent's own, which is on its disk
+            own_mount().write(grows=True)
+            record = msgspec.json.decode(line)
+            data = record["data"]
+            words = (data.get(key) for key in ("what", "step", "state", "title", "text", "why"))
+            LOG.note(f"journal: {record['kind']} {' '.join(str(word) for word in words if word)}"[:330])
+            world.on_record()
+
+    def before_scan(_folder: str) -> None:
+        own_mount().read()
+        time.sleep(0.01)  # by which the runner paces its scans
+
+    _through_mount(shared_files, "names", lambda *_: own_mount().read())
+    _through_mount(shared_files, "read", lambda *_: own_mount().read())
+    _through_mount(shared_files, "_write", lambda path, *_: own_mount().write(grows=not os.path.exists(path)))
+    _through_mount(journal.Journal, "_write", before_record)
+    _through_mount(checkpoints, "_entries", before_scan)
+    real_check = space.SpaceCheck.__init__
+
+    def make_check(check: space.SpaceCheck, *args) -> None:
+        real_check(check, *args)
+        check._file = SimpleNamespace(write_bytes=lambda _: own_mount().write(grows=True), unlink=_nothing)
+
+    space.SpaceCheck.__init__ = make_check
+    space._NEEDED_BYTES = 1
+
+
+# ----------------------------------------------------------------------------------------------- the launcher
+
+
+class Signals(node.Signals):
+    """The real ones, with a simulated wait."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._process = CLOCK.process
+
+    def wake(self) -> None:
+        self._process.news.set()
+
+
+class _Daemon:
+    """An agent's or a controller's process."""
+
+    def __init__(self, world: World, words, _log, environ) -> None:
+        if words[0] == "gridagent":
+            home = Path(words[2].removeprefix("--home="))
+            machine = CLOCK.process.machine
+            self._controller = None
+            self._process = Process(
+                "agent", machine, lambda: Agent(machine, home, world.training, world.machines).serve()
+            )
+        else:
+            self._controller = ControllerProcess(world, Path(words[1]), Path(words[2]), int(words[3]))
+            self._process = self._controller.process
+        self.poll = self._process.poll
+
+    def last_words(self) -> str:
+        return ""
+
+    def stop(self, wait_s: float) -> None:
+        if self._controller and wait_s:
+            self._controller.loop.call_soon(self._controller.stop.set)
+            self._process.ended.wait(wait_s)
+        self._process.send_signal(signal.SIGKILL)
+
+
+def _replace_in_launcher(world: World) -> None:
+    def make_scratch():
+        disk = world.folder / "scratch" / str(os.getpid())
+        disk.mkdir(parents=True)
+        return SimpleNamespace(disk=disk, memory=disk, janitor_pid=0, remove=_nothing)
+
+    def start_runner(command, *, env, pass_fds, **_) -> Process:
+        pipe = os.dup(pass_fds[0])
+        environ = {**env, STATE_PIPE: str(pipe)}
+        process = Process("runner", CLOCK.process.machine, lambda: _run_runner(command), environ)
+        process.on_exit.append(lambda: os.close(pipe))
+        return process
+
+    def select(_readers, _writers, _errors, timeout_s):
+        CLOCK.process.wait_for_news(timeout_s)
+        return [], [], []
+
+    node.Scratch = make_scratch
+    node.OutputCopy = _stub(close=_nothing)
+    node.Witness = runner.Witness = _stub(close=_nothing, pids=[], has_seen_notice=lambda: False)
+    node.descendants = list
+    node.end_descendants = _nothing  # they die with the launcher
+    node.select = SimpleNamespace(select=select)
+    runners.subprocess = SimpleNamespace(Popen=start_runner)
+    parts.Daemon = lambda *args: _Daemon(world, *args)
+    Authority.write_own_node = _nothing
+    own_controller.OwnController._client = lambda self: _client(world, self._part.home)
+
+
+# ------------------------------------------------------------------------------------------------- the runner
+
+
+def _run_runner(command: list[str]) -> int:
+    """Do what `gridagent exec` does under `gridctl launch`."""
+    words = dict(word.partition("=")[::2] for word in command[: command.index("--")])
+    os.environ.update({"GRIDAGENT_MAX_RESTARTS": words["--max-restarts"], "GRIDAGENT_AUTO_RESUME": "1"})
+    config = AgentConfig(node=socket.gethostname(), listen=f"{socket.gethostname()}:0")
+    place = int(os.environ["WORLD_SIZE"]), "idle"
+    status = RunnerStatus(words["--job"], *place, local_rank=int(os.environ["LOCAL_RANK"]))
+    options = runner_options.read_options(os.environ)
+    argv = command[command.index("--") + 1 :]
+    own = runner.Runner(AgentHome(Path(words["--home"])), config, argv, options, status)
+    return own.run(-1 if "--as-spare" in words else int(os.environ["RANK"]))
+
+
+class _Calls(calls.Calls):
+    def __init__(self) -> None:
+        super().__init__()
+        self._process = CLOCK.process
+
+    def put(self, call) -> None:
+        self._waiting.append(call)
+        self._process.news.set()
+
+    def run_next(self, timeout_s: float, _inbox) -> None:
+        if not self._waiting:
+            self._process.wait_for_news(timeout_s)
+        if self._waiting:
+            self._waiting.popleft()()
+
+
+class _Child:
+    """A rank's process, as `Child` and its `Tree` show it."""
+
+    inbox_to_wait_on = True
+    level_reports = {}  # noqa: RUF012 - it stays empty
+    task = ""
+    split = None
+    is_debugged = was_oom_killed = has_lost_session = False
+    iteration = (0, None)
+
+    def __init__(self, rank: Rank, script) -> None:
+        self.rank = rank
+        self.pid = rank.process.pid
+        self.tree = self.relay = self.output = self
+        self.poll = rank.process.poll
+        self.send = rank.process.send_signal
+        self._script = script
+
+    @property
+    def report(self):
+        return self.rank.report
+
+    @property
+    def size_bytes(self) -> int:
+        return self.rank.printed_bytes
+
+    @property
+    def collectives(self) -> tuple[int, bool]:
+        if self._script.kind == SOCKETS or not self.rank.collectives:
+            return -1, False
+        return self.rank.collectives, self.rank.in_collective
+
+    def processes(self) -> list[tree.Process]:
+        process = self.rank.process
+        state = "T" if process.is_stopped else "S"
+        return [tree.Process(self.pid, state, 0, self.rank.cpu_s)] if process.status is None else []
+
+    def trainers(self, _processes) -> list[int]:
+        return [self.pid]
+
+    def send_signal(self, number: int) -> list[tree.Process]:
+        found = self.processes()
+        self.rank.process.send_signal(number)
+        return found
+
+    def signal_handlers(self, _number: int) -> bool:
+        return False
+
+    def kill(self, _timeout_s: float) -> bool:
+        self.send_signal(signal.SIGKILL)
+        return True
+
+    def stacks(self) -> list[Stack]:
+        folder = "/site-packages/torch/distributed" if self.rank.in_collective else ""
+        return [Stack(self.pid, [f"{folder}/train.py:1 in {self.rank.place}"], "S", is_rank=True)]
+
+    def close(self) -> str:
+        return self.rank.output
+
+
+class _Socket:
+    """One runner's connection to another's port. Both ends run in the asker's thread."""
+
+    def __init__(self, answerer: peers.Peers | None = None) -> None:
+        self._answerer = answerer
+        self.sent = self.received = b""
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_) -> None:
+        """Nothing is open."""
+
+    def makefile(self, _mode: str):
+        return self
+
+    settimeout = _nothing
+
+    def read(self, _size: int) -> bytes:
+        return self.received
+
+    readline = read
+
+    def sendall(self, data: bytes) -> None:
+        self.sent = data
+        if self._answerer:
+            other = _Socket()
+            other.received = data
+            self._answerer._answer(other)
+            self.received = other.sent
+
+
+def _replace_runners_network(world: World) -> None:
+    def connect(address: tuple[str, int], timeout_s: float) -> _Socket:
+        process, answerer = world.listeners[address]
+        machine = process.machine
+        is_refused = process.status is not None and not machine.is_silent
+        if not CLOCK.process.machine.reaches(machine, RUNNERS) or process.is_stopped:
+            time.sleep(0.0 if is_refused and not machine.is_on else timeout_s)
+            raise TimeoutError
+        if is_refused:
+            raise ConnectionRefusedError
+        return _Socket(answerer)
+
+    def listen(own: peers.Peers) -> None:
+        world.listeners[socket.gethostname(), own.port] = CLOCK.process, own
+
+    ports = itertools.count(2000)
+    peers.socket = SimpleNamespace(
+        SOCK_STREAM=0,
+        getaddrinfo=lambda *_, **__: [[0]],
+        create_server=lambda *_, **__: SimpleNamespace(getsockname=lambda: ("", next(ports))),
+        create_connection=connect,
+    )
+    peers.Peers._serve = listen
+    peers.ThreadPoolExecutor = _stub(submit=lambda work, *args: work(*args))
+    peers.wait = _nothing
+    runner.RendezvousPort = lambda host, _: SimpleNamespace(
+        reserve=lambda: Rendezvous(host, next(ports)), release=_nothing
+    )
+
+
+def _replace_in_runner(world: World) -> None:
+    training = world.training
+    ranks: dict[int, Rank] = {}
+
+    def start_child(_command, environ) -> _Child:
+        rank = Rank(training, CLOCK.process.machine, environ)
+        ranks[rank.process.pid] = rank
+        LOG.note(f"starts rank {rank.rank} of attempt {rank.attempt}")
+        return _Child(rank, training.script)
+
+    def prepare_rank(_job, _world_size, *, resume: bool):
+        return [], {**os.environ, "GRIDAGENT_RESUME": "1" if resume else ""}
+
+    def write_state(pipe: state_pipe.StatePipe, line: str, real=state_pipe.StatePipe._write) -> None:
+        real(pipe, line)
+        CLOCK.process.parent.news.set()
+
+    _replace_runners_network(world)
+    runner.ctypes = state_pipe.ctypes = SimpleNamespace(CDLL=_stub(prctl=_nothing))
+    state_pipe.StatePipe._write = write_state
+    runner.Future = Future
+    runner.Link = Link
+    runner.Calls = _Calls
+    runner.Children = _stub(
+        start=start_child, forget=_Child.close, keep_warm=_nothing, end_warm=_nothing, reap_orphans=_nothing
+    )
+    runner.UserCommand = _stub(
+        argv=[], folder=None, wrapper=None, roots=[], program="", has_torch=bool, prepare_rank=prepare_rank
+    )
+    runner.StorageTest = _stub(problem=lambda: "the folder does not answer" if own_mount().is_stalled else "")
+    runner.announce = _stub(name="/nowhere/entry")
+    runner.announce_start = runner.drain = runner.label = runner.notes.write_child = _nothing
+    server.Accounts = NoAccounts
+    server.frame = lambda command: command
+    activity.stacks = SimpleNamespace(file_of=lambda _: "/nowhere/stacks")
+    activity.tree = SimpleNamespace(
+        traffic=lambda pid, **_: tree.Traffic(1, ranks[pid].printed_bytes),
+        queued_s=lambda _: 0.0,
+        waits_for_child=lambda _: False,
+        read_process=_nothing,
+        written_files=lambda pid: {ranks[pid].writing: (0, time.time_ns())} if ranks[pid].writing else {},
+    )
+
+
+# --------------------------------------------------------------------------------------------- the controller
+
+
+class _Controller(in_folder.JobController):
+    def _services(self):
+        return tuple(
+            service for service in super()._services() if service.doing in _SERVICES or not service.tick
+        )
+
+
+class ControllerProcess:
+    """The controller of one term."""
+
+    def __init__(self, world: World, folder: Path, socket_file: Path, term: int) -> None:
+        self.term = term
+        self.loop = Loop()
+        self.stop = asyncio.Event()
+        self.controller: _Controller | None = None  #: once it listens
+        self._home = Home(folder, folder, socket_file=socket_file)
+        self.process = Process(f"controller {term}", CLOCK.process.machine, self._main)
+        world.controllers[socket_file] = self
+
+    def _main(self) -> int:
+        time.sleep(_CONTROLLER_START_S)
+        try:
+            self.loop.run_until_complete(self._serve())
+        except (GridctlError, journal.JournalError, OSError) as error:
+            LOG.note(f"exits: {error}")
+            return 1
+        return 0
+
+    async def _serve(self) -> None:
+        own_mount().write(grows=True)  # it copies the journal's last segment
+        controller = _Controller(self._home, self._home.job, self.term)
+        controller.archiver.start = _nothing
+        try:
+            await controller.start()
+            self._home.socket.touch()
+            self.controller = controller
+            await controller.wait_until(self.stop)
+        finally:
+            await controller.close()
+
+    def ask(self, question, timeout_s: float):
+        if self.controller is None or self.process.status is not None:
+            raise NoResponse("no controller is running")
+        answer = Future()
+        self.loop.call_soon(lambda: answer.set_result(question(self.controller.fleet)))
+        try:
+            return answer.result(timeout_s)
+        except TimeoutError:
+            raise NoResponse("the controller does not answer") from None
+
+
+@contextlib.contextmanager
+def _client(world: World, home: Home):
+    """Yield what a launcher uses of the controller's API."""
+
+    def health(fleet) -> dict:
+        return {
+            "url": "https://controller",
+            "nodes_reachable": sum(n.reachable for n in fleet.nodes.values()),
+        }
+
+    def request(route, last_s: float = 0.0, **_):
+        questions = {
+            id(routes.NODES): lambda fleet: list(fleet.nodes.values()),
+            id(routes.JOBS): lambda fleet: jobs(fleet.nodes.values()),
+            id(routes.DIGEST): lambda fleet: digests.gather(
+                fleet, time.time() - last_s, time.time(), time.time()
+            ),
+        }
+        return process.ask(questions[id(route)], READ_S)
+
+    process = world.controllers[home.socket]
+    with contextlib.suppress(GridctlError):
+        yield SimpleNamespace(request=request, call=lambda *_, read_s: process.ask(health, read_s))
+
+
+def _replace_in_controller(world: World) -> None:
+    network = Network(world.machines)
+    Agents._call = staticmethod(network.call)
+    Agents.stream = staticmethod(network.stream)
+    fleet_state.TlsIdentity = _stub(
+        context=None, certificate_problem=str, read_only_reason="", reload=_nothing
+    )

@@ -1,0 +1,126 @@
+"""What happens to a job: a story that a seed makes up, or one of those that real jobs have met."""
+
+import random
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from support.simulation.faults import HARMFUL, HARMLESS, PREEMPT, Faults
+from support.simulation.job import Job
+from support.simulation.script import PLAIN, SESSION, SOCKETS, Script
+
+HOUR_S = 3600.0
+#: No fault begins later, so that most jobs have settled within their hour.
+_FAULTS_S = 2700.0
+_ENDLESS = 10**9
+#: A healthy pause stays this far below the job's timeout, or the half hour of a job without one.
+_PAUSE_SHARE_MAX = 0.55
+
+
+@dataclass
+class Story:
+    """A job, and the function that strikes it once it trains."""
+
+    script: Script
+    nodes: int
+    spares: int
+    strike: Callable[[Job, Faults], None]
+    length_s: float = HOUR_S
+
+
+def of_seed(seed: int) -> Story:
+    """Make up a story. In a third of them nothing happens that would harm the job under torchrun."""
+    chance = random.Random(seed)
+    nodes = chance.choice((1, 2, 2, 2, 3))
+    kind = chance.choice((PLAIN, PLAIN, SOCKETS, SESSION, SESSION))
+    step_s = chance.choice((1.0, 2.0, 2.0, 4.0, 25.0))
+    script = Script(
+        kind=kind,
+        world_size=nodes * (2 if nodes == 1 or chance.random() < 0.1 else 1),
+        steps=_ENDLESS,
+        step_s=step_s,
+        start_s=chance.choice((3.0, 15.0, 60.0)),
+        save_every=max(1, round(chance.choice((30, 100)) / step_s)),
+        timeout_s=None if kind == SOCKETS else chance.choice((600.0, 1800.0)),
+        keeps_one_file=chance.random() < 0.3,
+        reads_folder=chance.random() < 0.4,
+        handles_sigterm=chance.random() < 0.2,
+    )
+    for _ in range(chance.choice((0, 0, 1, 3))):
+        length_s = chance.uniform(0.02, _PAUSE_SHARE_MAX) * (script.timeout_s or 1800.0)
+        script.pauses[int(chance.uniform(0, 1500) / step_s)] = length_s, chance.random() < 0.3
+    names = HARMLESS if chance.random() < 1 / 3 else (*HARMLESS, *HARMFUL, *HARMFUL)
+    is_preempted = chance.random() < 0.1
+
+    def strike(job: Job, faults: Faults) -> None:
+        until_s = time.monotonic() + _FAULTS_S
+        while not job.has_ended and (left_s := until_s - time.monotonic()) > 0:
+            job.wait(min(left_s, chance.expovariate(1 / 250)))
+            for _ in range(chance.choice((1, 1, 2, 2, 3))):
+                name = PREEMPT if is_preempted and chance.random() < 0.1 else chance.choice(names)
+                job.has_been_harmed |= name not in HARMLESS
+                if not job.has_ended:
+                    faults.begin(name)
+                if chance.random() < 0.5:
+                    faults.wait_for_records(chance.randint(1, 25), 60.0)
+                else:
+                    time.sleep(chance.uniform(0, 25))
+
+    return Story(script, nodes, chance.choice((0, 1, 1)), strike)
+
+
+def _script(kind: str = PLAIN, **options) -> Script:
+    usual = {"steps": _ENDLESS, "step_s": 0.5, "start_s": 5.0, "save_every": 60, "world_size": 2}
+    return Script(kind=kind, timeout_s=None if kind == SOCKETS else 1800.0, **usual | options)
+
+
+def _one(name: str, **options) -> Callable[[Job, Faults], None]:
+    def strike(_job: Job, faults: Faults) -> None:
+        time.sleep(40)
+        faults.begin(name, **options).join()
+
+    return strike
+
+
+def _cut_rank_0(job: Job, faults: Faults) -> None:
+    time.sleep(40)
+    faults.begin("cut_agent", length_s=200, machine=job.members()[0]).join()
+
+
+def _preempt_after_loss(_job: Job, faults: Faults) -> None:
+    time.sleep(40)
+    faults.begin("lose_leader", is_silent=False)
+    time.sleep(8)
+    faults.begin(PREEMPT)
+
+
+def _lose_nodes_during_restores(job: Job, faults: Faults) -> None:
+    for _ in range(4):
+        time.sleep(200)
+        faults.begin("lose_leader", is_silent=False, delay_s=30).join()
+    time.sleep(200)
+    faults.begin("kill_rank")
+    for _ in range(240):
+        if any(rank.place == "load" for rank in job.world.training.living()):
+            break
+        time.sleep(0.5)
+    faults.begin("kill_controller")
+
+
+def _nothing(_job: Job, _faults: Faults) -> None:
+    """The script is the story."""
+
+
+#: Each of these has once harmed a real job.
+KNOWN = {
+    "outside-evaluation": Story(_script(pauses={100: (130.0, False)}), 1, 0, _nothing, 900),
+    "agent-cut": Story(_script(SOCKETS), 2, 0, _cut_rank_0, 400),
+    "agent-cut-with-spare": Story(_script(SOCKETS), 2, 1, _cut_rank_0, 400),
+    "quota": Story(_script(SOCKETS), 2, 0, _one("exceed_quota", length_s=40), 300),
+    "thaw": Story(_script(reads_folder=True), 2, 0, _one("stall_mounts", length_s=120), 400),
+    "preempted-after-loss": Story(_script(SOCKETS), 2, 1, _preempt_after_loss, 300),
+    "saves-and-fails": Story(
+        _script(steps=60, keeps_one_file=True, resumes=False, last_status=1), 1, 0, _nothing, 1500
+    ),
+    "nodes-lost-in-turn": Story(_script(SESSION), 2, 1, _lose_nodes_during_restores, 1500),
+}
