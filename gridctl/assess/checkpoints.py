@@ -32,6 +32,7 @@ _SUSPICIOUS = ("progress.no-number", "progress.loss-spike")
 _LAG_STEPS = 32
 #: Retention keeps a checkpoint for a series' first suspicion and for this many of its latest.
 _SUSPICIONS = 3
+_POLICY = "policy"
 
 
 class Marks:
@@ -47,7 +48,8 @@ class Marks:
         self.retired: set[str] = set()  #: escrow keys
         self.reading: dict[str, str] = {}  #: by job: the checkpoint being verified
         self.jobs: set[str] = set()  #: those that were ever given checkpoint settings
-        self.restore_sessions: set[str] = set()  #: sessions for which a restore was started
+        self.restore_sessions: set[str] = set()  #: for which no restore is to be begun unasked any more
+        self.restores_begun: dict[str, list[float]] = defaultdict(list)  #: times, by session
         self.failed_restores: dict[str, str] = {}  #: session -> why its last restore loaded no checkpoint
 
     def take(self, record: RecordData) -> None:
@@ -62,10 +64,7 @@ class Marks:
             case Audit(what="checkpoint-pin" | "checkpoint-unpin" as what, id=str(name)):
                 (self.pinned.add if what == "checkpoint-pin" else self.pinned.discard)(name)
             case Audit(what="checkpoint-restore", rest=details):
-                self.restore_sessions.add(details["session"])
-                self.failed_restores.pop(details["session"], None)
-                if "failure" in details:
-                    self.failed_restores[details["session"]] = details["failure"]
+                self._take_restore(record, details["session"], details.get("failure"))
                 self.rewinds.update(details.get("rewinds", {}))
             case Audit(what="key-retired", rest=details):
                 self.retired.update(details["keys"])
@@ -74,6 +73,16 @@ class Marks:
                 for step in plan["steps"]:
                     for call in step.get("calls", [])[:1] if step["name"] == "checkpoint" else ():
                         self.rewinds.setdefault(call["args"]["series"], [])
+
+    def _take_restore(self, record: Audit, session: str, failure: str | None) -> None:
+        """A restore of gridctl's own that has come to no verdict is begun again, by whoever leads then."""
+        if record.state == "begun":
+            self.restores_begun[session].append(record.t_unix_s or 0.0)
+        if record.state == "failed" or record.who != _POLICY:
+            self.restore_sessions.add(session)
+        self.failed_restores.pop(session, None)
+        if failure is not None:
+            self.failed_restores[session] = failure
 
     def _take_state(self, record: CheckpointRecord) -> None:
         name, state = record.path, record.state

@@ -1,7 +1,7 @@
 """Limits on automatic handovers: per node, rack, NVLink domain, job and hour.
 
-All handovers count, whoever started them. Counts come from the journal, so they survive a restart.
-Above a limit an operator decides. Recoveries are never limited.
+All that take ranks off a node count, whoever started them. Counts come from the journal, so they
+survive a restart. Above a limit an operator decides. Recoveries are never limited.
 """
 
 from collections.abc import Iterable

@@ -18,6 +18,7 @@ from pathlib import Path
 import msgspec
 
 from gridagent.wire.exits import EXIT_REQUEUE
+from gridagent.wire.rulings import Ruling
 from gridctl.common import shared_files
 
 DEFAULT_FOLDER = ".gridctl"
@@ -40,6 +41,7 @@ class Term(msgspec.Struct, frozen=True, kw_only=True):
     lost: list[str] = []  #: the nodes whose launchers have left, or no longer write to the folder
     is_ending: bool = False  #: the whole job ends, and not only some of its nodes
     stop: tuple[int, str] | None = None  #: all ranks must stop now: the job's status, and why
+    ruling: Ruling | None = None  #: on which `stop` rests, if nobody has asked for it
     status: int | None = None  #: the job has ended with this
 
 

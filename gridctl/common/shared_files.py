@@ -37,8 +37,14 @@ def names(folder: Path) -> list[str]:
 
 
 def newest(folder: Path) -> int:
-    """Return the highest number that is a name in the folder; 0 if there is none."""
-    return max((int(name) for name in names(folder) if name.isascii() and name.isdecimal()), default=0)
+    """Return the highest number that is a name in the folder; 0 if there is none.
+
+    Some clients cache listings, such as sshfs. So the next number is also looked up by its name.
+    """
+    number = max((int(name) for name in names(folder) if name.isascii() and name.isdecimal()), default=0)
+    while os.path.lexists(f"{folder}/{number + 1}"):
+        number += 1
+    return number
 
 
 def read(path: Path, kind: type[T]) -> T | None:

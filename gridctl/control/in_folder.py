@@ -15,6 +15,7 @@ from gridctl.common.job_folder import JobFolder, Term
 from gridctl.control.controller import Controller
 from gridctl.control.fleet.role import FENCES_PER_TERM, Role
 from gridctl.control.process import prepare_process, run_until
+from gridctl.control.runs.rulings import journal_ruling
 from gridctl.errors import GridctlError, Refused
 from gridctl.ha.folder import ClosedJournal, FolderJournal, check_term
 from gridctl.home import Home
@@ -52,6 +53,7 @@ class JobController(Controller):
 
     def __init__(self, home: Home, job: JobFolder, term: int) -> None:
         super().__init__(home, role=FolderRole(job, term), journal=FolderJournal(home, job, term))
+        self._job = job
         self._term = term
         self.notifier.receipts.drain_s = _LAST_PAGES_S
 
@@ -69,6 +71,10 @@ class JobController(Controller):
         await super().start()
 
     async def close(self) -> None:
+        with suppress(GridctlError, OSError):  # the leader has no journal of its own
+            record = shared_files.read(self._job.term_file(self._term), Term)
+            if record and record.ruling:
+                journal_ruling(self.fleet.state, self._job.name, record.ruling, f"start {record.start}")
         with suppress(GridctlError):
             await self.notifier.tick()
         await super().close()

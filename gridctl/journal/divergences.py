@@ -51,9 +51,12 @@ class Divergences:
             self.over.update(event.incidents)
         elif case and event.event == "went-back":
             case.has_gone_back = True
-            case.left = ""
+            case.left = case.reported = ""
             case.changed_unix_s = t_unix_s
             self._rollbacks_unix_s[job].append(t_unix_s)
+        elif case and event.event == "reported":
+            case.reported = given(note.text)
+            case.changed_unix_s = t_unix_s
         elif case and event.event == "left":
             case.left = given(note.text)
             case.changed_unix_s = t_unix_s

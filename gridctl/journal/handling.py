@@ -25,7 +25,7 @@ from gridctl.model.records import (
     StepRecord,
     given,
 )
-from gridctl.model.recovery.ladder import LadderEvent, Trouble
+from gridctl.model.recovery.ladder import RESUMES, LadderEvent, Trouble
 from gridctl.model.runbooks import RESTART, traits_of
 from gridctl.model.runs import ENDS, Incident
 
@@ -298,7 +298,7 @@ class Handling:
             if state == "done":
                 recovery.steps_lost = plan.steps_lost
                 self._changed(recovery)
-        if recovery.by_ladder and not recovery.person:
+        if recovery.by_ladder and (state == "done" or not recovery.person):
             return  # the ladder goes on to the next rung, and reports the end itself
         if kind == "run" and state == "done":
             if not recovery.is_swap and recovery.stalled_s is None:  # no step has told when the job went on
@@ -339,9 +339,12 @@ class Handling:
             recovery.is_loss = True
             recovery.add_lost_nodes([event.trouble.node, *event.trouble.also_lost])
         self._add_nodes(recovery, {record.node or ""})
-        if event.rung and event.event in ("tried", RECOVERED):
+        if event.rung and event.event in ("tried", RESUMES, RECOVERED):
             recovery.rung = event.rung
-        if event.event in (RECOVERED, GAVE_UP, ENDED):
+        if event.event == FAILED_AGAIN:
+            recovery.has_failed_again = True
+            self._end(recovery, RECOVERED, t_unix_s)
+        elif event.event in (RECOVERED, GAVE_UP, ENDED):
             recovery.stalled_s = event.stalled_s or None
             if event.event == RECOVERED:
                 recovery.run = event.run or recovery.run
@@ -357,9 +360,9 @@ class Handling:
 
     def _judge_last_restart(self, job: str, trouble: Trouble) -> None:
         for last in self.by_job[job][-2:-1]:
-            if (last.outcome, last.rung) == (RECOVERED, RESTART) and last.trouble and trouble.is_of_script:
+            if (last.outcome, last.rung) == (RECOVERED, RESTART) and last.trouble and trouble.is_own_end:
                 is_same_run = last.trouble.launch == trouble.launch
-                last.has_failed_again = is_same_run and not trouble.has_progressed(last.trouble)
+                last.has_failed_again |= is_same_run and not trouble.has_progressed(last.trouble)
                 self._changed(last)
 
     def _begin(self, incident: Incident, job: str, node: str, tenant: str, t_unix_s: float) -> Recovery:

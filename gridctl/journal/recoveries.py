@@ -10,7 +10,15 @@ from gridctl.detect.job.dead_jobs import FOLLOWS_S, ORDER_S, Ending
 from gridctl.model import topics
 from gridctl.model.cluster.scheduler import JOB_END
 from gridctl.model.records import Audit, Note, RecordData, given
-from gridctl.model.recovery.ladder import LOWERS, NO_RUNG, UNDOES_GROWTH, LadderEvent, Trouble
+from gridctl.model.recovery.ladder import (
+    FAILED_AGAIN,
+    LOWERS,
+    NO_RUNG,
+    RESUMES,
+    UNDOES_GROWTH,
+    LadderEvent,
+    Trouble,
+)
 
 #: A home that replaces a lost one still reports the deaths of this long before its first record.
 RECENT_S = 86400.0
@@ -38,11 +46,30 @@ class LadderRecovery:
     lacks_rung: bool = False  #: it was given up only for that reason
     exit_status: int = 0  #: with which its processes are to be ended; 0: they are left to wait
     exit_why: str = ""
+    resumed: LadderEvent | None = None  #: a run has given the job its ranks, and its progress is awaited
+
+    @property
+    def resumed_unix_s(self) -> float:
+        """When that run committed; 0 before."""
+        return self.trouble.since_unix_s + self.resumed.stalled_s if self.resumed else 0.0
+
+    @property
+    def progress_due_unix_s(self) -> float:
+        return self.resumed.due_unix_s if self.resumed else 0.0
+
+    @property
+    def is_only_reported(self) -> bool:
+        """Whether it is a silence about which nothing has been done."""
+        return self.trouble.kind == "hang" and not (self.tried or self.gave_up or self.resumed)
 
     def take(self, event: LadderEvent, note: Note) -> None:
         """Fold in an event that concerns this recovery alone."""
         if event.event == "tried":
             self.tried.append((event.rung, event.run))
+            self.deadline_unix_s, self.exit_status = 0.0, 0
+            self.gave_up = self.lacks_rung = False
+        elif event.event == RESUMES:
+            self.resumed = event
             self.deadline_unix_s, self.exit_status = 0.0, 0
             self.gave_up = self.lacks_rung = False
         elif event.event == "stuck":
@@ -87,10 +114,13 @@ class Recoveries:
         elif event.event == UNDOES_GROWTH:
             recovery.ranks_before_growth = event.ranks
             self.growth_undone_unix_s[job] = t_unix_s
-        elif event.event in ("recovered", "ended"):
-            self._end(job, event)
         else:
-            recovery.take(event, note)
+            if event.event in (RESUMES, "recovered") and event.rung == "restart":
+                self.restarted_unix_s[job] = recovery.trouble.since_unix_s + event.stalled_s
+            if event.event in ("recovered", FAILED_AGAIN, "ended"):
+                self._end(job, event)
+            else:
+                recovery.take(event, note)
 
     def losses(self, job: str, since_unix_s: float) -> Counter[str]:
         """Count for each node how often the job has lost it since then."""
@@ -99,11 +129,9 @@ class Recoveries:
 
     def _end(self, job: str, event: LadderEvent) -> None:
         recovery = self.open.pop(job)
-        if event.event == "recovered" and event.rung == "restart":
-            self.restarted_unix_s[job] = recovery.trouble.since_unix_s + event.stalled_s
         if event.event == "ended" and recovery.gave_up:  # whoever starts it again may have fixed it
             del self._troubles[job]
-        elif event.event == "ended" and recovery.trouble.kind == "hang" and not recovery.tried:
+        elif event.event == "ended" and recovery.is_only_reported:
             self._troubles[job].pop()  # it was only a pause
 
 

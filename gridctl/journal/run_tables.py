@@ -89,6 +89,7 @@ class PlanOutline(msgspec.Struct, frozen=True, gc=False):
     expires_unix_s: float
     moves_job: bool
     resizes: bool
+    is_in_place: bool  #: it recovers a stalled job, and no rank leaves its node
     target_sessions: list[str]  #: one for each move
     allocations: list[str]  #: of the ranks that move
     evacuated_gpus: list[int]  #: those that ranks leave, if the plan is about single devices
@@ -108,6 +109,7 @@ class PlanOutline(msgspec.Struct, frozen=True, gc=False):
             created_unix_s=plan.created_unix_s,
             expires_unix_s=plan.expires_unix_s,
             moves_job=plan.moves_job,
+            is_in_place=plan.standing and all(move.target.node == move.origin for move in plan.moves),
             resizes=plan.resize is not None,
             target_sessions=[move.target.session for move in plan.moves],
             allocations=sorted({move.allocation for move in plan.moves}),

@@ -57,6 +57,7 @@ class JournalState(FoldedState):
         self.previews: dict[str, Plan] = {}  #: the newest plans of dry runs, which are not journaled
         self.advancing: dict[str, tuple[str, str]] = {}  #: run -> a step, and how far it is; not journaled
         self.driven: set[str] = set()  #: runs that this process is driving
+        self.restoring: set[str] = set()  #: jobs into which this process is restoring a checkpoint
         self.unwritten: list[FreezeAudit | RelayAudit] = []  #: in force, but could not be written yet
         self._appended = asyncio.Event()
         try:

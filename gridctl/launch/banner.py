@@ -23,6 +23,13 @@ def first_lines(launch: Launch, job: str, start: Start, *, restarts_max: int, no
     if spares := len(start.nodes) - nodes:
         size += f", and {plural(spares, 'spare node')}"
     note, *changes = start.notes
+    if start.folder_lack:
+        return [
+            f"job {job} has {size}; {note}",
+            *changes,
+            f"it is UNPROTECTED, and runs as under torchrun: {start.folder_lack}",
+            "to protect it, name a folder on another file system with --folder",
+        ]
     if start.in_site_fleet:
         heading = (
             "it has joined the site's fleet. As far as the site's policy allows, it is protected against:"

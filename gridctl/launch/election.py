@@ -10,18 +10,26 @@ _TURN_S, _TURNS_MAX = 1.0, 4
 
 
 class Silence:
-    """How long something has not changed. Time in which this process could not look does not count."""
+    """How long something has not changed. Time in which this process could not look does not count.
 
-    def __init__(self, period_s: float = BEAT_S) -> None:
+    Args:
+        seen: what is there at first.
+        silent_s: for how long somebody else has seen that unchanged.
+    """
+
+    def __init__(self, period_s: float = BEAT_S, seen: object = None, silent_s: float = 0.0) -> None:
         self._period_s = period_s
-        self._seen: object = None
+        self._seen = seen
         self._looked_s = time.monotonic()
-        self.silent_s = 0.0
+        self.silent_s = silent_s
 
-    def observe(self, value: object) -> float:
-        """Take what is there now, and return for how long that has been so."""
+    def observe(self, value: object, *, counts: bool = True) -> float:
+        """Take what is there now, and return for how long that has been so.
+
+        Unless it `counts`, nothing could have changed since the last look.
+        """
         now_s = time.monotonic()
-        passed_s = min(now_s - self._looked_s, 2 * self._period_s)
+        passed_s = min(now_s - self._looked_s, 2 * self._period_s) if counts else 0.0
         self.silent_s = self.silent_s + passed_s if value == self._seen else 0.0
         self._seen = value
         self._looked_s = now_s

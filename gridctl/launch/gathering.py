@@ -13,11 +13,11 @@ from msgspec.structs import replace
 from gridagent.common.plural import plural
 from gridagent.launcher.site.gridagent_levels.saves import has_saves
 from gridagent.launcher.site.gridagent_levels.stack import visible_gpu
-from gridagent.wire.levels import CHECKPOINT, LEVELS, LIVE
+from gridagent.wire.levels import CHECKPOINT, LEVELS, LIVE, RESTART
 from gridctl.common import shared_files
-from gridctl.common.job_folder import Ending, JobFolder
+from gridctl.common.job_folder import JOBS, Ending, JobFolder
 from gridctl.errors import ConfigError, GridctlError, UsageError
-from gridctl.launch import jobs, levels, settings
+from gridctl.launch import folder_test, jobs, levels, settings
 from gridctl.launch.notices import NOTIFY_IGNORED, LaunchFailed, folder_problem, say
 from gridctl.launch.records import Applicant, Seat, Start, start_file
 from gridctl.launch.request import Place
@@ -60,10 +60,10 @@ class Launch:
 def gather(launch: Launch, own: Applicant, is_cancelled: Callable[[], bool]) -> Seat | None:
     """Return this launcher's seat; None if it was cancelled first. Raises `LaunchFailed` or `OSError`."""
     if not launch.place.group:
-        return _begin(launch, [own])[0]
+        return _begin(launch, [own], folder_test.own_lack(launch.top / JOBS, own.token))[0]
     room = WaitingRoom(launch.top, launch.place.group, is_new=launch.place.shares_log)
     try:
-        return _Gathering(launch, own, room).wait(is_cancelled)
+        return _Gathering(launch, own, room, is_cancelled).wait()
     finally:
         room.withdraw(own.token)
         if launch.place.shares_log:
@@ -95,7 +95,10 @@ def line_up(applicants: Sequence[Applicant], place: Place, *, is_late: bool) -> 
 
 
 class _Gathering:
-    def __init__(self, launch: Launch, own: Applicant, room: WaitingRoom) -> None:
+    def __init__(
+        self, launch: Launch, own: Applicant, room: WaitingRoom, is_cancelled: Callable[[], bool]
+    ) -> None:
+        self._is_cancelled = is_cancelled
         self._launch = launch
         self._place = launch.place
         self._own = own
@@ -105,12 +108,14 @@ class _Gathering:
         self._smaller_s: float | None = None  #: since when enough are there for a smaller size
         self._running = ""  #: the job of this group that is still running
 
-    def wait(self, is_cancelled: Callable[[], bool]) -> Seat | None:
+    def wait(self) -> Seat | None:
         place, began_s = self._place, time.monotonic()
         has_reminded = False
-        while not is_cancelled():
+        while not self._is_cancelled():
             waited_s = time.monotonic() - began_s
-            self._own = replace(self._own, beat=self._own.beat + 1)
+            self._own = replace(
+                self._own, beat=self._own.beat + 1, probed=folder_test.answer(self._room, self._own)
+            )
             self._room.apply(self._own)
             if (
                 not self._own.index
@@ -170,8 +175,14 @@ class _Gathering:
         return len(self._present) >= place.expected or now_s - self._smaller_s > place.last_call_s
 
     def _start(self, chosen: list[Applicant]) -> None:
+        others = [one for one in chosen if one.token != self._own.token]
+        lack = folder_test.own_lack(self._room.path, self._own.token)
+        between = lack or folder_test.lack_between(self._room, others, self._is_cancelled)
+        if between is None:
+            self._room.release(chosen)
+            return
         try:
-            seats = _begin(self._launch, chosen)
+            seats = _begin(self._launch, chosen, between)
         except jobs.StillRunning as running:
             self._running = str(running)
             self._room.release(chosen)
@@ -201,8 +212,8 @@ class _Gathering:
         advice = (
             "Give a second job another --rdzv-id"
             if self._running
-            else "Check that every node runs the same line, and that they share that folder (--folder names"
-            " another). `--rdzv-conf join_timeout=SECONDS` waits longer"
+            else "Check that every node runs the same line, and that they share that folder without a cache"
+            " (--folder names another). `--rdzv-conf join_timeout=SECONDS` waits longer"
         )
         return f"gave up after {self._place.join_s:g} s: {self._why_waiting()}. {advice}"
 
@@ -220,10 +231,10 @@ def _finished(finished: jobs.AlreadyFinished) -> Seat:
     return Seat(why=f"the job {finished} has already finished in this allocation, so it is not run again")
 
 
-def _begin(launch: Launch, chosen: Sequence[Applicant]) -> list[Seat]:
+def _begin(launch: Launch, chosen: Sequence[Applicant], folder_lack: str) -> list[Seat]:
     """Return the seats of a new start, or else the same refusal for each launcher. Raises `StillRunning`."""
     try:
-        return _seat_all(launch, chosen)
+        return _seat_all(launch, chosen, folder_lack)
     except jobs.AlreadyFinished as finished:
         refusal = _finished(finished)
     except (UsageError, ConfigError) as error:
@@ -235,7 +246,7 @@ def _begin(launch: Launch, chosen: Sequence[Applicant]) -> list[Seat]:
     return [replace(refusal, position=position) for position in range(len(chosen))]
 
 
-def _seat_all(launch: Launch, chosen: Sequence[Applicant]) -> list[Seat]:
+def _seat_all(launch: Launch, chosen: Sequence[Applicant], folder_lack: str) -> list[Seat]:
     place, first = launch.place, chosen[0]
     in_site_fleet = all(applicant.has_site_agent for applicant in chosen)
     tables = [] if in_site_fleet else settings.check(launch.top)
@@ -262,7 +273,9 @@ def _seat_all(launch: Launch, chosen: Sequence[Applicant]) -> list[Seat]:
     )
     try:
         start = _with_level(start, launch, job, table_for(tables, job.name), is_continued=not choice.is_new)
-        if not in_site_fleet:
+        if folder_lack and not in_site_fleet:
+            start = _unprotected(start, f"{launch.top} {folder_lack}")
+        elif not in_site_fleet:
             jobs.prepare_keys(job)
             settings.prepare_home(job, launch.notify)
         shared_files.overwrite(start_file(job, choice.start), start)
@@ -310,6 +323,13 @@ def _with_level(start: Start, launch: Launch, job: JobFolder, table: Protect, *,
         may_have_checkpoint=start.may_have_checkpoint and is_loadable,
         notes=notes,
     )
+
+
+def _unprotected(start: Start, why: str) -> Start:
+    """Return a start that runs as under torchrun: without keys, agents or a controller."""
+    if start.may_have_checkpoint:
+        raise LaunchFailed(f"{why}, and it holds the job's checkpoints: mount it as before")
+    return replace(start, folder_lack=why, level=RESTART, level_why="the job has no controller")
 
 
 def _cannot_load(level: str, saved_at: str) -> str:

@@ -85,7 +85,8 @@ def prepare_folder(top: Path) -> None:
         if os.geteuid() not in (0, found.st_uid):  # root may be squashed to another user
             raise LaunchFailed(f"{top} belongs to another user: name a folder of your own with --folder")
         if found.st_mode & 0o077:
-            (top / name).chmod(0o700)
+            with contextlib.suppress(PermissionError):  # `folder_test` says what follows from that
+                (top / name).chmod(0o700)
     for name, text in (("policy.toml", _POLICY), (".gitignore", "*\n")):
         with contextlib.suppress(FileExistsError):
             descriptor = os.open(top / name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)

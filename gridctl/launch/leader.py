@@ -6,24 +6,25 @@ import shutil
 import signal
 import threading
 import time
+from collections.abc import Collection
 
 from msgspec.structs import replace
 
 from gridagent.launcher import requeue
 from gridagent.wire.exits import EXIT_REQUEUE
+from gridagent.wire.rulings import Ground
 from gridctl.common import shared_files
 from gridctl.common.job_folder import BEAT_S, Ending, JobFolder, Term
 from gridctl.launch import banner, settings, verdicts
 from gridctl.launch.election import Silence
 from gridctl.launch.gathering import Launch
+from gridctl.launch.heartbeats import Heartbeats
 from gridctl.launch.notices import any_problem, say
 from gridctl.launch.own_controller import OwnController
 from gridctl.launch.records import JobRecord, Member, Seat, Start, Stop, members_folder
 from gridctl.launch.space import SpaceCheck
 from gridctl.launch.waiting_room import WaitingRoom, node_name
 
-#: A node whose heartbeat stands still for this long counts as lost.
-LOST_S = 15.0
 #: So long after a node's loss, a controller that had seen it has sent the others their rosters.
 _FIRST_ROSTER_S = 30.0
 #: Slurm's batch node may only be cut off for a moment. Its ranks get time to recover, and to save.
@@ -40,7 +41,8 @@ class Leader:
     """Works in a thread of its own, from its election until `close`. `record` is for its heartbeat.
 
     Args:
-        controller: None in a site's fleet.
+        controller: None in a site's fleet, and in a folder that is unfit for one.
+        lost: the nodes that the last leader has found lost.
         may_give_way: whether it resigns when it is cut off. If all nodes are, one has to stay.
     """
 
@@ -52,9 +54,10 @@ class Leader:
         start: Start,
         controller: OwnController | None,
         *,
+        lost: Collection[str],
         may_give_way: bool,
     ) -> None:
-        self.record = Term(start=seat.start, node=seat.node)
+        self.record = Term(start=seat.start, node=seat.node, lost=sorted({*lost} - {seat.node}))
         self.stop: Stop | None = None
         self.ending: Ending | None = None  #: set once nothing is left to do
         self._launch = launch
@@ -65,12 +68,9 @@ class Leader:
         self._may_give_way = may_give_way
         self._period_s = max(BEAT_S, launch.place.total / 100)
         self._room = WaitingRoom(launch.top, launch.place.group, is_new=launch.place.shares_log)
-        self._members = {
-            name: Member(name=name, position=at, index=start.indexes[at], busy=1)
-            for at, name in enumerate(start.nodes)
-        }
         self._space = SpaceCheck(job, seat.node)
-        self._silences: dict[str, Silence] = {}
+        self._beats = Heartbeats(members_folder(job, seat.start), start, seat.node, lost, self._period_s)
+        self._members = self._beats.members
         self._replaced: set[str] = set()  #: gone while the controller was there to recover their ranks
         self._without_ranks = Silence(self._period_s)
         self._cut_off = Silence(self._period_s)
@@ -107,35 +107,28 @@ class Leader:
                     say(f"the leader on {self._seat.node} has a problem, and tries again: {problem}")
                     log.debug("the leader's traceback", exc_info=True)
                 self._problem = problem
-            is_changing = time.monotonic() - began_s < _EAGER_S or any(m.exits for m in self._live())
+            is_changing = time.monotonic() - began_s < _EAGER_S or any(m.exits for m in self._beats.live)
             self._wake.wait(self._period_s * (_EAGER_PAUSE_S if is_changing else 1.0))
 
     def _tick(self) -> None:
-        self._read_members()
-        live = self._live()
-        unprotected = self._tend_controller(live)
+        self._beats.read()
+        live = self._beats.live
+        lost = sorted(member.name for member in self._beats.gone)
+        unprotected = self._tend_controller()
         if not unprotected:
-            self._replaced = self._members.keys() - {member.name for member in live}
-        gone = [m for m in self._members.values() if m not in live and m.name not in self._replaced]
-        has_ranks = self._start.in_site_fleet or any(
-            member.busy for member in live
-        )  # or borrowed spares have
-        without_ranks_s = self._without_ranks.observe(time.monotonic() if has_ranks else None)
-        stop = self.stop or verdicts.why_stop(
-            live,
-            gone,
-            world_size=self._launch.world_size,
-            unprotected=unprotected,
-            without_ranks_s=without_ranks_s,
-        )
-        self.stop = stop or self._why_never_protected(live) or self._why_batch_node_stops()
-        is_ending = bool(self.stop) or verdicts.is_ending(live)
+            self._replaced = set(lost)
+        if self.stop and not all(verdicts.binds(self.stop, member) for member in live):
+            self.stop = None  # a node that was taken for lost is back, and trains
+        if self.stop is None and (stop := self._why_stop(live, unprotected)):
+            self.stop = replace(stop, unheard=stop.unheard or lost)
+        is_ending = bool(self.stop) or verdicts.is_ending(self._beats.fresh)
         self.record = replace(
             self.record,
             url=self._controller.url if self._controller else "",
-            lost=sorted(self._members.keys() - {member.name for member in live}),
+            lost=lost,
             is_ending=is_ending,
             stop=(self.stop.status, self.stop.why) if self.stop else None,
+            ruling=self.stop.ruling if self.stop else None,
         )
         if live and all(member.is_done for member in live):
             self._conclude(live)
@@ -143,23 +136,6 @@ class Leader:
             self._seat_late_nodes(live)
 
     # ------------------------------------------------------------------------------------------ the nodes
-
-    def _read_members(self) -> None:
-        folder = members_folder(self._job, self._seat.start)
-        for name in shared_files.names(folder):
-            if found := shared_files.read(folder / name, Member):
-                self._members[name] = found
-        for name, member in self._members.items():
-            self._silences.setdefault(name, Silence(self._period_s)).observe(member)
-
-    def _silent_s(self, member: Member) -> float:
-        silence = self._silences.get(member.name)
-        return silence.silent_s if silence else 0.0
-
-    def _live(self) -> list[Member]:
-        lost_s = LOST_S + 2 * (self._period_s - BEAT_S)
-        live = (m for m in self._members.values() if not m.has_left and self._silent_s(m) < lost_s)
-        return sorted(live, key=lambda member: member.position)
 
     def _seat_late_nodes(self, live: list[Member]) -> None:
         """Take a launcher that comes late, or in place of a lost one, as a spare."""
@@ -175,18 +151,16 @@ class Leader:
             if fits and applicant.index not in indexes and self._room.claim([applicant]):
                 name = node_name(applicant.host, self._members)
                 position = max(place.nodes, len(self._members))
-                member = Member(name=name, position=position, index=applicant.index, idle=1)
-                shared_files.overwrite(members_folder(self._job, self._seat.start) / name, member)
-                self._members[name] = member
+                self._beats.add(Member(name=name, position=position, index=applicant.index, idle=1))
                 self._room.answer(applicant, replace(self._seat, node=name, position=position))
                 return
 
     # ------------------------------------------------------------------------------------- the controller
 
-    def _tend_controller(self, live: list[Member]) -> str:
+    def _tend_controller(self) -> str:
         """Return why the job is unprotected, or ""."""
         if (controller := self._controller) is None or self._is_closing:
-            return ""
+            return self._start.folder_lack
         before = self.record.unprotected
         urls = {name: member.url for name, member in self._members.items() if member.url}
         if urls != self._urls:
@@ -202,7 +176,7 @@ class Leader:
             text = f"the job is UNPROTECTED, and trains on: {unprotected}"
             say(text if unprotected else "the job is protected again")
             self.record = replace(self.record, unprotected=unprotected)
-        listening = sum(bool(member.url and not member.agent_problem) for member in live)
+        listening = sum(bool(member.url and not member.agent_problem) for member in self._beats.fresh)
         is_cut_off = (
             controller.reachable is not None and listening > 2 and 2 * controller.reachable < listening
         )
@@ -215,34 +189,48 @@ class Leader:
 
     # -------------------------------------------------------------------------------------------- the end
 
+    def _why_stop(self, live: list[Member], unprotected: str) -> Stop | None:
+        # In a site's fleet, borrowed spares may have the ranks.
+        has_ranks = self._start.in_site_fleet or any(member.busy for member in live)
+        stop = verdicts.why_stop(
+            live,
+            [member for member in self._beats.gone if member.name not in self._replaced],
+            world_size=self._launch.world_size,
+            unprotected=unprotected,
+            without_ranks_s=self._without_ranks.observe(time.monotonic() if has_ranks else None),
+        )
+        return stop or self._why_never_protected(live) or self._why_batch_node_stops(live)
+
     def _why_never_protected(self, live: list[Member]) -> Stop | None:
         if not (self._controller and self._controller.url):
             return None
-        lost = [m for m in self._members.values() if m not in live and self._silent_s(m) > _FIRST_ROSTER_S]
+        lost = [m for m in self._beats.gone if self._beats.silent_s(m.name) > _FIRST_ROSTER_S]
         return verdicts.why_never_protected(live, lost)
 
     def _lost_batch_node(self) -> Member | None:
         """Return the node that ran the batch script, if it is lost. srun and the job's log went with it."""
-        live = self._live()
-        lost = [m for m in self._members.values() if m not in live and not m.has_left]
+        lost = [member for member in self._beats.gone if not member.has_left]
         if not (lost and self._launch.place.shares_log):
             return None
         self._batch_host = self._batch_host or requeue.batch_host()
         return next((member for member in lost if member.slurm_node == self._batch_host != ""), None)
 
-    def _why_batch_node_stops(self) -> Stop | None:
+    def _why_batch_node_stops(self, live: list[Member]) -> Stop | None:
         member = self._lost_batch_node()
-        if member is None or (silent_s := self._silent_s(member)) < _BATCH_LOST_S:
+        if member is None or (silent_s := self._beats.silent_s(member.name)) < _BATCH_LOST_S:
             return None
+        is_blocked = verdicts.is_blocked(live)
         if (controller := self._controller) and controller.url:
             if controller.node_states().get(member.name, "unreachable") != "unreachable":
                 return None  # it has only lost the folder
             can_save = self._launch.script.framework and silent_s < _BATCH_RECOVERY_S
             if can_save and controller.is_recovering(self._job.name):
                 return None
+            is_blocked = is_blocked or not controller.has_rank_on(self._job.name, member.name)
         elif silent_s < _BATCH_RECOVERY_S:
             return None
-        return Stop(EXIT_REQUEUE, f"{member.name} is lost, which ran the batch script")
+        why = f"{member.name} is lost, which ran the batch script"
+        return verdicts.stop_for(EXIT_REQUEUE, Ground.UNHEARD, why, is_blocked=is_blocked)
 
     def _conclude(self, live: list[Member]) -> None:
         """All runners have exited. End the controller, requeue if that is due, and tell the others."""

@@ -10,8 +10,10 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
+from gridagent.wire.rulings import Ground
 from gridctl.common import shared_files
-from gridctl.common.job_folder import BEAT_S, Ending, JobFolder
+from gridctl.common.job_folder import BEAT_S, Ending, JobFolder, Term
+from gridctl.launch import verdicts
 from gridctl.launch.election import Election, turn_of
 from gridctl.launch.leader import Leader
 from gridctl.launch.notices import any_problem, say
@@ -29,7 +31,8 @@ class Membership:
     """The main thread calls `report`, and reads the attributes.
 
     Args:
-        lead: returns the leader for a term that this launcher has won, and says whether it may give way.
+        lead: returns the leader for a term that this launcher has won. It is told which nodes were lost
+            before, and whether it may give way.
         on_news: is called in the thread when an attribute may have changed.
     """
 
@@ -39,7 +42,7 @@ class Membership:
         seat: Seat,
         start: Start,
         own: Member,
-        lead: Callable[[int, bool], Leader],
+        lead: Callable[[int, list[str], bool], Leader],
         on_news: Callable[[], None],
     ) -> None:
         self.stop: Stop | None = None
@@ -116,14 +119,24 @@ class Membership:
         self._follow_election(is_last=is_last)
         if record := election.leader:
             self.is_job_ending = record.is_ending
-            self.stop = self.stop or (Stop(*record.stop) if record.stop else None)
+            self.stop = self.stop or self._order_in(record)
             if record != before:
                 self.heard_s = time.monotonic()
-            if ending is None and record.status is not None:  # the disk may have had no room for more
+            if ending is None and record.status is not None and self._accepts(record.status):
+                # The disk may have had no room for more than the status.
                 ending = job.ending(seat.start) or Ending(status=record.status)
         self.ending = (self._leader.ending if self._leader else None) or ending
         if self.stop or self.ending or self.is_superseded:
             self._on_news()
+
+    def _order_in(self, record: Term) -> Stop | None:
+        stop = Stop(*record.stop, record.ruling, record.lost) if record.stop else None
+        return stop if stop and verdicts.binds(stop, self._own) else None
+
+    def _accepts(self, status: int) -> bool:
+        """Return whether the end that a leader has announced holds here. It may not have heard this node."""
+        is_over = self._own.is_blocked or bool(self.stop or self._own.signal) or status == 0
+        return verdicts.stop_for(status, Ground.UNHEARD, "the job has ended", is_blocked=is_over) is not None
 
     def _follow_election(self, *, is_last: bool) -> None:
         election = self._election
@@ -133,7 +146,11 @@ class Membership:
         if election.term and not self._leader:
             if election.leader:
                 say(f"{self._seat.node} takes over from {election.leader.node}, and runs the controller")
-            self._leader = self._lead(election.term, time.monotonic() - self._gave_way_s > _GIVE_WAY_AGAIN_S)
+                if election.leader.status is not None:  # it has ended a job that goes on here
+                    self._job.ending_file(self._seat.start).unlink(missing_ok=True)
+            lost = election.leader.lost if election.leader else []
+            may_give_way = time.monotonic() - self._gave_way_s > _GIVE_WAY_AGAIN_S
+            self._leader = self._lead(election.term, lost, may_give_way)
         if leader := self._leader:
             record = leader.record
             if record.has_resigned:

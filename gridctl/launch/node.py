@@ -98,11 +98,13 @@ class Node:
             stack.callback(membership.close)
             return self._loop(membership)
 
-    def _lead(self, term: int, may_give_way: bool) -> Leader:
+    def _lead(self, term: int, lost: list[str], may_give_way: bool) -> Leader:
         controller = None
-        if self._scratch:
+        if self._scratch and not self._start.folder_lack:
             controller = OwnController(parts.Controller(self._job, self._scratch, term, self._address))
-        return Leader(self._launch, self._job, self._seat, self._start, controller, may_give_way=may_give_way)
+        return Leader(
+            self._launch, self._job, self._seat, self._start, controller, lost=lost, may_give_way=may_give_way
+        )
 
     def _loop(self, membership: Membership) -> Ending:
         while True:
@@ -132,7 +134,7 @@ class Node:
                 say(*banner.level_lines(level))
 
     def _tend_agent(self) -> None:
-        if (agent := self._agent) is None:
+        if (agent := self._agent) is None or self._start.folder_lack:
             return
         before = agent.problem
         try:
@@ -177,6 +179,7 @@ class Node:
             idle=runners.idle,
             exits=list(runners.exits),
             failure=runners.failure,
+            is_suspended=runners.is_suspended,
             signal=self._signals.ending,
             stop=membership.stop if membership else None,
         )

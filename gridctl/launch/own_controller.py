@@ -10,6 +10,7 @@ from gridctl.launch.parts import Controller
 
 if TYPE_CHECKING:
     from gridctl.client.api import Client
+    from gridctl.model.display.digest import Waiting
 
 _ASK_S, _ANSWER_S = 3.0, 3.0
 #: A controller that has answered before and then does not for this long is killed, and started again.
@@ -18,7 +19,7 @@ _HUNG_S = 45.0
 _STARTING_S = 90.0
 _DIGEST_WAIT_S = 10.0
 _DIGEST_ROWS_MAX = 30
-_PAGES_PERIOD_S = 10.0
+_PAGES_PERIOD_S = 5.0
 
 
 class OwnController:
@@ -29,7 +30,7 @@ class OwnController:
         self._answered_s = self._reached_s = time.monotonic()
         self._is_closed = False
         self._pages_due_s = time.monotonic() + _PAGES_PERIOD_S
-        self._paged: set[str] = set()
+        self._paged: set[tuple[str, bool]] = set()
         self.url = ""
         self.reachable: int | None = None  #: how many nodes it reaches; None: unknown
 
@@ -84,8 +85,19 @@ class OwnController:
             return has_run or state == "resuming" or (state != "training" and has_spare)
         return False
 
+    def has_rank_on(self, job: str, node: str) -> bool:
+        """Return whether the job still counts on a rank of this node, or may."""
+        from gridctl.client import routes
+
+        with self._client() as client:
+            ranks = (
+                rank for found in client.request(routes.JOBS) if found.name == job for rank in found.ranks
+            )
+            return any(rank.node == node for rank in ranks)
+        return True
+
     def new_pages(self) -> list[str]:
-        """Return a line for each critical incident that has newly come to need a person."""
+        """Return a line for each suspicion, and each critical incident, that is newly left to a person."""
         if not self.url or time.monotonic() < self._pages_due_s:
             return []
         from gridctl.client.queries import fetch_digest
@@ -93,9 +105,10 @@ class OwnController:
         self._pages_due_s = time.monotonic() + _PAGES_PERIOD_S
         with self._client() as client:
             waiting = fetch_digest(client, 1.0).waiting
-            new = [one for one in waiting if one.severity == "critical" and one.incident not in self._paged]
-            self._paged.update(one.incident for one in new)
-            return [f"NEEDS YOU: {one.title}; `gridctl fix {one.incident}` says what to do" for one in new]
+            lines = {(one.incident, one.is_suspicion): _line(one) for one in waiting if _is_news(one)}
+            new = [line for key, line in lines.items() if key not in self._paged]
+            self._paged.update(lines)
+            return new
         return []
 
     def digest(self, since_unix_s: float) -> list[str]:
@@ -129,3 +142,13 @@ class OwnController:
 
         with contextlib.suppress(GridctlError), Client(self._part.home) as client:
             yield client
+
+
+def _is_news(waiting: "Waiting") -> bool:
+    return waiting.severity == "critical" or waiting.is_suspicion
+
+
+def _line(waiting: "Waiting") -> str:
+    if waiting.is_suspicion:
+        return f"WARNING: {waiting.title}; {waiting.why}"
+    return f"NEEDS YOU: {waiting.title}; `gridctl fix {waiting.incident}` says what to do"

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import msgspec
 
+from gridagent.wire.rulings import Ruling
 from gridctl.common import shared_files
 from gridctl.common.job_folder import JobFolder
 
@@ -21,6 +22,13 @@ class JobRecord(msgspec.Struct, frozen=True, kw_only=True):
     created_unix_s: float = 0.0
 
 
+class Probed(msgspec.Struct, frozen=True):
+    """An applicant's answer to the test of the folder."""
+
+    beat: int  #: at which it saw the first node's new file
+    lack: str
+
+
 class Applicant(msgspec.Struct, frozen=True, kw_only=True):
     """A launcher that waits for its place."""
 
@@ -33,6 +41,7 @@ class Applicant(msgspec.Struct, frozen=True, kw_only=True):
     sizes: str = ""  #: its --nnodes, if that is a range
     has_site_agent: bool = False
     beat: int = 0
+    probed: Probed | None = None
 
     def has_flags_of(self, other: "Applicant") -> bool:
         return (self.shape, self.sizes) == (other.shape, other.sizes)
@@ -67,6 +76,7 @@ class Start(msgspec.Struct, frozen=True, kw_only=True):
     level_why: str = ""
     lowering: str = ""  #: the `Lowering` that keeps it there, as JSON
     save_every: str = ""  #: as `gridagent_levels.SAVE_EVERY`
+    folder_lack: str = ""  #: why the job has neither keys nor a controller; see `folder_test.py`
 
 
 class Stop(msgspec.Struct, frozen=True):
@@ -74,6 +84,8 @@ class Stop(msgspec.Struct, frozen=True):
 
     status: int
     why: str
+    ruling: Ruling | None = None  #: None: the job has ended by itself, or a person has ended it
+    unheard: list[str] = []  #: the nodes that the leader took for lost
 
 
 class RunnerExit(msgspec.Struct, frozen=True):
@@ -100,6 +112,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     has_roster: bool = False  #: a controller has told its runners that it has seen all ranks
     exits: list[RunnerExit] = []
     failure: tuple[float, int] | None = None  #: time and status of the first rank that waits after failing
+    is_suspended: bool = False  #: a runner has suspended its rank, which is blocked and cut off
     signal: int = 0  #: that has told this launcher to end
     stop: Stop | None = None  #: the order that it has followed, for the next leader
     has_left: bool = False  #: it has exited alone
@@ -107,6 +120,11 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_done(self) -> bool:
         return not (self.busy or self.idle)
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether it has no rank, or one that is known not to train."""
+        return not self.busy or self.failure is not None or self.is_suspended
 
 
 def start_file(job: JobFolder, start: int) -> Path:

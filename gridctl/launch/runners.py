@@ -10,7 +10,7 @@ import msgspec
 
 from gridagent.launcher.relay import NOTICES
 from gridagent.wire.levels import LevelStatus
-from gridagent.wire.runner import HAS_LEVEL, HAS_ROSTER, LAUNCHED, STATE_PIPE
+from gridagent.wire.runner import CONTINUED, HAS_LEVEL, HAS_ROSTER, LAUNCHED, STATE_PIPE, SUSPENDED
 from gridctl.launch.notices import say
 from gridctl.launch.records import RunnerExit, Start
 
@@ -61,6 +61,7 @@ class _Runner:
         self.failure: tuple[float, int] | None = None
         self.was_signalled = False
         self.has_roster = False
+        self.is_suspended = False
         self.levels: list[LevelStatus] = []  #: that it has reported as rank 0, and nobody has taken yet
         self._unread = b""
         self.pipe, writer = os.pipe()
@@ -84,6 +85,9 @@ class _Runner:
             for line in map(bytes.decode, lines):
                 if line == HAS_ROSTER:
                     self.has_roster = True
+                    continue
+                if line in (SUSPENDED, CONTINUED):
+                    self.is_suspended = line == SUSPENDED
                     continue
                 if line.startswith(HAS_LEVEL):
                     self.levels.append(msgspec.json.decode(line.removeprefix(HAS_LEVEL), type=LevelStatus))
@@ -126,6 +130,10 @@ class Runners:
     @property
     def busy(self) -> int:
         return len(self._running) - self.idle
+
+    @property
+    def is_suspended(self) -> bool:
+        return any(runner.is_suspended for runner in self._running.values())
 
     @property
     def failure(self) -> tuple[float, int] | None:

@@ -1,18 +1,26 @@
 """Decide from the launchers' heartbeats when a job is over, and with which status. Pure.
 
 What becomes of a rank that fails is the controller's decision. These rules cover what it cannot see or do.
+A heartbeat that stands still may only mean that the folder fails, so it ends no job that is not blocked.
 """
 
 import signal
 from collections.abc import Sequence
 
 from gridagent.wire.exits import EXIT_REQUEUE
+from gridagent.wire.rulings import Action, Evidence, Ground, rule
 from gridctl.launch.records import Member, RunnerExit, Stop
 
 #: By then the ladder has restarted the job on the nodes that are left, or cannot.
 WITHOUT_RANKS_S = 180.0
 #: A person at the terminal sends these. SIGTERM may be for one node alone.
 _CANCELS = (signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
+
+
+def stop_for(status: int, ground: Ground, why: str, *, is_blocked: bool = False) -> Stop | None:
+    """Return the order to end all ranks, if the evidence suffices."""
+    ruling = rule(Action.END, Evidence(ground, why, is_blocked=is_blocked))
+    return Stop(status, why, ruling) if ruling.acts else None
 
 
 def why_stop(
@@ -30,7 +38,7 @@ def why_stop(
         unprotected: why the controller would not recover the job; "" if it would.
         without_ranks_s: for how long no runner has had a rank.
     """
-    if ordered := next((member.stop for member in live if member.stop), None):
+    if ordered := next((m.stop for m in live if m.stop and all(binds(m.stop, one) for one in live)), None):
         return ordered
     if cancelled := next((member for member in live if member.signal in _CANCELS), None):
         name = signal.Signals(cancelled.signal).name
@@ -39,31 +47,35 @@ def why_stop(
     if sum(one.has_finished for one in exits) >= world_size:
         return Stop(0, "")
     if unstarted := next((one for one in exits if one.never_started and one.status), None):
-        return Stop(unstarted.status, "a rank could not be started")
+        return stop_for(unstarted.status, Ground.EXIT, "a rank could not be started")
     if unrecovered := _why_unrecovered(live, gone, is_unprotected=bool(unprotected)):
         return unrecovered
     if any(member.busy for member in live):
         return None
     if exits:  # only spares are left, which the controller may not know of yet
         return Stop(status_of([one for member in live for one in member.exits]), "")
-    return (
-        Stop(EXIT_REQUEUE, "no node that is left has a rank") if without_ranks_s > WITHOUT_RANKS_S else None
-    )
+    is_overdue = without_ranks_s > WITHOUT_RANKS_S
+    return stop_for(EXIT_REQUEUE, Ground.UNHEARD, "no node that is left has a rank", is_blocked=is_overdue)
 
 
 def _why_unrecovered(live: Sequence[Member], gone: Sequence[Member], *, is_unprotected: bool) -> Stop | None:
     """Return the order for a fault that no controller will see."""
+    for member in gone if is_unprotected else ():
+        why = f"{member.name} was lost while the job was unprotected"
+        if member.has_left and any(one.status for one in member.exits):  # those of spares are 0
+            return stop_for(EXIT_REQUEUE, Ground.EXIT, why)
+        is_blocked = any(one.busy and one.is_blocked for one in live)
+        if member.busy and (stop := stop_for(EXIT_REQUEUE, Ground.UNHEARD, why, is_blocked=is_blocked)):
+            return stop
+    if any(member.signal for member in live):  # the others' ranks fail over the loss of its own
+        return None
     failures = [(m.failure, m.name) for m in live if m.failure and (is_unprotected or m.agent_problem)]
     if failures:
         (_, status), name = min(failures)
-        return Stop(status, f"a rank on {name} has failed while the job was unprotected")
-    if not is_unprotected:
-        return None
+        return stop_for(status, Ground.EXIT, f"a rank on {name} has failed while the job was unprotected")
     statuses = (one.status for member in live for one in member.exits if not one.was_signalled)
-    if failed := next(filter(None, statuses), 0):
-        return Stop(failed, "a rank has failed while the job was unprotected")
-    if lost := next((member for member in gone if member.busy or member.signal), None):
-        return Stop(EXIT_REQUEUE, f"{lost.name} was lost while the job was unprotected")
+    if is_unprotected and (failed := next(filter(None, statuses), 0)):
+        return stop_for(failed, Ground.EXIT, "a rank has failed while the job was unprotected")
     return None
 
 
@@ -72,19 +84,39 @@ def why_never_protected(live: Sequence[Member], lost: Sequence[Member]) -> Stop 
 
     Nobody can fence or replace ranks that were never seen, so only another start helps.
     """
-    if any(member.has_roster for member in live):
-        return None
-    # A node may only have lost the job's folder, and then its ranks train on.
-    is_stalled = any(member.failure for member in live) or not any(member.busy for member in live)
     had_ranks = next((member for member in lost if member.busy), None)
-    if had_ranks is None or not is_stalled:
+    if had_ranks is None or any(member.has_roster for member in live):
         return None
-    return Stop(EXIT_REQUEUE, f"{had_ranks.name} was lost before the job's controller had seen it")
+    why = f"{had_ranks.name} was lost before the job's controller had seen it"
+    return stop_for(EXIT_REQUEUE, Ground.UNHEARD, why, is_blocked=is_blocked(live))
 
 
-def is_ending(live: Sequence[Member]) -> bool:
-    """Return whether the whole job ends, so that a node that has got a signal should stay to the end."""
-    return all(member.signal or member.is_done for member in live)
+def is_blocked(live: Sequence[Member]) -> bool:
+    """Return whether a rank is known not to train, or none is left."""
+    with_ranks = [member for member in live if member.busy]
+    return not with_ranks or any(member.is_blocked for member in with_ranks)
+
+
+def binds(stop: Stop, own: Member) -> bool:
+    """Return whether a node follows an order now.
+
+    A leader that did not hear the node may have taken it for lost, although its ranks train on.
+    """
+    if (
+        stop.ruling is None
+        or stop.ruling.evidence.ground is not Ground.UNHEARD
+        or own.name not in stop.unheard
+    ):
+        return True
+    return stop_for(stop.status, Ground.UNHEARD, stop.why, is_blocked=own.is_blocked) is not None
+
+
+def is_ending(heard: Sequence[Member]) -> bool:
+    """Return whether the whole job ends, so that a node that has got a signal should stay to the end.
+
+    `heard` are the members whose heartbeats are fresh. Any other may have the signal too.
+    """
+    return all(member.signal or member.is_done for member in heard)
 
 
 def status_of(exits: Sequence[RunnerExit]) -> int:

@@ -1,6 +1,7 @@
 """The folder in which launchers wait until somebody gives them a place. Methods raise `OSError`.
 
 TOKEN is an applicant's heartbeat. Whoever creates TOKEN.claim may write TOKEN.seat.
+TOKEN.probe is for the test of the folder.
 """
 
 import contextlib
@@ -33,13 +34,23 @@ class WaitingRoom:
                 self.path.mkdir(mode=0o700)
             shared_files.overwrite(self.path / applicant.token, applicant)
 
+    def read(self, token: str) -> Applicant | None:
+        return shared_files.read(self.path / token, Applicant)
+
+    def has(self, token: str) -> bool:
+        """Return whether an applicant has yet to withdraw."""
+        return (self.path / token).exists()
+
+    def probe_of(self, token: str) -> Path:
+        return self.path / f"{token}.probe"
+
     def seat_of(self, token: str) -> Seat | None:
         return shared_files.read(self.path / f"{token}.seat", Seat)
 
     def withdraw(self, token: str) -> None:
         """Remove an applicant's files. Never raises."""
         with contextlib.suppress(OSError):
-            for name in (token, f"{token}.seat", f"{token}.claim"):
+            for name in (token, f"{token}.seat", f"{token}.claim", f"{token}.probe"):
                 (self.path / name).unlink(missing_ok=True)
 
     def applicants(self) -> list[Applicant]:
@@ -49,7 +60,7 @@ class WaitingRoom:
         now_s = time.monotonic()
         self._seen = {token: seen for token, seen in self._seen.items() if token in tokens}
         for token in tokens - self._seen.keys() if self._is_new else tokens:
-            if found := shared_files.read(self.path / token, Applicant):
+            if found := self.read(token):
                 before, changed_s = self._seen.get(token, (found, float("-inf")))
                 self._seen[token] = found, now_s if found != before else changed_s
         alive = [one for one, changed_s in self._seen.values() if self._is_new or now_s - changed_s < _GONE_S]

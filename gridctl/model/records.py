@@ -267,6 +267,7 @@ class Note(RecordData, kw_only=True):
     ladder: _Object | None = None  #: a `LadderEvent` of `job`
     divergence: _Object | None = None  #: a `DivergenceEvent` of `job`
     recovery: _Object | None = None  #: the `FaultRecord` of a fault from which `job` has recovered
+    ruling: _Object | None = None  #: a `Ruling` on `job`, with its evidence
     size: _Object | None = None  #: a `SizeChange` of `job`
     repeats: _Object | None = None  #: the `Repeats` of `run`, found after its end
     sending: _Object | None = None  #: a `Notice` that is about to be sent

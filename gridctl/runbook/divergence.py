@@ -7,6 +7,7 @@ cause is that step's batch, or the update of the step before.
 from msgspec.structs import replace
 
 from gridagent.wire.protection import BASELINE_STEPS
+from gridagent.wire.rulings import Evidence, Ground
 from gridctl.model.fleet import Job
 from gridctl.model.policy import Policy
 from gridctl.model.recovery.divergence import DIVERGED, LOSS_SPIKE, Case, Divergence
@@ -22,6 +23,15 @@ ROLLBACKS_MAX, ROLLBACKS_A_DAY_MAX = 6, 24
 def may_roll_back(policy: Policy, job: str) -> bool:
     """Return whether the policy lets gridctl take a job back by itself."""
     return policy.unattended and table_for(policy.protect, job).divergence != "off"
+
+
+def evidence_of(case: Case, job: Job, policy: Policy) -> Evidence:
+    """Return what speaks for a rollback. Only weights that are not finite prove that the job is lost."""
+    text = case.found[-1].text
+    if any(rank.protection.bad_loss and rank.protection.bad_loss.has_bad_weights for rank in job.ranks):
+        return Evidence(Ground.BAD_STATE, text)
+    is_asked = table_for(policy.protect, job.name).divergence in ("page", "skip")
+    return Evidence(Ground.HIGH_LOSS, text, is_allowed=is_asked)
 
 
 def is_only_divergence(incident: Incident) -> bool:

@@ -15,7 +15,8 @@ from msgspec.structs import replace
 from gridagent.common.plural import plural
 from gridctl.assess.decide import LEAVING
 from gridctl.detect.job import dead_ranks, troubles
-from gridctl.detect.job.troubles import JobObservation
+from gridctl.detect.job.observation import JobObservation
+from gridctl.detect.job.silence import countdown
 from gridctl.model.cluster.drains import NODE_DRAINED
 from gridctl.model.cluster.hostlist import compress
 from gridctl.model.fleet import GIVEN_UP, Job, JobIndex, Node, Rank, active_ranks, join_names, state_of
@@ -64,6 +65,7 @@ class Scene:
     divergences: Mapping[str, Case] = field(default_factory=dict)  #: by job
     deadlines: Mapping[str, float] = field(default_factory=dict)  #: job -> when the ladder gives it up
     recovering: Collection[str] = ()  #: the jobs for which the ladder needs no person so far
+    reported: Collection[str] = ()  #: the jobs whose silence is reported, and so far only suspected
     repairs: Collection[str] = ()  #: the closed incidents whose nodes await repair
     owns: Callable[[str], bool] | None = None  #: whether a job is the asking tenant's; None: no limit
     _fixes: dict[str, tuple[Incident, Fix]] = field(default_factory=dict, init=False)
@@ -113,7 +115,7 @@ class Scene:
 
 
 def _stall(scene: Scene, name: str, observed: JobObservation) -> Stall | None:
-    trouble = troubles.find(observed, scene.policy.hangs)
+    trouble = troubles.find(observed, scene.policy.hangs, early=name in scene.reported)
     is_stalled = observed.is_stalled and not troubles.is_ending(observed)
     own = [i for i in scene.incidents if i.job == name and i.kind in _OF_STALLS]
     stepped_unix_s = observed.stepped_unix_s
@@ -125,6 +127,9 @@ def _stall(scene: Scene, name: str, observed: JobObservation) -> Stall | None:
     fix = _obstacle(scene, name) or _of_stall(scene, name, observed, trouble)
     if fix.plans and name in scene.recovering:
         fix = replace(fix, text=f"gridctl is recovering it; to step in, {fix.text}")
+    if trouble and fix.plans and name in scene.reported:
+        waits = countdown(trouble, observed.now_unix_s, is_armed=bool(scene.policy.auto))
+        fix = replace(fix, text=f"{waits}; to act now, {fix.text}")
     if trouble and trouble.kind == "stopped" and fix.action != FOLLOW:
         fix = replace(fix, hint=_to_continue(node, _stopped_pid(observed, trouble.rank)))
     exit_unix_s, estimated = _exit_of(observed, stepped_unix_s, scene.deadlines.get(name, 0.0))

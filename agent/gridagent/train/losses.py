@@ -88,7 +88,7 @@ class LossWatch:
             self._nan_steps += 1
             spell = replace(spell, is_nan=True)
         # A gradient scaler drops such steps by itself, and the weights stay sound.
-        if self._nan_steps == _NAN_STEPS and self._has_bad_weights():
+        if self._is_due_to_look(spell) and self._has_bad_weights():
             spell = replace(spell, has_bad_weights=True, is_lasting=True)
         if self._bad_steps >= SPIKE_STEPS:
             spell = replace(spell, is_lasting=True)
@@ -97,6 +97,9 @@ class LossWatch:
         if is_old and math.isfinite(loss):
             self._history.clear()
             self.go_back(step + 1)
+
+    def _is_due_to_look(self, spell: BadLoss) -> bool:
+        return not spell.has_bad_weights and self._nan_steps % SPIKE_STEPS == _NAN_STEPS
 
     def _begin_spell(self, step: int, loss: float, now_unix_s: float) -> BadLoss:
         self._bad_steps = 0

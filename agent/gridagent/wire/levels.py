@@ -43,6 +43,7 @@ class LevelReport(Message):
     framework: str = ""  #: what takes its steps: `SESSION`, or a framework's name; "": unknown
     #: The rest is from the callback of the level `checkpoint`.
     step: int = 0
+    has_stepped: bool = False  #: this process has finished one itself
     loss: float | None = None
     is_busy: bool = False  #: it is saving for gridctl, or resuming from such a save
     saves_when_asked: bool = False

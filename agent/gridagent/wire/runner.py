@@ -11,16 +11,23 @@ from gridagent.wire.levels import LevelStatus, Lowering
 from gridagent.wire.maintenance import Seat
 from gridagent.wire.message import Count, Message
 from gridagent.wire.owner import Owner
+from gridagent.wire.rulings import Evidence, Ruling
 from gridagent.wire.sizes import FirstBatch, Sizes
 
-#: A runner suspends its rank once a peer has not vouched for it for this long.
+#: A runner suspends a blocked rank once a peer has not vouched for it for this long.
 FENCE_S = 10.0
+#: Between SIGTERM and SIGKILL for a rank that survives its job's failure, as under torchrun.
+GRACE_S = 30.0
+#: The same for a rank that gridagent keeps waiting, so that only its signal handler can run.
+SHORT_GRACE_S = 5.0
 #: The variable that marks the launch spec of a rank with a runner.
 MAX_RESTARTS = "GRIDAGENT_MAX_RESTARTS"
 #: `gridctl launch` sets these: the first to 1, the second to the descriptor on which it reads states.
 LAUNCHED, STATE_PIPE = "GRIDAGENT_LAUNCHED", "GRIDAGENT_STATE_PIPE"
 #: A line in that pipe: the runner has got a roster.
 HAS_ROSTER = "roster"
+#: Lines in that pipe: the runner has suspended its rank, or has let it go on.
+SUSPENDED, CONTINUED = "suspended", "continued"
 #: The first word of a line in that pipe from rank 0's runner. A `LevelStatus` follows, as JSON.
 HAS_LEVEL = "level"
 #: The steps that a restarted rank skips, separated by commas.
@@ -75,6 +82,15 @@ class Split(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return f"{data}/{max(0, 100 - data - waiting)}/{waiting} %"
 
 
+class Awaited(msgspec.Struct, frozen=True, array_like=True):
+    """A collective in which a rank has waited for a while."""
+
+    group: str
+    size: int  #: of that group
+    number: int  #: among the group's collectives
+    name: str  #: such as "gloo:barrier"
+
+
 class Activity(Message):
     """What can be seen of a rank from outside. Times are the node's; 0: never."""
 
@@ -92,6 +108,13 @@ class Activity(Message):
     step: int = 0  #: by its output, if that is Megatron-LM's
     loss: float | None = None
     split: Split | None = None
+    #: For how long it was seen without progress. None: its runner is too old to leave out the time unseen.
+    quiet_s: float | None = None
+    together_unix_s: float = 0.0  #: it last got on with the other ranks; see `runner/lockstep.py`
+    trained_unix_s: float = 0.0  #: it last made progress beyond its start-up, in any attempt
+    new_checkpoint_unix_s: float | None = None  #: as `checkpoint_unix_s`, of a file whose name is new
+    timeout_s: float = 0.0  #: the longest of its process groups, once it has been quiet for a while
+    awaited: list[Awaited] = []  #: likewise, if its main thread waits there and torch tells which they are
 
 
 class RunnerStatus(Message):
@@ -133,6 +156,8 @@ class RunnerStatus(Message):
     startup_s: float = 0.0  #: the longest that a rank of it took to have a `Session`; 0: none had one
     last_startup_s: float = 0.0  #: that of its latest rank, which may have begun in a warm Python
     level: LevelStatus | None = None  #: None: its launcher has given it no level, so it has the highest
+    ruling: Ruling | None = None  #: by which it last suspended or killed its rank
+    ruled_unix_s: float = 0.0
     # The agent sets these.
     id: str = ""
     pid: int = 0
@@ -185,11 +210,15 @@ class Stack(Message):
 
 
 class Stop(Message):
-    """runner.stop: kill the rank, for an attempt that is yet to start. The reply is a `Rendezvous`."""
+    """runner.stop: end the rank, for an attempt that is yet to start. The reply is a `Rendezvous`."""
 
     attempt: Count
     silent: list[str] = []  #: reply only once the runners of these nodes have suspended their ranks
     master: bool = False  #: rank 0 will run here
+    grace_s: Annotated[float, msgspec.Meta(ge=0, le=3600)] = 0.0  #: after SIGTERM; 0: SIGKILL at once
+    #: If nobody has asked for it: why. The runner refuses if its rank has disproved that since this time.
+    evidence: Evidence | None = None
+    together_unix_s: float = 0.0
 
 
 class Rendezvous(Message):

@@ -52,6 +52,8 @@ _DROP_S = 600.0
 #: A job with --auto-resume waits so long for a node that may have a newer checkpoint. Spot nodes never
 #: return.
 _HIDDEN_S = 120.0
+#: A restore that was cut short is begun again so often. The pause doubles, up to about two minutes.
+_RESTORES_MAX = 8
 #: Among a job's progress: all its ranks wait for a checkpoint.
 _ALL_WAIT = ("", -1)
 
@@ -235,6 +237,15 @@ class CheckpointManager:
         return last.request.before_step if last and last.request else -1
 
     async def _begin_restore(self, job: str, session: str, checkpoint: str) -> None:
+        begun_unix_s = self._fleet.state.marks.restores_begun.get(session, [])
+        if len(begun_unix_s) >= _RESTORES_MAX:
+            why = f"its restore was cut short {len(begun_unix_s)} times"
+            audit = Audit(what="checkpoint-restore", state="failed", id=checkpoint, who=POLICY, text=why)
+            self._fleet.state.write(replace(audit, rest={"session": session, "failure": why}))
+            return
+        if begun_unix_s and 0 <= time.time() - begun_unix_s[-1] < 2.0 ** len(begun_unix_s):
+            self._last_progress.pop(job, None)
+            return
         gate = Gate(who=POLICY, reason="auto", yes=True)
         try:
             await self._restore(CheckpointRequest(name=checkpoint, gate=gate))

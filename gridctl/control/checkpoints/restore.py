@@ -123,6 +123,7 @@ async def restore(fleet: FleetState, request: CheckpointRequest) -> list[Trial]:
     schedule = schedule_of([c for c in catalog.checkpoints if c.series == series])
     run, trials = _Restore(fleet, job, nodes, request.gate, epoch, schedule), []
     await fleet.ops.take_lease(run.name, Scope.of_job(rank.node for rank in job.ranks))
+    fleet.state.restoring.add(job.name)
     try:
         run.audit("begun", request.name, **opening(of_restore(run.name, job.name, members_of(job, nodes))))
         for checkpoint in found:
@@ -136,6 +137,7 @@ async def restore(fleet: FleetState, request: CheckpointRequest) -> list[Trial]:
         tried = [trial for trial in trials if trial.outcome != "passed over"]
         run.audit("failed", request.name, failure=(tried or trials)[0].why)
     finally:
+        fleet.state.restoring.discard(job.name)
         await fleet.lease.drop(run.name)
     return trials
 
@@ -256,7 +258,9 @@ class _Restore:
         gate, text = self._gate, f"{checkpoint} into {self._job.name}: {self._gate.reason}"
         audit = Audit(what="checkpoint-restore", state=state, id=checkpoint, run=self.name, text=text)
         details = {"session": self._members[0].session, **more}
-        self._fleet.state.write(replace(audit, who=gate.who, reason=gate.reason, rest=details))
+        self._fleet.state.write(
+            replace(audit, who=gate.who, reason=gate.reason, t_unix_s=time.time(), rest=details)
+        )
 
     async def attempt(self, checkpoint: Checkpoint, *, force: bool) -> Trial:
         trial, vitals = await self._try(checkpoint, force=force)

@@ -6,6 +6,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from gridagent.wire.rulings import Evidence, Ground
 from gridctl.control.drains.guard import Guard
 from gridctl.control.drains.situations import jobs_by_node
 from gridctl.control.fleet.known import KnownFleet
@@ -78,7 +79,10 @@ class Mover:
             runs = (run.id for run in state.runs_of(job.name) if run.ended_unix_s >= drain.since_unix_s)
             ended = [(run, state.plans[run.plan]) for run in map(state.run, runs)]
             await self._autopilot.apply_if_armed(
-                plan, drain.title, why_not_again(drain, job.name, ended), partial(self._prepare, drain, plan)
+                plan,
+                Evidence(Ground.WANTED, drain.title),
+                why_not_again(drain, job.name, ended),
+                partial(self._prepare, drain, plan),
             )
 
     async def _proposal(self, drain: Drain, job: str) -> Plan:

@@ -227,5 +227,13 @@ def _waiting(
             title=shown.title,
             why=judged.why,
             acked_by=shown.acked_by,
+            is_suspicion=_is_suspicion(fleet, shown),
         )
     return list(found.values())
+
+
+def _is_suspicion(fleet: KnownFleet, incident: Incident) -> bool:
+    if (recovery := fleet.state.recoveries.open.get(incident.job)) and recovery.incident == incident.id:
+        return recovery.is_only_reported
+    case = fleet.state.divergences.open.get(incident.job)
+    return bool(case and case.incident == incident.id and case.reported and not case.left)

@@ -342,7 +342,8 @@ class IncidentMonitor:
         for incident in self._state.incidents.open():
             if incident.kind not in KINDS or not incident.job:
                 continue
-            if incident.reopened_by:
+            recovery = self._state.recoveries.open.get(incident.job)
+            if incident.reopened_by or (recovery and recovery.resumed and recovery.incident == incident.id):
                 continue
             fate = self._stalls.outcome(incident.job, incident.node)
             if fate and not unended.intersection(incident.runs) and not self.is_undecided(incident.job):

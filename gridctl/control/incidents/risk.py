@@ -159,7 +159,7 @@ class _FleetView:
             for run in fleet.state.run_outlines.values()
             if run.plan.moves_job
             and run.plan.target_sessions  # not resets: their node was already empty
-            and not run.plan.traits.grows
+            and not (run.plan.traits.grows or run.plan.is_in_place)
             and not is_rehearsal(run.plan.job)
         ]
         self._chosen: dict[tuple[object, ...], Chosen] = {}

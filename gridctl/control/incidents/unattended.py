@@ -80,11 +80,10 @@ def _of_divergence(fleet: KnownFleet, incident: Incident, jobs: set[str], now_un
         if job is None or not may_roll_back(fleet.policy, name) or _is_held_back(fleet, name, set()):
             continue
         case = divergences.open.get(name)
-        if case and case.left:  # its own incident pages, and a node's about the same loss need not
+        if case and (why := case.left or case.reported):
+            # Its own incident pages, and a node's about the same loss need not.
             is_own = case.incident == incident.id
-            return (
-                Judgement(PERSON, case.left, case.changed_unix_s) if is_own else Judgement(HANDLED, case.left)
-            )
+            return Judgement(PERSON, why, case.changed_unix_s) if is_own else Judgement(HANDLED, why)
         if case:
             return Judgement(HANDLED, "gridctl goes back and repeats the steps; nobody is needed")
         is_watched = any(rank.protection.skips is not None for rank in job.ranks)

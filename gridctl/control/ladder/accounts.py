@@ -7,6 +7,7 @@ import msgspec
 from gridagent.wire import StreamRecord
 from gridctl.common.skipping import skip_if_refused
 from gridctl.control.fleet.known import KnownFleet
+from gridctl.control.runs.rulings import journal_ruling
 from gridctl.model import topics
 from gridctl.model.display import units
 from gridctl.model.display.digest import FaultRecord
@@ -55,6 +56,14 @@ def note_own_fault(fleet: KnownFleet, launch: Launch) -> None:
         text = f"{launch.job} works at the level {lowering.level}, and stays there: {lowering.text}"
         with skip_if_refused(f"journaling the level of {launch.job}", repeats=True):
             fleet.state.write(Note(job=launch.job, text=text, key=list(key)))
+
+
+def note_rulings(fleet: KnownFleet, launch: Launch) -> None:
+    """Journal why runners have suspended or killed their ranks. They have no journal of their own."""
+    with skip_if_refused(f"journaling the rulings on {launch.job}", repeats=True):
+        for runner in launch.runners:
+            if ruling := runner.of.ruling:
+                journal_ruling(fleet.state, launch.job, ruling, f"{runner.of.id} {runner.of.ruled_unix_s}")
 
 
 def journal_recoveries(fleet: KnownFleet) -> None:

@@ -10,7 +10,7 @@ from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.ladder import records
 from gridctl.control.maintenance.node_tests import NodeTests
 from gridctl.detect.job import own_faults, repeats, troubles
-from gridctl.detect.job.troubles import JobObservation
+from gridctl.detect.job.observation import JobObservation
 from gridctl.journal.recoveries import LadderRecovery
 from gridctl.model.fleet import spares
 from gridctl.model.health.node_tests import PASSED, UNKNOWN

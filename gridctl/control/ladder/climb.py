@@ -8,10 +8,11 @@ from msgspec.structs import replace
 from gridagent.common.plural import plural
 from gridagent.wire.exits import EXIT_REQUEUE
 from gridagent.wire.preemption import Preempt
+from gridagent.wire.rulings import Action, Evidence, Ground, rule
 from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.fleet.operations import Operations
 from gridctl.control.incidents.monitor import IncidentMonitor
-from gridctl.control.ladder import records
+from gridctl.control.ladder import records, resuming
 from gridctl.control.ladder.blame import Blame
 from gridctl.control.ladder.endings import end_job
 from gridctl.control.ladder.failed_growth import ranks_to_return_to
@@ -19,18 +20,18 @@ from gridctl.control.ladder.hung import locate
 from gridctl.control.ladder.observer import JobObserver
 from gridctl.control.ladder.rungs import Rungs, rung_of
 from gridctl.control.runs.manager import RunManager
-from gridctl.control.runs.rollout import journal_rollout
+from gridctl.control.runs.rulings import journal_ruling
 from gridctl.control.scheduler.allocations import Allocations
 from gridctl.detect.job import repeats, troubles
-from gridctl.detect.job.dead_ranks import KINDS as DEAD_RANKS
 from gridctl.detect.job.dead_ranks import RESUMED
-from gridctl.detect.job.troubles import JobObservation
+from gridctl.detect.job.observation import JobObservation
+from gridctl.detect.job.silence import countdown
 from gridctl.errors import Refused
 from gridctl.journal.recoveries import LadderRecovery
 from gridctl.journal.state import POLICY, close_incident
 from gridctl.model import topics
 from gridctl.model.fleet import ACTIVE_STATES
-from gridctl.model.plans import PROPOSER, Gate, Plan, Request
+from gridctl.model.plans import PROPOSER, Plan, Request
 from gridctl.model.records import Note
 from gridctl.model.recovery.ladder import NO_RUNG, NOT_RESTORED, UNDOES_GROWTH, Trouble, Way
 from gridctl.model.refusals import PASSING
@@ -39,6 +40,8 @@ from gridctl.model.runs import ENDS
 
 _PAUSE_S = 0.2
 _RETRY_S = 2.0
+#: For so long after a run, the job's progress is looked for more often than the controller ticks.
+_EAGER_S = 10.0
 #: Once every rung is refused, they are tried for this long: a spare may be starting, or a node coming back.
 _LAST_CHANCE_S = 60.0
 #: A script is blamed only once a checkpoint from just before its failure has had time to be reported.
@@ -77,7 +80,9 @@ class Climb:
     it is in the journal's `LadderRecovery`. Each `_step` observes the job afresh, and acts on what it finds:
 
     * A run holds the job: wait for that run, or discard it if it blocks the recovery.
+    * A run has given the job its ranks: wait for its progress, or for its next trouble.
     * The trouble is gone: close the recovery.
+    * The trouble is only suspected: report it.
     * The ladder is not armed: plan a restart for a person to confirm.
     * The ladder is armed: test the nodes, pause, or try the best rung that is possible.
     * The job was given up: end its processes, unless a rung has become possible after all.
@@ -130,35 +135,40 @@ class Climb:
 
     async def _step(self) -> bool:
         """Do what is due, and return whether there may be more."""
-        self._note_success()
         if run := self._state.run_holding(self._job):
+            self._follow_resumed(self._observer.of(self._job))
             await self._follow(run)
             return True
         await self._observer.refresh(self._job)
         observed = self._observer.of(self._job)
+        if self._follow_resumed(observed):
+            return observed.is_stalled or time.time() - self._resumed_unix_s < _EAGER_S
         recovery = self._state.recoveries.open.get(self._job)
-        hangs = self._fleet.policy.hangs
-        # Where a person would be paged for it, a hang must have lasted as long as for a restart.
-        is_job_armed = is_armed(self._fleet, self._job, observed, set())
-        trouble = troubles.find(observed, hangs, early=is_job_armed)
+        trouble = troubles.find(observed, self._fleet.policy.hangs, early=True)
         if trouble is None:
             is_open = observed.is_stalled and not troubles.is_ending(observed)
             if recovery and not is_open:
                 self._close(recovery, observed)
-            return is_open and is_job_armed
+            return is_open and is_armed(self._fleet, self._job, observed, set())
         if await self._is_over(observed):
             return False
+        return await self._take_up(recovery, trouble, observed)
+
+    async def _take_up(
+        self, recovery: LadderRecovery | None, trouble: Trouble, observed: JobObservation
+    ) -> bool:
+        """Do what is due about a trouble. Returns whether there may be more."""
         armed = is_armed(self._fleet, self._job, observed, {trouble.node})
         if recovery and recovery.trouble.launch != trouble.launch:
             self._close(recovery, observed)
+        elif recovery and recovery.is_only_reported and not _is_same_silence(recovery.trouble, trouble):
+            self._close_silence(trouble)
         elif recovery and recovery.gave_up:
             return await self._after_giving_up(recovery, trouble, observed, armed=armed)
         if not (self._job in self._state.recoveries.open or armed or _is_unreported(observed, trouble)):
             return False
         recovery = await self._begin(trouble, observed)
-        if trouble.kind == "hang" and not troubles.find(observed, hangs):
-            text = f"unless it goes on by itself, it is restarted in {trouble.due_unix_s - time.time():.0f} s"
-            self._note_wait(recovery, text)
+        if trouble.kind == "hang" and self._only_reports(recovery, armed=armed):
             return False
         if armed and (recovery.lowering or self._undoes_growth(recovery, trouble, observed)):
             return await self._next_rung(recovery, trouble, observed)
@@ -184,6 +194,55 @@ class Climb:
         if lines:
             records.add_stacks(self._state, self._job, lines)
         return self._state.recoveries.open[self._job]
+
+    def _only_reports(self, recovery: LadderRecovery, *, armed: bool) -> bool:
+        """Page once for a silence whose restart is not due, and return whether it is such a one."""
+        hang = troubles.find(self._observer.of(self._job), self._fleet.policy.hangs, early=True)
+        if hang is None or hang.evidence is None:
+            return True
+        if (ruling := rule(Action.RESTART, hang.evidence)).acts:
+            return False
+        if not recovery.has_waited:
+            text = countdown(hang, time.time(), is_armed=armed)
+            journal_ruling(self._state, self._job, ruling, str(recovery.began_unix_s), recovery.incident)
+            self._note_wait(recovery, text)
+            text += f"; `gridctl fix {self._job}` restarts it now"
+            self._state.write(
+                Note(incident=recovery.incident, job=self._job, text=text, topic=topics.OPERATOR_NEEDED)
+            )
+        return True
+
+    def _close_silence(self, trouble: Trouble) -> None:
+        """End a recovery that has only reported a silence. The job's new trouble continues its incident."""
+        records.note(self._state, self._job, "ended", f"{self._job} is no longer just silent: {trouble.text}")
+        self._is_located = False
+
+    def _follow_resumed(self, observed: JobObservation) -> bool:
+        """Follow a job that a run has given its ranks, and return whether its progress is still awaited."""
+        if resuming.note_committed_run(self._state, self._job, observed):
+            self._refused_s = {}
+            self._evicted = set()
+            self._has_told_some = False
+            self._is_located = False
+        recovery = self._state.recoveries.open.get(self._job)
+        if recovery is None or recovery.resumed is None:
+            return False
+        plan = self._state.plan(self._state.run(recovery.resumed.run).plan)
+        trouble = troubles.find(observed, self._fleet.policy.hangs, early=True)
+        if resuming.has_progressed(recovery, plan, observed):
+            resuming.note_recovered(self._state, self._job)
+        elif trouble and resuming.is_new(trouble, recovery, plan):
+            resuming.note_failed_again(self._state, self._job, trouble)
+        elif observed.is_alive or not observed.is_in_sight:
+            resuming.page_if_overdue(self._state, self._job)
+            return True
+        else:
+            self._close(recovery, observed)
+        return False
+
+    @property
+    def _resumed_unix_s(self) -> float:
+        return self._state.recoveries.open[self._job].resumed_unix_s
 
     async def _decide(
         self, recovery: LadderRecovery, trouble: Trouble, observed: JobObservation, *, armed: bool
@@ -271,39 +330,6 @@ class Climb:
         """Return whether the trouble comes from statuses that were reported before the plan's cutover."""
         return plan.has_cutover and trouble.epoch < plan.epoch_to and trouble.kind != "stopped"
 
-    def _note_success(self) -> None:
-        """End the recovery once a run of the job has committed, whoever started it."""
-        if (recovery := self._state.recoveries.open.get(self._job)) is None:
-            return
-        own = self._state.incident(recovery.incident).runs
-        # A rank that dies on another node meanwhile has its own incident, and may be replaced there.
-        later = [i for i in self._state.incidents.since(recovery.began_unix_s) if i.kind in DEAD_RANKS]
-        for name in reversed([*(run for incident in later for run in incident.runs), *own]):
-            run = self._state.run(name)
-            plan = self._state.plan(run.plan)
-            last = "start" if plan.traits.restarts else "cut"
-            done = next((s for s in run.steps if s.name == last and s.state == "done" and not s.code), None)
-            if done and run.started_unix_s >= recovery.began_unix_s and plan.job == self._job:
-                stalled_s = round(max(0.0, done.ended_unix_s - recovery.trouble.since_unix_s), 2)
-                text = f"{self._job} goes on after {stalled_s:.1f} s: {rung_of(plan)}"
-                records.note(
-                    self._state,
-                    self._job,
-                    "recovered",
-                    text,
-                    rung=rung_of(plan),
-                    run=name,
-                    stalled_s=stalled_s,
-                )
-                self._refused_s = {}
-                self._evicted = set()
-                self._has_told_some = False
-                if name not in own:  # the run closes only its own incident
-                    close_incident(
-                        self._state, recovery.incident, f"{self._job}: {RESUMED}", topics.JOB_RESUMED
-                    )
-                return
-
     def _close(self, recovery: LadderRecovery, observed: JobObservation) -> None:
         """End a recovery that is no longer needed. After a failure, the incident waits for the next run."""
         runs_now = any(r.answers and r.of.state == "running" for r in observed.holders.values())
@@ -312,6 +338,8 @@ class Climb:
         is_new = observed.launch is not None and observed.launch.id not in ("", recovery.trouble.launch)
         if recovery.trouble.kind == "stopped" and stepped and not (any(stepped) or is_new):
             return  # the frozen rank was killed or continued, and the others have yet to notice
+        if not (is_new or observed.is_in_sight):
+            return
         is_open = self._state.incident(recovery.incident).state == "open"
         if recovery.gave_up and is_open and not (runs_now or is_new):
             return
@@ -331,6 +359,7 @@ class Climb:
         return replace(
             first,
             checkpoint_unix_s=max(first.checkpoint_unix_s, saved_unix_s),
+            new_checkpoint_unix_s=observed.launch.new_checkpoint_unix_s if observed.launch else None,
             is_shared=first.is_shared or (trouble.kind == first.kind and trouble.is_shared),
         )
 
@@ -471,16 +500,21 @@ class Climb:
         return any(rung == FENCE for rung, _ in self._state.recoveries.open[self._job].tried)
 
     async def _apply(self, plan: Plan, trouble: Trouble) -> None:
-        journal_rollout(self._fleet)
-        if why := self._state.rollout.why_plan_waits(self._fleet.policy, plan):
-            raise Refused("not-armed", why)
-        gate = Gate(digest=plan.digest, who=POLICY, reason=trouble.text, yes=True)
-        run = await self._runs.apply(plan.id, gate, just_made=True)
+        run = await self._runs.apply_by_policy(
+            plan, trouble.text, self._evidence_now(trouble), just_made=True
+        )
         text = f"run {run.id} tries the rung {rung_of(plan)}: {plan.purpose}"
         records.note(self._state, self._job, "tried", text, rung=rung_of(plan), run=run.id)
         if plan.traits.fences:  # until the fence takes effect, the job looks unchanged
             await self._runs.wait(run.id, _PASSING_S)
             await asyncio.sleep(_PAUSE_S)
+
+    def _evidence_now(self, trouble: Trouble) -> Evidence:
+        """Return the evidence as the latest poll has it: planning may have taken minutes."""
+        observed = self._observer.of(self._job)
+        now = troubles.find(observed, self._fleet.policy.hangs, early=True)
+        evidence = (now or trouble).evidence or Evidence(Ground.EXIT, trouble.text)
+        return replace(evidence, has_progressed=now is None and not observed.is_stalled)
 
     def _note_refusal(self, recovery: LadderRecovery, way: Way | None, error: Refused) -> None:
         """Journal why a way is refused, unless that is known. None stands for the job's end."""
@@ -522,6 +556,10 @@ class Climb:
         if not recovery.exit_status:
             return False
         why = f"{recovery.exit_why}: {recovery.trouble.text}"
+        ruling = rule(Action.END, self._evidence_now(trouble))
+        if not (ruling.acts or self._has_told_some):
+            return False
+        journal_ruling(self._state, self._job, ruling, f"end {recovery.began_unix_s}", recovery.incident)
         try:
             refusals = await end_job(self._ops, self._job, observed, recovery.exit_status, why)
             self._has_told_some = True
@@ -532,6 +570,11 @@ class Climb:
             self._note_refusal(recovery, None, refusals[0])
         await asyncio.sleep(_RETRY_S)
         return True
+
+
+def _is_same_silence(reported: Trouble, now: Trouble) -> bool:
+    """Return whether the job has neither got on nor failed since its silence was reported."""
+    return now.kind == "hang" and now.since_unix_s < reported.since_unix_s + _RETRY_S
 
 
 def _may_pass(refusal: Refused, observed: JobObservation) -> bool:

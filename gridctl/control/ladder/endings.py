@@ -6,7 +6,7 @@ import secrets
 from gridagent.wire import plain
 from gridagent.wire.runner import End
 from gridctl.control.fleet.operations import Operations
-from gridctl.detect.job.troubles import JobObservation
+from gridctl.detect.job.observation import JobObservation
 from gridctl.errors import Refused
 from gridctl.journal.state import POLICY
 from gridctl.model.fleet import ACTIVE_STATES

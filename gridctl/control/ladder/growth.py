@@ -13,6 +13,7 @@ import msgspec
 from gridagent.common.plural import plural
 from gridagent.wire.preemption import Preempt
 from gridagent.wire.rehearsal import is_rehearsal
+from gridagent.wire.rulings import Evidence, Ground
 from gridctl.common.skipping import skip_if_refused
 from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.state import FleetState
@@ -22,14 +23,13 @@ from gridctl.control.maintenance.node_tests import NodeTests
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.planner import Planner
 from gridctl.control.runs.restart_plans import shunned_nodes
-from gridctl.control.runs.rollout import journal_rollout
-from gridctl.detect.job.troubles import JobObservation
+from gridctl.detect.job.observation import JobObservation
 from gridctl.errors import GridctlError, Refused
 from gridctl.journal.state import POLICY
 from gridctl.model.display.units import elapsed
 from gridctl.model.fleet import Job, join_names, spares, state_of
 from gridctl.model.health.node_tests import PASSED, UNKNOWN
-from gridctl.model.plans import GROWN, PROPOSER, Gate, Request
+from gridctl.model.plans import GROWN, PROPOSER, Request
 from gridctl.model.records import Note
 from gridctl.model.recovery.sizes import SizeChange
 from gridctl.model.runbooks import GROW
@@ -270,11 +270,8 @@ class Growth:
         plan = await self._planner.plan_without_incident(request, without=fleet.nodes.keys() - set(nodes))
         if doubts := [blocker for blocker in plan.blockers if blocker.code not in (GROWN, *ACCEPTED)]:
             raise Refused(doubts[0].code, f"{doubts[0].text}; `gridctl grow {job}` shows the plan")
-        journal_rollout(fleet)
-        if why := fleet.state.rollout.why_plan_waits(fleet.policy, plan):
-            raise Refused("not-armed", why)
         reason = f"{join_names({move.target.node for move in plan.moves})} can take ranks"
-        run = await self._runs.apply(plan.id, Gate(digest=plan.digest, who=POLICY, reason=reason, yes=True))
+        run = await self._runs.apply_by_policy(plan, reason, Evidence(Ground.WANTED, reason))
         await self._runs.wait(run.id, _RUN_S)
         await self._observer.refresh(job)
         if (ended := fleet.state.run(run.id)).state != "done":

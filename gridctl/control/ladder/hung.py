@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from gridagent.wire.runner import Stack
 from gridctl.control.fleet.operations import Operations
 from gridctl.detect.job import stacks
-from gridctl.detect.job.troubles import JobObservation
+from gridctl.detect.job.observation import JobObservation
 from gridctl.errors import GridctlError
 from gridctl.journal.state import POLICY
 from gridctl.model.recovery.ladder import Trouble
@@ -51,7 +51,7 @@ async def locate(
     if not (where := stacks.headline(groups)):
         return hang, []
     if hang.kind == "hang":
-        hang = replace(hang, text=f"{where}; {hang.text}")
+        hang = replace(hang, text=f"{where}; {hang.text}", place=stacks.place(groups))
         if hang.rank < 0 and (odd := stacks.odd_rank(groups)):
             hang = replace(hang, rank=odd.rank, node=odd.node)
     return hang, stacks.lines(groups)

@@ -23,7 +23,7 @@ from gridctl.control.maintenance.node_tests import NodeTests
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.scheduler.allocations import Allocations
 from gridctl.detect.job import troubles
-from gridctl.detect.job.troubles import JobObservation
+from gridctl.detect.job.observation import JobObservation
 from gridctl.errors import GridctlError
 from gridctl.journal.state import POLICY
 from gridctl.model.fleet import Node, jobs_on
@@ -147,6 +147,7 @@ class Ladder:
         if launch is None or not launch.id or not launch.answering:
             return
         accounts.note_own_fault(self._fleet, launch)
+        accounts.note_rulings(self._fleet, launch)
         absent = observed.job.absent if observed.job and observed.ranks else []
         states = [runner.of.state for runner in observed.holders.values()]
         is_saving = (job, "cancel") in self._tasks or _may_yet_save(observed, launch)

@@ -9,7 +9,8 @@ from gridctl.control.fleet.freezes import frozen_scopes
 from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.incidents.repairs import awaiting_repair
-from gridctl.detect.job.troubles import JobObservation
+from gridctl.detect.job import repeats
+from gridctl.detect.job.observation import JobObservation
 from gridctl.model.fleet import Job, JobIndex, jobs_on
 from gridctl.model.recovery.launches import Launch, Runner, launches
 from gridctl.model.recovery.rehearsals import without_rehearsals
@@ -64,6 +65,9 @@ class JobObserver:
 
     def _observe(self, job: Job | None, launch: Launch | None, down: set[str]) -> JobObservation:
         fleet = self._fleet
+        name = launch.job if launch else ""
+        recovery = fleet.state.recoveries.open.get(name)
+        is_blind = fleet.home.job and not all(node.reachable for node in fleet.nodes.values())
         return JobObservation(
             job=job,
             launch=launch,
@@ -71,10 +75,13 @@ class JobObserver:
             now_unix_s=time.time(),
             down=down,
             lost_unseen=self._lost_unseen(launch.job, down) if launch else (),
+            beating=fleet.nodes.keys() - fleet.role.lost_nodes() if is_blind else (),
             watched_unix_s=self._began_unix_s,
             gpu_state=self._gpu_state,
             # Where a person confirms the plans, the ranks wait for that person's choice.
             failed_restores=fleet.state.marks.failed_restores if fleet.policy.unattended else {},
+            is_restoring=name in fleet.state.restoring,
+            hang_repeats=repeats.hang_repeats(recovery.trouble, recovery.earlier) if recovery else 0,
         )
 
     def _down(self) -> set[str]:
@@ -155,6 +162,7 @@ class Scenes:
             repairs={incident.id for incident in awaiting_repair(fleet).values()},
             deadlines={job: recovery.deadline_unix_s for job, recovery in state.recoveries.open.items()},
             recovering=self._recovering(),
+            reported={job for job, recovery in state.recoveries.open.items() if recovery.is_only_reported},
         )
 
     def _recovering(self) -> set[str]:
@@ -165,7 +173,7 @@ class Scenes:
         return {
             job
             for job, recovery in fleet.state.recoveries.open.items()
-            if not (recovery.gave_up or recovery.deadline_unix_s)
+            if not (recovery.gave_up or recovery.deadline_unix_s or recovery.is_only_reported)
             if not fleet.state.rollout.why_not_armed(fleet.policy, job, {recovery.trouble.node} - {""})
         }
 

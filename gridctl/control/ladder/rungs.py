@@ -14,7 +14,7 @@ from gridctl.control.fleet.operations import Operations
 from gridctl.control.fleet.polling.poller import Poll
 from gridctl.control.ladder.observer import JobObserver
 from gridctl.control.runs.manager import RunManager
-from gridctl.detect.job.troubles import JobObservation
+from gridctl.detect.job.observation import JobObservation
 from gridctl.errors import Refused
 from gridctl.journal.rollout import by_standbys
 from gridctl.journal.state import POLICY

@@ -10,7 +10,7 @@ from gridctl.control.fleet.operations import Operations
 from gridctl.control.ladder.blame import gpus_by_node, has_room_without
 from gridctl.control.ladder.endings import end_job
 from gridctl.control.maintenance.node_tests import NodeTests
-from gridctl.detect.job.troubles import JobObservation
+from gridctl.detect.job.observation import JobObservation
 from gridctl.journal.state import POLICY
 from gridctl.model.health.node_tests import FAILED, SLOW
 from gridctl.runbook.engine.calls import to_node

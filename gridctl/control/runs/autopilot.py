@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable
 from msgspec.structs import replace
 
 from gridagent.wire.rehearsal import is_rehearsal
+from gridagent.wire.rulings import Evidence, Ground
 from gridctl.common.skipping import skip_if_refused
 from gridctl.control.fleet.freezes import frozen_scopes
 from gridctl.control.fleet.known import KnownFleet
@@ -82,8 +83,8 @@ class Autopilot:
                 unarmed = fleet.state.rollout.why_plan_waits(fleet.policy, plan)
                 if choice.automatic and not (operator_reasons or unarmed):
                     reason = decision.why[0] if decision.why else decision.kind
-                    gate = Gate(digest=plan.digest, who=POLICY, reason=reason, yes=True)
-                    run = await self._runs.apply(plan.id, gate)
+                    ground = Ground.EXIT if plan.standing else Ground.HARDWARE
+                    run = await self._apply(plan, Evidence(ground, reason))
                 elif fleet.policy.auto and unarmed:
                     self._leave_to_operator(plan, [unarmed, *operator_reasons])
                 elif fleet.policy.auto:
@@ -100,7 +101,7 @@ class Autopilot:
         return self._unplanned.get(incident) in PASSING
 
     async def apply_if_armed(
-        self, plan: Plan, reason: str, objections: list[str], prepare: Callable[[], Awaitable[None]]
+        self, plan: Plan, evidence: Evidence, objections: list[str], prepare: Callable[[], Awaitable[None]]
     ) -> None:
         """Apply a swap that no fault calls for, within the same caps and rollout. Raises `GridctlError`.
 
@@ -110,9 +111,12 @@ class Autopilot:
             await prepare()
             async with self._applying:
                 if self._may_apply(plan, objections):
-                    await self._runs.apply(
-                        plan.id, Gate(digest=plan.digest, who=POLICY, reason=reason, yes=True)
-                    )
+                    await self._apply(plan, evidence)
+
+    async def _apply(self, plan: Plan, evidence: Evidence) -> Run:
+        """A live swap stops no rank, and so needs no ruling."""
+        stops = plan.traits.restarts or plan.standing
+        return await self._runs.apply_by_policy(plan, evidence.text, evidence if stops else None)
 
     def _reasons_against_auto(self, plan: Plan, steps_lost_max: int = 0) -> list[str]:
         return reasons_against_auto(plan, steps_lost_max, may_restart=self._fleet.policy.unattended)
@@ -151,7 +155,7 @@ class Autopilot:
             or state.rollout.why_plan_waits(self._fleet.policy, plan)
         ):
             reason = f"run {name} could not move the ranks live"
-            await self._runs.apply(plan.id, Gate(digest=plan.digest, who=POLICY, reason=reason, yes=True))
+            await self._apply(plan, Evidence(Ground.HARDWARE, reason))
 
     def _may_apply(self, plan: Plan, objections: list[str]) -> bool:
         """Journal the reason if not."""
@@ -199,8 +203,9 @@ class Autopilot:
                 if plan.has_cutover and not by_standbys(plan):
                     return None
                 reason = f"a standby takes over: {decision.why[0]}"
-                gate = Gate(digest=plan.digest, who=POLICY, reason=reason, yes=True)
-                await self._runs.apply(plan.id, gate, just_made=plan.has_cutover and not plan.assume_dead)
+                await self._runs.apply_by_policy(
+                    plan, reason, just_made=plan.has_cutover and not plan.assume_dead
+                )
             except Refused as error:
                 self._journal_refusal(incident, decision, error)
                 return False

@@ -9,18 +9,19 @@ import msgspec
 from msgspec.structs import replace
 
 from gridagent.wire.protection import SPIKE_STEPS
+from gridagent.wire.rulings import Action, Evidence, rule
 from gridctl.common.skipping import skip_if_refused
 from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.plan_inputs import new_id
-from gridctl.control.runs.rollout import journal_rollout
+from gridctl.control.runs.rulings import journal_ruling
 from gridctl.detect.job import divergence as detection
 from gridctl.errors import Refused
-from gridctl.journal.state import POLICY, close_incident, open_incident
+from gridctl.journal.state import close_incident, open_incident
 from gridctl.model.fleet import Job, JobIndex
-from gridctl.model.plans import PROPOSER, Gate, Plan
+from gridctl.model.plans import PROPOSER, Plan
 from gridctl.model.records import Note
 from gridctl.model.recovery.divergence import SKIPS_STEPS, Case, Divergence, DivergenceEvent, steps_text
 from gridctl.model.recovery.fixes import Fix
@@ -142,9 +143,12 @@ class DivergedJobs:
         if not _is_past(job, case):
             return
         if not detection.is_usual(job, last.limit):
-            if case.has_gone_back and not any(rank.protection.bad_loss for rank in job.ranks):
-                # New processes have taken the high loss for their usual one.
+            if any(rank.protection.bad_loss for rank in job.ranks):
+                return
+            if case.has_gone_back:  # new processes have taken the high loss for their usual one
                 self._begin(job, replace(last, since_unix_s=time.time(), skips=job.skips), case)
+            elif case.reported:
+                self._end(job, f"the loss of {job.name} has stayed at its higher level")
             return
         if not case.has_gone_back:
             self._end(job, f"the loss of {job.name} is as usual again")
@@ -207,6 +211,12 @@ class DivergedJobs:
         """Raises `Refused` if it is to be tried again."""
         fleet = self._fleet
         fleet.checks.may_start(job.name)
+        evidence = divergence.evidence_of(case, job, fleet.policy)
+        if not (ruling := rule(Action.ROLL_BACK, evidence)).acts:
+            if not case.reported:
+                journal_ruling(self._state, job.name, ruling, str(case.found_unix_s), case.incident)
+                self._note(job, "reported", f"{job.name} trains on, since {ruling.why_not}")
+            return
         fix = divergence.fix_of(case, job, can_restart=job.name in launches(fleet.nodes.values()))
         rollbacks = self._state.divergences.rollbacks_in_a_day(job.name, time.time())
         if why := divergence.why_not_automatic(case, fix, fleet.policy, job.name, rollbacks):
@@ -217,7 +227,7 @@ class DivergedJobs:
             if way.action in failures:
                 continue
             try:
-                await self._apply(way, case)
+                await self._apply(way, case, evidence)
             except Refused as error:
                 if error.code in PASSING and time.time() - case.found_unix_s < _PASSING_S:
                     raise
@@ -235,13 +245,11 @@ class DivergedJobs:
             if run.started_unix_s > case.found_unix_s
         }
 
-    async def _apply(self, fix: Fix, case: Case) -> None:
+    async def _apply(self, fix: Fix, case: Case, evidence: Evidence) -> None:
         plan = await self._runs.plan(replace(fix, incident=case.incident).request(PROPOSER))
-        journal_rollout(self._fleet)
-        if why := self._state.rollout.why_plan_waits(self._fleet.policy, plan) or _objection(plan):
+        if why := _objection(plan):
             raise Refused("not-armed", why)
-        gate = Gate(digest=plan.digest, who=POLICY, reason=case.found[-1].text, yes=True)
-        run = await self._runs.apply(plan.id, gate, just_made=True)
+        run = await self._runs.apply_by_policy(plan, evidence.text, evidence, just_made=True)
         await self._runs.wait(run.id, _RUN_S_MAX)
 
 

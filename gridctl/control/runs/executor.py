@@ -17,7 +17,7 @@ from gridctl.control.fleet.polling.step_cache import LONG_STEPS_MAX
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.evidence import collect
 from gridctl.control.runs import admission, snapshot_keys
-from gridctl.detect.job.troubles import SILENT_S
+from gridctl.detect.job.lost_nodes import SILENT_S
 from gridctl.errors import Refused
 from gridctl.model.fleet import JobIndex
 from gridctl.model.health.evidence import EvidenceRequest

@@ -25,7 +25,7 @@ from gridctl.journal.proofs import Suspicion
 from gridctl.journal.state import POLICY
 from gridctl.model.fleet import Job, Rank, spares
 from gridctl.model.health.findings import Finding
-from gridctl.model.plans import PROPOSER, Call, Gate, Plan, Request
+from gridctl.model.plans import PROPOSER, Call, Plan, Request
 from gridctl.model.records import Note
 from gridctl.model.recovery.proofs import SILENT_CORRUPTION, Proved, RankProof
 from gridctl.model.runbooks import PROVE
@@ -177,8 +177,7 @@ class Prover:
                 raise Refused("busy", "its spares are needed")
             if is_routine:
                 check_delay(plan, self._fleet.policy)
-            gate = Gate(digest=plan.digest, who=POLICY, reason=reason, yes=True)
-            name = (await self._runs.apply(plan.id, gate, just_made=True, next_spare=False)).id
+            name = (await self._runs.apply_by_policy(plan, reason, just_made=True, next_spare=False)).id
         await self._runs.wait(name, _RUN_S_MAX)
         if (run := self._fleet.state.run(name)).state != "done":
             raise Refused("step-failed", f"run {name} is {run.state}: {run.text}")

@@ -26,10 +26,10 @@ from gridctl.control.runs.plan_inputs import describe, new_id
 from gridctl.control.runs.planner import Planner
 from gridctl.control.runs.wanted import budget_for, tenant_of, wanted_for
 from gridctl.errors import GridctlError, Refused
-from gridctl.journal.state import POLICY, close_incident
+from gridctl.journal.state import close_incident
 from gridctl.model.fleet import ACTIVE_STATES, Job, JobIndex, Node, Spare, jobs
 from gridctl.model.maintenance import TICKETS
-from gridctl.model.plans import Gate, Request
+from gridctl.model.plans import Request
 from gridctl.model.records import IncidentRecord, Note
 from gridctl.model.recovery.proofs import Proved
 from gridctl.model.recovery.protection import (
@@ -283,9 +283,8 @@ class Protector:
             raise Refused("stale-plan", "what is wanted has changed meanwhile")
         effort.failed_runs += 1
         reason = f"{what} {protection.describe(effort.wanted)}"
-        gate = Gate(digest=plan.digest, who=POLICY, reason=reason, yes=True)
         try:
-            run = (await self._runs.apply(plan.id, gate, just_made=True, next_spare=False)).id
+            run = (await self._runs.apply_by_policy(plan, reason, just_made=True, next_spare=False)).id
         except Refused:
             effort.failed_runs -= 1
             raise

@@ -7,18 +7,18 @@ from collections.abc import Iterator
 import msgspec
 
 from gridagent.wire.proof import DIFFERS, IDENTICAL, NOISE
+from gridagent.wire.rulings import Evidence, Ground
 from gridctl.common.skipping import skip_if_refused
 from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.runs.manager import RunManager
-from gridctl.control.runs.rollout import journal_rollout
 from gridctl.detect.job.findings import STEPS_DIFFER, steps_differ_finding
 from gridctl.errors import Refused
 from gridctl.journal.repeats import NOTHING_COMPARED, OF_OTHER_SIZE, is_compared_later
-from gridctl.journal.state import POLICY, close_incident
+from gridctl.journal.state import close_incident
 from gridctl.model.fleet import Job
-from gridctl.model.plans import PROPOSER, Gate, Plan, Request
+from gridctl.model.plans import PROPOSER, Plan, Request
 from gridctl.model.records import Note
 from gridctl.model.recovery.launches import launches
 from gridctl.model.refusals import PASSING
@@ -177,12 +177,10 @@ class RepeatedSteps:
             runbook=runbook, job=job.name, incident=incident.id, who=PROPOSER, before_step=run.repeats_step
         )
         plan = await self._runs.plan(request)
-        journal_rollout(self._fleet)
-        objections = [blocker.text for blocker in plan.blockers]
-        if why := self._state.rollout.why_plan_waits(self._fleet.policy, plan) or "; ".join(objections):
-            raise Refused("not-armed", why)
-        gate = Gate(digest=plan.digest, who=POLICY, reason=run.repeats_text, yes=True)
-        started = await self._runs.apply(plan.id, gate, just_made=True)
+        if plan.blockers:
+            raise Refused("not-armed", "; ".join(blocker.text for blocker in plan.blockers))
+        evidence = Evidence(Ground.BAD_STATE, run.repeats_text)
+        started = await self._runs.apply_by_policy(plan, evidence.text, evidence, just_made=True)
         self._write(run, "answered", f"run {started.id} takes the next rung: {plan.purpose}", incident.id)
 
     def _write(self, run: Run, event: str, text: str, incident: str = "") -> None:

@@ -18,10 +18,10 @@ from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.planner import Planner
 from gridctl.detect.job.replicas import Absence, absences, outcome, why_not_dead
 from gridctl.errors import Refused
-from gridctl.journal.state import POLICY, close_incident, open_incident
+from gridctl.journal.state import close_incident, open_incident
 from gridctl.model.fleet import spares
 from gridctl.model.health.findings import Finding
-from gridctl.model.plans import PROPOSER, Gate, Plan, Request
+from gridctl.model.plans import PROPOSER, Plan, Request
 from gridctl.model.records import FindingRecord, Note
 from gridctl.model.recovery.quorum import LEFT_OUT, QUORUM_LOST
 from gridctl.model.runs import Incident
@@ -117,8 +117,7 @@ class ReplicaKeeper:
             if why := [b.text for b in plan.blockers if b.code not in (QUORUM_STEPS, *ACCEPTED)]:
                 raise Refused("not-confirmed", f"its plan needs an operator: {'; '.join(why)}")
             wait_s = RETRY_S
-            gate = Gate(digest=plan.digest, who=POLICY, reason=absence.title, yes=True)
-            await self._runs.apply(plan.id, gate, next_spare=False)
+            await self._runs.apply_by_policy(plan, absence.title, next_spare=False)
         except Refused as error:
             self._obstacles[incident.id] = error.text
             key, text = [LEFT_OUT, incident.id, error.code], f"not replaced yet: {error.text}"

@@ -7,12 +7,14 @@ from msgspec.structs import replace
 
 from gridagent.wire import LaunchSpec, Protection
 from gridagent.wire.levels import lowest
+from gridagent.wire.rulings import PASSING_GROUNDS, Evidence
 from gridctl.control.fleet.polling.inventory import awaits_test
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.runs.loans import check_lent
 from gridctl.control.runs.plan_inputs import Builder, Inputs, new_id, snapshot_copies
 from gridctl.errors import Refused
+from gridctl.journal.recoveries import LadderRecovery
 from gridctl.model.display.live import Saved
 from gridctl.model.fleet import Job, JobIndex, join_names
 from gridctl.model.plans import PROPOSER, Plan, Request
@@ -83,9 +85,26 @@ async def plan_restart(inputs: Inputs, request: Request) -> Plan:
         stalled=stalled,
         counts=counts,
         lowering=lowering,
+        evidence=_passing_evidence(recovery, launch, job) if request.who == PROPOSER else None,
     )
     plan = restart.plan(spec, fleet.policy, (new_id("p"), incident), now_unix_s)
     return gates.with_digest(adapt_to_drain(plan, fleet.state.incidents.get(incident)))
+
+
+def _passing_evidence(recovery: LadderRecovery | None, launch: Launch, job: Job | None) -> Evidence | None:
+    """Return the evidence of the job's trouble if that may still pass, since all its ranks live."""
+    evidence = recovery.trouble.evidence if recovery else None
+    has_exit = any(
+        r.node.reachable and (r.of.gone or r.of.state != "running") for r in launch.holders.values()
+    )
+    if (
+        evidence is None
+        or evidence.ground not in PASSING_GROUNDS
+        or has_exit
+        or (job and job.state == "standing")
+    ):
+        return None
+    return replace(evidence, wait=None)
 
 
 async def _loadable(

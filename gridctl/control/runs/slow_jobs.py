@@ -4,12 +4,14 @@ import asyncio
 import time
 from dataclasses import dataclass, field
 
+from gridagent.wire.rulings import Action, Evidence, Ground, rule
 from gridctl.common.skipping import skip_if_refused
 from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.runs.autopilot import Autopilot
 from gridctl.control.runs.manager import RunManager
+from gridctl.control.runs.rulings import journal_ruling
 from gridctl.detect.job.findings import (
     STRAGGLER,
     STRAGGLER_CLEARED,
@@ -24,6 +26,7 @@ from gridctl.model.fleet import Job
 from gridctl.model.health.findings import Finding
 from gridctl.model.plans import PROPOSER, Gate, Plan, Request
 from gridctl.model.records import Note
+from gridctl.model.recovery.launches import launches
 from gridctl.model.runs import ENDS, Incident
 from gridctl.rules.tables import builtin
 from gridctl.runbook.engine.gates import reasons_against_auto
@@ -152,7 +155,16 @@ class SlowJobs:
             except Refused as error:
                 note(f"{slow.node} is not swapped: {error.text}", "slow", incident.id, error.code)
                 return
-            await self._autopilot.apply_if_armed(plan, slow.text, [], before_start)
+            launch = launches(self._fleet.nodes.values()).get(job)
+            saves = any(step.name == "save" for step in plan.steps) or bool(
+                launch and launch.saves_when_asked
+            )
+            evidence = Evidence(Ground.SLOWNESS, slow.text, is_allowed=saves or not plan.traits.restarts)
+            if not (ruling := rule(Action.RESTART, evidence)).acts:
+                journal_ruling(self._state, job, ruling, "slow", incident.id)
+                note(f"{slow.node} is not swapped: {ruling.why_not}", "slow", incident.id, "left")
+                return
+            await self._autopilot.apply_if_armed(plan, evidence, [], before_start)
             if not await self._has_moved(plan, pace):
                 return
             if (share := pace.share_of(slow.rank)) < slow.share / 2:

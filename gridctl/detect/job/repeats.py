@@ -26,9 +26,9 @@ def script_failure(trouble: Trouble, earlier: Sequence[Trouble]) -> tuple[str, T
     """Return why trying again will not help, and the first such failure. `earlier`: oldest first."""
     if trouble.kind == "device":
         return _follows_script(trouble, earlier)
-    if trouble.kind in _OUTSIDE:
+    if not _may_be_scripts(trouble):
         return None
-    own = [found for found in earlier if found.kind not in _OUTSIDE and _counts_for(trouble, found)]
+    own = [found for found in earlier if _may_be_scripts(found) and _counts_for(trouble, found)]
     if trouble.kind == "out_of_memory" and not _has_passed(trouble, own[-1] if own else None):
         return "it is out of memory", trouble
     if (
@@ -40,12 +40,24 @@ def script_failure(trouble: Trouble, earlier: Sequence[Trouble]) -> tuple[str, T
         return "the same exception came twice", own[-1]
     last = [*own, trouble][-_FAILURES_WITHOUT_PROGRESS:]
     # An attempt's last checkpoint may be noticed only after its failure.
-    saved_unix_s = max(found.checkpoint_unix_s for found in last)
-    known = [replace(found, checkpoint_unix_s=saved_unix_s) for found in last[1:]]
+    saved = {
+        "checkpoint_unix_s": max(found.checkpoint_unix_s for found in last),
+        "new_checkpoint_unix_s": trouble.new_checkpoint_unix_s,
+    }
+    known = [replace(found, **saved) for found in last[1:]]
     has_progressed = any(map(Trouble.has_progressed, known, last))
     if len(last) == _FAILURES_WITHOUT_PROGRESS and not has_progressed:
         return f"it failed {len(last)} times without progress", last[0]
     return None
+
+
+def _may_be_scripts(trouble: Trouble) -> bool:
+    return trouble.kind not in _OUTSIDE and not trouble.is_suspicion
+
+
+def hang_repeats(hang: Trouble, earlier: Sequence[Trouble]) -> int:
+    """Return how often the job was restarted from the same stacks before."""
+    return sum(one.kind == "hang" and one.place == hang.place for one in earlier)
 
 
 def _counts_for(trouble: Trouble, before: Trouble) -> bool:

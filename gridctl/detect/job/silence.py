@@ -1,14 +1,17 @@
-"""Decide whether a job whose ranks all run makes no progress, and when that counts as a hang. Pure.
+"""Find a job whose ranks all run and make no progress, and gather the evidence for `rulings.rule`. Pure.
 
-A hang is *located* early: its stacks are taken, and an incident opens. The job is restarted only later,
-since a stalled file server or object store looks the same, and mostly comes back.
+A silence is reported early: its stacks are taken, and an incident opens. It is only a suspicion, since an
+upload, an outside evaluation and a stalled file server look the same.
 """
 
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 from msgspec.structs import replace
 
+from gridagent.wire.rulings import Action, Evidence, Ground, Wait, rule
+from gridctl.model.display import units
 from gridctl.model.fleet import Rank, join_names
 from gridctl.model.policy import Hangs
 from gridctl.model.recovery.ladder import Trouble
@@ -16,10 +19,18 @@ from gridctl.model.recovery.launches import Runner
 
 #: For a job whose rhythm is not known. A known one makes the limit longer only if its steps or pauses ask so.
 _IDLE_S = 300.0
-_LOCATE_S_MIN, _RESTART_S_MIN = 20.0, 90.0
-_LOCATE_STEPS, _STEPS_KNOWN = 8, 10
-#: A job that has paused before hangs only after a pause this many times as long.
+_REPORT_S_MIN = 20.0
+_REPORT_STEPS, _STEPS_KNOWN = 8, 10
+#: A job that has paused before is silent only after a pause this many times as long.
 _PAUSE_FACTOR = 3.0
+
+
+def countdown(hang: Trouble, now_unix_s: float, *, is_armed: bool) -> str:
+    """Say what becomes of a silent job if nobody acts."""
+    if not (is_armed and hang.due_unix_s):
+        return "it may go on by itself, and is not restarted unasked"
+    left = units.elapsed(max(0.0, hang.due_unix_s - now_unix_s))
+    return f"unless it goes on by itself, it is restarted in {left}"
 
 
 class Silence(msgspec.Struct, frozen=True, kw_only=True):
@@ -31,9 +42,15 @@ class Silence(msgspec.Struct, frozen=True, kw_only=True):
     now_unix_s: float
     gpu_state: Callable[[Runner], str]
     is_finishing: bool  #: a rank has exited well, so the others' last work has no rhythm
+    world_size: int = 0
+    repeats: int = 0  #: as in `Wait`
+    can_restart: bool = True
 
     def hang(self, hangs: Hangs, *, early: bool) -> Trouble | None:
-        """Any sign of life of any rank keeps the job alive: one evaluates or saves while the others wait."""
+        """Return the hang once its restart is due; with `early`, as soon as it is to be reported.
+
+        Any sign of life of any rank keeps the job alive: one evaluates or saves while the others wait.
+        """
         runners = self.runners.values()
         if not self._can_judge():
             return None
@@ -41,17 +58,26 @@ class Silence(msgspec.Struct, frozen=True, kw_only=True):
         since_unix_s = max(self.stepped_unix_s, *marks)
         # By the oldest report, so that a controller that lags does not take that for the job's silence.
         quiet_s = min(runner.node.seen_unix_s for runner in runners) - since_unix_s
-        locate_s, restart_s = self._limits_s(hangs)
-        if quiet_s <= (limit_s := locate_s if early else restart_s):
-            return None
+        report_s = self._report_s(hangs)
+        if self._is_deadlock() and quiet_s > min(report_s, _REPORT_S_MIN):
+            text = f"all ranks wait in collectives that do not match: {self._awaited_text()}"
+            return Trouble(
+                kind="hang", text=text, since_unix_s=since_unix_s, evidence=Evidence(Ground.DEADLOCK, text)
+            )
         # A rank that waits for NCCL keeps a CPU and its GPU busy.
         awake = [r for r in runners if not (r.of.activity.in_collective and r.gpus)]
-        if any(self.gpu_state(runner) == "working" for runner in awake):
+        if quiet_s <= report_s or any(self.gpu_state(runner) == "working" for runner in awake):
             return None
-        busy = [r for r in awake if self.gpu_state(r) or self._idle_s(r) < limit_s]
+        busy = [r for r in awake if self.gpu_state(r) or self._idle_s(r) < report_s]
         if busy and quiet_s <= hangs.busy_s:
             return None
-        return replace(self._describe(busy, since_unix_s, quiet_s), due_unix_s=since_unix_s + restart_s)
+        hang = self._describe(busy, since_unix_s, quiet_s)
+        evidence = Evidence(Ground.SILENCE, hang.text, wait=self._wait(hangs, quiet_s, report_s))
+        ruling = rule(Action.RESTART, evidence)
+        if not (early or ruling.acts):
+            return None
+        due_unix_s = 0.0 if ruling.due_in_s is None else self.now_unix_s + ruling.due_in_s
+        return replace(hang, evidence=evidence, due_unix_s=due_unix_s)
 
     def _idle_s(self, runner: Runner) -> float:
         return self.now_unix_s - runner.local(runner.of.activity.busy_unix_s)
@@ -65,23 +91,53 @@ class Silence(msgspec.Struct, frozen=True, kw_only=True):
             and any(not activity.stopped_unix_s for activity in seen)
         )
 
-    def _limits_s(self, hangs: Hangs) -> tuple[float, float]:
-        """Return after how long an idle job's hang is located, and after how long it is restarted."""
-        statuses = [runner.of for runner in self.runners.values()]
-        paused_s = _PAUSE_FACTOR * min(status.activity.longest_quiet_s for status in statuses)
+    @property
+    def _paused_s(self) -> float:
+        return _PAUSE_FACTOR * min(runner.of.activity.longest_quiet_s for runner in self.runners.values())
+
+    def _given_s(self, hangs: Hangs) -> float:
+        """Return the timeout that the job's command line gives, or else the site's; 0 without either."""
+        of_site_s = hangs.idle_s and max(hangs.idle_s, self._paused_s)
+        return max(runner.of.hang_s for runner in self.runners.values()) or of_site_s or 0.0
+
+    def _report_s(self, hangs: Hangs) -> float:
+        """Return after how long an idle job's silence is reported."""
         steps_s = (rank.step_s_median for rank in self.ranks if rank.step >= _STEPS_KNOWN)
-        rhythm_s = max((*steps_s, *(status.activity.rhythm_s for status in statuses)))
+        rhythm_s = max((*steps_s, *(runner.of.activity.rhythm_s for runner in self.runners.values())))
         has_rhythm = rhythm_s and not self.is_finishing
-        locate_s = max(_LOCATE_S_MIN if has_rhythm else _IDLE_S, _LOCATE_STEPS * rhythm_s, paused_s)
-        learned_s = max(locate_s, min(_IDLE_S, max(_RESTART_S_MIN, _PAUSE_FACTOR * locate_s)))
-        of_site_s = hangs.idle_s and max(hangs.idle_s, paused_s)
-        restart_s = max(status.hang_s for status in statuses) or of_site_s or learned_s
-        return min(locate_s, restart_s), restart_s
+        learned_s = max(_REPORT_S_MIN if has_rhythm else _IDLE_S, _REPORT_STEPS * rhythm_s, self._paused_s)
+        return min(learned_s, self._given_s(hangs) or learned_s)
+
+    def _wait(self, hangs: Hangs, quiet_s: float, report_s: float) -> Wait:
+        seen = [runner.of.activity for runner in self.runners.values()]
+        return Wait(
+            seen_s=round(min([quiet_s, *(one.quiet_s for one in seen if one.quiet_s is not None)]), 1),
+            given_s=self._given_s(hangs),
+            collective_timeout_s=max(one.timeout_s for one in seen),
+            in_collective=any(one.in_collective for one in seen),
+            least_s=report_s,
+            repeats=self.repeats,
+            is_finishing=self.is_finishing,
+            can_restart=self.can_restart,
+        )
+
+    def _is_deadlock(self) -> bool:
+        """Return whether all ranks wait in collectives, and none of those has all its members."""
+        awaited = [runner.of.activity.awaited for runner in self.runners.values()]
+        if len(awaited) < self.world_size or not all(awaited):
+            return False
+        callers = Counter(one for of_rank in awaited for one in set(of_rank))
+        return all(count < one.size for one, count in callers.items())
+
+    def _awaited_text(self) -> str:
+        ranks: dict[str, list[str]] = {}
+        for rank, runner in sorted(self.runners.items()):
+            first = runner.of.activity.awaited[0]
+            ranks.setdefault(f"{first.name} of group {first.group}", []).append(str(rank))
+        return "; ".join(f"rank {join_names(some)} in {what}" for what, some in ranks.items())
 
     def _describe(self, busy: list[Runner], since_unix_s: float, quiet_s: float) -> Trouble:
-        """Blame a rank if it alone is behind in the collectives."""
-        counts = {rank: runner.of.activity.collectives for rank, runner in self.runners.items()}
-        behind = [rank for rank, count in counts.items() if 0 <= count < max(counts.values())]
+        behind = self._waited_for()
         text = f"no rank has made progress for {quiet_s:.0f} s"
         busy_ranks = join_names(str(runner.of.rank) for runner in busy)
         text += f", though rank {busy_ranks} is busy" if busy else ", and none computes"
@@ -91,3 +147,17 @@ class Silence(msgspec.Struct, frozen=True, kw_only=True):
         if len(behind) != 1:
             return hang
         return replace(hang, node=self.runners[behind[0]].node.name, rank=behind[0])
+
+    def _waited_for(self) -> list[int]:
+        """Return the ranks that have not entered the others' collective.
+
+        Each process counts from its own start. So counts are compared only if no rank was replaced live.
+        """
+        seen = {rank: runner.of.activity for rank, runner in self.runners.items()}
+        outside = [rank for rank, one in seen.items() if not one.in_collective]
+        if 0 < len(outside) < len(seen):
+            return [rank for rank in outside if seen[rank].collectives >= 0]
+        if any(rank.epoch for rank in self.ranks):
+            return []
+        most = max(one.collectives for one in seen.values())
+        return [rank for rank, one in seen.items() if 0 <= one.collectives < most]

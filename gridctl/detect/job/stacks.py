@@ -1,6 +1,7 @@
 """Group the stacks of a hung job's processes, the odd ones first. Pure."""
 
 import re
+import zlib
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 
@@ -84,6 +85,18 @@ def headline(groups: Sequence[Group]) -> str:
     group = next(workers, first) if is_fetching else first
     own = next((frame for frame in group.frames if not _OF_LIBRARY.search(frame)), "")
     return _sentence(group, [own or group.frames[0]] if group.frames else [])
+
+
+def place(groups: Sequence[Group]) -> str:
+    """Return what is equal for two hangs at the same lines of the script, whichever ranks are there."""
+    own = {
+        frame
+        for group in groups
+        if group.are_ranks
+        for frame in group.frames
+        if not _OF_LIBRARY.search(frame)
+    }
+    return f"{zlib.crc32(ascii(sorted(own)).encode()):08x}"
 
 
 def lines(groups: Sequence[Group]) -> list[str]:

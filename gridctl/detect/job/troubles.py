@@ -1,91 +1,33 @@
-"""Find out why a job makes no progress, from what its runners and sessions report. Pure.
-
-A node's silence alone is no trouble. It is once the job has stalled, or the other ranks miss the node too.
-"""
+"""Find out why a job makes no progress, from what its runners and sessions report. Pure."""
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-import msgspec
 from msgspec.structs import replace
 
 from gridagent.wire import RankExit
-from gridagent.wire.runner import FENCE_S, Failure
+from gridagent.wire.rulings import Evidence, Ground
+from gridagent.wire.runner import Failure
 from gridctl.detect.job.death_report import describe
+from gridctl.detect.job.lost_nodes import MISSED_S, SILENT_S, lost, lost_without_trace
+from gridctl.detect.job.observation import JobObservation
 from gridctl.detect.job.silence import Silence
-from gridctl.model.fleet import ACTIVE_STATES, GIVEN_UP, Job, Node, Rank, join_names
+from gridctl.model.fleet import ACTIVE_STATES, GIVEN_UP, Rank, join_names
 from gridctl.model.policy import Hangs
 from gridctl.model.recovery.ladder import NOT_RESTORED, Trouble, Way
-from gridctl.model.recovery.launches import Launch, Runner
+from gridctl.model.recovery.launches import Runner
 
 if TYPE_CHECKING:
     from gridctl.diagnose.job.live import Cause
 
-#: A stalled job waits this long for a silent node, whose agent may be restarting.
-SILENT_S = 6.0
-#: By now a node that its peers miss has suspended its ranks, so waiting for a link gains little.
-MISSED_S = FENCE_S + 5.0
 #: A profiler or `kill -STOP; kill -CONT` is done by then.
 STOPPED_S = 8.0
 #: A rank that has only lost a peer waits this long for the peer's own report; so does a pod that is ended.
 SETTLE_S = 3.0
 #: Any other rank's failure causes these too.
 _CONSEQUENCES = ("connection", "network")
-
-
-class JobObservation(msgspec.Struct, frozen=True, kw_only=True):
-    """One job at one moment. `job` is None while it has no rank, and `launch` if it has no runners."""
-
-    job: Job | None
-    launch: Launch | None
-    nodes: Mapping[str, Node]
-    now_unix_s: float
-    down: Collection[str] = ()  #: nodes that a scheduler, launchers or other nodes' probes have found dead
-    #: Nodes of the job's own fleet that were lost before this controller could ask them.
-    lost_unseen: Collection[str] = ()
-    watched_unix_s: float = 0.0  #: since when this controller has been asking
-    #: Of a runner's GPUs: "working", "used" (a kernel runs, or spins), or "" (idle or unknown).
-    gpu_state: Callable[[Runner], str] = lambda _: ""
-    failed_restores: Mapping[str, str] = {}  #: by session: why no checkpoint could be loaded
-
-    @property
-    def ranks(self) -> list[Rank]:
-        """The ranks that have a session."""
-        return [rank for rank in (self.job.ranks if self.job else ()) if not rank.protection.sessionless]
-
-    @property
-    def stepped_unix_s(self) -> float:
-        """When a rank last finished a step, on the controller's clock; 0 without ranks."""
-        return max((rank.t_step_unix_s - self.nodes[rank.node].skew_s for rank in self.ranks), default=0.0)
-
-    @property
-    def holders(self) -> dict[int, Runner]:
-        """The runners of the ranks, but for those whose rank lives on elsewhere or was dropped."""
-        if self.launch is None:
-            return {}
-        absent = self.job.absent if self.job and self.ranks else ()
-        live = {rank.rank: rank.session for rank in self.ranks if rank.state in ("training", "standing")}
-        return {
-            rank: runner
-            for rank, runner in self.launch.holders.items()
-            if rank not in absent
-            if rank not in live or (runner.answers and runner.of.state != "failed")
-        }
-
-    @property
-    def is_alive(self) -> bool:
-        """Whether a process is known to train, or to wait for the job to go on."""
-        states = {runner.of.state for runner in self.holders.values() if runner.answers}
-        return bool(states & {"running", "failed", "stopped"}) or any(
-            rank.state in ACTIVE_STATES for rank in self.ranks
-        )
-
-    @property
-    def is_stalled(self) -> bool:
-        """Whether some rank is known not to train."""
-        states = {runner.of.state for runner in self.holders.values() if runner.answers}
-        return bool(states & {"failed", "stopped"}) or any(rank.state == "standing" for rank in self.ranks)
+_GROUNDS = {"stopped": Ground.STOPPED, "device": Ground.HARDWARE}
 
 
 def find(observed: JobObservation, hangs: Hangs, *, early: bool = False) -> Trouble | None:
@@ -97,8 +39,8 @@ def find(observed: JobObservation, hangs: Hangs, *, early: bool = False) -> Trou
     if (launch and not launch.id) or (job and job.quorum) or is_ending(observed):
         return None
     causes = (
-        _lost(observed),
-        _lost_without_trace(observed),
+        lost(observed),
+        lost_without_trace(observed),
         _failed(observed),
         _stopped(observed),
         _consequences(observed),
@@ -107,6 +49,8 @@ def find(observed: JobObservation, hangs: Hangs, *, early: bool = False) -> Trou
     )
     if (found := next((trouble for cause in causes for trouble in cause), None)) is None:
         return None
+    if found.evidence is None:
+        found = replace(found, evidence=Evidence(_GROUNDS.get(found.kind, Ground.EXIT), found.text))
     if job and observed.ranks:
         found = replace(found, epoch=job.epoch, step=job.step)
     if launch is None:
@@ -117,7 +61,9 @@ def find(observed: JobObservation, hangs: Hangs, *, early: bool = False) -> Trou
         attempt=launch.attempt,
         level=launch.allowed_level,
         ran_s=max(0.0, found.since_unix_s - launch.started_unix_s),
+        step=max(found.step, launch.framework_step or -1),
         checkpoint_unix_s=launch.checkpoint_unix_s,
+        new_checkpoint_unix_s=launch.new_checkpoint_unix_s,
     )
 
 
@@ -182,63 +128,9 @@ def _age_s(observed: JobObservation, runner: Runner, t_unix_s: float) -> float:
     return observed.now_unix_s - runner.local(t_unix_s)
 
 
-def _lost(observed: JobObservation) -> Iterator[Trouble]:
-    """A node that has never answered this controller, or has rebooted, is known only from its peers."""
-    missed: dict[str, float] = {}
-    for runner in observed.holders.values():
-        for name, since_unix_s in runner.of.missing.items() if runner.answers else ():
-            missed[name] = max(missed.get(name, 0.0), runner.local(since_unix_s))
-    silent = {r.node.name for r in observed.holders.values() if not r.node.reachable}
-    silent |= {rank.node for rank in observed.ranks if rank.state == "unknown"}
-    if _has_unknown_rank(observed):
-        silent |= missed.keys()
-    stepped_unix_s = observed.stepped_unix_s
-    silent &= observed.nodes.keys()
-    for name in sorted(silent):
-        node = observed.nodes[name]
-        since_unix_s = missed.get(name) or node.seen_unix_s
-        silent_s = observed.now_unix_s - since_unix_s
-        is_missed = name in missed and silent_s > MISSED_S and observed.now_unix_s - stepped_unix_s > SETTLE_S
-        is_down = name in observed.down and stepped_unix_s < since_unix_s + SILENT_S
-        if is_missed or (silent_s > SILENT_S and (is_down or observed.is_stalled)):
-            how = "has lost its ranks" if node.reachable else "does not answer"
-            # Nodes that fail together pass the limit a poll apart, and only the first trouble is journaled.
-            others = sorted(silent - {name})
-            yield Trouble(
-                kind="lost", text=f"{name} {how}", since_unix_s=since_unix_s, node=name, also_lost=others
-            )
-
-
-def _has_unknown_rank(observed: JobObservation) -> bool:
-    absent = observed.job.absent if observed.job else ()
-    known = {*observed.holders, *(rank.rank for rank in observed.ranks), *absent}
-    return observed.launch is not None and len(known) < observed.launch.world_size
-
-
-def _lost_without_trace(observed: JobObservation) -> Iterator[Trouble]:
-    """Find ranks that nobody misses, because the last controller took their ended runners off the rosters.
-
-    That happens when the node that runs the controller is shut down.
-    """
-    launch = observed.launch
-    if not (launch and observed.lost_unseen and _has_unknown_rank(observed)):
-        return
-    known = {runner.of.id for runner in launch.runners}
-    if all(peer.runner in known for runner in launch.answering for peer in runner.of.peers):
-        name, *others = sorted(observed.lost_unseen)
-        since_unix_s = min(observed.stepped_unix_s or observed.now_unix_s, observed.watched_unix_s)
-        yield Trouble(
-            kind="lost",
-            text=f"{name} does not answer",
-            since_unix_s=since_unix_s,
-            node=name,
-            also_lost=others,
-        )
-
-
 def lost_nodes(observed: JobObservation) -> list[str]:
     """Return the job's nodes that have been silent for too long to be waited for."""
-    return [trouble.node for trouble in _lost(observed)]
+    return [trouble.node for trouble in lost(observed)]
 
 
 def _waits_for_node(observed: JobObservation) -> bool:
@@ -400,12 +292,16 @@ def _not_restored(observed: JobObservation) -> Iterator[Trouble]:
             yield Trouble(
                 kind=NOT_RESTORED, text=f"its checkpoint does not load: {why}", since_unix_s=since_unix_s
             )
+    if observed.is_half_restored:
+        since_unix_s = max(runner.local(runner.of.started_unix_s) for runner in observed.holders.values())
+        yield Trouble(kind="interrupted", text="a restore did not finish", since_unix_s=since_unix_s)
 
 
 def _hung(observed: JobObservation, hangs: Hangs, *, early: bool) -> Iterator[Trouble]:
     # A job that resumes waits for gridctl, and gives up by itself.
     if observed.job and observed.job.state == "resuming":
         return
+    launch = observed.launch
     silence = Silence(
         runners={rank: r for rank, r in observed.holders.items() if r.of.state == "running"},
         ranks=observed.ranks,
@@ -413,6 +309,9 @@ def _hung(observed: JobObservation, hangs: Hangs, *, early: bool) -> Iterator[Tr
         now_unix_s=observed.now_unix_s,
         gpu_state=observed.gpu_state,
         is_finishing=any(runner.of.state == "finished" for runner in observed.holders.values()),
+        world_size=launch.world_size if launch else 0,
+        repeats=observed.hang_repeats,
+        can_restart=launch is not None and launch.restarts < launch.restarts_max,
     )
     if hang := silence.hang(hangs, early=early):
         yield hang

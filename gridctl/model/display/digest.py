@@ -74,6 +74,7 @@ class Waiting(msgspec.Struct, frozen=True, kw_only=True):
     title: str
     why: str = ""  #: why gridctl has left it to a person, if it tried
     acked_by: str = ""
+    is_suspicion: bool = False  #: its job is silent or has a high loss, which may well be meant
 
 
 class NodeOut(msgspec.Struct, frozen=True, kw_only=True):

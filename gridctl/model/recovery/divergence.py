@@ -50,7 +50,8 @@ class Divergence(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 class DivergenceEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The value of `divergence` in a journal note, which also has `incident`, `job` and `text`.
 
-    A case is a "found", any number of "went-back", "found" and "left" (to a person), and then "over".
+    A case is a "found", any number of "went-back", "found", "reported" (and no more) and "left" (to a
+    person), and then "over".
     "skips" belongs to no case: the job's ranks have begun to report other skipped steps.
     """
 
@@ -71,3 +72,4 @@ class Case:
     changed_unix_s: float
     has_gone_back: bool = False  #: since the last
     left: str = ""  #: why gridctl has left the last to a person
+    reported: str = ""  #: why gridctl only reports the last, for now

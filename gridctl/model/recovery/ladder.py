@@ -1,10 +1,12 @@
 """The recovery ladder: what can be wrong with a job, the ways to get it going, and the record of both."""
 
 import enum
+import signal
 
 import msgspec
 
 from gridagent.wire.levels import Lowering
+from gridagent.wire.rulings import Evidence, Ground
 
 
 class Way(enum.Enum):
@@ -51,6 +53,11 @@ _BLIND_PROGRESS_S = 60.0
 UNDOES_GROWTH = "undoes-growth"
 #: The event with which a job is restarted one level lower, in case that gridctl makes it fail.
 LOWERS = "lowers"
+#: The event with which a run has given the job all its ranks again, and that with which this was in vain.
+RESUMES, FAILED_AGAIN = "resumes", "failed-again"
+#: After a run this long, even a rewritten file shows that the job has got further.
+_LONG_RUN_S = 3600.0
+_KILLS = (signal.SIGKILL, signal.SIGTERM)
 
 
 class Trouble(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -69,7 +76,7 @@ class Trouble(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     signature: str = ""  #: equal for two errors that are the same; "": the script cannot be its cause
     rule: str = ""  #: of `gridctl diagnose`, if one knows the error
     is_shared: bool = False  #: a rank on another node has failed in the same way
-    due_unix_s: float = 0.0  #: of a hang: when to restart, unless the job has gone on by then
+    due_unix_s: float = 0.0  #: of a silence: when to restart, unless the job has gone on by then; 0: never
     launch: str = ""  #: "": the job has no runners
     attempt: int = 0
     level: str = ""  #: the highest that the attempt was allowed; "": its launcher gives none
@@ -77,6 +84,21 @@ class Trouble(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     step: int = -1  #: -1: the job reports none
     ran_s: float = 0.0  #: since the attempt began
     checkpoint_unix_s: float = 0.0  #: of the job's newest checkpoint; 0: none was seen
+    new_checkpoint_unix_s: float | None = None  #: of the newest that has not merely rewritten earlier files
+    evidence: Evidence | None = None  #: None: an earlier release has journaled it
+    place: str = ""  #: of a hang: a digest of its stacks
+
+    @property
+    def is_suspicion(self) -> bool:
+        """Whether it is a silence that may end by itself, and for which the user has given no timeout."""
+        return bool(self.evidence and self.evidence.wait and not self.evidence.wait.given_s)
+
+    @property
+    def is_own_end(self) -> bool:
+        """Whether the script has ended or blocked itself, as it may do in each run."""
+        if self.kind == "signal":
+            return not any(self.status in (0, -number, 128 + number) for number in _KILLS)
+        return self.is_of_script or bool(self.evidence and self.evidence.ground is Ground.DEADLOCK)
 
     @property
     def is_of_script(self) -> bool:
@@ -98,7 +120,11 @@ class Trouble(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         """Return whether the job got further between an earlier trouble and this one."""
         # What the surviving ranks save after a failure is no progress of the next attempt.
         began_unix_s = self.since_unix_s - self.ran_s if self.attempt == before.attempt + 1 else 0.0
-        if self.step > max(before.step, 0) or self.checkpoint_unix_s > max(before.since_unix_s, began_unix_s):
+        saved_unix_s = self.checkpoint_unix_s
+        # A script that saves and then fails, each time alike, only rewrites its files.
+        if self.is_own_end and self.ran_s < _LONG_RUN_S and self.new_checkpoint_unix_s is not None:
+            saved_unix_s = self.new_checkpoint_unix_s
+        if self.step > max(before.step, 0) or saved_unix_s > max(before.since_unix_s, began_unix_s):
             return True
         is_blind = self.step < 0 and not (self.checkpoint_unix_s or before.checkpoint_unix_s)
         return is_blind and self.ran_s > _BLIND_PROGRESS_S
@@ -108,8 +134,8 @@ class LadderEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     """The value of `ladder` in a journal note, which also has `incident`, `job`, `node` and `text`.
 
     A recovery is one "trouble", any number of "refused", "waits", "tests", "doubts", `UNDOES_GROWTH`,
-    `LOWERS`, "stuck" and "tried". It ends with "recovered", "gave-up" (a person is needed) or "ended" (the
-    job was cancelled, or went on by itself).
+    `LOWERS`, "stuck" and "tried", and then `RESUMES`. It ends with "recovered" (the job has made progress),
+    `FAILED_AGAIN`, "gave-up" (a person is needed) or "ended" (the job was cancelled, or went on by itself).
     A later "tried" withdraws a "gave-up" whose code is `NO_RUNG`.
     """
 
@@ -119,8 +145,9 @@ class LadderEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     trouble: Trouble | None = None  #: of "trouble"
     node: str = ""  #: of "doubts": the next attempt runs without it, to tell the node from the script
     code: str = ""  #: of "refused": that of the refusal
-    due_unix_s: float = 0.0  #: of "stuck": every rung is refused, and the job is given up then
+    #: Of "stuck": every rung is refused, and the job is given up then. Of `RESUMES`: a person is paged then.
+    due_unix_s: float = 0.0
     status: int = 0  #: of "gave-up": the job's processes are ended with it; 0: they are left to wait
     ranks: int = 0  #: of `UNDOES_GROWTH`: the size to which the job goes back
     lowering: Lowering | None = None  #: of `LOWERS`
-    stalled_s: float = 0.0  #: of "recovered": from the fault until the run ended
+    stalled_s: float = 0.0  #: of `RESUMES` and what follows it: from the fault until the run ended

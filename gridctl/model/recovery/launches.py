@@ -48,6 +48,12 @@ class Runner(msgspec.Struct, frozen=True):
         count = self.node.status.gpus if self.node.status else 0
         return self.of.gpus or ([self.of.local_rank] if 0 <= self.of.local_rank < count else [])
 
+    @property
+    def together_unix_s(self) -> float:
+        """When its rank last got on with the others, on the controller's clock. An older one says less."""
+        activity = self.of.activity
+        return self.local(activity.together_unix_s or activity.progress_unix_s)
+
     def local(self, t_unix_s: float) -> float:
         """Convert one of its times to the controller's clock. 0, for never, stays."""
         return t_unix_s and t_unix_s - self.node.skew_s
@@ -111,6 +117,20 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     def checkpoint_unix_s(self) -> float:
         """When a runner last saw the script write a checkpoint; 0: never."""
         return max(runner.local(runner.of.activity.checkpoint_unix_s) for runner in self.runners)
+
+    @property
+    def new_checkpoint_unix_s(self) -> float | None:
+        """The same for one that has not merely rewritten earlier files; None if no runner can tell."""
+        times = ((runner, runner.of.activity.new_checkpoint_unix_s) for runner in self.runners)
+        return max(
+            (runner.local(t_unix_s) for runner, t_unix_s in times if t_unix_s is not None), default=None
+        )
+
+    @property
+    def framework_step(self) -> int:
+        """The step that a framework's callback has last reported in this attempt; 0: none."""
+        levels = (runner.of.level for runner in self.holders.values() if runner.of.attempt == self.attempt)
+        return max((level.report.step for level in levels if level), default=0)
 
     @property
     def launched_unix_s(self) -> float:

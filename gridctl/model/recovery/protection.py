@@ -63,8 +63,9 @@ class Protect(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     overhead: bool | float | str = ""
     #: how long a job may train without some of its protection before an incident opens
     grace_s: Annotated[float, msgspec.Meta(gt=0, le=30 * 86400)] = 120.0
-    #: when the loss goes wrong again after a rollback: "page", or "skip" the batch; "off": never roll back
-    divergence: Literal["page", "skip", "off"] = "page"
+    #: "nan": roll back only weights that are not finite; "page": also a loss that stays high; "skip": as
+    #: "page", and skip the batch if it happens again; "off": never roll back
+    divergence: Literal["nan", "page", "skip", "off"] = "nan"
     skips_max: Annotated[int, msgspec.Meta(ge=1, le=1000)] = 8  #: how many steps a job may skip in all
 
     def __post_init__(self) -> None:

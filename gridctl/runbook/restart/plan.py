@@ -9,7 +9,8 @@ from gridagent.common.plural import plural
 from gridagent.wire import Blocker, LaunchSpec, Member, plain
 from gridagent.wire.levels import Lowering
 from gridagent.wire.preemption import Preempt
-from gridagent.wire.runner import FENCE_S, AwaitCheckpoint, Roster, Stop, runner_of
+from gridagent.wire.rulings import Evidence, blocked_after_s
+from gridagent.wire.runner import FENCE_S, GRACE_S, SHORT_GRACE_S, AwaitCheckpoint, Roster, Stop, runner_of
 from gridctl.model.fleet import ACTIVE_STATES, Job, Node, Spare, join_names, state_of
 from gridctl.model.plans import Call, Cost, Move, Plan, Request, Step
 from gridctl.model.policy import Policy
@@ -31,8 +32,8 @@ from gridctl.runbook.swap.launchers import must_stay_up
 from gridctl.runbook.swap.selection import refuse_if_fatal
 
 _UNVERIFIED = "later losses are those of an undisturbed run only if the script resumes exactly"
-#: To kill a process with a large GPU, and to outwait a rank that is cut off.
-_STOP_S = 35.0 + 2 * FENCE_S
+#: To end a process with a large GPU, and to outwait a rank that is cut off.
+_STOP_S = GRACE_S + 35.0 + FENCE_S
 #: How long a save that has begun may take.
 _SAVE_S = 1800.0
 #: Ranks that have saved train on after this long, if the restart is called off.
@@ -43,6 +44,7 @@ class Restart:
     """One plan's parts. `stalled`: the job has failed. `counts`: it is one of --max-restarts.
 
     `skips` are the steps that the job skips so far, and `lowering` its last step down to a lower level.
+    `evidence` is given if the job's progress would still call the restart off.
     """
 
     def __init__(
@@ -58,11 +60,13 @@ class Restart:
         stalled: bool,
         counts: bool,
         lowering: Lowering | None = None,
+        evidence: Evidence | None = None,
     ) -> None:
         self._request, self._launch, self._placement, self._resume = request, launch, placement, resume
         self._nodes, self._stalled, self._counts = nodes, stalled, counts
         self._job, self._skips = job, skips
         self._lowering = lowering
+        self._evidence = evidence
         self._resize = None
         if placement.world_size != launch.world_size:
             self._resize = Resize(ranks_from=launch.world_size, ranks_to=placement.world_size)
@@ -241,21 +245,35 @@ class Restart:
     def _stop(self) -> Step:
         missed = {name for runner in self._launch.answering for name in runner.of.missing}
         silent = sorted(missed | {runner.node.name for runner in self._silent})
+        order = Stop(self._launch.attempt + 1, silent, grace_s=self._grace_s(), evidence=self._evidence)
+        seen = {runner.of.id: runner.of.activity for runner in self._launch.answering}
+        deadline_s = _STOP_S + blocked_after_s(max(activity.rhythm_s for activity in seen.values()))
+
+        def order_for(member: Member) -> Stop:
+            together_unix_s = seen[member.session].together_unix_s if member.session in seen else 0.0
+            return replace(order, master=member is self._everyone[0], together_unix_s=together_unix_s)
+
         calls = [
             self._call(
                 member,
                 "runner.stop",
-                plain(Stop(self._launch.attempt + 1, silent, master=member is self._everyone[0])),
-                _STOP_S,
+                plain(order_for(member)),
+                deadline_s,
                 [] if member in self._ranks.values() else GONE,
             )
             for member in self._everyone
         ]
         calls += [self._call(member, "rank.kill", {"step": -1}, 15.0, GONE) for member in self._strays]
-        text = "kill all ranks"
+        text = f"end all ranks, with SIGKILL after {order.grace_s:g} s" if order.grace_s else "kill all ranks"
         if silent:
             text += f", and wait until those on {join_names(silent)} must have stopped themselves"
-        return Step(name="stop", text=text, calls=calls, deadline_s=_STOP_S + 15.0, commits=True)
+        return Step(name="stop", text=text, calls=calls, deadline_s=deadline_s + 15.0, commits=True)
+
+    def _grace_s(self) -> float:
+        if self._request.before_step >= 0:  # a handler would save the very state that is to be left behind
+            return 0.0
+        waits_for_us = self._resume.saves or (self._resume.wait_s and self._launch.saves_when_asked)
+        return SHORT_GRACE_S if waits_for_us else GRACE_S
 
     def _start(self) -> Step:
         launch, rank_of = self._launch, {member.session: rank for rank, member in self._ranks.items()}

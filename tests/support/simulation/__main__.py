@@ -7,83 +7,23 @@ happens. Each line of results ends with a digest of that log, which is the same 
 """
 
 import argparse
-import hashlib
 import os
 import shutil
 import sys
 import tempfile
-import time
-import traceback
 from pathlib import Path
+
+from support.simulation.clock import CLOCK
 
 if os.environ.get("PYTHONHASHSEED") != "0":  # or sets of names would have another order in each run
     os.execve(sys.executable, sys.orig_argv, {**os.environ, "PYTHONHASHSEED": "0"})
 
-from support.simulation.clock import BEGIN_S, CLOCK, Process
-
-CLOCK.install()
-
-from gridctl.diagnose.job.live import cause_of
-from support.simulation import checks, stories
-from support.simulation.faults import Faults
-from support.simulation.job import Job
-from support.simulation.machine import LOG, Machine, Volume
-
-#: A job that has trained for this long after its last fault is told to finish.
-_STEADY_S = 60.0
-_EXIT_S = 900.0
-
-
-def play(story: stories.Story, seed: int, folder: Path) -> list[str]:
-    """Run a story to its end, and return the promises that it has broken."""
-    CLOCK.adopt_main_thread(Process("story", Machine("-", Volume())))
-    job = Job(folder, seed, story.script, nodes=story.nodes, spares=story.spares)
-    LOG.note(f"{story.nodes} nodes, {story.spares} spares, {story.script}")
-    training = job.world.training
-    faults = Faults(job, stories.random.Random(seed))
-    job.start()
-    while not (training.stepped or job.has_ended):
-        job.wait(1.0)
-    story.strike(job, faults)
-    while any(one.ended_s > time.monotonic() for one in faults.episodes):
-        time.sleep(5.0)
-    calm_s = time.monotonic()
-    due_s = calm_s + checks.patience_s(job, faults.episodes)
-    job.wait(BEGIN_S + story.length_s - calm_s)
-
-    def trains() -> bool:
-        is_doomed = any(rank.fate for rank in training.living())
-        return not is_doomed and training.stepped[-1][0] > max(calm_s + _STEADY_S, time.monotonic() - 30)
-
-    while not (job.has_ended or trains()) and time.monotonic() < due_s:
-        job.wait(5.0)
-    if not job.has_ended and trains():
-        story.script.steps = min(story.script.steps, training.stepped[-1][2] + 3)
-        due_s = time.monotonic() + _EXIT_S + sum(length_s for length_s, _ in story.script.pauses.values())
-    while job.members() and time.monotonic() < due_s:
-        time.sleep(5.0)
-    broken = [text for check in checks.ALL for text in check(job, faults.episodes)]
-    return list(dict.fromkeys([*broken, *(f"a crash in {error}" for error in CLOCK.errors)]))
-
-
-def play_and_exit(name: str, folder: Path, *, prints_log: bool) -> None:
-    """The threads of simulated processes never end, so each story has a process of its own."""
-    seed = int(name) if name.isdecimal() else 0
-    os.chdir(folder)
-    try:
-        broken = play(stories.of_seed(seed) if name.isdecimal() else stories.KNOWN[name], seed, folder)
-    except Exception:
-        broken = CLOCK.errors or [traceback.format_exc()]
-    log = "\n".join(LOG.lines).replace(str(folder), "")
-    digest = hashlib.sha256(log.encode()).hexdigest()[:12]
-    verdict = f"FAILS: {'; '.join(broken)}" if broken else "passes"
-    minutes = (CLOCK.now_s - BEGIN_S) / 60
-    result = f"{name} {verdict} ({minutes:.0f} minutes in {time.process_time():.1f} s, log {digest})"
-    print(*([log] if prints_log else []), result, sep="\n", flush=True)
-    os._exit(bool(broken))
-
 
 def main() -> int:
+    CLOCK.install()
+    from support.simulation import stories
+    from support.simulation.play import play_and_exit
+
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("stories", nargs="+", metavar="STORY", help=f"known: {', '.join(stories.KNOWN)}")
     parser.add_argument("-n", type=int, default=1, metavar="PROCESSES")
@@ -93,7 +33,6 @@ def main() -> int:
     for word in options.stories:
         first, _, last = word.partition("-")
         names += map(str, range(int(first), int(last or first) + 1)) if first.isdecimal() else [word]
-    cause_of(("RuntimeError: its rules are compiled once, for all stories",))
     cores = sorted(os.sched_getaffinity(0))
     free = [cores[(os.getpid() + at) % len(cores)] for at in range(options.n)]
     running: dict[int, tuple[Path, int]] = {}

@@ -15,7 +15,7 @@ from support.simulation.clock import EPOCH_UNIX_S
 from support.simulation.faults import PREEMPT, Episode
 from support.simulation.job import Job
 
-#: After its last fault, a job trains or has ended within this time, besides its script's own start and pauses.
+#: After its last fault, a job trains or has ended within this time, besides its script's start and pauses.
 SETTLE_S = 300.0
 #: That is this much longer for a fault that only a silence shows. The same hang may come twice.
 SILENCE_S = 2 * 1800.0
@@ -146,10 +146,9 @@ def _provocations(job: Job, episodes: list[Episode]) -> int:
         "cut_control",
         "cut_node",
     )
-    count = sum(
+    return sum(
         job.nodes + job.spares if one.name in for_all else 1 for one in episodes if one.name not in _OF_RANKS
     )
-    return count
 
 
 def digest_is_true(job: Job, episodes: list[Episode]) -> Iterator[str]:
@@ -160,7 +159,7 @@ def digest_is_true(job: Job, episodes: list[Episode]) -> Iterator[str]:
     recovered = [fault for fault in digest.faults if fault.outcome == RECOVERED]
     trained = {attempt for _, attempt in stepped if attempt}
     if len(recovered) > len(trained):
-        yield f"the digest has {len(recovered)} recoveries, but the job trained again only {len(trained)} times"
+        yield f"the digest has {len(recovered)} recoveries, but the job trained again {len(trained)} times"
     if training.script.last_status and recovered:
         yield "the digest says that a script which always fails was recovered"
     if len(digest.faults) + len(digest.swaps) < len(trained) and training.has_finished:

@@ -68,7 +68,7 @@ class Clock:
             thread.baton.acquire()
 
     def wake(self, thread: "Thread", after_s: float = 0.0) -> None:
-        """End a thread's present wait. It gets a core only after a delay, which is longer on a busy machine."""
+        """End a thread's present wait. It gets a core after a delay, which is longer on a busy machine."""
         delay_s = thread.process.machine.delay_s * self.random.random()
         heapq.heappush(self._due, (self.now_s + after_s + delay_s, next(self.order), thread, thread.waits))
 

@@ -37,7 +37,7 @@ class Episode:
 
 
 class Faults:
-    """Each fault runs in a thread of its own, and returns when it is over. False: it had nothing to strike."""
+    """Each fault runs in a thread of its own, until it is over. False: it had nothing to strike."""
 
     def __init__(self, job: Job, chance: random.Random) -> None:
         self.episodes: list[Episode] = []

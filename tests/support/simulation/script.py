@@ -108,6 +108,7 @@ class Rank:
         self.step = 0
         self.collectives = 0
         self.in_collective = False
+        self.entered_s = 0.0  #: its last collective
         self.printed_bytes = 0
         self.writing = ""  #: the file that it has open
         self.place = "import"
@@ -207,6 +208,7 @@ class Rank:
         """Wait in a collective until all ranks have entered it."""
         self.collectives += 1
         self.in_collective = True
+        self.entered_s = time.monotonic()
         self.place = "all_reduce"
         self._group.wake()
         until_s = time.monotonic() + timeout_s if timeout_s else None

@@ -11,7 +11,7 @@ import signal
 import socket
 import time
 from pathlib import Path
-from types import SimpleNamespace
+from types import MappingProxyType, SimpleNamespace
 
 import msgspec
 
@@ -22,7 +22,7 @@ from gridagent.launcher.runner import activity, calls, checkpoints, peers, state
 from gridagent.launcher.runner import main as runner
 from gridagent.launcher.runner import options as runner_options
 from gridagent.sessions import server
-from gridagent.wire.runner import STATE_PIPE, Rendezvous, RunnerStatus, Stack
+from gridagent.wire.runner import STATE_PIPE, Awaited, Rendezvous, RunnerStatus, Stack
 from gridctl.client import routes
 from gridctl.common import shared_files
 from gridctl.control import in_folder
@@ -41,7 +41,7 @@ from support.simulation.machine import LOG, RUNNERS, Machine, own_mount
 from support.simulation.script import SOCKETS, Rank, Training
 
 _CONTROLLER_START_S = 1.5
-#: The controller's services that a launched job's recovery depends on. The others need hardware or a scheduler.
+#: The services that a launched job's recovery depends on. The others need hardware or a scheduler.
 _SERVICES = (
     "following node streams",
     "following the allocations of jobs",
@@ -260,7 +260,7 @@ class _Child:
     """A rank's process, as `Child` and its `Tree` show it."""
 
     inbox_to_wait_on = True
-    level_reports = {}  # noqa: RUF012 - it stays empty
+    level_reports = MappingProxyType({})
     task = ""
     split = None
     is_debugged = was_oom_killed = has_lost_session = False
@@ -287,6 +287,27 @@ class _Child:
         if self._script.kind == SOCKETS or not self.rank.collectives:
             return -1, False
         return self.rank.collectives, self.rank.in_collective
+
+    @property
+    def step(self) -> int:
+        return self.rank.step if self.rank.report.ranks else 0
+
+    @property
+    def waiting(self) -> tuple[float, list[Awaited]]:
+        rank, script = self.rank, self._script
+        if script.kind == SOCKETS or not rank.collectives or time.monotonic() < rank.entered_s + 10:
+            return 0.0, []
+        name = "barrier" if rank.fate == "deadlock" else "all_reduce"
+        return script.timeout_s, [
+            Awaited("0", script.world_size, rank.collectives, name)
+        ] * rank.in_collective
+
+    def terminate(self) -> None:
+        self.send(signal.SIGTERM)
+
+    @property
+    def is_terminating(self) -> bool:
+        return self.poll() is None
 
     def processes(self) -> list[tree.Process]:
         process = self.rank.process

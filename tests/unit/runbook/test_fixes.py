@@ -10,7 +10,7 @@ from gridagent.wire import Protection
 from gridctl.actions.fixing import _resolve, _without_incident, fixes_for, the_one
 from gridctl.cli.app import root
 from gridctl.cli.stalls import risk_facts
-from gridctl.detect.job.troubles import JobObservation
+from gridctl.detect.job.observation import JobObservation
 from gridctl.errors import Refused, UsageError
 from gridctl.model.display.live import FleetPicture, NodeRow, shown_state
 from gridctl.model.display.plan_text import consequences

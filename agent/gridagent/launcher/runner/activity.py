@@ -24,6 +24,14 @@ _LOOK_SHARE = 0.002
 #: time, any moment without an open file counts after `_SAVED_S_MAX`.
 _SAVED_S, _SAVED_S_MAX = 3.0, 10.0
 _POLL_S = 0.05
+#: What is known of a rank beyond the life of its process.
+_KEPT = (
+    "longest_quiet_s",
+    "checkpoint_unix_s",
+    "checkpoint_every_s",
+    "trained_unix_s",
+    "new_checkpoint_unix_s",
+)
 _Files = dict[str, tuple[int, int]]
 
 
@@ -51,14 +59,18 @@ class Monitor:
     def activity_of(self, child: Child | None) -> Activity:
         """Return the activity, without what was seen of an earlier process."""
         seen, activity = self._latest
-        kept = ("longest_quiet_s", "checkpoint_unix_s", "checkpoint_every_s")
         if seen is not child:
-            return Activity(**{name: getattr(activity, name) for name in kept})
+            return Activity(**{name: getattr(activity, name) for name in _KEPT})
         step, loss = child.output.iteration if child else (0, None)
         for report in child.level_reports.values() if child else ():
             if report.step:
                 step, loss = report.step, report.loss
-        return replace(activity, step=step, loss=loss, split=child.split if child else None)
+        if child is None:
+            return activity
+        timeout_s, awaited = child.waiting
+        return replace(
+            activity, step=step, loss=loss, split=child.split, timeout_s=timeout_s, awaited=awaited
+        )
 
     @property
     def activity(self) -> Activity:
@@ -155,6 +167,9 @@ class Monitor:
             saving=bool(saved),
             checkpoint_unix_s=max(self._checkpoints.written_unix_s, self._saved_unix_s),
             checkpoint_every_s=self._checkpoints.every_s,
+            quiet_s=round(progress.quiet_s, 1),
+            trained_unix_s=now_unix_s if child and progress.has_trained else before.trained_unix_s,
+            new_checkpoint_unix_s=self._checkpoints.named_unix_s,
         )
 
     def _observe(
@@ -180,6 +195,7 @@ class Monitor:
             moved_bytes=sum(usage[pid][1] - last[pid][1] for pid in cpu_s),
             waits_for_child=collectives < 0 and any(map(tree.waits_for_child, trainers)),
             is_held=child.report.stalled or any(process.state == "T" for process in processes),
+            step=child.step,
         )
 
     def _stacks_bytes(self, pid: int) -> int:

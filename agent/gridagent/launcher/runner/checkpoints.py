@@ -18,11 +18,21 @@ _SKIPPED = ("__pycache__", "site-packages", "node_modules", "wandb")
 _ENTRIES_MAX, _DEPTH_MAX, _FOLDERS_MAX = 2000, 5, 16
 #: Files that are written closer together than this belong to one checkpoint.
 _TOGETHER_S = 5.0
+#: A date, a time of day or a Unix time. A script may put one into the same file's name at each start.
+_STAMP = re.compile(
+    r"(?<![0-9])(20[0-9]{2}([-_.]?[0-9]{2}){2,5}|[0-9]{2}([-_:.][0-9]{2}){2}|1[0-9]{9})(?![0-9])"
+)
+_NAMES_MAX = 100_000
 
 
 def is_checkpoint(path: str) -> bool:
     """Return whether a file's name, or that of its folder, suggests a checkpoint."""
     return bool(_NAME.search("/".join(path.split("/")[-2:])) and not _NOT_STATE.search(path))
+
+
+def lasting_name(path: str) -> str:
+    """Return what stays of a file's name and that of its folder when the script runs again."""
+    return _STAMP.sub("", "/".join(path.split("/")[-2:]))
 
 
 class CheckpointWatch:
@@ -40,12 +50,14 @@ class CheckpointWatch:
         paths = [folder] if folder else [*(word for word in named if word and word[0] != "-"), "."]
         self._given = os.path.abspath(folder) if folder else ""
         self._folders = [os.path.abspath(path) for path in paths]
+        self._names: set[int] = set()  #: hashes, of all checkpoint files that were ever seen
         self._newest_ns = self._scan()[0]
         self._own_bytes = 0
         self._looked_unix_s = time.time()
         #: When the newest checkpoint was written. The file server has its own clock, so the file's time is
         #: clamped to lie between two scans by this node's clock.
         self.written_unix_s = 0.0
+        self.named_unix_s = 0.0  #: the same for the newest that has not merely rewritten earlier files
         self.every_s = 0.0
 
     def holds(self, path: str) -> bool:
@@ -74,6 +86,9 @@ class CheckpointWatch:
         before_bytes = written_bytes() or 0
         earliest_unix_s = self._looked_unix_s
         self._looked_unix_s = time.time()
+        if len(self._names) > _NAMES_MAX:
+            self._names.clear()
+        names_before = len(self._names)
         newest_ns, size_bytes = self._scan()
         own_bytes = written_bytes()
         is_new = newest_ns > self._newest_ns
@@ -85,6 +100,8 @@ class CheckpointWatch:
             if self.written_unix_s and unix_s - self.written_unix_s > _TOGETHER_S:
                 self.every_s = unix_s - self.written_unix_s
             self.written_unix_s = unix_s
+            if len(self._names) > names_before:
+                self.named_unix_s = unix_s
 
     def _scan(self) -> tuple[int, int]:
         """Return the newest checkpoint file's time and size. Folders that changed last are read first."""
@@ -102,6 +119,7 @@ class CheckpointWatch:
                 with contextlib.suppress(OSError):
                     if not entry.is_dir():
                         if self.holds(entry.path):
+                            self._names.add(hash(lasting_name(entry.path)))
                             newest = max(newest, (entry.stat().st_mtime_ns, entry.stat().st_size))
                     elif depth < _DEPTH_MAX and entry.name[0] != "." and entry.name not in _SKIPPED:
                         heapq.heappush(pending, (-entry.stat().st_mtime_ns, depth + 1, entry.path))

@@ -4,12 +4,14 @@ import contextlib
 import json
 import os
 import secrets
+import signal
 import subprocess
 from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
 
 from gridagent.common.script import is_direct, script_args
+from gridagent.exits.process import catches
 from gridagent.exits.stacks import main_thread, stacks_of
 from gridagent.launcher.hook import SITE
 from gridagent.launcher.pod.reports import RUNNER_SOCKET, Inbox, RankReport
@@ -17,11 +19,12 @@ from gridagent.launcher.relay import Relay
 from gridagent.launcher.runner.output import Output
 from gridagent.launcher.runner.place import is_place, is_read_late
 from gridagent.launcher.runner.tree import Process, Tree, oom_kills, read_process
+from gridagent.launcher.site.gridagent_levels import END_SIGNAL
 from gridagent.launcher.supervisor import die_with
 from gridagent.local.environment import TASK
 from gridagent.output.capture import open_channels
 from gridagent.wire.levels import LevelReport
-from gridagent.wire.runner import Split, Stack
+from gridagent.wire.runner import Awaited, Split, Stack
 
 _STACKS_MAX = 64
 _FRAMES_MAX = 60
@@ -36,6 +39,9 @@ class Collectives(msgspec.Struct, tag=True):
     pending: bool
     debugged: bool = False
     split: Split | None = None
+    step: int = 0
+    timeout_s: float = 0.0
+    awaited: list[Awaited] = []
 
 
 class Child:
@@ -66,6 +72,7 @@ class Child:
         self._process: subprocess.Popen[bytes] | None = None
         self._orders: int | None = None  #: the pipe on which a warm Python waits
         self._counts: dict[int, Collectives] = {}
+        self._terminated: list[int] = []  #: the training processes that have got SIGTERM
         self._oom_kills = oom_kills()
         self.output = Output(pipes)
 
@@ -196,6 +203,19 @@ class Child:
         return sum(c.begun for c in known) if known else -1, any(c.pending for c in known)
 
     @property
+    def step(self) -> int:
+        """The steps that its `Session` or its framework has reported; 0 without either."""
+        reports = (*self._counts.copy().values(), *self.level_reports.values())
+        return max((report.step for report in reports), default=0)
+
+    @property
+    def waiting(self) -> tuple[float, list[Awaited]]:
+        """See `Activity.timeout_s` and `Activity.awaited`."""
+        counts = list(self._counts.values())
+        awaited = counts[0].awaited if len(counts) == 1 else []
+        return max((one.timeout_s for one in counts), default=0.0), awaited
+
+    @property
     def split(self) -> Split | None:
         """The `Split` reported by the child's process that joined the job last."""
         return next((c.split for c in reversed(list(self._counts.values())) if c.split), None)
@@ -213,6 +233,19 @@ class Child:
         counts = dict(self._counts)
         with_torch = [process.pid for process in processes if process.pid in counts]
         return [pid for pid in with_torch if counts[pid].begun >= 0] or with_torch[:1] or [self.pid]
+
+    def terminate(self) -> None:
+        """Send SIGTERM to its processes, in such a way that gridagent does not hold it back for a save."""
+        processes = self.tree.processes()
+        self._terminated = self.trainers(processes)
+        for process in processes:
+            with contextlib.suppress(OSError):
+                os.kill(process.pid, END_SIGNAL if catches(process.pid, END_SIGNAL) else signal.SIGTERM)
+
+    @property
+    def is_terminating(self) -> bool:
+        """Whether a training process is still running its handler after `terminate`."""
+        return any(map(read_process, self._terminated))
 
     def stacks(self) -> list[Stack]:
         """Return the stacks of its Python processes. Each that does not answer takes up to a second."""

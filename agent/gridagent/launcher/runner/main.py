@@ -1,7 +1,7 @@
 """The runner: it stays between a launcher and a command, and restarts the command for the controller.
 
 The runner itself decides only whether its own rank may still run. Without a controller it still ends with its
-job, and stops its rank if it is cut off from the other runners.
+job, and suspends a rank that is blocked while it is cut off from the other runners.
 """
 
 import contextlib
@@ -38,6 +38,7 @@ from gridagent.launcher.runner.cancellation import TERMINATING_SIGNALS, Cancella
 from gridagent.launcher.runner.checkpoints import CheckpointWatch
 from gridagent.launcher.runner.child import Child
 from gridagent.launcher.runner.children import KILL_S, Children
+from gridagent.launcher.runner.lockstep import Lockstep
 from gridagent.launcher.runner.options import Options, read_sizes
 from gridagent.launcher.runner.parking import Parking
 from gridagent.launcher.runner.peers import Peers, View
@@ -54,9 +55,12 @@ from gridagent.local.program import hidden_status_of, status_of_task
 from gridagent.output.capture import drain, label
 from gridagent.users.names import own_uid, session_of
 from gridagent.wire.levels import LIVE, LevelReport, Lowering, level_of
+from gridagent.wire.rulings import Action, Evidence, Ground, blocked_after_s, rule
 from gridagent.wire.runner import (
     FENCE_S,
+    GRACE_S,
     LAUNCHED,
+    SHORT_GRACE_S,
     SKIP_STEPS,
     AwaitCheckpoint,
     Begin,
@@ -156,6 +160,8 @@ class Runner:
         self._cancellation = Cancellation()
         self._parking = Parking()
         self._timers = Timers(tick_s_max=2 * _CALM_TICK_S)
+        self._lockstep = Lockstep()
+        self._grace_until_s = 0.0  #: of the rank that has got SIGTERM from this runner
         self._asked_to_save = False
         self._has_served = False  #: Once this is set, a borrowed runner without a rank returns to the pool.
         self._published_s = 0.0
@@ -277,10 +283,27 @@ class Runner:
         if self._command.wrapper and not self._status.started_unix_s:
             watch_for_container(self._child.tree, self._home.root)
         self._epoch = 0
+        self._grace_until_s = 0.0
         self._asked_to_save = False
         self._parking.on_rank_running()
         self._enter("running", rank=rank, failure=None, process="", parking=False, started_unix_s=time.time())
         self._follow_level(())
+
+    def _terminate(self, grace_s: float) -> None:
+        """Give the rank SIGTERM and a grace. One that is suspended or stopped might write too late."""
+        child = self._child
+        if child is None or self._status.parking or self._grace_until_s or not grace_s:
+            return
+        if self._status.suspended or any(process.state == "T" for process in child.tree.processes()):
+            return
+        self._grace_until_s = time.monotonic() + (
+            min(grace_s, SHORT_GRACE_S) if child.report.stalled else grace_s
+        )
+        child.terminate()
+
+    def _is_in_grace(self) -> bool:
+        child = self._child
+        return child is not None and time.monotonic() < self._grace_until_s and child.is_terminating
 
     def _kill(self) -> bool:
         """Kill the rank or spare, and return whether none of its processes is left."""
@@ -304,7 +327,9 @@ class Runner:
     def _forget(self, child: Child) -> str:
         self._child = None
         self._monitor.forget_child()
-        self._change(suspended=False, parking=False)
+        self._grace_until_s = 0.0
+        self._note_suspended(False)
+        self._change(parking=False)
         return self._children.forget(child)
 
     def _check_child(self) -> None:
@@ -315,6 +340,8 @@ class Runner:
         if (child := self._child) is None:
             return
         status = child.poll()
+        if self._grace_until_s and self._status.state in ("stopped", "ended"):
+            return  # how it exits says nothing about the job
         report = child.report
         if report.ranks:
             self._follow_session(report)
@@ -324,6 +351,8 @@ class Runner:
         self._monitor.child = child if has_rank and not self._status.suspended else None
         self._monitor.looks = self._status.rank == 0
         if has_rank:
+            counts = child.collectives[0], child.step, child.output.size_bytes
+            self._lockstep.observe(*counts, time.monotonic(), time.time())
             self._follow_level(
                 child.level_reports.values(), has_finished=status == 0 and not self.was_cancelled
             )
@@ -471,14 +500,29 @@ class Runner:
         if own.state == "failed" and ahead:
             self._enter("idle", rank=-1, process="", failure=None)  # its rank was recovered elsewhere
         elif own.state == "running" and any(time.monotonic() - c.vouched_s > FENCE_S for c in ahead):
-            self._log("is ended: the job has gone on without this process")
-            self._kill()
-            self._enter("idle", rank=-1, process="")
+            if self._may(Action.END, Evidence(Ground.REPLACED, "the job has gone on without this process")):
+                self._kill()
+                self._enter("idle", rank=-1, process="")
         elif own.state == "running":
-            if lapsed and not self._status.suspended:
-                self._log(f"is suspended: cut off from {lapsed[0].peer.node}, it may have been replaced")
-            self._suspend(bool(lapsed))
-            self._timers.count_suspended(bool(lapsed))
+            self._suspend(bool(lapsed) and (self._status.suspended or self._may_suspend(lapsed[0].peer.node)))
+            self._timers.count_suspended(self._status.suspended)
+
+    def _may_suspend(self, unheard: str) -> bool:
+        text = f"blocked and cut off from {unheard}, it may have been replaced"
+        is_blocked = self._child is not None and self._blocked_in_s() < 0
+        return self._may(Action.SUSPEND, Evidence(Ground.UNHEARD, text, is_blocked=is_blocked))
+
+    def _blocked_in_s(self) -> float:
+        """Return in how many seconds the rank counts as blocked, unless it gets on with the others."""
+        return blocked_after_s(self._monitor.activity.rhythm_s) - self._lockstep.apart_s(time.monotonic())
+
+    def _may(self, action: Action, evidence: Evidence) -> bool:
+        """Return whether to act on the rank. If so, say why, in the job's log and to the controller."""
+        ruling = rule(action, evidence)
+        if ruling.acts:
+            self._log(f"is {'suspended' if action is Action.SUSPEND else 'ended'}: {evidence.text}")
+            self._change(ruling=ruling, ruled_unix_s=time.time())
+        return ruling.acts
 
     def _adopt_end(self, views: list[View]) -> None:
         """End this runner too if a peer has been told to end."""
@@ -496,13 +540,19 @@ class Runner:
         if self._child and wanted != self._status.suspended:
             for _ in range(2):  # again for a process that was forked meanwhile
                 self._child.tree.send_signal(signal.SIGSTOP if wanted else signal.SIGCONT)
-            self._change(suspended=wanted)
+            self._note_suspended(wanted)
+
+    def _note_suspended(self, is_suspended: bool) -> None:
+        if is_suspended != self._status.suspended:
+            self._change(suspended=is_suspended)
+            self._state_pipe.tell_suspended(is_suspended)
 
     def _final_status(self) -> int | None:
         """Return the status for the launcher; None while the job runs or may run again."""
         status = self._status
         if self._end:
-            return self._end.status if self._timers.in_state_s > _TICK_S * 4 else None
+            is_due = self._timers.in_state_s > _TICK_S * 4 and not self._is_in_grace()
+            return self._end.status if is_due else None
         if self.was_cancelled and (self._child is None or status.rank < 0 or status.parking):
             has_unfinished_rank = status.state == "cancelled" and status.rank >= 0
             return self._cancellation.exit_status(has_unfinished_rank=has_unfinished_rank)
@@ -595,18 +645,34 @@ class Runner:
         return {"seen": seen or self._status.state == "stopped"}
 
     def _stop(self, order: Stop) -> Any:
-        rendezvous = self._in_loop(self._stop_rank, order)
-        time.sleep(max(0.0, self._peers.fenced_at_s(order.silent) - time.monotonic()))
+        self._in_loop(self._begin_stop, order)
+        # A rank on a silent node has got on for as long as this one, and is suspended once it is blocked too.
+        blocked_s = time.monotonic() + self._blocked_in_s() + _CALM_TICK_S if order.silent else 0.0
+        while self._is_in_grace():
+            time.sleep(_TICK_S / 5)
+        rendezvous = self._in_loop(self._end_stop, order)
+        time.sleep(max(0.0, max(blocked_s, self._peers.fenced_at_s(order.silent)) - time.monotonic()))
         return rendezvous
 
-    def _stop_rank(self, order: Stop) -> Any:
+    def _begin_stop(self, order: Stop) -> None:
         attempt_min = self._status.attempt
         if self._status.state == "running":
             attempt_min += 1
         if order.attempt < attempt_min:
             raise LinkError(f"this runner is in attempt {self._status.attempt} already")
+        if order.evidence and self._status.state == "running":
+            has_progressed = self._lockstep.together_unix_s > order.together_unix_s
+            if not (
+                ruling := rule(Action.RESTART, replace(order.evidence, has_progressed=has_progressed))
+            ).acts:
+                raise LinkError(f"rank {self._status.rank} is not stopped: {ruling.why_not}")
+        self._terminate(order.grace_s)
         self._enter("stopped", attempt=order.attempt, process="")  # from now on it vouches for no old process
         self._epoch = 0
+
+    def _end_stop(self, order: Stop) -> Any:
+        if (self._status.state, self._status.attempt) != ("stopped", order.attempt):
+            raise LinkError(f"this runner is {self._status.state} in attempt {self._status.attempt}")
         if not self._kill():
             raise LinkError(
                 f"a process of rank {self._status.rank} cannot be killed: it is stuck in the kernel"
@@ -642,7 +708,9 @@ class Runner:
         if order.status:
             self._log(f"exits with status {shell_status(order.status)}: {order.why}")
         self._end = order
-        self._kill()
+        self._terminate(GRACE_S)
+        if not self._is_in_grace():
+            self._kill()
         self._enter("finished" if self._status.state == "finished" else "ended")
         if self._store and order.node_ranks and not order.status:
             launchers = int(os.environ.get("GROUP_WORLD_SIZE", "0"))
@@ -685,7 +753,9 @@ class Runner:
         self._state_pipe.tell(state, shell_status(failed.status) if failed else 0)
 
     def _hello(self) -> wire.Hello:
-        status = replace(self._published or self._status, activity=self._monitor.activity_of(self._child))
+        activity = self._monitor.activity_of(self._child)
+        activity = replace(activity, together_unix_s=self._lockstep.together_unix_s)
+        status = replace(self._published or self._status, activity=activity)
         about = self._id, os.getpid(), status.job, status.rank, status.world_size
         return wire.Hello("runner", *about, runner=status, roots=self._command.roots)
 

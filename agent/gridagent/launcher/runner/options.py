@@ -25,7 +25,11 @@ _RANKS_PER_NODE = "GRIDAGENT_RANKS_PER_NODE"
 #: Option -> its variable, value and help.
 _OPTIONS = {
     "--max-restarts": (MAX_RESTARTS, "N", "after a failure, start all ranks again, up to N times"),
-    "--hang-timeout": (_HANG, "DURATION", "so long idle without progress is a hang (default: learned)"),
+    "--hang-timeout": (
+        _HANG,
+        "DURATION",
+        "so long idle without progress is a hang (default: its collective timeout)",
+    ),
     "--checkpoint-signal": (_SIGNAL, "SIGNAL", "makes the script save, before a planned restart"),
     "--checkpoint-dir": (_FOLDER, "FOLDER", "where the script saves (default: found out)"),
     "--keep-warm": (_WARM, "yes|no", "keep a Python with the script's libraries imported (default: yes)"),

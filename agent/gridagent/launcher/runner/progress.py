@@ -16,6 +16,8 @@ _BUSY_SHARE = 0.1
 _BULK_BYTES_PER_S = 200e3
 #: A tracker works in bursts, so work is judged over so many samples.
 _WINDOW_SAMPLES = 10
+#: In a longer gap between two samples the runner was suspended, or waited for a file system.
+_SEEN_S_MAX = 3.0
 
 
 class Sample(NamedTuple):
@@ -33,6 +35,7 @@ class Sample(NamedTuple):
     moved_bytes: int = 0  #: read and written by all its processes since the last sample
     waits_for_child: bool = False
     is_held: bool = False  #: it is stopped, or stalled by another rank
+    step: int = 0  #: as its `Session` or its framework reports it
 
 
 class Progress:
@@ -48,6 +51,8 @@ class Progress:
     def __init__(self, longest_quiet_s: float = 0.0) -> None:
         self.longest_quiet_s = longest_quiet_s
         self.has_progressed = self.has_worked = False  #: since the sample before the last
+        self.has_trained = False  #: its progress was more than a start-up
+        self.quiet_s = 0.0  #: for how long it was seen without progress
         self._samples: deque[Sample] = deque(maxlen=_WINDOW_SAMPLES + 1)
         #: When the rank last made progress. None if the present pause is not the rank's own doing.
         self._progressed_s: float | None = None
@@ -66,7 +71,7 @@ class Progress:
         if last is None:
             self.has_progressed = self.has_worked = True
             return
-        has_collective = now.collectives != last.collectives
+        has_collective = (now.collectives, now.step) != (last.collectives, last.step)
         was_asked = len({sample.stacks_bytes for sample in list(self._samples)[-3:]}) > 1
         has_written = now.own_marks != last.own_marks and not was_asked
         is_bulk = self._exceeds("moved_bytes", _BULK_BYTES_PER_S)
@@ -79,6 +84,9 @@ class Progress:
             has_collective or has_written or (counts_all and now.all_marks != last.all_marks)
         )
         self.has_worked = is_bulk or others_work or self._exceeds("own_cpu_s", _BUSY_SHARE)
+        self.has_trained = self.has_progressed and is_under_way
+        is_reset = self.has_progressed or now.is_held
+        self.quiet_s = 0.0 if is_reset else self.quiet_s + min(now.t_s - last.t_s, _SEEN_S_MAX)
         if now.is_held:
             self._progressed_s = None
         elif self.has_progressed:
@@ -94,7 +102,7 @@ class Progress:
             self._collective_s = now.t_s
 
     def _is_under_way(self, now: Sample) -> bool:
-        changes = self._collective_changes if now.collectives > 0 else 0
+        changes = self._collective_changes if now.collectives > 0 or now.step else 0
         return changes >= _START_UP_SAMPLES or self._own_changes >= 2 * _START_UP_SAMPLES
 
     def _exceeds(self, field: str, per_s: float) -> bool:

@@ -19,6 +19,9 @@ _REPORT_S = 1.0
 #: torch keeps listing an aborted group as incomplete. A group counts as aborted once other groups have
 #: advanced without it in this many reports.
 _OVERTAKEN_MAX = 10
+#: Only after this many reports without a new collective are the groups looked at, which takes longer.
+_QUIET_REPORTS = 10
+_WAITING_FILES = ("/torch/distributed/", "/torch/autograd/", "/gridagent/train/")
 _seen: dict[str, tuple[int, int, int]] = {}  #: by group: begun, completed, times overtaken since
 
 
@@ -53,6 +56,70 @@ def is_waiting(counts: dict[str, tuple[int, int]]) -> bool:
     return any(begun > done and overtaken < _OVERTAKEN_MAX for begun, done, overtaken in _seen.values())
 
 
+def _step() -> int:
+    """Return the steps that this process's `Session` has done, or 0."""
+    session = getattr(getattr(sys.modules.get("gridagent.train"), "CONTEXT", None), "session", None)
+    return int(getattr(session, "step", 0))
+
+
+def _groups() -> dict[str, tuple[int, float]]:
+    """Return the size and the timeout of each process group, by its name."""
+    found = {}
+    for group in list(sys.modules["torch.distributed.distributed_c10d"]._world.pg_map):
+        with contextlib.suppress(Exception):  # a backend of somebody else's
+            timeout = getattr(group, "timeout", None)  # of gridagent's own groups
+            timeout = timeout or group._get_backend(group._device_types[0]).options._timeout
+            found[group.group_name] = group.size(), timeout.total_seconds()
+    return found
+
+
+def _awaited(phases: Any, groups: dict[str, tuple[int, float]]) -> list[list[object]]:
+    """Return the gloo collectives that are incomplete, if the main thread waits for one.
+
+    NCCL's recorder is not read: it would ask the device, and hold the GIL meanwhile.
+    """
+    import json
+    import threading
+
+    innermost = phases.stack_of(threading.main_thread().ident)[0][0].co_filename
+    if not any(part in innermost for part in _WAITING_FILES):
+        return []
+    c10d: Any = sys.modules["torch._C._distributed_c10d"]
+    entries = [
+        one for one in json.loads(c10d._dump_fr_trace_json(True, True))["entries"] if not one["retired"]
+    ]
+    if any(one["is_p2p"] or one["process_group"][0] not in groups for one in entries):
+        return []
+    return [
+        [name, groups[name][0], one["collective_seq_id"], one["profiling_name"]]
+        for one in entries
+        for name in one["process_group"][:1]
+    ]
+
+
+class _Quiet:
+    """Finds out, once in each long wait, what the process waits for and until when."""
+
+    def __init__(self) -> None:
+        self._mark: object = None
+        self._reports = 0
+        self.fields: dict[str, object] = {}
+
+    def observe(self, phases: Any, mark: object) -> None:
+        if mark != self._mark:
+            self._mark = mark
+            self._reports = 0
+            self.fields = {}
+        self._reports += 1
+        if self._reports == _QUIET_REPORTS:
+            groups = _groups()
+            self.fields["timeout_s"] = max(timeout_s for _, timeout_s in groups.values())
+            self.fields["awaited"] = _awaited(phases, groups)
+
+
+_quiet = _Quiet()
+
+
 def _is_at_prompt(phases: Any) -> bool:
     """Return whether a thread is at the prompt of pdb, or of a debugger that builds on it."""
     import threading
@@ -74,7 +141,11 @@ def _report(phases: Any) -> bool:
     message: dict[str, object] = {"type": "Collectives", "begun": -1, "pending": False, "split": split}
     with contextlib.suppress(Exception):  # another release of torch; the script must not notice
         message["debugged"] = _is_at_prompt(phases)
+        message["step"] = _step()
         message["begun"], message["pending"] = _counts()
+    with contextlib.suppress(Exception):
+        _quiet.observe(phases, [message.get(key) for key in ("begun", "pending", "step")])
+    message.update(_quiet.fields)
     try:
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as runner:
             runner.sendto(json.dumps(message).encode(), f"\0{os.environ['GRIDAGENT_RUNNER_SOCKET']}")

@@ -35,3 +35,5 @@ VARIABLES = (LEVEL, LEVEL_WHY, LOWERED, FRAMEWORK, START_FOLDER, SAVES_FOLDER, S
 
 #: With this a runner asks its rank to save before a planned restart. It is SIGRTMAX-4.
 SAVE_SIGNAL = 60
+#: With this a runner sends a SIGTERM that is not to be held back, since the job has failed. It is SIGRTMAX-5.
+END_SIGNAL = 59

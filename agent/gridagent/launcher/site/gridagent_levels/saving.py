@@ -132,7 +132,8 @@ class Saver:
             gap = pace.steps_to_meeting(self._setting, steps, self._step_s, self._gap)
             wants_save = pace.is_due(self._setting, steps, now_s - self._saved_s, self._save_s)
             self._hold_signals()
-            tell(step=step, loss=loss if loss is not None and math.isfinite(loss) else None, is_busy=False)
+            is_finite = loss is not None and math.isfinite(loss)
+            tell(step=step, has_stepped=True, loss=loss if is_finite else None, is_busy=False)
         is_urgent = self._is_asked or bool(self._notice)
         has_failed, pauses, saves, least_gap = self._meet(bool(self._error), is_urgent, wants_save, -gap)
         self._met_step = step

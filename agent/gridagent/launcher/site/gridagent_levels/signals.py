@@ -14,6 +14,7 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
+from . import END_SIGNAL
 from .workers import NOT_HELD, NOTICES, die_of
 
 #: A signal often comes twice: from Slurm, and through a supervisor.
@@ -129,6 +130,7 @@ class HeldSignals:
         if theirs >= 0:  # asyncio's
             signal.set_wakeup_fd(theirs)
         self._has_wakeup = theirs < 0
+        signal.signal(END_SIGNAL, lambda number, _: self.post(number))
         os.register_at_fork(after_in_child=self._after_fork)
         threading.Thread(target=self._watch, args=(reader,), name="gridagent-signals", daemon=True).start()
 
@@ -136,12 +138,17 @@ class HeldSignals:
         if self._has_wakeup:
             signal.set_wakeup_fd(-1)
         self._held, self._has_wakeup = set(), False
+        signal.signal(END_SIGNAL, signal.SIG_DFL)
         for number in self._numbers:
             if isinstance(now := signal.getsignal(number), _Handler):
                 signal.signal(number, now.previous)
 
     def _watch(self, reader: int) -> None:
+        has_ended = False
         while True:
             for number in os.read(reader, 64):
-                if self.holds(number) and isinstance(signal.getsignal(number), _Handler):
+                if number == END_SIGNAL and not has_ended:  # it is posted twice
+                    has_ended = True
+                    self.pass_on(signal.SIGTERM)
+                elif self.holds(number) and isinstance(signal.getsignal(number), _Handler):
                     self._on_arrival(number)

@@ -1,0 +1,28 @@
+"""Tell whether a rank still gets on together with the other ranks. Pure.
+
+One that does cannot have been replaced, whatever its runner hears of them. Writing files proves nothing here:
+that is just what a replaced rank must not do.
+"""
+
+
+class Lockstep:
+    """Follows one runner's rank. It reads no file, so a file system that hangs cannot deceive it."""
+
+    def __init__(self) -> None:
+        self.together_unix_s = 0.0  #: when the rank last got on; 0: it has never run
+        self._together_s = float("-inf")
+        self._mark: object = None
+
+    def observe(
+        self, collectives: int, step: int, output_bytes: int, now_s: float, now_unix_s: float
+    ) -> None:
+        """Take the rank's counts. Its output counts only if neither collectives nor steps are known."""
+        mark = (collectives, step) if collectives > 0 or step else output_bytes
+        if mark != self._mark:
+            self._mark = mark
+            self._together_s = now_s
+            self.together_unix_s = now_unix_s
+
+    def apart_s(self, now_s: float) -> float:
+        """Return for how long the rank has not got on."""
+        return now_s - self._together_s

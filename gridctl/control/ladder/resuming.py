@@ -1,0 +1,131 @@
+"""Follow a job from the end of a recovery's run until it makes progress. Only then is it recovered."""
+
+import time
+
+from gridagent.wire.levels import RESTART
+from gridctl.control.ladder import records
+from gridctl.control.ladder.rungs import rung_of
+from gridctl.detect.job.dead_ranks import KINDS as DEAD_RANKS
+from gridctl.detect.job.dead_ranks import RESUMED
+from gridctl.detect.job.observation import JobObservation
+from gridctl.journal.recoveries import LadderRecovery
+from gridctl.journal.state import JournalState, close_incident
+from gridctl.model import topics
+from gridctl.model.display import units
+from gridctl.model.plans import Plan
+from gridctl.model.records import Note
+from gridctl.model.recovery.ladder import FAILED_AGAIN, RESUMES, Trouble
+from gridctl.model.recovery.launches import Runner
+
+#: A person is paged if the job has shown no progress so long after the run, or after so many start-ups.
+_PROGRESS_S, _PROGRESS_STARTUPS = 600.0, 3
+
+
+def note_committed_run(state: JournalState, job: str, observed: JobObservation) -> bool:
+    """Journal that a run of the job's recovery has committed, whoever started it. Returns whether one has."""
+    recovery = state.recoveries.open.get(job)
+    if recovery is None or recovery.resumed:
+        return False
+    # A rank that dies on another node meanwhile has its own incident, and may be replaced there.
+    later = [i for i in state.incidents.since(recovery.began_unix_s) if i.kind in DEAD_RANKS]
+    own = state.incident(recovery.incident).runs
+    for name in reversed([*(run for incident in later for run in incident.runs), *own]):
+        run = state.run(name)
+        plan = state.plan(run.plan)
+        last = "start" if plan.traits.restarts else "cut"
+        done = next((s for s in run.steps if s.name == last and s.state == "done" and not s.code), None)
+        if done and run.started_unix_s >= recovery.began_unix_s and plan.job == job:
+            startup_s = max((runner.of.startup_s for runner in observed.holders.values()), default=0.0)
+            wait_s = max(_PROGRESS_S, _PROGRESS_STARTUPS * startup_s)
+            records.note(
+                state,
+                job,
+                RESUMES,
+                f"{job} has all its ranks again ({rung_of(plan)}), and has yet to make progress",
+                rung=rung_of(plan),
+                run=name,
+                stalled_s=round(max(0.0, done.ended_unix_s - recovery.trouble.since_unix_s), 2),
+                due_unix_s=done.ended_unix_s + wait_s,
+            )
+            return True
+    return False
+
+
+def has_progressed(recovery: LadderRecovery, plan: Plan, observed: JobObservation) -> bool:
+    """Return whether the job has trained since the plan's run gave it its ranks. Pure."""
+    resumed_unix_s = recovery.resumed_unix_s
+    holders = list(observed.holders.values())
+    if holders and all(runner.of.state == "finished" for runner in holders):
+        return True
+    stepped = [
+        rank
+        for rank in observed.ranks
+        if rank.t_step_unix_s - observed.nodes[rank.node].skew_s > resumed_unix_s
+        and not rank.protection.resuming
+    ]
+    if not plan.traits.restarts:
+        return any(rank.epoch >= plan.epoch_to for rank in stepped)
+    started = [runner for runner in holders if runner.of.attempt > recovery.trouble.attempt]
+    if stepped and started:
+        return True
+    # What a script prints and exchanges before its first step may look like training. Steps say more.
+    if any(map(_reports_steps, started)) and observed.now_unix_s < recovery.progress_due_unix_s:
+        return any(_steps_of_framework(runner) for runner in started)
+    is_waiting = any(rank.protection.resuming for rank in observed.ranks)
+    return not is_waiting and any(r.of.activity.trained_unix_s > r.of.started_unix_s for r in started)
+
+
+def _reports_steps(runner: Runner) -> bool:
+    level = runner.of.level
+    if level and RESTART in (level.allowed, level.report.level):
+        return False
+    return bool(runner.of.startup_s or (level and level.report.framework))
+
+
+def _steps_of_framework(runner: Runner) -> bool:
+    level = runner.of.level
+    return level is not None and level.report.has_stepped
+
+
+def note_recovered(state: JournalState, job: str) -> None:
+    """End the job's recovery, and close its incident unless its run is still checking the job."""
+    recovery = state.recoveries.open[job]
+    assert recovery.resumed is not None
+    resumed = recovery.resumed
+    text = f"{job} goes on after {resumed.stalled_s:.1f} s: {resumed.rung}"
+    records.note(
+        state, job, "recovered", text, rung=resumed.rung, run=resumed.run, stalled_s=resumed.stalled_s
+    )
+    is_own = resumed.run in state.incident(recovery.incident).runs
+    if not (is_own and resumed.run in set(state.unfinished_runs())):
+        close_incident(state, recovery.incident, f"{job}: {RESUMED}", topics.JOB_RESUMED)
+
+
+def is_new(trouble: Trouble, recovery: LadderRecovery, plan: Plan) -> bool:
+    """Return whether a trouble has come since the plan's run, and is not from statuses before it. Pure."""
+    before = recovery.trouble
+    if plan.traits.restarts:
+        return trouble.attempt > before.attempt or trouble.launch != before.launch
+    return trouble.epoch >= plan.epoch_to or trouble.since_unix_s > recovery.resumed_unix_s
+
+
+def note_failed_again(state: JournalState, job: str, trouble: Trouble) -> None:
+    """End the job's recovery, which has not helped. The next one continues its incident."""
+    resumed = state.recoveries.open[job].resumed
+    assert resumed is not None
+    text = f"{job} has made no progress before its next trouble: {trouble.text}"
+    records.note(
+        state, job, FAILED_AGAIN, text, rung=resumed.rung, run=resumed.run, stalled_s=resumed.stalled_s
+    )
+
+
+def page_if_overdue(state: JournalState, job: str) -> None:
+    """Ask for a person, once, if the job's progress is overdue."""
+    recovery = state.recoveries.open[job]
+    if recovery.resumed and time.time() > recovery.progress_due_unix_s:
+        waited = units.duration(recovery.progress_due_unix_s - recovery.resumed_unix_s)
+        text = f"operator needed: {job} has shown no progress in the {waited} since its ranks were started"
+        key = ["overdue", recovery.resumed.run]
+        state.write_once(
+            Note(incident=recovery.incident, job=job, text=text, topic=topics.OPERATOR_NEEDED, key=key)
+        )

@@ -1,0 +1,112 @@
+"""Gather the evidence that a job has lost a node, for `rulings.rule`. Pure.
+
+A node that cannot be heard is lost only once the job is blocked. Until then it is merely unprotected.
+"""
+
+from collections.abc import Iterator
+
+from gridagent.wire.rulings import Action, Evidence, Ground, blocked_after_s, rule
+from gridagent.wire.runner import FENCE_S
+from gridctl.detect.job.observation import JobObservation
+from gridctl.model.recovery.ladder import Trouble
+
+#: A stalled job waits this long for a silent node, whose agent may be restarting.
+SILENT_S = 6.0
+#: By now a node that its peers miss has suspended its blocked ranks, so waiting for a link gains little.
+MISSED_S = FENCE_S + 5.0
+
+
+def lost(observed: JobObservation) -> Iterator[Trouble]:
+    """Yield a trouble for each lost node."""
+    missed = _missed(observed)
+    silent = {r.node.name for r in observed.holders.values() if not r.node.reachable}
+    silent |= {rank.node for rank in observed.ranks if rank.state == "unknown"}
+    if _has_unknown_rank(observed):  # its node has never answered this controller, or has rebooted
+        silent |= missed.keys()
+    silent &= observed.nodes.keys()
+    for name in sorted(silent):
+        node = observed.nodes[name]
+        since_unix_s = missed.get(name) or node.seen_unix_s
+        silent_s = observed.now_unix_s - since_unix_s
+        if name in missed:
+            is_gone = silent_s > MISSED_S or name in observed.down
+        else:
+            is_gone = name in observed.down and not _is_heard_by_runner(observed, name)
+        is_blocked = observed.is_stalled or (is_gone and _is_blocked(observed, name))
+        text = f"{name} {'has lost its ranks' if node.reachable else 'does not answer'}"
+        evidence = Evidence(Ground.UNHEARD, text, is_blocked=is_blocked)
+        if silent_s > SILENT_S and rule(Action.RESTART, evidence).acts:
+            # Nodes that fail together pass the limit a poll apart, and only the first trouble is journaled.
+            yield _trouble(evidence, since_unix_s, name, sorted(silent - {name}))
+
+
+def lost_without_trace(observed: JobObservation) -> Iterator[Trouble]:
+    """Find ranks that nobody misses, because the last controller took their ended runners off the rosters.
+
+    That happens when the node that runs the controller is shut down.
+    """
+    launch = observed.launch
+    if not (launch and observed.lost_unseen and _has_unknown_rank(observed)):
+        return
+    known = {runner.of.id for runner in launch.runners}
+    if all(peer.runner in known for runner in launch.answering for peer in runner.of.peers):
+        name, *others = sorted(observed.lost_unseen)
+        since_unix_s = min(observed.stepped_unix_s or observed.now_unix_s, observed.watched_unix_s)
+        is_blocked = observed.is_stalled or _is_blocked(observed, name)
+        evidence = Evidence(Ground.UNHEARD, f"{name} does not answer", is_blocked=is_blocked)
+        if rule(Action.RESTART, evidence).acts:
+            yield _trouble(evidence, since_unix_s, name, others)
+
+
+def _trouble(evidence: Evidence, since_unix_s: float, node: str, others: list[str]) -> Trouble:
+    return Trouble(
+        kind="lost",
+        text=evidence.text,
+        since_unix_s=since_unix_s,
+        node=node,
+        also_lost=others,
+        evidence=evidence,
+    )
+
+
+def _missed(observed: JobObservation) -> dict[str, float]:
+    """Return since when each node has not answered the job's runners."""
+    missed: dict[str, float] = {}
+    for runner in observed.launch.answering if observed.launch else ():
+        for name, since_unix_s in runner.of.missing.items():
+            missed[name] = max(missed.get(name, 0.0), runner.local(since_unix_s))
+    return missed
+
+
+def _is_heard_by_runner(observed: JobObservation, name: str) -> bool:
+    """Return whether a runner that does not miss the node is one of those that ask it."""
+    runners = observed.launch.answering if observed.launch else ()
+    return any(peer.node == name for runner in runners for peer in runner.of.peers)
+
+
+def _has_unknown_rank(observed: JobObservation) -> bool:
+    absent = observed.job.absent if observed.job else ()
+    known = {*observed.holders, *(rank.rank for rank in observed.ranks), *absent}
+    return observed.launch is not None and len(known) < observed.launch.world_size
+
+
+def _is_blocked(observed: JobObservation, silent: str) -> bool:
+    """Return whether the ranks that can be seen have ceased to get on.
+
+    If none can be seen, that is assumed unless the silent node's launcher shows that it lives.
+    """
+    nodes = observed.nodes
+    #: For each rank that is seen: for how long it has not got on, and the length of its steps.
+    seen = [
+        (runner.node.seen_unix_s - runner.together_unix_s, runner.of.activity.rhythm_s)
+        for runner in observed.holders.values()
+        if runner.answers and runner.of.state == "running"
+    ]
+    seen += [
+        (nodes[rank.node].seen_unix_s + nodes[rank.node].skew_s - rank.t_step_unix_s, rank.step_s_median)
+        for rank in observed.ranks
+        if rank.state == "training"
+    ]
+    if not seen:
+        return silent not in observed.beating
+    return all(apart_s > blocked_after_s(step_s) for apart_s, step_s in seen)

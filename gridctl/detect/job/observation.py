@@ -1,0 +1,78 @@
+"""What the controller knows of one job at one moment. Pure."""
+
+from collections.abc import Callable, Collection, Mapping
+
+import msgspec
+
+from gridctl.model.fleet import ACTIVE_STATES, Job, Node, Rank
+from gridctl.model.recovery.launches import Launch, Runner
+
+
+class JobObservation(msgspec.Struct, frozen=True, kw_only=True):
+    """One job at one moment. `job` is None while it has no rank, and `launch` if it has no runners."""
+
+    job: Job | None
+    launch: Launch | None
+    nodes: Mapping[str, Node]
+    now_unix_s: float
+    down: Collection[str] = ()  #: nodes that a scheduler, launchers or other nodes' probes have found dead
+    #: Nodes of the job's own fleet that were lost before this controller could ask them.
+    lost_unseen: Collection[str] = ()
+    beating: Collection[str] = ()  #: nodes of the job's own fleet whose launchers still write to its folder
+    watched_unix_s: float = 0.0  #: since when this controller has been asking
+    #: Of a runner's GPUs: "working", "used" (a kernel runs, or spins), or "" (idle or unknown).
+    gpu_state: Callable[[Runner], str] = lambda _: ""
+    failed_restores: Mapping[str, str] = {}  #: by session: why no checkpoint could be loaded
+    is_restoring: bool = False  #: this controller is restoring the job
+    hang_repeats: int = 0  #: how often the job was restarted from the stacks of its present silence
+
+    @property
+    def ranks(self) -> list[Rank]:
+        """The ranks that have a session."""
+        return [rank for rank in (self.job.ranks if self.job else ()) if not rank.protection.sessionless]
+
+    @property
+    def stepped_unix_s(self) -> float:
+        """When a rank last finished a step, on the controller's clock; 0 without ranks."""
+        return max((rank.t_step_unix_s - self.nodes[rank.node].skew_s for rank in self.ranks), default=0.0)
+
+    @property
+    def holders(self) -> dict[int, Runner]:
+        """The runners of the ranks, but for those whose rank lives on elsewhere or was dropped."""
+        if self.launch is None:
+            return {}
+        absent = self.job.absent if self.job and self.ranks else ()
+        live = {rank.rank: rank.session for rank in self.ranks if rank.state in ("training", "standing")}
+        return {
+            rank: runner
+            for rank, runner in self.launch.holders.items()
+            if rank not in absent
+            if rank not in live or (runner.answers and runner.of.state != "failed")
+        }
+
+    @property
+    def is_alive(self) -> bool:
+        """Whether a process is known to train, or to wait for the job to go on."""
+        states = {runner.of.state for runner in self.holders.values() if runner.answers}
+        return bool(states & {"running", "failed", "stopped"}) or any(
+            rank.state in ACTIVE_STATES for rank in self.ranks
+        )
+
+    @property
+    def is_in_sight(self) -> bool:
+        """Whether the agent of some rank answers, or no rank is left."""
+        nodes = [runner.node for runner in self.holders.values()]
+        return not nodes or any(node.reachable for node in nodes)
+
+    @property
+    def is_half_restored(self) -> bool:
+        """Whether a restore has let some of the running ranks go on, and nobody will tell the others."""
+        running = {runner.of.process for runner in self.holders.values() if runner.answers}
+        waits = [r.protection.resuming for r in self.ranks if r.session in running and r.state == "training"]
+        return any(waits) and not all(waits) and not self.is_restoring
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether some rank is known not to train."""
+        states = {runner.of.state for runner in self.holders.values() if runner.answers}
+        return bool(states & {"failed", "stopped"}) or any(rank.state == "standing" for rank in self.ranks)

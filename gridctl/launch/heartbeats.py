@@ -1,0 +1,76 @@
+"""The leader's view of the other launchers: their heartbeats, and which of them have ceased."""
+
+from collections.abc import Collection
+from pathlib import Path
+
+from gridctl.common import shared_files
+from gridctl.common.job_folder import BEAT_S
+from gridctl.launch.election import Silence
+from gridctl.launch.records import Member, Start
+
+#: A node whose heartbeat stands still for this long counts as lost.
+LOST_S = 15.0
+#: A heartbeat is fresh for so many of the leader's looks.
+_FRESH_LOOKS = 3
+
+
+class Heartbeats:
+    """Only for the leader's thread.
+
+    Args:
+        own: the leader's node. While its heartbeat cannot be written, the others' silence says nothing.
+        lost: the nodes that the last leader has found lost.
+    """
+
+    def __init__(self, folder: Path, start: Start, own: str, lost: Collection[str], period_s: float) -> None:
+        self.members = {
+            name: Member(name=name, position=at, index=start.indexes[at], busy=1)
+            for at, name in enumerate(start.nodes)
+        }
+        self._folder = folder
+        self._own = own
+        self._lost_before = lost
+        self._period_s = period_s
+        self._lost_s = LOST_S + 2 * (period_s - BEAT_S)
+        self._silences: dict[str, Silence] = {}
+
+    def read(self) -> None:
+        """Raises `OSError`."""
+        for name in shared_files.names(self._folder):
+            if found := shared_files.read(self._folder / name, Member):
+                self.members[name] = found
+        can_see = self._is_fresh(self._own)
+        for name, member in self.members.items():
+            if name not in self._silences:
+                was_lost = name in self._lost_before and name != self._own
+                self._silences[name] = Silence(self._period_s, member, self._lost_s if was_lost else 0.0)
+            self._silences[name].observe(member, counts=can_see or name == self._own)
+
+    def add(self, member: Member) -> None:
+        """Write the first heartbeat of a node that joins. Raises `OSError`."""
+        shared_files.overwrite(self._folder / member.name, member)
+        self.members[member.name] = member
+
+    def silent_s(self, name: str) -> float:
+        silence = self._silences.get(name)
+        return silence.silent_s if silence else 0.0
+
+    @property
+    def live(self) -> list[Member]:
+        """Those that have neither left nor are lost, by position."""
+        live = (m for m in self.members.values() if not m.has_left and self.silent_s(m.name) < self._lost_s)
+        return sorted(live, key=lambda member: member.position)
+
+    @property
+    def gone(self) -> list[Member]:
+        """All others."""
+        live = {member.name for member in self.live}
+        return [member for member in self.members.values() if member.name not in live]
+
+    @property
+    def fresh(self) -> list[Member]:
+        """The live ones whose heartbeat says what they do now; none while the leader's own stands still."""
+        return [m for m in self.live if self._is_fresh(m.name)] if self._is_fresh(self._own) else []
+
+    def _is_fresh(self, name: str) -> bool:
+        return self.silent_s(name) < _FRESH_LOOKS * self._period_s
