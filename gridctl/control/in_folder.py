@@ -15,7 +15,7 @@ from gridctl.common.job_folder import JobFolder, Term
 from gridctl.control.controller import Controller
 from gridctl.control.fleet.role import FENCES_PER_TERM, Role
 from gridctl.control.process import prepare_process, run_until
-from gridctl.control.runs.rulings import journal_ruling
+from gridctl.control.runs.unasked import journal_ruling
 from gridctl.errors import GridctlError, Refused
 from gridctl.ha.folder import ClosedJournal, FolderJournal, check_term
 from gridctl.home import Home

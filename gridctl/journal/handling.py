@@ -47,6 +47,7 @@ class Recovery(FaultRecord, kw_only=True):
     stood_unix_s: float | None = None  #: since when its job has not trained; None: it was only paused
     resumed_unix_s: float = 0.0  #: when `run` committed its cutover, or had started the processes
     startup_s: float = 0.0  #: of a restart: from then until the job's first step
+    awaits_progress: bool = False  #: a run has committed, and the ladder has yet to say whether it has helped
     has_failed_again: bool = False
     tried_unix_s: float = 0.0  #: when its last attempt began
     headway_unix_s: float = 0.0  #: when it last got further, or ended
@@ -298,7 +299,7 @@ class Handling:
             if state == "done":
                 recovery.steps_lost = plan.steps_lost
                 self._changed(recovery)
-        if recovery.by_ladder and (state == "done" or not recovery.person):
+        if recovery.by_ladder and (recovery.awaits_progress or not recovery.person):
             return  # the ladder goes on to the next rung, and reports the end itself
         if kind == "run" and state == "done":
             if not recovery.is_swap and recovery.stalled_s is None:  # no step has told when the job went on
@@ -341,6 +342,7 @@ class Handling:
         self._add_nodes(recovery, {record.node or ""})
         if event.rung and event.event in ("tried", RESUMES, RECOVERED):
             recovery.rung = event.rung
+        recovery.awaits_progress = event.event == RESUMES
         if event.event == FAILED_AGAIN:
             recovery.has_failed_again = True
             self._end(recovery, RECOVERED, t_unix_s)

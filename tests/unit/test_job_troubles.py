@@ -6,8 +6,10 @@ from hypothesis import strategies as st
 from msgspec.structs import fields, replace
 
 from gridagent.wire import NodeStatus
-from gridagent.wire.runner import Activity, Failure, Peer, RunnerStatus, Stack
+from gridagent.wire.rulings import Evidence, Ground, Wait
+from gridagent.wire.runner import Activity, Awaited, Failure, Peer, RunnerStatus, Stack
 from gridctl.detect.job import repeats, stacks, troubles
+from gridctl.detect.job.observation import JobObservation
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Request
 from gridctl.model.policy import Hangs, Policy
@@ -21,6 +23,7 @@ NOW = 1_000_000.0
 
 def runner(rank, **changes):
     status = RunnerStatus("lm", 3, "running", rank, launch="r0", started_unix_s=1.0, id=f"r{rank}")
+    status = replace(status, restarts_max=100)
     return replace(status, **{"connected": True, "activity": Activity(NOW, NOW), **changes})
 
 
@@ -34,13 +37,13 @@ def observation(*runners, silent=(), down=(), gpu=""):
             name=found.node, url="", reachable=at not in silent, seen_unix_s=seen_unix_s, status=found
         )
     launch = launches(nodes.values())["lm"]
-    return troubles.JobObservation(
+    return JobObservation(
         job=None, launch=launch, nodes=nodes, now_unix_s=NOW, down=down, gpu_state=lambda _: gpu
     )
 
 
-def cause(*runners, **how):
-    found = troubles.find(observation(*runners, **how), Hangs())
+def cause(*runners, early=False, **how):
+    found = troubles.find(observation(*runners, **how), Hangs(), early=early)
     return found and (found.kind, found.node)
 
 
@@ -55,32 +58,55 @@ def test_a_rank_that_has_only_lost_a_peer_is_not_the_cause():
     assert cause(failed(0, "connection", 9), failed(1, "exception", 1), runner(2)) == ("exception", "n1")
 
 
-def test_an_unreachable_node_is_lost_only_once_the_job_misses_it():
+def blocked(rank, for_s=19, rhythm_s=1.0, **changes):
+    return runner(
+        rank, activity=Activity(NOW, NOW, rhythm_s=rhythm_s, together_unix_s=NOW - for_s), **changes
+    )
+
+
+def test_an_unreachable_node_is_lost_only_once_the_job_misses_it_and_is_blocked():
+    missing = {"n2": NOW - 20}
     assert cause(runner(0), runner(1), runner(2), silent=[2]) is None
+    assert cause(blocked(0), blocked(1), runner(2), silent=[2]) is None
     assert cause(failed(0, "exception", 19), runner(1), runner(2), silent=[2]) == ("lost", "n2")
-    assert cause(runner(0, missing={"n2": NOW - 20}), runner(1), runner(2), silent=[2]) == ("lost", "n2")
+    assert cause(blocked(0, missing=missing), blocked(1), runner(2), silent=[2]) == ("lost", "n2")
+    assert cause(runner(0, missing=missing), runner(1), runner(2), silent=[2], down=["n2"]) is None
+    in_long_step = blocked(0, rhythm_s=30, missing=missing), blocked(1, rhythm_s=30)
+    assert cause(*in_long_step, runner(2), silent=[2], down=["n2"]) is None
+
+
+def test_a_node_whose_runner_answers_is_not_lost_for_its_agent():
+    asks = blocked(0, peers=[Peer("n2", "r2", "", 0)])
+    assert cause(asks, blocked(1), runner(2), silent=[2], down=["n2"]) is None
+
+
+def test_ranks_that_nobody_sees_are_not_lost_while_their_launcher_writes():
+    spare = runner(-1, state="idle", id="own", missing={"n0": NOW - 20})
+    observed = observation(runner(0, world_size=1), spare, silent=[0])
+    assert troubles.find(observed, Hangs()).node == "n0"
+    assert troubles.find(replace(observed, beating=["n0"]), Hangs()) is None
 
 
 def test_the_loss_of_a_node_names_the_others_that_are_silent_but_not_yet_given_up():
-    observed = observation(runner(0), runner(1), runner(2), silent=[1, 2], down=["n2"])
+    observed = observation(blocked(0), runner(1), runner(2), silent=[1, 2], down=["n2"])
     found = troubles.find(observed, Hangs())
     assert (found.node, found.also_lost) == ("n2", ["n1"])
 
 
 def test_a_node_that_is_called_down_is_lost_unless_it_answers():
-    assert cause(runner(0), runner(1), runner(2), silent=[2], down=["n2"]) == ("lost", "n2")
-    assert cause(runner(0), runner(1), runner(2), down=["n2"]) is None
+    assert cause(blocked(0), blocked(1), runner(2), silent=[2], down=["n2"]) == ("lost", "n2")
+    assert cause(blocked(0), blocked(1), runner(2), down=["n2"]) is None
 
 
 @pytest.mark.parametrize(("launched_ago_s", "found"), [(25, ("lost", "n2")), (5, None)])
 def test_a_node_that_is_lost_before_its_first_roster_counts_unless_it_is_older(launched_ago_s, found):
-    runners = [runner(rank, launch="", launched_unix_s=NOW - launched_ago_s) for rank in range(3)]
+    runners = [blocked(rank, launch="", launched_unix_s=NOW - launched_ago_s) for rank in range(3)]
     assert cause(*runners, silent=[2], down=["n2"]) == found
 
 
 @pytest.mark.parametrize(("peer", "node"), [("r1", "n2"), ("r2", None)])
 def test_an_unknown_rank_that_is_on_no_roster_was_on_the_node_that_is_lost(peer, node):
-    observed = observation(runner(0, peers=[Peer("n", peer, "", 0)]), runner(1))
+    observed = observation(blocked(0, peers=[Peer("n", peer, "", 0)]), blocked(1))
     assert troubles.find(observed, Hangs()) is None
     found = troubles.find(replace(observed, lost_unseen=["n2"]), Hangs())
     assert (found and found.node) == node
@@ -105,7 +131,7 @@ def test_one_stopped_rank_is_trouble_but_a_suspended_job_is_not():
 )
 def test_a_hang_needs_silence_and_no_work(quiet_s, busy, gpu, waits, hangs):
     activity = Activity(NOW - quiet_s, NOW - quiet_s * (not busy), in_collective=waits)
-    found = cause(*(runner(rank, activity=activity, gpus=[0]) for rank in range(3)), gpu=gpu)
+    found = cause(*(runner(rank, activity=activity, gpus=[0]) for rank in range(3)), gpu=gpu, early=True)
     assert found == (("hang", "") if hangs else None)
 
 
@@ -117,7 +143,36 @@ def test_without_visible_devices_the_local_rank_selects_the_gpu():
 
 def test_the_flight_recorder_names_the_rank_that_the_others_wait_for():
     seen = [Activity(NOW - 400, collectives=count) for count in (8, 7, 8)]
-    assert cause(*(runner(rank, activity=a) for rank, a in enumerate(seen))) == ("hang", "n1")
+    assert cause(*(runner(rank, activity=a) for rank, a in enumerate(seen)), early=True) == ("hang", "n1")
+
+
+def test_a_young_process_is_not_blamed_for_its_low_count():
+    seen = [Activity(NOW - 400, collectives=n, in_collective=n != 900) for n in (901, 7, 900)]
+    assert cause(*(runner(rank, activity=a) for rank, a in enumerate(seen)), early=True) == ("hang", "n2")
+
+
+@pytest.mark.parametrize(
+    ("awaited", "is_deadlock"),
+    [
+        ([[("0", 3, 7, "barrier")], [("0", 3, 7, "all_reduce")], [("0", 3, 7, "all_reduce")]], True),
+        ([[("1", 2, 4, "all_reduce")], [("0", 3, 7, "all_reduce")], [("0", 3, 7, "all_reduce")]], True),
+        ([[("0", 3, 7, "all_reduce")]] * 3, False),  # they match, and the network may come back
+        ([[("1", 2, 4, "gather")], [("1", 2, 4, "gather")], [("0", 3, 7, "barrier")]], False),
+        ([[], [("0", 3, 7, "barrier")], [("0", 3, 7, "all_reduce")]], False),
+    ],
+)
+def test_collectives_that_do_not_match_are_proof(awaited, is_deadlock):
+    seen = [Activity(NOW - 25, in_collective=True, awaited=[Awaited(*one) for one in own]) for own in awaited]
+    assert bool(cause(*(runner(rank, activity=a) for rank, a in enumerate(seen)))) == is_deadlock
+
+
+def test_a_silence_that_the_runners_could_not_see_does_not_count():
+    def is_due(seen_s):
+        return bool(
+            cause(*(runner(rank, activity=Activity(NOW - 4000, quiet_s=seen_s)) for rank in range(3)))
+        )
+
+    assert (is_due(1799), is_due(1801)) == (False, True)
 
 
 def trouble(kind, at_s, step, **more):
@@ -145,6 +200,39 @@ def test_what_the_survivors_of_a_failure_save_is_no_progress():
     assert not earlier[1].has_progressed(earlier[0])
     assert not last.has_progressed(earlier[1])
     assert replace(last, checkpoint_unix_s=26).has_progressed(earlier[1])
+
+
+@pytest.mark.parametrize(
+    ("kind", "status", "is_new", "is_blamed"),
+    [
+        ("status", 1, False, True),
+        ("signal", -11, False, True),
+        ("status", 1, True, False),
+        ("signal", -9, False, False),
+    ],
+)
+def test_a_file_that_a_failing_script_rewrites_is_no_progress(kind, status, is_new, is_blamed):
+    *earlier, last = (
+        trouble(
+            kind,
+            100 * at,
+            -1,
+            status=status,
+            attempt=at,
+            ran_s=90,
+            checkpoint_unix_s=100 * at - 1,
+            new_checkpoint_unix_s=100 * (at if is_new else 1) - 1,
+        )
+        for at in (1, 2, 3)
+    )
+    assert bool(repeats.script_failure(last, earlier)) == is_blamed
+
+
+def test_a_suspected_hang_is_never_the_scripts():
+    evidence = Evidence(Ground.SILENCE, "", wait=Wait(2000.0))
+    *earlier, last = (trouble("hang", at, -1, evidence=evidence, place="ab"[at % 2]) for at in range(6))
+    assert repeats.script_failure(last, earlier) is None
+    assert repeats.hang_repeats(last, earlier) == 2
 
 
 @given(st.lists(st.sampled_from(["signal", "hang", "lost", "stopped", "device"]), min_size=1, max_size=12))
@@ -238,10 +326,11 @@ def test_an_ambiguous_error_stays_unknown_on_one_node_and_is_the_scripts_on_two(
 @pytest.mark.parametrize(
     ("rhythm_s", "paused_s", "given_s", "limits_s"),
     [
-        (0, 0, 0, (300, 300)),
-        (1, 1, 0, (20, 90)),
-        (10, 10, 0, (80, 240)),
-        (1, 400, 0, (1200, 1200)),
+        (0, 0, 0, (300, 1800)),
+        (1, 1, 0, (20, 1800)),
+        (10, 10, 0, (80, 1800)),
+        (1, 400, 0, (1200, 1800)),
+        (1, 900, 0, (2700, 2700)),
         (1, 400, 30, (30, 30)),
         (1, 1, 900, (20, 900)),
     ],

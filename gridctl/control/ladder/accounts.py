@@ -7,7 +7,7 @@ import msgspec
 from gridagent.wire import StreamRecord
 from gridctl.common.skipping import skip_if_refused
 from gridctl.control.fleet.known import KnownFleet
-from gridctl.control.runs.rulings import journal_ruling
+from gridctl.control.runs.unasked import journal_ruling
 from gridctl.model import topics
 from gridctl.model.display import units
 from gridctl.model.display.digest import FaultRecord

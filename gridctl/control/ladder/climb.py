@@ -20,7 +20,7 @@ from gridctl.control.ladder.hung import locate
 from gridctl.control.ladder.observer import JobObserver
 from gridctl.control.ladder.rungs import Rungs, rung_of
 from gridctl.control.runs.manager import RunManager
-from gridctl.control.runs.rulings import journal_ruling
+from gridctl.control.runs.unasked import apply_by_policy, journal_ruling
 from gridctl.control.scheduler.allocations import Allocations
 from gridctl.detect.job import repeats, troubles
 from gridctl.detect.job.dead_ranks import RESUMED
@@ -500,8 +500,8 @@ class Climb:
         return any(rung == FENCE for rung, _ in self._state.recoveries.open[self._job].tried)
 
     async def _apply(self, plan: Plan, trouble: Trouble) -> None:
-        run = await self._runs.apply_by_policy(
-            plan, trouble.text, self._evidence_now(trouble), just_made=True
+        run = await apply_by_policy(
+            self._fleet, self._runs, plan, self._evidence_now(trouble), just_made=True
         )
         text = f"run {run.id} tries the rung {rung_of(plan)}: {plan.purpose}"
         records.note(self._state, self._job, "tried", text, rung=rung_of(plan), run=run.id)

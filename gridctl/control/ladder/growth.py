@@ -23,6 +23,7 @@ from gridctl.control.maintenance.node_tests import NodeTests
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.planner import Planner
 from gridctl.control.runs.restart_plans import shunned_nodes
+from gridctl.control.runs.unasked import apply_by_policy
 from gridctl.detect.job.observation import JobObservation
 from gridctl.errors import GridctlError, Refused
 from gridctl.journal.state import POLICY
@@ -271,7 +272,7 @@ class Growth:
         if doubts := [blocker for blocker in plan.blockers if blocker.code not in (GROWN, *ACCEPTED)]:
             raise Refused(doubts[0].code, f"{doubts[0].text}; `gridctl grow {job}` shows the plan")
         reason = f"{join_names({move.target.node for move in plan.moves})} can take ranks"
-        run = await self._runs.apply_by_policy(plan, reason, Evidence(Ground.WANTED, reason))
+        run = await apply_by_policy(self._fleet, self._runs, plan, Evidence(Ground.WANTED, reason))
         await self._runs.wait(run.id, _RUN_S)
         await self._observer.refresh(job)
         if (ended := fleet.state.run(run.id)).state != "done":

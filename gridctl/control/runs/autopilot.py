@@ -17,6 +17,7 @@ from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.incidents.risk import Assessor
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.rollout import journal_rollout
+from gridctl.control.runs.unasked import apply_by_policy
 from gridctl.errors import Refused
 from gridctl.journal.rollout import by_standbys, needs_auto
 from gridctl.journal.state import POLICY
@@ -116,7 +117,7 @@ class Autopilot:
     async def _apply(self, plan: Plan, evidence: Evidence) -> Run:
         """A live swap stops no rank, and so needs no ruling."""
         stops = plan.traits.restarts or plan.standing
-        return await self._runs.apply_by_policy(plan, evidence.text, evidence if stops else None)
+        return await apply_by_policy(self._fleet, self._runs, plan, evidence if stops else evidence.text)
 
     def _reasons_against_auto(self, plan: Plan, steps_lost_max: int = 0) -> list[str]:
         return reasons_against_auto(plan, steps_lost_max, may_restart=self._fleet.policy.unattended)
@@ -203,8 +204,8 @@ class Autopilot:
                 if plan.has_cutover and not by_standbys(plan):
                     return None
                 reason = f"a standby takes over: {decision.why[0]}"
-                await self._runs.apply_by_policy(
-                    plan, reason, just_made=plan.has_cutover and not plan.assume_dead
+                await apply_by_policy(
+                    self._fleet, self._runs, plan, reason, just_made=plan.has_cutover and not plan.assume_dead
                 )
             except Refused as error:
                 self._journal_refusal(incident, decision, error)

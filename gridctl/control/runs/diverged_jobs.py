@@ -16,7 +16,7 @@ from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.plan_inputs import new_id
-from gridctl.control.runs.rulings import journal_ruling
+from gridctl.control.runs.unasked import apply_by_policy, journal_ruling
 from gridctl.detect.job import divergence as detection
 from gridctl.errors import Refused
 from gridctl.journal.state import close_incident, open_incident
@@ -249,7 +249,7 @@ class DivergedJobs:
         plan = await self._runs.plan(replace(fix, incident=case.incident).request(PROPOSER))
         if why := _objection(plan):
             raise Refused("not-armed", why)
-        run = await self._runs.apply_by_policy(plan, evidence.text, evidence, just_made=True)
+        run = await apply_by_policy(self._fleet, self._runs, plan, evidence, just_made=True)
         await self._runs.wait(run.id, _RUN_S_MAX)
 
 

@@ -9,7 +9,6 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from gridagent.wire.rulings import Action, Evidence, rule
 from gridctl.common.skipping import skip_if_refused
 from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.state import FleetState
@@ -19,9 +18,8 @@ from gridctl.control.runs.cordons import cordon, uncordon
 from gridctl.control.runs.executor import Driver
 from gridctl.control.runs.planner import Planner
 from gridctl.control.runs.rollout import journal_rollout
-from gridctl.control.runs.rulings import journal_ruling
 from gridctl.errors import GridctlError, Refused
-from gridctl.journal.rollout import by_standbys, needs_auto
+from gridctl.journal.rollout import by_standbys
 from gridctl.journal.state import POLICY, close_incident
 from gridctl.model import topics
 from gridctl.model.cluster.drains import NODE_DRAINED
@@ -208,35 +206,6 @@ class RunManager:
             if next_spare and plan.incident:
                 self._journal_state.attestations.confirmations[run] = gate
             return await self._drive(run, plan, Started(gate.who), gate.who)
-
-    async def apply_by_policy(
-        self,
-        plan: Plan,
-        reason: str,
-        evidence: Evidence | None = None,
-        *,
-        just_made: bool = False,
-        next_spare: bool = True,
-    ) -> Run:
-        """Start a plan's run that nobody has asked for. Raises `Refused` without changing anything.
-
-        A plan that stops ranks, or takes them back, needs `evidence`. The ruling on it is journaled.
-        """
-        fleet, traits = self._fleet, plan.traits
-        fleet.checks.may_start(plan.job)
-        if needs_auto(plan) and not (traits.protects or traits.borrows or (traits.fences and not evidence)):
-            journal_rollout(fleet)
-            if why := fleet.state.rollout.why_plan_waits(fleet.policy, plan):
-                raise Refused("not-armed", why)
-        if evidence:
-            ruling = rule(Action.ROLL_BACK if plan.repeats_steps else Action.RESTART, evidence)
-            journal_ruling(fleet.state, plan.job, ruling, plan.id, plan.incident)
-            if not ruling.acts:
-                raise Refused("not-now", f"{plan.job} is left alone, since {ruling.why_not}")
-        elif traits.restarts or traits.rolls_back:
-            raise Refused("not-armed", f"nothing shows that {plan.job} must be stopped")
-        gate = Gate(digest=plan.digest, who=POLICY, reason=reason, yes=True)
-        return await self.apply(plan.id, gate, just_made=just_made, next_spare=next_spare)
 
     async def _make_way(self, plan: Plan, who: str) -> None:
         """End the runs on the plan's nodes that only protect a job. Raises `Refused` if the plan can wait."""

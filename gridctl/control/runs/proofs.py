@@ -20,6 +20,7 @@ from gridctl.control.fleet.operations import Operations
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.planner import Planner
+from gridctl.control.runs.unasked import apply_by_policy
 from gridctl.errors import GridctlError, Refused
 from gridctl.journal.proofs import Suspicion
 from gridctl.journal.state import POLICY
@@ -177,7 +178,9 @@ class Prover:
                 raise Refused("busy", "its spares are needed")
             if is_routine:
                 check_delay(plan, self._fleet.policy)
-            name = (await self._runs.apply_by_policy(plan, reason, just_made=True, next_spare=False)).id
+            name = (
+                await apply_by_policy(self._fleet, self._runs, plan, reason, just_made=True, next_spare=False)
+            ).id
         await self._runs.wait(name, _RUN_S_MAX)
         if (run := self._fleet.state.run(name)).state != "done":
             raise Refused("step-failed", f"run {name} is {run.state}: {run.text}")

@@ -24,6 +24,7 @@ from gridctl.control.incidents.risk import Assessor
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.plan_inputs import describe, new_id
 from gridctl.control.runs.planner import Planner
+from gridctl.control.runs.unasked import apply_by_policy
 from gridctl.control.runs.wanted import budget_for, tenant_of, wanted_for
 from gridctl.errors import GridctlError, Refused
 from gridctl.journal.state import close_incident
@@ -284,7 +285,9 @@ class Protector:
         effort.failed_runs += 1
         reason = f"{what} {protection.describe(effort.wanted)}"
         try:
-            run = (await self._runs.apply_by_policy(plan, reason, just_made=True, next_spare=False)).id
+            run = (
+                await apply_by_policy(self._fleet, self._runs, plan, reason, just_made=True, next_spare=False)
+            ).id
         except Refused:
             effort.failed_runs -= 1
             raise

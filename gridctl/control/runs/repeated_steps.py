@@ -13,6 +13,7 @@ from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.runs.manager import RunManager
+from gridctl.control.runs.unasked import apply_by_policy
 from gridctl.detect.job.findings import STEPS_DIFFER, steps_differ_finding
 from gridctl.errors import Refused
 from gridctl.journal.repeats import NOTHING_COMPARED, OF_OTHER_SIZE, is_compared_later
@@ -180,7 +181,7 @@ class RepeatedSteps:
         if plan.blockers:
             raise Refused("not-armed", "; ".join(blocker.text for blocker in plan.blockers))
         evidence = Evidence(Ground.BAD_STATE, run.repeats_text)
-        started = await self._runs.apply_by_policy(plan, evidence.text, evidence, just_made=True)
+        started = await apply_by_policy(self._fleet, self._runs, plan, evidence, just_made=True)
         self._write(run, "answered", f"run {started.id} takes the next rung: {plan.purpose}", incident.id)
 
     def _write(self, run: Run, event: str, text: str, incident: str = "") -> None:

@@ -16,6 +16,7 @@ from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.planner import Planner
+from gridctl.control.runs.unasked import apply_by_policy
 from gridctl.detect.job.replicas import Absence, absences, outcome, why_not_dead
 from gridctl.errors import Refused
 from gridctl.journal.state import close_incident, open_incident
@@ -117,7 +118,7 @@ class ReplicaKeeper:
             if why := [b.text for b in plan.blockers if b.code not in (QUORUM_STEPS, *ACCEPTED)]:
                 raise Refused("not-confirmed", f"its plan needs an operator: {'; '.join(why)}")
             wait_s = RETRY_S
-            await self._runs.apply_by_policy(plan, absence.title, next_spare=False)
+            await apply_by_policy(self._fleet, self._runs, plan, absence.title, next_spare=False)
         except Refused as error:
             self._obstacles[incident.id] = error.text
             key, text = [LEFT_OUT, incident.id, error.code], f"not replaced yet: {error.text}"

@@ -11,7 +11,7 @@ from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.runs.autopilot import Autopilot
 from gridctl.control.runs.manager import RunManager
-from gridctl.control.runs.rulings import journal_ruling
+from gridctl.control.runs.unasked import journal_ruling
 from gridctl.detect.job.findings import (
     STRAGGLER,
     STRAGGLER_CLEARED,

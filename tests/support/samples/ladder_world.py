@@ -188,15 +188,17 @@ class World:
                 self.nodes[name] = replace(self.nodes[name], reachable=False)
                 continue
             runners = [
-                replace(
-                    one, activity=Activity(now_s, now_s, checkpoint_unix_s=now_s), missing=self._missed(job)
-                )
+                replace(one, activity=self._activity(job), missing=self._missed(job))
                 for (job, node), one in self.runners.items()
                 if node == name
             ]
             status = NodeStatus(**{**_EMPTY, "node": name, "now_unix_s": now_s, "runners": runners})
             self.nodes[name] = Node(name=name, url="", reachable=True, seen_unix_s=now_s, status=status)
         return self.nodes
+
+    def _activity(self, job: str) -> Activity:
+        now_s = time.time()
+        return Activity(now_s, now_s, checkpoint_unix_s=now_s, trained_unix_s=now_s * self.trains(job))
 
     def _missed(self, job: str) -> dict[str, float]:
         attempt = max(one.attempt for one in self.of(job))

@@ -80,6 +80,9 @@ class FakeController:
         self.state.driven.add(run)
         return self.state.run(run)
 
+    def may_start(self, _job: str) -> None:
+        """Nothing is frozen."""
+
     def propose(self) -> bool:
         (decision,) = [
             out

@@ -205,8 +205,8 @@ class Child:
     @property
     def step(self) -> int:
         """The steps that its `Session` or its framework has reported; 0 without either."""
-        reports = (*self._counts.copy().values(), *self.level_reports.values())
-        return max((report.step for report in reports), default=0)
+        of_sessions = [counts.step for counts in list(self._counts.values())]
+        return max([0, *of_sessions, *(report.step for report in self.level_reports.values())])
 
     @property
     def waiting(self) -> tuple[float, list[Awaited]]:
