@@ -51,12 +51,14 @@ def play(story: stories.Story, seed: int, folder: Path) -> list[str]:
     return list(dict.fromkeys([*broken, *(f"a crash in {error}" for error in CLOCK.errors)]))
 
 
-def play_and_exit(name: str, folder: Path, *, prints_log: bool) -> None:
+def play_and_exit(name: str, folder: Path, length_s: float, *, prints_log: bool) -> None:
     """The threads of simulated processes never end, so each story has a process of its own."""
     seed = int(name) if name.isdecimal() else 0
     os.chdir(folder)
     try:
-        broken = play(stories.of_seed(seed) if name.isdecimal() else stories.KNOWN[name], seed, folder)
+        broken = play(
+            stories.of_seed(seed, length_s) if name.isdecimal() else stories.KNOWN[name], seed, folder
+        )
     except Exception:
         broken = CLOCK.errors or [traceback.format_exc()]
     log = "\n".join(LOG.lines).replace(str(folder), "")

@@ -27,6 +27,7 @@ from gridctl.client import routes
 from gridctl.common import shared_files
 from gridctl.control import in_folder
 from gridctl.control.fleet import state as fleet_state
+from gridctl.control.fleet.polling import lag
 from gridctl.control.incidents import digests
 from gridctl.errors import GridctlError, NoResponse
 from gridctl.home import Home
@@ -477,7 +478,7 @@ class ControllerProcess:
     async def _serve(self) -> None:
         own_mount().write(grows=True)  # it copies the journal's last segment
         controller = _Controller(self._home, self._home.job, self.term)
-        controller.archiver.start = _nothing
+        controller.archiver.start = controller.assessor.tick = _nothing  # no recovery depends on either
         try:
             await controller.start()
             self._home.socket.touch()
@@ -523,6 +524,7 @@ def _client(world: World, home: Home):
 
 
 def _replace_in_controller(world: World) -> None:
+    lag.TICK_S = 1.0  # at its own rate, that measurement would be a tenth of all wake-ups
     network = Network(world.machines)
     Agents._call = staticmethod(network.call)
     Agents.stream = staticmethod(network.stream)

@@ -10,8 +10,8 @@ from support.simulation.job import Job
 from support.simulation.script import PLAIN, SESSION, SOCKETS, Script
 
 HOUR_S = 3600.0
-#: No fault begins later, so that most jobs have settled within their hour.
-_FAULTS_S = 2700.0
+#: Faults begin within this share of a story, so that most jobs have settled at its end.
+_FAULTS_SHARE = 0.75
 _ENDLESS = 10**9
 #: A healthy pause stays this far below the job's timeout, or the half hour of a job without one.
 _PAUSE_SHARE_MAX = 0.55
@@ -28,8 +28,11 @@ class Story:
     length_s: float = HOUR_S
 
 
-def of_seed(seed: int) -> Story:
-    """Make up a story. In a third of them nothing happens that would harm the job under torchrun."""
+def of_seed(seed: int, length_s: float = HOUR_S) -> Story:
+    """Make up a story. In a third of them nothing happens that would harm the job under torchrun.
+
+    A shorter story has its faults closer together.
+    """
     chance = random.Random(seed)
     nodes = chance.choice((1, 2, 2, 2, 3))
     kind = chance.choice((PLAIN, PLAIN, SOCKETS, SESSION, SESSION))
@@ -47,15 +50,15 @@ def of_seed(seed: int) -> Story:
         handles_sigterm=chance.random() < 0.2,
     )
     for _ in range(chance.choice((0, 0, 1, 3))):
-        length_s = chance.uniform(0.02, _PAUSE_SHARE_MAX) * (script.timeout_s or 1800.0)
-        script.pauses[int(chance.uniform(0, 1500) / step_s)] = length_s, chance.random() < 0.3
+        pause_s = chance.uniform(0.02, _PAUSE_SHARE_MAX) * min(script.timeout_s or 1800.0, length_s / 2)
+        script.pauses[int(chance.uniform(0, 0.4 * length_s) / step_s)] = pause_s, chance.random() < 0.3
     names = HARMLESS if chance.random() < 1 / 3 else (*HARMLESS, *HARMFUL, *HARMFUL)
     is_preempted = chance.random() < 0.1
 
     def strike(job: Job, faults: Faults) -> None:
-        until_s = time.monotonic() + _FAULTS_S
+        until_s = time.monotonic() + _FAULTS_SHARE * length_s
         while not job.has_ended and (left_s := until_s - time.monotonic()) > 0:
-            job.wait(min(left_s, chance.expovariate(1 / 250)))
+            job.wait(min(left_s, chance.expovariate(14 / length_s)))
             for _ in range(chance.choice((1, 1, 2, 2, 3))):
                 name = PREEMPT if is_preempted and chance.random() < 0.1 else chance.choice(names)
                 job.has_been_harmed |= name not in HARMLESS
@@ -66,7 +69,7 @@ def of_seed(seed: int) -> Story:
                 else:
                     time.sleep(chance.uniform(0, 25))
 
-    return Story(script, nodes, chance.choice((0, 1, 1)), strike)
+    return Story(script, nodes, chance.choice((0, 1, 1)), strike, length_s)
 
 
 def _script(kind: str = PLAIN, **options) -> Script:
