@@ -97,8 +97,8 @@ class Drains(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 class Hangs(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """When a job that makes no progress counts as hung, `[hangs]`."""
 
-    #: no rank computes, or all wait in a collective; longer for a job that has paused longer before.
-    #: Default: learned from the job's rhythm, and 300 until then
+    #: restart a job in which no rank has computed for so long; longer for a job that has paused longer.
+    #: Default: the job's collective timeout, or 1800
     idle_s: Annotated[float, Meta(gt=0, le=30 * _DAY_S)] | None = None
     #: a rank uses a CPU, which may be an evaluation; while a GPU is at work, there is no limit
     busy_s: Annotated[float, Meta(gt=0, le=30 * _DAY_S)] = 3600.0

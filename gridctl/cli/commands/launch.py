@@ -105,7 +105,9 @@ def launch(
     ] = 100,
     hang_timeout: Annotated[
         str,
-        typer.Option(metavar="TIME", help="Take this long without progress for a hang. Default: learned."),
+        typer.Option(
+            metavar="TIME", help="Restart the job after so long a silence. Default: its collective timeout."
+        ),
     ] = "",
     checkpoint_signal: Annotated[
         str, typer.Option(metavar="SIGNAL", help="Make the script save with this, before a planned restart.")

@@ -13,7 +13,7 @@ from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.fleet.operations import Operations
 from gridctl.control.incidents.monitor import IncidentMonitor
-from gridctl.control.ladder import accounts, records, starts
+from gridctl.control.ladder import accounts, records, resuming, starts
 from gridctl.control.ladder.blame import Blame
 from gridctl.control.ladder.cancels import EXIT_CANCELLED, Cancel
 from gridctl.control.ladder.climb import Climb, is_armed
@@ -152,6 +152,7 @@ class Ladder:
         states = [runner.of.state for runner in observed.holders.values()]
         is_saving = (job, "cancel") in self._tasks or _may_yet_save(observed, launch)
         if states.count("finished") + len(absent) == launch.world_size:
+            resuming.note_finished(self._fleet.state, job, observed)
             self._spawn(job, "end", lambda: end_job(self._ops, job, observed, 0, "all ranks have finished"))
         elif troubles.is_cancelled(observed) and not is_saving:
             why = "its launcher or scheduler has ended the job"

@@ -101,6 +101,14 @@ def note_recovered(state: JournalState, job: str) -> None:
         close_incident(state, recovery.incident, f"{job}: {RESUMED}", topics.JOB_RESUMED)
 
 
+def note_finished(state: JournalState, job: str, observed: JobObservation) -> None:
+    """End the recovery of a job whose ranks have all finished, since its controller may end with them."""
+    note_committed_run(state, job, observed)
+    recovery = state.recoveries.open.get(job)
+    if recovery and recovery.resumed:
+        note_recovered(state, job)
+
+
 def is_new(trouble: Trouble, recovery: LadderRecovery, plan: Plan) -> bool:
     """Return whether a trouble has come since the plan's run, and is not from statuses before it. Pure."""
     before = recovery.trouble

@@ -14,7 +14,7 @@ from support.fleets.one_line import AGREED, COMMAND, PACE, Training, Workstation
 from support.marks import in_full
 
 SNAPSHOTS, CHECKPOINTS = 'snapshots = 5\ncheckpoints = "off"', 'snapshots = "off"\ncheckpoints = 10'
-SKIP = '\ndivergence = "skip"'
+SKIP, PAGE = '\ndivergence = "skip"', '\ndivergence = "page"'
 
 
 @pytest.fixture
@@ -72,7 +72,10 @@ def check_final_state(machine: Workstation, training: Training, kind: str, left_
 
 @pytest.mark.parametrize(
     ("kind", "settings", "what"),
-    [("ddp", SNAPSHOTS, "batch"), *in_full(("fsdp", CHECKPOINTS, "batch"), ("ddp", SNAPSHOTS, "scale"))],
+    [
+        ("ddp", SNAPSHOTS, "batch"),
+        *in_full(("fsdp", CHECKPOINTS, "batch"), ("ddp", SNAPSHOTS + PAGE, "scale")),
+    ],
     ids=["nan", "fsdp-checkpoint", "spike"],
 )
 def test_trouble_that_does_not_recur_is_undone_and_its_rank_is_tested(machine, kind, settings, what) -> None:
@@ -106,6 +109,17 @@ def test_the_batch_that_does_it_twice_is_skipped_on_all_ranks(machine, kind, set
     assert (digest["waiting"], digest["skipped_steps"]) == ([], {"train": [step]})
     assert "NOT bit-identical" in digest["summary"]
     check_final_state(machine, training, kind, step)
+
+
+@pytest.mark.matrix
+def test_by_default_a_loss_that_rises_is_only_reported(machine) -> None:
+    training, step = poisoned(machine, "ddp", SNAPSHOTS, "1 scale")
+    machine.launchers[0].says("gridctl: WARNING: ")
+    training.advances(100)
+    steps = [row[0] for row in training.rows(0)]
+    assert step in steps
+    assert steps == sorted(set(steps))
+    check_final_state(machine, training, "ddp")
 
 
 @pytest.mark.matrix

@@ -71,6 +71,7 @@ LIGHTNING = Job(
         "batch_norm": False,
     },
 )
+SESSION = Job(kind="session", ranks=2, is_long=False, habits=[], settings=LIGHTNING.settings | {"ddp": {}})
 #: Gives the script a release of its framework in which a private name is another.
 RENAMING = """\
 import importlib.machinery, re
@@ -84,7 +85,7 @@ importlib.machinery.SourceFileLoader.get_code = get_code
 """
 
 
-def check_job(job: Job, folder: Path, first_lines: str = "") -> str:
+def check_job(job: Job, folder: Path, first_lines: str = "", pause_s: float = 0.0) -> str:
     """Compare the twins of a job, and return the output under gridctl."""
     start = folder / "start"
     job.write(start)
@@ -92,7 +93,7 @@ def check_job(job: Job, folder: Path, first_lines: str = "") -> str:
     reference = running.under_torchrun(job, start)
     assert reference.status == 0, reference.log
     assert reference.losses()["losses-0"]
-    twin = running.under_gridctl(job, start, ["--protect=live"], pause_s=0.0)
+    twin = running.under_gridctl(job, start, ["--protect=live"], pause_s)
     assert differences(reference, twin) == [], twin.log
     return twin.log
 
@@ -102,6 +103,13 @@ def test_a_scheduler_may_begin_within_a_fit(tmp_path) -> None:
     averaging = {"StochasticWeightAveraging": {"swa_lrs": 0.01, "swa_epoch_start": 2}}
     job = replace(LIGHTNING, settings=LIGHTNING.settings | {"callbacks": averaging})
     assert "handover enabled" in check_job(job, tmp_path)
+
+
+@pytest.mark.parametrize("job", in_full(TRAINER, SESSION), ids=["trainer", "session"])
+def test_a_job_may_wait_for_minutes_and_get_harder(tmp_path, job) -> None:
+    habits = ["waits_for_an_evaluation", "uploads_at_the_end", "gets_harder"]
+    log = check_job(replace(job, habits=habits, is_long=True), tmp_path, pause_s=0.3)
+    assert "gridctl: WARNING: " in log
 
 
 @pytest.mark.matrix

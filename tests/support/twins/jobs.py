@@ -27,9 +27,11 @@ HABITS = (
     "runs_a_program",
     "saves_at_exit",
     "calls_exit",
+    "waits_for_an_evaluation",
+    "uploads_at_the_end",
 )
-#: For the habits that hide much else of a job.
-_CHANCES = {"subclass_with_epoch": 0.03}
+#: For the habits that hide much else of a job, or take minutes.
+_CHANCES = {"subclass_with_epoch": 0.03, "waits_for_an_evaluation": 0.1, "uploads_at_the_end": 0.1}
 #: gridctl begins its snapshots and checkpoints within this time.
 LONG_S = 28.0
 # The output guard can hide what `open` writes, so a spare or a warm-up would not count as a start.

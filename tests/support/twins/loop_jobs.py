@@ -17,6 +17,7 @@ HABITS = (
     "accumulates",
     "reduces_by_hand",
     "keeps_its_group",
+    "gets_harder",
 )
 _SCHEDULER_ARGUMENTS: dict[str, dict[str, Any]] = {
     "StepLR": {"step_size": 5},

@@ -2,6 +2,7 @@
 
 import atexit
 import gc
+import itertools
 import json
 import os
 import random
@@ -23,7 +24,10 @@ SAMPLES = 160 if JOB["is_long"] else 44
 IS_EARLIER = "TWIN_EARLIER" in os.environ
 _PAUSE_S = float(os.environ.get("TWIN_PAUSE_S", 0))
 _PLACE = "RANK LOCAL_RANK WORLD_SIZE LOCAL_WORLD_SIZE GROUP_RANK GROUP_WORLD_SIZE ROLE_RANK OMP_NUM_THREADS"
+#: Rank 0 waits this long for something outside. Only a paced run waits, since that changes no result.
+_OUTSIDE_S = 130 if _PAUSE_S and RANK == 0 else 0
 _open_logs = []
+_batches = itertools.count(1)
 
 
 def has(habit):
@@ -42,6 +46,8 @@ def record(loss):
     for log in _open_logs:
         print("a batch", file=log)
     time.sleep(_PAUSE_S)
+    if next(_batches) == 15 and has("waits_for_an_evaluation"):
+        time.sleep(_OUTSIDE_S)
 
 
 def begin(script):
@@ -76,6 +82,8 @@ def end(model):
     note("next random numbers", [random.random(), np.random.rand(), torch.rand(1).item()])
     if has("runs_a_program"):
         note("program", subprocess.check_output([sys.executable, "-c", "print(6 * 7)"]))
+    if has("uploads_at_the_end"):
+        time.sleep(_OUTSIDE_S)
     if has("calls_exit"):
         sys.exit(0)
 

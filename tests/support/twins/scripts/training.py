@@ -34,6 +34,7 @@ class Training:
             self.first_epoch = saved["epoch"] + 1
 
     def begin_epoch(self, epoch):
+        self.difficulty = 30 if has("gets_harder") and epoch == 2 else 1
         if self.sampler is not None:
             self.sampler.set_epoch(epoch)
 
@@ -42,7 +43,7 @@ class Training:
         parts = 2 if has("accumulates") else 1
         for some_inputs, some_labels in zip(inputs.to_dense().chunk(parts), labels.chunk(parts), strict=True):
             with torch.autocast("cpu", enabled=has("autocast")):
-                loss = nn.functional.cross_entropy(self.model(some_inputs), some_labels)
+                loss = nn.functional.cross_entropy(self.model(some_inputs), some_labels) * self.difficulty
             loss.backward()
         if has("reduces_by_hand"):
             for parameter in self.model.parameters():

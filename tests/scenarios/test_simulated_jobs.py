@@ -1,0 +1,47 @@
+"""Whole launched jobs on a virtual clock keep the promises of `support.simulation.checks`."""
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from support.marks import in_full
+
+TESTS = Path(__file__).parents[1]
+KNOWN = (
+    *("outside-evaluation", "agent-cut", "agent-cut-with-spare", "quota", "thaw", "preempted-after-loss"),
+    *("saves-and-fails", "nodes-lost-in-turn"),
+)
+
+
+def play(*words: str) -> str:
+    """The command replaces the clock and forks, which pytest's process must not."""
+    command = [sys.executable, "-m", "support.simulation", *words]
+    environ = {**os.environ, "PYTHONPATH": str(TESTS)}
+    done = subprocess.run(command, env=environ, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+@pytest.mark.costly
+def test_no_story_that_has_harmed_a_real_job_does_so_again() -> None:
+    assert f"{len(KNOWN)} of {len(KNOWN)} stories pass" in play(*KNOWN)
+
+
+@pytest.mark.costly
+def test_a_seed_replays_exactly() -> None:
+    first, second = re.findall(r"log (\w+)", play("--minutes=5", "101") + play("--minutes=5", "101"))
+    assert first == second
+
+
+@pytest.mark.costly
+def test_seeds_of_five_minutes() -> None:
+    assert "20 of 20 stories pass" in play("--minutes=5", "0-19")
+
+
+@pytest.mark.parametrize("first", in_full(*range(0, 100, 10)))
+def test_seeds_of_an_hour(first) -> None:
+    assert "10 of 10 stories pass" in play(f"{first}-{first + 9}")
