@@ -256,8 +256,9 @@ class Handling:
             return
         person = "" if record.who == _POLICY else given(record.who)
         recovery = self._recovering.get(plan.job) or self._given_up(incident.id, plan.job)
-        if recovery is None:
-            is_fault = plan.standing or plan.repeats_steps
+        is_fault = plan.standing or plan.repeats_steps
+        # A job that has all its ranks again may be moved for another reason, before its progress is seen.
+        if recovery is None or (recovery.awaits_progress and not is_fault):
             if not is_fault:
                 self._begin_evacuation(record.run, plan, person, incident)
             if person and not is_fault:

@@ -226,7 +226,7 @@ class Leader:
             can_save = self._launch.script.framework and silent_s < _BATCH_RECOVERY_S
             if can_save and controller.is_recovering(self._job.name):
                 return None
-            is_blocked = is_blocked or not controller.has_rank_on(self._job.name, member.name)
+            is_blocked = is_blocked or not controller.may_train_on(self._job.name, member.name)
         elif silent_s < _BATCH_RECOVERY_S:
             return None
         why = f"{member.name} is lost, which ran the batch script"

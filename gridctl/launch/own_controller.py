@@ -19,6 +19,7 @@ _HUNG_S = 45.0
 _STARTING_S = 90.0
 _DIGEST_WAIT_S = 10.0
 _DIGEST_ROWS_MAX = 30
+_RECOVERY_S_MAX = 3600.0
 _PAGES_PERIOD_S = 5.0
 
 
@@ -85,11 +86,16 @@ class OwnController:
             return has_run or state == "resuming" or (state != "training" and has_spare)
         return False
 
-    def has_rank_on(self, job: str, node: str) -> bool:
-        """Return whether the job still counts on a rank of this node, or may."""
+    def may_train_on(self, job: str, node: str) -> bool:
+        """Return whether the job has a rank on this node that is not known to be lost."""
         from gridctl.client import routes
+        from gridctl.client.queries import fetch_digest
+        from gridctl.model.display.digest import RUNNING
 
         with self._client() as client:
+            faults = fetch_digest(client, _RECOVERY_S_MAX).faults
+            if any(fault.outcome == RUNNING and node in fault.lost_nodes for fault in faults):
+                return False
             ranks = (
                 rank for found in client.request(routes.JOBS) if found.name == job for rank in found.ranks
             )

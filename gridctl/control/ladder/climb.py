@@ -229,7 +229,10 @@ class Climb:
             return False
         plan = self._state.plan(self._state.run(recovery.resumed.run).plan)
         trouble = troubles.find(observed, self._fleet.policy.hangs, early=True)
-        if resuming.has_progressed(recovery, plan, observed):
+        launch_id = observed.launch.id if observed.launch else ""
+        if launch_id and recovery.trouble.launch not in ("", launch_id):
+            self._close(recovery, observed)
+        elif resuming.has_progressed(recovery, plan, observed):
             resuming.note_recovered(self._state, self._job)
         elif trouble and resuming.is_new(trouble, recovery, plan):
             resuming.note_failed_again(self._state, self._job, trouble)

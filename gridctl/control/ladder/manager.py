@@ -99,7 +99,8 @@ class Ladder:
         job = record.v.get("job")
         if record.kind != "session" or record.v.get("role") != "runner" or self._fleet.read_only:
             return
-        if state == "failed" and isinstance(job, str):
+        ends_recovery = state in ("cancelled", "ended") and job in self._fleet.state.recoveries.open
+        if (state == "failed" or ends_recovery) and isinstance(job, str):
             self._climb(job)
         elif state == "finished" and isinstance(job, str):
             self._spawn(job, "look", lambda: self._look(job))

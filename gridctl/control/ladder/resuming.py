@@ -63,9 +63,9 @@ def has_progressed(recovery: LadderRecovery, plan: Plan, observed: JobObservatio
         if rank.t_step_unix_s - observed.nodes[rank.node].skew_s > resumed_unix_s
         and not rank.protection.resuming
     ]
-    if not plan.traits.restarts:
-        return any(rank.epoch >= plan.epoch_to for rank in stepped)
     started = [runner for runner in holders if runner.of.attempt > recovery.trouble.attempt]
+    if not (plan.traits.restarts or started):
+        return any(rank.epoch >= plan.epoch_to for rank in stepped)
     if stepped and started:
         return True
     # What a script prints and exchanges before its first step may look like training. Steps say more.
@@ -112,8 +112,9 @@ def note_finished(state: JournalState, job: str, observed: JobObservation) -> No
 def is_new(trouble: Trouble, recovery: LadderRecovery, plan: Plan) -> bool:
     """Return whether a trouble has come since the plan's run, and is not from statuses before it. Pure."""
     before = recovery.trouble
-    if plan.traits.restarts:
-        return trouble.attempt > before.attempt or trouble.launch != before.launch
+    is_later = trouble.attempt > before.attempt or trouble.launch != before.launch
+    if is_later or plan.traits.restarts:
+        return is_later
     return trouble.epoch >= plan.epoch_to or trouble.since_unix_s > recovery.resumed_unix_s
 
 
