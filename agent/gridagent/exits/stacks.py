@@ -20,7 +20,7 @@ _asking = threading.Lock()
 
 
 def stacks_of(pid: int) -> str | None:
-    """Return the stacks of all threads; "" if it does not answer; None if it cannot be asked."""
+    """Return the main thread's stack; "" if it does not answer; None if it cannot be asked."""
     with _asking, contextlib.suppress(OSError):
         # Without the handler the signal would kill it; without the file it could write to the script's own.
         if process.catches(pid, STACKS_SIGNAL) and (path := file_of(pid)):
@@ -29,7 +29,7 @@ def stacks_of(pid: int) -> str | None:
 
 
 def main_thread(stacks: str) -> list[str]:
-    """Return the frames of the oldest thread, innermost first."""
+    """Return the frames, innermost first. The hook of 0.3.0 wrote all threads, the oldest last."""
     last = stacks.rstrip().rpartition("\n\n")[2]
     return [f"{file}:{line} in {function}" for file, line, function in _FRAME.findall(last)]
 

@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+import time
 
 import pytest
 
@@ -10,6 +11,7 @@ from gridagent.exits.stacks import main_thread, stacks_of
 from gridagent.launcher import hook
 from gridagent.launcher.runner.progress import Progress, Sample
 from gridagent.launcher.runner.storage import StorageTest
+from gridagent.launcher.site.gridagent_hook import STACKS_SIGNAL
 from support.fleets.agents import wait_for
 
 
@@ -70,6 +72,33 @@ def test_the_stack_of_a_python_that_holds_its_gil_is_taken_and_it_lives_on():
             child.stdout.readline()
             where = ["<string>:5 in spin", "<string>:6 in <module>"]
             wait_for("it is there", lambda: main_thread(stacks_of(child.pid)) == where)
+            assert child.poll() is None
+        finally:
+            child.kill()
+
+
+BUSY_THREADS = """
+import threading, time
+def deep(left): return deep(left - 1) if left else sum(one for one in range(9))
+def churn():
+    while True:
+        (thread := threading.Thread(target=lambda: [deep(40) for _ in range(20)])).start()
+        thread.join()
+threading.Thread(target=churn, daemon=True).start()
+print(flush=True)
+time.sleep(999)
+"""
+
+
+def test_taking_stacks_does_not_crash_a_process_whose_other_threads_run():
+    environ = hook.with_hook(os.environ, None)
+    with subprocess.Popen([sys.executable, "-c", BUSY_THREADS], env=environ, stdout=subprocess.PIPE) as child:
+        try:
+            child.stdout.readline()
+            for _ in range(500):
+                child.send_signal(STACKS_SIGNAL)
+                time.sleep(0.002)
+            wait_for("it answers", lambda: main_thread(stacks_of(child.pid) or ""))
             assert child.poll() is None
         finally:
             child.kill()

@@ -78,7 +78,8 @@ def start(
         sys.meta_path.append(_Lender(settings["folders"]))
     if settings:
         with contextlib.suppress(OSError, AttributeError, ValueError):  # a sandbox may lack either call
-            faulthandler.register(STACKS_SIGNAL, os.memfd_create(STACKS_FILE))
+            # Other threads run on during the dump, and reading their frames can crash the process.
+            faulthandler.register(STACKS_SIGNAL, os.memfd_create(STACKS_FILE), all_threads=False)
     imports = ImportWatch()
     imports.before["torch.distributed"] = on_distributed
     loader = make_loader(imports)
