@@ -4,6 +4,7 @@ A fault's record is derived here and nowhere else. The digest and the postmortem
 SQL reads the copy that `control/ladder/accounts.py` journals.
 """
 
+import itertools
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
@@ -49,6 +50,7 @@ class Recovery(FaultRecord, kw_only=True):
     startup_s: float = 0.0  #: of a restart: from then until the job's first step
     awaits_progress: bool = False  #: a run has committed, and the ladder has yet to say whether it has helped
     has_failed_again: bool = False
+    is_cut_short: bool = False  #: the next trouble came before any progress, and none has come since
     tried_unix_s: float = 0.0  #: when its last attempt began
     headway_unix_s: float = 0.0  #: when it last got further, or ended
     reached: set[tuple[str, ...]] = set()  #: reaching the same again is no headway
@@ -64,7 +66,7 @@ class Recovery(FaultRecord, kw_only=True):
     def entry(self) -> FaultRecord:
         """Return the record that every screen shows."""
         found = FaultRecord(**{name: getattr(self, name) for name in FaultRecord.__struct_fields__})
-        if self.has_failed_again:
+        if self.has_failed_again or self.is_cut_short:
             found.outcome = FAILED_AGAIN
         if found.stalled_s is not None:
             found.stalled_s += self.startup_s
@@ -345,12 +347,13 @@ class Handling:
             recovery.rung = event.rung
         recovery.awaits_progress = event.event == RESUMES
         if event.event == FAILED_AGAIN:
-            recovery.has_failed_again = True
+            recovery.is_cut_short = True
             self._end(recovery, RECOVERED, t_unix_s)
         elif event.event in (RECOVERED, GAVE_UP, ENDED):
             recovery.stalled_s = event.stalled_s or None
             if event.event == RECOVERED:
                 recovery.run = event.run or recovery.run
+                self._count_progress(job)
             self._end(recovery, event.event, t_unix_s)
             if event.event == GAVE_UP:
                 lines = incident.findings[-1].get("why", ()) if incident.findings else ()
@@ -360,6 +363,13 @@ class Handling:
             recovery.tried_unix_s = t_unix_s
             self._recovering[job] = recovery
             recovery.advance(t_unix_s, event.event, event.rung)
+
+    def _count_progress(self, job: str) -> None:
+        """A job that makes progress has also got over the faults whose recoveries were cut short."""
+        earlier = (one for one in reversed(self.by_job[job][:-1]) if not one.is_swap)
+        for recovery in itertools.takewhile(lambda one: one.is_cut_short, earlier):
+            recovery.is_cut_short = False
+            self._changed(recovery)
 
     def _judge_last_restart(self, job: str, trouble: Trouble) -> None:
         for last in self.by_job[job][-2:-1]:

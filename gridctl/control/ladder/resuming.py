@@ -122,7 +122,7 @@ def note_failed_again(state: JournalState, job: str, trouble: Trouble) -> None:
     """End the job's recovery, which has not helped. The next one continues its incident."""
     resumed = state.recoveries.open[job].resumed
     assert resumed is not None
-    text = f"{job} has made no progress before its next trouble: {trouble.text}"
+    text = f"{job} had shown no progress before its next trouble: {trouble.text}"
     records.note(
         state, job, FAILED_AGAIN, text, rung=resumed.rung, run=resumed.run, stalled_s=resumed.stalled_s
     )

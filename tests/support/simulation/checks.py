@@ -158,8 +158,10 @@ def digest_is_true(job: Job, episodes: list[Episode]) -> Iterator[str]:
     stepped = [(t_s + EPOCH_UNIX_S, attempt) for t_s, attempt, _ in training.stepped]
     recovered = [fault for fault in digest.faults if fault.outcome == RECOVERED]
     trained = {attempt for _, attempt in stepped if attempt}
-    if len(recovered) > len(trained):
-        yield f"the digest has {len(recovered)} recoveries, but the job trained again {len(trained)} times"
+    for fault in recovered:
+        before = [attempt for t_unix_s, attempt in stepped if t_unix_s <= fault.t_unix_s]
+        if max(trained, default=0) <= max(before, default=0):
+            yield f"the digest says that {fault.incident} is recovered, but no later attempt has trained"
     if training.script.last_status and recovered:
         yield "the digest says that a script which always fails was recovered"
     if len(digest.faults) + len(digest.swaps) < len(trained) and training.has_finished:
