@@ -158,6 +158,13 @@ def test_a_young_process_is_not_blamed_for_its_low_count():
         ([[("1", 2, 4, "all_reduce")], [("0", 3, 7, "all_reduce")], [("0", 3, 7, "all_reduce")]], True),
         ([[("0", 3, 7, "all_reduce")]] * 3, False),  # they match, and the network may come back
         ([[("1", 2, 4, "gather")], [("1", 2, 4, "gather")], [("0", 3, 7, "barrier")]], False),
+        # The sender has left a slow broadcast, and waits in the same group or in another.
+        ([[("0", 3, 8, "barrier")], *[[("0", 3, 7, "broadcast")]] * 2], False),
+        (
+            [[("1", 3, 2, "barrier"), ("0", 3, 7, "broadcast", True)], *[[("0", 3, 7, "broadcast")]] * 2],
+            False,
+        ),
+        ([[("1", 3, 2, "barrier"), ("0", 3, 6, "broadcast", True)], *[[("0", 3, 7, "broadcast")]] * 2], True),
         ([[], [("0", 3, 7, "barrier")], [("0", 3, 7, "all_reduce")]], False),
     ],
 )

@@ -89,6 +89,9 @@ class Awaited(msgspec.Struct, frozen=True, array_like=True):
     size: int  #: of that group
     number: int  #: among the group's collectives
     name: str  #: such as "gloo:barrier"
+    is_over: bool = (
+        False  #: it is only the group's last that this rank has left, and others may still be in it
+    )
 
 
 class Activity(Message):

@@ -4,13 +4,13 @@ A silence is reported early: its stacks are taken, and an incident opens. It is 
 upload, an outside evaluation and a stalled file server look the same.
 """
 
-from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 from msgspec.structs import replace
 
 from gridagent.wire.rulings import Action, Evidence, Ground, Wait, rule
+from gridagent.wire.runner import Awaited
 from gridctl.model.display import units
 from gridctl.model.fleet import Rank, join_names
 from gridctl.model.policy import Hangs
@@ -31,6 +31,13 @@ def countdown(hang: Trouble, now_unix_s: float, *, is_armed: bool) -> str:
         return "it may go on by itself, and is not restarted unasked"
     left = units.elapsed(max(0.0, hang.due_unix_s - now_unix_s))
     return f"unless it goes on by itself, it is restarted in {left}"
+
+
+def _has_entered(of_rank: Sequence[Awaited], wanted: Awaited) -> bool:
+    """Return whether a rank is in a collective, or past it: a sender may leave long before a receiver."""
+    return wanted in of_rank or any(
+        one.group == wanted.group and (one.number, one.is_over) > (wanted.number, False) for one in of_rank
+    )
 
 
 class Silence(msgspec.Struct, frozen=True, kw_only=True):
@@ -126,8 +133,8 @@ class Silence(msgspec.Struct, frozen=True, kw_only=True):
         awaited = [runner.of.activity.awaited for runner in self.runners.values()]
         if len(awaited) < self.world_size or not all(awaited):
             return False
-        callers = Counter(one for of_rank in awaited for one in set(of_rank))
-        return all(count < one.size for one, count in callers.items())
+        pending = {one for of_rank in awaited for one in of_rank if not one.is_over}
+        return all(sum(_has_entered(of_rank, one) for of_rank in awaited) < one.size for one in pending)
 
     def _awaited_text(self) -> str:
         ranks: dict[str, list[str]] = {}

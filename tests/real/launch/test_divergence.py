@@ -119,7 +119,8 @@ def test_by_default_a_loss_that_rises_is_only_reported(machine) -> None:
     steps = [row[0] for row in training.rows(0)]
     assert step in steps
     assert steps == sorted(set(steps))
-    check_final_state(machine, training, "ddp")
+    training.stop_soon()
+    assert machine.launchers[0].status() == 0
 
 
 @pytest.mark.matrix

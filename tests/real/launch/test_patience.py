@@ -84,9 +84,10 @@ def test_fix_restarts_a_silent_job_at_once(machine) -> None:
     wait_for("its incident is closed", lambda: machine.data("incidents") == [])
 
 
-def test_collectives_that_do_not_match_are_proof(machine) -> None:
+@pytest.mark.parametrize("level", ["restart", "live"])
+def test_collectives_that_do_not_match_are_proof(machine, level) -> None:
     training = Training(machine.folder, TROUBLED, 2)
-    machine.launch(TWO, command=DDP)
+    machine.launch(TWO, f"--protect={level}", command=(*DDP, "session") if level == "live" else DDP)
     training.advances(70)
     before = training.pid(0)
     for rank in range(2):

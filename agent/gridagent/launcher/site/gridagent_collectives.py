@@ -85,16 +85,21 @@ def _awaited(phases: Any, groups: dict[str, tuple[int, float]]) -> list[list[obj
     if not any(part in innermost for part in _WAITING_FILES):
         return []
     c10d: Any = sys.modules["torch._C._distributed_c10d"]
-    entries = [
-        one for one in json.loads(c10d._dump_fr_trace_json(True, True))["entries"] if not one["retired"]
-    ]
-    if any(one["is_p2p"] or one["process_group"][0] not in groups for one in entries):
+    entries = json.loads(c10d._dump_fr_trace_json(True, False))["entries"]
+    pending = [one for one in entries if not one["retired"]]
+    # After a live recovery the groups have other names, and what was aborted stays in the record.
+    if not pending or any(one["is_p2p"] or _group_of(one) not in groups for one in (*pending, entries[-1])):
         return []
+    left = {_group_of(one): one for one in entries if one["retired"] and not one["is_p2p"]}
     return [
-        [name, groups[name][0], one["collective_seq_id"], one["profiling_name"]]
-        for one in entries
-        for name in one["process_group"][:1]
+        [name, groups[name][0], one["collective_seq_id"], one["profiling_name"], one["retired"]]
+        for one in (*pending, *left.values())
+        if (name := _group_of(one)) in groups
     ]
+
+
+def _group_of(entry: dict[str, Any]) -> str:
+    return str(entry["process_group"][0])
 
 
 class _Quiet:

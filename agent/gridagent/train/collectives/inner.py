@@ -42,7 +42,9 @@ def inner_group(
     with sockets.tracking(group):
         gloo = _gloo(store, rank, size, timeout, all_interfaces=all_interfaces)
     group._register_backend(torch.device("cpu"), ProcessGroup.BackendType.GLOO, gloo)
-    group._set_group_name(f"inner-{rank}-{size}")  # type: ignore[arg-type]  # NCCL keeps the script's name
+    # By the script's name, the flight recorder shows a deadlock. NCCL has that name in every generation.
+    name = settings.name if settings and settings.is_first else f"inner-{rank}-{size}"
+    group._set_group_name(name)  # type: ignore[arg-type]
     accelerator = device.accelerator_type()
     if cuda_backend == default_cuda_backend() == "nccl":
         _add_nccl(group, store, rank, size, timeout, settings or nccl.Settings())
