@@ -92,7 +92,9 @@ def note_recovered(state: JournalState, job: str) -> None:
     recovery = state.recoveries.open[job]
     assert recovery.resumed is not None
     resumed = recovery.resumed
-    text = f"{job} goes on after {resumed.stalled_s:.1f} s: {resumed.rung}"
+    text = (
+        f"{job} makes progress again; it had all its ranks after {resumed.stalled_s:.1f} s ({resumed.rung})"
+    )
     records.note(
         state, job, "recovered", text, rung=resumed.rung, run=resumed.run, stalled_s=resumed.stalled_s
     )
