@@ -125,11 +125,8 @@ def _stall(scene: Scene, name: str, observed: JobObservation) -> Stall | None:
         return None
     node = trouble.node if trouble else ""
     fix = _obstacle(scene, name) or _of_stall(scene, name, observed, trouble)
-    if fix.plans and name in scene.recovering:
-        fix = replace(fix, text=f"gridctl is recovering it; to step in, {fix.text}")
-    if trouble and fix.plans and name in scene.reported:
-        waits = countdown(trouble, observed.now_unix_s, is_armed=bool(scene.policy.auto))
-        fix = replace(fix, text=f"{waits}; to act now, {fix.text}")
+    if fix.plans:
+        fix = replace(fix, text=_unless_a_person_acts(scene, name, trouble, observed.now_unix_s) + fix.text)
     if trouble and trouble.kind == "stopped" and fix.action != FOLLOW:
         fix = replace(fix, hint=_to_continue(node, _stopped_pid(observed, trouble.rank)))
     exit_unix_s, estimated = _exit_of(observed, stepped_unix_s, scene.deadlines.get(name, 0.0))
@@ -146,6 +143,13 @@ def _stall(scene: Scene, name: str, observed: JobObservation) -> Stall | None:
         exit_estimated=estimated,
         auto_off=not scene.policy.auto and fix.action != FOLLOW,
     )
+
+
+def _unless_a_person_acts(scene: Scene, job: str, trouble: Trouble | None, now_unix_s: float) -> str:
+    """Return what gridctl does by itself, as the words before those of the fix."""
+    if trouble and job in scene.reported:
+        return f"{countdown(trouble, now_unix_s, is_armed=bool(scene.policy.auto))}; to act now, "
+    return "gridctl is recovering it; to step in, " if job in scene.recovering else ""
 
 
 def _stopped_pid(observed: JobObservation, number: int) -> int:

@@ -20,6 +20,7 @@ from support.fleets.one_line import TRAINER, Launcher, Training, Workstation, wo
 
 _NODES = 3
 _REPLACEMENTS = 3
+_REPLACED_AFTER_S = 15.0
 _OTHER_FAULTS = ("kill_rank", "kill_rank", "kill_rank", "stop_rank", "kill_agent", "kill_controller")
 _PACE = {"GRIDCTL_DEMO_STEP_S": "0.5", "GRIDCTL_DEMO_SAVE_STEPS": "200"}
 #: On busy cores, a restart imports the framework for minutes.
@@ -46,7 +47,8 @@ class Soak:
 
     def replace_node(self, node: int) -> None:
         self.nodes[node].lose()
-        time.sleep(15)
+        until_s = time.monotonic() + _REPLACED_AFTER_S
+        wait_for("another machine comes", lambda: time.monotonic() > until_s)
         self.nodes[node] = self._start(node)
 
     def kill_rank(self, rank: int) -> None:

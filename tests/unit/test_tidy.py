@@ -90,9 +90,11 @@ def test_mypy_rejects_what_is_multiplied_by_a_condition(tmp_path):
 
 
 def test_no_test_waits_blindly():
-    """Training scripts may: they pace their steps."""
+    """Training scripts may: they pace their steps. The simulation sleeps on its virtual clock."""
     paths = [
-        path for path in python_files("tests") if not {"jobs", "scripts"} & {*path.relative_to(ROOT).parts}
+        path
+        for path in python_files("tests")
+        if not {"jobs", "scripts", "simulation"} & {*path.relative_to(ROOT).parts}
     ]
     texts = {path: text for path in paths if "sleep(" in (text := path.read_text(encoding="utf-8"))}
     assert [(path, n) for path, text in texts.items() for n in sleeps_outside_loops(ast.parse(text))] == []

@@ -21,8 +21,8 @@ from support.fleets.one_line import AGREED, COMMAND, COUNTER, SESSION, Training,
 pytestmark = pytest.mark.matrix
 TROUBLED, DDP = JOBS / "troubled.py", (*COMMAND, "ddp")
 TWO = "--nproc-per-node=2"
-#: A controller looks at a job well within this time.
-AFTERWARDS_S = 20
+#: A controller looks at a job well within so many steps.
+AFTERWARDS_STEPS = 100
 
 
 @pytest.fixture
@@ -45,8 +45,7 @@ def is_watched(machine: Workstation, nodes: int) -> None:
 
 
 def check_unharmed(training: Training) -> None:
-    time.sleep(AFTERWARDS_S)
-    training.advances()
+    training.advances(AFTERWARDS_STEPS)
     for rank in range(training.ranks):
         assert len({row[3] for row in training.rows(rank)}) == 1
 
@@ -67,7 +66,8 @@ def test_a_long_wait_is_reported_and_left_alone(machine) -> None:
     once(machine, 0, "time.sleep(130)")
     launcher.says("gridctl: WARNING: ")
     assert "it is restarted in 29" in launcher.log
-    time.sleep(100)
+    silent_at = training.step()
+    wait_for("the evaluation is back", lambda: training.step() > silent_at, 300)
     check_unharmed(training)
     assert (machine.data("incidents"), machine.data("digest")["waiting"]) == ([], [])
 
@@ -156,7 +156,7 @@ def test_a_job_that_has_waited_for_its_storage_goes_on(machine) -> None:
         training.advances(70)
         is_watched(machine, 2)
         with stopped([server]):
-            time.sleep(120)
+            wait_for("it has stood for 2 minutes", lambda: time.time() > training.rows(0)[-1][2] + 120, 300)
         check_unharmed(training)
 
 

@@ -87,12 +87,7 @@ class Progress:
         self.has_trained = self.has_progressed and is_under_way
         is_reset = self.has_progressed or now.is_held
         self.quiet_s = 0.0 if is_reset else self.quiet_s + min(now.t_s - last.t_s, _SEEN_S_MAX)
-        if now.is_held:
-            self._progressed_s = None
-        elif self.has_progressed:
-            if is_under_way and self._progressed_s is not None:
-                self.longest_quiet_s = max(self.longest_quiet_s, round(now.t_s - self._progressed_s))
-            self._progressed_s = now.t_s
+        self._note_pause(now)
         if has_written or has_collective:
             self._own_changes += 1
         if has_collective:
@@ -100,6 +95,14 @@ class Progress:
                 self._gaps_s.append(now.t_s - self._collective_s)
             self._collective_changes += 1
             self._collective_s = now.t_s
+
+    def _note_pause(self, now: Sample) -> None:
+        if now.is_held:
+            self._progressed_s = None
+        elif self.has_progressed:
+            if self.has_trained and self._progressed_s is not None:
+                self.longest_quiet_s = max(self.longest_quiet_s, round(now.t_s - self._progressed_s))
+            self._progressed_s = now.t_s
 
     def _is_under_way(self, now: Sample) -> bool:
         changes = self._collective_changes if now.collectives > 0 or now.step else 0
