@@ -62,6 +62,12 @@ def read(path: Path, kind: type[T]) -> T | None:
     return None
 
 
+def now_unix_s(folder: Path) -> float:
+    """Return the time by the file system's clock, which this machine's may be far from. Touches the folder."""
+    os.utime(folder)
+    return folder.stat().st_mtime
+
+
 def claim(path: Path, record: object) -> bool:
     """Create a file with this record, and return True; or False if somebody else has created it."""
     try:

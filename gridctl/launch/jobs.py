@@ -16,7 +16,7 @@ from gridctl.common import shared_files
 from gridctl.common.job_folder import JOBS, LEADER_SILENT_S, STALE_S, JobFolder, jobs_in
 from gridctl.errors import UsageError
 from gridctl.launch.notices import LaunchFailed
-from gridctl.launch.records import JobRecord, Start, last_start, members_folder
+from gridctl.launch.records import JobRecord, Member, Start, last_start, members_folder
 from gridctl.launch.request import Place
 from gridctl.launch.script import Script
 
@@ -244,15 +244,22 @@ def _is_running(known: _Known, place: Place) -> bool:
     job = known.job
     if place.scheduler == "slurm" and _is_rerun(known, place):
         return False
-    first = job.newest_term()
+    if job.ending(known.number) or shared_files.now_unix_s(job.top / JOBS) - job.active_unix_s() > STALE_S:
+        return False
+    first = _heartbeats(job, known.number)
     until_s = time.monotonic() + 2 * LEADER_SILENT_S
-    while job.ending(known.number) is None and time.time() - job.active_unix_s() < STALE_S:
-        if job.newest_term() != first:
+    while job.ending(known.number) is None and time.monotonic() < until_s:
+        if _heartbeats(job, known.number) != first:
             return True
-        if time.monotonic() > until_s:
-            break
         time.sleep(_POLL_S)
     return False
+
+
+def _heartbeats(job: JobFolder, start: int) -> list[object]:
+    """Return those of all launchers, since a job lives on while it has no leader."""
+    folder = members_folder(job, start)
+    members = (shared_files.read(folder / name, Member) for name in sorted(shared_files.names(folder)))
+    return [job.newest_term(), *members]
 
 
 def _claim_start(job: JobFolder, number: int) -> bool:

@@ -51,6 +51,9 @@ LEASE_FREE |= {
 }  # a test gives way, and a runner begins once
 LEASE_FREE |= {"job.preempt", "job.start"}  # a scheduler does not wait for another run
 LEASE_FREE |= {"job.seal", "spare.offer", "spare.lend"}  # for a plan; the agent lends no GPU twice
+#: A restore waits for its ranks, which may be hung. That must not keep anybody from ending them.
+_RESTORES = frozenset({"checkpoint.load", "job.probe", "job.resume"})
+_ENDS_RANKS = frozenset({"runner.stop", "runner.end"})
 
 
 class Hold:
@@ -97,6 +100,8 @@ class Hold:
         waits: tuple[str, ...] = ("handover.startup", "handover.shadow", "handover.join", "handover.rejoin")
         waits += ("handover.prove", "runner.checkpoint")
         others = [e for e in others if not (e.request.kind in waits and e.request.run in self._ended_runs)]
+        if request.kind in _ENDS_RANKS:
+            others = [e for e in others if e.request.kind not in _RESTORES]
         held = self.run if time.monotonic() < self._until_s else ""
         if others or held not in ("", request.run):
             run = others[0].request.run if others else held

@@ -101,6 +101,7 @@ class Job:
             jobs.prepare_folder(launch.top)
             seat = gather(launch, own, lambda: bool(signals.ending) or self.has_ended)
             if seat is None or not seat.job or seat.start > 1 or seat.job != self.folder.name:
+                LOG.note(f"has no seat in this start: {seat}")
                 self.has_ended |= bool(seat and seat.job)  # the next start is another simulation's
                 return 1
             node = main._prepare(options, launch, self.folder, seat, machine.name, signals)
