@@ -33,6 +33,7 @@ class Heartbeats:
         self._period_s = period_s
         self._lost_s = LOST_S + 2 * (period_s - BEAT_S)
         self._silences: dict[str, Silence] = {}
+        self._at_failure: dict[str, Member] = {}  #: the heartbeats as they were when a failure first showed
 
     def read(self) -> None:
         """Raises `OSError`."""
@@ -45,6 +46,8 @@ class Heartbeats:
                 was_lost = name in self._lost_before and name != self._own
                 self._silences[name] = Silence(self._period_s, member, self._lost_s if was_lost else 0.0)
             self._silences[name].observe(member, counts=can_see or name == self._own)
+        has_failure = any(member.failure for member in self.live)
+        self._at_failure = (self._at_failure or dict(self.members)) if has_failure else {}
 
     def add(self, member: Member) -> None:
         """Write the first heartbeat of a node that joins. Raises `OSError`."""
@@ -71,6 +74,11 @@ class Heartbeats:
     def fresh(self) -> list[Member]:
         """The live ones whose heartbeat says what they do now; none while the leader's own stands still."""
         return [m for m in self.live if self._is_fresh(m.name)] if self._is_fresh(self._own) else []
+
+    @property
+    def is_any_unheard_since_failure(self) -> bool:
+        """Whether a node with ranks has not written a heartbeat since some rank's failure first showed."""
+        return any(m.busy and not m.failure and m == self._at_failure.get(m.name) for m in self.live)
 
     def _is_fresh(self, name: str) -> bool:
         return self.silent_s(name) < _FRESH_LOOKS * self._period_s

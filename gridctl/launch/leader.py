@@ -198,6 +198,7 @@ class Leader:
             world_size=self._launch.world_size,
             unprotected=unprotected,
             without_ranks_s=self._without_ranks.observe(time.monotonic() if has_ranks else None),
+            may_lack_node=self._beats.is_any_unheard_since_failure,
         )
         return stop or self._why_never_protected(live) or self._why_batch_node_stops(live)
 

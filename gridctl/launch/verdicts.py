@@ -30,6 +30,7 @@ def why_stop(
     world_size: int,
     unprotected: str,
     without_ranks_s: float,
+    may_lack_node: bool = False,
 ) -> Stop | None:
     """Return the order to end all ranks, if one is due.
 
@@ -37,6 +38,7 @@ def why_stop(
         gone: the members that were lost, or have left, since the job was last protected.
         unprotected: why the controller would not recover the job; "" if it would.
         without_ranks_s: for how long no runner has had a rank.
+        may_lack_node: some node has not been heard since a rank has failed, so its loss may be the cause.
     """
     if ordered := next((m.stop for m in live if m.stop and all(binds(m.stop, one) for one in live)), None):
         return ordered
@@ -48,8 +50,10 @@ def why_stop(
         return Stop(0, "")
     if unstarted := next((one for one in exits if one.never_started and one.status), None):
         return stop_for(unstarted.status, Ground.EXIT, "a rank could not be started")
-    if unrecovered := _why_unrecovered(live, gone, is_unprotected=bool(unprotected)):
-        return unrecovered
+    if unprotected and (lost := _why_lost(live, gone)):
+        return lost
+    if not may_lack_node and (failed := _why_failed(live, is_unprotected=bool(unprotected))):
+        return failed
     if any(member.busy for member in live):
         return None
     if exits:  # only spares are left, which the controller may not know of yet
@@ -58,15 +62,20 @@ def why_stop(
     return stop_for(EXIT_REQUEUE, Ground.UNHEARD, "no node that is left has a rank", is_blocked=is_overdue)
 
 
-def _why_unrecovered(live: Sequence[Member], gone: Sequence[Member], *, is_unprotected: bool) -> Stop | None:
-    """Return the order for a fault that no controller will see."""
-    for member in gone if is_unprotected else ():
+def _why_lost(live: Sequence[Member], gone: Sequence[Member]) -> Stop | None:
+    """Return the order for a node's loss that no controller will see."""
+    for member in gone:
         why = f"{member.name} was lost while the job was unprotected"
         if member.has_left and any(one.status for one in member.exits):  # those of spares are 0
             return stop_for(EXIT_REQUEUE, Ground.EXIT, why)
         is_blocked = any(one.busy and one.is_blocked for one in live)
         if member.busy and (stop := stop_for(EXIT_REQUEUE, Ground.UNHEARD, why, is_blocked=is_blocked)):
             return stop
+    return None
+
+
+def _why_failed(live: Sequence[Member], *, is_unprotected: bool) -> Stop | None:
+    """Return the order for a rank's failure that no controller will see."""
     if any(member.signal for member in live):  # the others' ranks fail over the loss of its own
         return None
     failures = [(m.failure, m.name) for m in live if m.failure and (is_unprotected or m.agent_problem)]
