@@ -42,6 +42,12 @@ def test_seeds_of_five_minutes() -> None:
     assert "20 of 20 stories pass" in play("--minutes=5", "0-19")
 
 
+@pytest.mark.costly
+def test_seeds_that_have_found_a_fault() -> None:
+    seeds = ("127", "187", "190", "193", "217", "240")
+    assert f"{len(seeds)} of {len(seeds)} stories pass" in play("--minutes=10", *seeds)
+
+
 @pytest.mark.parametrize("first", in_full(*range(0, 100, 10)))
 def test_seeds_of_an_hour(first) -> None:
     assert "10 of 10 stories pass" in play(f"{first}-{first + 9}")

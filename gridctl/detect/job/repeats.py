@@ -61,13 +61,16 @@ def hang_repeats(hang: Trouble, earlier: Sequence[Trouble]) -> int:
 
 
 def _counts_for(trouble: Trouble, before: Trouble) -> bool:
-    """Return whether an earlier failure says anything of this one. At a higher level it may be ours."""
+    """Return whether an earlier failure says anything of this one. At a higher level it may be ours.
+
+    Kills may all be for the script's memory, but they say nothing of its errors, nor these of them.
+    """
     is_alike = (before.kind, before.signature, before.status) == (
         trouble.kind,
         trouble.signature,
         trouble.status,
     )
-    return before.level == trouble.level or is_alike
+    return is_alike or (before.level, before.is_kill) == (trouble.level, trouble.is_kill)
 
 
 def _follows_script(trouble: Trouble, earlier: Sequence[Trouble]) -> tuple[str, Trouble] | None:

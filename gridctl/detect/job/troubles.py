@@ -177,10 +177,11 @@ def _of_runner(observed: JobObservation, rank: int, runner: Runner) -> Trouble |
             about, kind=cause.kind, text=text, status=how.status, signature=signature, rule=cause.rule
         )
     if status.gone and status.state != "finished":
-        what = "was told to end" if status.state == "cancelled" else "has exited"
-        return replace(
-            about, text=f"rank {rank} on {name}: its runner {what}", since_unix_s=observed.now_unix_s
-        )
+        kind, what = ("signal", "has exited")
+        if status.state == "cancelled":  # as in an eviction, which is neither the script's nor a crash
+            kind, what = ("interrupted", "was told to end")
+        text = f"rank {rank} on {name}: its runner {what}"
+        return replace(about, kind=kind, text=text, since_unix_s=observed.now_unix_s)
     return None
 
 

@@ -65,7 +65,7 @@ class Trouble(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     #: exception, out_of_memory, signal, status; device; storage; network or connection (a rank lost a peer,
     #: or timed out, and none has a cause of its own); stopped (by a signal); hang; lost (its node);
-    #: interrupted (a restart stopped it and did not finish); `NOT_RESTORED`
+    #: interrupted (by an eviction, or a restart that did not finish); `NOT_RESTORED`
     kind: str
     text: str  #: such as "rank 3 on n2: killed by SIGKILL"
     since_unix_s: float
@@ -94,10 +94,15 @@ class Trouble(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return bool(self.evidence and self.evidence.wait and not self.evidence.wait.given_s)
 
     @property
+    def is_kill(self) -> bool:
+        """Whether a person or the kernel has ended the rank."""
+        return self.kind == "signal" and any(self.status in (0, -number, 128 + number) for number in _KILLS)
+
+    @property
     def is_own_end(self) -> bool:
         """Whether the script has ended or blocked itself, as it may do in each run."""
         if self.kind == "signal":
-            return not any(self.status in (0, -number, 128 + number) for number in _KILLS)
+            return not self.is_kill
         return self.is_of_script or bool(self.evidence and self.evidence.ground is Ground.DEADLOCK)
 
     @property

@@ -268,7 +268,7 @@ class Session:
             resuming=os.environ.get("GRIDAGENT_RESUME") == "1", auto_resume=True, level=CHECKPOINT
         )
         self._link = Link("", self._hello)
-        commands = (self.describe, self.checkpoint, self.load, self.probe, self.resume)
+        commands = (self.describe, self.checkpoint, self.load, self.probe, self.resume, self.requeue)
         self._link.handlers = {command.__name__: command for command in commands}
 
     def _hello(self) -> wire.Hello:
@@ -339,6 +339,9 @@ class Session:
         self._rank.step = self._loaded.step
         self._epoch = order.epoch
         self._tell(resuming=False, saving=wire.Saving(order.order))
+
+    def requeue(self, _args):
+        self._rank.process.exit(EXIT_REQUEUE)
 
     def _check_waits(self) -> None:
         if not self._protection.resuming:
