@@ -27,6 +27,8 @@ COUNTER = Path(__file__).parents[1] / "jobs" / "counter.py"
 PACE = {"GRIDCTL_DEMO_STEP_S": "0.1", "GRIDCTL_DEMO_SAVE_STEPS": "10", "OMP_NUM_THREADS": "1"}
 AGREED = ("--yes", "--reason", "a test")
 COMMAND = ("python", "train.py", "out", "stop")
+#: On busy cores, a job's imports alone can take one deadline. It gets another while its log grows.
+_DEADLINES_MAX = 3
 #: A rank may be this many steps ahead of what the test has last read.
 _AHEAD_STEPS = 30
 
@@ -157,9 +159,15 @@ class Launcher:
     def status(self) -> int:
         """Wait for the end, check that nothing of the node is left, and return the exit status."""
         self.processes()
-        status = self.process.wait(DEADLINE_S)
+        for _ in range(_DEADLINES_MAX):
+            before = self.log
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self.process.wait(DEADLINE_S)
+            if self.process.returncode is not None or self.log == before:
+                break
+        assert self.process.returncode is not None, f"still running: {self.processes()}"
         assert self.leftovers() == [], self.log
-        return status
+        return self.process.returncode
 
     def leftovers(self) -> list[object]:
         return [*self.processes().values(), *(folder for folder in self._scratch if folder.exists())]
