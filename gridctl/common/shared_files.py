@@ -63,7 +63,7 @@ def read(path: Path, kind: type[T]) -> T | None:
 
 
 def now_unix_s(folder: Path) -> float:
-    """Return the time by the file system's clock, which this machine's may be far from. Touches the folder."""
+    """Return the time by the file system's clock, which this machine's may be far from."""
     os.utime(folder)
     return folder.stat().st_mtime
 

@@ -37,7 +37,9 @@ OVERHEAD = 0.02
 PAUSE_S, SNAPSHOT_BYTES_PER_S, HOST_COPY_BYTES_PER_S = 0.02, 200e6, 2e9
 #: Of a state, the optimizer's moments: they are copied beside the next step.
 MOMENTS_SHARE = 2 / 3
-#: A forecast knows only faults of the hardware, so snapshots are planned for at least one fault in this time.
+#: Snapshots and checkpoints under a budget come no more often. A recovery takes longer anyway.
+SNAPSHOT_S_MIN, CHECKPOINT_S_MIN = 2.0, 30.0
+#: A forecast knows only faults of the hardware, so a job that shrinks is planned for one fault in this time.
 MTTI_MAX_S = 86_400.0
 #: Assumed of a node: its disk, and its copy to the buddy, which passes through one process at either end.
 NODE_BYTES_PER_S = 1e9
@@ -191,14 +193,15 @@ def _cadence(job: Job, wanted: Wanted, measures: Measures | None, replica_is_dis
 
 
 def _budgeted_snapshots_s(job: Job, measures: Measures, share: float, goes_back: bool) -> float:
-    """Return the interval at which cost plus expected loss is least, or the shortest within the budget."""
+    """Return the shortest interval that the budget pays for."""
     cost_s, copy_s = budget.snapshot_costs_s(job)
     if not cost_s:
         stored_bytes = measures.state_bytes / _sharers(job)
         cost_s = host_copy_pause_s(job, stored_bytes)
         copy_s = stored_bytes / SNAPSHOT_BYTES_PER_S + ranks_per_node(job) * stored_bytes / NODE_BYTES_PER_S
-    best_s = daly_s(min(measures.mtti_s, MTTI_MAX_S), cost_s)
-    return max(best_s, cost_s / budget.saving_share(job, share, goes_back=goes_back), copy_s / BUSY_SHARE)
+    return max(
+        SNAPSHOT_S_MIN, cost_s / budget.saving_share(job, share, goes_back=goes_back), copy_s / BUSY_SHARE
+    )
 
 
 def _schedule(job: Job, wanted: Wanted, measures: Measures | None) -> Schedule:
@@ -214,11 +217,16 @@ def _schedule(job: Job, wanted: Wanted, measures: Measures | None) -> Schedule:
     if wanted.budget:
         goes_back = bool(job.replication and job.replication.cadence.goes_back)
         share = budget.saving_share(job, wanted.budget, goes_back=goes_back)
-    return replace(schedule, every_steps=0, every_s=_advised_checkpoints_s(job, measures, share))
+    return replace(
+        schedule, every_steps=0, every_s=_advised_checkpoints_s(job, measures, share, wanted.budget)
+    )
 
 
-def _advised_checkpoints_s(job: Job, measures: Measures, share: float) -> float:
-    """Return Daly's interval, or the shortest at which checkpoints take that share of the time."""
+def _advised_checkpoints_s(job: Job, measures: Measures, share: float, spends: float) -> float:
+    """Return Daly's interval, or the shortest at which checkpoints take that share of the time.
+
+    They come sooner if their writing then takes at most the share `spends`, which is the job's budget.
+    """
     saved = [saving for rank in job.ranks if (saving := rank.protection.saving) and saving.step >= 0]
     guess_s = host_copy_pause_s(job, measures.state_bytes)
     stall_s = max((PAUSE_S + saving.stall_s for saving in saved), default=guess_s)
@@ -227,6 +235,8 @@ def _advised_checkpoints_s(job: Job, measures: Measures, share: float) -> float:
     # A job that shrinks goes back to its checkpoint, so that takes the place of the snapshot.
     mtti_s = min(measures.mtti_s, MTTI_MAX_S) if job.sizes else measures.mtti_s
     best_s = min(daly_s(mtti_s, stall_s), CHECKPOINT_MAX_S)
+    if spends:
+        best_s = min(best_s, max(CHECKPOINT_S_MIN, busy_s / spends))
     return float(math.ceil(max(best_s, stall_s / share, busy_s / BUSY_SHARE)))
 
 

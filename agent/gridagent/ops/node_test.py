@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from gridagent.common.redact import redacted_text
 from gridagent.errors import Refused
 from gridagent.home import AgentConfig
-from gridagent.host.memfd import memfd_create
+from gridagent.launcher.site.gridagent_levels.memfd import memfd_create
 from gridagent.ops import arguments
 from gridagent.sessions.server import Sessions
 from gridagent.wire import OpRequest, plain

@@ -24,7 +24,7 @@ import msgspec
 from gridagent.common.redact import redacted_text
 from gridagent.errors import OpFailed, Refused
 from gridagent.home import AgentConfig
-from gridagent.host.memfd import memfd_create
+from gridagent.launcher.site.gridagent_levels.memfd import memfd_create
 from gridagent.ops import arguments
 from gridagent.ops.cordon import Cordons
 from gridagent.ops.evidence import CollectEvidence

@@ -4,13 +4,14 @@ import os
 
 from gridagent.common.log_level import set_up_agent_log
 from gridagent.launcher.site.gridagent_levels import workers
+from gridagent.launcher.site.gridagent_levels.continuing import START_UP
+from gridagent.launcher.site.gridagent_levels.output_guard import hold_outputs_if_resuming
 from gridagent.train.collectives.failures import StepAborted
 from gridagent.train.collectives.group import GroupError
 from gridagent.train.context import CONTEXT
 from gridagent.train.errors import SessionError
 from gridagent.train.frameworks import enable
 from gridagent.train.frameworks.accelerate import AccelerateSession
-from gridagent.train.output_guard import hold_outputs_if_resuming
 from gridagent.train.own_groups import alias_grid_backend
 from gridagent.train.session import Session
 from gridagent.train.state.inventory import StateError
@@ -48,6 +49,7 @@ if CONTEXT.agent_socket and not CONTEXT.takes_quorum_steps:
     workers.install()
 if CONTEXT.waits_for_checkpoint:
     hold_outputs_if_resuming()
+    START_UP.torch_is_loaded()
 if CONTEXT.is_live:
     _install_groups()
 else:

@@ -57,6 +57,7 @@ class CostMeter:
         self._undone_steps_s: deque[float] = deque(maxlen=_STEPS_KEPT)
         self._plain_steps_s: deque[float] = deque(maxlen=_STEPS_KEPT)
         self._snapshots_s: deque[tuple[float, float]] = deque(maxlen=_SNAPSHOTS_KEPT)
+        self._is_cold = True
         self._report_s = 0.0
 
     def step_ended(self, *, can_be_undone: bool, obstacle: str) -> None:
@@ -81,6 +82,9 @@ class CostMeter:
 
     def snapshot_ended(self, cost_s: float, copy_s: float) -> None:
         """Count a snapshot. May be called from any thread."""
+        if self._is_cold:  # the first one imports modules and touches fresh memory
+            self._is_cold = False
+            return
         self._snapshots_s.append((cost_s, copy_s))
         if len(self._snapshots_s) == 1:  # the interval is a guess until the controller has this
             self._report_s = 0.0

@@ -31,6 +31,8 @@ from gridagent.launcher.hook import with_site
 from gridagent.launcher.pod.reports import RUNNER_SOCKET
 from gridagent.launcher.runner.borrowed import Loan, become_runner, borrowed_command, start_runner
 from gridagent.launcher.site.gridagent_hook import HOOK
+from gridagent.launcher.site.gridagent_levels.continuing import START_UP
+from gridagent.launcher.site.gridagent_levels.output_guard import OUTPUTS, Protected
 from gridagent.local import command_progress
 from gridagent.local.agent_link import LinkError
 from gridagent.local.environment import become_rank_of, release_exit_status
@@ -44,7 +46,6 @@ from gridagent.train.errors import SessionError
 from gridagent.train.handover import transfer_key
 from gridagent.train.handover.requests import check_spare_handover
 from gridagent.train.handover.startup_transfer import Receiver
-from gridagent.train.output_guard import OUTPUTS, Protected
 from gridagent.train.quorum import membership
 from gridagent.train.quorum.mesh import Mesh
 from gridagent.train.step.process_age import process_age_s
@@ -210,6 +211,7 @@ def run_as_rank(spec: wire.Specialise) -> int:
         # Python has read PYTHONPATH long ago. The script's folder goes before these.
         sys.path[:0] = [os.path.abspath(p) for p in launch.env.get("PYTHONPATH", "").split(os.pathsep) if p]
         OUTPUTS.hold(Protected.EXISTING)
+        START_UP.begin_spare()
         _run(launch)
     except SystemExit as error:
         _note_script_end(f"it exited with {error.code}", int(bool(error.code)))

@@ -14,9 +14,9 @@ import msgspec
 import torch
 
 from gridagent.common.notice import print_notice
+from gridagent.launcher.site.gridagent_levels.output_guard import OUTPUTS, Protected
 from gridagent.train.collectives.startup import Phase
 from gridagent.train.context import CONTEXT
-from gridagent.train.output_guard import OUTPUTS, Protected
 from gridagent.train.run_keys import key_of_call, nearest
 from gridagent.train.state.inventory import RankState
 from gridagent.train.state.packing import PackError, pack, unpack_on_host

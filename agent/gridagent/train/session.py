@@ -32,6 +32,8 @@ from gridagent.common.notice import print_notice
 from gridagent.common.plural import plural
 from gridagent.launcher.hook import read_settings
 from gridagent.launcher.pod.reports import RankReport, keep_reporting
+from gridagent.launcher.site.gridagent_levels.continuing import START_UP
+from gridagent.launcher.site.gridagent_levels.output_guard import OUTPUTS, Protected
 from gridagent.launcher.site.gridagent_levels.report import tell
 from gridagent.local.environment import hold_s, resumes_by_itself
 from gridagent.local.names import job_name_error
@@ -57,7 +59,6 @@ from gridagent.train.handover.parts import Parts
 from gridagent.train.handover.requests import Handovers
 from gridagent.train.handover.standby import Standbys
 from gridagent.train.losses import LossWatch
-from gridagent.train.output_guard import OUTPUTS, Protected
 from gridagent.train.preemption.stopping import Preemptions
 from gridagent.train.proof.proving import Proofs
 from gridagent.train.quorum.eligibility import refuse
@@ -165,7 +166,11 @@ class Session:
             with self._watching_signals:
                 self._preemptions.watch()
         close_at_exit()
-        if not self.runtime.is_owner:
+        START_UP.reaches_training()
+        if self.runtime.is_owner:
+            START_UP.end()
+        else:
+            START_UP.hand_over()
             OUTPUTS.hold(Protected.ALL)
 
     def _make_parts(self) -> None:
@@ -605,14 +610,22 @@ class Session:
         """Report a checkpoint of the steps done so far to the console and the history. Call it on one rank.
 
         Nothing is read or verified, and the call does not wait. The report is lost if the agent is down.
+        gridctl soon takes a snapshot, so that a recovery does not repeat the save.
 
         Args:
             path: the checkpoint's file or folder.
             size_bytes: its size, if the script knows that.
         """
+        self.follow_save()
         if self.runtime.is_owner:
             with self._reporting:
                 self.runtime.report_saved(path, size_bytes)
+
+    def follow_save(self) -> None:
+        """Have a snapshot and a checkpoint follow a save that the script has just made."""
+        if self.runtime.is_owner:
+            for part in (self.snapshots, self.saver):
+                part.own_saves.note(self.runtime.step, time.perf_counter() - self.runtime.boundary_s)
 
     def close(self) -> dict[str, str]:
         """End the session after the last step and return the digests of the final state, by category.

@@ -20,7 +20,7 @@ from gridagent.checkpoint.server import GUEST_CONNECTIONS_MAX, GUEST_MESSAGE_BYT
 from gridagent.checkpoint.snapshot_file import WriterKeys
 from gridagent.checkpoint.tiers import TierStores
 from gridagent.home import AgentConfig, Home
-from gridagent.host.memfd import memfd_create
+from gridagent.launcher.site.gridagent_levels.memfd import memfd_create
 from gridagent.local import framing
 from gridagent.ops.snapshot_store import SnapshotStore
 from gridagent.users.names import job_of, session_of

@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch.utils.file_baton import FileBaton
 
-from gridagent.train.output_guard import Outputs, Protected
+from gridagent.launcher.site.gridagent_levels.output_guard import Outputs, Protected
 
 CHANGES = [
     "os.remove('out/log')",

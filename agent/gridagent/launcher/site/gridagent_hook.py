@@ -27,6 +27,8 @@ if TYPE_CHECKING:
     class Loader(Protocol):
         """Loads the level of a process. See `gridagent_levels/loading.py`."""
 
+        def guard_start_up(self, words: Sequence[str], *, is_rank: bool, may_train: bool) -> None: ...
+
         def adapt_after_torch(self) -> None: ...
 
         def adapt_before_framework(self) -> None: ...
@@ -83,7 +85,11 @@ def start(
     imports = ImportWatch()
     imports.before["torch.distributed"] = on_distributed
     loader = make_loader(imports)
-    if _forget("adapts"):  # the processes that the rank starts do not train
+    adapts = bool(_forget("adapts"))  # the processes that the rank starts do not train
+    if settings and not settings.get("park"):
+        may_train = adapts or (bool(settings.get("place")) and os.environ.get("GRIDAGENT_AUTO") == "1")
+        loader.guard_start_up(_arguments(), is_rank=adapts, may_train=may_train)
+    if adapts:
         loader.adapt_after_torch()
     if place := settings.get("place"):
         imports.after["torch.distributed.launcher.api"] = functools.partial(_replace_torchrun, place)

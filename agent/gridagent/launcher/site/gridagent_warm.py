@@ -213,7 +213,9 @@ if __name__ == "__main__":
         if _read_by_imports.intersection(_order["place"]):
             _start_cold(_order["command"], _order["variables"])
         os.environ.update(_order["variables"])
-        if _guard := sys.modules.get("gridagent.train.output_guard"):
+        if _continuing := sys.modules.get("gridagent_levels.continuing"):
+            _continuing.START_UP.begin_again(_order["words"])
+        if _guard := sys.modules.get("gridagent_levels.output_guard"):
             _guard.hold_outputs_if_resuming()
         _poll_for_store()
         _set_path(_order["words"])

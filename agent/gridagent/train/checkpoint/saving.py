@@ -1,6 +1,7 @@
 """Save a session's checkpoints in the background, one at a time. A late or failed one is reported."""
 
 import contextlib
+import functools
 import hashlib
 import importlib
 import logging
@@ -23,6 +24,7 @@ from gridagent.common.redact import redacted_argv
 from gridagent.local.agent_link import LIVENESS_SOCKETS
 from gridagent.train.guard import Guard
 from gridagent.train.job_store import job_store
+from gridagent.train.own_saves import OwnSaves
 from gridagent.train.process import Identity
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.shares import SHARES
@@ -73,6 +75,7 @@ class Saver:
         self._adopted: dict[int, Saver] = {}  #: replaced as a whole, since other threads read it
         self.status: wire.Saving | None = None
         self.taken: list[tuple[int, str]] = []  #: step and name of the checkpoints in this state's history
+        self.own_saves = OwnSaves()
         self._runtime, self._clock, self._lock = runtime, CheckpointTimer(runtime.rank), threading.Lock()
         self._connection: RpcConnection | None = None
         self._buffer: StagingBuffer | None = None
@@ -114,7 +117,9 @@ class Saver:
         status, runtime = self.status, self._runtime
         if status is None or not status.order.schedule.every_steps:
             return
-        self._save(status.order, loss, step_s, lambda: self._clock.due(status.order.schedule, runtime.step))
+        is_wanted = self._free.is_set() and self.own_saves.is_due(status.stall_s, time.monotonic())
+        due = functools.partial(self._clock.due, status.order.schedule, runtime.step, is_wanted=is_wanted)
+        self._save(status.order, loss, step_s, due)
 
     def save_now(self, loss: float | None, step_s: float) -> None:
         """Start a checkpoint for every tier of the schedule, unless this step has one. Likewise."""
@@ -148,6 +153,7 @@ class Saver:
             if not self._prepared:
                 self._prepare()
             if (number := due()) is not None:
+                self.own_saves.note_caught_up(time.monotonic())
                 self._take(shard := self._shard(order, loss, step_s), number)
                 self._take_adopted(shard, number)
         self.total_stall_s += time.perf_counter() - began_s
@@ -346,13 +352,17 @@ class CheckpointTimer:
         self._number, self._last_s = -1, -math.inf
         self._keys: list[str] = []
 
-    def due(self, schedule: Schedule, step: int) -> int | None:
-        """Return the due checkpoint's number, which decides its tiers, or None. Raises `CheckpointError`."""
+    def due(self, schedule: Schedule, step: int, *, is_wanted: bool = False) -> int | None:
+        """Return the due checkpoint's number, which decides its tiers, or None. Raises `CheckpointError`.
+
+        With a schedule in seconds, one that `is_wanted` comes early.
+        """
         if step % schedule.every_steps:
             return None
         if not schedule.every_s:
             return step // schedule.every_steps
-        proposal = self._number + 1 if time.monotonic() - self._last_s >= schedule.every_s else -1
+        is_due = is_wanted or time.monotonic() - self._last_s >= schedule.every_s
+        proposal = self._number + 1 if is_due else -1
         answer: queue.SimpleQueue[int] = queue.SimpleQueue()
         args = (job_store(), f"gridagent/checkpoint/{step}", proposal, answer)
         threading.Thread(target=self._agree, args=args, daemon=True).start()  # the store's host may be frozen

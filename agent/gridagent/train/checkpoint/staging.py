@@ -19,8 +19,8 @@ from torch import Tensor
 
 from gridagent.checkpoint.rpc import CheckpointError
 from gridagent.host import memory
-from gridagent.host.memfd import memfd_create
 from gridagent.host.memory import STEP_BYTES, MemoryClaim
+from gridagent.launcher.site.gridagent_levels.memfd import memfd_create
 from gridagent.train import device
 from gridagent.train.checkpoint.shards import CHUNK_BYTES, Piece, Placement, dtype_of
 from gridagent.train.state.fingerprint import checksum

@@ -27,6 +27,7 @@ from gridagent.train.frameworks.run import (
     Counters,
     Restart,
     Run,
+    is_lost,
     is_shadowing,
     is_warming,
     session_blocker,
@@ -74,9 +75,18 @@ def install(module: ModuleType) -> None:
         wrap(module.CallbackHandler, "call_event", _call_event)
         for owner in (module.Trainer, module.PreTrainedModel):  # a spare's weights are not the job's
             wrap(owner, "push_to_hub", lambda push, *a, **k: None if is_warming() else push(*a, **k))
+        wrap(module.Trainer, "train", _train_without_lost_checkpoint)
         wrap(module.Trainer, "_inner_training_loop", functools.partial(_train, module, enter))
     if set_up.why:
         warn_on_train(module.Trainer, "train", set_up.why)
+
+
+def _train_without_lost_checkpoint(
+    train: Callable[..., Any], trainer: Any, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any
+) -> Any:
+    if is_lost(resume_from_checkpoint):
+        resume_from_checkpoint = None
+    return train(trainer, resume_from_checkpoint, *args, **kwargs)
 
 
 class _Probe:
@@ -507,6 +517,7 @@ class _TrainerRun(Run):
     def _save(self, save: Callable[..., None], model: Any, trial: Any, *args: Any, **kwargs: Any) -> None:
         with self.session.proofs.unrecorded():
             save(model, trial, *args, **kwargs)
+        self.session.follow_save()
         trainer = self._trainer
         if trainer.is_world_process_zero() and not self.muted:
             path = f"{trainer._get_output_dir(trial)}/checkpoint-{trainer.state.global_step}"

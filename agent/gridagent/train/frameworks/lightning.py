@@ -27,6 +27,7 @@ from gridagent.train.frameworks.run import (
     Counters,
     Restart,
     Run,
+    is_lost,
     is_shadowing,
     is_warming,
     session_blocker,
@@ -50,6 +51,7 @@ _LOOP_METHODS = {
     " _update_learning_rates reset on_run_start",
     "_AutomaticOptimization": "_make_closure",
 }
+_KEYWORDS_FOR_PATHS = ("best", "last", "hpc", "registry")
 _START_HOOKS = ("on_fit_start", "on_train_start", "on_train_epoch_start")
 
 
@@ -71,9 +73,16 @@ def install(package: ModuleType) -> None:
         lightning_sizes.install(package)
         wrap(hooks, "_call_setup_hook", adapter.setup)
         wrap(hooks, "_call_callback_hooks", adapter.call_callbacks)
+        wrap(package.Trainer, "fit", _fit_without_lost_checkpoint)
         wrap(package.Trainer, "_run_stage", adapter.run_stage)
     if set_up.why:
         warn_on_train(package.Trainer, "fit", set_up.why)
+
+
+def _fit_without_lost_checkpoint(fit: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    if is_lost(kwargs.get("ckpt_path")) and kwargs["ckpt_path"] not in _KEYWORDS_FOR_PATHS:
+        kwargs["ckpt_path"] = None
+    return fit(*args, **kwargs)
 
 
 class _Adapter:
@@ -93,6 +102,8 @@ class _Adapter:
         with contextlib.ExitStack() as muted:
             for callback in self._config_savers(trainer) if CONTEXT.warms_up_for else ():
                 muted.enter_context(replaced(callback.parser, "save", lambda *_, **__: None))
+            for callback in self._config_savers(trainer) if CONTEXT.waits_for_checkpoint else ():
+                muted.enter_context(replaced(callback, "overwrite", True))
             setup(trainer)
 
     def _config_savers(self, trainer: Any) -> list[Any]:
@@ -435,6 +446,7 @@ class _FitRun(Run):
             return
         with self.session.proofs.unrecorded():
             save(filepath, *args, **kwargs)
+        self.session.follow_save()
         if self._trainer.is_global_zero and not self.muted:
             self.session.saved(filepath)
             if not (args[0] if args else kwargs.get("weights_only")):

@@ -12,6 +12,8 @@ from typing import Any
 import torch.distributed as dist
 from torch import nn
 
+from gridagent.launcher.site.gridagent_levels.continuing import START_UP
+from gridagent.launcher.site.gridagent_levels.output_guard import OUTPUTS
 from gridagent.launcher.site.gridagent_levels.report import tell
 from gridagent.launcher.site.gridagent_levels.stepping_down import step_down
 from gridagent.train import runs
@@ -19,7 +21,6 @@ from gridagent.train.collectives.fake_group import FakeGroup
 from gridagent.train.collectives.group import ForwardingGroup
 from gridagent.train.context import CONTEXT
 from gridagent.train.frameworks import start_hooks
-from gridagent.train.output_guard import OUTPUTS
 from gridagent.train.quorum.eligibility import refuse
 from gridagent.train.resizing import Resizing
 from gridagent.train.session import Session
@@ -49,6 +50,7 @@ def train_without_handover(why: str) -> None:
     has_had_session = CONTEXT.session is not None or CONTEXT.link is not None or CONTEXT.last_run is not None
     if not (has_had_session or is_warming() or CONTEXT.waits_for_checkpoint):
         step_down(why)
+    START_UP.end()
     NOTICES.warn_no_handover(why)
 
 
@@ -68,6 +70,16 @@ def is_warming() -> bool:
     if session is not None:
         return not session.is_owner
     return CONTEXT.is_catching_up or CONTEXT.registry.fake_group_factory is not None
+
+
+def is_lost(checkpoint: object) -> bool:
+    """Return whether the script resumes from a path that has gone, and that this process can do without.
+
+    The job may have rotated it away long ago. A process that gets its state from gridctl does not need it.
+    """
+    needs_none = is_warming() or CONTEXT.waits_for_checkpoint
+    is_local = isinstance(checkpoint, str | os.PathLike) and ":" not in os.fspath(checkpoint)
+    return needs_none and is_local and not os.path.exists(str(checkpoint))
 
 
 def session_blocker() -> str:

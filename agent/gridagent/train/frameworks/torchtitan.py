@@ -298,6 +298,7 @@ class _TitanRun(Run):
         write = functools.partial(save, step, last_step=last_step)
         with self.session.proofs.unrecorded():
             saved = self._between(log.run_once, write) if log else self._between(write)
+        self.session.follow_save()
         if saved and self.session.rank == 0 and not self.muted:
             self.session.saved(checkpointer._create_checkpoint_id(step))
 

@@ -8,9 +8,9 @@ from msgspec.structs import replace
 
 from gridagent import wire
 from gridagent.common.plural import plural
+from gridagent.launcher.site.gridagent_levels.output_guard import OUTPUTS
 from gridagent.train import device
 from gridagent.train.data.feeds import Feeds
-from gridagent.train.output_guard import OUTPUTS
 from gridagent.train.proof import comparison, tape
 from gridagent.train.proof.comparison import Pass
 from gridagent.train.proof.player import Player, Recording

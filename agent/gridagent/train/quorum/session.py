@@ -15,6 +15,7 @@ import torch
 from gridagent import wire
 from gridagent.common.notice import print_notice
 from gridagent.launcher.pod.reports import RankReport, keep_reporting
+from gridagent.launcher.site.gridagent_levels.output_guard import OUTPUTS, Protected
 from gridagent.output.capture import label
 from gridagent.train.context import CONTEXT
 from gridagent.train.data.loaders import unwrapped
@@ -22,7 +23,6 @@ from gridagent.train.data.loops import Loops
 from gridagent.train.errors import SessionError
 from gridagent.train.exit import close_at_exit, note_end, requeue
 from gridagent.train.guard import Guard
-from gridagent.train.output_guard import OUTPUTS, Protected
 from gridagent.train.quorum import eligibility, membership, record, without_agent
 from gridagent.train.quorum.agreement import Rules
 from gridagent.train.quorum.eligibility import refuse

@@ -24,6 +24,8 @@ from gridagent.wire.protection import RecoveryMode
 
 #: A new order or a new standby takes effect within this time, unless meetings would cost more than the share.
 _APART_S, _COST_SHARE = 5.0, 0.0005
+#: Names the form of a meeting's message too.
+_MEETINGS = "gridagent/meetings-2"
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +35,8 @@ class Proposal:
     takes_snapshot: bool  #: at this boundary
     modes: frozenset[RecoveryMode]  #: those of `AGREED_MODES` that may hold from now on
     next_step: int  #: the boundary of the next meeting, at the latest
+    is_ready: bool = False  #: for a snapshot out of turn
+    asks: bool = False  #: for one, since its script has saved. It is taken if all are ready
 
 
 class Agreement:
@@ -72,12 +76,14 @@ class Agreement:
         """Return what all ranks want; None if one of them is gone."""
         began_s = time.monotonic()
         accepts = [mode in own.modes for mode in AGREED_MODES]
-        values = torch.tensor([own.takes_snapshot, *accepts, own.next_step], device="cpu")
+        wishes = [own.takes_snapshot, own.is_ready, not own.asks]
+        values = torch.tensor([*wishes, *accepts, own.next_step], device="cpu")
         options: Any = dist.AllreduceOptions()
         options.reduceOp = dist.ReduceOp.MIN
         if not self._guarded(lambda: world_call("allreduce", [values], options).wait()):
             return None
-        takes_snapshot, *accepts, self._next_step = values.tolist()
+        are_all_due, are_all_ready, asks_nobody, *accepts, self._next_step = values.tolist()
+        takes_snapshot = are_all_due or (are_all_ready and not asks_nobody)
         modes = frozenset(itertools.compress(AGREED_MODES, accepts))
         self._last_meeting = (self._runtime.step, time.monotonic())
         self._shortest_s = min(self._shortest_s, time.monotonic() - began_s)
@@ -96,7 +102,7 @@ class Agreement:
         runtime = self._runtime
         store = job_store()
         if not self._key:
-            self._key = f"gridagent/meetings/{series}/{runtime.registry.recording.run}/{self.epoch}"
+            self._key = f"{_MEETINGS}/{series}/{runtime.registry.recording.run}/{self.epoch}"
             if store.add(self._key, 1) == runtime.world_size - len(runtime.absent):
                 store.set(f"{self._key}/first", str(runtime.step + 1))
         if store.check([f"{self._key}/first"]):

@@ -30,6 +30,7 @@ from gridagent.local.agent_link import Link, LinkError
 from gridagent.train import device
 from gridagent.train.costs import CostMeter, Stopwatch
 from gridagent.train.guard import Guard
+from gridagent.train.own_saves import OwnSaves
 from gridagent.train.replication import splitting
 from gridagent.train.replication.agreement import Agreement, Proposal
 from gridagent.train.replication.host_copy import HostCopy, TornError
@@ -48,6 +49,8 @@ from gridagent.wire.protection import EscrowKey, RecoveryMode, SnapshotKey
 _log = logging.getLogger("gridagent.train")
 #: An unresponsive agent blocks training for this many seconds, plus one per this many bytes.
 _TIMEOUT_S, _TIMEOUT_BYTES_PER_S = 10.0, 50e6
+#: The agents that pass a snapshot on work about as much as the thread that stores it.
+_WORKERS = 2
 
 
 class FileFrames:
@@ -78,6 +81,7 @@ class Snapshots:
     def __init__(self, runtime: Runtime, meter: CostMeter) -> None:
         self.replication: wire.Replication | None = None
         self.last_error = ""  #: why the last snapshot was not stored as configured
+        self.own_saves = OwnSaves()
         self._runtime, self._meter = runtime, meter
         self._folder = Path()
         self._keys = snapshot_file.WriterKeys()
@@ -171,11 +175,23 @@ class Snapshots:
                 )
                 next_step = min(own.next_step, (runtime.step // every + 1) * every)
                 own = Proposal(is_due, acceptable_modes(wanted, facts), next_step)
+                own = self._following_saves(own) if is_healthy else own
         if (agreed := self._agreement.meet(own)) is None:
             return
         self._agreement.choice = choose_mode(wanted, replace(facts, accepted=agreed.modes))
         if agreed.takes_snapshot and replication is not None:
             self._take(replication, is_agreed=True)
+
+    def _following_saves(self, own: Proposal) -> Proposal:
+        """Add the wish for a snapshot after the script's save, and for a meeting after its next one.
+
+        Some scripts save on one rank alone. So no rank meets out of turn: it can only ask for an early one.
+        """
+        step = self._runtime.step
+        is_ready = self._storing is None or not self._storing.is_alive()
+        asks = self.own_saves.is_due(self._meter.costs.snapshot_s, time.monotonic())
+        soon = step + 1 if asks and not is_ready else self.own_saves.boundary_after_next(step)
+        return replace(own, is_ready=is_ready, asks=asks, next_step=min(own.next_step, soon or own.next_step))
 
     def _leave_meetings(self, why: str) -> None:
         """Abort the next step on all ranks, since they may be waiting for this one in a meeting.
@@ -190,6 +206,7 @@ class Snapshots:
         """Begin a snapshot. If it `is_agreed`, all ranks call this together."""
         runtime = self._runtime
         began_s = time.monotonic()
+        self.own_saves.note_caught_up(began_s)
         taken = wire.Snapshot(replication.series, runtime.rank, runtime.epoch, runtime.step)
         if is_agreed:
             self._tried_epoch = runtime.epoch
@@ -307,9 +324,12 @@ class Snapshots:
         self._stored_epoch = taken.epoch
         self._set_error("")
         copy_s = time.monotonic() - began_s
-        # A job that trains on the processors shares them with this work.
-        runs_beside = order.cadence.overlaps and device.current() is not None
-        self._meter.snapshot_ended(self._pause.total_s if runs_beside else copy_s, copy_s)
+        cost_s = copy_s
+        if order.cadence.overlaps:
+            # A job that trains on the processors shares them with this work, but not with its waits.
+            shared_s = 0.0 if device.current() else _WORKERS * time.thread_time()
+            cost_s = min(copy_s, self._pause.total_s + shared_s)
+        self._meter.snapshot_ended(cost_s, copy_s)
 
     def load(self, wanted: wire.Snapshot) -> tuple[Head, dict[str, StateEntry]]:
         """Read and verify the snapshot that the agent has fetched for this rank. Raises `StateError`."""

@@ -18,6 +18,7 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
+from gridagent.launcher.site.gridagent_levels.output_guard import OUTPUTS
 from gridagent.train import trace
 from gridagent.train.collectives.failures import FailureHandler, StepAborted
 from gridagent.train.costs import Stopwatch
@@ -26,7 +27,6 @@ from gridagent.train.data.loops import Loops
 from gridagent.train.data.passes import Passes
 from gridagent.train.errors import SessionError
 from gridagent.train.exit import requeue
-from gridagent.train.output_guard import OUTPUTS
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import StateError
 from gridagent.train.step.batches import StepBatches

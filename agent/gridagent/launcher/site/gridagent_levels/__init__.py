@@ -5,6 +5,8 @@ interfaces of torch and the frameworks. Its modules import each other by relativ
 hook imports it as `gridagent_levels`.
 """
 
+import sys
+
 #: The script runs as Python starts it, and is only observed.
 RESTART = "restart"
 #: The job also takes checkpoints for gridctl, on torch's own process groups.
@@ -37,3 +39,9 @@ VARIABLES = (LEVEL, LEVEL_WHY, LOWERED, FRAMEWORK, START_FOLDER, SAVES_FOLDER, S
 SAVE_SIGNAL = 60
 #: With this a runner sends a SIGTERM that is not to be held back, since the job has failed. It is SIGRTMAX-5.
 END_SIGNAL = 59
+
+
+def have_one_copy(name: str) -> None:
+    """Make a module that has state the same one under both names of this package."""
+    for package in ("gridagent_levels", "gridagent.launcher.site.gridagent_levels"):
+        sys.modules.setdefault(f"{package}.{name.rpartition('.')[2]}", sys.modules[name])

@@ -61,7 +61,7 @@ def install(module: ModuleType) -> None:
             kwargs = call.kwargs
             return True
 
-        with contextlib.ExitStack() as ends, stepping_down.with_callback(attach):
+        with contextlib.ExitStack() as ends, stepping_down.with_callback(trainer.default_root_dir, attach):
             return fit(trainer, *args, **kwargs)
 
     module.Trainer.fit = fit_with_callback
@@ -95,6 +95,9 @@ def _resume(call: inspect.BoundArguments, saves: RunSaves, *, is_first_run: bool
     call.arguments["ckpt_path"] = path
     if "weights_only" in call.signature.parameters:  # the job has written it itself
         call.arguments["weights_only"] = False
+    for callback in call.args[0].callbacks:
+        if type(callback).__name__ == "SaveConfigCallback":  # it refuses the file that the job has written
+            callback.overwrite = True
     say(f"Lightning resumes from step {newest.step}, in {path}")
     tell(is_busy=True)
     return position

@@ -14,9 +14,11 @@ import os
 import sys
 
 from . import CHECKPOINT, FRAMEWORK, LEVEL, LIGHTNING, LIVE, LOWERED, RESTART, SESSION, TRAINER
+from .continuing import START_UP
 
 TYPE_CHECKING = False  # importing typing would slow the start of every Python
 if TYPE_CHECKING:
+    from collections.abc import Sequence
     from importlib.machinery import ModuleSpec
     from types import ModuleType
 
@@ -49,6 +51,10 @@ class Loader:
             sys.meta_path.insert(0, _SessionFinder(self))
             sys.meta_path.append(_EmptyAgent())
 
+    def guard_start_up(self, words: Sequence[str], *, is_rank: bool, may_train: bool) -> None:
+        """See `StartUp.begin`."""
+        START_UP.begin(words, is_rank=is_rank, may_train=may_train)
+
     def adapt_after_torch(self) -> None:
         """Adapt a process that is known to be the rank. It may join its group before it imports a trainer."""
         for module in ("torch", _LIBRARY):
@@ -72,7 +78,9 @@ class Loader:
         except Exception as error:
             self._level, why = RESTART, f"gridagent cannot choose a level ({one_line(error)})"
         os.environ[LEVEL] = self._level
-        if self._level != RESTART and not faulthandler.is_enabled():
+        if self._level == RESTART:
+            START_UP.end()
+        elif not faulthandler.is_enabled():
             with contextlib.suppress(OSError, RuntimeError):  # a crash then shows whether it was in our code
                 faulthandler.enable(2, all_threads=False)
         tell(loaded=self._level, why=why, level=RESTART if self._level == RESTART else "")
@@ -86,6 +94,7 @@ class Loader:
             return
         self._has_adapted = True
         level = self.level_for(framework)
+        START_UP.torch_is_loaded()
         if level == LIVE and not self._enable_adapters():
             level = CHECKPOINT
         if level == CHECKPOINT:

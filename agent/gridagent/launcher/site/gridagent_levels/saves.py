@@ -123,9 +123,20 @@ def note_own_save(output: str, step: int, path: str) -> None:
 
 def has_saves(folder: str) -> bool:
     """Return whether a framework has saved there for gridctl."""
+    return any(run.get("ours") for run in _runs_in(folder))
+
+
+def can_resume(folder: str, *, from_own: bool) -> bool:
+    """Return whether some run has a save to resume from. `from_own`: the script's own counts too."""
+    kinds = ("ours", "own") if from_own else ("ours",)
+    saves = (_intact(run.get(kind)) for run in _runs_in(folder) for kind in kinds)
+    return any(save and save.path for save in saves)
+
+
+def _runs_in(folder: str) -> list[dict[str, Any]]:
     with (
         contextlib.suppress(OSError, ValueError),
         open(os.path.join(folder, INDEX), encoding="utf-8") as file,
     ):
-        return any(run.get("ours") for run in json.load(file).values())
-    return False
+        return list(json.load(file).values())
+    return []

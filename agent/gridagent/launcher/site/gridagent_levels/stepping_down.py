@@ -10,6 +10,7 @@ import os
 from collections.abc import Callable, Iterator
 
 from . import CHECKPOINT, LEVEL, LIVE, choosing
+from .continuing import RESUME, START_UP
 from .report import tell
 
 _attachers: list[Callable[[bool], bool]] = []  #: of the runs that are under way, the innermost last
@@ -21,11 +22,15 @@ def _is_live() -> bool:
 
 
 @contextlib.contextmanager
-def with_callback(attach: Callable[[bool], bool]) -> Iterator[None]:
+def with_callback(output: str, attach: Callable[[bool], bool]) -> Iterator[None]:
     """Enclose a run, and attach its callback: at once, or at `live` only if the run steps down.
 
-    `attach` is told whether the run may still resume, and returns whether the callback can serve it.
+    `output` is the run's folder. `attach` is told whether the run may still resume,
+    and returns whether the callback can serve it.
     """
+    START_UP.reaches_training(output)
+    if not (_is_live() and os.environ.get(RESUME) == "1"):
+        START_UP.end()
     if not _is_live():
         attach(True)
         yield

@@ -51,7 +51,7 @@ def install(module: ModuleType) -> None:
             resume_from_checkpoint = newer.path if newer else resume_from_checkpoint
             return True
 
-        with contextlib.ExitStack() as ends, stepping_down.with_callback(attach):
+        with contextlib.ExitStack() as ends, stepping_down.with_callback(trainer.args.output_dir, attach):
             return train(trainer, resume_from_checkpoint, *args, **kwargs)
 
     module.Trainer.train = train_with_callback

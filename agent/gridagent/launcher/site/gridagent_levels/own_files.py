@@ -1,5 +1,7 @@
 """Tell the files that a process has created from those of the job that it is about to join."""
 
+from __future__ import annotations
+
 import os
 import re
 import stat
@@ -75,7 +77,7 @@ class OwnFiles:
         inside = [path for path in self._created if path.startswith(source + os.sep)]
         for path in (source, *inside):
             self._created.discard(path)
-            self._created.add(target + path.removeprefix(source))
+            self._created.add(target + path[len(source) :])
 
     def is_the_jobs(self, path: str) -> bool:
         """Return whether something exists at this path that this process must not change."""

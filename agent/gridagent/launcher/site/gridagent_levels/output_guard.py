@@ -1,12 +1,14 @@
 """Keep a process that does not hold its rank from changing the job's files.
 
-A spare runs the script from its first line. `open(log, "w")` would truncate the live rank's log, and its
-warm-up steps would add lines and checkpoints of their own. So a write to a file that the process has not
-created goes to memory, and a removal or renaming of one is left out, whichever code asks. Files that are
-still open when the process takes the rank over continue at their real ends.
+A spare runs the script from its first line, as does a process that continues a job. `open(log, "w")` would
+truncate the rank's log, and warm-up steps would add lines and checkpoints of their own. So a write to a file
+that the process has not created goes to memory, and a removal or renaming of one is left out, whichever code
+asks. Files that are still open when the process takes the rank over continue at their real ends.
 
 Child processes and native code are not guarded, apart from `torch.save` and safetensors.
 """
+
+from __future__ import annotations
 
 import atexit
 import builtins
@@ -25,16 +27,26 @@ import weakref
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from types import FrameType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-import torch
+from . import have_one_copy
+from .memfd import memfd_create
+from .own_files import OwnFiles, is_regular_or_new, path_of
 
-from gridagent.host.memfd import memfd_create
-from gridagent.train.own_files import OwnFiles, is_regular_or_new, path_of
+if TYPE_CHECKING:
+    #: A reference to an open file, which gives None once that is gone, and the file's path.
+    _Opened = tuple[Callable[[], Any], str]
 
 #: These write on behalf of their caller.
-_PASSTHROUGH_MODULES = sys.stdlib_module_names | {"numpy", "pandas", "matplotlib", "PIL"}
+_PASSTHROUGH_MODULES = {
+    *getattr(sys, "stdlib_module_names", ("os", "shutil", "pathlib", "logging", "json", "contextlib")),
+    *("numpy", "pandas", "matplotlib", "PIL"),
+}
 _NAME_CHARS_MIN = 4
+#: Each takes a descriptor.
+_REWRITTEN_MAX = 64
+#: Its functions may lie between the script and the guard.
+_FIRST_START = ("gridagent_levels.first_start", "gridagent.launcher.site.gridagent_levels.first_start")
 _WEIGHTS = (".pt", ".pth", ".bin", ".ckpt", ".safetensors")
 _CACHES = re.compile(r"cache|/torchinductor_|/\.triton/|\.arrow$|\.lock$", re.IGNORECASE)
 _TEMPORARY_NAME = re.compile(r"te?mp|\.part$|\.incomplete$")
@@ -44,20 +56,17 @@ _REAL = {
     for module, names in (
         (builtins, "open"),
         (io, "open"),
-        (torch, "save"),
         (os, "open replace rename remove unlink rmdir truncate mkdir symlink link"),
     )
     for name in names.split()
 }
-#: A reference to an open file, which gives None once that is gone, and the file's path.
-_Opened = tuple[Callable[[], Any], str]
 
 
 class Protected(enum.Enum):
     """What becomes of a process's writes. Except with `NONE`, it changes only files that it has created."""
 
-    NONE = enum.auto()  #: the start-up of a job that resumes from a checkpoint
-    EXISTING = enum.auto()  #: a spare's start-up, where a script may make files that it reads later
+    NONE = enum.auto()  #: the start-up of a process that may resume from a checkpoint
+    EXISTING = enum.auto()  #: a start-up, where a script may make files that it reads later
     FROM_LIBRARIES = enum.auto()  #: after a training run that was skipped: new files are removed again
     ALL = enum.auto()  #: warm-up steps: the script makes no new files. Libraries do, and read them back
 
@@ -90,19 +99,23 @@ class Outputs:
         self.held = False
         self.is_strict = False  #: in shadow steps, which are the job's: no library may save weights either
         self._protected = Protected.EXISTING
+        self._may_change: Callable[[str], bool] | None = None
         self._own = OwnFiles()
         self._files: list[_Opened] = []  #: diverted
         self._real: list[_Opened] = []  #: opened at start-up, and not diverted yet
+        self._rewritten: dict[str, int] = {}  #: path -> a descriptor of what was written in its place
         self._created: set[str] = set()
         self._untrained: set[str] = set()  #: made while `FROM_LIBRARIES`
         self._began_unix_s = time.time()
+        self._real_save: Callable[..., None] | None = None
 
-    def hold(self, protected: Protected) -> None:
-        """Guard the job's files from now on."""
-        self.held, self._protected = True, protected
+    def hold(self, protected: Protected, may_change: Callable[[str], bool] | None = None) -> None:
+        """Guard the job's files from now on, but for the paths that `may_change`."""
+        self.held = True
+        self._protected = protected
+        self._may_change = may_change
         guards: dict[str, Callable[..., Any]] = {
             "open": self._open,
-            "save": self._save,
             "replace": self._move,
             "rename": self._move,
             "remove": self._remove,
@@ -117,7 +130,7 @@ class Outputs:
             guard = self._open_descriptor if (module, name) == (os, "open") else guards[name]
             # A partial does not become a method where a class keeps it.
             setattr(module, name, functools.partial(guard, real))
-        self._guard_safetensors()
+        self.guard_libraries()
         if protected is Protected.FROM_LIBRARIES:
             atexit.register(self.remove_own)
         if protected is Protected.ALL:
@@ -135,8 +148,11 @@ class Outputs:
                     if isinstance(found.name, str) and found.fileno() > 2 and os.path.isfile(found.name):
                         self._real.append((weakref.ref(found), path_of(found.name)))
 
-    def _guard_safetensors(self) -> None:
-        """It writes from native code, as in `save_pretrained`."""
+    def guard_libraries(self) -> None:
+        """Guard those that write from native code, as far as they are imported by now."""
+        if (torch := sys.modules.get("torch")) is not None and hasattr(torch, "save"):
+            self._real_save = self._real_save or torch.save
+            vars(torch)["save"] = functools.partial(self._save, self._real_save)
         module = sys.modules.get("safetensors.torch")
         if module is None or (real := vars(module).get("serialize_file")) is None:
             return
@@ -166,9 +182,18 @@ class Outputs:
         self.held = False
         for (module, name), real in _REAL.items():
             setattr(module, name, real)
+        if self._real_save:
+            vars(sys.modules["torch"])["save"] = self._real_save
+            self._real_save = None
+        while self._rewritten:
+            os.close(self._rewritten.popitem()[1])
         files, self._files, self._real = self._files, [], []
         self._own = OwnFiles()
         _redirect(files, lambda path: os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o666))
+
+    def spared_paths(self) -> list[str]:
+        """Return the job's files that this process believes to have changed or removed."""
+        return sorted({*self._own.spared, *(path for _, path in self._files)})
 
     def follow(self, renamed: Mapping[str, str]) -> None:
         """Write to the rank's files where the script has named this process's differently, as by the time.
@@ -203,11 +228,16 @@ class Outputs:
 
     def _guards(self, file: Any) -> bool:
         """Return whether this is a path, in a call that is not one of gridagent's own."""
-        is_path = isinstance(file, str | bytes | os.PathLike)
-        return self.held and is_path and not _caller()[0].startswith("gridagent.")
+        is_path = isinstance(file, (str, bytes, os.PathLike))
+        return self.held and is_path and not _caller()[0].startswith(("gridagent.", "gridagent_"))
 
     def _is_protected(self, path: str) -> bool:
-        return self._protected is not Protected.NONE and self._own.is_the_jobs(path)
+        if self._protected is Protected.NONE or not self._own.is_the_jobs(path):
+            return False
+        if self._may_change and self._may_change(path):
+            self._own.add(path)
+            return False
+        return True
 
     def _diverts(self, path: str, *, is_result: bool) -> bool:
         """Return whether a write goes to memory. If not, note the file that it creates.
@@ -233,6 +263,9 @@ class Outputs:
     def _open(self, real: Callable[..., Any], file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
         # NumPy maps whole data sets with "r+b", and a mapping of a copy could not follow a takeover.
         only_reads = "r" in mode and ("+" not in mode or "b" in mode)
+        may_be_rewritten = self._rewritten and mode.strip("bt") == "r" and self._guards(file)
+        if may_be_rewritten and (descriptor := self._rewritten.get(path_of(file))) is not None:
+            return real(f"/proc/self/fd/{descriptor}", mode, *args, **kwargs)
         if only_reads or kwargs.get("opener") or not self._guards(file):
             return real(file, mode, *args, **kwargs)
         path, is_result = path_of(file), _called_by_script()
@@ -243,9 +276,18 @@ class Outputs:
         opened = real(file, mode, *args, **kwargs)
         if diverted:
             self._files.append((weakref.ref(opened), path))
+            if "w" in mode and self._protected is Protected.EXISTING:
+                self._keep_for_reading(path, opened.fileno())
         elif is_result and is_regular_or_new(path):
             self._real.append((weakref.ref(opened), path))
         return opened
+
+    def _keep_for_reading(self, path: str, descriptor: int) -> None:
+        """A start-up may write its settings to a file, and then pass that on by its name."""
+        if path in self._rewritten:
+            os.close(self._rewritten.pop(path))
+        if len(self._rewritten) < _REWRITTEN_MAX:
+            self._rewritten[path] = os.dup(descriptor)
 
     def _open_descriptor(
         self, real: Callable[..., int], path: Any, flags: int, *args: Any, **kwargs: Any
@@ -371,7 +413,7 @@ def _caller() -> tuple[str, str]:
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
         module = frame.f_globals.get("__name__") or ""
-        is_passing = module == __name__ or module.partition(".")[0] in _PASSTHROUGH_MODULES
+        is_passing = module in (__name__, *_FIRST_START) or module.partition(".")[0] in _PASSTHROUGH_MODULES
         if module == "tempfile" or not is_passing:
             return module, frame.f_code.co_filename
         frame = frame.f_back
@@ -387,10 +429,11 @@ def _called_by_script() -> bool:
 OUTPUTS = Outputs()
 # A loader's workers outlive the warm-up, and nothing would call `release` in them.
 os.register_at_fork(after_in_child=lambda: setattr(OUTPUTS, "held", False))
+have_one_copy(__name__)
 
 
 def hold_outputs_if_resuming() -> None:
     """Keep the warm-up of a process that waits for a checkpoint from writing the job's files."""
-    if os.environ.get("GRIDAGENT_RESUME") == "1":
+    if os.environ.get("GRIDAGENT_RESUME") == "1" and not OUTPUTS.held:
         OUTPUTS.hold(Protected.NONE)
         OUTPUTS.adopt_open_files()

@@ -1,0 +1,134 @@
+"""Show a later start-up the job's output folder as the first start-up found it.
+
+Many scripts refuse a folder that exists or is not empty, or count up to a free name. So the first process of
+each rank notes how often it was told that the folder is missing, and what it held. A process that gets its
+state from gridctl is given the same answers, in the same order, and then the true ones.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import json
+import os
+import pathlib
+from collections.abc import Callable
+from typing import Any
+
+#: A script that waits for another rank's folder asks many times, which need not be repeated.
+_MISSES_MAX = 8
+_PATHS_MAX, _NAMES_MAX = 2000, 1000
+_TESTS = ((os.path, "exists"), (os.path, "isdir"), (pathlib.Path, "exists"), (pathlib.Path, "is_dir"))
+
+
+class FirstStart:
+    """Takes the place of some functions of `os` and `pathlib`, from `record` or `replay` until `stop`.
+
+    Args:
+        folder: The job's folder for saves.
+    """
+
+    def __init__(self, folder: str) -> None:
+        self._file = os.path.join(folder, f"start-up-{os.environ.get('RANK', '0')}.json")
+        self._misses: dict[str, int] = {}  #: path -> how often it was found missing
+        self._listings: dict[str, list[str]] = {}  #: folder -> its first listing
+        self._made: set[str] = set()
+        self._changes = contextlib.ExitStack()
+        self._is_on = self._is_replay = False
+        self._is_nested = False  #: one of these functions may call another
+
+    def record(self) -> None:
+        """Note the answers, unless an earlier process of this rank has."""
+        if not os.path.exists(self._file):
+            self._install()
+
+    def replay(self) -> None:
+        """Repeat the answers, if there are any."""
+        self.stop()
+        with contextlib.suppress(OSError, ValueError, KeyError):
+            with open(self._file, encoding="utf-8") as file:
+                found = json.load(file)
+            self._misses, self._listings, self._made = found["misses"], found["listings"], {*found["made"]}
+            self._is_replay = True
+            self._install()
+
+    def stop(self, output: str = "") -> None:
+        """Give true answers from now on. Keep the recorded ones about `output` and the folders above it."""
+        is_recording = self._is_on and not self._is_replay
+        self._is_on = False
+        self._changes.close()
+        if not (is_recording and output):
+            return
+        path = pathlib.Path(os.path.abspath(output))
+        paths = {str(one) for one in (path, *path.parents)}
+        found = {
+            "misses": {one: min(count, _MISSES_MAX) for one, count in self._misses.items() if one in paths},
+            "listings": {one: names for one, names in self._listings.items() if one == str(path)},
+            "made": sorted(self._made & paths),
+        }
+        with contextlib.suppress(OSError), open(self._file, "x", encoding="utf-8") as file:
+            json.dump(found, file)
+
+    def _install(self) -> None:
+        self._is_on = True
+        for owner, name in _TESTS:
+            self._wrap(owner, name, self._test)
+        self._wrap(os, "listdir", self._list)
+        self._wrap(os, "mkdir", self._make)
+
+    def _wrap(self, owner: Any, name: str, wrapper: Callable[[Callable[[], Any], str], Any]) -> None:
+        real = getattr(owner, name)
+
+        @functools.wraps(real)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            is_path = bool(args) and isinstance(args[0], (str, os.PathLike)) and "dir_fd" not in kwargs
+            if not (self._is_on and is_path) or self._is_nested or not (path := _whole(args[0])):
+                return real(*args, **kwargs)
+            self._is_nested = True
+            try:
+                return wrapper(lambda: real(*args, **kwargs), path)
+            finally:
+                self._is_nested = False
+
+        def put_back() -> None:
+            if getattr(owner, name) is call:  # or else somebody has wrapped it again
+                setattr(owner, name, real)
+
+        setattr(owner, name, call)
+        self._changes.callback(put_back)
+
+    def _test(self, ask: Callable[[], bool], path: str) -> bool:
+        if self._is_replay and self._misses.get(path):
+            self._misses[path] -= 1
+            return False
+        answer = ask()
+        if not (answer or self._is_replay) and (path in self._misses or len(self._misses) < _PATHS_MAX):
+            self._misses[path] = self._misses.get(path, 0) + 1
+        return answer
+
+    def _list(self, ask: Callable[[], list[str]], path: str) -> list[str]:
+        names = ask()
+        if self._is_replay and path in self._listings:
+            return [name for name in names if name in self._listings[path]]
+        if not self._is_replay and len(names) <= _NAMES_MAX and len(self._listings) < _PATHS_MAX:
+            self._listings.setdefault(path, list(names))
+        return names
+
+    def _make(self, make: Callable[[], None], path: str) -> None:
+        try:
+            make()
+        except FileExistsError:
+            if not (self._is_replay and path in self._made):
+                raise
+            self._made.remove(path)
+            self._misses.pop(path, None)
+        if not self._is_replay and len(self._made) < _PATHS_MAX:
+            self._made.add(path)
+
+
+def _whole(path: Any) -> str:
+    """Return the absolute path; "" for bytes, or if the working directory has gone."""
+    with contextlib.suppress(OSError, TypeError):
+        if isinstance(text := os.fspath(path), str) and text:
+            return os.path.abspath(text)
+    return ""
