@@ -104,16 +104,22 @@ def describe(script: Script, wish: Wish, world_size: int, *, in_site_fleet: bool
         arguments=hashlib.sha256(ascii(words[1:] or words).encode()).hexdigest()[:16],
         files=script.files,
         variables=script.variables,
+        read_variables=script.read_variables,
         world_size=world_size,
         in_site_fleet=in_site_fleet,
         created_unix_s=time.time(),
     )
 
 
-def difference(old: JobRecord, new: JobRecord) -> str:
-    """Return what keeps a launch from being the same job as an earlier one; "" if nothing does. Pure."""
+def difference(old: JobRecord, new: JobRecord, *, is_same_launch: bool = False) -> str:
+    """Return what keeps a launch from being the same job as an earlier one; "" if nothing does. Pure.
+
+    With `is_same_launch`, a variable that differs can only be a node's own.
+    """
     changed = sorted({name for name, _ in old.files.items() ^ new.files.items()})
     variables = sorted({name for name, _ in old.variables.items() ^ new.variables.items()})
+    if not (is_same_launch or old.read_variables is None or new.read_variables is None):
+        variables += sorted({name for name, _ in old.read_variables.items() ^ new.read_variables.items()})
     if old.arguments != new.arguments:
         return "the arguments differ"
     if changed:
@@ -128,7 +134,7 @@ def difference(old: JobRecord, new: JobRecord) -> str:
 def check_not_finished(top: Path, wanted: JobRecord, place: Place) -> None:
     """Raise `AlreadyFinished` if this allocation has run the same job to its end before."""
     for known in _known(top, wanted.base):
-        if _is_rerun(known, place) and not difference(known.record, wanted) and known.has_finished:
+        if _is_rerun(known, place) and _is_same(known, wanted, place) and known.has_finished:
             raise AlreadyFinished(known.job.name)
 
 
@@ -136,9 +142,14 @@ def choose(top: Path, wanted: JobRecord, wish: Wish, place: Place) -> Choice:
     """Claim the next start of a job. Raises `UsageError`, `StillRunning` or `AlreadyFinished`."""
     check_not_finished(top, wanted, place)
     earlier = _known(top, wanted.base)
-    same = [known for known in earlier if not difference(known.record, wanted)]
-    for known in same:
-        if place.group and known.start and known.start.group == place.group and _is_running(known, place):
+    same = [known for known in earlier if _is_same(known, wanted, place)]
+    for known in earlier:
+        is_of_group = place.group and known.start and known.start.group == place.group
+        if (
+            is_of_group
+            and not difference(known.record, wanted, is_same_launch=True)
+            and _is_running(known, place)
+        ):
             raise StillRunning(known.job.name)
     if wish.continues:
         return _continue_named(top, wanted, wish.continues, place)
@@ -230,6 +241,10 @@ def _continue_named(top: Path, wanted: JobRecord, name: str, place: Place) -> Ch
     shared_files.overwrite(known.job.record_file, kept)
     note = f"it continues its start {known.number}"
     return Choice(known.job, known.number + 1, False, f"{note}, ALTHOUGH {changed}" if changed else note)
+
+
+def _is_same(known: _Known, wanted: JobRecord, place: Place) -> bool:
+    return not difference(known.record, wanted, is_same_launch=_is_rerun(known, place))
 
 
 def _is_rerun(known: _Known, place: Place) -> bool:

@@ -17,6 +17,8 @@ class JobRecord(msgspec.Struct, frozen=True, kw_only=True):
     arguments: str = ""  #: a digest of the command
     files: dict[str, str] = {}
     variables: dict[str, str] = {}
+    #: Digests of the variables that its own code reads. None: an earlier release has created the job.
+    read_variables: dict[str, str] | None = None
     world_size: int = 0
     in_site_fleet: bool = False
     created_unix_s: float = 0.0

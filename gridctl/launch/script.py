@@ -11,13 +11,14 @@ import subprocess
 import sys
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
+from gridagent.common.read_variables import patterns_read_by
 from gridagent.common.script import is_direct, is_python, script_args
 from gridagent.launcher.command import starts_launcher
 from gridagent.launcher.hook import is_own_python
-from gridagent.local.environment import ALWAYS_COMPARED
+from gridagent.local.environment import ALWAYS_COMPARED, identifying_digests
 from gridagent.wire.levels import SESSION
 from gridctl import __version__
 from gridctl.errors import UsageError
@@ -53,6 +54,7 @@ class Script:
         str  #: Trainer, Lightning, torchtitan, `SESSION`, `UNKNOWN`, or "" if its ranks can only be restarted
     )
     python: str  #: the interpreter for its runners
+    read_variables: dict[str, str] = field(default_factory=dict)  #: that its files read -> a digest of each
 
     @property
     def python_with_torch(self) -> str:
@@ -114,6 +116,7 @@ def inspect(command: list[str], environ: Mapping[str, str]) -> Script:
         variables={key: value for key, value in environ.items() if re.fullmatch(patterns, key)},
         framework=_framework(sources) or ("" if words else UNKNOWN),
         python=_runners_python(command[0], environ) if words else sys.executable,
+        read_variables=identifying_digests(environ, patterns_read_by(files.values(), guesses=True)),
     )
 
 

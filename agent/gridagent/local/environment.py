@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping, MutableMapping
 from fnmatch import fnmatchcase, translate
 
 from gridagent.common.log_lines import AGENT_LOG_LEVEL
+from gridagent.common.read_variables import is_among
 from gridagent.common.redact import is_secret, redacted_text
 from gridagent.exits import process
 from gridagent.launcher.detect import SUPERVISED, describe_launcher
@@ -226,6 +227,13 @@ NOT_COMPARED = (
 #: Compared despite `NOT_COMPARED`: a job array index or a sweep selects hyperparameters.
 ALWAYS_COMPARED = ("SLURM_ARRAY_TASK_ID", "PBS_ARRAY*", "SGE_TASK_ID", "LSB_JOBINDEX", "WANDB_SWEEP_*")
 
+#: Scripts often set these for themselves. They tune how a job runs, and leave it the same job.
+_TUNING = (
+    *ALLOCATOR_VARIABLES,
+    *("OMP_*", "MKL_*", "NCCL_*", "GLOO_*", "CUDA_*", "TORCH_*", "PYTHON*", "HF_*", "LD_*", "TOKENIZERS_*"),
+    "ENVIRONMENT",
+)
+
 _NOT_COMPARED = re.compile("|".join(map(translate, NOT_COMPARED)))  # one regex, for speed
 #: With more variables than this, a single digest is reported under `ALL`, which no variable can be named.
 DIGESTS_MAX = 128
@@ -292,6 +300,16 @@ def variable_digests(environ: Mapping[str, str] | None) -> dict[str, str] | None
     if len(lines) > DIGESTS_MAX:
         return {ALL: _digest("\0".join(lines.values()))}
     return {name: _digest(line) for name, line in lines.items()}
+
+
+def identifying_digests(environ: Mapping[str, str], read: Iterable[str]) -> dict[str, str]:
+    """Return a digest of each variable that a job's code reads, but for those of a host or a login."""
+    return {
+        name: _digest(f"{name}={value}")
+        for name, value in environ.items()
+        if name.isascii() and _is_compared(name) and not _may_be_secret(name, value)
+        if is_among(name, read) and not _matches_any(name, _TUNING)
+    }
 
 
 def seat_from_environment(environ: Mapping[str, str]) -> Seat:

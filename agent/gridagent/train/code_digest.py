@@ -45,13 +45,18 @@ def _agent_code() -> str:
 AGENT_CODE = _agent_code()
 
 
-def script_digest(folder: str) -> str:
-    """Return the digest of the script and its imports, except the standard library and installed packages.
+def script_sources(folder: str) -> dict[str, bytes]:
+    """Return the script and its imports by module, except the standard library and installed packages.
 
     A relative script path is resolved against `folder`. An unreadable file counts as empty.
     """
     paths = {name: path for name, module in list(sys.modules.items()) if (path := _source(name, module))}
-    return _digest((name, _content(Path(folder, path))) for name, path in paths.items())
+    return {name: _content(Path(folder, path)) for name, path in paths.items()}
+
+
+def script_digest(sources: dict[str, bytes]) -> str:
+    """Return the digest of the `script_sources`."""
+    return _digest(sources.items())
 
 
 def _source(name: str, module: ModuleType) -> str:

@@ -10,17 +10,21 @@ from typing import Any
 from msgspec.structs import replace
 
 from gridagent import wire
+from gridagent.common.read_variables import patterns_read_by
+from gridagent.launcher.site.gridagent_levels.continuing import START_UP
 from gridagent.local.agent_link import Link
 from gridagent.local.environment import initial_environment, seat_from_environment, variable_digests
 from gridagent.local.program import own_program, own_program_key, own_roots
 from gridagent.train import gpu_choice
-from gridagent.train.code_digest import AGENT_CODE, script_digest
+from gridagent.train.code_digest import AGENT_CODE, script_digest, script_sources
 from gridagent.train.collectives.group import GroupRegistry
 from gridagent.train.collectives.startup import Recording
 from gridagent.train.numerics import numeric_facts
 from gridagent.users.names import own_uid, session_of
 from gridagent.wire import levels
 from gridagent.wire.quorum import is_wanted
+
+_VARIABLES_MAX = 4096
 
 
 @dataclass
@@ -43,8 +47,16 @@ class Identity:
         self.script = ""  #: digest of the script; "" before there is a session
         #: Digests of the script's environment variables, see `gridagent.local.environment`.
         self.environment = variable_digests(initial_environment())
+        self.named_variables: set[str] = set()  #: those that the script's own code names
         self.seat = replace(seat_from_environment(os.environ), keyed_store=True, program=own_program_key())
         self.program, self.roots = own_program(), own_roots()
+
+    def variables_read(self) -> list[str] | None:
+        """Return `SessionReport.variables_read`."""
+        if (seen := START_UP.reads.names) is None:
+            return None
+        names = sorted(filter(str.isascii, {*seen, *self.named_variables}))
+        return names if len(names) <= _VARIABLES_MAX else None
 
     def gpus(self) -> list[int]:
         """Return the likely index of its GPU on the node; [] without one."""
@@ -142,7 +154,9 @@ class Context:
     def read_script(self) -> None:
         """Compute the digest of the script and its imports from the files as they are at its first run."""
         if not (self.identity.script and self.registry.recording.run):
-            self.identity.script = script_digest(self.spare.launch.folder if self.spare else "")
+            sources = script_sources(self.spare.launch.folder if self.spare else "")
+            self.identity.script = script_digest(sources)
+            self.identity.named_variables = patterns_read_by(sources.values(), guesses=False)
 
     def connect(self) -> Link | None:
         """Return the link to this node's agent, starting it on first use; None without an agent."""

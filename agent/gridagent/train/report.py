@@ -88,6 +88,7 @@ def describe(
         inventory=inventory,
         facts=runtime.identity.facts(),
         environment=runtime.identity.environment,
+        variables_read=runtime.identity.variables_read(),
         blockers=[*blockers, *differing],
         portions=rebalancer.counts,
         startup_bytes=registry.recording.size_bytes + sum(map(len, registry.recording.peers.values())),

@@ -237,6 +237,8 @@ class SessionReport(Message):
     inventory: str = ""  #: digest over names, dtypes and shapes of all state tensors
     facts: dict[str, str] = {}
     environment: dict[str, str] | None = None  #: as in Hello
+    #: Those that its start-up has read through Python, or its own code names. None: any may be read.
+    variables_read: list[str] | None = None
     blockers: list[Blocker] = []
     step_s_median: float = 0.0
     portions: list[int] = []  #: micro-batches by rank, where the script calls `Session.portion`

@@ -9,6 +9,7 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from gridagent.common.plural import plural
+from gridagent.common.read_variables import may_be_read
 from gridagent.wire import READ_BY_DRIVER, WIRE_VERSION, Blocker, LaunchSpec, NodeStatus, SessionReport
 from gridctl.model.fleet import GIVEN_UP, Job, Node, Rank, Spare, join_names
 from gridctl.model.policy import Policy
@@ -298,7 +299,7 @@ def environment_blockers(source: SessionReport, launch: LaunchSpec, spare: Spare
         yield Blocker(code="environment", text=text, fatal=False)
         return
     names = {name for name in here.keys() | there.keys() if here.get(name) != there.get(name)}
-    if differ := names - launch.env.keys():
+    if differ := {name for name in names - launch.env.keys() if may_be_read(name, source.variables_read)}:
         shown = join_names(
             "too many to list" if name == "=" else ascii(name)[1:-1][:ENV_NAME_CHARS_MAX] for name in differ
         )

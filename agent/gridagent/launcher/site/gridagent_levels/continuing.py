@@ -12,7 +12,8 @@ import sys
 import zlib
 from collections.abc import Sequence
 
-from . import CHECKPOINT, LEVEL, RESTART, SAVES_FOLDER, have_one_copy
+from . import CHECKPOINT, FRAMEWORK, LEVEL, LIVE, RESTART, SAVES_FOLDER, SESSION, have_one_copy
+from .environ_reads import EnvironReads
 from .start_up_times import StartUpTimes, note_start_up, now_ns
 
 TYPE_CHECKING = False  # importing typing would slow the start of every Python
@@ -28,6 +29,7 @@ class StartUp:
     """One per process. No method raises."""
 
     def __init__(self) -> None:
+        self.reads = EnvironReads()
         self._words: Sequence[str] = ()
         self._is_rank = False
         self._is_guarded = False
@@ -49,6 +51,9 @@ class StartUp:
         if os.environ.get(LEVEL) == RESTART:
             return
         with contextlib.suppress(Exception):
+            has_session = may_train or os.environ.get(FRAMEWORK) == SESSION
+            if has_session and os.environ.get(LEVEL, LIVE) == LIVE:
+                self.reads.begin()
             if (is_rank or (folder and os.path.exists(self._mark(folder)))) and _has_state(folder):
                 self._guard(folder)
             elif may_train and folder:
@@ -58,11 +63,13 @@ class StartUp:
 
     def begin_again(self, words: Sequence[str]) -> None:
         """Call when a warm Python has got its script and its variables."""
-        self.end()
+        self._let_through()
+        self._hooks.close()
         self.begin(words, is_rank=self._is_rank, may_train=self._is_rank)
 
     def begin_spare(self) -> None:
         """Call before a spare runs the script."""
+        self.reads.begin()
         self._began_ns = 0
         if folder := os.environ.get(SAVES_FOLDER):
             self._start_up_in(folder).replay()
@@ -82,6 +89,7 @@ class StartUp:
 
     def reaches_training(self, output: str = "") -> None:
         """Note that this command trains, and where its output goes. The guard stays."""
+        self.reads.stop()
         if self._first_start:
             self._first_start.stop(output)
         if self._began_ns and (folder := os.environ.get(SAVES_FOLDER)):
@@ -96,6 +104,7 @@ class StartUp:
 
     def end(self) -> None:
         """Let the script's writes through."""
+        self.reads.stop()
         self._let_through()
         self._hooks.close()
 
