@@ -413,27 +413,29 @@ WHERE NOT rehearsed(p.job);
 --   job             job that was stalled or moved
 --   node            affected node
 --   what            what failed
---   outcome         recovered, or failed-again if the job then failed in the same way
+--   outcome         recovered, failed-again if the job then failed alike, or began-again if it did not resume
 --   rung            how it recovered: a rung of the ladder, or a runbook
 --   run             run after which the job went on
 --   stalled_s       time without training; for a job that was moved off a faulty node, its pause
 --   lacks_startup   whether stalled_s ends when a restart began the processes, because no step was seen
 --   steps_lost      steps that were repeated; null if unknown
 --   gpus            GPUs in the job; on CPU a rank counts as one
---   gpu_h           GPU-hours that the job waited
+--   gpu_h           GPU-hours of lost_s, or else of stalled_s
 --   person          who confirmed a run of it, or intervened; null if nobody did
 --   repeats         how the repeated steps compared, as in `gridctl digest -o json`; null if unknown
+--   lost_s          from the fault until the job was back at the step that it had reached; null if unknown
 CREATE VIEW recoveries AS
 WITH recorded AS (
     SELECT seq, unnest(json_transform(data -> '$.recovery', '{"incident": "VARCHAR", "t_unix_s": "DOUBLE",
            "job": "VARCHAR", "node": "VARCHAR", "what": "VARCHAR", "outcome": "VARCHAR", "rung": "VARCHAR",
            "run": "VARCHAR", "stalled_s": "DOUBLE", "has_first_step": "BOOLEAN", "steps_lost": "BIGINT",
-           "gpus": "BIGINT", "person": "VARCHAR", "repeats": "VARCHAR"}'))
+           "gpus": "BIGINT", "person": "VARCHAR", "repeats": "VARCHAR", "lost_s": "DOUBLE"}'))
     FROM row_notes WHERE incident IS NULL AND contains(data::VARCHAR, '"recovery":')
 )
 SELECT incident, t_unix_s, job, node, what, outcome, rung, nullif(run, '') AS run, stalled_s,
        rung = 'restart' AND NOT has_first_step AS lacks_startup, steps_lost, gpus,
-       gpus * stalled_s / 3600 AS gpu_h, nullif(person, '') AS person, nullif(repeats, '') AS repeats
+       gpus * coalesce(lost_s, stalled_s) / 3600 AS gpu_h, nullif(person, '') AS person,
+       nullif(repeats, '') AS repeats, lost_s
 FROM recorded
 WHERE incident IS NOT NULL AND NOT rehearsed(job)
 QUALIFY row_number() OVER (PARTITION BY incident, job, t_unix_s ORDER BY seq DESC) = 1;

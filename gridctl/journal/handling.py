@@ -12,7 +12,15 @@ from typing import Any, NamedTuple
 import msgspec
 
 from gridctl.model import topics
-from gridctl.model.display.digest import ENDED, FAILED_AGAIN, GAVE_UP, RECOVERED, RUNNING, FaultRecord
+from gridctl.model.display.digest import (
+    BEGAN_AGAIN,
+    ENDED,
+    FAILED_AGAIN,
+    GAVE_UP,
+    RECOVERED,
+    RUNNING,
+    FaultRecord,
+)
 from gridctl.model.health.actions import RECOVER
 from gridctl.model.records import (
     Audit,
@@ -51,6 +59,11 @@ class Recovery(FaultRecord, kw_only=True):
     awaits_progress: bool = False  #: a run has committed, and the ladder has yet to say whether it has helped
     has_failed_again: bool = False
     is_cut_short: bool = False  #: the next trouble came before any progress, and none has come since
+    has_begun_again: bool = False
+    reached_step: int = 0  #: the most steps that the job had ever done; 0: unknown
+    trouble_step: int = 0  #: the steps that it had when this fault came; 0: unknown
+    kept_step: int | None = None  #: the steps with which a restart has gone on
+    regained_unix_s: float = 0.0  #: when it was back at `reached_step`, or its next fault came
     tried_unix_s: float = 0.0  #: when its last attempt began
     headway_unix_s: float = 0.0  #: when it last got further, or ended
     reached: set[tuple[str, ...]] = set()  #: reaching the same again is no headway
@@ -68,8 +81,17 @@ class Recovery(FaultRecord, kw_only=True):
         found = FaultRecord(**{name: getattr(self, name) for name in FaultRecord.__struct_fields__})
         if self.has_failed_again or self.is_cut_short:
             found.outcome = FAILED_AGAIN
-        if found.stalled_s is not None:
-            found.stalled_s += self.startup_s
+        elif self.has_begun_again and self.outcome == RECOVERED:
+            found.outcome = BEGAN_AGAIN
+        if self.kept_step is not None:
+            found.steps_lost = max(0, self.trouble_step - self.kept_step)
+        if found.stalled_s is None:
+            return found
+        found.stalled_s += self.startup_s
+        if self.regained_unix_s and self.stood_unix_s is not None:
+            found.lost_s = round(max(found.stalled_s, self.regained_unix_s - self.stood_unix_s), 2)
+        elif found.steps_lost == 0 and not found.lacks_startup:
+            found.lost_s = found.stalled_s
         return found
 
 
@@ -108,6 +130,7 @@ class Handling:
         self.node_faults: list[Recovery] = []
         self.last_fault_of: dict[str, Recovery] = {}  #: by node
         self.starting: dict[str, list[Recovery]] = {}  #: by job: it was restarted, and no step is seen yet
+        self.regaining: dict[str, Recovery] = {}  #: by job: it is not yet back at its `reached_step`
         #: Faults that have changed, by incident, job and time. The reader empties it.
         self.unjournaled: dict[tuple[str, str, float], Recovery] = {}
         # These four are by incident.
@@ -163,9 +186,12 @@ class Handling:
             if record.type == "decision" and record.node and record.action != RECOVER:
                 self._take_node_fault(record.node, record.happened_unix_s(t_unix_s), incident)
         elif record.topic == topics.FIRST_STEP:
-            for recovery in self.starting.pop(given(record.job), ()):
-                recovery.startup_s = max(0.0, record.happened_unix_s(t_unix_s) - recovery.resumed_unix_s)
-                recovery.has_first_step = True
+            self._take_first_step(record, record.happened_unix_s(t_unix_s))
+        elif record.topic == topics.REGAINED:
+            self._stop_regaining(given(record.job), record.happened_unix_s(t_unix_s))
+        elif record.topic == topics.BEGAN_AGAIN:
+            for recovery in self.by_incident.get(incident.id, [])[-1:]:
+                recovery.has_begun_again = True
                 self._changed(recovery)
         elif isinstance(record, Note) and record.repeats:
             faults = (*self.by_incident.get(incident.id, ()), self.last_fault_of.get(incident.node))
@@ -174,6 +200,33 @@ class Handling:
                     self._changed(fault)
         elif record.run is not None and record.run in self._evacuations:
             self._take_evacuation(record, record.run, t_unix_s)
+
+    def _take_first_step(self, record: RecordData, stepped_unix_s: float) -> None:
+        for recovery in self.starting.pop(given(record.job), ()):
+            recovery.startup_s = max(0.0, stepped_unix_s - recovery.resumed_unix_s)
+            recovery.has_first_step = True
+            if isinstance(record, Note) and recovery.trouble_step:
+                recovery.kept_step = record.resumed_step
+            self._changed(recovery)
+
+    def _begin_regaining(self, recovery: Recovery, trouble: Trouble) -> None:
+        """A fault that comes while the job repeats steps takes over the rest, so that none counts twice."""
+        recovery.reached_step = recovery.trouble_step = trouble.steps_done
+        before = self.regaining.get(recovery.job)
+        if before and before.trouble and before.trouble.launch == trouble.launch:
+            recovery.reached_step = max(recovery.reached_step, before.reached_step)
+            if before.rung == RESTART and not before.has_first_step:  # no step of that attempt was kept
+                recovery.trouble_step = before.trouble_step
+                before.kept_step = before.trouble_step
+            self._stop_regaining(recovery.job, trouble.since_unix_s)
+        self.regaining.pop(recovery.job, None)
+        if recovery.reached_step:
+            self.regaining[recovery.job] = recovery
+
+    def _stop_regaining(self, job: str, t_unix_s: float) -> None:
+        if recovery := self.regaining.pop(job, None):
+            recovery.regained_unix_s = t_unix_s
+            self._changed(recovery)
 
     def _take_node_fault(self, node: str, t_unix_s: float, incident: Incident) -> None:
         last_unix_s = self._decided_unix_s.get(node)
@@ -338,6 +391,7 @@ class Handling:
             recovery.stood_unix_s = event.trouble.since_unix_s
             self.starting.pop(job, None)  # its next step follows this stall, and not the last
             self._judge_last_restart(job, event.trouble)
+            self._begin_regaining(recovery, event.trouble)
         recovery.by_ladder = True
         if event.trouble and event.trouble.kind == "lost":
             recovery.is_loss = True
@@ -402,6 +456,8 @@ class Handling:
         recovery.outcome = outcome
         recovery.headway_unix_s = t_unix_s
         recovery.reached = set()
+        if outcome == ENDED and self.regaining.get(recovery.job) is recovery:  # nothing is repeated
+            del self.regaining[recovery.job]
         if self._recovering.get(recovery.job) is recovery:
             del self._recovering[recovery.job]
         self._changed(recovery)

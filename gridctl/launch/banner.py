@@ -95,9 +95,9 @@ def _protections(launch: Launch, restarts_max: int, spares: int) -> Iterator[str
 def _advice(launch: Launch, start: Start, *, notifies: bool) -> Iterator[str]:
     if not launch.script.framework:
         yield (
-            "the script must load its own checkpoint. With Trainer, Lightning or five lines"
-            " (docs/train/own-loop.md), only a crashed rank restarts, and gridctl takes the checkpoints. If a"
-            " library makes the trainer, add --framework"
+            "the script must load its own checkpoint, for which --resume-args can add an option. With"
+            " Trainer, Lightning or five lines (docs/train/own-loop.md), only a crashed rank restarts, and"
+            " gridctl takes the checkpoints. If a library makes the trainer, add --framework"
         )
     if scripts := [word for word in launch.script.command if word.endswith(".sh")]:
         yield (

@@ -33,12 +33,15 @@ class Heartbeats:
         self._period_s = period_s
         self._lost_s = LOST_S + 2 * (period_s - BEAT_S)
         self._silences: dict[str, Silence] = {}
+        self._heard: set[str] = set()  #: whose heartbeats this leader has seen change
         self._at_failure: dict[str, Member] = {}  #: the heartbeats as they were when a failure first showed
 
     def read(self) -> None:
         """Raises `OSError`."""
         for name in shared_files.names(self._folder):
             if found := shared_files.read(self._folder / name, Member):
+                if name in self._silences and found != self.members[name]:
+                    self._heard.add(name)
                 self.members[name] = found
         can_see = self._is_fresh(self._own)
         for name, member in self.members.items():
@@ -73,7 +76,8 @@ class Heartbeats:
     @property
     def fresh(self) -> list[Member]:
         """The live ones whose heartbeat says what they do now; none while the leader's own stands still."""
-        return [m for m in self.live if self._is_fresh(m.name)] if self._is_fresh(self._own) else []
+        heard = (member for member in self.live if member.name in self._heard)
+        return [member for member in heard if self._is_fresh(member.name) and self._is_fresh(self._own)]
 
     @property
     def is_any_unheard_since_failure(self) -> bool:

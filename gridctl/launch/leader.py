@@ -24,6 +24,7 @@ from gridctl.launch.own_controller import OwnController
 from gridctl.launch.records import JobRecord, Member, Seat, Start, Stop, members_folder
 from gridctl.launch.space import SpaceCheck
 from gridctl.launch.waiting_room import WaitingRoom, node_name
+from gridctl.model.fleet import join_names
 
 #: So long after a node's loss, a controller that had seen it has sent the others their rosters.
 _FIRST_ROSTER_S = 30.0
@@ -72,6 +73,7 @@ class Leader:
         self._beats = Heartbeats(members_folder(job, seat.start), start, seat.node, lost, self._period_s)
         self._members = self._beats.members
         self._replaced: set[str] = set()  #: gone while the controller was there to recover their ranks
+        self._recovered: set[str] = set()  #: gone, and the job has run without them
         self._without_ranks = Silence(self._period_s)
         self._cut_off = Silence(self._period_s)
         self._urls: dict[str, str] | None = None
@@ -115,6 +117,10 @@ class Leader:
         live = self._beats.live
         lost = sorted(member.name for member in self._beats.gone)
         unprotected = self._tend_controller()
+        if all(member.busy or member.idle for member in live) and not any(
+            m.is_blocked for m in live if m.busy
+        ):
+            self._recovered = set(lost)
         if not unprotected:
             self._replaced = set(lost)
         if self.stop and not all(verdicts.binds(self.stop, member) for member in live):
@@ -238,6 +244,9 @@ class Leader:
         exits = [one for member in live for one in member.exits]
         status = self.stop.status if self.stop else verdicts.status_of(exits)
         why = self.stop.why if self.stop else ""
+        lost = [m.name for m in self._beats.gone if m.busy and not (m.has_left or m.name in self._recovered)]
+        if status and lost and not why:
+            why = f"it has lost {join_names(lost)}"
         digest: list[str] = []
         states: dict[str, str] = {}
         if controller := self._controller:

@@ -32,6 +32,7 @@ class OwnController:
         self._is_closed = False
         self._pages_due_s = time.monotonic() + _PAGES_PERIOD_S
         self._paged: set[tuple[str, bool]] = set()
+        self._warned: set[str] = set()  #: the incidents of the suspicions that last
         self.url = ""
         self.reachable: int | None = None  #: how many nodes it reaches; None: unknown
 
@@ -114,7 +115,9 @@ class OwnController:
             lines = {(one.incident, one.is_suspicion): _line(one) for one in waiting if _is_news(one)}
             new = [line for key, line in lines.items() if key not in self._paged]
             self._paged.update(lines)
-            return new
+            over = self._warned - {one.incident for one in waiting}
+            self._warned = {one.incident for one in waiting if one.is_suspicion}
+            return [*("the last warning is over, and nobody is needed for it" for _ in over), *new]
         return []
 
     def digest(self, since_unix_s: float) -> list[str]:

@@ -16,6 +16,10 @@ RUN_INTERRUPTED = "run-interrupted"
 RANK_EXIT = "rank-exit"
 #: Of a note: its job has finished its first step after a restart, at the note's `t_unix_s`.
 FIRST_STEP = "first-step"
+#: Of a note: its job is back at the step that it had reached before a fault, at the note's `t_unix_s`.
+REGAINED = "regained"
+#: Of a note: its restarted script trains without having read a checkpoint of its own.
+BEGAN_AGAIN = "began-again"
 #: Of the record that closes a stall: the job trains again; has ended; waits for other nodes' ranks.
 JOB_RESUMED = "job-resumed"
 JOB_ENDED = "job-ended"

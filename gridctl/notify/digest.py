@@ -8,6 +8,7 @@ from gridagent.wire.proof import DIFFERS, IDENTICAL, NOISE, NOT_CHECKED
 from gridctl.model.display import units
 from gridctl.model.display.digest import (
     AWAITING_REPAIR,
+    BEGAN_AGAIN,
     ENDED,
     FAILED_AGAIN,
     GAVE_UP,
@@ -34,6 +35,7 @@ _OUTCOMES = {
     GAVE_UP: "left to a person",
     ENDED: "over without a recovery",
     FAILED_AGAIN: "failed again after a restart",
+    BEGAN_AGAIN: "began again from nothing",
 }
 
 
@@ -83,12 +85,16 @@ def _outcomes(faults: Sequence[FaultRecord]) -> str:
     return ", ".join(f"{texts.count(text)} {text}" for text in sorted(set(texts), reverse=True))
 
 
+def _may_have_lost_more(fault: FaultRecord) -> bool:
+    return fault.lost_s is None and (fault.lacks_startup or bool(fault.steps_lost))
+
+
 def _losses(faults: Sequence[FaultRecord]) -> str:
-    times_s = [fault.stalled_s for fault in faults if fault.stalled_s is not None]
+    times_s = [fault.least_lost_s for fault in faults if fault.least_lost_s is not None]
     steps = [fault.steps_lost for fault in faults if fault.steps_lost is not None]
     if not (times_s or steps):
         return "the time and steps lost are unknown"
-    is_more = len(times_s) < len(faults) or any(fault.lacks_startup for fault in faults)
+    is_more = len(times_s) < len(faults) or any(_may_have_lost_more(fault) for fault in faults)
     time_text = ("at least " if is_more else "") + units.duration(sum(times_s))
     steps_text = ("at least " if len(steps) < len(faults) else "") + plural(sum(steps), "step")
     if len(steps) < len(faults) and not sum(steps):
@@ -114,7 +120,7 @@ def sections(digest: Digest) -> Iterator[tuple[str, list[str]]]:
     for heading, titles, rows in (
         ("Needs a person now", "SINCE,INCIDENT,SEVERITY,WHAT", waiting),
         (AWAITING_REPAIR, "SINCE,NODE,INCIDENT,WHAT FAILED", repairs),
-        (_faults_heading(digest.faults), "TIME,JOB,RUNG,STALLED,STEPS LOST,OUTCOME,WHAT FAILED", faults),
+        (_faults_heading(digest.faults), "TIME,JOB,RUNG,TIME LOST,STEPS LOST,OUTCOME,WHAT FAILED", faults),
         ("Node faults that stopped no job", "TIME,NODE,INCIDENT,WHAT FAILED", others),
         ("Automatic swaps", "TIME,JOB,RUNBOOK,PAUSE,STEPS LOST,OUTCOME,WHY", swaps),
         ("Jobs on fewer ranks", "SINCE,JOB,RANKS,FOR,TRAINING LOST", list(map(_size_row, digest.smaller))),
@@ -151,7 +157,8 @@ def _row(entry: FaultRecord, outcome: str) -> list[str]:
         _time(entry.t_unix_s),
         entry.job,
         entry.rung,
-        units.duration(entry.stalled_s) + (" + start" if entry.lacks_startup else ""),
+        units.duration(entry.least_lost_s)
+        + (" + start" if entry.lacks_startup and entry.lost_s is None else ""),
         steps,
         outcome,
         f"{entry.what}; {entry.extent}" if entry.extent else entry.what,

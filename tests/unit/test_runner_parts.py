@@ -15,11 +15,12 @@ from hypothesis import strategies as st
 from gridagent.errors import AgentError
 from gridagent.launcher.runner import failure, options, place
 from gridagent.launcher.runner.activity import Monitor
-from gridagent.launcher.runner.checkpoints import CheckpointWatch, is_checkpoint
+from gridagent.launcher.runner.checkpoints import CheckpointWatch
 from gridagent.launcher.runner.child import Child
 from gridagent.launcher.runner.output import last_iteration
 from gridagent.launcher.runner.tree import Tree
 from gridagent.launcher.site.gridagent_collectives import is_waiting
+from gridagent.launcher.site.gridagent_levels.script_checkpoints import is_checkpoint
 from gridagent.launcher.site.gridagent_warm import leading_imports
 from gridctl.demo.fleet import free_port
 from support.fleets.agents import wait_for

@@ -4,7 +4,6 @@ import os
 
 from gridagent.common.log_level import set_up_agent_log
 from gridagent.launcher.site.gridagent_levels import workers
-from gridagent.launcher.site.gridagent_levels.continuing import START_UP
 from gridagent.launcher.site.gridagent_levels.output_guard import hold_outputs_if_resuming
 from gridagent.train.collectives.failures import StepAborted
 from gridagent.train.collectives.group import GroupError
@@ -49,7 +48,6 @@ if CONTEXT.agent_socket and not CONTEXT.takes_quorum_steps:
     workers.install()
 if CONTEXT.waits_for_checkpoint:
     hold_outputs_if_resuming()
-    START_UP.torch_is_loaded()
 if CONTEXT.is_live:
     _install_groups()
 else:

@@ -5,6 +5,8 @@ Going back would repeat a save. That may rotate newer checkpoints away, or remov
 
 #: Following a save may cost what the script has paused for it, and this share of the training time.
 _SHARE = 0.01
+#: It may also cost this much, if that is at most the second share. Only a tiny job saves so often.
+_TRIFLE_S, _TRIFLE_SHARE = 0.25, 0.1
 
 
 class OwnSaves:
@@ -30,15 +32,19 @@ class OwnSaves:
 
     def note_caught_up(self, now_s: float) -> None:
         """Count a snapshot or checkpoint of gridctl's."""
+        was_behind = self.is_behind
         self.is_behind = False
         self._paused_s = self._pause_s = 0.0
-        self._caught_up_s = now_s
+        if was_behind:  # one that was due anyway has cost nothing more
+            self._caught_up_s = now_s
 
     def is_due(self, cost_s: float, now_s: float) -> bool:
         """Return whether to catch up now. A script that often saves a small part must not be slowed much."""
         if self._caught_up_s is None:
             return self.is_behind
-        return self.is_behind and cost_s <= self._paused_s + _SHARE * (now_s - self._caught_up_s)
+        trained_s = now_s - self._caught_up_s
+        allowed_s = self._paused_s + _SHARE * trained_s + min(_TRIFLE_S, _TRIFLE_SHARE * trained_s)
+        return self.is_behind and cost_s <= allowed_s
 
     def boundary_after_next(self, step: int) -> int | None:
         """Return the first boundary after the next save, if that keeps the interval of the last two."""

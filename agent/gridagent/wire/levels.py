@@ -41,8 +41,10 @@ class LevelReport(Message):
     level: str = ""  #: the level that protects it; "": it has not begun to train
     why: str = ""  #: why that is not `LIVE`
     framework: str = ""  #: what takes its steps: `SESSION`, or a framework's name; "": unknown
+    has_begun_again: bool = False  #: it trains without having read a checkpoint that the script had saved
     #: The rest is from the callback of the level `checkpoint`.
     step: int = 0
+    first_step: int = 0  #: the steps that were done before this process began
     has_stepped: bool = False  #: this process has finished one itself
     loss: float | None = None
     is_busy: bool = False  #: it is saving for gridctl, or resuming from such a save

@@ -112,6 +112,13 @@ def launch(
     checkpoint_signal: Annotated[
         str, typer.Option(metavar="SIGNAL", help="Make the script save with this, before a planned restart.")
     ] = "",
+    resume_args: Annotated[
+        str,
+        typer.Option(
+            metavar="WORDS",
+            help="Add these to each later start of the script. {checkpoint} is its newest complete one.",
+        ),
+    ] = "",
     checkpoint_dir: Annotated[
         str,
         typer.Option(metavar="DIR", help="Look for the script's own checkpoints here. Default: found out."),
@@ -195,6 +202,7 @@ def launch(
         "--hang-timeout": hang_timeout,
         "--checkpoint-signal": checkpoint_signal,
         "--checkpoint-dir": checkpoint_dir,
+        "--resume-args": resume_args,
         "--test-nodes": "yes" if test_nodes or node_check else "",
     }
     options = main.Options(

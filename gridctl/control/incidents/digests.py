@@ -58,6 +58,7 @@ def gather(
         recovery
         for recovery in _with_node_faults(fleet, handled, since_unix_s, now_unix_s)
         if since_unix_s <= recovery.t_unix_s < until_unix_s and is_chosen(recovery)
+        if not _is_only_pause(recovery)
     ]
     recoveries.sort(key=lambda recovery: recovery.t_unix_s)
     faults = [
@@ -86,6 +87,12 @@ def gather(
         swaps=swaps,
         nodes_out=_nodes_out(fleet, concerned, job, tenant),
     )
+
+
+def _is_only_pause(recovery: Recovery) -> bool:
+    """Return whether it is a silence for which nothing was done. While it lasts, it is listed as waiting."""
+    is_silence = recovery.trouble is not None and recovery.trouble.is_suspicion
+    return is_silence and not recovery.rung and recovery.outcome in (RUNNING, ENDED)
 
 
 def _nodes_out(fleet: KnownFleet, concerned: set[str], job: str, tenant: str) -> list[NodeOut]:
@@ -218,6 +225,8 @@ def _waiting(
         judged, severity = judge_now(fleet, incident, now_unix_s), severity_of(incident)
         if judged.is_quiet or incident.members or incident.kind == "manual" or routine(incident, now_unix_s):
             continue
+        if _awaits_progress(fleet, incident, now_unix_s):
+            continue
         cause = fleet.state.incidents.get(incident.part_of) if whole else None
         shown = cause if cause and cause.state == "open" and incident.id in cause.members else incident
         found[shown.id] = Waiting(
@@ -230,6 +239,12 @@ def _waiting(
             is_suspicion=_is_suspicion(fleet, shown),
         )
     return list(found.values())
+
+
+def _awaits_progress(fleet: KnownFleet, incident: Incident, now_unix_s: float) -> bool:
+    """Return whether the job has its ranks again, and still has time to show that this has helped."""
+    recovery = fleet.state.recoveries.open.get(incident.job)
+    return bool(recovery and recovery.incident == incident.id and now_unix_s < recovery.progress_due_unix_s)
 
 
 def _is_suspicion(fleet: KnownFleet, incident: Incident) -> bool:

@@ -8,6 +8,7 @@ from gridagent.wire import StreamRecord
 from gridctl.common.skipping import skip_if_refused
 from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.runs.unasked import journal_ruling
+from gridctl.journal.handling import Recovery
 from gridctl.model import topics
 from gridctl.model.display import units
 from gridctl.model.display.digest import FaultRecord
@@ -20,15 +21,41 @@ _OWED_S = 3600.0
 _SAME_START_S = 60.0
 
 
-def note_first_step(fleet: KnownFleet, record: StreamRecord) -> None:
-    """Journal the end of a restarted job's stall, if this `progress` record is its first step since."""
+def note_step(fleet: KnownFleet, record: StreamRecord) -> None:
+    """Follow a job's way back after a fault, by a `progress` record of one of its sessions."""
     job = str(record.v.get("job"))
+    handling = fleet.state.incidents.handling
+    if (job in handling.starting or job in handling.regaining) and record.node in fleet.nodes:
+        index = record.v.get("step")
+        if isinstance(index, int):
+            stepped_unix_s = record.t_unix_s - fleet.nodes[record.node].skew_s
+            _note_first_step(fleet, job, index, stepped_unix_s)
+            _note_regained(fleet, job, index + 1, stepped_unix_s, record.v.get("step_s") or 0.0)
+
+
+def note_report(fleet: KnownFleet, launch: Launch) -> None:
+    """Follow a job's way back after a restart, by what its ranks have told their runners."""
+    runners = (runner.of for runner in launch.holders.values() if runner.of.attempt == launch.attempt)
+    reports = [runner.level.report for runner in runners if runner.level]
+    if stepped := next((report for report in reports if report.has_stepped), None):
+        _note_first_step(fleet, launch.job, stepped.first_step, time.time(), attempt=launch.attempt)
+        _note_regained(fleet, launch.job, stepped.step, time.time(), 0.0, attempt=launch.attempt)
+    if any(report.has_begun_again for report in reports):
+        _note_begun_again(fleet, launch)
+
+
+def _has_resumed(recovery: Recovery, stepped_unix_s: float, attempt: int | None) -> bool:
+    """Return whether a step is of the processes that have gone on after the fault."""
+    is_later = attempt is None or (recovery.trouble is not None and attempt > recovery.trouble.attempt)
+    return is_later and 0 < recovery.resumed_unix_s < stepped_unix_s
+
+
+def _note_first_step(
+    fleet: KnownFleet, job: str, kept_step: int, stepped_unix_s: float, attempt: int | None = None
+) -> None:
+    """Journal the end of a restarted job's stall, if this is its first step since."""
     starting = fleet.state.incidents.handling.starting
-    if job not in starting or "step" not in record.v or record.node not in fleet.nodes:
-        return
-    recovery = starting[job][-1]
-    stepped_unix_s = record.t_unix_s - fleet.nodes[record.node].skew_s
-    if stepped_unix_s <= recovery.resumed_unix_s:
+    if job not in starting or not _has_resumed(recovery := starting[job][-1], stepped_unix_s, attempt):
         return
     launch = launches(fleet.nodes.values()).get(job)
     if launch is None or launch.started_unix_s > recovery.resumed_unix_s + _SAME_START_S:
@@ -41,9 +68,47 @@ def note_first_step(fleet: KnownFleet, record: StreamRecord) -> None:
         t_unix_s=stepped_unix_s,
         topic=topics.FIRST_STEP,
         text=f"{job} has finished its first step, {startup} after its restart",
+        resumed_step=kept_step,
     )
     with skip_if_refused(f"journaling the first step of {job}", repeats=True):
         fleet.state.write(note)
+
+
+def _note_regained(
+    fleet: KnownFleet, job: str, steps: int, stepped_unix_s: float, step_s: float, attempt: int | None = None
+) -> None:
+    """Journal that a job which has done so many steps is back where it was before its fault."""
+    regaining = fleet.state.incidents.handling.regaining
+    recovery = regaining.get(job)
+    if not (recovery and steps >= recovery.reached_step and _has_resumed(recovery, stepped_unix_s, attempt)):
+        return
+    launch = launches(fleet.nodes.values()).get(job)
+    if recovery.trouble and recovery.trouble.launch != (launch.id if launch else ""):
+        del regaining[job]  # it is another job of that name
+        return
+    note = Note(
+        incident=recovery.incident,
+        job=job,
+        t_unix_s=stepped_unix_s - (steps - recovery.reached_step) * step_s,
+        topic=topics.REGAINED,
+        text=f"{job} is back at step {recovery.reached_step}, which it had reached before the fault",
+    )
+    with skip_if_refused(f"journaling that {job} is back at its step", repeats=True):
+        fleet.state.write(note)
+
+
+def _note_begun_again(fleet: KnownFleet, launch: Launch) -> None:
+    key = ("began-again", launch.id, str(launch.attempt))
+    last = next(reversed(fleet.state.incidents.handling.by_job.get(launch.job, ())), None)
+    if key in fleet.state.journaled_keys or not (last and last.trouble and last.trouble.launch == launch.id):
+        return
+    if last.trouble.attempt < launch.attempt:
+        text = f"{launch.job} has begun again from nothing: its script has not read its checkpoint"
+        note = Note(
+            incident=last.incident, job=launch.job, topic=topics.BEGAN_AGAIN, text=text, key=list(key)
+        )
+        with skip_if_refused(f"journaling that {launch.job} has begun again", repeats=True):
+            fleet.state.write(note)
 
 
 def note_own_fault(fleet: KnownFleet, launch: Launch) -> None:
@@ -71,7 +136,8 @@ def journal_recoveries(fleet: KnownFleet) -> None:
     unjournaled = fleet.state.incidents.handling.unjournaled
     with skip_if_refused("journaling the record of a fault", repeats=True):
         for key, recovery in list(unjournaled.items()):
-            if time.time() - recovery.headway_unix_s - recovery.startup_s < _OWED_S:
+            changed_unix_s = max(recovery.headway_unix_s + recovery.startup_s, recovery.regained_unix_s)
+            if time.time() - changed_unix_s < _OWED_S:
                 fleet.state.write_once(_note_of(fleet.state.fault_record(recovery), recovery.tenant))
             del unjournaled[key]
 
@@ -82,10 +148,12 @@ def _note_of(entry: FaultRecord, tenant: str) -> Note:
     The note names its incident only within the record, since the note is no event of the timeline.
     """
     result = [entry.outcome, entry.stalled_s, entry.steps_lost, entry.repeats]
+    if entry.lost_s not in (None, entry.stalled_s):  # the keys of earlier releases lack it
+        result.append(entry.lost_s)
     return Note(
         job=entry.job,
         tenant=tenant or None,
-        text=f"{entry.incident} has cost {entry.job} {units.duration(entry.stalled_s)} ({entry.rung})",
+        text=f"{entry.incident} has cost {entry.job} {units.duration(entry.least_lost_s)} ({entry.rung})",
         recovery=msgspec.to_builtins(entry),
         key=["recovery", entry.incident, entry.t_unix_s, *result],
     )

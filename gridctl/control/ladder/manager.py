@@ -91,10 +91,10 @@ class Ladder:
         """Handle a record from an agent's stream.
 
         If a runner reports that its rank has ended, the job is examined at once, without waiting for a tick.
-        A restarted job's first step is journaled.
+        A job's way back after a fault is journaled.
         """
         if record.kind == "progress" and not self._fleet.read_only:
-            accounts.note_first_step(self._fleet, record)
+            accounts.note_step(self._fleet, record)
         state = record.v.get("state")
         job = record.v.get("job")
         if record.kind != "session" or record.v.get("role") != "runner" or self._fleet.read_only:
@@ -148,6 +148,7 @@ class Ladder:
         if launch is None or not launch.id or not launch.answering:
             return
         accounts.note_own_fault(self._fleet, launch)
+        accounts.note_report(self._fleet, launch)
         accounts.note_rulings(self._fleet, launch)
         absent = observed.job.absent if observed.job and observed.ranks else []
         states = [runner.of.state for runner in observed.holders.values()]

@@ -109,6 +109,9 @@ def note_finished(state: JournalState, job: str, observed: JobObservation) -> No
     recovery = state.recoveries.open.get(job)
     if recovery and recovery.resumed:
         note_recovered(state, job)
+    elif recovery and recovery.is_only_reported:
+        records.note(state, job, "ended", f"{job} has finished")
+        close_incident(state, recovery.incident, f"{job} has finished", topics.JOB_RESUMED)
 
 
 def is_new(trouble: Trouble, recovery: LadderRecovery, plan: Plan) -> bool:

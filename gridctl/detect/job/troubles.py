@@ -52,7 +52,7 @@ def find(observed: JobObservation, hangs: Hangs, *, early: bool = False) -> Trou
     if found.evidence is None:
         found = replace(found, evidence=Evidence(_GROUNDS.get(found.kind, Ground.EXIT), found.text))
     if job and observed.ranks:
-        found = replace(found, epoch=job.epoch, step=job.step)
+        found = replace(found, epoch=job.epoch, step=job.step, steps_done=_steps_done(observed))
     if launch is None:
         return found
     return replace(
@@ -62,9 +62,15 @@ def find(observed: JobObservation, hangs: Hangs, *, early: bool = False) -> Trou
         level=launch.allowed_level,
         ran_s=max(0.0, found.since_unix_s - launch.started_unix_s),
         step=max(found.step, launch.framework_step or -1),
+        steps_done=max(found.steps_done, launch.framework_step),
         checkpoint_unix_s=launch.checkpoint_unix_s,
         new_checkpoint_unix_s=launch.new_checkpoint_unix_s,
     )
+
+
+def _steps_done(observed: JobObservation) -> int:
+    stepped = (rank for rank in observed.ranks if rank.t_step_unix_s and not rank.protection.resuming)
+    return max((rank.step + 1 for rank in stepped), default=0)
 
 
 def may_go_on_live(observed: JobObservation) -> bool:
@@ -177,11 +183,10 @@ def _of_runner(observed: JobObservation, rank: int, runner: Runner) -> Trouble |
             about, kind=cause.kind, text=text, status=how.status, signature=signature, rule=cause.rule
         )
     if status.gone and status.state != "finished":
-        kind, what = ("signal", "has exited")
-        if status.state == "cancelled":  # as in an eviction, which is neither the script's nor a crash
-            kind, what = ("interrupted", "was told to end")
+        # Neither an eviction nor the death of our own process is the script's doing.
+        what = "was told to end" if status.state == "cancelled" else "has exited"
         text = f"rank {rank} on {name}: its runner {what}"
-        return replace(about, kind=kind, text=text, since_unix_s=observed.now_unix_s)
+        return replace(about, kind="interrupted", text=text, since_unix_s=observed.now_unix_s)
     return None
 
 

@@ -353,7 +353,7 @@ def _is_decision(record: Record) -> bool:
 def _cost(
     cutovers: list[facts.Cut], choices: list[facts.Choice], stalls: list[Recovery], price: float | None
 ) -> facts.Cost | None:
-    waited = [(stall.gpus, stall.entry().stalled_s or 0.0) for stall in stalls if stall.gpus]
+    waited = [(stall.gpus, stall.entry().least_lost_s or 0.0) for stall in stalls if stall.gpus]
     if len(waited) < len(stalls):
         return None
     # A cutover that ends a stall is part of it.

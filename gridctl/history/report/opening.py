@@ -215,6 +215,8 @@ class _Story:
             return "unknown, since no pause or stall was measured"
         price = priced(cost.gpu_h, cost.usd)
         repeated = any(self._plans[run.plan].cost.steps_lost for run in self._moved)
+        if repeated and self._report.faults and all(fault.lost_s for fault in self._report.faults):
+            return f"{gpu_time(cost.gpu_h)} of waiting and of repeated steps ({cost.how}; {price})"
         waited = f"{gpu_time(cost.gpu_h)} of waiting ({cost.how}; {price})"
         if any(fault.lacks_startup for fault in self._report.faults):
             waited = f"at least {waited}"

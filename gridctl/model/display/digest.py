@@ -13,6 +13,8 @@ from gridctl.model.runs import Run
 RUNNING, RECOVERED, GAVE_UP, ENDED = "running", "recovered", "gave-up", "ended"
 #: The job was started again, and its script failed before it got further.
 FAILED_AGAIN = "failed-again"
+#: The job was started again, and its script has not resumed from the checkpoint that it had saved.
+BEGAN_AGAIN = "began-again"
 #: The heading of every list of `Repair`s.
 AWAITING_REPAIR = "Nodes that await repair (`gridctl fix NODE` says what to do)"
 
@@ -38,6 +40,8 @@ class FaultRecord(msgspec.Struct, kw_only=True):
     outcome: str = RUNNING  #: of a swap: "recovered" if it is done, "gave-up" if it failed
     rung: str = ""  #: the last that was tried; outside the ladder, the runbook
     stalled_s: float | None = None  #: None: unknown. Of a swap: its pause
+    #: From the fault until the job was back at the step that it had reached. None: unknown, or not yet
+    lost_s: float | None = None
     steps_lost: int | None = None  #: None: unknown
     person: str = ""  #: who confirmed a run of it, or intervened in one
     run: str = ""  #: the run after which the job went on
@@ -58,6 +62,11 @@ class FaultRecord(msgspec.Struct, kw_only=True):
     def extent(self) -> str:
         """The words for a loss on several nodes, since `what` names only the first; otherwise ""."""
         return f"ranks were lost on {join_names(self.lost_nodes)}" if len(self.lost_nodes) > 1 else ""
+
+    @property
+    def least_lost_s(self) -> float | None:
+        """`lost_s`, or else the stall, which is part of it."""
+        return self.stalled_s if self.lost_s is None else self.lost_s
 
     @property
     def lacks_startup(self) -> bool:

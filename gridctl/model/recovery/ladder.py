@@ -65,7 +65,7 @@ class Trouble(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     #: exception, out_of_memory, signal, status; device; storage; network or connection (a rank lost a peer,
     #: or timed out, and none has a cause of its own); stopped (by a signal); hang; lost (its node);
-    #: interrupted (by an eviction, or a restart that did not finish); `NOT_RESTORED`
+    #: interrupted (its runner has gone, or a restart did not finish); `NOT_RESTORED`
     kind: str
     text: str  #: such as "rank 3 on n2: killed by SIGKILL"
     since_unix_s: float
@@ -82,6 +82,7 @@ class Trouble(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     level: str = ""  #: the highest that the attempt was allowed; "": its launcher gives none
     epoch: int = 0
     step: int = -1  #: -1: the job reports none
+    steps_done: int = 0  #: 0: none, or unknown
     ran_s: float = 0.0  #: since the attempt began
     checkpoint_unix_s: float = 0.0  #: of the job's newest checkpoint; 0: none was seen
     new_checkpoint_unix_s: float | None = None  #: of the newest that has not merely rewritten earlier files

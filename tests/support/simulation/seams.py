@@ -18,9 +18,10 @@ import msgspec
 from gridagent import journal
 from gridagent.home import AgentConfig
 from gridagent.home import Home as AgentHome
-from gridagent.launcher.runner import activity, calls, checkpoints, peers, state_pipe, tree
+from gridagent.launcher.runner import activity, calls, peers, state_pipe, tree
 from gridagent.launcher.runner import main as runner
 from gridagent.launcher.runner import options as runner_options
+from gridagent.launcher.site.gridagent_levels import script_checkpoints
 from gridagent.sessions import server
 from gridagent.wire.runner import STATE_PIPE, Awaited, Rendezvous, RunnerStatus, Stack
 from gridctl.client import routes
@@ -145,7 +146,7 @@ def _replace_folder(world: World) -> None:
     _through_mount(shared_files, "read", lambda *_: own_mount().read())
     _through_mount(shared_files, "_write", lambda path, *_: own_mount().write(grows=not os.path.exists(path)))
     _through_mount(journal.Journal, "_write", before_record)
-    _through_mount(checkpoints, "_entries", before_scan)
+    _through_mount(script_checkpoints, "_entries", before_scan)
     real_check = space.SpaceCheck.__init__
 
     def make_check(check: space.SpaceCheck, *args) -> None:

@@ -89,7 +89,7 @@ def test_a_restart_stalls_until_its_first_step_but_not_until_a_later_launch(
     for t_unix_s in (site.now_unix_s - 5, started_unix_s + 30, started_unix_s + 31):
         v = {"job": "llm", "step": 7}
         step = StreamRecord(seq=1, boot="b", t_unix_s=t_unix_s, node="n2", kind="progress", v=v)
-        accounts.note_first_step(site.fleet, step)
+        accounts.note_step(site.fleet, step)
     assert [fault.stalled_s for fault in site.digest().faults] == [stalled_s]
     assert ("+ start" in "".join(lines(site.digest()))) == bool(launched_after_s)
     assert site.sql("SELECT stalled_s, lacks_startup FROM recoveries") == [

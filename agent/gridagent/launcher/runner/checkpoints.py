@@ -1,21 +1,18 @@
-"""Notice the checkpoints of a script that says nothing of them, by the names of the files that it writes."""
+"""Notice when a script that says nothing of its checkpoints writes one."""
 
-import contextlib
-import heapq
 import os
 import re
 import time
 from collections.abc import Callable, Iterable, Sequence
 
-_NAME = re.compile(
-    r"(ckpt|checkpoint|snapshot|global_step[0-9]|iter_[0-9])"
-    r"|\.(pt|pth|ptl|safetensors|distcp|msgpack|npz|pkl|h5|keras|nemo|pdparams)([._-][\w.]*)?$",
-    re.IGNORECASE,
+from gridagent.launcher.site.gridagent_levels.script_checkpoints import (
+    NOT_STATE,
+    folders_named_by,
+    is_checkpoint,
+    scan,
 )
-_NOT_STATE = re.compile(r"\.(log|out|err|py|pyc|jsonl|csv|lock|wandb)$|tfevents")
-_SKIPPED = ("__pycache__", "site-packages", "node_modules", "wandb")
-#: Limits of one scan, so that it costs a shared file system few lookups.
-_ENTRIES_MAX, _DEPTH_MAX, _FOLDERS_MAX = 2000, 5, 16
+
+_FOLDERS_MAX = 16
 #: Files that are written closer together than this belong to one checkpoint.
 _TOGETHER_S = 5.0
 #: A date, a time of day or a Unix time. A script may put one into the same file's name at each start.
@@ -23,11 +20,6 @@ _STAMP = re.compile(
     r"(?<![0-9])(20[0-9]{2}([-_.]?[0-9]{2}){2,5}|[0-9]{2}([-_:.][0-9]{2}){2}|1[0-9]{9})(?![0-9])"
 )
 _NAMES_MAX = 100_000
-
-
-def is_checkpoint(path: str) -> bool:
-    """Return whether a file's name, or that of its folder, suggests a checkpoint."""
-    return bool(_NAME.search("/".join(path.split("/")[-2:])) and not _NOT_STATE.search(path))
 
 
 def lasting_name(path: str) -> str:
@@ -46,10 +38,8 @@ class CheckpointWatch:
     """
 
     def __init__(self, folder: str, argv: Sequence[str]) -> None:
-        named = (word.rpartition("=")[2] for word in argv[1:])
-        paths = [folder] if folder else [*(word for word in named if word and word[0] != "-"), "."]
         self._given = os.path.abspath(folder) if folder else ""
-        self._folders = [os.path.abspath(path) for path in paths]
+        self._folders = [self._given] if folder else folders_named_by(argv)
         self._names: set[int] = set()  #: hashes, of all checkpoint files that were ever seen
         self._newest_ns = self._scan()[0]
         self._own_bytes = 0
@@ -63,7 +53,7 @@ class CheckpointWatch:
     def holds(self, path: str) -> bool:
         """Return whether this file, which a rank is writing, is part of a checkpoint."""
         if self._given:
-            return path.startswith(f"{self._given}/") and not _NOT_STATE.search(path)
+            return path.startswith(f"{self._given}/") and not NOT_STATE.search(path)
         return is_checkpoint(path)
 
     def learn(self, paths: Iterable[str]) -> None:
@@ -104,30 +94,9 @@ class CheckpointWatch:
                 self.named_unix_s = unix_s
 
     def _scan(self) -> tuple[int, int]:
-        """Return the newest checkpoint file's time and size. Folders that changed last are read first."""
+        """Return the newest checkpoint file's time and size."""
         newest = (0, 0)
-        left = _ENTRIES_MAX
-        seen = set()
-        pending = [(-(2**63) + at, 0, folder) for at, folder in enumerate(self._folders)]
-        while pending and left > 0:
-            _, depth, folder = heapq.heappop(pending)
-            if folder in seen:
-                continue
-            seen.add(folder)
-            for entry in _entries(folder):
-                left -= 1
-                with contextlib.suppress(OSError):
-                    if not entry.is_dir():
-                        if self.holds(entry.path):
-                            self._names.add(hash(lasting_name(entry.path)))
-                            newest = max(newest, (entry.stat().st_mtime_ns, entry.stat().st_size))
-                    elif depth < _DEPTH_MAX and entry.name[0] != "." and entry.name not in _SKIPPED:
-                        heapq.heappush(pending, (-entry.stat().st_mtime_ns, depth + 1, entry.path))
+        for path, found in scan(self._folders, self.holds):
+            self._names.add(hash(lasting_name(path)))
+            newest = max(newest, (found.st_mtime_ns, found.st_size))
         return newest
-
-
-def _entries(folder: str) -> list[os.DirEntry[str]]:
-    """List a folder's first entries. The limit keeps a data set from being listed in full."""
-    with contextlib.suppress(OSError, ValueError), os.scandir(folder) as entries:
-        return [entry for entry, _ in zip(entries, range(_ENTRIES_MAX // 4), strict=False)]
-    return []

@@ -32,7 +32,9 @@ def with_report(status: LevelStatus, reports: Iterable[LevelReport]) -> LevelSta
     def progress(report: LevelReport) -> tuple[bool, bool]:
         return bool(report.framework), bool(report.level)
 
+    reports = list(reports)
     report = max(reports, key=progress, default=LevelReport())
+    report = replace(report, has_begun_again=any(one.has_begun_again for one in reports))
     if status.allowed == RESTART:  # nothing in the process need report that
         report = replace(report, level=RESTART)
     return replace(status, report=replace(report, framework=report.framework or status.report.framework))

@@ -43,6 +43,7 @@ from gridagent.launcher.runner.options import Options, read_sizes
 from gridagent.launcher.runner.parking import Parking
 from gridagent.launcher.runner.peers import Peers, View
 from gridagent.launcher.runner.rendezvous import RendezvousPort
+from gridagent.launcher.runner.resume_args import ResumeArgs
 from gridagent.launcher.runner.state_pipe import StatePipe
 from gridagent.launcher.runner.storage import StorageTest
 from gridagent.launcher.runner.timers import Timers
@@ -138,6 +139,7 @@ class Runner:
         os.environ[ATTEMPT] = str(status.attempt)
         status = msgspec.structs.replace(status, hold_s=hold_s())
         self._command = UserCommand(home, config, argv, program)
+        self._resume_args = ResumeArgs(options.resume_words, options.checkpoint_folder)
         self._store = find_store(os.environ)
         self._epoch = 0
         self._end: End | None = None
@@ -274,8 +276,9 @@ class Runner:
         if self._stuck:
             raise LaunchError("a process of the last attempt cannot be killed, and may hold the GPU")
         self._become_rank(rank)
+        more = [] if resume else self._resume_args.for_start(self._command.argv)
         argv, environment = self._command.prepare_rank(
-            self._status.job, self._status.world_size, resume=resume
+            self._status.job, self._status.world_size, resume=resume, more=more
         )
         drain(1.0)
         label(self._status.job, rank, "restart" if self._status.state == "stopped" else "start")

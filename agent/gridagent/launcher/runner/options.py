@@ -9,6 +9,8 @@ from msgspec.structs import replace
 
 from gridagent.common import duration
 from gridagent.errors import AgentError
+from gridagent.launcher.runner import resume_args
+from gridagent.launcher.site.gridagent_levels import RESUME_ARGS
 from gridagent.wire.quorum import is_wanted
 from gridagent.wire.runner import MAX_RESTARTS
 from gridagent.wire.sizes import Sizes, parse_sizes
@@ -32,6 +34,7 @@ _OPTIONS = {
     ),
     "--checkpoint-signal": (_SIGNAL, "SIGNAL", "makes the script save, before a planned restart"),
     "--checkpoint-dir": (_FOLDER, "FOLDER", "where the script saves (default: found out)"),
+    "--resume-args": (RESUME_ARGS, "WORDS", "added to each later start; {checkpoint} is the script's newest"),
     "--keep-warm": (_WARM, "yes|no", "keep a Python with the script's libraries imported (default: yes)"),
     "--test-nodes": (_TEST, "yes|no", "have the job's nodes tested before its ranks start (default: no)"),
     "--nnodes": (_NODES, "MIN:MAX[:STEP]", "without a spare, go on with fewer nodes, and grow back"),
@@ -52,6 +55,7 @@ class Options:
     checkpoint_folder: str = ""
     keeps_warm: bool = True
     tests_nodes: bool = False
+    resume_words: tuple[str, ...] = ()
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
@@ -89,7 +93,8 @@ def read_options(environ: Mapping[str, str]) -> Options | None:
     read_sizes(environ)
     hang_s = _hang_s(environ[_HANG]) if _HANG in environ else 0.0
     asks = _signal(environ[_SIGNAL]) if _SIGNAL in environ else None
-    return Options(int(count), hang_s, asks, environ.get(_FOLDER, ""), keeps_warm, tests_nodes)
+    words = resume_args.parse(environ.get(RESUME_ARGS, ""))
+    return Options(int(count), hang_s, asks, environ.get(_FOLDER, ""), keeps_warm, tests_nodes, words)
 
 
 def read_sizes(environ: Mapping[str, str]) -> Sizes | None:

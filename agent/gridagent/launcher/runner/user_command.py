@@ -42,18 +42,24 @@ class UserCommand:
         return self.wrapper is None and hook.is_own_python(self.argv[0]) and bool(find_spec("torch"))
 
     def prepare_rank(
-        self, job: str, world_size: int, *, resume: bool
+        self, job: str, world_size: int, *, resume: bool, more: Sequence[str] = ()
     ) -> tuple[Sequence[str], Mapping[str, str]]:
-        """Register a rank's launch, and return its command line and environment. Raises `LaunchError`."""
+        """Register a rank's launch, and return its command line and environment. Raises `LaunchError`.
+
+        `more` are further words for this start.
+        """
         local_rank = os.environ["LOCAL_RANK"]
-        environment = register(self._home, self._config, job, place.with_local_rank(self.argv, local_rank))
+        argv = [*place.with_local_rank(self.argv, local_rank), *more]
+        environment = register(self._home, self._config, job, argv)
         if world_size == 1 and "MASTER_PORT" not in environment:  # it may start its own ranks
             environment = {
                 k: v for k, v in environment.items() if k not in ("RANK", "WORLD_SIZE", "LOCAL_RANK")
             }
         if resume:
             environment["GRIDAGENT_RESUME"] = "1"
-        return place.with_local_rank(self._rank_argv, local_rank), hook.for_rank(environment, self.wrapper)
+        return [*place.with_local_rank(self._rank_argv, local_rank), *more], hook.for_rank(
+            environment, self.wrapper
+        )
 
     def prepare_spare(self, *, replaces: bool) -> tuple[Sequence[str], Mapping[str, str]]:
         """Return a spare's command line and environment. With `replaces`, it follows a failed rank."""

@@ -8,6 +8,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
+from gridagent.launcher.site.gridagent_levels.continuing import START_UP
 from gridagent.launcher.site.gridagent_levels.output_guard import OUTPUTS, Protected
 from gridagent.train.collectives import fake_dcp
 from gridagent.train.collectives.fake_group import FakeGroup, install_rendezvous
@@ -78,6 +79,7 @@ def rejoin(registry: GroupRegistry) -> None:
     registry.fake_group_factory = FakeGroup
     fake_dcp.install(lambda: registry.fake_group_factory is not None)
     install_rendezvous(world_size, rank)
+    START_UP.hand_over()
     OUTPUTS.hold(Protected.EXISTING)
 
 

@@ -1,7 +1,7 @@
 -- title: What each incident cost
 -- subject: incidents at opened_unix_s
 -- meaning: The GPU-hours and money that jobs lost to each incident, highest first.
--- computed: The pauses, stalls and restarts of lost-gpu-hours, summed per incident. The cost is that times
+-- computed: The pauses, stalls, restarts and repeated steps of lost-gpu-hours, summed per incident. The cost is that times
 --   the price of a GPU-hour.
 -- unknown: Repairs, idle nodes, slow steps, and crashes that did not involve gridctl are not counted:
 --   `gridctl finops goodput` has them. If no
@@ -34,6 +34,9 @@ WITH restarted AS MATERIALIZED (
         SELECT incident, gpu_h FROM cut
         UNION ALL
         SELECT incident, gpu_h FROM restarted
+        UNION ALL
+        SELECT incident, gpus * (lost_s - stalled_s) / 3600 FROM recoveries
+        WHERE rung <> 'restart' AND lost_s > stalled_s
         UNION ALL
         SELECT incident, NULL FROM restarted WHERE lacks_startup
         UNION ALL

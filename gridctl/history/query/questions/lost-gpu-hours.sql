@@ -1,9 +1,10 @@
 -- title: Lost GPU-hours
 -- subject: incidents at opened_unix_s
--- meaning: How long the GPUs of jobs were idle, by cause.
+-- meaning: How long the GPUs of jobs were idle or repeated steps, by cause.
 -- computed: pause: a running job's pause for a committed handover. turned back: the pause of an aborted
---   cutover. standing: a stall, from the fault until a handover resumed the job. restart: from the fault until
---   the restarted job's first step; if no step was seen, until its processes began.
+--   cutover. standing: a stall, from the fault until a handover resumed the job. repeated steps: from then
+--   until the job was back at the step that it had reached. restart: from the fault until the job was back at
+--   that step; if no step was seen, until its processes began.
 --   Each is multiplied by the job's GPUs; on CPU a rank counts as one. The cost is that times
 --   the price of a GPU-hour.
 -- unknown: Crashes and restarts that did not involve gridctl are not seen. If no handover or restart ended a stall
@@ -11,7 +12,7 @@
 --   job resumed is unknown and the row has no hours. Node clocks may differ by seconds.
 -- columns:
 --   scope   the fleet, or the --by value of the incident's node; null if unknown
---   cause   pause, turned back, standing, restart, stood and not brought on, failed after the cut
+--   cause   pause, turned back, standing, repeated steps, restart, stood and not brought on, failed after the cut
 --   events  number of events
 --   known   events with a known duration
 --   gpu_h   GPU-hours of those events; null if no duration is known
@@ -39,6 +40,10 @@ WITH restarted AS MATERIALIZED (
     FROM cut
     UNION ALL
     SELECT s.scope, 'restart', r.gpu_h FROM subject s JOIN restarted r ON r.incident = s.incident
+    UNION ALL
+    SELECT s.scope, 'repeated steps', r.gpus * (r.lost_s - r.stalled_s) / 3600
+    FROM subject s JOIN recoveries r ON r.incident = s.incident
+    WHERE r.rung <> 'restart' AND r.lost_s > r.stalled_s
     UNION ALL
     SELECT s.scope, 'stood and not brought on', NULL
     FROM subject s JOIN stood t ON t.incident = s.incident AND t.run IS NULL

@@ -2,6 +2,7 @@
 
 The script runs again from its first line, where it may clear its output folder or truncate its log. But the
 job goes on from a later step, and would never write those files again. The guard lasts until training begins.
+A process to which gridctl has no state to give is not guarded, but watched: see `plain_loop.py`.
 """
 
 from __future__ import annotations
@@ -12,16 +13,33 @@ import sys
 import zlib
 from collections.abc import Sequence
 
-from . import CHECKPOINT, FRAMEWORK, LEVEL, LIVE, RESTART, SAVES_FOLDER, SESSION, have_one_copy
+from . import (
+    CHECKPOINT,
+    FRAMEWORK,
+    LEVEL,
+    LIVE,
+    RESTART,
+    RESUME_ARGS,
+    SAVES_FOLDER,
+    SESSION,
+    have_one_copy,
+    is_later_start,
+)
 from .environ_reads import EnvironReads
 from .start_up_times import StartUpTimes, note_start_up, now_ns
 
 TYPE_CHECKING = False  # importing typing would slow the start of every Python
 if TYPE_CHECKING:
+    from torch.utils.hooks import RemovableHandle
+
     from .first_start import FirstStart
+    from .plain_loop import PlainLoop
 
 #: With "1", the process waits for one of gridctl's checkpoints.
 RESUME = "GRIDAGENT_RESUME"
+_OPTIMIZERS = "torch.optim.optimizer"
+#: The modules with what a guard must replace.
+LIBRARIES = (_OPTIMIZERS, "safetensors", "safetensors.torch")
 _NAMED_MAX = 3
 
 
@@ -35,7 +53,8 @@ class StartUp:
         self._is_guarded = False
         self._began_ns = 0  #: only rank 0 knows, and only until training begins
         self._first_start: FirstStart | None = None
-        self._hooks = contextlib.ExitStack()
+        self._plain_loop: PlainLoop | None = None
+        self._hook: RemovableHandle | None = None
 
     def begin(self, words: Sequence[str], *, is_rank: bool, may_train: bool) -> None:
         """Call before the script's first line.
@@ -48,44 +67,66 @@ class StartUp:
         self._words = words
         self._is_rank = is_rank
         folder = os.environ.get(SAVES_FOLDER, "")
-        if os.environ.get(LEVEL) == RESTART:
-            return
         with contextlib.suppress(Exception):
+            if os.environ.get(LEVEL) == RESTART:
+                self._watch(folder)
+                return
             has_session = may_train or os.environ.get(FRAMEWORK) == SESSION
             if has_session and os.environ.get(LEVEL, LIVE) == LIVE:
                 self.reads.begin()
             if (is_rank or (folder and os.path.exists(self._mark(folder)))) and _has_state(folder):
                 self._guard(folder)
-            elif may_train and folder:
-                self._start_up_in(folder).record()
+            else:
+                if os.environ.get(FRAMEWORK) != SESSION and os.environ.get(RESUME) != "1":
+                    self._watch(folder)
+                if may_train and folder:
+                    self._start_up_in(folder).record()
             if folder and os.environ.get("RANK", "0") == "0":
                 self._began_ns = now_ns(folder)
 
     def begin_again(self, words: Sequence[str]) -> None:
         """Call when a warm Python has got its script and its variables."""
         self._let_through()
-        self._hooks.close()
+        self._remove_hook()
         self.begin(words, is_rank=self._is_rank, may_train=self._is_rank)
 
     def begin_spare(self) -> None:
         """Call before a spare runs the script."""
         self.reads.begin()
         self._began_ns = 0
+        self._plain_loop = None
         if folder := os.environ.get(SAVES_FOLDER):
             self._start_up_in(folder).replay()
 
-    def torch_is_loaded(self) -> None:
-        """Guard `torch.save` too, and make sure that no script trains under the guard."""
-        if not self._is_guarded:
+    @property
+    def is_active(self) -> bool:
+        """Whether the process is guarded or watched, and so `library_is_loaded` must be called."""
+        return self._is_guarded or self._plain_loop is not None
+
+    def library_is_loaded(self) -> None:
+        """Call after the import of each of `LIBRARIES`."""
+        if not self.is_active:
             return
         from .output_guard import OUTPUTS
 
         OUTPUTS.guard_libraries()
-        with contextlib.suppress(ImportError):
-            from torch.optim.optimizer import register_optimizer_step_post_hook
+        register = getattr(sys.modules.get(_OPTIMIZERS), "register_optimizer_step_post_hook", None)
+        if register and self._hook is None:
+            self._hook = register(self._step_ended)
 
-            # A hook must not remove itself.
-            self._hooks.callback(register_optimizer_step_post_hook(lambda *_: self._let_through()).remove)
+    def _step_ended(self, *_: object) -> None:
+        """No script may train under the guard. The hook stays, since it cannot remove itself."""
+        if not self.is_active or sys.modules["torch"].compiler.is_compiling():
+            return
+        if self._plain_loop:
+            self._plain_loop.step_ended()
+        if not (self._plain_loop and self._plain_loop.is_needed):
+            self._let_through()
+
+    def _remove_hook(self) -> None:
+        if self._hook is not None:
+            self._hook.remove()
+            self._hook = None
 
     def reaches_training(self, output: str = "") -> None:
         """Note that this command trains, and where its output goes. The guard stays."""
@@ -100,22 +141,24 @@ class StartUp:
     def hand_over(self) -> None:
         """Leave the guard to a `Session`, which ends it once the process holds its rank."""
         self._is_guarded = False
-        self._hooks.close()
+        self._plain_loop = None
+        self._remove_hook()
 
     def end(self) -> None:
         """Let the script's writes through."""
         self.reads.stop()
         self._let_through()
-        self._hooks.close()
+        self._remove_hook()
 
     def _let_through(self) -> None:
         self._began_ns = 0
         if self._first_start:
             self._first_start.stop()
-        if self._is_guarded:
+        if self.is_active:
             from .output_guard import OUTPUTS
 
             self._is_guarded = False
+            self._plain_loop = None
             OUTPUTS.release()
 
     def _guard(self, folder: str) -> None:
@@ -127,9 +170,21 @@ class StartUp:
         OUTPUTS.hold(Protected.EXISTING, StartUpTimes(folder).has_written if folder else None)
         if folder:
             self._start_up_in(folder).replay()
-        if "torch" in sys.modules:
-            self.torch_is_loaded()
+        self.library_is_loaded()
         atexit.register(self._say_what_was_spared)
+
+    def _watch(self, folder: str) -> None:
+        notes_folders = bool(os.environ.get(RESUME_ARGS))
+        if not folder or "GRIDAGENT_TRIAL" in os.environ or not (notes_folders or is_later_start()):
+            return
+        from .output_guard import OUTPUTS
+        from .plain_loop import PlainLoop
+        from .script_checkpoints import job_began_ns
+
+        if began_ns := job_began_ns():
+            self._plain_loop = PlainLoop(folder, began_ns, notes_folders=notes_folders)
+            OUTPUTS.watch(self._plain_loop)
+            self.library_is_loaded()
 
     def _say_what_was_spared(self) -> None:
         from .output_guard import OUTPUTS

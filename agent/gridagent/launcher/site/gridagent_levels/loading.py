@@ -14,7 +14,7 @@ import os
 import sys
 
 from . import CHECKPOINT, FRAMEWORK, LEVEL, LIGHTNING, LIVE, LOWERED, RESTART, SESSION, TRAINER
-from .continuing import START_UP
+from .continuing import LIBRARIES, START_UP
 
 TYPE_CHECKING = False  # importing typing would slow the start of every Python
 if TYPE_CHECKING:
@@ -54,6 +54,8 @@ class Loader:
     def guard_start_up(self, words: Sequence[str], *, is_rank: bool, may_train: bool) -> None:
         """See `StartUp.begin`."""
         START_UP.begin(words, is_rank=is_rank, may_train=may_train)
+        for name in LIBRARIES if START_UP.is_active or _is_warm(words) else ():
+            self._imports.after[name] = lambda _: START_UP.library_is_loaded()
 
     def adapt_after_torch(self) -> None:
         """Adapt a process that is known to be the rank. It may join its group before it imports a trainer."""
@@ -94,7 +96,6 @@ class Loader:
             return
         self._has_adapted = True
         level = self.level_for(framework)
-        START_UP.torch_is_loaded()
         if level == LIVE and not self._enable_adapters():
             level = CHECKPOINT
         if level == CHECKPOINT:
@@ -114,6 +115,11 @@ class Loader:
             tell(why=why)
             return False
         return True
+
+
+def _is_warm(words: Sequence[str]) -> bool:
+    """Return whether this Python waits for a script, and learns only then whether it continues a job."""
+    return any(word.endswith(("gridagent_warm", "gridagent_warm.py")) for word in words[:3])
 
 
 def add_callback(module: ModuleType) -> None:

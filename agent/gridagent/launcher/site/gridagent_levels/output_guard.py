@@ -27,7 +27,7 @@ import weakref
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from types import FrameType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from . import have_one_copy
 from .memfd import memfd_create
@@ -36,6 +36,14 @@ from .own_files import OwnFiles, is_regular_or_new, path_of
 if TYPE_CHECKING:
     #: A reference to an open file, which gives None once that is gone, and the file's path.
     _Opened = tuple[Callable[[], Any], str]
+
+    class Watcher(Protocol):
+        """Gets absolute paths."""
+
+        def will_read(self, path: str) -> None: ...
+
+        def will_change(self, path: str) -> None: ...
+
 
 #: These write on behalf of their caller.
 _PASSTHROUGH_MODULES = {
@@ -100,6 +108,7 @@ class Outputs:
         self.is_strict = False  #: in shadow steps, which are the job's: no library may save weights either
         self._protected = Protected.EXISTING
         self._may_change: Callable[[str], bool] | None = None
+        self._watcher: Watcher | None = None
         self._own = OwnFiles()
         self._files: list[_Opened] = []  #: diverted
         self._real: list[_Opened] = []  #: opened at start-up, and not diverted yet
@@ -114,6 +123,7 @@ class Outputs:
         self.held = True
         self._protected = protected
         self._may_change = may_change
+        self._watcher = None
         guards: dict[str, Callable[..., Any]] = {
             "open": self._open,
             "replace": self._move,
@@ -140,6 +150,12 @@ class Outputs:
             self._created.update(path for _, path in real)
             _redirect(real, lambda _: memfd_create("held"))
 
+    def watch(self, watcher: Watcher) -> None:
+        """Let everything through, but tell the watcher first."""
+        self.hold(Protected.NONE)
+        self._watcher = watcher
+        self.guard_libraries()
+
     def adopt_open_files(self) -> None:
         """Note the files that the script has opened for writing before it imported torch, and so us."""
         for found in gc.get_objects():
@@ -153,6 +169,9 @@ class Outputs:
         if (torch := sys.modules.get("torch")) is not None and hasattr(torch, "save"):
             self._real_save = self._real_save or torch.save
             vars(torch)["save"] = functools.partial(self._save, self._real_save)
+        for reader in map(sys.modules.get, ("safetensors", "safetensors.torch") if self._watcher else ()):
+            if reader is not None and "safe_open" in vars(reader):
+                vars(reader)["safe_open"] = functools.partial(self._read_natively, reader.safe_open)
         module = sys.modules.get("safetensors.torch")
         if module is None or (real := vars(module).get("serialize_file")) is None:
             return
@@ -163,6 +182,14 @@ class Outputs:
             return real(tensors, filename, *args, **kwargs)
 
         vars(module)["serialize_file"] = serialize_file
+
+    def _read_natively(self, real: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        self._note_read(args[0] if args else kwargs.get("filename"))
+        return real(*args, **kwargs)
+
+    def _note_read(self, file: Any) -> None:
+        if (watcher := self._watcher) and self._guards(file):
+            watcher.will_read(path_of(file))
 
     def remove_own(self) -> None:
         """Remove what was written after a skipped run, but for caches. It comes from an untrained model."""
@@ -180,6 +207,7 @@ class Outputs:
         if not self.held:
             return
         self.held = False
+        self._watcher = None
         for (module, name), real in _REAL.items():
             setattr(module, name, real)
         if self._real_save:
@@ -232,6 +260,8 @@ class Outputs:
         return self.held and is_path and not _caller()[0].startswith(("gridagent.", "gridagent_"))
 
     def _is_protected(self, path: str) -> bool:
+        if watcher := self._watcher:
+            watcher.will_change(path)
         if self._protected is Protected.NONE or not self._own.is_the_jobs(path):
             return False
         if self._may_change and self._may_change(path):
@@ -254,7 +284,8 @@ class Outputs:
         return False
 
     def _note_created(self, path: str) -> None:
-        self._own.add(path)
+        if not self._watcher:  # it may stay for all of a run
+            self._own.add(path)
         if self._protected is Protected.FROM_LIBRARIES:
             self._untrained.add(path)
 
@@ -263,6 +294,8 @@ class Outputs:
     def _open(self, real: Callable[..., Any], file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
         # NumPy maps whole data sets with "r+b", and a mapping of a copy could not follow a takeover.
         only_reads = "r" in mode and ("+" not in mode or "b" in mode)
+        if "r" in mode:
+            self._note_read(file)
         may_be_rewritten = self._rewritten and mode.strip("bt") == "r" and self._guards(file)
         if may_be_rewritten and (descriptor := self._rewritten.get(path_of(file))) is not None:
             return real(f"/proc/self/fd/{descriptor}", mode, *args, **kwargs)
@@ -278,7 +311,7 @@ class Outputs:
             self._files.append((weakref.ref(opened), path))
             if "w" in mode and self._protected is Protected.EXISTING:
                 self._keep_for_reading(path, opened.fileno())
-        elif is_result and is_regular_or_new(path):
+        elif is_result and not self._watcher and is_regular_or_new(path):
             self._real.append((weakref.ref(opened), path))
         return opened
 

@@ -108,7 +108,13 @@ class Saver:
         with self.guard():
             self._hold_signals()
             can_be_asked = signal.getsignal(SAVE_SIGNAL) == self._on_request
-            tell(level=CHECKPOINT, framework=framework, step=step, saves_when_asked=can_be_asked)
+            tell(
+                level=CHECKPOINT,
+                framework=framework,
+                saves_when_asked=can_be_asked,
+                step=step,
+                first_step=step,
+            )
 
     @contextlib.contextmanager
     def guard(self) -> Iterator[None]:

@@ -1,0 +1,141 @@
+"""Watch a script that must load its own checkpoint, in case that it begins again from nothing.
+
+It would then overwrite or remove its earlier checkpoints. So until it has read one of them, each is copied
+aside before it is changed. The script itself sees no difference.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import sys
+import time
+
+from . import is_later_start, script_checkpoints
+from .report import say, tell
+from .script_checkpoints import FOLDERS_FILE, is_state
+from .start_up_times import now_ns
+
+#: Beside the job's folder for saves.
+KEPT_FOLDER = "earlier-checkpoints"
+#: In the folder for saves: when each later start began, one on each line.
+_STARTS_FILE = "later-starts"
+#: A copy is made only if this many of its size fit, so that the script's own next save does too.
+_ROOM_FOR_COPIES = 3
+#: These are read by native code, which is not seen.
+_READ_UNSEEN = (".h5", ".keras", ".nemo", ".pdparams")
+
+
+class PlainLoop:
+    """One per process. The constructor raises `OSError`; no method raises.
+
+    Args:
+        folder: The job's folder for saves.
+        job_began_ns: When the job was first launched. An older file is not its own.
+        notes_folders: Whether to note where the script saves, for `--resume-args`.
+    """
+
+    def __init__(self, folder: str, job_began_ns: int, *, notes_folders: bool) -> None:
+        self._folder = folder
+        self._kept_folder = os.path.join(os.path.dirname(folder), KEPT_FOLDER)
+        self._job_began_ns = job_began_ns
+        self._began_ns = now_ns(folder)
+        self._notes_folders = notes_folders
+        self._is_rank_0 = os.environ.get("RANK", "0") == "0"
+        self._may_begin_again = is_later_start()
+        self._has_stepped = False
+        self._noted: set[str] = set()
+        self._kept: dict[str, int] = {}  #: path -> when the script had written it
+
+    @property
+    def is_needed(self) -> bool:
+        return self._may_begin_again or self._notes_folders
+
+    def will_read(self, path: str) -> None:
+        if self._may_begin_again and self._is_earlier(path):
+            self._may_begin_again = False
+
+    def will_change(self, path: str) -> None:
+        with contextlib.suppress(OSError):
+            if self._notes_folders and is_state(path):
+                self._note_folder(script_checkpoints.folder_of_series(path))
+            if self._may_begin_again:
+                is_folder = os.path.isdir(path) and not os.path.islink(path)
+                inside = script_checkpoints.scan([path], is_state) if is_folder else ()
+                for one in filter(self._is_earlier, [path, *(name for name, _ in inside)]):
+                    self._keep(one)
+
+    def step_ended(self) -> None:
+        """After the first, say so if the script has begun again although it had saved."""
+        is_first = not self._has_stepped
+        self._has_stepped = True
+        if not (is_first and self._may_begin_again and self._is_rank_0):
+            return
+        with contextlib.suppress(OSError):
+            self._append(_STARTS_FILE, str(self._began_ns))
+        found = script_checkpoints.of_job(self._folder, sys.argv, self._job_began_ns)
+        earlier = [(one.modified_ns, one.path) for one in found if one.modified_ns < self._began_ns]
+        earlier += [(modified_ns, path) for path, modified_ns in self._kept.items()]
+        if earlier and not max(earlier)[1].endswith(_READ_UNSEEN):
+            tell(has_begun_again=True)
+            say(self._loss_text(*max(earlier)))
+
+    def _loss_text(self, modified_ns: int, path: str) -> str:
+        saved_at = time.strftime("%H:%M:%S", time.localtime(modified_ns / 1e9))
+        advice = (
+            "Check the words of --resume-args"
+            if self._notes_folders
+            else "If it has an option for that, launch it with `--resume-args '--resume {checkpoint}'`"
+        )
+        return (
+            f"THE SCRIPT HAS BEGUN AGAIN FROM NOTHING: it has not read {os.path.relpath(path)}, which it"
+            f" saved at {saved_at}, so all its steps are repeated. Checkpoints that it replaces are kept in"
+            f" {self._kept_folder}. {advice}"
+        )
+
+    def _is_earlier(self, path: str) -> bool:
+        """Return whether this is a file of a checkpoint that an earlier process of the job has written."""
+        with contextlib.suppress(OSError):
+            if (is_state(path) or is_state(os.path.realpath(path))) and os.path.isfile(path):
+                return self._job_began_ns <= os.stat(path).st_mtime_ns < self._began_ns
+        return False
+
+    def _note_folder(self, folder: str) -> None:
+        if folder not in self._noted and "\n" not in folder:
+            self._noted.add(folder)
+            if folder not in script_checkpoints.seen_folders(self._folder):
+                self._append(FOLDERS_FILE, folder)
+
+    def _append(self, name: str, line: str) -> None:
+        with open(os.path.join(self._folder, name), "ab") as file:
+            file.write(os.fsencode(line) + b"\n")
+
+    def _keep(self, path: str) -> None:
+        """Copy a file aside, unless the copy there is from a start that had trained for longer."""
+        found = os.stat(path)
+        self._kept[path] = found.st_mtime_ns
+        name = os.path.relpath(path)
+        copy = os.path.join(self._kept_folder, path.lstrip(os.sep) if name.startswith("..") else name)
+        if os.path.exists(copy) and self._trained_ns(os.stat(copy)) >= self._trained_ns(found):
+            return
+        draft = f"{copy}.{os.getpid()}"
+        try:
+            os.makedirs(os.path.dirname(copy), exist_ok=True)
+            if shutil.disk_usage(self._kept_folder).free < _ROOM_FOR_COPIES * found.st_size:
+                raise OSError("too little room")
+            shutil.copy2(path, draft)
+            os.replace(draft, copy)
+        except OSError as error:
+            say(f"{name} is replaced, and no copy of it could be kept ({error})")
+            os.remove(draft)
+
+    def _trained_ns(self, saved: os.stat_result) -> int:
+        """Return for how long the start that has saved a file had run by then."""
+        starts_ns = [self._job_began_ns]
+        with (
+            contextlib.suppress(OSError, ValueError),
+            open(os.path.join(self._folder, _STARTS_FILE), "rb") as file,
+        ):
+            starts_ns += map(int, file)
+        return saved.st_mtime_ns - max(began_ns for began_ns in starts_ns if began_ns <= saved.st_mtime_ns)
