@@ -12,6 +12,8 @@ from gridctl.launch.records import Member, Start
 LOST_S = 15.0
 #: A heartbeat is fresh for so many of the leader's looks.
 _FRESH_LOOKS = 3
+#: A signal for the whole job has reached every node within so many of its heartbeats.
+_ALONE_BEATS = 4
 
 
 class Heartbeats:
@@ -33,15 +35,13 @@ class Heartbeats:
         self._period_s = period_s
         self._lost_s = LOST_S + 2 * (period_s - BEAT_S)
         self._silences: dict[str, Silence] = {}
-        self._heard: set[str] = set()  #: whose heartbeats this leader has seen change
         self._at_failure: dict[str, Member] = {}  #: the heartbeats as they were when a failure first showed
+        self._at_signal: dict[str, dict[str, Member]] = {}  #: likewise, by the node that has got a signal
 
     def read(self) -> None:
         """Raises `OSError`."""
         for name in shared_files.names(self._folder):
             if found := shared_files.read(self._folder / name, Member):
-                if name in self._silences and found != self.members[name]:
-                    self._heard.add(name)
                 self.members[name] = found
         can_see = self._is_fresh(self._own)
         for name, member in self.members.items():
@@ -51,6 +51,9 @@ class Heartbeats:
             self._silences[name].observe(member, counts=can_see or name == self._own)
         has_failure = any(member.failure for member in self.live)
         self._at_failure = (self._at_failure or dict(self.members)) if has_failure else {}
+        for member in self.live:
+            if member.signal and member.name not in self._at_signal:
+                self._at_signal[member.name] = dict(self.members)
 
     def add(self, member: Member) -> None:
         """Write the first heartbeat of a node that joins. Raises `OSError`."""
@@ -64,7 +67,7 @@ class Heartbeats:
     @property
     def live(self) -> list[Member]:
         """Those that have neither left nor are lost, by position."""
-        live = (m for m in self.members.values() if not m.has_left and self.silent_s(m.name) < self._lost_s)
+        live = (m for m in self.members.values() if not (m.has_left or self._is_lost(m.name)))
         return sorted(live, key=lambda member: member.position)
 
     @property
@@ -76,13 +79,25 @@ class Heartbeats:
     @property
     def fresh(self) -> list[Member]:
         """The live ones whose heartbeat says what they do now; none while the leader's own stands still."""
-        heard = (member for member in self.live if member.name in self._heard)
-        return [member for member in heard if self._is_fresh(member.name) and self._is_fresh(self._own)]
+        return [m for m in self.live if self._is_fresh(m.name)] if self._is_fresh(self._own) else []
+
+    @property
+    def told_alone(self) -> list[str]:
+        """The nodes that have got a signal, and after which another has been heard to go on without one."""
+        going_on = [member for member in self.fresh if not (member.signal or member.is_done)]
+        return [
+            name
+            for name, before in sorted(self._at_signal.items())
+            if any(m.name in before and m.beat > before[m.name].beat + _ALONE_BEATS for m in going_on)
+        ]
 
     @property
     def is_any_unheard_since_failure(self) -> bool:
         """Whether a node with ranks has not written a heartbeat since some rank's failure first showed."""
         return any(m.busy and not m.failure and m == self._at_failure.get(m.name) for m in self.live)
+
+    def _is_lost(self, name: str) -> bool:
+        return name != self._own and self.silent_s(name) >= self._lost_s
 
     def _is_fresh(self, name: str) -> bool:
         return self.silent_s(name) < _FRESH_LOOKS * self._period_s

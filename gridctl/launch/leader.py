@@ -133,6 +133,7 @@ class Leader:
             url=self._controller.url if self._controller else "",
             lost=lost,
             is_ending=is_ending,
+            told_alone=[] if is_ending else self._beats.told_alone,
             stop=(self.stop.status, self.stop.why) if self.stop else None,
             ruling=self.stop.ruling if self.stop else None,
         )

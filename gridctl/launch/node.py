@@ -27,8 +27,6 @@ from gridctl.launch.scratch import Scratch
 
 #: After Ctrl-C, ranks get as long as under torchrun. After SIGTERM they may be writing a checkpoint.
 _INTERRUPTED_S, _TERMINATED_S = 30.0, 660.0
-#: A node that has got SIGTERM leaves alone unless the others have it too by then.
-_ALONE_S = 5.0
 #: A node whose runners have exited does not wait longer for a leader that is not heard.
 _LEADERLESS_S = 45.0
 _TICK_S, _EAGER_TICK_S = 1.0, 0.05
@@ -195,8 +193,7 @@ class Node:
             return Ending(status=EXIT_LEFT, why=f"the job has started again without {name}", speaker=name)
         now_s = time.monotonic()
         self._done_s = self._done_s or now_s
-        is_alone = membership.heard_s > self._done_s + _ALONE_S and not membership.is_job_ending
-        if own.signal and is_alone:
+        if own.signal and membership.is_told_alone:
             return Ending(status=EXIT_LEFT, why=f"{name} was told to end, and leaves the job", speaker=name)
         if now_s - max(membership.heard_s, self._done_s) > _LEADERLESS_S:
             why = f"no leader can be heard in {self._job.path}, so this is the status of {name} alone"

@@ -63,7 +63,8 @@ def has_progressed(recovery: LadderRecovery, plan: Plan, observed: JobObservatio
         if rank.t_step_unix_s - observed.nodes[rank.node].skew_s > resumed_unix_s
         and not rank.protection.resuming
     ]
-    started = [runner for runner in holders if runner.of.attempt > recovery.trouble.attempt]
+    # A runner that is stopped for a restart has the next attempt's number, and the last one's activity.
+    started = [r for r in holders if r.of.attempt > recovery.trouble.attempt and r.of.state != "stopped"]
     if not (plan.traits.restarts or started):
         return any(rank.epoch >= plan.epoch_to for rank in stepped)
     if stepped and started:

@@ -411,7 +411,7 @@ def _replace_in_runner(world: World) -> None:
         LOG.note(f"starts rank {rank.rank} of attempt {rank.attempt}")
         return _Child(rank, training.script)
 
-    def prepare_rank(_job, _world_size, *, resume: bool):
+    def prepare_rank(_job, _world_size, *, resume: bool, more=()):
         return [], {**os.environ, "GRIDAGENT_RESUME": "1" if resume else ""}
 
     def write_state(pipe: state_pipe.StatePipe, line: str, real=state_pipe.StatePipe._write) -> None:
