@@ -12,6 +12,9 @@ jobs/NAME/starts/N/           one start of the job: its nodes, and how it ended
 jobs/NAME/terms/N             a `Term`; the launcher that created the highest one runs the controller
 """
 
+import os
+import shutil
+import sys
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -27,6 +30,8 @@ JOBS, RECORD, HOME = "jobs", "job.json", "controller"
 BEAT_S, LEADER_SILENT_S = 1.0, 6.0
 #: A heartbeat of this age is over, even by a clock that is set badly.
 STALE_S = 300.0
+#: Checkpoints take at most this share of the free space unasked. A home's quota does not show in that.
+_FREE_SHARE, _HOME_BYTES = 0.25, 50 * 10**9
 
 
 class Term(msgspec.Struct, frozen=True, kw_only=True):
@@ -130,6 +135,16 @@ class JobFolder:
         """Return the highest term's number, 0 before the first; and its record if that can be read."""
         number = shared_files.newest(self.terms)
         return number, shared_files.read(self.term_file(number), Term) if number else None
+
+    def space_bytes(self, asked_gb: float) -> int:
+        """Return how much the job's checkpoints may take: what the policy asks, or else what is harmless."""
+        if asked_gb:
+            return int(asked_gb * 1e9)
+        total_bytes, _, free_bytes = shutil.disk_usage(self.path)
+        # Some file systems report no size.
+        space_bytes = int(free_bytes * _FREE_SHARE) if total_bytes else sys.maxsize
+        is_in_home = self.path.resolve().is_relative_to(os.path.realpath(os.path.expanduser("~")))
+        return min(space_bytes, _HOME_BYTES) if is_in_home else space_bytes
 
     def active_unix_s(self) -> float:
         """Return when a launcher last wrote a sign of life, by the file system's clock."""

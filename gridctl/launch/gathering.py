@@ -320,6 +320,7 @@ def _with_level(start: Start, launch: Launch, job: JobFolder, table: Protect, *,
         level_why=why,
         lowering=msgspec.json.encode(facts.lowering).decode() if is_lowered else "",
         save_every=levels.save_interval(table),
+        space_bytes=0 if levels.save_interval(table) else job.space_bytes(table.checkpoint_space_gb),
         may_have_checkpoint=start.may_have_checkpoint and is_loadable,
         notes=notes,
     )

@@ -15,7 +15,7 @@ from gridagent.wire.exits import EXIT_REQUEUE
 from gridagent.wire.rulings import Ground
 from gridctl.common import shared_files
 from gridctl.common.job_folder import BEAT_S, Ending, JobFolder, Term
-from gridctl.launch import banner, settings, verdicts
+from gridctl.launch import banner, jobs, settings, verdicts
 from gridctl.launch.election import Silence
 from gridctl.launch.gathering import Launch
 from gridctl.launch.heartbeats import Heartbeats
@@ -254,6 +254,8 @@ class Leader:
             record = shared_files.read(self._job.record_file, JobRecord)
             digest = controller.digest(record.created_unix_s if record else 0.0)
             states = controller.node_states()
+            if status == 0 and jobs.has_checkpoint(self._job):
+                controller.keep_newest_checkpoint(self._job.name)
             controller.close()
         ending = Ending(status=status, why=why, digest=digest, speaker=live[0].name)
         # With the batch script gone, only another start can end the Slurm job. It finds the job finished.

@@ -82,6 +82,7 @@ def rank_variables(job: JobFolder, number: int, start: Start, framework: str) ->
         names.START_FOLDER: str(job.start(number)),
         names.SAVES_FOLDER: str(job.saves),
         names.SAVE_EVERY: start.save_every,
+        names.SAVE_SPACE: str(start.space_bytes),
     }
 
 

@@ -18,6 +18,7 @@ _HUNG_S = 45.0
 #: One that has never answered may be reading a long journal, but the user should know.
 _STARTING_S = 90.0
 _DIGEST_WAIT_S = 10.0
+_REMOVE_S = 30.0
 _DIGEST_ROWS_MAX = 30
 _RECOVERY_S_MAX = 3600.0
 _PAGES_PERIOD_S = 5.0
@@ -102,6 +103,18 @@ class OwnController:
             )
             return any(rank.node == node for rank in ranks)
         return True
+
+    def keep_newest_checkpoint(self, job: str) -> None:
+        """Remove the others of a job that has succeeded. Pinned ones stay."""
+        from gridctl.client import routes
+        from gridctl.model.plans import Gate
+        from gridctl.model.recovery.checkpoints import CheckpointRequest
+
+        route = routes.CHECKPOINT_GC
+        gate = Gate(who="policy", reason="the job has succeeded", yes=True)
+        with self._client() as client:
+            request = CheckpointRequest(name=job, keep=1, gate=gate)
+            client.call(route.method, route.target(), route.answer, request, _REMOVE_S)
 
     def new_pages(self) -> list[str]:
         """Return a line for each suspicion, and each critical incident, that is newly left to a person."""

@@ -78,6 +78,7 @@ class Start(msgspec.Struct, frozen=True, kw_only=True):
     level_why: str = ""
     lowering: str = ""  #: the `Lowering` that keeps it there, as JSON
     save_every: str = ""  #: as `gridagent_levels.SAVE_EVERY`
+    space_bytes: int = 0  #: as `gridagent_levels.SAVE_SPACE`
     folder_lack: str = ""  #: why the job has neither keys nor a controller; see `folder_test.py`
 
 

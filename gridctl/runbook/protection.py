@@ -74,6 +74,7 @@ class Measures(msgspec.Struct, frozen=True, kw_only=True):
     mtti_s: float  #: mean time between the job's interruptions
     limit_bytes: float = math.inf  #: the least memory per rank on any of its nodes: a cgroup's, or the host's
     free_bytes: float = math.inf  #: the same for what is free at the job's peak
+    space_bytes: float = math.inf  #: that its checkpoints may take in the job's folder
     wants_checkpoints: bool = False
     has_store: bool = False  #: all its nodes have an object store
     has_shared: bool = False  #: all its nodes write checkpoints to a shared folder
@@ -212,6 +213,7 @@ def _schedule(job: Job, wanted: Wanted, measures: Measures | None) -> Schedule:
         return replace(schedule, every_steps=every.steps, every_s=every.time_s)
     assert measures is not None
     if not found:
+        schedule = _within_space(schedule, job, measures)
         schedule = _with_advised_tiers(_within_memory(schedule, job, measures), job, measures)
     share = OVERHEAD
     if wanted.budget:
@@ -317,6 +319,20 @@ def _within_memory(schedule: Schedule, job: Job, measures: Measures) -> Schedule
     if (STAGING_COPIES + BUDDY_COPIES) * part_bytes + copies * measures.state_bytes > measures.allowed_bytes:
         return replace(schedule, memory_each=0)
     return schedule
+
+
+def _within_space(schedule: Schedule, job: Job, measures: Measures) -> Schedule:
+    """Keep fewer checkpoints if they would not fit beside the one that is being written."""
+    each_bytes = max(1.0, len(job.ranks) * staged_bytes(job, measures.state_bytes))
+    fitting = measures.space_bytes / each_bytes
+    if fitting < 2:
+        raise Refused(
+            "not-possible",
+            f"two of them take {units.size(2 * each_bytes)}, but gridctl takes only"
+            f" {units.size(measures.space_bytes)} of the job's folder unasked. Set checkpoint_space_gb in"
+            " policy.toml, or launch with another --folder",
+        )
+    return replace(schedule, keep=int(min(schedule.keep, fitting - 1)))
 
 
 def _with_advised_tiers(schedule: Schedule, job: Job, measures: Measures) -> Schedule:

@@ -342,10 +342,18 @@ class Protector:
             mtti_s=_HOUR_S / max(per_day / 24 + last_hour, 1e-9),
             limit_bytes=min(limit_bytes, default=math.inf),
             free_bytes=min(free_bytes, default=math.inf),
+            space_bytes=self._space_bytes(job),
             wants_checkpoints=protection.is_on(wanted_for(fleet, job).get(CHECKPOINTS)),
             has_store=all((status := fleet.nodes[node].status) and status.object_store for node in ranks_on),
             has_shared=all_share(ranks_on, fleet.nodes),
         )
+
+    def _space_bytes(self, job: Job) -> float:
+        asked_gb = table_for(self._fleet.policy.protect, job.name).checkpoint_space_gb
+        with contextlib.suppress(OSError):
+            if folder := self._fleet.home.job:
+                return folder.space_bytes(asked_gb)
+        return math.inf
 
     def _note(self, job: Job, text: str, about: str) -> None:
         """Journal once for each run of a job."""

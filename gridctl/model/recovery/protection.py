@@ -58,6 +58,9 @@ class Protect(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     level: Literal["auto", "restart", "checkpoint", "live"] = "auto"
     snapshots: bool | int | str = ""  #: a number of steps, a time, "advised" or "off"; "": as `auto` has it
     checkpoints: bool | int | str = ""  #: the same, for checkpoints
+    #: how many GB the checkpoints of a launched job may take in its folder, unless `checkpoints` is set; 0: a
+    #: quarter of the free space, and at most 50 in a home directory
+    checkpoint_space_gb: Annotated[float, msgspec.Meta(ge=0, le=1e9)] = 0.0
     #: the share of the training time that all protection together may take, such as "1%"; "off": no budget;
     #: "": "1%" with auto = "unattended"
     overhead: bool | float | str = ""

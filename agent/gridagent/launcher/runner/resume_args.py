@@ -7,7 +7,8 @@ from collections.abc import Sequence
 
 from gridagent.common.notice import print_notice
 from gridagent.errors import AgentError
-from gridagent.launcher.site.gridagent_levels import SAVES_FOLDER, is_later_start, script_checkpoints
+from gridagent.launcher.site.gridagent_levels import SAVES_FOLDER, script_checkpoints
+from gridagent.launcher.site.gridagent_levels.start_up_times import is_later_start
 
 _PLACEHOLDER = "{checkpoint}"
 _EXAMPLE = "such as --resume-args '--resume {checkpoint}'"

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from gridagent import wire
 from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
 from gridagent.common.redact import redacted_argv
+from gridagent.launcher.site.gridagent_levels.report import say_size
 from gridagent.local.agent_link import LIVENESS_SOCKETS
 from gridagent.train.guard import Guard
 from gridagent.train.job_store import job_store
@@ -202,6 +203,8 @@ class Saver:
 
         size_bytes = self._stager().size_bytes
         self._update_status(size_bytes=size_bytes)
+        if self._rank == 0 and self.status and not self._runtime.epoch:
+            say_size(size_bytes * self._runtime.world_size, self.status.order.schedule.keep)
         self._reserved_by_s = time.monotonic() + size_bytes / _RESERVE_BYTES_PER_S
         thread = threading.Thread(target=reserve, args=(size_bytes,), daemon=True)
         self._free.clear()

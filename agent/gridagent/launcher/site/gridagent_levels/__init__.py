@@ -5,7 +5,6 @@ interfaces of torch and the frameworks. Its modules import each other by relativ
 hook imports it as `gridagent_levels`.
 """
 
-import os
 import sys
 
 #: The script runs as Python starts it, and is only observed.
@@ -34,7 +33,9 @@ START_FOLDER = "GRIDAGENT_START_FOLDER"
 SAVES_FOLDER = "GRIDAGENT_SAVES_FOLDER"
 #: The policy's interval between those: a number of steps, seconds with an "s", or "off".
 SAVE_EVERY = "GRIDAGENT_SAVE_EVERY"
-VARIABLES = (LEVEL, LEVEL_WHY, LOWERED, FRAMEWORK, START_FOLDER, SAVES_FOLDER, SAVE_EVERY)
+#: How many bytes those may take together; 0: any.
+SAVE_SPACE = "GRIDAGENT_SAVE_SPACE"
+VARIABLES = (LEVEL, LEVEL_WHY, LOWERED, FRAMEWORK, START_FOLDER, SAVES_FOLDER, SAVE_EVERY, SAVE_SPACE)
 #: The value of `--resume-args`.
 RESUME_ARGS = "GRIDAGENT_RESUME_ARGS"
 
@@ -42,12 +43,6 @@ RESUME_ARGS = "GRIDAGENT_RESUME_ARGS"
 SAVE_SIGNAL = 60
 #: With this a runner sends a SIGTERM that is not to be held back, since the job has failed. It is SIGRTMAX-5.
 END_SIGNAL = 59
-
-
-def is_later_start() -> bool:
-    """Return whether processes of this job have run before this one."""
-    is_continued = os.path.basename(os.environ.get(START_FOLDER, "")) not in ("", "1")
-    return is_continued or os.environ.get("GRIDAGENT_ATTEMPT", "0") != "0"
 
 
 def have_one_copy(name: str) -> None:

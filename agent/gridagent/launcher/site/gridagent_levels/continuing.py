@@ -23,10 +23,9 @@ from . import (
     SAVES_FOLDER,
     SESSION,
     have_one_copy,
-    is_later_start,
 )
 from .environ_reads import EnvironReads
-from .start_up_times import StartUpTimes, note_start_up, now_ns
+from .start_up_times import StartUpTimes, is_later_start, note_start_up, now_ns
 
 TYPE_CHECKING = False  # importing typing would slow the start of every Python
 if TYPE_CHECKING:

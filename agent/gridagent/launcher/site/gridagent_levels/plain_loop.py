@@ -12,10 +12,10 @@ import shutil
 import sys
 import time
 
-from . import is_later_start, script_checkpoints
+from . import script_checkpoints
 from .report import say, tell
 from .script_checkpoints import FOLDERS_FILE, is_state
-from .start_up_times import now_ns
+from .start_up_times import is_later_start, now_ns
 
 #: Beside the job's folder for saves.
 KEPT_FOLDER = "earlier-checkpoints"

@@ -8,6 +8,9 @@ import os
 import socket
 import sys
 
+from . import SAVES_FOLDER
+from .start_up_times import is_later_start
+
 
 def tell(**fields: object) -> None:
     """Send some fields of a `wire.levels.LevelReport`. The runner keeps the others. Never raises."""
@@ -24,6 +27,20 @@ def say(text: str) -> None:
     if os.environ.get("LOCAL_RANK", "0") == "0":
         with contextlib.suppress(OSError, ValueError):
             print(f"gridagent: {text}", file=sys.stderr, flush=True)
+
+
+def size_text(size_bytes: float) -> str:
+    """Format a size in decimal units."""
+    return f"{size_bytes / 1e9:.1f} GB" if size_bytes >= 1e9 else f"{size_bytes / 1e6:.1f} MB"
+
+
+def say_size(each_bytes: int, kept: int) -> None:
+    """Say in a job's first start how much of its folder gridctl's checkpoints will take."""
+    if SAVES_FOLDER in os.environ and not is_later_start():
+        say(
+            f"gridctl's checkpoints take about {size_text(each_bytes)} each, and up to"
+            f" {size_text((kept + 1) * each_bytes)} in {os.path.dirname(os.environ[SAVES_FOLDER])}"
+        )
 
 
 def one_line(error: BaseException) -> str:

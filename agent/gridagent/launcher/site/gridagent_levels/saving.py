@@ -18,8 +18,8 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-from . import CHECKPOINT, RESTART, SAVE_EVERY, SAVE_SIGNAL, SAVES_FOLDER, pace
-from .report import one_line, say, tell
+from . import CHECKPOINT, RESTART, SAVE_EVERY, SAVE_SIGNAL, SAVE_SPACE, SAVES_FOLDER, pace
+from .report import one_line, say, say_size, size_text, tell
 from .saves import RunSaves
 from .signals import HeldSignals, flush_files
 
@@ -108,13 +108,10 @@ class Saver:
         with self.guard():
             self._hold_signals()
             can_be_asked = signal.getsignal(SAVE_SIGNAL) == self._on_request
-            tell(
-                level=CHECKPOINT,
-                framework=framework,
-                saves_when_asked=can_be_asked,
-                step=step,
-                first_step=step,
-            )
+            tell(step=step, first_step=step)
+            tell(level=CHECKPOINT, framework=framework, saves_when_asked=can_be_asked)
+            if self._rank == 0 and self._setting != "off":
+                say_size(self._size_bytes, 1)
 
     @contextlib.contextmanager
     def guard(self) -> Iterator[None]:
@@ -159,18 +156,27 @@ class Saver:
             return False
         self.is_due = False
         self._began_s = time.monotonic()
-        lacks_room = False
+        lack = ""
         with self.guard():
             tell(is_busy=True)
             if self._rank == 0:
-                os.makedirs(self.saves.new_path(), exist_ok=True)
-                lacks_room = (
-                    shutil.disk_usage(self.saves.new_path()).free < _ROOM_FOR_SAVES * self._size_bytes
-                )
-        if any(self._meet(lacks_room or bool(self._error))):
-            self._after_save(step, f"{self.saves.new_path()} has too little room, or cannot be used")
+                lack = self._lack_of_room()
+        if any(self._meet(bool(lack or self._error))):
+            self._after_save(step, lack or f"{self.saves.new_path()} has too little room, or cannot be used")
             return False
         return True
+
+    def _lack_of_room(self) -> str:
+        """Return why a save is left out; "" if it fits. Raises `OSError`."""
+        os.makedirs(self.saves.new_path(), exist_ok=True)
+        if shutil.disk_usage(self.saves.new_path()).free < _ROOM_FOR_SAVES * self._size_bytes:
+            return f"{self.saves.new_path()} has too little room"
+        if 0 < (space_bytes := int(os.environ.get(SAVE_SPACE) or 0)) < 2 * self._size_bytes:
+            return (
+                f"two saves take {size_text(2 * self._size_bytes)}, but gridctl takes only"
+                f" {size_text(space_bytes)} unasked: set checkpoint_space_gb in policy.toml"
+            )
+        return ""
 
     def end_save(self, step: int, path: str, error: BaseException | None) -> None:
         """Record the save once all ranks have written their part. `error`: this rank could not."""

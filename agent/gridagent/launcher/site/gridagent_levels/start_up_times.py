@@ -10,9 +10,17 @@ import contextlib
 import os
 import stat
 
+from . import START_FOLDER
+
 _FILE = "start-ups"
 #: A file system counts time in ticks. What is written in the tick in which training begins may be training's.
 _TICK_NS = 20_000_000
+
+
+def is_later_start() -> bool:
+    """Return whether processes of this job have run before this one."""
+    is_continued = os.path.basename(os.environ.get(START_FOLDER, "")) not in ("", "1")
+    return is_continued or os.environ.get("GRIDAGENT_ATTEMPT", "0") != "0"
 
 
 def now_ns(folder: str) -> int:

@@ -1,0 +1,142 @@
+"""A job's files belong to its state: a recovery, and the same line a week later, keep them."""
+
+import signal
+from collections.abc import Iterator
+
+import pytest
+import torch
+
+from support.fleets.agents import wait_for
+from support.fleets.forkserver import JOBS
+from support.fleets.one_line import COMMAND, Training, Workstation, workstation
+from support.manual import page_shows
+from support.marks import first_in_ci, in_full
+
+PLAIN, CARELESS = JOBS / "saves_by_itself.py", JOBS / "careless_trainer.py"
+TWO = "--nproc-per-node=2"
+
+
+@pytest.fixture
+def machine(tmp_path) -> Iterator[Workstation]:
+    with workstation(tmp_path / "work") as made:
+        yield made
+
+
+def steps_of(training: Training) -> list[int]:
+    return [row[0] for row in training.rows(0)]
+
+
+def check_careless_result(machine: Workstation, training: Training) -> None:
+    """The best model is that of step 20, and the script has made each of its saves once."""
+    stop = (training.step() + 50) // 20 * 20
+    training.stop_at(stop)
+    assert machine.launchers[-1].status() == 0
+    assert (machine.folder / "result").read_text() == "0.2"
+    assert (machine.folder / "saves.log").read_text().split() == [
+        str(step) for step in range(20, stop + 1, 20)
+    ]
+
+
+@pytest.mark.parametrize("flags", first_in_ci("--keep-warm", "--no-keep-warm"))
+def test_a_plain_loop_is_told_its_newest_complete_checkpoint(machine, flags) -> None:
+    training = Training(machine.folder, PLAIN, 2)
+    training.stop_at(50)
+    (machine.folder / "other-job").mkdir()
+    command = (*COMMAND, "--tear", "--kills", "25", "43")
+    launcher = machine.launch(TWO, flags, "--resume-args=--resume {checkpoint}", command=command)
+    training.advances(22)
+    torch.save({"padding": torch.zeros(4000)}, machine.folder / "other-job" / "step-90.pt")
+    assert launcher.status() == 0
+    assert steps_of(training) == [*range(25), *range(20, 43), *range(40, 50)]
+    assert len({(step, loss) for step, loss, _, _ in training.rows(0)}) == 50
+    page_shows("docs/train/launch.md", launcher.log)
+    assert "BEGUN AGAIN" not in launcher.log
+    assert {fault["outcome"] for fault in machine.data("digest")["faults"]} == {"recovered"}
+
+
+@pytest.mark.parametrize("words", [(), *in_full((("--clears",),))])
+def test_a_script_that_begins_again_keeps_its_checkpoints_and_is_not_called_recovered(machine, words) -> None:
+    training = Training(machine.folder, PLAIN, 2)
+    training.stop_at(4000)
+    launcher = machine.launch(TWO, command=(*COMMAND, *words, "--kills", "25"))
+    launcher.says("THE SCRIPT HAS BEGUN AGAIN FROM NOTHING: it has not read out/saves/step-20.pt")
+    assert "--resume-args" in launcher.log.partition("BEGUN AGAIN")[2]
+    began_unix_s = training.rows(0)[24][2]
+    wait_for(
+        "its outcome", lambda: [f["outcome"] for f in machine.data("digest")["faults"]] == ["began-again"]
+    )
+    training.advances(10)
+    training.stop_soon()
+    assert launcher.status() == 0
+    assert "1 fault in 1 job, began again from nothing" in launcher.log
+    kept = sorted((training.job().path / "earlier-checkpoints" / "out" / "saves").iterdir())
+    assert [torch.load(file)["step"] for file in kept] == [10, 20]
+    assert all(file.stat().st_mtime < began_unix_s for file in kept)
+
+
+def test_a_variable_that_the_script_reads_makes_another_job_and_no_other_does(machine) -> None:
+    training = Training(machine.folder, PLAIN, 2)
+    training.stop_at(4000)
+    for variables, first_line in (
+        ({"LR": "0.001", "TICKET": "1"}, "it is a new job"),
+        ({"LR": "0.001", "TICKET": "2"}, "it continues its start 1"),
+        ({"LR": "0.2", "TICKET": "2"}, "it does not continue train, since LR differs"),
+    ):
+        launcher = machine.launch(TWO, **variables)
+        launcher.says("keys, history and checkpoints")
+        assert first_line in launcher.log
+        launcher.process.send_signal(signal.SIGINT)
+        launcher.status()
+
+
+@pytest.mark.parametrize(
+    ("level", "habit"),
+    [
+        ("live", "refuses"),
+        ("checkpoint", "clears"),
+        *in_full(("live", "clears"), ("checkpoint", "refuses")),
+    ],
+)
+def test_the_same_line_continues_a_job_whose_start_up_would_harm_it(machine, level, habit) -> None:
+    training = Training(machine.folder, CARELESS, 2)
+    line = {"command": (*COMMAND, habit, "continues")}
+    first = machine.launch(TWO, f"--protect={level}", **line)
+    first.says("gridctl's checkpoints take about")
+    training.advances(45)
+    if level == "live":
+        wait_for("a checkpoint", lambda: machine.data("checkpoint", "list"))
+    first.process.send_signal(signal.SIGTERM)
+    assert first.status() == 75
+    machine.launch(TWO, f"--protect={level}", **line)
+    training.advances(25)
+    check_careless_result(machine, training)
+    manifests = {file.name for file in training.job().checkpoints.rglob("*.manifest")}
+    assert len(manifests) == (level == "live"), "only the newest checkpoint outlives the job"
+
+
+def test_a_kill_goes_back_no_further_than_the_last_save_and_costs_the_time_until_it_is_back(machine) -> None:
+    training = Training(machine.folder, CARELESS, 2)
+    launcher = machine.launch(TWO, command=(*COMMAND, "refuses"), GRIDCTL_DEMO_STEP_S="0.2")
+    launcher.says("all ranks go back to a snapshot")
+    training.advances(25)
+    saved = (training.step() + 25) // 20 * 20
+    (machine.folder / "at").write_text(str(saved + 15))
+    (machine.folder / "at").rename(machine.folder / "kill")
+    wait_for("it is past the kill", lambda: training.step() > saved + 16)
+    assert "has taken over rank 1" in launcher.log
+    check_careless_result(machine, training)
+    (fault,) = machine.data("digest")["faults"]
+    assert fault["steps_lost"] < 15
+    assert fault["lost_s"] >= fault["stalled_s"] + 0.2 * (fault["steps_lost"] - 1)
+
+
+@pytest.mark.parametrize("level", in_full("live", "checkpoint"))
+def test_checkpoints_that_do_not_fit_are_left_out_and_the_job_is_told(machine, level) -> None:
+    training = Training(machine.folder, CARELESS, 2)
+    (machine.folder / ".gridctl").mkdir(mode=0o700)
+    (machine.folder / ".gridctl" / "policy.toml").write_text("[[protect]]\ncheckpoint_space_gb = 1e-8\n")
+    launcher = machine.launch(TWO, f"--protect={level}")
+    training.advances(5)
+    wait_for("the advice", lambda: "checkpoint_space_gb" in launcher.log + machine.do("jobs", "train"))
+    assert not [*training.job().checkpoints.rglob("*.manifest"), *training.job().saves.rglob("*.safetensors")]
+    check_careless_result(machine, training)
