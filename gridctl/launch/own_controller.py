@@ -113,7 +113,7 @@ class OwnController:
         route = routes.CHECKPOINT_GC
         gate = Gate(who="policy", reason="the job has succeeded", yes=True)
         with self._client() as client:
-            request = CheckpointRequest(name=job, keep=1, gate=gate)
+            request = CheckpointRequest(name=job, keep=1, force=True, gate=gate)
             client.call(route.method, route.target(), route.answer, request, _REMOVE_S)
 
     def new_pages(self) -> list[str]:

@@ -7,6 +7,8 @@ A heartbeat that stands still may only mean that the folder fails, so it ends no
 import signal
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from gridagent.wire.exits import EXIT_REQUEUE
 from gridagent.wire.rulings import Action, Evidence, Ground, rule
 from gridctl.launch.records import Member, RunnerExit, Stop
@@ -53,7 +55,11 @@ def why_stop(
     if unprotected and (lost := _why_lost(live, gone)):
         return lost
     if not may_lack_node and (failed := _why_failed(live, is_unprotected=bool(unprotected))):
-        return failed
+        # A node that was cut off has ended its own ranks, over which the others fail.
+        has_lost_rank = (
+            any(member.idle for member in live) and sum(m.busy for m in live) + len(exits) < world_size
+        )
+        return replace(failed, status=EXIT_REQUEUE) if has_lost_rank else failed
     if any(member.busy for member in live):
         return None
     if exits:  # only spares are left, which the controller may not know of yet

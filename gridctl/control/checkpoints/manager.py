@@ -332,6 +332,9 @@ class CheckpointManager:
         named(catalog, request.name)
         for checkpoint in catalog.checkpoints:
             self._check_owned(checkpoint)
+        if request.force:
+            unkept = [c if c.pinned else replace(c, kept="") for c in catalog.checkpoints]
+            catalog = replace(catalog, checkpoints=unkept)
         found = removals(catalog, request.keep)
         if request.gate is not None:
             self._fleet.checks.may_start(request.name)

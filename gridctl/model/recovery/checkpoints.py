@@ -74,7 +74,8 @@ class CheckpointRequest(
     #: diff: second checkpoint; verify, file: node; restore: job, if its name differs; export: destination
     other: str = ""
     keep: int = 0  #: gc; 0: use the job's schedule
-    force: bool = False  #: restore: even if its statistics or its signer are rejected
+    #: restore: even if its statistics or its signer are rejected; gc: spare only the pinned and the newest
+    force: bool = False
     offer: str = ""  #: export: the single-use public key to wrap the data keys for
     tier: str = ""  #: file
     gate: Gate | None = None

@@ -49,7 +49,7 @@ def test_a_plain_loop_is_told_its_newest_complete_checkpoint(machine, flags) -> 
     assert launcher.status() == 0
     assert steps_of(training) == [*range(25), *range(20, 43), *range(40, 50)]
     assert len({(step, loss) for step, loss, _, _ in training.rows(0)}) == 50
-    page_shows("docs/train/launch.md", launcher.log)
+    page_shows("train/launch.md", launcher.log)
     assert "BEGUN AGAIN" not in launcher.log
     assert {fault["outcome"] for fault in machine.data("digest")["faults"]} == {"recovered"}
 
@@ -110,8 +110,8 @@ def test_the_same_line_continues_a_job_whose_start_up_would_harm_it(machine, lev
     machine.launch(TWO, f"--protect={level}", **line)
     training.advances(25)
     check_careless_result(machine, training)
-    manifests = {file.name for file in training.job().checkpoints.rglob("*.manifest")}
-    assert len(manifests) == (level == "live"), "only the newest checkpoint outlives the job"
+    manifests = list(training.job().checkpoints.rglob("*.manifest"))
+    assert len(manifests) == (2 if level == "live" else 0), "one for each rank, of the newest checkpoint"
 
 
 def test_a_kill_goes_back_no_further_than_the_last_save_and_costs_the_time_until_it_is_back(machine) -> None:

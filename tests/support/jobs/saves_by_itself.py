@@ -15,6 +15,8 @@ import torch
 import torch.distributed as dist
 
 parser = argparse.ArgumentParser()
+parser.add_argument("out", type=Path)
+parser.add_argument("stop", type=Path)
 parser.add_argument("--resume")
 parser.add_argument("--kills", type=int, nargs="*", default=[])
 parser.add_argument("--tear", action="store_true")
@@ -23,7 +25,7 @@ options = parser.parse_args()
 
 dist.init_process_group("gloo")
 rank = dist.get_rank()
-out = Path("out")
+out = options.out
 if rank == 0 and options.clears:
     shutil.rmtree(out / "saves", ignore_errors=True)
 if rank == 0:
@@ -39,7 +41,7 @@ if options.resume:
     optimizer.load_state_dict(saved["optimizer"])
     step = saved["step"]
 
-while step < int(Path("stop").read_text()):
+while step < int(options.stop.read_text()):
     optimizer.zero_grad()
     loss = (model(inputs) - inputs.sum(1, True)).square().mean()
     loss.backward()

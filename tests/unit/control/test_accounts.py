@@ -186,3 +186,37 @@ def test_run_digest_and_postmortem_agree_on_the_repeated_steps(site, verdict, wo
         assert (shown.repeats, shown.repeats_text) == (verdict or "not-checked", run.repeats_text)
     assert f"recovered, {words}" in "".join(lines(site.digest()))
     assert ("completed, but a result" in "".join(report.summary)) == (verdict == "differs")
+
+
+def test_time_is_lost_until_the_job_is_back_and_a_failed_restart_counts_no_step_twice(site):
+    def fault(incident: str, attempt: int, steps_done: int, event: str) -> None:
+        site.open(incident, "job_failed")
+        about = {"launch": "a", "attempt": attempt, "steps_done": steps_done}
+        site.ladder(
+            incident,
+            "trouble",
+            trouble=Trouble(kind="signal", text="", since_unix_s=site.now_unix_s, **about),
+        )
+        run = site.run(incident, "restart")
+        site.now_unix_s += 2
+        site.step(incident, run, "start")
+        site.end(incident, run)
+        site.ladder(incident, event, rung="restart", run=run, stalled_s=2.0)
+
+    fault("i-1", 0, 100, "recovered")
+    site.now_unix_s += 8
+    fault("i-2", 1, 0, "recovered")
+    site.n2(
+        runners=[
+            RunnerStatus("llm", 1, "running", 0, launch="a", started_unix_s=site.now_unix_s, connected=True)
+        ]
+    )
+    site.now_unix_s += 10
+    for index in range(60, 110):
+        site.now_unix_s += 1
+        v = {"job": "llm", "step": index, "step_s": 1.0}
+        step = StreamRecord(seq=1, boot="b", t_unix_s=site.now_unix_s, node="n2", kind="progress", v=v)
+        accounts.note_step(site.fleet, step)
+    assert [(one.lost_s, one.steps_lost) for one in site.digest().faults] == [(10, 0), (52, 40)]
+    assert site.digest().summary.endswith("; 1 m 02 s and 40 steps lost")
+    assert site.sql("SELECT lost_s FROM recoveries ORDER BY t_unix_s") == [(10,), (52,)]

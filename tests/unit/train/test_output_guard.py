@@ -140,3 +140,11 @@ def test_a_build_of_an_extension_releases_its_lock_in_shadow_steps():
         baton.release()
         shutil.rmtree("out/empty")
     assert os.listdir("out/empty") == []
+
+
+def test_a_start_up_reads_back_what_it_believes_to_have_written():
+    before = tree()
+    with held(Protected.EXISTING):
+        Path("out/log").write_text("new")
+        assert Path("out/log").read_text() == "new"
+    assert tree() == before

@@ -1,0 +1,48 @@
+"""A later start-up finds the output folder as the first one did."""
+
+import itertools
+import os
+from pathlib import Path
+
+import pytest
+
+from gridagent.launcher.site.gridagent_levels.first_start import FirstStart
+
+
+def refuses_folder() -> str:
+    assert not Path("runs/a").exists()
+    os.makedirs("runs/a")
+    assert os.path.isdir("runs/a")
+    return "runs/a"
+
+
+def refuses_files() -> str:
+    assert os.listdir("given") == ["notes"]
+    return "given"
+
+
+def counts_up() -> str:
+    name = next(f"run-{number}" for number in itertools.count() if not os.path.exists(f"run-{number}"))
+    Path(name).mkdir()
+    return name
+
+
+@pytest.mark.parametrize("start_up", [refuses_folder, refuses_files, counts_up])
+def test_a_start_up_gets_the_same_answers_and_training_the_true_ones(tmp_path, monkeypatch, start_up) -> None:
+    monkeypatch.chdir(tmp_path)
+    for folder in ("saves", "given", "run-0"):
+        os.mkdir(folder)
+    Path("given/notes").touch()
+    real = os.mkdir, os.listdir, os.path.exists, Path.exists
+    outputs = []
+    for begin in (FirstStart.record, FirstStart.replay, FirstStart.replay):
+        begin(first_start := FirstStart("saves"))
+        try:
+            outputs.append(start_up())
+            assert os.path.exists("cache") == (len(outputs) > 1), "only the output folder is hidden"
+        finally:
+            first_start.stop("".join(outputs[-1:]))
+        assert (os.mkdir, os.listdir, os.path.exists, Path.exists) == real
+        Path(outputs[-1], "model.pt").touch()
+        Path("cache").touch()
+    assert len(set(outputs)) == 1
