@@ -55,10 +55,8 @@ def why_stop(
     if unprotected and (lost := _why_lost(live, gone)):
         return lost
     if not may_lack_node and (failed := _why_failed(live, is_unprotected=bool(unprotected))):
-        # A node that was cut off has ended its own ranks, over which the others fail.
-        has_lost_rank = (
-            any(member.idle for member in live) and sum(m.busy for m in live) + len(exits) < world_size
-        )
+        # Some node is lost, or was cut off and has ended its own ranks. The others fail over that.
+        has_lost_rank = sum(member.busy + len(member.exits) for member in live) < world_size
         return replace(failed, status=EXIT_REQUEUE) if has_lost_rank else failed
     if any(member.busy for member in live):
         return None
