@@ -2,6 +2,7 @@
 
 import itertools
 import os
+import pickle
 from pathlib import Path
 
 import pytest
@@ -46,3 +47,14 @@ def test_a_start_up_gets_the_same_answers_and_training_the_true_ones(tmp_path, m
         Path(outputs[-1], "model.pt").touch()
         Path("cache").touch()
     assert len(set(outputs)) == 1
+
+
+def test_a_start_up_can_send_these_functions_to_other_processes(tmp_path) -> None:
+    real = [os.listdir, os.path.exists, Path.exists]
+    first_start = FirstStart(str(tmp_path))
+    first_start.record()
+    try:
+        sent = pickle.dumps([os.listdir, os.path.exists, Path.exists])
+    finally:
+        first_start.stop()
+    assert pickle.loads(sent) == real

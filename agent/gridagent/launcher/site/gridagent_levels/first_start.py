@@ -8,12 +8,13 @@ state from gridctl is given the same answers, in the same order, and then the tr
 from __future__ import annotations
 
 import contextlib
-import functools
 import json
 import os
 import pathlib
 from collections.abc import Callable
 from typing import Any
+
+from .stand_in import StandIn
 
 #: A script that waits for another rank's folder asks many times, which need not be repeated.
 _MISSES_MAX = 8
@@ -77,10 +78,9 @@ class FirstStart:
         self._wrap(os, "mkdir", self._make)
 
     def _wrap(self, owner: Any, name: str, wrapper: Callable[[Callable[[], Any], str], Any]) -> None:
-        real = getattr(owner, name)
+        before = getattr(owner, name)
 
-        @functools.wraps(real)
-        def call(*args: Any, **kwargs: Any) -> Any:
+        def call(real: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
             is_path = bool(args) and isinstance(args[0], (str, os.PathLike)) and "dir_fd" not in kwargs
             if not (self._is_on and is_path) or self._is_nested or not (path := _whole(args[0])):
                 return real(*args, **kwargs)
@@ -91,10 +91,11 @@ class FirstStart:
                 self._is_nested = False
 
         def put_back() -> None:
-            if getattr(owner, name) is call:  # or else somebody has wrapped it again
-                setattr(owner, name, real)
+            if getattr(owner, name) is stand_in:  # or else somebody has wrapped it again
+                setattr(owner, name, before)
 
-        setattr(owner, name, call)
+        stand_in = StandIn(owner, name, before, call)
+        setattr(owner, name, stand_in)
         self._changes.callback(put_back)
 
     def _test(self, ask: Callable[[], bool], path: str) -> bool:

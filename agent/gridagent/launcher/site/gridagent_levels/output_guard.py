@@ -15,7 +15,6 @@ import builtins
 import contextlib
 import enum
 import errno
-import functools
 import gc
 import io
 import os
@@ -32,6 +31,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from . import have_one_copy
 from .memfd import memfd_create
 from .own_files import OwnFiles, is_regular_or_new, path_of
+from .stand_in import StandIn
 
 if TYPE_CHECKING:
     #: A reference to an open file, which gives None once that is gone, and the file's path.
@@ -53,8 +53,8 @@ _PASSTHROUGH_MODULES = {
 _NAME_CHARS_MIN = 4
 #: Each takes a descriptor.
 _REWRITTEN_MAX = 64
-#: Its functions may lie between the script and the guard.
-_FIRST_START = ("gridagent_levels.first_start", "gridagent.launcher.site.gridagent_levels.first_start")
+#: The functions of these modules lie between the script and the guard.
+_BETWEEN = ("gridagent_levels.output_guard", "gridagent_levels.stand_in", "gridagent_levels.first_start")
 _WEIGHTS = (".pt", ".pth", ".bin", ".ckpt", ".safetensors")
 _CACHES = re.compile(r"cache|/torchinductor_|/\.triton/|\.arrow$|\.lock$", re.IGNORECASE)
 _TEMPORARY_NAME = re.compile(r"te?mp|\.part$|\.incomplete$")
@@ -138,8 +138,7 @@ class Outputs:
         }
         for (module, name), real in _REAL.items():
             guard = self._open_descriptor if (module, name) == (os, "open") else guards[name]
-            # A partial does not become a method where a class keeps it.
-            setattr(module, name, functools.partial(guard, real))
+            setattr(module, name, StandIn(module, name, real, guard))
         self.guard_libraries()
         if protected is Protected.FROM_LIBRARIES:
             atexit.register(self.remove_own)
@@ -168,10 +167,12 @@ class Outputs:
         """Guard those that write from native code, as far as they are imported by now."""
         if (torch := sys.modules.get("torch")) is not None and hasattr(torch, "save"):
             self._real_save = self._real_save or torch.save
-            vars(torch)["save"] = functools.partial(self._save, self._real_save)
+            vars(torch)["save"] = StandIn(torch, "save", self._real_save, self._save)
         for reader in map(sys.modules.get, ("safetensors", "safetensors.torch") if self._watcher else ()):
-            if reader is not None and "safe_open" in vars(reader):
-                vars(reader)["safe_open"] = functools.partial(self._read_natively, reader.safe_open)
+            if reader is not None and isinstance(vars(reader).get("safe_open"), type):
+                vars(reader)["safe_open"] = StandIn(
+                    reader, "safe_open", reader.safe_open, self._read_natively
+                )
         module = sys.modules.get("safetensors.torch")
         if module is None or (real := vars(module).get("serialize_file")) is None:
             return
@@ -358,7 +359,8 @@ class Outputs:
             _discard(source)
         else:
             real(src, dst, **folders)
-            self._own.move(source, target)
+            if not self._watcher:
+                self._own.move(source, target)
             self._note_created(target)
 
     def _link_if_temporary(self, source: str, target: str) -> None:
@@ -402,7 +404,8 @@ class Outputs:
             real(path, mode, dir_fd=dir_fd)
         elif (whole_path := path_of(path, dir_fd)) not in self._own.spared:
             real(path, mode, dir_fd=dir_fd)
-            self._own.add_folder(whole_path, mode)
+            if not self._watcher:
+                self._own.add_folder(whole_path, mode)
 
     def _link(self, real: Callable[..., Any], src: Any, dst: Any, *args: Any, **kwargs: Any) -> None:
         if not self._guards(dst):
@@ -446,7 +449,7 @@ def _caller() -> tuple[str, str]:
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
         module = frame.f_globals.get("__name__") or ""
-        is_passing = module in (__name__, *_FIRST_START) or module.partition(".")[0] in _PASSTHROUGH_MODULES
+        is_passing = module.endswith(_BETWEEN) or module.partition(".")[0] in _PASSTHROUGH_MODULES
         if module == "tempfile" or not is_passing:
             return module, frame.f_code.co_filename
         frame = frame.f_back

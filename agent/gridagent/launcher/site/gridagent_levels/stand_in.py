@@ -1,0 +1,36 @@
+"""Replace a function of Python's for a while, so that a script can still use it in every way."""
+
+from __future__ import annotations
+
+import functools
+import pkgutil
+import types
+from collections.abc import Callable
+from typing import Any
+
+
+class StandIn:
+    """Calls `wrapper(real, ...)`. It can be pickled, as for a pool of processes, and is then the real one.
+
+    Args:
+        owner: The module or class that has the real function.
+        name: Its name there.
+    """
+
+    def __init__(self, owner: Any, name: str, real: Callable[..., Any], wrapper: Callable[..., Any]) -> None:
+        functools.update_wrapper(self, real, updated=())
+        self._is_method = isinstance(owner, type)
+        self._path = (
+            f"{owner.__module__}:{owner.__name__}.{name}" if self._is_method else f"{owner.__name__}:{name}"
+        )
+        self._real = real
+        self._wrapper = wrapper
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        return self._wrapper(self._real, *args, **kwargs)
+
+    def __get__(self, instance: object, _kind: object = None) -> Any:
+        return types.MethodType(self, instance) if self._is_method and instance is not None else self
+
+    def __reduce__(self) -> tuple[Callable[[str], Any], tuple[str]]:
+        return pkgutil.resolve_name, (self._path,)
