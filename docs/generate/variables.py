@@ -92,6 +92,7 @@ A script may read these. Do not set them.
 | `GRIDAGENT_START_FOLDER` | Where the ranks of one start agree on their level. |
 | `GRIDAGENT_SAVES_FOLDER` | Where Trainer or Lightning saves for gridctl. |
 | `GRIDAGENT_SAVE_EVERY` | The policy's interval between those saves. |
+| `GRIDAGENT_SAVE_SPACE` | How many bytes those saves may take. |
 | `GRIDAGENT_STATE_PIPE` | Where a runner reports to `gridctl launch`. |
 | `GRIDAGENT_LIFELINE` | The pipe whose closing stops a job's own agent or controller. |
 | `GRIDCTL_DEMO` | Marks the processes of `gridctl demo`, and names its temporary folder. |

@@ -244,10 +244,7 @@ class Leader:
         """All runners have exited. End the controller, requeue if that is due, and tell the others."""
         exits = [one for member in live for one in member.exits]
         status = self.stop.status if self.stop else verdicts.status_of(exits)
-        why = self.stop.why if self.stop else ""
-        lost = [m.name for m in self._beats.gone if m.busy and not (m.has_left or m.name in self._recovered)]
-        if status and lost and not why:
-            why = f"it has lost {join_names(lost)}"
+        why = (self.stop.why if self.stop else "") or (self._unrecovered_loss() if status else "")
         digest: list[str] = []
         states: dict[str, str] = {}
         if controller := self._controller:
@@ -277,6 +274,11 @@ class Leader:
         self._write(ending)
         self.record = replace(self.record, url="", status=status)
         self.ending = ending
+
+    def _unrecovered_loss(self) -> str:
+        """The controller may have been on the lost node, and its digest then says nothing of that."""
+        lost = [m.name for m in self._beats.gone if m.busy and not (m.has_left or m.name in self._recovered)]
+        return f"it has lost {join_names(lost)}" if lost else ""
 
     def _write(self, ending: Ending) -> None:
         with contextlib.suppress(OSError):  # on a full disk the heartbeat tells the others

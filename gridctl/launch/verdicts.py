@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from gridagent.wire.exits import EXIT_REQUEUE
+from gridagent.wire.exits import EXIT_LEFT, EXIT_REQUEUE
 from gridagent.wire.rulings import Action, Evidence, Ground, rule
 from gridctl.launch.records import Member, RunnerExit, Stop
 
@@ -17,6 +17,7 @@ from gridctl.launch.records import Member, RunnerExit, Stop
 WITHOUT_RANKS_S = 180.0
 #: A person at the terminal sends these. SIGTERM may be for one node alone.
 _CANCELS = (signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
+_GIVEN_UP = (EXIT_REQUEUE, EXIT_LEFT)
 
 
 def stop_for(status: int, ground: Ground, why: str, *, is_blocked: bool = False) -> Stop | None:
@@ -52,12 +53,8 @@ def why_stop(
         return Stop(0, "")
     if unstarted := next((one for one in exits if one.never_started and one.status), None):
         return stop_for(unstarted.status, Ground.EXIT, "a rank could not be started")
-    if unprotected and (lost := _why_lost(live, gone)):
-        return lost
-    if not may_lack_node and (failed := _why_failed(live, is_unprotected=bool(unprotected))):
-        # Some node is lost, or was cut off and has ended its own ranks. The others fail over that.
-        has_lost_rank = sum(member.busy + len(member.exits) for member in live) < world_size
-        return replace(failed, status=EXIT_REQUEUE) if has_lost_rank else failed
+    if unrecovered := _why_unrecovered(live, gone, world_size, unprotected, may_lack_node=may_lack_node):
+        return unrecovered
     if any(member.busy for member in live):
         return None
     if exits:  # only spares are left, which the controller may not know of yet
@@ -66,8 +63,17 @@ def why_stop(
     return stop_for(EXIT_REQUEUE, Ground.UNHEARD, "no node that is left has a rank", is_blocked=is_overdue)
 
 
+def _why_unrecovered(
+    live: Sequence[Member], gone: Sequence[Member], world_size: int, unprotected: str, *, may_lack_node: bool
+) -> Stop | None:
+    """Return the order for a fault that no controller will see."""
+    if unprotected and (lost := _why_lost(live, gone)):
+        return lost
+    failed = None if may_lack_node else _why_failed(live, is_unprotected=bool(unprotected))
+    return failed and _requeued_if_rank_is_lost(failed, live, world_size)
+
+
 def _why_lost(live: Sequence[Member], gone: Sequence[Member]) -> Stop | None:
-    """Return the order for a node's loss that no controller will see."""
     for member in gone:
         why = f"{member.name} was lost while the job was unprotected"
         if member.has_left and any(one.status for one in member.exits):  # those of spares are 0
@@ -79,7 +85,6 @@ def _why_lost(live: Sequence[Member], gone: Sequence[Member]) -> Stop | None:
 
 
 def _why_failed(live: Sequence[Member], *, is_unprotected: bool) -> Stop | None:
-    """Return the order for a rank's failure that no controller will see."""
     if any(member.signal for member in live):  # the others' ranks fail over the loss of its own
         return None
     failures = [(m.failure, m.name) for m in live if m.failure and (is_unprotected or m.agent_problem)]
@@ -90,6 +95,13 @@ def _why_failed(live: Sequence[Member], *, is_unprotected: bool) -> Stop | None:
     if is_unprotected and (failed := next(filter(None, statuses), 0)):
         return stop_for(failed, Ground.EXIT, "a rank has failed while the job was unprotected")
     return None
+
+
+def _requeued_if_rank_is_lost(stop: Stop, live: Sequence[Member], world_size: int) -> Stop:
+    """Ranks fail over a node that is lost, or that was cut off and has given its own ranks up."""
+    statuses = [one.status for member in live for one in member.exits]
+    ranks = sum(member.busy for member in live) + sum(status not in _GIVEN_UP for status in statuses)
+    return replace(stop, status=EXIT_REQUEUE) if ranks < world_size else stop
 
 
 def why_never_protected(live: Sequence[Member], lost: Sequence[Member]) -> Stop | None:

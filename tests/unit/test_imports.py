@@ -108,6 +108,7 @@ def test_the_training_side_brings_only_torch_msgspec_and_cryptography() -> None:
     packages = (
         "torch msgspec cryptography gridagent.train gridagent.wire gridagent.local gridagent.exits"
         " gridagent.users gridagent.network gridagent.output gridagent.launcher.site.gridagent_levels"
+        " gridagent_levels"  # its other name
     ).split()
     modules = (
         "errors common.notice common.plural common.redact common.script common.duration host.fsync"
@@ -115,7 +116,7 @@ def test_the_training_side_brings_only_torch_msgspec_and_cryptography() -> None:
         " checkpoint.snapshot_file checkpoint.rpc launcher.detect launcher.notices launcher.exit_barrier"
         " launcher.pod.reports launcher.runner.options launcher.runner.borrowed common.log_level"
         " common.log_lines launcher.hook launcher.site.gridagent_hook launcher.containers"
-        " launcher.site.gridagent_status launcher.site.gridagent_warm"
+        " common.read_variables launcher.site.gridagent_status launcher.site.gridagent_warm"
         " launcher.runner.place launcher.runner.tree launcher.site.gridagent_phases"
     ).split()
     unexpected = {

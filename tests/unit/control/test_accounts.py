@@ -218,5 +218,5 @@ def test_time_is_lost_until_the_job_is_back_and_a_failed_restart_counts_no_step_
         step = StreamRecord(seq=1, boot="b", t_unix_s=site.now_unix_s, node="n2", kind="progress", v=v)
         accounts.note_step(site.fleet, step)
     assert [(one.lost_s, one.steps_lost) for one in site.digest().faults] == [(10, 0), (52, 40)]
-    assert site.digest().summary.endswith("; 1 m 02 s and 40 steps lost")
+    assert site.digest().summary.endswith("; 62 s and 40 steps lost")
     assert site.sql("SELECT lost_s FROM recoveries ORDER BY t_unix_s") == [(10,), (52,)]

@@ -9,7 +9,7 @@ import torch
 from safetensors.torch import save_file
 
 from gridagent.errors import AgentError
-from gridagent.launcher.runner import resume_args
+from gridagent.launcher.runner.options import resume_words
 from gridagent.launcher.site.gridagent_levels.script_checkpoints import newest_complete, written_since
 
 STATE = {"weight": torch.ones(500)}
@@ -76,7 +76,7 @@ def test_weights_alone_data_drafts_and_what_was_there_before_are_not_chosen(tmp_
 
 
 def test_the_words_are_split_as_by_a_shell_and_a_mistake_is_named() -> None:
-    assert resume_args.parse("""--from={checkpoint} -c '{"a": 1}'""") == (
+    assert resume_words("""--from={checkpoint} -c '{"a": 1}'""") == (
         "--from={checkpoint}",
         "-c",
         '{"a": 1}',
@@ -86,4 +86,4 @@ def test_the_words_are_split_as_by_a_shell_and_a_mistake_is_named() -> None:
         ("--resume {ckpt}", "not replaced"),
     ):
         with pytest.raises(AgentError, match=problem):
-            resume_args.parse(text)
+            resume_words(text)

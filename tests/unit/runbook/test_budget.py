@@ -95,13 +95,11 @@ def test_the_measured_cost_ends_within_the_budget(undo_s, snapshot_s, step_s, sh
     assert (budget.kill_loss(job).steps > cadence.memory_steps) == cadence.goes_back
 
 
-def test_the_interval_makes_cost_plus_expected_loss_least():
-    every_s = cadence_for(job_with(Costs(undo_s=1.0, snapshot_s=0.5, copy_s=1.0))).memory_steps
-
-    def wasted(interval_s):
-        return 0.5 / interval_s + interval_s / 2 / 86_400
-
-    assert wasted(every_s) < min(wasted(0.8 * every_s), wasted(1.25 * every_s))
+def test_the_interval_is_the_shortest_that_the_budget_pays_for():
+    job = job_with(Costs(undo_s=1.0, snapshot_s=0.5, copy_s=1.0))
+    share = budget.saving_share(job, 0.01, goes_back=True)
+    steps = cadence_for(job).memory_steps
+    assert 0.5 / steps <= share < 0.5 / (steps - 1)
 
 
 def test_a_job_over_its_budget_says_why():

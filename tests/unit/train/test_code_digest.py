@@ -10,8 +10,8 @@ SCRIPT = """
 import json, msgspec, torch
 import beside
 from inner import deep
-from gridagent.train.code_digest import script_digest
-DIGEST = script_digest("")
+from gridagent.train.code_digest import script_digest, script_sources
+DIGEST = script_digest(script_sources(""))
 """
 
 
@@ -50,8 +50,12 @@ def test_a_script_that_is_named_relative_to_its_folder_is_found(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A spare runs the script by its original path, and the script may change directory."""
-    lines = ["import os", "os.chdir('/')", "from gridagent.train.code_digest import script_digest"]
-    lines.append(f"DIGEST = script_digest({str(tmp_path)!r})")
+    lines = [
+        "import os",
+        "os.chdir('/')",
+        "from gridagent.train.code_digest import script_digest, script_sources",
+    ]
+    lines.append(f"DIGEST = script_digest(script_sources({str(tmp_path)!r}))")
     digests = []
     for end in ("", "# another one"):
         (tmp_path / "train.py").write_text("\n".join([*lines, end]))
@@ -61,7 +65,7 @@ def test_a_script_that_is_named_relative_to_its_folder_is_found(
 
 
 def test_an_odd_module_or_a_missing_file_does_not_stop_the_script(monkeypatch: pytest.MonkeyPatch) -> None:
-    from gridagent.train.code_digest import script_digest
+    from gridagent.train.code_digest import script_digest, script_sources
 
     class Odd:
         def __getattr__(self, name: str) -> str:
@@ -70,8 +74,8 @@ def test_an_odd_module_or_a_missing_file_does_not_stop_the_script(monkeypatch: p
     class Gone:
         __file__ = "/nowhere/gone.py"
 
-    before = script_digest("")
+    before = script_digest(script_sources(""))
     monkeypatch.setitem(sys.modules, "odd_module", Odd())
-    assert script_digest("") == before
+    assert script_digest(script_sources("")) == before
     monkeypatch.setitem(sys.modules, "gone_module", Gone())
-    assert script_digest("") != before
+    assert script_digest(script_sources("")) != before

@@ -77,18 +77,20 @@ def run(code, file="/venv/site-packages/library.py"):
 @pytest.mark.parametrize("change", CHANGES)
 def test_no_file_of_the_job_changes(change, protected, file):
     before = tree()
-    with held(protected):
+    with held(protected) as outputs:
         run(change, file)
-        assert tree() == before
+        with outputs.suspended():
+            assert tree() == before
 
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.parametrize("seed", range(20))
 def test_nor_by_several_changes_in_any_order(seed):
     before, chance = tree(), random.Random(seed)
-    with held(chance.choice(HELD)):
+    with held(chance.choice(HELD)) as outputs:
         run("\n".join(chance.sample(CHANGES, 8)))
-        assert tree() == before
+        with outputs.suspended():
+            assert tree() == before
 
 
 @pytest.mark.parametrize("protected", HELD)

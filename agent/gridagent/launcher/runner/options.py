@@ -1,6 +1,7 @@
 """The options of `gridagent exec` and `gridagent pod` for restarts. They travel as variables."""
 
 import argparse
+import shlex
 import signal
 from collections.abc import Mapping, MutableMapping
 from dataclasses import dataclass
@@ -9,7 +10,6 @@ from msgspec.structs import replace
 
 from gridagent.common import duration
 from gridagent.errors import AgentError
-from gridagent.launcher.runner import resume_args
 from gridagent.launcher.site.gridagent_levels import RESUME_ARGS
 from gridagent.wire.quorum import is_wanted
 from gridagent.wire.runner import MAX_RESTARTS
@@ -41,6 +41,9 @@ _OPTIONS = {
     "--any-size": (_ANY_SIZE, "yes|no", "also choose sizes that change the global batch (default: no)"),
 }
 VARIABLES = (*(variable for variable, _, _ in _OPTIONS.values()), _RANKS_PER_NODE)
+#: In the words of --resume-args.
+PLACEHOLDER = "{checkpoint}"
+_EXAMPLE = "such as --resume-args '--resume {checkpoint}'"
 _RESTARTS_MAX = 1_000_000
 _HANG_S_MAX = 30 * 86_400
 
@@ -93,7 +96,7 @@ def read_options(environ: Mapping[str, str]) -> Options | None:
     read_sizes(environ)
     hang_s = _hang_s(environ[_HANG]) if _HANG in environ else 0.0
     asks = _signal(environ[_SIGNAL]) if _SIGNAL in environ else None
-    words = resume_args.parse(environ.get(RESUME_ARGS, ""))
+    words = resume_words(environ.get(RESUME_ARGS, ""))
     return Options(int(count), hang_s, asks, environ.get(_FOLDER, ""), keeps_warm, tests_nodes, words)
 
 
@@ -126,6 +129,22 @@ def fix_sizes(environ: MutableMapping[str, str], ranks_per_node: int) -> None:
             f"the job starts {environ['WORLD_SIZE']} ranks, {ranks_per_node} on each node, which does not fit"
             f" --nnodes {environ[_NODES]}: start as many on each node, and make further nodes --spares"
         )
+
+
+def resume_words(text: str) -> tuple[str, ...]:
+    """Split the value of --resume-args as a shell would. Raises `AgentError`."""
+    try:
+        words = shlex.split(text)
+    except ValueError as error:
+        raise AgentError(f"--resume-args: {str(error).lower()}; give words {_EXAMPLE}") from None
+    for word in words:
+        if (
+            word.lower().strip("{} ") in ("checkpoint", "ckpt", "path")
+            and "{" in word
+            and word != PLACEHOLDER
+        ):
+            raise AgentError(f"--resume-args: {word[:40]!a} is not replaced; write {PLACEHOLDER}")
+    return tuple(words)
 
 
 def _is_yes(option: str, text: str) -> bool:

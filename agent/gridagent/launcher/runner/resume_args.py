@@ -1,40 +1,20 @@
 """The words that `--resume-args` adds to each later start of a script."""
 
 import os
-import shlex
 import time
 from collections.abc import Sequence
 
 from gridagent.common.notice import print_notice
-from gridagent.errors import AgentError
+from gridagent.launcher.runner.options import PLACEHOLDER
 from gridagent.launcher.site.gridagent_levels import SAVES_FOLDER, script_checkpoints
 from gridagent.launcher.site.gridagent_levels.start_up_times import is_later_start
-
-_PLACEHOLDER = "{checkpoint}"
-_EXAMPLE = "such as --resume-args '--resume {checkpoint}'"
-
-
-def parse(text: str) -> tuple[str, ...]:
-    """Split the option's value as a shell would. Raises `AgentError`."""
-    try:
-        words = shlex.split(text)
-    except ValueError as error:
-        raise AgentError(f"--resume-args: {str(error).lower()}; give words {_EXAMPLE}") from None
-    for word in words:
-        if (
-            word.lower().strip("{} ") in ("checkpoint", "ckpt", "path")
-            and "{" in word
-            and word != _PLACEHOLDER
-        ):
-            raise AgentError(f"--resume-args: {word[:40]!a} is not replaced; write {_PLACEHOLDER}")
-    return tuple(words)
 
 
 class ResumeArgs:
     """All runners of a job look at the same files while no rank runs, and so choose the same checkpoint.
 
     Args:
-        words: As from `parse`.
+        words: Those of the option.
         folder: The value of `--checkpoint-dir`, or "".
     """
 
@@ -55,7 +35,7 @@ class ResumeArgs:
         chosen = script_checkpoints.newest_complete(found)
         if os.environ.get("RANK", "0") == "0":
             print_notice(_choice_text(found, chosen))
-        return [word.replace(_PLACEHOLDER, chosen.path) for word in self._words] if chosen else []
+        return [word.replace(PLACEHOLDER, chosen.path) for word in self._words] if chosen else []
 
 
 def _choice_text(
