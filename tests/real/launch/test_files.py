@@ -14,6 +14,38 @@ from support.marks import first_in_ci, in_full
 
 PLAIN, CARELESS = JOBS / "saves_by_itself.py", JOBS / "careless_trainer.py"
 TWO = "--nproc-per-node=2"
+#: It resumes from a checkpoint that it has rotated away since, and clears its logs.
+LIGHTNING = """\
+import json, os, shutil, sys, time
+import lightning, torch
+from lightning.pytorch.callbacks import ModelCheckpoint
+
+class Model(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.layer = torch.nn.Linear(1, 1)
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.01)
+    def training_step(self, batch):
+        time.sleep(0.1)
+        return self.layer(batch).square().mean()
+    def on_train_batch_end(self, *_):
+        with open(f"out/rank-{self.global_rank}.jsonl", "a") as file:
+            print(json.dumps([self.global_step, "", time.time(), os.getpid()]), file=file)
+        self.trainer.should_stop = self.global_step >= int(open("stop").read())
+
+if os.environ["RANK"] == "0":
+    shutil.rmtree("logs", ignore_errors=True)
+    os.makedirs("logs", exist_ok=True)
+saver = ModelCheckpoint("model", "{step}", every_n_train_steps=10)
+trainer = lightning.Trainer(
+    accelerator="cpu", devices=2, strategy="ddp", max_epochs=999, logger=False, callbacks=[saver],
+    enable_progress_bar=False,
+)
+start = "model/step=10.ckpt" if "resumes" in sys.argv else None
+trainer.fit(Model(), torch.utils.data.DataLoader(torch.ones(20, 1)), ckpt_path=start)
+torch.distributed.destroy_process_group()
+"""
 
 
 @pytest.fixture
@@ -128,6 +160,30 @@ def test_a_kill_goes_back_no_further_than_the_last_save_and_costs_the_time_until
     (fault,) = machine.data("digest")["faults"]
     assert fault["steps_lost"] < 15
     assert fault["lost_s"] >= fault["stalled_s"] + 0.2 * (fault["steps_lost"] - 1)
+
+
+@pytest.mark.parametrize("level", in_full("live", "checkpoint"))
+def test_lightning_below_a_wrapper_needs_no_checkpoint_that_it_has_rotated_away(machine, level) -> None:
+    training = Training(machine.folder, PLAIN, 2)
+    (machine.folder / "train.py").write_text(LIGHTNING)
+    (machine.folder / "run.sh").write_text("python train.py resumes\n")
+    training.run_under_torchrun(10)
+    training.stop_at(4000)
+    launcher = machine.launch(TWO, f"--protect={level}", command=("bash", "run.sh"))
+    launcher.says("gridctl's checkpoints take about")
+    training.advances(40)
+    (machine.folder / "logs" / "of-training").touch()
+    assert not (machine.folder / "model" / "step=10.ckpt").exists()
+    before = training.step()
+    launcher.process.send_signal(signal.SIGTERM)
+    assert launcher.status() == 75
+    logged = len(training.rows(0))
+    again = machine.launch(TWO, f"--protect={level}", command=("bash", "run.sh"))
+    training.advances(5)
+    training.stop_soon()
+    assert again.status() == 0
+    assert min(steps_of(training)[logged:]) >= before
+    assert (machine.folder / "logs" / "of-training").exists()
 
 
 @pytest.mark.parametrize("level", in_full("live", "checkpoint"))
