@@ -170,11 +170,12 @@ def test_a_job_name_cannot_escape_the_archive(order: Callable[..., Order]) -> No
 
 def test_py_spy_runs_without_stopping_the_process(tmp_path: Path, order: Callable[..., Order]) -> None:
     program(tmp_path, "py-spy", 'echo "frames of $@"')
-    rank = RankProcess(job="j", rank=0, pid=os.getpid(), state="training")
-    asked = order(ranks=[rank])
-    outcome = gather(asked)
-    name = f"stacks/j-0-{os.getpid()}.txt"
-    assert f"frames of dump --nonblocking --pid {os.getpid()}".encode() in unpacked(asked, outcome)[name]
+    # Not this process, in which earlier tests may have left more threads than are shown.
+    with subprocess.Popen([sys.executable, "-c", "open(0).read()"], stdin=subprocess.PIPE) as process:
+        asked = order(ranks=[RankProcess(job="j", rank=0, pid=process.pid, state="training")])
+        outcome = gather(asked)
+    name = f"stacks/j-0-{process.pid}.txt"
+    assert f"frames of dump --nonblocking --pid {process.pid}".encode() in unpacked(asked, outcome)[name]
     assert notes(outcome)[name] == ""
 
 
