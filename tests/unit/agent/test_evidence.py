@@ -171,7 +171,7 @@ def test_a_job_name_cannot_escape_the_archive(order: Callable[..., Order]) -> No
 def test_py_spy_runs_without_stopping_the_process(tmp_path: Path, order: Callable[..., Order]) -> None:
     program(tmp_path, "py-spy", 'echo "frames of $@"')
     # Not this process, in which earlier tests may have left more threads than are shown.
-    with subprocess.Popen([sys.executable, "-c", "open(0).read()"], stdin=subprocess.PIPE) as process:
+    with subprocess.Popen([sys.orig_argv[0], "-c", "open(0).read()"], stdin=subprocess.PIPE) as process:
         asked = order(ranks=[RankProcess(job="j", rank=0, pid=process.pid, state="training")])
         outcome = gather(asked)
     name = f"stacks/j-0-{process.pid}.txt"
