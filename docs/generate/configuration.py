@@ -67,7 +67,7 @@ A name that is all digits needs no quotes: `rack = 12`.
 | dates in place of days | `'2027-01-09 22:00-04:00 UTC'` |
 | from now | `now+1h30m` |
 
-A maintenance uses the first window that is not over. Windows that touch are one: `'Sat,Sun 00:00-24:00 UTC'` is the whole weekend.
+A maintenance uses the first window with time for a node. Windows that touch are one: `'Sat,Sun 00:00-24:00 UTC'` is the whole weekend.
 
 ### Hostlists
 

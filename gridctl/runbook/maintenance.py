@@ -161,7 +161,7 @@ def plan(
     name: str, terms: Terms, fleet: FleetView, others: list[Maintenance], replaces: str = ""
 ) -> Maintenance:
     """Return the digested plan. `others` excludes the maintenance that it `replaces`. Raises `Refused`."""
-    start_unix_s, end_unix_s = window(terms.window, fleet.now_unix_s)
+    start_unix_s, end_unix_s = window(terms.window, fleet.now_unix_s, terms.per_node_s)
     if max(start_unix_s, fleet.now_unix_s) + terms.per_node_s > end_unix_s:
         raise Refused(
             "bad-request",

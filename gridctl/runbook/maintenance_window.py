@@ -24,9 +24,10 @@ class InvalidWindow(Refused):
         super().__init__("bad-request", f"invalid window {text[:80]!a} ({why!s:.90}): use {like}")
 
 
-def window(text: str, now_unix_s: float) -> tuple[float, float]:
-    """Return start and end of the first window that is not over. Raises `Refused`.
+def window(text: str, now_unix_s: float, needs_s: float = 0.0) -> tuple[float, float]:
+    """Return start and end of the first window that has `needs_s` left. Raises `Refused`.
 
+    If none has, return the first that is not over.
     An end that is not after the start is on the next day, and windows that touch are one. At a clock change,
     a skipped time means the moment of the change, and a repeated time is resolved to give the shorter window.
     """
@@ -40,11 +41,19 @@ def window(text: str, now_unix_s: float) -> tuple[float, float]:
         raise InvalidWindow(text, error) from None
     if not spans:
         raise Refused("bad-request", f"the window {text} is over, or falls within a clock change")
-    start_unix_s, end_unix_s = spans[0]
-    for next_start_unix_s, next_end_unix_s in spans[1:]:
-        if next_start_unix_s == end_unix_s:
-            end_unix_s = next_end_unix_s
-    return start_unix_s, end_unix_s
+    windows = _joined(spans)
+    roomy = (span for span in windows if max(span[0], now_unix_s) + needs_s <= span[1])
+    return next(roomy, windows[0])
+
+
+def _joined(spans: list[tuple[float, float]]) -> list[tuple[float, float]]:
+    windows = spans[:1]
+    for start_unix_s, end_unix_s in spans[1:]:
+        if start_unix_s == windows[-1][1]:
+            windows[-1] = (windows[-1][0], end_unix_s)
+        else:
+            windows.append((start_unix_s, end_unix_s))
+    return windows
 
 
 def _spans(text: str, now_unix_s: float) -> Iterator[tuple[float, float]]:

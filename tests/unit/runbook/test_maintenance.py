@@ -136,6 +136,12 @@ def test_the_spare_goes_first_and_one_spare_allows_one_at_a_time() -> None:
     assert (minutes(made), whys(made)) == ([("n4", 0), ("n1", 25), ("n2", 50), ("n3", 75)], {})
 
 
+def test_a_weekly_window_without_time_for_a_node_means_the_next() -> None:
+    weekly, needs_s = "Sat 02:00-06:00 UTC", 25 * 60
+    assert window(weekly, utc("2027-01-09 05:35"), needs_s)[0] == utc("2027-01-09 02:00")
+    assert window(weekly, utc("2027-01-09 05:36"), needs_s)[0] == utc("2027-01-16 02:00")
+
+
 def test_nodes_that_do_not_fit_into_the_window_are_reported() -> None:
     made = planned(scene(), window="now+1h")
     assert whys(made) == dict.fromkeys(("n2", "n3"), "no time left in the window")

@@ -221,7 +221,7 @@ class PlannerView(View):
                 f"{plural(len(chosen), 'node')} with {plural(sum(len(r.ranks) for r in chosen), 'rank')}"
             )
         if terms.window:
-            start, end = window(terms.window, self.picture.t_unix_s)
+            start, end = window(terms.window, self.picture.t_unix_s, terms.per_node_s)
             meanings["window"] = f"{utc(start)} for {units.elapsed(end - start)}"
         for name, shown in self._meanings.items():
             meaning = (
