@@ -8,7 +8,7 @@ jobs/NAME/checkpoints/        the shared tier
 jobs/NAME/saves/              what Trainer or Lightning saves for gridctl, at the level `checkpoint`
 jobs/NAME/lowering.json       the lower level at which the job stays, since gridctl has made it fail
 jobs/NAME/output/NODE/        a copy of what the ranks have printed, and of the agent's log
-jobs/NAME/starts/N/           one start of the job: its nodes, and how it ended
+jobs/NAME/starts/N/           one start of the job: its nodes, how it ended, and what it lost
 jobs/NAME/terms/N             a `Term`; the launcher that created the highest one runs the controller
 """
 

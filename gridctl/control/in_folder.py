@@ -48,6 +48,19 @@ class FolderRole(Role):
         check_term(self._job, self._term)
 
 
+class ReaderRole(Role):
+    """Knows what the last leader knew."""
+
+    def __init__(self, job: JobFolder | None) -> None:
+        self._job = job
+
+    def lost_nodes(self) -> set[str]:
+        with suppress(OSError):
+            if self._job and (record := self._job.newest_term()[1]):
+                return set(record.lost)
+        return set()
+
+
 class JobController(Controller):
     """It starts once its launcher has won the election, and takes over from the journal."""
 
@@ -84,7 +97,7 @@ class HistoryReader(Controller):
     """Answers from the journal alone. It calls no node and writes nothing, since the job may start again."""
 
     def __init__(self, home: Home) -> None:
-        super().__init__(home, read_only=True, journal=ClosedJournal(home))
+        super().__init__(home, read_only=True, role=ReaderRole(home.job), journal=ClosedJournal(home))
 
     async def start(self) -> None:
         """Start no service."""

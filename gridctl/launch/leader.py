@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from gridagent.launcher import requeue
 from gridagent.wire.exits import EXIT_REQUEUE
 from gridagent.wire.rulings import Ground
-from gridctl.common import shared_files
+from gridctl.common import job_losses, shared_files
 from gridctl.common.job_folder import BEAT_S, Ending, JobFolder, Term
 from gridctl.launch import banner, jobs, settings, verdicts
 from gridctl.launch.election import Silence
@@ -128,6 +128,8 @@ class Leader:
         if self.stop is None and (stop := self._why_stop(live, unprotected)):
             self.stop = replace(stop, unheard=stop.unheard or lost)
         is_ending = bool(self.stop) or verdicts.is_ending(self._beats.fresh)
+        if not is_ending:
+            self._announce_lost_spares()
         self.record = replace(
             self.record,
             url=self._controller.url if self._controller else "",
@@ -143,6 +145,11 @@ class Leader:
             self._seat_late_nodes(live)
 
     # ------------------------------------------------------------------------------------------ the nodes
+
+    def _announce_lost_spares(self) -> None:
+        for member in self._beats.gone:
+            if member.idle and not member.busy and member.name not in self.record.lost:
+                say(f"the spare {member.name} is lost. Run the same line on another node, and it joins")
 
     def _seat_late_nodes(self, live: list[Member]) -> None:
         """Take a launcher that comes late, or in place of a lost one, as a spare."""
@@ -244,7 +251,8 @@ class Leader:
         """All runners have exited. End the controller, requeue if that is due, and tell the others."""
         exits = [one for member in live for one in member.exits]
         status = self.stop.status if self.stop else verdicts.status_of(exits)
-        why = (self.stop.why if self.stop else "") or (self._unrecovered_loss() if status else "")
+        loss = self._record_loss() if status else ""
+        why = (self.stop.why if self.stop else "") or loss
         digest: list[str] = []
         states: dict[str, str] = {}
         if controller := self._controller:
@@ -275,10 +283,15 @@ class Leader:
         self.record = replace(self.record, url="", status=status)
         self.ending = ending
 
-    def _unrecovered_loss(self) -> str:
-        """The controller may have been on the lost node, and its digest then says nothing of that."""
+    def _record_loss(self) -> str:
+        """The controller may have been on the lost node, and its journal then says nothing of that."""
         lost = [m.name for m in self._beats.gone if m.busy and not (m.has_left or m.name in self._recovered)]
-        return f"it has lost {join_names(lost)}" if lost else ""
+        if not lost:
+            return ""
+        lost_unix_s = time.time() - max(map(self._beats.silent_s, lost))
+        loss = job_losses.Loss(t_unix_s=lost_unix_s, what=f"it has lost {join_names(lost)}", nodes=lost)
+        job_losses.record(self._job, self._seat.start, loss)
+        return loss.what
 
     def _write(self, ending: Ending) -> None:
         with contextlib.suppress(OSError):  # on a full disk the heartbeat tells the others

@@ -13,7 +13,7 @@ from support.marks import in_full
 TESTS = Path(__file__).parents[1]
 KNOWN = (
     *("outside-evaluation", "agent-cut", "agent-cut-with-spare", "quota", "thaw", "preempted-after-loss"),
-    *("saves-and-fails", "nodes-lost-in-turn"),
+    *("saves-and-fails", "nodes-lost-in-turn", "spares-replaced", "preempted-before-loss-is-seen"),
 )
 
 

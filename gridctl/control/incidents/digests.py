@@ -5,12 +5,14 @@ from collections import defaultdict
 from msgspec.structs import replace
 
 from gridagent.wire.rehearsal import is_rehearsal
+from gridctl.common import job_losses
 from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.incidents.job_notices import routine, severity_of
 from gridctl.control.incidents.repairs import list_repairs
 from gridctl.control.incidents.unattended import TAKE_UP_S, judge_now, out_of_service
 from gridctl.detect.job.dead_jobs import JOB_DIED
 from gridctl.detect.job.dead_ranks import KINDS as STALLS
+from gridctl.detect.job.silence import countdown
 from gridctl.journal.handling import Recovery
 from gridctl.journal.incidents import Incidents
 from gridctl.model.display.digest import (
@@ -54,6 +56,7 @@ def gather(
         return job in ("", about.job) and tenant in ("", about.tenant) and not is_rehearsal(about.job)
 
     handled = [*incidents.handling.recoveries, *_not_taken_up(fleet, since_unix_s, now_unix_s)]
+    handled += _unjournaled(fleet, handled, since_unix_s, now_unix_s)
     recoveries = [
         recovery
         for recovery in _with_node_faults(fleet, handled, since_unix_s, now_unix_s)
@@ -147,6 +150,36 @@ def _not_taken_up(fleet: KnownFleet, since_unix_s: float, now_unix_s: float) -> 
     ]
 
 
+def _unjournaled(
+    fleet: KnownFleet, handled: list[Recovery], since_unix_s: float, now_unix_s: float
+) -> list[Recovery]:
+    """Return the faults that have ended a start of a launched job together with its controller."""
+    if (job := fleet.home.job) is None:
+        return []
+    try:
+        losses = list(job_losses.since(job, since_unix_s, now_unix_s, is_running=not fleet.read_only))
+    except OSError:
+        return []
+    return [
+        Recovery(
+            t_unix_s=loss.t_unix_s,
+            incident="",
+            job=job.name,
+            node="".join(loss.nodes[:1]),
+            what=loss.what,
+            outcome=ENDED,
+            lost_nodes=loss.nodes,
+        )
+        for loss in losses
+        if not any(_tells_of(recovery, loss) for recovery in handled)
+    ]
+
+
+def _tells_of(recovery: Recovery, loss: job_losses.Loss) -> bool:
+    is_meanwhile = abs(loss.t_unix_s - recovery.t_unix_s) < _DECIDED_WITHIN_S
+    return is_meanwhile and not {recovery.node, *recovery.lost_nodes}.isdisjoint(loss.nodes)
+
+
 def _with_node_faults(
     fleet: KnownFleet, handled: list[Recovery], since_unix_s: float, now_unix_s: float
 ) -> list[Recovery]:
@@ -234,11 +267,20 @@ def _waiting(
             incident=shown.id,
             severity=severity,
             title=shown.title,
-            why=judged.why,
+            why=_countdown(fleet, shown, now_unix_s) or judged.why,
             acked_by=shown.acked_by,
             is_suspicion=_is_suspicion(fleet, shown),
         )
     return list(found.values())
+
+
+def _countdown(fleet: KnownFleet, incident: Incident, now_unix_s: float) -> str:
+    """Return what becomes of a silence that is only reported. The journal has the time that was left then."""
+    recovery = fleet.state.recoveries.open.get(incident.job)
+    if not (recovery and recovery.incident == incident.id and recovery.is_only_reported):
+        return ""
+    text = countdown(recovery.trouble, now_unix_s, is_armed=bool(fleet.policy.auto))
+    return f"{text}; `gridctl fix {incident.job}` restarts it now"
 
 
 def _awaits_progress(fleet: KnownFleet, incident: Incident, now_unix_s: float) -> bool:

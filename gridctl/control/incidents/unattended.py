@@ -54,6 +54,8 @@ def judge_now(fleet: KnownFleet, incident: Incident, now_unix_s: float) -> Judge
     jobs = {incident.job} if incident.job else _jobs_of(node)
     if is_only_divergence(incident):
         return _of_divergence(fleet, incident, jobs, now_unix_s)
+    if not jobs and (spare := _of_lost_spare(fleet, incident, now_unix_s)):
+        return spare
     found = judge(incident, handling, jobs, now_unix_s, is_out=bool(node and out_of_service(node)))
     if not found.is_quiet:
         return found
@@ -68,6 +70,17 @@ def judge_now(fleet: KnownFleet, incident: Incident, now_unix_s: float) -> Judge
         if _is_held_back(fleet, job, nodes):
             return Judgement()
     return found
+
+
+def _of_lost_spare(fleet: KnownFleet, incident: Incident, now_unix_s: float) -> Judgement | None:
+    """A launched job owns no machine. One without a rank that has dropped out is nobody's to repair."""
+    if not fleet.home.job or incident.id in fleet.state.incidents.handling.by_incident:
+        return None
+    if not _Symptoms(incident).kinds <= _OF_LOST_NODE:
+        return None
+    if incident.node in fleet.role.lost_nodes() or incident.node not in fleet.nodes:
+        return Judgement(HANDLED, f"{incident.node} has left the job; nobody is needed")
+    return Judgement(EXPECTED) if now_unix_s < incident.opened_unix_s + TAKE_UP_S else None
 
 
 def _of_divergence(fleet: KnownFleet, incident: Incident, jobs: set[str], now_unix_s: float) -> Judgement:

@@ -80,6 +80,8 @@ def job_ends_rightly(job: Job, episodes: list[Episode]) -> Iterator[str]:
     struck = {one.machine for one in episodes if one.name.startswith(("lose_", "evict_"))}
     machines = [one for one in job.world.machines.values() if one.name in job.seated - struck]
     statuses = {machine.launcher.status for machine in machines}
+    if shared_files.newest(job.folder.starts) > 1:  # a node that has missed the next start leaves
+        statuses -= {EXIT_LEFT}
     ended_s = max((machine.left_s for machine in machines), default=0.0)
     if not statuses <= (allowed := _right_statuses(job, episodes, ended_s)):
         yield f"the launchers exited with {sorted(statuses)}, not with {sorted(allowed)}"
@@ -171,6 +173,18 @@ def digest_is_true(job: Job, episodes: list[Episode]) -> Iterator[str]:
     )
     if training.has_finished and is_journaled and any(fault.outcome == RUNNING for fault in digest.faults):
         yield "the job has finished, but the digest says that a recovery is running"
+    lost = {one.machine for one in episodes if one.name.startswith("lose_")}
+    has_lost_rank = not training.has_finished and any(
+        rank.machine.name == one.machine and rank.began_s < one.began_s <= rank.ended_s
+        for one in episodes
+        for rank in training.ranks
+        if one.name.startswith("lose_")
+    )
+    if has_lost_rank and is_journaled and any(line.startswith("no faults") for line in job.last_lines):
+        yield "the job has lost a node with a rank, but its last line says that it had no faults"
+    for waiting in digest.waiting if training.has_finished and is_journaled else ():
+        if reader.fleet.state.incident(waiting.incident).node in lost:
+            yield f"the job has finished without a node, but the digest asks for a person: {waiting.title}"
 
 
 ALL = (healthy_job_is_left_alone, job_ends_rightly, one_acts_and_one_owns, digest_is_true)

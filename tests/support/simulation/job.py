@@ -35,6 +35,7 @@ class Job:
         self.has_been_harmed = False
         self.has_ended = False  #: so that no node is replaced any more
         self.seated: set[str] = set()
+        self.last_lines: list[str] = []  #: the summaries that the launchers have printed
         seams.install(self.world, seed)
 
     def start(self) -> None:
@@ -111,4 +112,5 @@ class Job:
         self.seated.add(machine.name)
         ending = node.run()
         LOG.note(f"ends: {ending.verdict}: {ending.why}")
+        self.last_lines += ending.digest[:1]
         return ending.status

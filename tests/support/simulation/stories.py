@@ -110,6 +110,19 @@ def _lose_nodes_during_restores(job: Job, faults: Faults) -> None:
     faults.begin("kill_controller")
 
 
+def _lose_spares_and_a_leader(_job: Job, faults: Faults) -> None:
+    for name in ("lose_spare", "lose_spare", "lose_node", "kill_controller"):
+        time.sleep(200)
+        faults.begin(name).join()
+
+
+def _preempt_after_losing_the_controller(_job: Job, faults: Faults) -> None:
+    time.sleep(40)
+    faults.begin("lose_leader", is_silent=True)
+    time.sleep(2)
+    faults.begin(PREEMPT)
+
+
 def _nothing(_job: Job, _faults: Faults) -> None:
     """The script is the story."""
 
@@ -122,6 +135,8 @@ KNOWN = {
     "quota": Story(_script(SOCKETS), 2, 0, _one("exceed_quota", length_s=40), 300),
     "thaw": Story(_script(reads_folder=True), 2, 0, _one("stall_mounts", length_s=120), 400),
     "preempted-after-loss": Story(_script(SOCKETS), 2, 1, _preempt_after_loss, 300),
+    "preempted-before-loss-is-seen": Story(_script(SOCKETS), 2, 0, _preempt_after_losing_the_controller, 300),
+    "spares-replaced": Story(_script(SESSION), 2, 1, _lose_spares_and_a_leader, 1500),
     "saves-and-fails": Story(
         _script(steps=60, keeps_one_file=True, resumes=False, last_status=1), 1, 0, _nothing, 1500
     ),

@@ -1,0 +1,60 @@
+"""The faults of a launched job that no controller could journal, since it was lost in them too."""
+
+import contextlib
+from collections.abc import Iterator
+
+import msgspec
+
+from gridctl.common import shared_files
+from gridctl.common.job_folder import JobFolder
+
+#: A start without an end is taken for lost once no launcher has written for this long.
+SILENT_S = 20.0
+ALL_LOST = "its launchers were killed, or their machines were lost"
+
+
+class Loss(msgspec.Struct, frozen=True, kw_only=True):
+    """starts/N/loss.json: the start has ended over nodes that nothing has replaced."""
+
+    t_unix_s: float
+    what: str
+    nodes: list[str] = []
+
+
+def record(job: JobFolder, start: int, loss: Loss) -> None:
+    """Raises nothing: on a full disk the job's last line still names the loss."""
+    with contextlib.suppress(OSError):
+        shared_files.overwrite(job.start(start) / "loss.json", loss)
+
+
+def since(job: JobFolder, since_unix_s: float, now_unix_s: float, *, is_running: bool) -> Iterator[Loss]:
+    """Yield the losses of the starts that lasted beyond `since_unix_s`, the newest first. Raises `OSError`.
+
+    Args:
+        is_running: the newest start is known to run, whatever its heartbeats say.
+    """
+    newest = shared_files.newest(job.starts)
+    for start in range(newest, 0, -1):
+        if recorded := shared_files.read(job.start(start) / "loss.json", Loss):
+            yield recorded
+        elif not (is_running and start == newest) and (
+            beat_unix_s := vanished_unix_s(job, start, now_unix_s)
+        ):
+            yield Loss(t_unix_s=beat_unix_s, what=ALL_LOST)
+        with contextlib.suppress(FileNotFoundError):
+            if (job.start(start) / "start.json").stat().st_mtime < since_unix_s:
+                return
+
+
+def vanished_unix_s(job: JobFolder, start: int, now_unix_s: float) -> float:
+    """Return the last heartbeat of a start that is over and has no end; else 0. Raises `OSError`."""
+    term = job.newest_term()[1]
+    if job.ending(start) or (term and term.start == start and term.status is not None):
+        return 0.0
+    folder = job.start(start) / "nodes"
+    beat_unix_s = 0.0
+    for name in shared_files.names(folder):
+        (folder / name).read_bytes()  # NFS refreshes a file's times only when it is opened
+        beat_unix_s = max(beat_unix_s, (folder / name).stat().st_mtime)
+    is_over = start < shared_files.newest(job.starts) or now_unix_s - beat_unix_s > SILENT_S
+    return beat_unix_s if is_over else 0.0
