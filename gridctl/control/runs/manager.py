@@ -291,12 +291,12 @@ class RunManager:
         self._drivers[run] = driver
         self._journal_state.driven.add(run)
         self._monitor.expect(plan.handover, plan.incident, run)
-        self._runs[run] = asyncio.create_task(self._drive_to_end(run, plan, driver, event))
-        self._tasks.add(self._runs[run])
-        self._runs[run].add_done_callback(partial(self._forget, run))
+        task = self._runs[run] = asyncio.create_task(self._drive_to_end(run, plan, driver, event))
+        self._tasks.add(task)
+        task.add_done_callback(partial(self._forget, run))
         await asyncio.sleep(0)  # let the run write its first record
         if run not in self._journal_state.runs:
-            await self._runs[run]
+            await task
             problem = driver.halted
             raise Refused(problem.code if problem else "journal", problem.text if problem else "not started")
         return self._journal_state.run(run)

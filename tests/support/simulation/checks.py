@@ -100,7 +100,8 @@ def _right_statuses(job: Job, episodes: list[Episode], ended_s: float) -> set[in
     stepped_s = training.stepped[-1][0] if training.stepped else 0.0
     recent = {one.name for one in episodes if one.ended_s > stepped_s - 90 and one.began_s < ended_s}
     lacks_node = any(one.name in _OF_NODES for one in episodes) or bool(recent & {"cut_control", "cut_agent"})
-    allowed = {EXIT_REQUEUE} if lacks_node or recent & {PREEMPT, *_DISABLING} else set()
+    is_preempted = any(one.name == PREEMPT for one in episodes)  # a job in a pause saves only after that
+    allowed = {EXIT_REQUEUE} if lacks_node or is_preempted or recent & {*_DISABLING} else set()
     saved_s = max((t_s for t_s, _ in training.writes if t_s < stepped_s - 10), default=0.0)
     failures = [rank for rank in training.ranks if rank.ended_s > saved_s and (rank.fate or rank.was_struck)]
     has_timed_out = any("Timed out" in rank.output for rank in training.ranks if rank.ended_s > stepped_s)
