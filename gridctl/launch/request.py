@@ -36,11 +36,6 @@ class Rendezvous:
     rdzv_id: str = ""
     rdzv_conf: str = ""
 
-    @property
-    def has_range(self) -> bool:
-        """Whether `--nnodes` allows several sizes. Raises `UsageError`."""
-        return bool(self.nnodes) and _sizes(self.nnodes).is_range
-
 
 @dataclass(frozen=True, kw_only=True)
 class Place:

@@ -79,25 +79,36 @@ def saving_share(job: Job, budget: float, *, goes_back: bool) -> float:
     return max(left, _SAVING_SHARE_MIN * budget) / 2
 
 
+def snapshot_share(job: Job, budget: float, *, goes_back: bool) -> float:
+    """Return the share that snapshots may take: their own, and what checkpoints are known to leave."""
+    own = saving_share(job, budget, goes_back=goes_back)
+    used = _checkpoint_share(job)
+    return own + max(0.0, own - used) if used else own
+
+
+def _checkpoint_share(job: Job) -> float:
+    if not (job.checkpointing and (schedule := job.checkpointing.schedule).every_steps):
+        return 0.0
+    stall_s = max(saving.stall_s for rank in job.ranks if (saving := rank.protection.saving))
+    return stall_s / (schedule.every_s or schedule.every_steps * step_s(job))
+
+
 def overhead(job: Job, budget: float, snapshots_wanted: Wanted | None) -> Overhead | None:
     """Return what the job's protection costs now; None until its ranks have measured that."""
     costs, each_s = _costs(job), step_s(job)
     in_step_s = _least([one.step_s for one in costs])
     if not each_s or not (in_step_s or is_measured(job)):
         return None
-    snapshots = checkpoints = 0.0
+    snapshots = 0.0
     if job.replication:
         snapshots = snapshot_costs_s(job)[0] / (job.replication.cadence.memory_steps * each_s)
-    if job.checkpointing and (schedule := job.checkpointing.schedule).every_steps:
-        stall_s = max(saving.stall_s for rank in job.ranks if (saving := rank.protection.saving))
-        checkpoints = stall_s / (schedule.every_s or schedule.every_steps * each_s)
     obstacle = _why_votes_stay(job, snapshots_wanted)
     has_votes = job_mode(job).has_votes
     is_leaving = bool(budget) and should_go_back(job, budget, replica_is_disproved=False)
     return Overhead(
         steps=in_step_s / each_s,
         snapshots=snapshots,
-        checkpoints=checkpoints,
+        checkpoints=_checkpoint_share(job),
         budget=budget,
         obstacle=obstacle if has_votes else "",
         is_settling=has_votes and is_leaving and not obstacle,

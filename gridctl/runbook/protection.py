@@ -50,8 +50,8 @@ PAUSE_MAX_S = 60.0
 #: A forecast knows only faults of the hardware, so checkpoints are no rarer than this if they are cheap.
 CHECKPOINT_MAX_S = 1800.0
 #: A derived interval is changed only once it is off by more than this factor; under a budget, once it is
-#: too short by the second.
-DRIFT, BUDGET_DRIFT = 2.0, 1.25
+#: too short by the second, or too long by the third.
+DRIFT, BUDGET_DRIFT, BUDGET_SLACK = 2.0, 1.25, 1.5
 #: Multiples of a rank's state that its node holds in memory.
 SNAPSHOT_COPIES, STAGING_COPIES, BUDDY_COPIES = 4, 1, 3
 #: The same for snapshots that overlap: of these the buddy keeps only one.
@@ -201,7 +201,7 @@ def _budgeted_snapshots_s(job: Job, measures: Measures, share: float, goes_back:
         cost_s = host_copy_pause_s(job, stored_bytes)
         copy_s = stored_bytes / SNAPSHOT_BYTES_PER_S + ranks_per_node(job) * stored_bytes / NODE_BYTES_PER_S
     return max(
-        SNAPSHOT_S_MIN, cost_s / budget.saving_share(job, share, goes_back=goes_back), copy_s / BUSY_SHARE
+        SNAPSHOT_S_MIN, cost_s / budget.snapshot_share(job, share, goes_back=goes_back), copy_s / BUSY_SHARE
     )
 
 
@@ -352,8 +352,9 @@ def _is_good_enough(now: Setting, best: Setting, wanted: Wanted) -> bool:
         return False
     ours, theirs = interval_of(now), interval_of(best)
     ratio = ours.time_s / theirs.time_s if theirs.time_s else ours.steps / theirs.steps
-    too_short_by = BUDGET_DRIFT if wanted.budget and wanted.value == ADVISED else DRIFT
-    return 1 / too_short_by <= ratio <= DRIFT
+    if wanted.budget and wanted.value == ADVISED:
+        return 1 / BUDGET_DRIFT <= ratio <= BUDGET_SLACK
+    return 1 / DRIFT <= ratio <= DRIFT
 
 
 def _manner(cadence: Cadence) -> tuple[bool, bool]:

@@ -5,12 +5,14 @@ import statistics
 import time
 from collections import deque
 from collections.abc import Callable
+from typing import NamedTuple
 
 from gridagent.wire import Costs
 
 #: A median needs this many steps, because the first ones of a process do more than the later ones.
 _STEPS_MIN, _STEPS_KEPT = 7, 31
-_SNAPSHOTS_KEPT = 3
+#: One snapshot alone may have met another load on the machine.
+_SNAPSHOTS_MIN, _SNAPSHOTS_KEPT = 2, 5
 #: New figures are sent at most this often, and only if one of them has changed by this share.
 _REPORT_S, _CHANGE_SHARE = 5.0, 0.25
 
@@ -43,6 +45,47 @@ class Stopwatch:
                 self.total_s -= time.perf_counter() - began_s
 
 
+class Stored(NamedTuple):
+    """The times of one snapshot. What it has cost training lies between the first two."""
+
+    least_s: float  #: the pause of the training thread
+    most_s: float  #: that, and all work beside it, which may have competed for a core or for Python's lock
+    copy_s: float  #: until the buddy had it
+
+
+class WholeSteps:
+    """Measures how much longer the steps take while something runs beside them. Pure."""
+
+    def __init__(self) -> None:
+        self._usual_s: deque[float] = deque(maxlen=_STEPS_KEPT)
+        self._disturbed: tuple[int, float] | None = None  #: how many steps, and their time
+        self._ended_s: float | None = None
+
+    def disturb(self) -> None:
+        """Count the steps as disturbed, from the present one until `take_delay_s`."""
+        self._disturbed = (0, 0.0)
+
+    def step_ended(self, now_s: float) -> None:
+        before_s = self._ended_s
+        self._ended_s = now_s
+        if before_s is None:
+            return
+        if self._disturbed is None:
+            self._usual_s.append(now_s - before_s)
+        else:
+            steps, time_s = self._disturbed
+            self._disturbed = (steps + 1, time_s + now_s - before_s)
+
+    def take_delay_s(self) -> float | None:
+        """Return the time that the disturbed steps have lost; None if the usual step is unknown."""
+        disturbed = self._disturbed
+        self._disturbed = None
+        if disturbed is None or len(self._usual_s) < _STEPS_MIN:
+            return None
+        steps, time_s = disturbed
+        return time_s - steps * statistics.median(self._usual_s)
+
+
 class CostMeter:
     """The costs of one rank.
 
@@ -58,6 +101,8 @@ class CostMeter:
         self._plain_steps_s: deque[float] = deque(maxlen=_STEPS_KEPT)
         self._snapshots_s: deque[tuple[float, float]] = deque(maxlen=_SNAPSHOTS_KEPT)
         self._is_cold = True
+        self._whole_steps = WholeSteps()
+        self._stored: Stored | None = None
         self._report_s = 0.0
 
     def step_ended(self, *, can_be_undone: bool, obstacle: str) -> None:
@@ -65,10 +110,11 @@ class CostMeter:
         steps_s = self._undone_steps_s if can_be_undone else self._plain_steps_s
         steps_s.append(max(0.0, self.in_step.total_s))
         self.in_step.total_s = 0.0
+        self._count_snapshot()
         if len(steps_s) < _STEPS_MIN or time.monotonic() < self._report_s:
             return
         self._report_s = time.monotonic() + _REPORT_S
-        snapshots_s = self._snapshots_s.copy()
+        snapshots_s = self._snapshots_s if len(self._snapshots_s) >= _SNAPSHOTS_MIN else ()
         now = Costs(
             undo_s=_median(self._undone_steps_s),
             step_s=_median(steps_s),
@@ -80,13 +126,27 @@ class CostMeter:
             self.costs = now
             self._on_change()
 
-    def snapshot_ended(self, cost_s: float, copy_s: float) -> None:
-        """Count a snapshot. May be called from any thread."""
+    def snapshot_began(self) -> None:
+        """Call it in the training thread."""
+        self._whole_steps.disturb()
+
+    def snapshot_ended(self, stored: Stored) -> None:
+        """Count a snapshot at the end of this step. May be called from any thread."""
+        self._stored = stored
+
+    def _count_snapshot(self) -> None:
+        stored = self._stored
+        self._whole_steps.step_ended(time.perf_counter())
+        if stored is None:
+            return
+        self._stored = None
+        delay_s = self._whole_steps.take_delay_s()
         if self._is_cold:  # the first one imports modules and touches fresh memory
             self._is_cold = False
             return
-        self._snapshots_s.append((cost_s, copy_s))
-        if len(self._snapshots_s) == 1:  # the interval is a guess until the controller has this
+        cost_s = stored.most_s if delay_s is None else min(max(delay_s, stored.least_s), stored.most_s)
+        self._snapshots_s.append((cost_s, stored.copy_s))
+        if len(self._snapshots_s) == _SNAPSHOTS_MIN:  # the interval is a guess until the controller has this
             self._report_s = 0.0
 
 

@@ -30,6 +30,7 @@ from gridagent.common.plural import plural
 from gridagent.launcher.hook import with_site
 from gridagent.launcher.pod.reports import RUNNER_SOCKET
 from gridagent.launcher.runner.borrowed import Loan, become_runner, borrowed_command, start_runner
+from gridagent.launcher.runner.place import is_place
 from gridagent.launcher.site.gridagent_hook import HOOK
 from gridagent.launcher.site.gridagent_levels.continuing import START_UP
 from gridagent.launcher.site.gridagent_levels.output_guard import OUTPUTS, Protected
@@ -66,6 +67,7 @@ def main(wanted_gpu: str = "") -> int:
     except SessionError as error:
         print(f"gridagent park: {error}", file=sys.stderr)
         return 2
+    _note_warm_rank()
     link = CONTEXT.connect()
     assert link is not None
     requests: queue.SimpleQueue[wire.Specialise | None] = queue.SimpleQueue()
@@ -73,11 +75,13 @@ def main(wanted_gpu: str = "") -> int:
 
     def specialise(args: dict[str, Any]) -> Any:
         _check_parked()
-        CONTEXT.spare = msgspec.convert(args, wire.Specialise)
+        order = msgspec.convert(args, wire.Specialise)
+        _check_imports_fit(order.launch)
+        CONTEXT.spare = order
         if MAX_RESTARTS in CONTEXT.spare.launch.env and RUNNER_SOCKET not in os.environ:
             start_runner(_loan(CONTEXT.spare.launch, wanted_gpu))
         CONTEXT.registry.recording.load(recordings.take(CONTEXT.spare.handover))
-        requests.put(CONTEXT.spare)
+        requests.put(order)
         _await_warm_up()
         if CONTEXT.startup.failed or CONTEXT.session is None:
             raise LinkError(
@@ -110,11 +114,7 @@ def main(wanted_gpu: str = "") -> int:
     link.handlers["pool"] = lambda _args: describe_pool()
     link.handlers["rejoin"] = lambda args: _rejoin(msgspec.convert(args, Rejoin), requests.put)
     link.handlers |= {"startup": recordings.receive, "meet": recordings.meet, "key": transfer_key.reserve}
-    # The first optimizer imports half of torch, which takes seconds: do it now, not while a job is stalled.
-    torch.optim.SGD([torch.zeros(1)]).step()
-    importlib.import_module("torch.distributed.checkpoint")
-    gc.freeze()
-    gc.enable()
+    _import_ahead()
     request = requests.get()
     if request is None:
         return 0
@@ -122,6 +122,23 @@ def main(wanted_gpu: str = "") -> int:
         return run_as_rank(request)
     finally:
         link.wait_for_commands(_SETTLE_S)  # let the pending reply report why the script ended
+
+
+def _note_warm_rank() -> None:
+    if START_UP.warm_until_s:
+        CONTEXT.identity.seat = msgspec.structs.replace(
+            CONTEXT.identity.seat, warm_as=int(os.environ["RANK"])
+        )
+
+
+def _import_ahead() -> None:
+    """The first optimizer imports half of torch, which takes seconds: do it before a job is stalled."""
+    optimizer = torch.optim.SGD([torch.zeros(1)])
+    if not START_UP.warm_until_s:  # there the adapters would take this step for the script's
+        optimizer.step()
+    importlib.import_module("torch.distributed.checkpoint")
+    gc.freeze()
+    gc.enable()
 
 
 def _exit_unneeded() -> None:
@@ -149,6 +166,13 @@ def _check_can_run(command: list[str], folder: str) -> None:
     program = os.path.join(folder, command[0]) if "/" in command[0] else command[0]
     if not os.path.isdir(folder) or not shutil.which(program):
         raise LinkError(f"this node lacks {command[0]}, or the job's folder {folder}")
+
+
+def _check_imports_fit(launch: wire.LaunchSpec) -> None:
+    """A warm Python has imported the script's libraries as one rank. Lightning, for one, keeps that rank."""
+    is_other_rank = os.environ.get("RANK") != str(launch.rank)
+    if is_other_rank and any(is_place(name) or name == "LOCAL_RANK" for name in START_UP.kept_variables):
+        raise LinkError(f"this spare has imported the script's libraries as rank {os.environ.get('RANK')}")
 
 
 def _check_parked() -> None:

@@ -60,6 +60,7 @@ class Runtime:
         self.resuming = context.waits_for_checkpoint
         #: The generation in which all processes of the job started this run together.
         self.first_epoch: int = earlier.epoch if earlier else 0
+        self.is_resized = False  #: it has just loaded the checkpoint of another number of ranks
         self.epoch = spare.epoch if spare else self.first_epoch
         self.step: int = spare.step if spare else earlier.step if earlier else 0
         self.micro = 0

@@ -58,6 +58,7 @@ class Seat(Message):
     #: The agent sets it. "around": gridagent has started the process's container, and so can start another;
     #: "inside": somebody else has; "": it is in the agent's root folder, or too old to say.
     container: str = ""
+    warm_as: int = -1  #: of a spare: the rank as which it has imported the script's libraries
 
     @property
     def managed(self) -> bool:

@@ -127,7 +127,7 @@ def launch(
         bool | None,
         typer.Option(
             "--keep-warm/--no-keep-warm",
-            help="Recover sooner, for the memory of a second Python for each rank. Default: with a range.",
+            help="Recover sooner, with a second Python for each rank. Default: if memory is plentiful.",
             show_default=False,
         ),
     ] = None,
@@ -194,11 +194,9 @@ def launch(
     )
     if continues and (fresh or job):
         raise UsageError("--continue names the job to continue: omit --fresh and --job")
-    if keep_warm is None:  # a job with a range of sizes expects restarts
-        keep_warm = rendezvous.has_range
     restarts = {
         "--max-restarts": str(max_restarts),
-        "--keep-warm": "yes" if keep_warm else "no",
+        "--keep-warm": {True: "yes", False: "no", None: "auto"}[keep_warm],
         "--hang-timeout": hang_timeout,
         "--checkpoint-signal": checkpoint_signal,
         "--checkpoint-dir": checkpoint_dir,

@@ -64,6 +64,8 @@ JOBS_AT_ONCE = 8
 _SIZES_SHOWN_S = 7 * 86_400.0
 #: Until its ranks have measured their costs, a job is reviewed this often, for at most this long.
 _MEASURING_S, _MEASURING_S_MAX = 2.0, 900.0
+#: For the rest of that time, since the first figures are those of a machine that is still busy.
+_SETTLING_S = 10.0
 _HOUR_S, _RUN_POLL_S = 3600.0, 0.05
 _COMMANDS = {
     SNAPSHOTS: "`gridctl snapshot {job} --every N`, or `--every 0` to do without",
@@ -235,18 +237,17 @@ class Protector:
                     self._note(job, f"{what} of {job.name} are not set yet: {error}", what)
             else:
                 effort.obstacle, effort.tries, effort.failed_runs, effort.reached = "", 0, 0, True
-                effort.next_s = time.monotonic() + (
-                    _MEASURING_S if self._is_measuring(job, effort) else REVIEW_S
-                )
+                effort.next_s = time.monotonic() + self._review_s(job, effort)
         if compare:
             self._watch(job).describe_s = time.monotonic() + REVIEW_S
             with contextlib.suppress(GridctlError, AgentError):
                 await self._describe(job)
 
-    def _is_measuring(self, job: Job, effort: _Effort) -> bool:
-        """Return whether the ranks are about to report the costs on which the setting depends."""
-        is_young = self._watch(job).trained_s < _MEASURING_S_MAX
-        return is_young and bool(effort.wanted.budget) and not budget.is_measured(job)
+    def _review_s(self, job: Job, effort: _Effort) -> float:
+        """Return when to look again: soon, while the costs on which the setting depends are settling."""
+        if not effort.wanted.budget or self._watch(job).trained_s >= _MEASURING_S_MAX:
+            return REVIEW_S
+        return _SETTLING_S if budget.is_measured(job) else _MEASURING_S
 
     async def _polled(self, job: Job) -> Job:
         """Return the job as it is now. Raises `Refused` unless the same processes train."""

@@ -97,7 +97,7 @@ def choose(
         here = spares([nodes[dead.node]]) if dead.node in nodes and to in ("", dead.node) else []
         free = [s for s in here if s.state == "parked" and s not in own.values() and not objections(s)]
         if free:
-            own[dead.rank] = min(free, key=lambda spare: spare.gpus != dead.gpus)
+            own[dead.rank] = min(free, key=lambda s: (s.seat.warm_as != dead.rank, s.gpus != dead.gpus))
     rest = [rank for rank in ranks if rank.rank not in own]
 
     def unless_taken(spare: Spare) -> list[Blocker]:

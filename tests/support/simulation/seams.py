@@ -265,7 +265,7 @@ class _Child:
     level_reports = MappingProxyType({})
     task = ""
     split = None
-    is_debugged = was_oom_killed = has_lost_session = False
+    is_debugged = was_warm = was_oom_killed = has_lost_session = False
     iteration = (0, None)
 
     def __init__(self, rank: Rank, script) -> None:
@@ -405,7 +405,7 @@ def _replace_in_runner(world: World) -> None:
     training = world.training
     ranks: dict[int, Rank] = {}
 
-    def start_child(_command, environ) -> _Child:
+    def start_child(_command, environ, **_) -> _Child:
         rank = Rank(training, CLOCK.process.machine, environ)
         ranks[rank.process.pid] = rank
         LOG.note(f"starts rank {rank.rank} of attempt {rank.attempt}")

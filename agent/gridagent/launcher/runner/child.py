@@ -19,6 +19,7 @@ from gridagent.launcher.relay import Relay
 from gridagent.launcher.runner.output import Output
 from gridagent.launcher.runner.place import is_place, is_read_late
 from gridagent.launcher.runner.tree import Process, Tree, oom_kills, read_process
+from gridagent.launcher.site.gridagent_hook import HOOK
 from gridagent.launcher.site.gridagent_levels import END_SIGNAL
 from gridagent.launcher.supervisor import die_with
 from gridagent.local.environment import TASK
@@ -57,9 +58,19 @@ class Child:
         inbox: Where its reports arrive.
         pipes: The read ends of its stdout and stderr.
         others: Further children of the runner, which do not belong to this child's tree.
+        is_warm: It is a warm Python, whose output nobody should see unless it gets a command.
     """
 
-    def __init__(self, pid: int, inbox: Inbox, pipes: Sequence[int], others: Collection[int] = ()) -> None:
+    def __init__(
+        self,
+        pid: int,
+        inbox: Inbox,
+        pipes: Sequence[int],
+        others: Collection[int] = (),
+        *,
+        is_warm: bool = False,
+    ) -> None:
+        self.was_warm = is_warm
         self.pid = pid
         self.tree = Tree(pid, others)
         self._inbox = inbox
@@ -74,7 +85,7 @@ class Child:
         self._counts: dict[int, Collectives] = {}
         self._terminated: list[int] = []  #: the training processes that have got SIGTERM
         self._oom_kills = oom_kills()
-        self.output = Output(pipes)
+        self.output = Output(pipes, is_held=is_warm)
 
     @classmethod
     def start(
@@ -83,6 +94,8 @@ class Child:
         environ: Mapping[str, str],
         others: Collection[int] = (),
         folder: str | None = None,
+        *,
+        is_warm: bool = False,
     ) -> "Child":
         """Start a command. Raises `OSError`.
 
@@ -112,7 +125,7 @@ class Child:
         finally:
             for _, writer in pipes:
                 os.close(writer)
-        child = cls(process.pid, inbox, [reader for reader, _ in pipes], others)
+        child = cls(process.pid, inbox, [reader for reader, _ in pipes], others, is_warm=is_warm)
         child._process = process
         child.environment = dict(environ)
         child.task = task
@@ -132,7 +145,7 @@ class Child:
         try:
             os.set_inheritable(reader, True)
             command = [*argv[: -len(words)], str(SITE / "gridagent_warm.py"), str(reader), *words]
-            child = cls.start(command, environ, others)
+            child = cls.start(command, environ, others, is_warm=True)
         except OSError:
             os.close(writer)
             raise
@@ -141,14 +154,17 @@ class Child:
         child._orders = writer
         return child
 
-    def become(self, command: Sequence[str], environ: Mapping[str, str]) -> bool:
+    def become(self, command: Sequence[str], environ: Mapping[str, str], *, is_spare: bool = False) -> bool:
         """Have this warm Python run `command`, a `python ...` line, and return whether it will.
 
         Returns False if `environ` differs in variables that its imports may have read. The rank and the job's
         size may differ: if an import has read the old value, the process starts afresh.
         """
         changed = {name for name, _ in self.environment.items() ^ environ.items()}
-        may_change = all(name in environ and (is_place(name) or is_read_late(name)) for name in changed)
+        may_change = all(
+            name in environ and (is_place(name) or is_read_late(name) or (is_spare and name == HOOK))
+            for name in changed
+        )
         if self._orders is None or self.poll() is not None or not may_change:
             return False
         order = {
@@ -156,10 +172,12 @@ class Child:
             "words": script_args(command),
             "variables": {name: environ[name] for name in changed},
             "place": list(filter(is_place, changed)),
+            "is_spare": is_spare,
         }
         orders = self._orders
         self._orders = None
         self._oom_kills = oom_kills()
+        self.output.release()
         with contextlib.suppress(OSError), open(orders, "wb") as pipe:
             pipe.write(json.dumps(order).encode())
             pipe.flush()

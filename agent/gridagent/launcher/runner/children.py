@@ -5,8 +5,10 @@ import os
 from collections.abc import Collection, Mapping, Sequence
 
 from gridagent.common.log_level import trace_log
+from gridagent.host.memory import limit_and_free_bytes
 from gridagent.launcher.hook import for_rank
 from gridagent.launcher.runner.child import Child
+from gridagent.launcher.runner.place import local_world_size
 from gridagent.launcher.runner.tree import Tree, descendants
 from gridagent.launcher.site.gridagent_warm import EXIT_NOT_WARM
 from gridagent.launcher.slot import FAILURES_MAX
@@ -14,6 +16,16 @@ from gridagent.launcher.spec import LaunchError
 
 #: A process that has a large GPU mapped takes this long to die. One that takes longer is stuck in its driver.
 KILL_S = 30.0
+#: About what torch and transformers take.
+_WARM_BYTES = 500 * 10**6
+#: A node's warm Pythons start if so many times their memory is free, and are ended below the second.
+_START_FACTOR, _KEEP_FACTOR = 5, 3
+
+
+def has_room(ranks: int, *, is_running: bool) -> bool:
+    """Return whether the job can spare the memory for a warm Python beside each of a node's ranks."""
+    _, free_bytes = limit_and_free_bytes()
+    return free_bytes >= ranks * _WARM_BYTES * (_KEEP_FACTOR if is_running else _START_FACTOR)
 
 
 class Children:
@@ -33,10 +45,15 @@ class Children:
         self._inherited = set(descendants()).difference(own)  #: the user's processes, such as a tee
         self._pids = {*own, *self._inherited}
 
-    def start(self, command: Sequence[str], environment: Mapping[str, str]) -> Child:
-        """Run a command, in the warm Python if possible. Raises `LaunchError`."""
+    def start(
+        self, command: Sequence[str], environment: Mapping[str, str], *, replaces: bool = False
+    ) -> Child:
+        """Run a command, in the warm Python if possible. Raises `LaunchError`.
+
+        With `replaces`, the command parks a spare for the rank that has just failed here.
+        """
         self._warm_ups = 0
-        if (warm := self._warm) and warm.become(command, environment):
+        if (warm := self._warm) and warm.become(command, environment, is_spare=replaces):
             self._warm = None
             trace_log.info("started %s in the warm process %s", command[0], warm.pid)
             return warm
@@ -58,9 +75,15 @@ class Children:
         self._pids.discard(child.pid)
         return child.close()
 
-    def keep_warm(self, argv: Sequence[str]) -> None:
-        """Start a warm Python, unless there is one, the command can have none, or they keep dying."""
-        if self._warm is None and self._warm_ups < FAILURES_MAX:
+    def keep_warm(self, argv: Sequence[str], *, needs_room: bool) -> None:
+        """Start a warm Python, unless there is one, the command can have none, or they keep dying.
+
+        With `needs_room`, there is one only for as long as the job has plenty of memory left.
+        """
+        if needs_room and not has_room(local_world_size(os.environ), is_running=self._warm is not None):
+            self.end_warm()
+            self._warm_ups = FAILURES_MAX  # the job may need that memory again at any moment
+        elif self._warm is None and self._warm_ups < FAILURES_MAX:
             self._warm_ups += 1
             with contextlib.suppress(OSError):
                 self._warm = Child.warm_up(argv, for_rank(os.environ, None), self._pids)

@@ -85,6 +85,8 @@ _CALM_TICK_S = 1.2
 _LINGER_S = 4.0
 #: Warming up waits until the rank has loaded its own libraries.
 _WARM_AFTER_S = 3.0
+#: A rank that reports no steps is taken to have started up after this long.
+_START_UP_S = 20.0
 #: A borrowed runner waits this long for its restart.
 _UNUSED_S = 120.0
 #: A rank waits this long for its node's test. It then starts untested, before it would count as hung.
@@ -461,8 +463,16 @@ class Runner:
         may_park = self._parking.is_useful and self._may_be_live()
         if state in ("idle", "failed") and may_park and not self._child:
             self._park()
-        elif self._options.keeps_warm and self._timers.in_state_s > _WARM_AFTER_S and self._expects_rank():
-            self._children.keep_warm(self._command.argv)
+        elif state == "idle" and self._child and self._child.was_warm and self._status.parking:
+            self._kill()  # its imports have seen the rank that it was meant for, which is elsewhere now
+        elif self._options.keeps_warm and self._expects_rank() and self._has_started_up():
+            self._children.keep_warm(self._command.argv, needs_room=self._options.warms_if_free)
+
+    def _has_started_up(self) -> bool:
+        """Return whether a warm Python would no longer compete with the rank's own start."""
+        child = self._child
+        trains = child is None or child.step > 0 or not self._options.warms_if_free
+        return self._timers.in_state_s > (_WARM_AFTER_S if trains else _START_UP_S)
 
     def _may_be_live(self) -> bool:
         return level_of(os.environ) == LIVE and self._level_report.loaded in ("", LIVE)
@@ -478,8 +488,9 @@ class Runner:
             return
         with contextlib.suppress(LaunchError, LinkError):
             if not self._link.request("node", {}, 1.0)["cordoned"]:
-                argv, environment = self._command.prepare_spare(replaces=self._status.state == "failed")
-                self._child = self._children.start(argv, environment)
+                replaces = self._status.state == "failed"
+                argv, environment = self._command.prepare_spare(replaces=replaces)
+                self._child = self._children.start(argv, environment, replaces=replaces)
                 self._change(parking=True)
 
     # -------------------------------------------------------------------------------------- its peers

@@ -35,7 +35,11 @@ _OPTIONS = {
     "--checkpoint-signal": (_SIGNAL, "SIGNAL", "makes the script save, before a planned restart"),
     "--checkpoint-dir": (_FOLDER, "FOLDER", "where the script saves (default: found out)"),
     "--resume-args": (RESUME_ARGS, "WORDS", "added to each later start; {checkpoint} is the script's newest"),
-    "--keep-warm": (_WARM, "yes|no", "keep a Python with the script's libraries imported (default: yes)"),
+    "--keep-warm": (
+        _WARM,
+        "yes|no|auto",
+        "keep a Python with the script's libraries imported; auto: if memory is plentiful (default: yes)",
+    ),
     "--test-nodes": (_TEST, "yes|no", "have the job's nodes tested before its ranks start (default: no)"),
     "--nnodes": (_NODES, "MIN:MAX[:STEP]", "without a spare, go on with fewer nodes, and grow back"),
     "--any-size": (_ANY_SIZE, "yes|no", "also choose sizes that change the global batch (default: no)"),
@@ -59,6 +63,7 @@ class Options:
     keeps_warm: bool = True
     tests_nodes: bool = False
     resume_words: tuple[str, ...] = ()
+    warms_if_free: bool = False  #: the warm Python must take nothing from the job
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
@@ -91,13 +96,15 @@ def read_options(environ: Mapping[str, str]) -> Options | None:
         return None
     if not (count.isascii() and count.isdecimal() and len(count) < 10 and int(count) <= _RESTARTS_MAX):
         raise AgentError(f"--max-restarts must be a whole number from 0 to {_RESTARTS_MAX}, not {count!a}")
-    keeps_warm = _is_yes("--keep-warm", environ.get(_WARM, "yes"))
+    warms_if_free = environ.get(_WARM, "").lower() == "auto"
+    keeps_warm = warms_if_free or _is_yes("--keep-warm", environ.get(_WARM, "yes"))
     tests_nodes = _is_yes("--test-nodes", environ.get(_TEST, "no"))
     read_sizes(environ)
     hang_s = _hang_s(environ[_HANG]) if _HANG in environ else 0.0
     asks = _signal(environ[_SIGNAL]) if _SIGNAL in environ else None
     words = resume_words(environ.get(RESUME_ARGS, ""))
-    return Options(int(count), hang_s, asks, environ.get(_FOLDER, ""), keeps_warm, tests_nodes, words)
+    folder = environ.get(_FOLDER, "")
+    return Options(int(count), hang_s, asks, folder, keeps_warm, tests_nodes, words, warms_if_free)
 
 
 def read_sizes(environ: Mapping[str, str]) -> Sizes | None:

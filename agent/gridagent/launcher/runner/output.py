@@ -30,9 +30,11 @@ class Output:
 
     Args:
         pipes: The read ends of its stdout and stderr. Each is closed when its last writer has gone.
+        is_held: Pass nothing on until `release`.
     """
 
-    def __init__(self, pipes: Sequence[int]) -> None:
+    def __init__(self, pipes: Sequence[int], *, is_held: bool = False) -> None:
+        self._held: list[tuple[int, bytes]] | None = [] if is_held else None  #: targets and their data
         self.size_bytes = 0
         self._tail = b""
         self._tail_s = 0.0
@@ -54,6 +56,13 @@ class Output:
         """The step and the loss that the process has last printed, as far as they can be read."""
         self._iteration = last_iteration(self._tail) or self._iteration
         return self._iteration
+
+    def release(self) -> None:
+        """Pass on what was held back, and all that follows."""
+        with self._lock:
+            for target, data in self._held or ():
+                _write(target, data)
+            self._held = None
 
     def drain(self) -> None:
         """Wait, for a limited time, until the rest of the output is passed on."""
@@ -91,15 +100,23 @@ class Output:
                     self._error_tail = (self._error_tail + data)[-_TAIL_BYTES:]
                 if _TRACEBACK in data:
                     self._is_traceback_on_stderr = target == _STDERR
-            with contextlib.suppress(OSError):  # the launcher is gone, or the log's disk is full
-                while data:
-                    data = data[os.write(target, data) :]
+                held = self._held
+                if held is not None and self.size_bytes <= _TAIL_BYTES:
+                    held.append((target, data))
+            if held is None:
+                _write(target, data)
             self._writing.discard(pipe)
             if is_terminal:
                 copy_size(target, pipe)
         with self._lock:
             self._pipes.discard(pipe)
             os.close(pipe)
+
+
+def _write(target: int, data: bytes) -> None:
+    with contextlib.suppress(OSError):  # the launcher is gone, or the log's disk is full
+        while data:
+            data = data[os.write(target, data) :]
 
 
 def _read(pipe: int) -> bytes:

@@ -1,8 +1,8 @@
 """`python gridagent_warm.py FD SCRIPT ...`: import a script's libraries, wait, and then run a command.
 
 Only the imports at the very top of the script run early, in their order. They stop at the first statement
-that is no import, or that imports the user's own code. So whatever the script sets up before an import still
-comes first.
+that is no import, so whatever the script sets up before an import still comes first. The user's own modules
+never run early. They are read for their libraries, unless they set something up.
 
 This file runs in the user's Python, which may lack gridagent, so it uses only the standard library.
 """
@@ -26,6 +26,7 @@ import time
 import types
 import zipfile
 from collections.abc import Iterator
+from typing import Any
 
 #: The first optimizer and the first checkpoint import these, which takes seconds.
 _LATER = ("torch._dynamo", "torch.distributed.checkpoint")
@@ -36,7 +37,9 @@ EXIT_NOT_WARM = 3
 _MPI_VARIABLES = ("PMI_", "PMIX_", "OMPI_")
 #: Polls for rank 0's store: the shortest and the longest pause, and how long at most.
 _POLL_S, _POLL_S_MAX, _STORE_S = 0.02, 1.0, 300.0
+_OOM_SCORE = "/proc/self/oom_score_adj"
 _SETS_VARIABLES = re.compile(rb"environ\[[^]]*\]\s*=[^=]|environ\.(setdefault|update)|putenv|load_dotenv")
+_CHANGES_IMPORTS = re.compile(rb"sys\.(path|modules|meta_path)\b")
 
 
 def leading_imports(source: bytes) -> Iterator[tuple[str, ast.stmt]]:
@@ -59,6 +62,55 @@ def _is_library(package: str) -> bool:
     return spec.origin.startswith(tuple(os.path.join(root, "") for root in roots))
 
 
+def library_imports(source: bytes, seen: set[str]) -> Iterator[ast.stmt | None]:
+    """Yield the imports of libraries with which a source begins, also through the user's own modules.
+
+    None stands for a module that may change what a later import does. `seen` are the files read so far.
+    """
+    for package, statement in leading_imports(source):
+        if _is_library(package):
+            yield statement
+            continue
+        for own in _own_sources(statement, seen):
+            yield from (None,) if own is None or _sets_up(own, set()) else library_imports(own, seen)
+
+
+def _own_sources(statement: ast.stmt, seen: set[str]) -> Iterator[bytes | None]:
+    """Yield the source of each file that an import of own code runs; None if they cannot be found."""
+    if isinstance(statement, ast.ImportFrom):
+        modules = [f"{statement.module}.{alias.name}" for alias in statement.names]
+    else:
+        modules = [alias.name for alias in getattr(statement, "names", ())]
+    for parts in (module.split(".") for module in modules):
+        stems = [os.path.join(entry, *parts[: at + 1]) for entry in sys.path for at in range(len(parts))]
+        files = [
+            file for stem in stems for file in (f"{stem}/__init__.py", f"{stem}.py") if os.path.isfile(file)
+        ]
+        if not files:
+            yield None
+        for file in (file for file in files if file not in seen):
+            seen.add(file)
+            with open(file, "rb") as opened:
+                yield opened.read()
+
+
+def _sets_up(source: bytes, seen: set[str]) -> bool:
+    """Return whether own code, or own code that it imports, may set variables or change the import path."""
+    if _SETS_VARIABLES.search(source) or _CHANGES_IMPORTS.search(source):
+        return True
+    for node in ast.parse(source).body:
+        if isinstance(node, ast.ImportFrom) and node.level:  # its package is not known here
+            return True
+        if isinstance(node, (ast.Import, ast.ImportFrom)):
+            modules = (
+                [node.module or ""] if isinstance(node, ast.ImportFrom) else [a.name for a in node.names]
+            )
+            is_own = not all(_is_library(module.partition(".")[0]) for module in modules)
+            if is_own and any(own is None or _sets_up(own, seen) for own in _own_sources(node, seen)):
+                return True
+    return False
+
+
 def _set_path(words: list[str]) -> None:
     if not getattr(sys.flags, "safe_path", False):
         sys.path[0] = os.getcwd() if words[0] == "-m" else os.path.dirname(os.path.realpath(words[0]))
@@ -71,8 +123,8 @@ def _preload(words: list[str]) -> None:
     with open(next(filter(os.path.isfile, files)), "rb") as file:
         source = file.read()
     names: dict[str, object] = {}
-    for package, statement in leading_imports(source):
-        if not _is_library(package):
+    for statement in library_imports(source, set()):
+        if statement is None:
             break
         exec(compile(ast.Module([statement], []), file.name, "exec"), names)
     if _SETS_VARIABLES.search(source):  # what is imported later may read them as it loads
@@ -196,27 +248,53 @@ def _start_cold(command: list[str], variables: dict[str, str]) -> None:
     os.execvpe(command[0], command, environment | variables)
 
 
-if __name__ == "__main__":
-    _read_by_imports: set[str] = set()
-    with open(int(sys.argv[1]), "rb") as _orders:
-        sys.argv[:] = sys.argv[2:]
+@contextlib.contextmanager
+def _first_to_be_killed() -> Iterator[None]:
+    """Have the kernel kill this process before any other, if the job runs out of memory."""
+    before = ""
+    with contextlib.suppress(OSError), open(_OOM_SCORE, "r+", encoding="ascii") as file:
+        before = file.read()
+        file.write("1000")
+    yield
+    with contextlib.suppress(OSError), open(_OOM_SCORE, "w", encoding="ascii") as file:
+        file.write(before)
+
+
+def _warm_up(orders: int) -> tuple[dict[str, Any], set[str]]:
+    """Import the libraries, and wait. Return the runner's order, and the variables that the imports read."""
+    read: set[str] = set()
+    with _first_to_be_killed(), open(orders, "rb") as pipe:
+        if continuing := sys.modules.get("gridagent_levels.continuing"):
+            continuing.START_UP.guard_imports()
         gc.disable()  # collections would take a fifth of the time of the imports
         # After an error in an import, the script meets the same one, and may handle it.
-        with contextlib.suppress(Exception), _outside_of_mpi(), _noting_variables(_read_by_imports):
+        with contextlib.suppress(Exception), _outside_of_mpi(), _noting_variables(read):
             _preload(list(sys.argv))
         if _has_gpu_context():
             os._exit(EXIT_NOT_WARM)
         gc.freeze()
         gc.enable()
-        _order = json.loads(_orders.read() or "null")
-    if _order is not None:
-        if _read_by_imports.intersection(_order["place"]):
-            _start_cold(_order["command"], _order["variables"])
-        os.environ.update(_order["variables"])
-        if _continuing := sys.modules.get("gridagent_levels.continuing"):
-            _continuing.START_UP.begin_again(_order["words"])
-        if _guard := sys.modules.get("gridagent_levels.output_guard"):
-            _guard.hold_outputs_if_resuming()
-        _poll_for_store()
-        _set_path(_order["words"])
-        run_as_main(_order["words"])
+        if not (text := pipe.read()):
+            os._exit(0)
+    return json.loads(text), read
+
+
+def _main() -> None:
+    orders = int(sys.argv[1])
+    sys.argv[:] = sys.argv[2:]
+    order, read = _warm_up(orders)
+    if read.intersection(order["place"]):
+        _start_cold(order["command"], order["variables"])
+    os.environ.update(order["variables"])
+    if continuing := sys.modules.get("gridagent_levels.continuing"):
+        kept = {name: os.environ[name] for name in read if name in os.environ}
+        continuing.START_UP.begin_again(order["words"], kept, is_spare=order["is_spare"])
+    if guard := sys.modules.get("gridagent_levels.output_guard"):
+        guard.hold_outputs_if_resuming()
+    _poll_for_store()
+    _set_path(order["words"])
+    run_as_main(order["words"])
+
+
+if __name__ == "__main__":
+    _main()

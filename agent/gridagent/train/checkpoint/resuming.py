@@ -168,6 +168,7 @@ class Resuming:
         # What a later run starts with comes from the earlier ones, which this process has skipped.
         is_later = bool(self._runtime.registry.recording.run)
         loaded.install(self._feeds.reopen, with_start=is_later and self._is_same_command(loaded.shard))
+        self._runtime.is_resized = loaded.shard.world_size != self._runtime.world_size
         self._runtime.take_over(loaded.shard.step)
 
     def _is_same_command(self, shard: wire.Shard) -> bool:

@@ -442,6 +442,11 @@ class _TrainerRun(Run):
         self._event("on_step_end")
         values = {**self._variables, "epoch": self._position.epoch}
         loss = self._step.tr_loss if hasattr(self._step, "tr_loss") else self._trainer._tr_loss
+        if (runtime := self.session.runtime).is_resized:
+            # The sum since the last log lacks ranks. Trainer's own resume also begins a new one.
+            runtime.is_resized = False
+            loss.zero_()
+            self._trainer._globalstep_last_logged = self._trainer.state.global_step
         self._trainer._maybe_log_save_evaluate(loss, None, *(values[name] for name in _LOG_ARGUMENTS))
 
     def _begin_step(self, collect: Callable[..., Any], _iterator: Any, count: int, *args: Any) -> Any:

@@ -27,8 +27,7 @@ from gridagent.checkpoint import snapshot_file
 from gridagent.checkpoint.rpc import CheckpointError
 from gridagent.host.memory import MemoryClaim, check_snapshot_fits
 from gridagent.local.agent_link import Link, LinkError
-from gridagent.train import device
-from gridagent.train.costs import CostMeter, Stopwatch
+from gridagent.train.costs import CostMeter, Stopwatch, Stored
 from gridagent.train.guard import Guard
 from gridagent.train.own_saves import OwnSaves
 from gridagent.train.replication import splitting
@@ -207,6 +206,7 @@ class Snapshots:
         runtime = self._runtime
         began_s = time.monotonic()
         self.own_saves.note_caught_up(began_s)
+        self._meter.snapshot_began()
         taken = wire.Snapshot(replication.series, runtime.rank, runtime.epoch, runtime.step)
         if is_agreed:
             self._tried_epoch = runtime.epoch
@@ -324,12 +324,10 @@ class Snapshots:
         self._stored_epoch = taken.epoch
         self._set_error("")
         copy_s = time.monotonic() - began_s
-        cost_s = copy_s
-        if order.cadence.overlaps:
-            # A job that trains on the processors shares them with this work, but not with its waits.
-            shared_s = 0.0 if device.current() else _WORKERS * time.thread_time()
-            cost_s = min(copy_s, self._pause.total_s + shared_s)
-        self._meter.snapshot_ended(cost_s, copy_s)
+        pause_s = min(copy_s, self._pause.total_s) if order.cadence.overlaps else copy_s
+        self._meter.snapshot_ended(
+            Stored(pause_s, min(copy_s, pause_s + _WORKERS * time.thread_time()), copy_s)
+        )
 
     def load(self, wanted: wire.Snapshot) -> tuple[Head, dict[str, StateEntry]]:
         """Read and verify the snapshot that the agent has fetched for this rank. Raises `StateError`."""

@@ -4,10 +4,13 @@ import os
 import time
 
 from gridagent.exits.process import stat_fields
+from gridagent.launcher.site.gridagent_levels.continuing import START_UP
 
 
 def process_age_s() -> float:
-    """Return the time since this process was created, or 0 if the system does not tell."""
+    """Return the time since this process got its command, or 0 if the system does not tell."""
+    if START_UP.warm_until_s:
+        return time.monotonic() - START_UP.warm_until_s
     try:
         ticks = int(stat_fields("self")[19])
     except (ValueError, IndexError):

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
+import time
 import zlib
 from collections.abc import Sequence
 
@@ -47,6 +48,8 @@ class StartUp:
 
     def __init__(self) -> None:
         self.reads = EnvironReads()
+        self.warm_until_s = 0.0  #: when this process, as a warm Python, got its command
+        self.kept_variables: dict[str, str] = {}  #: what libraries may have kept by then
         self._words: Sequence[str] = ()
         self._is_rank = False
         self._is_guarded = False
@@ -83,11 +86,20 @@ class StartUp:
             if folder and os.environ.get("RANK", "0") == "0":
                 self._began_ns = now_ns(folder)
 
-    def begin_again(self, words: Sequence[str]) -> None:
-        """Call when a warm Python has got its script and its variables."""
+    def guard_imports(self) -> None:
+        """Call before a warm Python imports anything. It runs beside the rank, whose files must stay."""
+        with contextlib.suppress(Exception):
+            if not self._is_guarded:
+                self._guard("")
+
+    def begin_again(self, words: Sequence[str], kept: dict[str, str], *, is_spare: bool) -> None:
+        """Call when a warm Python has got its command. Its imports have read the variables `kept`."""
+        self.warm_until_s = time.monotonic()
+        self.kept_variables = kept
         self._let_through()
         self._remove_hook()
-        self.begin(words, is_rank=self._is_rank, may_train=self._is_rank)
+        is_rank = self._is_rank and not is_spare
+        self.begin(words, is_rank=is_rank, may_train=is_rank)
 
     def begin_spare(self) -> None:
         """Call before a spare runs the script."""
