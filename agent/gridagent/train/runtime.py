@@ -17,6 +17,7 @@ from gridagent.train.errors import SessionError
 from gridagent.train.guard import Guard
 from gridagent.train.mailbox import Mailbox
 from gridagent.train.process import Context
+from gridagent.train.saved_files import SavedFiles
 from gridagent.train.state.inventory import RankState
 from gridagent.wire.preemption import Preemption
 
@@ -60,6 +61,7 @@ class Runtime:
         self.resuming = context.waits_for_checkpoint
         #: The generation in which all processes of the job started this run together.
         self.first_epoch: int = earlier.epoch if earlier else 0
+        self.saved_files = SavedFiles(context.registry.recording.run, self.rank)
         self.is_resized = False  #: it has just loaded the checkpoint of another number of ranks
         self.epoch = spare.epoch if spare else self.first_epoch
         self.step: int = spare.step if spare else earlier.step if earlier else 0
@@ -100,6 +102,7 @@ class Runtime:
     def report_saved(self, path: str | os.PathLike[str], size_bytes: int | None) -> None:
         """Report a checkpoint that the script has written to the agent, if there is one."""
         if self.link is not None:
+            self.saved_files.note(self.step, path)
             name = os.fsencode(path).decode(errors="replace")
             args = {"step": self.step, "path": name, "bytes": size_bytes}
             self.link.send(wire.Ask(id=0, kind="saved", args=args))

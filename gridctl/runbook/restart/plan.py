@@ -287,7 +287,7 @@ class Restart:
                 roster = replace(roster, world_size=self._placement.world_size)
             order = {"roster": plain(roster), "rank": rank_of.get(member.session, -1)}
             order |= {"rendezvous": result_reference("stop"), "resume": self._resume.ours}
-            if self._skips or self._request.skips is not None:
+            if self._skips or self._request.skips is not None or self._request.before_step >= 0:
                 order["skips"] = skipping.skips_after(self._request, self._skips, self._resume.step)
             if launch.sizes and launch.sizes.limits and launch.sizes.limits.first_batch:
                 order["first_batch"] = plain(launch.sizes.limits.first_batch)

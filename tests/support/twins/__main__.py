@@ -35,6 +35,7 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("last", type=int)
     parser.add_argument("-n", "--at-once", type=int, default=1, help="seeds at a time")
     parser.add_argument("--folder", type=Path, default=Path("build/twins"))
+    parser.add_argument("--faults", action="store_true", help="kill and preempt the jobs; lose no file")
     parser.add_argument(
         "--again",
         choices=("differing", "all"),
@@ -52,9 +53,9 @@ def _agrees(folder: Path, seed: int) -> bool:
     return _verdict(folder, seed).startswith("same ")
 
 
-def _judge(folder: Path, seed: int) -> None:
+def _judge(folder: Path, seed: int, has_faults: bool) -> None:
     try:
-        agrees, line = seeds.judge(seed, folder / str(seed))
+        agrees, line = seeds.judge(seed, folder / str(seed), has_faults=has_faults)
         word = "same" if agrees else "DIFFERS"
     except Exception as error:
         traceback.print_exc()
@@ -79,7 +80,7 @@ def _prepare_forks(wanted: list[int]) -> None:
 
 def main() -> int:
     arguments = _arguments()
-    folder = arguments.folder.resolve()
+    folder = arguments.folder.resolve() / ("faults" if arguments.faults else "")
     folder.mkdir(parents=True, exist_ok=True)
     everything = range(arguments.first, arguments.last + 1)
     if arguments.again == "all":
@@ -98,7 +99,8 @@ def main() -> int:
             multiprocessing.connection.wait([process.sentinel for process in busy], 1.0)
             busy = [process for process in busy if process.is_alive()]
         (folder / f"{seed}.txt").unlink(missing_ok=True)
-        busy.append(multiprocessing.get_context("fork").Process(target=_judge, args=(folder, seed)))
+        judged = folder, seed, arguments.faults
+        busy.append(multiprocessing.get_context("fork").Process(target=_judge, args=judged))
         busy[-1].start()
     for process in busy:
         process.join()

@@ -20,6 +20,7 @@ _MEASURED = re.compile(
 )
 #: The reports of Lightning's profilers, which hold nothing but times.
 _PROFILE = re.compile(r"\.pt\.trace\.json$|^(fit|test|predict)-.*\.txt$")
+_LOG = re.compile(r"(^|/)((losses|notes|events)-\d+\.txt|open-\d+\.log|metrics\.csv)$")
 _TIME_IN_NAME = re.compile(r"\d{13,}")
 _SAVED_BY_TORCH = (".pt", ".pth", ".bin", ".ckpt")
 _SCALARS = (str, bytes, int, float, complex, type(None), enum.Enum, Path)
@@ -39,6 +40,20 @@ def differences(expected: Run, found: Run) -> list[str]:
             first = next((at for at, (one, other) in pairs if one != other), min(len(losses), len(others)))
             lines.append(f"{name}: {len(others)} against {len(losses)}, which part at batch {first}")
     return lines + differing_files(expected.work, found.work)
+
+
+def losses_of_files(expected: Run, found: Run, *, is_exact: bool) -> list[str]:
+    """Return what a job with faults has lost: its success, a file, or with `is_exact` a file's content.
+
+    Steps are repeated after a fault, and so are their lines in logs.
+    """
+    lines = [] if found.status == expected.status else [f"status: {found.status}, not {expected.status}"]
+    for line in differing_files(expected.work, found.work):
+        name, _, what = line.partition(": ")
+        is_log = bool(_LOG.search(name))
+        if what == "missing" or (is_exact and not is_log and what != "not written under torchrun"):
+            lines.append(line)
+    return lines
 
 
 def differing_files(expected: Path, found: Path) -> list[str]:

@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from gridagent.wire.exits import EXIT_REQUEUE
 from support.fleets.agents import free_port
 from support.fleets.one_line import Launcher
 from support.twins.jobs import Job
@@ -139,21 +140,32 @@ def under_gridctl(
     pause_s: float,
     meanwhile: Callable[[Launcher, Path], None] | None = None,
 ) -> Run:
-    """Each batch waits `pause_s`. `meanwhile` gets the launcher and the working directory, as for a kill."""
+    """Each batch waits `pause_s`. `meanwhile` gets the launcher and the working directory, as for a kill.
+
+    A job that stops with status 75 is continued with the same line.
+    """
 
     def run_in(work: Path, log: Path) -> int:
         words = [f"--nproc-per-node={job.ranks}", *flags, "--", "python", "train.py"]
         environ = _environ_of(job, work.parent) | {"TWIN_PAUSE_S": str(pause_s)}
-        launcher = Launcher(work, words, environ, [])
+        environ |= {"TWIN_FAULTS": "1"} if meanwhile else {}
+        status = launch(Launcher(work, words, environ, []), work, log, meanwhile)
+        if meanwhile and status == EXIT_REQUEUE:
+            status = launch(Launcher(work, words, environ, []), work, log, None)
+        return status
+
+    def launch(launcher: Launcher, work: Path, log: Path, strike) -> int:
         try:
-            if meanwhile:
-                meanwhile(launcher, work)
+            if strike:
+                strike(launcher, work)
             return launcher.process.wait(RUN_S_MAX)
         except subprocess.TimeoutExpired:
             return HUNG
         finally:
             launcher.lose()
-            next(work.glob("launch-*.log")).rename(log)
+            with log.open("a") as file:
+                file.write(launcher.log)
+            next(work.glob("launch-*.log")).unlink()
 
     return _run(start.parent, "gridctl", start, run_in)
 

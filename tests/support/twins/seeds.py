@@ -9,8 +9,8 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
-from support.twins import jobs, running
-from support.twins.comparison import differences
+from support.twins import faults, jobs, running
+from support.twins.comparison import differences, losses_of_files
 from support.twins.jobs import Job
 from support.twins.running import Run
 
@@ -67,16 +67,23 @@ def _try(job: Job, start: Path) -> Run:
     return running.under_torchrun(job, start)
 
 
-def judge(seed: int, folder: Path) -> tuple[bool, str]:
+def judge(seed: int, folder: Path, *, has_faults: bool = False) -> tuple[bool, str]:
     """Return whether the twins agree, and a line about them. The run under gridctl is kept only if not."""
     job, reference = healthy_job(seed, folder)
     level = jobs.level_of(seed)
     flags = [] if level == "auto" else [f"--protect={level}"]
     batches = len(reference.losses()["losses-0"])
     pause_s = min(jobs.LONG_S / batches, _PAUSE_S_MAX) if job.is_long else 0.0
-    twin = running.under_gridctl(job, folder / "start", flags, pause_s)
-    found = differences(reference, twin)
     length = "long" if job.is_long else "short"
+    if has_faults:
+        pause_s = min(jobs.LONG_S / 2 / batches, _PAUSE_S_MAX)
+        strike = faults.striker(seed, batches, job.ranks)
+        twin = running.under_gridctl(job, folder / "start", flags, pause_s, strike)
+        found = losses_of_files(reference, twin, is_exact="the level live" in twin.log)
+        length = " and ".join(name for _, name in faults.draw(seed))
+    else:
+        twin = running.under_gridctl(job, folder / "start", flags, pause_s)
+        found = differences(reference, twin)
     line = f"{job.kind}, ranks {job.ranks}, {length}, {level}, CPU {reference.cpu_s:.0f} + {twin.cpu_s:.0f} s"
     if given_up := re.search("without handover: (.{1,120})", twin.log):  # the twins then agree too easily
         line += f", without handover ({given_up[1]})"

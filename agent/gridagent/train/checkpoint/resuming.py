@@ -151,6 +151,8 @@ class Resuming:
             self._saver.status = wire.Saving(request.order)
             if SKIP_STEPS not in os.environ:
                 runtime.skips = request.skips
+            else:  # the job was taken back on purpose
+                runtime.saved_files.put_aside_after(loaded.shard.step)
             runtime.enter_generation(request.epoch)
             runtime.mailbox.jobs.put(None)
 

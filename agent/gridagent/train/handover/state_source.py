@@ -184,6 +184,8 @@ class StateSource:
         runtime = self._runtime
         head, loaded = self._snapshot
         self._snapshot = None
+        if not self._stalled:  # after a fault, the repeated steps write the same files again
+            runtime.saved_files.put_aside_after(head.step)
         try:
             self._parts.saver.wait_for_staging()
             self._parts.snapshots.wait_for_host_copy()

@@ -25,7 +25,7 @@ IS_EARLIER = "TWIN_EARLIER" in os.environ
 _PAUSE_S = float(os.environ.get("TWIN_PAUSE_S", 0))
 _PLACE = "RANK LOCAL_RANK WORLD_SIZE LOCAL_WORLD_SIZE GROUP_RANK GROUP_WORLD_SIZE ROLE_RANK OMP_NUM_THREADS"
 #: Rank 0 waits this long for something outside. Only a paced run waits, since that changes no result.
-_OUTSIDE_S = 130 if _PAUSE_S and RANK == 0 else 0
+_OUTSIDE_S = 130 if _PAUSE_S and RANK == 0 and "TWIN_FAULTS" not in os.environ else 0
 _open_logs = []
 _batches = itertools.count(1)
 
@@ -43,6 +43,8 @@ def record(loss):
     """Note a training batch's loss, and let the batch take its time."""
     with open(f"losses-{RANK}.txt", "a") as losses:
         print(float(loss.detach()).hex(), file=losses)
+    with open(f"../pids-{RANK}", "a") as pids:
+        print(os.getpid(), file=pids)
     for log in _open_logs:
         print("a batch", file=log)
     time.sleep(_PAUSE_S)

@@ -10,12 +10,16 @@ import contextlib
 import hashlib
 import json
 import os
+import re
 import shutil
 from typing import Any, NamedTuple
 
 from . import SAVES_FOLDER
+from .report import say
 
 INDEX = "index.json"
+_DIGITS = re.compile("[0-9]+")
+_LINK_TRIES = 3
 
 
 class Save(NamedTuple):
@@ -51,8 +55,10 @@ class RunSaves:
         runs = self._read()
         run = runs.get(self._key, {})
         if not run and is_first_run and len(runs) == 1:
-            only = next(iter(runs.values()))
+            earlier, only = next(iter(runs.items()))
             run = {} if only.get("has_finished") else only
+            if run and _DIGITS.sub("0", earlier) == _DIGITS.sub("0", self._key):
+                _lead_to(earlier, self._key)
         return _intact(run.get("ours")), _intact(run.get("own"))
 
     def add_ours(self, step: int, path: str) -> None:
@@ -102,6 +108,22 @@ class RunSaves:
             os.fsync(file.fileno())
         os.replace(draft, os.path.join(self._folder, INDEX))
         return before
+
+
+def _lead_to(earlier: str, dated: str) -> None:
+    """Make this process's dated output folder a link to the job's, so that all of its files stay together."""
+    target = os.path.realpath(earlier)
+    if not os.path.isdir(target):
+        return
+    for _ in range(_LINK_TRIES):  # the other ranks do the same, and may still be making the folder
+        with contextlib.suppress(OSError):
+            os.rmdir(dated)
+        with contextlib.suppress(OSError):
+            os.symlink(os.path.relpath(target, os.path.realpath(os.path.dirname(dated))), dated)
+        if os.path.realpath(dated) == target:
+            say(f"the output folder {dated} is a link to the job's, {target}")
+            return
+    say(f"the script has begun another output folder, {dated}. The job's earlier files are in {target}")
 
 
 def _intact(fields: list[Any] | None) -> Save | None:

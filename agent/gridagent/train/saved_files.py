@@ -1,0 +1,81 @@
+"""The checkpoints that the script has reported, so that a rollback can put the newer ones aside.
+
+Left in place, they would be overwritten, or be taken for the newest: Trainer's rotation would then delete
+the checkpoints that the job writes after the rollback.
+"""
+
+import contextlib
+import json
+import os
+import shutil
+from pathlib import Path
+
+from gridagent.common.notice import print_notice
+from gridagent.launcher.site.gridagent_levels import SAVES_FOLDER
+
+_KEPT_MAX = 200
+
+
+class SavedFiles:
+    """Those of one training run. Under `gridctl launch` they outlast the process. No method raises `OSError`.
+
+    Args:
+        run: The number of the run within the script.
+        rank: Each rank keeps what it has reported itself.
+    """
+
+    def __init__(self, run: int, rank: int) -> None:
+        folder = os.environ.get(SAVES_FOLDER)
+        self._file = Path(folder, f"saved-{run}-{rank}.json") if folder else None
+        self._steps: dict[str, tuple[int, int]] = {}  #: path -> the steps of its first and of its last save
+
+    def note(self, step: int, path: str | os.PathLike[str]) -> None:
+        self._read()
+        whole_path = os.path.abspath(os.fsdecode(path))
+        first, _ = self._steps.pop(whole_path, (step, step))
+        self._steps[whole_path] = (min(first, step), step)
+        self._write()
+
+    def put_aside_after(self, step: int) -> None:
+        """Keep what was saved after this step in a folder beside it."""
+        self._read()
+        kept = []
+        for name, (first, last) in list(self._steps.items()):
+            if last > step:
+                del self._steps[name]
+                with contextlib.suppress(OSError):
+                    kept += _put_aside(Path(name), step, is_new=first > step)
+        self._write()
+        if kept:
+            names = ", ".join(path.name for path in kept)
+            print_notice(f"the job has gone back to step {step}; {kept[0].parent} keeps the later {names}")
+
+    def _read(self) -> None:
+        if self._file:
+            with contextlib.suppress(OSError, ValueError):
+                self._steps = json.loads(self._file.read_bytes())
+
+    def _write(self) -> None:
+        self._steps = dict(list(self._steps.items())[-_KEPT_MAX:])
+        if self._file:
+            with contextlib.suppress(OSError):
+                self._file.write_text(json.dumps(self._steps))
+
+
+def _put_aside(path: Path, step: int, *, is_new: bool) -> list[Path]:
+    """Move a checkpoint that did not exist at that step. Copy a file that the script writes again and again.
+
+    A folder without a number in its name may be the whole output folder, and stays.
+    """
+    is_numbered = any(map(str.isdigit, path.name))
+    if not (path.is_file() or (path.is_dir() and is_new and is_numbered)):
+        return []
+    target = path.parent / f"rolled-back-to-{step}" / path.name
+    while target.exists():  # the job has gone back to the same step before
+        target = target.parent / "again" / path.name
+    target.parent.mkdir(parents=True, exist_ok=True)
+    if is_new and is_numbered:
+        path.rename(target)
+    else:
+        shutil.copy2(path, target)
+    return [target]
