@@ -51,6 +51,7 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     snapshot_remote: str = ""  #: a folder that all nodes mount; "": there is none
     #: An existing folder that all nodes mount. Checkpoints go there instead of to this node's disk.
     checkpoint_shared: str = ""
+    checkpoint_buddy: str = ""  #: a folder on its disk for its copies of other nodes' checkpoints; "": memory
     checkpoint_object: str = ""  #: URL of object storage, e.g. "s3://bucket/checkpoints"; "": there is none
     #: Per chunk, to or from object storage or another node.
     checkpoint_timeout_s: Annotated[float, usable(0.001, 86_400)] = 30.0

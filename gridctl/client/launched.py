@@ -26,7 +26,7 @@ def jobs_here(environ: Mapping[str, str] = os.environ) -> list[JobFolder]:
         else:
             here = Path.cwd()
             inside = [folder for folder in (here, *here.parents) if folder.name == DEFAULT_FOLDER]
-            candidates = [here / DEFAULT_FOLDER, *inside, here]
+            candidates = [here / DEFAULT_FOLDER, *inside, here, *job_folder.stand_in_folders(here)]
         for top in candidates:
             # Another user's folder could point the command at any server.
             if (top / JOBS).is_dir() and os.geteuid() in (0, top.stat().st_uid):

@@ -12,9 +12,11 @@ jobs/NAME/starts/N/           one start of the job: its nodes, how it ended, and
 jobs/NAME/terms/N             a `Term`; the launcher that created the highest one runs the controller
 """
 
+import hashlib
 import os
 import shutil
 import sys
+import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -157,6 +159,20 @@ class JobFolder:
                     path.read_bytes()  # NFS refreshes a file's times only when it is opened
                 times.append(path.stat().st_mtime)
         return max(times, default=0.0)
+
+
+def default_folder() -> Path:
+    """Return the folder for a launch in the working directory, which may be read-only."""
+    own = Path(DEFAULT_FOLDER)
+    return own if os.access(own if own.exists() else ".", os.W_OK) else stand_in_folders(Path.cwd())[0]
+
+
+def stand_in_folders(directory: Path) -> list[Path]:
+    """Return where the jobs of a read-only directory can be kept, the best place first."""
+    name = f"gridctl-{os.geteuid()}-{hashlib.sha256(os.fsencode(directory)).hexdigest()[:12]}"
+    parents = [os.path.expanduser("~"), tempfile.gettempdir()]
+    writable = [parent for parent in parents if os.access(parent, os.W_OK)] or parents
+    return [Path(parent, f".{name}") for parent in writable]
 
 
 def jobs_in(top: Path) -> list[JobFolder]:

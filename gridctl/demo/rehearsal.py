@@ -107,7 +107,7 @@ def _assemble(
         _wait_for(agent, f"the agent of {name}", (agent.home / "url").exists)
     settings.write_fleet(job, {name: agent.url for name, agent in agents.items()}, asks_slurm=False)
     election = Election(job, start=1, node=NODES[0], turn=0)
-    election.observe(stands=True)
+    election.observe(job.newest_term(), stands=True)
     environ = {**os.environ, "GRIDCTL_DEMO": str(scratches[0].disk)}  # for its copies of the script's folder
     controller = parts.Controller(job, scratches[0], election.term, LOOPBACK, environ)
     stack.callback(controller.stop)

@@ -26,10 +26,19 @@ def given_address(name: str) -> str:
     raise UsageError(f"--local-addr {name[:100]!a} is no address of this machine: correct it, or omit it")
 
 
+def is_own(name: str) -> bool:
+    """Return whether a name or an address is this machine's."""
+    with contextlib.suppress(UsageError):
+        return bool(given_address(name))
+    return False
+
+
 def own_address(peers: Sequence[str]) -> str:
     """Return this machine's address towards the first of `peers` that resolves, or else its usual one."""
     for peer in peers:
-        if peer == "localhost" or peer.startswith("127."):  # the user has put all nodes on one machine
+        if peer in ("localhost", "::1") or peer.startswith(
+            "127."
+        ):  # the user has put all nodes on one machine
             return LOOPBACK
     towards_peers = (_source_for(address) for peer in peers for address in _resolved(peer))
     for found in (towards_peers, _own_names(), _interfaces()):
@@ -39,15 +48,29 @@ def own_address(peers: Sequence[str]) -> str:
     return LOOPBACK
 
 
-def reserve_port(address: str, wanted: int) -> socket.socket:
-    """Return a socket that holds the port `wanted`, or a free one, until rank 0's store binds it too."""
-    holder = _socket(address, socket.SOCK_STREAM)
+def reserve_port(wanted: int) -> socket.socket:
+    """Return a socket that holds the port `wanted`, or a free one, until the ranks' store binds it too."""
     try:
-        holder.bind(("", wanted))
+        holder = bound_everywhere(wanted)
     except OSError:
-        holder.bind(("", 0))
+        holder = bound_everywhere(0)
     holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # only now, or two jobs could share a port
     return holder
+
+
+def bound_everywhere(port: int, *, may_share: bool = False) -> socket.socket:
+    """Bind a port of all addresses. It `may_share` one that is only reserved. Raises `OSError`."""
+    has_both = socket.has_dualstack_ipv6()
+    bound = socket.socket(socket.AF_INET6 if has_both else socket.AF_INET)
+    try:
+        if has_both:
+            bound.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+        bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, may_share)
+        bound.bind(("", port))
+    except OSError:
+        bound.close()
+        raise
+    return bound
 
 
 def with_port(address: str, port: int) -> str:

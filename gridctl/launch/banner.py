@@ -7,17 +7,20 @@ from gridagent.wire.exits import EXIT_LEFT
 from gridagent.wire.levels import LIVE, RESTART, LevelStatus, Lowering
 from gridctl.common.job_folder import Ending
 from gridctl.launch.gathering import Launch
+from gridctl.launch.hosting.messages import SECRET
 from gridctl.launch.records import Start
 
 
-def first_lines(launch: Launch, job: str, start: Start, *, restarts_max: int, notifies: bool) -> list[str]:
+def first_lines(
+    launch: Launch, job: str, start: Start, *, restarts_max: int, notifies: bool, has_secret: bool = False
+) -> list[str]:
     """Return what protects any job, and what would give more. `notifies`: it has a receiver.
 
     What a higher level adds is promised only once the ranks have reported it, by `level_lines`.
     """
     place = launch.place
     nodes = start.training_nodes or place.nodes
-    size = f"{plural(nodes * launch.ranks_per_node, 'rank')} on {plural(nodes, 'node')}"
+    size = f"{plural(sum(start.ranks) or nodes * launch.ranks_per_node, 'rank')} on {plural(nodes, 'node')}"
     if nodes < place.nodes:
         size += f" of up to {place.nodes}"
     if spares := len(start.nodes) - nodes:
@@ -38,6 +41,9 @@ def first_lines(launch: Launch, job: str, start: Start, *, restarts_max: int, no
     else:
         heading = "it is protected against:"
         where = f"keys, history and checkpoints are in {launch.top}; `gridctl tui` shows the job"
+    if start.host:
+        changes += _hosting_lines(start.host, has_secret=has_secret)
+        where = f"keys and history are on {start.host}; `gridctl tui` shows the job there"
     return [
         f"job {job} has {size}; {note}",
         *changes,
@@ -46,6 +52,19 @@ def first_lines(launch: Launch, job: str, start: Start, *, restarts_max: int, no
         _expected_level(start, launch.script.framework),
         *(f"for more: {line}" for line in _advice(launch, start, notifies=notifies)),
         where,
+    ]
+
+
+def _hosting_lines(host: str, *, has_secret: bool) -> list[str]:
+    admitted = (
+        f"only nodes that know {SECRET} get in, also later"
+        if has_secret
+        else f"as under torchrun, the first nodes that reached it got in, unchecked. With {SECRET} set on all"
+        " nodes, each must prove that it belongs, and may join late"
+    )
+    return [
+        f"the nodes share no folder, so {host} keeps it, and they keep copies of each other's checkpoints",
+        f"LOSING {host} ENDS THE JOB with status 75; {admitted}",
     ]
 
 

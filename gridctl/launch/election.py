@@ -49,9 +49,12 @@ class Election:
         self.leader: Term | None = None  #: the last record of this start's leader
         self.is_superseded = False  #: the job has been started again without this launcher
 
-    def observe(self, *, stands: bool) -> None:
-        """Follow the leader and, if this launcher `stands`, succeed one that is gone. Call it each second."""
-        number, found = self._job.newest_term()
+    def observe(self, newest: tuple[int, Term | None], *, stands: bool) -> None:
+        """Follow the `newest` term and, if this launcher `stands`, succeed a leader that is gone.
+
+        Call it each second.
+        """
+        number, found = newest
         if self.term != number:
             self.term = 0
         if found and found.start == self._start:

@@ -1,6 +1,7 @@
 """Wait in the job's folder for the other nodes. The first of them then starts the job, and seats all."""
 
 import contextlib
+import ipaddress
 import os
 import time
 from collections.abc import Callable, Sequence
@@ -17,7 +18,8 @@ from gridagent.wire.levels import CHECKPOINT, LEVELS, LIVE, RESTART
 from gridctl.common import shared_files
 from gridctl.common.job_folder import JOBS, Ending, JobFolder
 from gridctl.errors import ConfigError, GridctlError, UsageError
-from gridctl.launch import folder_test, jobs, levels, settings
+from gridctl.launch import address, folder_test, jobs, levels, settings
+from gridctl.launch.hosting.meeting import Meeting
 from gridctl.launch.notices import NOTIFY_IGNORED, LaunchFailed, folder_problem, say
 from gridctl.launch.records import Applicant, Seat, Start, start_file
 from gridctl.launch.request import Place
@@ -57,13 +59,15 @@ class Launch:
         return self.place.nodes * self.ranks_per_node
 
 
-def gather(launch: Launch, own: Applicant, is_cancelled: Callable[[], bool]) -> Seat | None:
+def gather(
+    launch: Launch, own: Applicant, is_cancelled: Callable[[], bool], meeting: Meeting | None = None
+) -> Seat | None:
     """Return this launcher's seat; None if it was cancelled first. Raises `LaunchFailed` or `OSError`."""
     if not launch.place.group:
         return _begin(launch, [own], folder_test.own_lack(launch.top / JOBS, own.token))[0]
     room = WaitingRoom(launch.top, launch.place.group, is_new=launch.place.shares_log)
     try:
-        return _Gathering(launch, own, room, is_cancelled).wait()
+        return _Gathering(launch, own, room, is_cancelled, meeting).wait()
     finally:
         room.withdraw(own.token)
         if launch.place.shares_log:
@@ -96,8 +100,14 @@ def line_up(applicants: Sequence[Applicant], place: Place, *, is_late: bool) -> 
 
 class _Gathering:
     def __init__(
-        self, launch: Launch, own: Applicant, room: WaitingRoom, is_cancelled: Callable[[], bool]
+        self,
+        launch: Launch,
+        own: Applicant,
+        room: WaitingRoom,
+        is_cancelled: Callable[[], bool],
+        meeting: Meeting | None,
     ) -> None:
+        self._meeting = meeting
         self._is_cancelled = is_cancelled
         self._launch = launch
         self._place = launch.place
@@ -150,9 +160,12 @@ class _Gathering:
     def _look(self, *, is_late: bool) -> None:
         """If this is the first of the launchers that wait, start the job once that is due."""
         self._present = self._room.applicants()
-        if not self._present or self._present[0].token != self._own.token:
+        first = next((one for one in self._present if not one.is_guest), None)
+        if first is None or first.token != self._own.token:
             return
         chosen = line_up(self._present, self._place, is_late=is_late or self._has_had_last_call())
+        if len(chosen) == 1 and not self._may_start_alone():
+            chosen = []
         if odd := next((one for one in self._present if not one.has_flags_of(self._own)), None):
             self._refuse(_EXIT_USAGE, _disagreement(self._own, odd))
         elif not chosen:
@@ -165,6 +178,19 @@ class _Gathering:
             if is_due and self._room.claim(chosen):
                 self._start(chosen)
 
+    def _may_start_alone(self) -> bool:
+        """The others may be training in a folder of their own, unless this one has served them before."""
+        if self._meeting is None or self._meeting.is_master or self._place.shares_log:
+            return True
+        return jobs.was_shared(self._launch.top, self._launch.wish.name or self._launch.script.name)
+
+    def _is_host(self, chosen: list[Applicant]) -> bool:
+        """Return whether this node keeps the folder for others, now or later."""
+        if self._meeting and self._meeting.admits_late and len(chosen) == 1:
+            self._meeting.open_if_master()
+            return self._meeting.host is not None
+        return any(one.is_guest for one in chosen)
+
     def _has_had_last_call(self) -> bool:
         """Return whether a job that could start smaller has waited long enough for more nodes."""
         place, now_s = self._place, time.monotonic()
@@ -175,14 +201,14 @@ class _Gathering:
         return len(self._present) >= place.expected or now_s - self._smaller_s > place.last_call_s
 
     def _start(self, chosen: list[Applicant]) -> None:
-        others = [one for one in chosen if one.token != self._own.token]
+        others = [one for one in chosen if one.token != self._own.token and not one.is_guest]
         lack = folder_test.own_lack(self._room.path, self._own.token)
         between = lack or folder_test.lack_between(self._room, others, self._is_cancelled)
         if between is None:
             self._room.release(chosen)
             return
         try:
-            seats = _begin(self._launch, chosen, between)
+            seats = _begin(self._launch, chosen, between, self._own.token if self._is_host(chosen) else "")
         except jobs.StillRunning as running:
             self._running = str(running)
             self._room.release(chosen)
@@ -197,6 +223,10 @@ class _Gathering:
                 self._room.answer(applicant, Seat(position=position, status=status, why=why))
 
     def _why_waiting(self) -> str:
+        problem = self._meeting.problem if self._meeting and not self._running else ""
+        return ", and ".join(filter(None, (self._who_is_missing(), problem)))
+
+    def _who_is_missing(self) -> str:
         if self._running:
             return (
                 f"the job {self._running} runs with the same command and flags, and has no room for this node"
@@ -213,7 +243,7 @@ class _Gathering:
             "Give a second job another --rdzv-id"
             if self._running
             else "Check that every node runs the same line, and that they share that folder without a cache"
-            " (--folder names another). `--rdzv-conf join_timeout=SECONDS` waits longer"
+            " or can reach --master-addr. `--rdzv-conf join_timeout=SECONDS` waits longer"
         )
         return f"gave up after {self._place.join_s:g} s: {self._why_waiting()}. {advice}"
 
@@ -231,10 +261,13 @@ def _finished(finished: jobs.AlreadyFinished) -> Seat:
     return Seat(why=f"the job {finished} has already finished in this allocation, so it is not run again")
 
 
-def _begin(launch: Launch, chosen: Sequence[Applicant], folder_lack: str) -> list[Seat]:
-    """Return the seats of a new start, or else the same refusal for each launcher. Raises `StillRunning`."""
+def _begin(launch: Launch, chosen: Sequence[Applicant], folder_lack: str, host: str = "") -> list[Seat]:
+    """Return the seats of a new start, or else the same refusal for each launcher. Raises `StillRunning`.
+
+    `host` is the token of the launcher that keeps the folder for the others, if one does.
+    """
     try:
-        return _seat_all(launch, chosen, folder_lack)
+        return _seat_all(launch, chosen, folder_lack, host)
     except jobs.AlreadyFinished as finished:
         refusal = _finished(finished)
     except (UsageError, ConfigError) as error:
@@ -246,11 +279,14 @@ def _begin(launch: Launch, chosen: Sequence[Applicant], folder_lack: str) -> lis
     return [replace(refusal, position=position) for position in range(len(chosen))]
 
 
-def _seat_all(launch: Launch, chosen: Sequence[Applicant], folder_lack: str) -> list[Seat]:
+def _seat_all(launch: Launch, chosen: Sequence[Applicant], folder_lack: str, host: str) -> list[Seat]:
     place, first = launch.place, chosen[0]
     in_site_fleet = all(applicant.has_site_agent for applicant in chosen)
     tables = [] if in_site_fleet else settings.check(launch.top)
-    wanted = jobs.describe(launch.script, launch.wish, launch.world_size, in_site_fleet=in_site_fleet)
+    ranks = [applicant.shape[2] for applicant in chosen]
+    ranks = ranks if len(set(ranks)) > 1 else []
+    world_size = sum(ranks) or launch.world_size
+    wanted = jobs.describe(launch.script, launch.wish, world_size, in_site_fleet=in_site_fleet)
     choice = jobs.choose(launch.top, wanted, launch.wish, place)
     names: list[str] = []
     taken: set[str] = set()
@@ -258,10 +294,12 @@ def _seat_all(launch: Launch, chosen: Sequence[Applicant], folder_lack: str) -> 
         names.append(node_name(applicant.host, taken))
         taken.add(names[-1])
     job = choice.job
+    master_addr, first_address = _master_address(launch, chosen)
     start = Start(
         nodes=names,
         indexes=[applicant.index for applicant in chosen],
-        master_addr=launch.master_addr if launch.master_addr and first.index == 0 else first.address,
+        master_addr=master_addr,
+        first_address=first_address,
         master_port=first.port,
         group=place.group,
         allocation=place.allocation,
@@ -269,6 +307,9 @@ def _seat_all(launch: Launch, chosen: Sequence[Applicant], folder_lack: str) -> 
         in_site_fleet=in_site_fleet,
         may_have_checkpoint=not choice.is_new and (in_site_fleet or jobs.has_checkpoint(job)),
         training_nodes=place.nodes_at_start(len(chosen)),
+        ranks=ranks,
+        has_store=launch.script.can_share_store and world_size > 1 and not in_site_fleet,
+        host=next((name for name, one in zip(names, chosen, strict=True) if one.token == host), ""),
         notes=[choice.note, *_last_end(choice), *_changes(launch, chosen, in_site_fleet=in_site_fleet)],
     )
     try:
@@ -284,6 +325,17 @@ def _seat_all(launch: Launch, chosen: Sequence[Applicant], folder_lack: str) -> 
             shared_files.overwrite(job.ending_file(choice.start), Ending(status=_EXIT_FAILED))
         raise
     return [Seat(job=job.name, start=choice.start, node=name, position=at) for at, name in enumerate(names)]
+
+
+def _master_address(launch: Launch, chosen: Sequence[Applicant]) -> tuple[str, str]:
+    """Return MASTER_ADDR and `Start.first_address`. The master may know itself as localhost."""
+    first = chosen[0]
+    given = launch.master_addr if first.index == 0 else ""
+    name, reached = next((one.master for one in chosen if one.master), (given, ""))
+    if not reached or first.master:
+        return given or first.address, ""
+    is_wrong = first.address == address.LOOPBACK and not ipaddress.ip_address(reached).is_loopback
+    return given if given == name else reached, reached if is_wrong else ""
 
 
 def _with_level(start: Start, launch: Launch, job: JobFolder, table: Protect, *, is_continued: bool) -> Start:
@@ -303,6 +355,8 @@ def _with_level(start: Start, launch: Launch, job: JobFolder, table: Protect, *,
         has_saves=has_saves(str(job.saves)),
     )
     level, why = levels.allowed_level(facts)
+    if start.ranks and level == LIVE:
+        level, why = CHECKPOINT, "its nodes have unequal numbers of ranks"
     notes = list(start.notes)
     is_loadable = levels.loads_our_checkpoints(level, facts.framework)
     is_lowered = facts.lowering is not None and facts.lowering.level == level

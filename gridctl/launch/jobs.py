@@ -138,6 +138,12 @@ def check_not_finished(top: Path, wanted: JobRecord, place: Place) -> None:
             raise AlreadyFinished(known.job.name)
 
 
+def was_shared(top: Path, base: str) -> bool:
+    """Return whether several nodes have met in this folder for a job of this name."""
+    starts = (known.start for known in _known(top, base) if known.start)
+    return any(len(start.nodes) > 1 and not start.host for start in starts)
+
+
 def choose(top: Path, wanted: JobRecord, wish: Wish, place: Place) -> Choice:
     """Claim the next start of a job. Raises `UsageError`, `StillRunning` or `AlreadyFinished`."""
     check_not_finished(top, wanted, place)

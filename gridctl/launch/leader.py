@@ -154,7 +154,7 @@ class Leader:
     def _seat_late_nodes(self, live: list[Member]) -> None:
         """Take a launcher that comes late, or in place of a lost one, as a spare."""
         place = self._launch.place
-        if len(live) >= place.total or not place.group:
+        if len(live) >= place.total or not place.group or self._start.ranks:
             return
         shape = (place.nodes, place.spares, self._launch.ranks_per_node)
         sizes = place.sizes.text if place.sizes else ""
@@ -162,6 +162,7 @@ class Leader:
         for applicant in self._room.applicants():
             has_flags = (applicant.shape, applicant.sizes) == (shape, sizes)
             fits = has_flags and (applicant.has_site_agent or not self._start.in_site_fleet)
+            fits = fits and (bool(self._start.host) or not applicant.is_guest)
             if fits and applicant.index not in indexes and self._room.claim([applicant]):
                 name = node_name(applicant.host, self._members)
                 position = max(place.nodes, len(self._members))
@@ -209,12 +210,20 @@ class Leader:
         stop = verdicts.why_stop(
             live,
             [member for member in self._beats.gone if member.name not in self._replaced],
-            world_size=self._launch.world_size,
+            world_size=sum(self._start.ranks) or self._launch.world_size,
             unprotected=unprotected,
             without_ranks_s=self._without_ranks.observe(time.monotonic() if has_ranks else None),
             may_lack_node=self._beats.is_any_unheard_since_failure,
         )
+        if any(member.signal and member.name == self._start.host for member in live):
+            stop = stop or self._why_host_stops(live)
         return stop or self._why_never_protected(live) or self._why_batch_node_stops(live)
+
+    def _why_host_stops(self, live: list[Member]) -> Stop | None:
+        """The job cannot outlive its host, so the others save and end with it."""
+        if all(member.signal or member.is_done for member in live):
+            return None
+        return Stop(EXIT_REQUEUE, f"{self._start.host}, which keeps its folder, was told to end")
 
     def _why_never_protected(self, live: list[Member]) -> Stop | None:
         if not (self._controller and self._controller.url):

@@ -1,12 +1,13 @@
 """Run one launcher: find its place, meet the other nodes, run its ranks, and report how the job has ended."""
 
 import argparse
+import contextlib
 import os
 import secrets
 import shutil
 import signal
 import socket
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -19,17 +20,19 @@ from gridagent.local.gpu_check import why_unmonitored
 from gridagent.local.names import job_name_error
 from gridagent.wire.exits import EXIT_REQUEUE
 from gridagent.wire.levels import CHECKPOINT, LEVELS, LIVE, SESSION
-from gridctl.common import shared_files
-from gridctl.common.job_folder import JOBS, JobFolder
+from gridagent.wire.runner import USES_ALL_RESTARTS
 from gridctl.errors import UsageError
-from gridctl.launch import address, banner, jobs, levels, request, settings, site
+from gridctl.launch import address, banner, jobs, levels, own_ranks, request, settings, site
 from gridctl.launch import script as scripts
-from gridctl.launch.gathering import Launch, gather
-from gridctl.launch.node import Node
+from gridctl.launch.arrival import Arrival
+from gridctl.launch.gathering import Launch
+from gridctl.launch.hosting.messages import SECRET, SECRET_CHARS_MIN
+from gridctl.launch.node import Node, RankLine, Seated
 from gridctl.launch.notices import LaunchFailed, folder_problem, say
 from gridctl.launch.processes import Signals, adopt_orphans
-from gridctl.launch.records import Applicant, Seat, Start, start_file
+from gridctl.launch.records import Applicant, Seat
 from gridctl.launch.runners import rank_variables
+from gridctl.launch.torchrun_line import Extras, endpoint_of
 from gridctl.model.recovery.protection import AUTO
 
 #: In a site's fleet, a name gets a suffix and the user's number.
@@ -52,7 +55,8 @@ class Options:
     framework: bool | None = None  #: None: by the script's imports
     protect: str = ""  #: a level, or "auto"; "": as the policy says
     restarts: Mapping[str, str] = field(default_factory=dict)  #: options of `gridagent exec` -> their values
-    ignored: tuple[str, ...] = ()  #: torchrun's flags that were given and have no effect
+    extras: Extras = field(default_factory=Extras)
+    uses_all_restarts: bool = False  #: the user has given --max-restarts
 
 
 def check(options: Options) -> None:
@@ -82,15 +86,22 @@ def run(options: Options) -> int:
     has_site_agent = site.has_agent()
     if launch.place.scheduler == "kubernetes" and site.has_pod_mount():
         site.become_pod_launcher(launch, _runner_options(options, launch))
-    signals = Signals()
+    own_ranks.check(options.extras, launch.ranks_per_node, os.environ)
+    mode = options.extras.numa_binding
+    cpus = scripts.numa_cpus(mode, launch.ranks_per_node, launch.script.python_with_torch) if mode else []
+    master = request.find_master(options.rendezvous, launch.place, launch.wish.name or launch.script.name)
+    secret = _take_secret()
+    if master and secret and master.port == launch.master_port:  # late nodes must find the master there
+        launch = replace(launch, master_port=0)
+    signals = Signals(options.extras.ending_signals)
     adopt_orphans()
-    own_address = _address(options, launch)
-    with address.reserve_port(own_address, launch.master_port) as port:
+    with contextlib.ExitStack() as held:
+        port = held.enter_context(address.reserve_port(launch.master_port))
         own = Applicant(
             token=secrets.token_hex(8),
             index=launch.place.index,
             host=os.environ.get("SLURMD_NODENAME") or socket.gethostname().partition(".")[0],
-            address=own_address,
+            address=_address(options, launch),
             port=port.getsockname()[1],
             shape=(launch.place.nodes, launch.place.spares, launch.ranks_per_node),
             sizes=launch.place.sizes.text if launch.place.sizes else "",
@@ -98,27 +109,39 @@ def run(options: Options) -> int:
         )
         try:
             jobs.prepare_folder(launch.top)
-            seat = gather(launch, own, lambda: bool(signals.ending))
-            if seat is None:
+            arrival = Arrival(launch, own, master, secret, lambda: bool(signals.ending))
+            held.callback(arrival.close)
+            seated = arrival.wait(keeps_address=bool(options.local_addr))
+            if seated is None:
                 return 128 + signals.ending
-            if not seat.job:
-                if not (launch.place.shares_log and seat.position):
-                    say(seat.why)
-                return seat.status
-            job = JobFolder(launch.top / JOBS / seat.job)
-            node = _prepare(options, launch, job, seat, own_address, signals)
+            if isinstance(seated, Seat):
+                if not (launch.place.shares_log and seated.position):
+                    say(seated.why)
+                return seated.status
+            node = _prepare(options, arrival.launch, seated, signals, cpus, has_secret=bool(secret))
         except OSError as error:
             raise LaunchFailed(folder_problem(launch.top, error)) from error
+        job, seat = seated.job, seated.seat
         if seat.position:
             port.close()
         ending = node.run()
-    if ending.status == 0 and ending.speaker == seat.node:  # nothing will ever resume from them
+    if ending.status == 0 and (
+        ending.speaker == seat.node or seated.start.host
+    ):  # nothing will ever resume from them
         shutil.rmtree(job.saves, ignore_errors=True)
     if not launch.place.shares_log or ending.speaker == seat.node:
-        say(*banner.last_lines(job.name, ending))
+        say(*banner.last_lines(seat.job, ending))
     if launch.place.scheduler == "slurm" and ending.status == EXIT_REQUEUE and not seat.position:
         signals.wait_for_next(requeue.outlast_s(was_terminated=signals.ending == signal.SIGTERM))
     return ending.status
+
+
+def _take_secret() -> str:
+    """Return the job's secret, which no rank needs. Raises `UsageError`."""
+    secret = os.environ.pop(SECRET, "").strip()
+    if 0 < len(secret) < SECRET_CHARS_MIN:
+        raise UsageError(f"{SECRET} needs at least {SECRET_CHARS_MIN} characters: try `openssl rand -hex 16`")
+    return secret
 
 
 def _resolve(options: Options) -> Launch:
@@ -135,11 +158,6 @@ def _resolve(options: Options) -> Launch:
         index = os.environ["JOB_COMPLETION_INDEX"]
         script = replace(script, variables={**script.variables, "JOB_COMPLETION_INDEX": index})
         place = replace(place, group=f"{place.group}-{int(index) if index.isdecimal() else 0}")
-    if options.ignored:
-        note = (
-            f"{', '.join(options.ignored)}: ignored here. All output is printed, and `gridctl logs` keeps it"
-        )
-        place = replace(place, notes=(*place.notes, note))
     if why := why_sigterm_is_lost():
         place = replace(place, notes=(*place.notes, why))
     if why := why_unmonitored():
@@ -153,8 +171,8 @@ def _resolve(options: Options) -> Launch:
         script=script,
         wish=options.wish,
         ranks_per_node=scripts.count_ranks(options.nproc_per_node, script.python_with_torch),
-        master_addr=flags.master_addr,
-        master_port=flags.master_port,
+        master_addr=flags.store[0],
+        master_port=flags.store[1],
         notify=options.notify,
         node_check=options.node_check,
         protect=options.protect or (LIVE if options.framework else ""),
@@ -167,8 +185,7 @@ def _address(options: Options, launch: Launch) -> str:
     if launch.place.total == 1 and not launch.place.scheduler:
         return address.LOOPBACK
     flags = options.rendezvous
-    endpoint = flags.rdzv_endpoint
-    peers = [flags.master_addr, endpoint.rpartition(":")[0] or endpoint] if launch.place.total > 1 else []
+    peers = [flags.store[0], endpoint_of(flags.rdzv_endpoint)[0]] if launch.place.total > 1 else []
     return address.own_address([peer for peer in peers if peer])
 
 
@@ -182,31 +199,44 @@ def _runner_options(options: Options, launch: Launch) -> list[str]:
 
 
 def _prepare(
-    options: Options, launch: Launch, job: JobFolder, seat: Seat, own_address: str, signals: Signals
+    options: Options,
+    launch: Launch,
+    seated: Seated,
+    signals: Signals,
+    cpus: Sequence[Sequence[int]] = (),
+    *,
+    has_secret: bool = False,
 ) -> Node:
     """Print the first lines, and return the node. Raises `OSError` or `LaunchFailed`."""
-    start = shared_files.read(start_file(job, seat.start), Start)
-    if start is None:
-        raise LaunchFailed(
-            f"{start_file(job, seat.start)} cannot be read: do all nodes mount the same folder?"
-        )
+    seat, start = seated.seat, seated.start
+    restarts_max = int(options.restarts["--max-restarts"])
     if seat.position >= len(start.nodes):
-        say(f"{seat.node} joins the running job {job.name} as a spare")
+        say(f"{seat.node} joins the running job {seat.job} as a spare")
     elif not (launch.place.shares_log and seat.position):
         notifies = bool(launch.notify) or (launch.top / "notify.toml").exists()
-        restarts_max = int(options.restarts["--max-restarts"])
-        say(*banner.first_lines(launch, job.name, start, restarts_max=restarts_max, notifies=notifies))
-    program = [launch.script.python, "-P", "-m", "gridagent", "exec", f"--job={job.name}"]
+        say(
+            *banner.first_lines(
+                launch, seat.job, start, restarts_max=restarts_max, notifies=notifies, has_secret=has_secret
+            )
+        )
+    program = [launch.script.python, "-P", "-m", "gridagent", "exec", f"--job={seat.job}"]
     program += _runner_options(options, launch)
     if not start.may_have_checkpoint:
         program.append("--fresh")
+    run_id = options.rendezvous.rdzv_id or seat.job
     environ = rank_variables(
         os.environ,
         start,
         nodes=start.training_nodes or launch.place.nodes,
         ranks_per_node=launch.ranks_per_node,
-        run_id=options.rendezvous.rdzv_id or job.name,
+        run_id=run_id,
         role=options.role,
+        restarts_max=restarts_max,
     )
-    environ |= levels.rank_variables(job, seat.start, start, launch.script.framework)
-    return Node(launch, job, seat, start, own_address, program, environ, signals)
+    environ |= levels.rank_variables(seated.job, seat.start, start, launch.script.framework)
+    environ |= {USES_ALL_RESTARTS: "1"} if options.uses_all_restarts else {}
+    log_folder = own_ranks.make_log_folder(options.extras, run_id)
+    if log_folder and not options.extras.log_dir:
+        say(f"the ranks' output is written to {log_folder}")
+    own = own_ranks.OwnRanks(options.extras, log_folder, cpus)
+    return Node(launch, seated, RankLine(program=program, environ=environ, own=own), signals)

@@ -10,17 +10,21 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
+from gridagent.wire.exits import EXIT_REQUEUE
 from gridagent.wire.rulings import Ground
-from gridctl.common import shared_files
 from gridctl.common.job_folder import BEAT_S, Ending, JobFolder, Term
 from gridctl.launch import verdicts
-from gridctl.launch.election import Election, turn_of
+from gridctl.launch.contact import Contact
+from gridctl.launch.election import Election, Silence, turn_of
+from gridctl.launch.heartbeats import LOST_S
 from gridctl.launch.leader import Leader
 from gridctl.launch.notices import any_problem, say
-from gridctl.launch.records import Member, Seat, Start, Stop, members_folder
+from gridctl.launch.records import Member, Seat, Start, Stop
 
 _EAGER_PAUSE_S = 0.1
 _LEAVE_S = 20.0
+#: A node without ranks cannot see whether the job trains on.
+_HOST_LOST_FOR_SPARE_S = 45.0
 #: A leader that has given way because it was cut off does not do so again for this long.
 _GIVE_WAY_AGAIN_S = 600.0
 
@@ -39,6 +43,7 @@ class Membership:
     def __init__(
         self,
         job: JobFolder,
+        contact: Contact,
         seat: Seat,
         start: Start,
         own: Member,
@@ -55,7 +60,12 @@ class Membership:
         self._own = own
         self._lead = lead
         self._on_news = on_news
-        self._election = Election(job, seat.start, seat.node, turn_of(seat.position, len(start.nodes)))
+        self._contact = contact
+        self._host = start.host
+        turn = 0 if start.host else turn_of(seat.position, len(start.nodes))
+        self._election = Election(job, seat.start, seat.node, turn)
+        self._unreached = Silence()
+        self.has_lost_host = False
         self._leader: Leader | None = None
         self._beat = 0
         self._gave_way_s = float("-inf")
@@ -94,10 +104,23 @@ class Membership:
             except Exception as error:  # the training must go on whatever happens here
                 log.debug("the heartbeat's traceback", exc_info=True)
                 self._note_problem(any_problem(self._job.top, error))
+            self._check_host()
             if not is_last:
                 self._wake.wait(_EAGER_PAUSE_S if self._own.is_done and self.is_job_ending else BEAT_S)
         if self._leader:
             self._leader.close()
+
+    def _check_host(self) -> None:
+        """Nobody can take a host's place, so a job that is blocked without it must start again."""
+        silent_s = self._unreached.observe(self.heard_s)
+        patience_s = LOST_S if self._own.busy else _HOST_LOST_FOR_SPARE_S
+        if self._host in ("", self._seat.node) or silent_s < patience_s or self.has_lost_host:
+            return
+        why = f"it has lost {self._host}, which kept its folder"
+        if stop := verdicts.stop_for(EXIT_REQUEUE, Ground.UNHEARD, why, is_blocked=self._own.is_blocked):
+            self.stop = self.stop or stop
+            self.has_lost_host = True
+            self._on_news()
 
     def _note_problem(self, problem: str) -> None:
         if problem and not self._problem:
@@ -107,16 +130,16 @@ class Membership:
         self._problem = problem
 
     def _tick(self, *, is_last: bool) -> None:
-        job, seat, election = self._job, self._seat, self._election
+        contact, seat, election = self._contact, self._seat, self._election
         if self.ending:
             return
         self._beat += 1
-        shared_files.overwrite(
-            members_folder(job, seat.start) / seat.node, replace(self._own, beat=self._beat)
-        )
+        contact.write_heartbeat(replace(self._own, beat=self._beat))
         before = election.leader
-        ending = job.ending(seat.start) if self._own.is_done and not self._leader else None
-        election.observe(stands=not (is_last or ending))
+        ending = contact.ending() if self._own.is_done and not self._leader else None
+        election.observe(
+            contact.newest_term(), stands=self._host in ("", seat.node) and not (is_last or ending)
+        )
         self._follow_election(is_last=is_last)
         if record := election.leader:
             self.is_job_ending = record.is_ending
@@ -126,7 +149,7 @@ class Membership:
                 self.heard_s = time.monotonic()
             if ending is None and record.status is not None and self._accepts(record.status):
                 # The disk may have had no room for more than the status.
-                ending = job.ending(seat.start) or Ending(status=record.status)
+                ending = contact.ending() or Ending(status=record.status)
         self.ending = (self._leader.ending if self._leader else None) or ending
         if self.stop or self.ending or self.is_superseded:
             self._on_news()
@@ -151,7 +174,7 @@ class Membership:
                 if election.leader.status is not None:  # it has ended a job that goes on here
                     self._job.ending_file(self._seat.start).unlink(missing_ok=True)
             lost = election.leader.lost if election.leader else []
-            may_give_way = time.monotonic() - self._gave_way_s > _GIVE_WAY_AGAIN_S
+            may_give_way = not self._host and time.monotonic() - self._gave_way_s > _GIVE_WAY_AGAIN_S
             self._leader = self._lead(election.term, lost, may_give_way)
         if leader := self._leader:
             record = leader.record

@@ -7,6 +7,7 @@ import select
 import signal
 import time
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 
 from gridagent.launcher.relay import NOTICES, Witness
 from gridagent.launcher.runner.tree import descendants
@@ -14,16 +15,19 @@ from gridagent.wire.exits import EXIT_LEFT, EXIT_REQUEUE
 from gridagent.wire.levels import RESTART
 from gridctl.common.job_folder import Ending, JobFolder
 from gridctl.launch import banner, levels, parts, verdicts
+from gridctl.launch.contact import Contact
 from gridctl.launch.gathering import Launch
 from gridctl.launch.leader import Leader
 from gridctl.launch.membership import Membership
 from gridctl.launch.notices import say
 from gridctl.launch.output_copy import OutputCopy
 from gridctl.launch.own_controller import OwnController
-from gridctl.launch.processes import Signals, end_descendants
+from gridctl.launch.own_ranks import OwnRanks, pass_error_on
+from gridctl.launch.processes import Signals, end_descendants, left_by_ranks
 from gridctl.launch.records import Member, Seat, Start
 from gridctl.launch.runners import Runners
 from gridctl.launch.scratch import Scratch
+from gridctl.launch.store import hosted_store
 
 #: After Ctrl-C, ranks get as long as under torchrun. After SIGTERM they may be writing a checkpoint.
 _INTERRUPTED_S, _TERMINATED_S = 30.0, 660.0
@@ -34,30 +38,38 @@ _TICK_S, _EAGER_TICK_S = 1.0, 0.05
 log = logging.getLogger("gridctl.launch")
 
 
+@dataclass(frozen=True, kw_only=True)
+class Seated:
+    """A launcher's place in a start of a job."""
+
+    job: JobFolder  #: of a guest: only its own part
+    seat: Seat
+    start: Start
+    address: str
+    contact: Contact
+    trust: Mapping[str, bytes] | None = None  #: of a guest: see `parts.Agent`
+
+
+@dataclass(frozen=True, kw_only=True)
+class RankLine:
+    """How a node's runners are started."""
+
+    program: Sequence[str]  #: up to and including the options of `gridagent exec`
+    environ: Mapping[str, str]  #: the variables that all ranks have in common
+    own: OwnRanks
+
+
 class Node:
-    """Raises `OSError` or `LaunchFailed` before any rank has started, and never afterwards.
+    """Raises `OSError` or `LaunchFailed` before any rank has started, and never afterwards."""
 
-    Args:
-        program: the runners' command, up to and including the options of `gridagent exec`.
-        environ: the variables that all ranks have in common.
-    """
-
-    def __init__(
-        self,
-        launch: Launch,
-        job: JobFolder,
-        seat: Seat,
-        start: Start,
-        address: str,
-        program: Sequence[str],
-        environ: Mapping[str, str],
-        signals: Signals,
-    ) -> None:
+    def __init__(self, launch: Launch, seated: Seated, line: RankLine, signals: Signals) -> None:
+        job, seat, start = seated.job, seated.seat, seated.start
+        self._contact = seated.contact
         self._launch = launch
         self._job = job
         self._seat = seat
         self._start = start
-        self._address = address
+        self._address = seated.address
         self._signals = signals
         self._inherited = descendants()  #: the user's own processes, which are not ours to end
         self._scratch: Scratch | None = None
@@ -65,9 +77,25 @@ class Node:
         if not start.in_site_fleet:
             self._scratch = Scratch()
             keys = {"check": ["/bin/sh", "-c", launch.node_check]} if launch.node_check else {}
-            self._agent = parts.Agent(job, self._scratch, seat.node, address, keys)
-            program = [*program, f"--home={self._agent.home}"]
-        self._runners = Runners(program, launch.script.command, environ, seat.position)
+            self._agent = parts.Agent(
+                job,
+                self._scratch,
+                seat.node,
+                seated.address,
+                keys,
+                is_shared=not start.host,
+                trust=seated.trust,
+            )
+        program = [*line.program, *([f"--home={self._agent.home}"] if self._agent else [])]
+        self._own = line.own
+        if self._scratch and not (
+            line.own.log_folder or line.own.extras.log_dir
+        ):  # for the files of `@record`
+            self._own = replace(line.own, log_folder=str(self._scratch.disk / "logs"))
+        first_rank = start.first_rank(seat.position, launch.ranks_per_node)
+        self._runners = Runners(
+            program, launch.script.command, line.environ, seat.position, first_rank, self._own
+        )
         self._kill_s: float | None = None  #: when runners that were told to end are killed
         self._done_s: float | None = None  #: since when all runners have exited
         self._url = ""
@@ -85,16 +113,32 @@ class Node:
                 target = self._job.output / self._seat.node
                 stack.callback(OutputCopy(agent.home / "output", agent.log, target, self._seat.start).close)
             janitors = [self._scratch.janitor_pid] if self._scratch else []
-            stack.callback(end_descendants, [*self._inherited, *janitors])
+            kept = [*self._inherited, *janitors]
+            stack.callback(end_descendants, kept)
             stack.callback(self._witness.close)
             if agent:
                 stack.callback(agent.stop)
+            if self._start.has_store and not self._seat.position:
+                stack.enter_context(
+                    hosted_store(self._launch.script.python_with_torch, self._start.master_port)
+                )
             self._runners.start()
             membership = Membership(
-                self._job, self._seat, self._start, self._report(None), self._lead, self._signals.wake
+                self._job,
+                self._contact,
+                self._seat,
+                self._start,
+                self._report(None),
+                self._lead,
+                self._signals.wake,
             )
             stack.callback(membership.close)
-            return self._loop(membership)
+            ending = self._loop(membership)
+            if ending.status == 0:
+                kept += left_by_ranks()
+            else:
+                pass_error_on(self._own.log_folder, os.environ)
+            return ending
 
     def _lead(self, term: int, lost: list[str], may_give_way: bool) -> Leader:
         controller = None
@@ -148,11 +192,12 @@ class Node:
 
     def _pass_signals_on(self, membership: Membership) -> None:
         for number in self._signals.take():
-            if number in NOTICES and self._witness.has_seen_notice():
+            is_notice = number in NOTICES and number not in self._own.extras.ending_signals
+            if is_notice and self._witness.has_seen_notice():
                 continue
             is_repeat = number == signal.SIGINT and self._kill_s is not None
             self._runners.send_signal(signal.SIGKILL if is_repeat else number)
-            if number not in NOTICES:
+            if not is_notice:
                 self._end_within(_TERMINATED_S if number == signal.SIGTERM else _INTERRUPTED_S)
         if (stop := membership.stop) and self._kill_s is None:
             self._runners.send_signal(signal.SIGTERM)
@@ -161,6 +206,8 @@ class Node:
             self._runners.send_signal(signal.SIGKILL)
 
     def _end_within(self, grace_s: float) -> None:
+        given_s = self._own.extras.shutdown_s
+        grace_s = grace_s if given_s is None else given_s
         self._kill_s = min(self._kill_s or float("inf"), time.monotonic() + grace_s)
 
     def _report(self, membership: Membership | None) -> Member:
@@ -191,6 +238,11 @@ class Node:
             return None
         if membership.is_superseded:
             return Ending(status=EXIT_LEFT, why=f"the job has started again without {name}", speaker=name)
+        if membership.has_lost_host and membership.stop:
+            has_finished = bool(own.exits) and all(one.has_finished for one in own.exits)
+            return Ending(
+                status=0 if has_finished else membership.stop.status, why=membership.stop.why, speaker=name
+            )
         now_s = time.monotonic()
         self._done_s = self._done_s or now_s
         if own.signal and membership.is_told_alone:

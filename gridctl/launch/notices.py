@@ -19,6 +19,10 @@ class LaunchFailed(GridctlError):
     """The job could not be started. No rank has run."""
 
 
+class HostUnreachable(OSError):
+    """The node that keeps the job's folder does not answer."""
+
+
 def say(*lines: str) -> None:
     """Print to stderr, in one write so that no rank's output comes between the lines. Never raises."""
     text = "".join(f"gridctl: {visible(line)}".rstrip() + "\n" for line in lines)
@@ -39,11 +43,13 @@ def folder_problem(folder: Path, error: OSError) -> str:
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
         return f"there is no space left in {folder}: free some, or name another place with --folder"
     return (
-        f"cannot use the folder {folder} ({error.strerror or error}): name one with --folder that all nodes"
-        " share and that you can write to"
+        f"cannot use the folder {folder} ({error.strerror or error}): name one with --folder"
+        " that you can write to"
     )
 
 
 def any_problem(top: Path, error: Exception) -> str:
     """Describe an error of a thread that must go on, whether it is the folder's or our own."""
+    if isinstance(error, HostUnreachable):
+        return str(error)
     return folder_problem(top, error) if isinstance(error, OSError) else repr(error)

@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
+from gridagent.host.fsync import write_file
 from gridctl.client.daemon import Daemon
 from gridctl.common.job_folder import JobFolder
 from gridctl.errors import GridctlError
@@ -71,6 +72,8 @@ class Agent(SupervisedDaemon):
 
     Args:
         keys: further keys of agent.toml.
+        is_shared: all nodes mount `job`. Otherwise each has its own, with copies for the others.
+        trust: the files of its trust folder, if `job` has no authority that could make them.
     """
 
     def __init__(
@@ -81,6 +84,9 @@ class Agent(SupervisedDaemon):
         address: str,
         keys: Mapping[str, object] | None = None,
         environ: Mapping[str, str] = os.environ,
+        *,
+        is_shared: bool = True,
+        trust: Mapping[str, bytes] | None = None,
     ) -> None:
         super().__init__(self._start_daemon)
         self._job = job
@@ -95,8 +101,14 @@ class Agent(SupervisedDaemon):
             "node": node,
             "listen": with_port(address, 0),
             "snapshot_memory": str(scratch.memory),
-            "checkpoint_shared": str(job.checkpoints),
         }
+        if is_shared:
+            own["checkpoint_shared"] = str(job.checkpoints)
+        else:
+            own |= {"snapshot_disk": str(job.path), "checkpoint_buddy": str(job.path / "copies")}
+        for name, content in (trust or {}).items():
+            (self.home / "trust").mkdir(mode=0o700, exist_ok=True)
+            write_file(self.home / "trust" / Path(name).name, content, 0o600)
         (self.home / "agent.toml").write_text(toml({**own, **(keys or {})}), encoding="utf-8")
 
     @property

@@ -8,7 +8,9 @@ import signal
 import time
 from collections.abc import Collection, Iterator
 
+from gridagent.exits import process
 from gridagent.launcher.runner.tree import Tree, descendants
+from gridagent.local.environment import TASK
 
 _PR_SET_CHILD_SUBREAPER = 36
 _ENDING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
@@ -18,13 +20,18 @@ _KILL_S = 10.0
 
 
 class Signals:
-    """Catches the signals that are meant for the ranks. Create it in the main thread."""
+    """Catches the signals that are meant for the ranks. Create it in the main thread.
 
-    def __init__(self) -> None:
+    Args:
+        more: further signals that end the job.
+    """
+
+    def __init__(self, more: Collection[int] = ()) -> None:
+        self._ending = (*_ENDING, *more)
         self.ending = 0  #: the first that has told the launcher to end
         self._arrived: list[int] = []
         self.pipe, self._writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)  #: readable when there is news
-        for number in (*_ENDING, signal.SIGUSR1, signal.SIGUSR2):
+        for number in (*self._ending, signal.SIGUSR1, signal.SIGUSR2):
             if signal.getsignal(number) != signal.SIG_IGN or number != signal.SIGHUP:  # as under nohup
                 signal.signal(number, self._on_signal)
         signal.set_wakeup_fd(self._writer, warn_on_full_buffer=False)  # it may arrive in another thread
@@ -48,7 +55,7 @@ class Signals:
             select.select([self.pipe], [], [], left_s)
 
     def _on_signal(self, number: int, _frame: object) -> None:
-        if number in _ENDING:
+        if number in self._ending:
             self.ending = self.ending or number
         self._arrived.append(number)
 
@@ -56,6 +63,16 @@ class Signals:
 def adopt_orphans() -> None:
     """Become the parent of every descendant that loses its own, so that `end_descendants` finds it."""
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1)
+
+
+def left_by_ranks() -> list[int]:
+    """Return the descendants that a rank has started, such as an upload in the background."""
+    found = []
+    for pid in descendants():
+        with contextlib.suppress(OSError):
+            if TASK in process.variables(pid):
+                found.append(pid)
+    return found
 
 
 def end_descendants(keep: Collection[int]) -> None:

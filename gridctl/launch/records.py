@@ -44,9 +44,15 @@ class Applicant(msgspec.Struct, frozen=True, kw_only=True):
     has_site_agent: bool = False
     beat: int = 0
     probed: Probed | None = None
+    is_guest: bool = False  #: it does not see the folder, and the host writes this for it
+    #: The name that it was given for the master, and the address at which that has answered; else None.
+    master: tuple[str, str] | None = None
 
     def has_flags_of(self, other: "Applicant") -> bool:
-        return (self.shape, self.sizes) == (other.shape, other.sizes)
+        """Return whether both fit one job. Only nodes that may take each other's ranks need equally many."""
+        is_fixed = not (self.shape[1] or self.sizes)
+        is_alike = self.shape[:2] == other.shape[:2] if is_fixed else self.shape == other.shape
+        return is_alike and self.sizes == other.sizes
 
 
 class Seat(msgspec.Struct, frozen=True, kw_only=True):
@@ -80,6 +86,15 @@ class Start(msgspec.Struct, frozen=True, kw_only=True):
     save_every: str = ""  #: as `gridagent_levels.SAVE_EVERY`
     space_bytes: int = 0  #: as `gridagent_levels.SAVE_SPACE`
     folder_lack: str = ""  #: why the job has neither keys nor a controller; see `folder_test.py`
+    ranks: list[int] = []  #: on each node, if the nodes differ in that
+    first_address: str = (
+        ""  #: at which the others have reached the first node, if that took itself for loopback
+    )
+    has_store: bool = False  #: the first node's launcher hosts the ranks' first store
+    host: str = ""  #: the node that keeps the folder, if the others cannot see it; only that node leads
+
+    def first_rank(self, position: int, ranks_per_node: int) -> int:
+        return sum(self.ranks[:position]) if self.ranks else position * ranks_per_node
 
 
 class Stop(msgspec.Struct, frozen=True):

@@ -11,6 +11,7 @@ from gridagent.common import duration
 from gridagent.common.plural import plural
 from gridagent.wire.sizes import Sizes, parse_sizes
 from gridctl.errors import UsageError
+from gridctl.launch.torchrun_line import endpoint_of
 
 #: The step of the shell that `salloc` opens.
 _INTERACTIVE_STEP = "4294967290"
@@ -18,6 +19,8 @@ _INTERACTIVE_STEP = "4294967290"
 _SLURM_JOIN_S, _JOIN_S = 60.0, 600.0
 #: A job that could start smaller waits this long for more nodes, as under torchrun.
 _LAST_CALL_S = 30.0
+#: torchrun's default ports.
+_STATIC_PORT, _RENDEZVOUS_PORT = 29500, 29400
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -35,6 +38,28 @@ class Rendezvous:
     rdzv_endpoint: str = ""
     rdzv_id: str = ""
     rdzv_conf: str = ""
+
+    @property
+    def is_static(self) -> bool:
+        """Whether each node is given its rank. Otherwise the nodes only know where they meet."""
+        return self.rdzv_backend in ("", "static")
+
+    @property
+    def store(self) -> tuple[str, int]:
+        """MASTER_ADDR and MASTER_PORT, as far as the flags give them. Raises `UsageError`."""
+        if self.is_static and self.rdzv_endpoint and not self.standalone:
+            return endpoint_of(self.rdzv_endpoint)
+        return self.master_addr.strip("[]"), self.master_port
+
+
+@dataclass(frozen=True)
+class Master:
+    """Where the nodes of a job meet if they do not find each other in the folder."""
+
+    host: str
+    port: int
+    is_node_0: bool  #: otherwise it is whichever node has that address
+    job: str  #: a digest of what its launchers have in common
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -69,6 +94,20 @@ class Place:
         if self.sizes:
             return self.sizes.nodes_at_start(present)
         return self.nodes if present >= self.nodes else 0
+
+
+def find_master(flags: Rendezvous, place: Place, script_name: str) -> Master | None:
+    """Return the job's master; None if it has one node, or the flags name none. Raises `UsageError`."""
+    host, port = endpoint_of(flags.rdzv_endpoint) if flags.rdzv_endpoint else flags.store
+    if place.total == 1 or not (host or port):
+        return None
+    common = (script_name, flags.rdzv_id, place.nodes, place.spares, place.allocation)
+    return Master(
+        host=host or "127.0.0.1",
+        port=port or (_STATIC_PORT if flags.is_static else _RENDEZVOUS_PORT),
+        is_node_0=place.index is not None,
+        job=hashlib.sha256(ascii(common).encode()).hexdigest(),
+    )
 
 
 def slurm_tasks(environ: Mapping[str, str]) -> int:
@@ -180,7 +219,7 @@ def _index(flags: Rendezvous, environ: Mapping[str, str], total: int) -> int | N
     if total == 1 and not flags.node_rank:
         return 0
     # torchrun ignores --node-rank with any other backend, so scripts often give all nodes the same.
-    index = flags.node_rank if flags.rdzv_backend in ("", "static") else None
+    index = flags.node_rank if flags.is_static else None
     if index is None and environ.get("JOB_COMPLETION_INDEX", "").isdecimal():
         index = _count(environ["JOB_COMPLETION_INDEX"])
     if index is not None and index >= total:

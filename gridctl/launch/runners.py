@@ -12,6 +12,7 @@ from gridagent.launcher.relay import NOTICES
 from gridagent.wire.levels import LevelStatus
 from gridagent.wire.runner import CONTINUED, HAS_LEVEL, HAS_ROSTER, LAUNCHED, STATE_PIPE, SUSPENDED
 from gridctl.launch.notices import say
+from gridctl.launch.own_ranks import OwnRanks
 from gridctl.launch.records import RunnerExit, Start
 
 #: How often the runner of one GPU is started again after it was killed.
@@ -19,10 +20,17 @@ _REPLACEMENTS_MAX = 3
 
 
 def rank_variables(
-    environ: Mapping[str, str], start: Start, *, nodes: int, ranks_per_node: int, run_id: str, role: str
+    environ: Mapping[str, str],
+    start: Start,
+    *,
+    nodes: int,
+    ranks_per_node: int,
+    run_id: str,
+    role: str,
+    restarts_max: int,
 ) -> dict[str, str]:
     """Return the variables that all ranks of a job have in common. Pure."""
-    world_size = nodes * ranks_per_node
+    world_size = sum(start.ranks) or nodes * ranks_per_node
     defaults = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "1"}
     if ranks_per_node > 1:
         defaults["OMP_NUM_THREADS"] = "1"
@@ -40,8 +48,8 @@ def rank_variables(
         "MASTER_PORT": start.master_port,
         "TORCHELASTIC_RUN_ID": run_id,
         "TORCHELASTIC_RESTART_COUNT": 0,
-        "TORCHELASTIC_MAX_RESTARTS": 0,
-        "TORCHELASTIC_USE_AGENT_STORE": False,  # rank 0 serves the store, so no launcher is needed for it
+        "TORCHELASTIC_MAX_RESTARTS": restarts_max,
+        "TORCHELASTIC_USE_AGENT_STORE": start.has_store,
         LAUNCHED: 1,
     }
     tasks = environ.get("SLURM_STEP_NUM_TASKS", "")
@@ -102,11 +110,20 @@ class Runners:
     Args:
         program: the command up to and including the options of `gridagent exec`.
         position: the node's rank; one of a spare is beyond those of the job.
+        first_rank: the rank of its first GPU.
     """
 
     def __init__(
-        self, program: Sequence[str], command: Sequence[str], environ: Mapping[str, str], position: int
+        self,
+        program: Sequence[str],
+        command: Sequence[str],
+        environ: Mapping[str, str],
+        position: int,
+        first_rank: int,
+        own: OwnRanks,
     ) -> None:
+        self._first_rank = first_rank
+        self._own = own
         self._program = program
         self._command = command
         self._environ = environ
@@ -172,7 +189,7 @@ class Runners:
 
     def send_signal(self, number: int) -> None:
         """Pass a signal on. USR1 and USR2 would kill a runner that is still starting, so it gets neither."""
-        is_notice = number in NOTICES
+        is_notice = number in NOTICES and number not in self._own.extras.ending_signals
         for runner in self._running.values():
             if runner.state or not is_notice:
                 runner.was_signalled = runner.was_signalled or not is_notice
@@ -190,9 +207,14 @@ class Runners:
         return True
 
     def _start(self, local_rank: int, *, is_spare: bool) -> None:
-        rank = self._position * self._count + local_rank
-        place = {"RANK": rank, "ROLE_RANK": rank, "LOCAL_RANK": local_rank, "GROUP_RANK": self._position}
+        rank = self._first_rank + local_rank
+        place = {"RANK": rank, "ROLE_RANK": rank, "GROUP_RANK": self._position}
         environ = {**self._environ, **{name: str(value) for name, value in place.items()}}
+        environ |= self._own.variables(local_rank, environ)
         role = ["--as-spare"] if is_spare else []
-        command = [*self._program, *role, "--", *self._command]
-        self._running[local_rank] = _Runner(command, environ, is_spare=is_spare)
+        words = [word.replace("${local_rank}", str(local_rank)) for word in self._command]
+        runner = self._running[local_rank] = _Runner(
+            [*self._program, *role, "--", *words], environ, is_spare=is_spare
+        )
+        if self._own.cpus:
+            os.sched_setaffinity(runner.process.pid, self._own.cpus[local_rank])

@@ -37,6 +37,10 @@ _FRAMEWORKS = {
 #: Many libraries also name a framework in the extras for their own tests.
 _TRAINING_EXTRAS = ("torch", "train")
 _TRAINER = re.compile("Trainer|LightningCLI")
+#: A script that chooses where its ranks meet would wait there for ever for the launcher's store.
+_OWN_MEETING = re.compile(
+    rb"MASTER_(PORT|ADDR)(.\]\s*=[^=]|=|.:)|tcp://|init_method\s*=\s*(?!.env://)|\.bind\(|create_server\(|spawn\("
+)
 _CONFIG_ENDINGS = (".yaml", ".yml", ".toml", ".gin", ".cfg", ".ini")
 _FILES_MAX, _FILE_BYTES_MAX = 300, 4 << 20
 _PROBE_S = 120.0
@@ -55,6 +59,7 @@ class Script:
     )
     python: str  #: the interpreter for its runners
     read_variables: dict[str, str] = field(default_factory=dict)  #: that its files read -> a digest of each
+    can_share_store: bool = False  #: it uses torch, and leaves it to the launcher where its ranks meet
 
     @property
     def python_with_torch(self) -> str:
@@ -66,16 +71,21 @@ class Script:
         return hashlib.sha256(ascii(parts).encode()).hexdigest()
 
 
-def rank_command(words: Sequence[str], *, is_module: bool, no_python: bool) -> list[str]:
+def rank_command(
+    words: Sequence[str], *, is_module: bool, no_python: bool, runs_path: bool = False
+) -> list[str]:
     """Return what each rank runs. As under torchrun, a script needs no `python`. Raises `UsageError`."""
     if not words:
         raise UsageError("name the command that each rank runs: `gridctl launch -- python train.py`")
     if is_module and no_python:
         raise UsageError("--module runs Python, and --no-python does not: omit one")
     python = os.environ.get("PYTHON_EXEC", sys.executable)
-    if is_module:
+    is_script = runs_path or (not no_python and _is_script(words[0]))
+    if (is_module or is_script or no_python) and words[1:2] == ["--"]:  # torchrun's parser takes it
+        words = [words[0], *words[2:]]
+    if is_module and not runs_path:
         return [python, "-m", *words]
-    command = [python, *words] if words[0].endswith(".py") and not no_python else list(words)
+    command = [python, *words] if is_script else list(words)
     if launcher := " ".join(starts_launcher(command)):
         raise UsageError(
             f"`gridctl launch` takes the place of {launcher}: give it the flags, and after -- one rank's"
@@ -89,6 +99,15 @@ def rank_command(words: Sequence[str], *, is_module: bool, no_python: bool) -> l
     if script not in ([], ["-m"]) and not os.path.exists(script[0]):
         raise UsageError(f"{script[0]} does not exist: give the script's path from this folder")
     return command
+
+
+def _is_script(word: str) -> bool:
+    """Return whether torchrun's Python must run it, since it is no program."""
+    if word.endswith(".py"):
+        return True
+    if program := shutil.which(word):
+        return not (_content(Path(program), 4) or b"#!").startswith((b"#!", b"\x7fELF"))
+    return not word.endswith(".sh") and (os.path.isfile(word) or os.path.isfile(f"{word}/__main__.py"))
 
 
 def inspect(command: list[str], environ: Mapping[str, str]) -> Script:
@@ -117,6 +136,7 @@ def inspect(command: list[str], environ: Mapping[str, str]) -> Script:
         framework=_framework(sources) or ("" if words else UNKNOWN),
         python=_runners_python(command[0], environ) if words else sys.executable,
         read_variables=identifying_digests(environ, patterns_read_by(files.values(), guesses=True)),
+        can_share_store=is_direct(command) and _can_share_store(sources),
     )
 
 
@@ -132,6 +152,23 @@ def count_ranks(text: str, python: str) -> int:
         why = done.stderr.strip().rpartition("\n")[2]
         raise UsageError(f"cannot count the devices for --nproc-per-node {text} ({why}): give a number")
     return int(done.stdout.split()[-1])
+
+
+def numa_cpus(mode: str, ranks: int, python: str) -> list[list[int]]:
+    """Return the CPUs to which torchrun's --numa-binding would bind each local rank. Raises `UsageError`."""
+    code = (
+        "import torch.numa.binding as b\n"
+        f"options = b.NumaOptions(affinity_mode=b.AffinityMode({mode!r}))\n"
+        "find = b._get_logical_cpus_to_bind_to\n"
+        f"print([sorted(find(gpu_index=index, numa_options=options)) for index in range({ranks})])"
+    )
+    done = _run_python(python, code)
+    if done.returncode:
+        why = done.stderr.strip().rpartition("\n")[2]
+        raise UsageError(
+            f"cannot honour --numa-binding {mode}, since torch finds no CPUs for it ({why}): omit it"
+        )
+    return list(ast.literal_eval(done.stdout.strip().rpartition("\n")[2]))
 
 
 def _runners_python(program: str, environ: Mapping[str, str]) -> str:
@@ -170,11 +207,11 @@ def _named_files(command: Sequence[str]) -> Iterator[str]:
             yield path
 
 
-def _content(path: Path) -> bytes | None:
+def _content(path: Path, size_bytes: int = _FILE_BYTES_MAX) -> bytes | None:
     with contextlib.suppress(OSError, ValueError):
         if path.is_file():
             with path.open("rb") as file:
-                return file.read(_FILE_BYTES_MAX)
+                return file.read(size_bytes)
     return None
 
 
@@ -236,6 +273,12 @@ def _imports(content: bytes) -> Iterator[tuple[int, str]]:
             yield from ((0, alias.name) for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
             yield from ((node.level, f"{node.module or ''}.{alias.name}".lstrip(".")) for alias in node.names)
+
+
+def _can_share_store(sources: Mapping[Path, tuple[bytes, set[str]]]) -> bool:
+    packages = {name.partition(".")[0] for _, names in sources.values() for name in names}
+    has_own_meeting = any(_OWN_MEETING.search(content) for content, _ in sources.values())
+    return not packages.isdisjoint(("torch", "accelerate", *_FRAMEWORKS)) and not has_own_meeting
 
 
 def _framework(sources: Mapping[Path, tuple[bytes, set[str]]]) -> str:

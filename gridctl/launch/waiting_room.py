@@ -64,7 +64,7 @@ class WaitingRoom:
                 before, changed_s = self._seen.get(token, (found, float("-inf")))
                 self._seen[token] = found, now_s if found != before else changed_s
         alive = [one for one, changed_s in self._seen.values() if self._is_new or now_s - changed_s < _GONE_S]
-        return sorted(alive, key=lambda one: (one.index is None, one.index or 0, one.token))
+        return sorted(alive, key=lambda one: (one.index is None, one.index or 0, one.is_guest, one.token))
 
     def claim(self, applicants: Sequence[Applicant]) -> bool:
         """Claim all of them, or none if somebody else has claimed one."""

@@ -128,10 +128,10 @@ class OwnFolder(Folder):
 
     def __init__(self, root: Path, *, in_memory: bool = False) -> None:
         super().__init__(root)
-        self._in_memory = in_memory  #: on a disk, another user's folder may hold a former agent's checkpoints
+        self.in_memory = in_memory  #: on a disk, another user's folder may hold a former agent's checkpoints
 
     def put(self, path: str, content: Bytes) -> None:
-        if self._in_memory:
+        if self.in_memory:
             self.prepare(folder := path.rpartition("/")[0])
             try:
                 MemoryClaim(len(content), "the buddy's copy", self.root, is_optional=True)
@@ -147,7 +147,7 @@ class OwnFolder(Folder):
         self.remove([path for path, number in numbers.items() if number > newest])
 
     def prepare(self, folder: str) -> None:
-        if self._in_memory:
+        if self.in_memory:
             reclaim(self.root)
         super().prepare(folder)
 
@@ -159,7 +159,7 @@ class OwnFolder(Folder):
     def listed(self, folder: str) -> dict[str, FileInfo]:
         if is_safe(self.root):
             return super().listed(folder)
-        if os.path.lexists(self.root) and not (self._in_memory or is_safe(self.root)):
+        if os.path.lexists(self.root) and not (self.in_memory or is_safe(self.root)):
             raise PermissionError(f"{self.root} is owned by another user: remove it, or change its owner")
         return {}
 

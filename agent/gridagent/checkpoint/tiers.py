@@ -36,6 +36,8 @@ class TierStores:
             ),
             "erasure": OwnFolder(disk / "fragments"),
         }
+        if config.checkpoint_buddy:
+            self.own["memory"] = OwnFolder(Path(config.checkpoint_buddy))
         #: Not among `own`, which the daemon reads in its event loop: a file server may hang.
         self.shared = SharedFolder(Path(config.checkpoint_shared)) if config.checkpoint_shared else None
         #: Where this node writes its ranks' checkpoints.

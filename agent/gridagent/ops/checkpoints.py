@@ -214,8 +214,9 @@ class Checkpoints:
         if time.monotonic() >= self._sweep_at_s:
             self._sweep_at_s = time.monotonic() + _SWEEP_S
             Orders(self._home).sweep(self._sessions.ranks())
+            copies = self._own["memory"]
             with contextlib.suppress(OSError):
-                for folder in self._own["memory"].glob("*/*/*/*"):
+                for folder in copies.glob("*/*/*/*") if copies.in_memory else ():
                     if time.time() - folder.stat().st_mtime > _EXPIRY_S:
                         shutil.rmtree(folder)
 

@@ -70,8 +70,10 @@ def _has_recorder() -> bool:
     return False
 
 
-def open_channels() -> list[tuple[int, int]]:
+def open_channels(*, to_files: bool = False) -> list[tuple[int, int]]:
     """Return the ends of a channel for stdout, and of one for stderr unless one must keep their order."""
+    if to_files:
+        return [os.pipe(), os.pipe()]
     return [_channel(target) for target in ((1,) if _identity(1) == _identity(2) else (1, 2))]
 
 

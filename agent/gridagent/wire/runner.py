@@ -30,11 +30,28 @@ HAS_ROSTER = "roster"
 SUSPENDED, CONTINUED = "suspended", "continued"
 #: The first word of a line in that pipe from rank 0's runner. A `LevelStatus` follows, as JSON.
 HAS_LEVEL = "level"
+#: `gridctl launch` sets these too: a `Routes` as JSON, and 1 if the user has given --max-restarts.
+ROUTES, USES_ALL_RESTARTS = "GRIDAGENT_ROUTES", "GRIDAGENT_USES_ALL_RESTARTS"
+#: torchrun's: where `@record` writes, the seconds until SIGKILL, and the signals that end a job.
+ERROR_FILE, SHUTDOWN_TIMEOUT = "TORCHELASTIC_ERROR_FILE", "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"
+ENDING_SIGNALS = "TORCHELASTIC_SIGNALS_TO_HANDLE"
 #: The steps that a restarted rank skips, separated by commas.
 SKIP_STEPS = "GRIDAGENT_SKIP_STEPS"
 #: Its `Launcher.name`.
 OWN_LAUNCHER = "gridctl launch"
 _Port = Annotated[int, msgspec.Meta(ge=0, le=65535)]
+
+
+class Routes(Message):
+    """Where the output of one local rank goes. A number of streams is 1 for stdout, plus 2 for stderr."""
+
+    folder: str  #: that gets a folder for each attempt; "": nothing is written
+    local_rank: int
+    to_file: int = 0
+    tee: int = 0  #: of `to_file`, those that are printed too, after `prefix`
+    is_shown: bool = True
+    prefix: str = ""  #: may name ${role_name} and ${rank}
+    filters: dict[int, list[str]] = {}  #: by stream: printed lines with one of these go to a further file
 
 
 class Peer(Message):
@@ -161,6 +178,8 @@ class RunnerStatus(Message):
     level: LevelStatus | None = None  #: None: its launcher has given it no level, so it has the highest
     ruling: Ruling | None = None  #: by which it last suspended or killed its rank
     ruled_unix_s: float = 0.0
+    uses_all_restarts: bool = False  #: the user has asked for `restarts_max`, whatever fails
+    grace_s: float | None = None  #: between SIGTERM and SIGKILL, if the user has given that
     # The agent sets these.
     id: str = ""
     pid: int = 0

@@ -7,41 +7,28 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperCommand
 
-from gridctl.common.job_folder import DEFAULT_FOLDER
+from gridctl.common.job_folder import default_folder
 from gridctl.errors import UsageError
 
-#: torchrun's flags that mean nothing here: those without an effect on the job, and those about its output.
-_MEANINGLESS = ("--monitor-interval", "--start-method", "--event-log-handler", "--shutdown-timeout")
-_IGNORED = (
-    *("--log-dir", "--redirects", "-r", "--tee", "-t", "--local-ranks-filter", "--logs-specs"),
-    *("--duplicate-stdout-filters", "--duplicate-stderr-filters", "--numa-binding", "--signals-to-handle"),
-)
+_RESTARTS_MAX = 100
 
 
 class OwnParsing(TyperCommand):
-    """Reads the line as torchrun does: flags may have underscores, and end at the script."""
+    """Reads the line as torchrun does, and leaves its rarer options in `context.meta["extras"]`."""
 
     def parse_args(self, context: Any, args: list[str]) -> list[str]:
-        takes_value = {name for one in self.params if not getattr(one, "is_flag", True) for name in one.opts}
+        from gridctl.launch import torchrun_line
+
+        own = {name: not getattr(one, "is_flag", True) for one in self.params for name in one.opts}
+        line = torchrun_line.read(args, own, os.environ)
         context.meta["launch_words"] = list(args)
-        ignored = context.meta["ignored"] = []
-        words, rest = [], list(args)
-        while rest and rest[0].startswith("-") and rest[0] != "--":
-            name, equals, value = rest.pop(0).partition("=")
-            name = name.replace("_", "-")
-            has_value = name in takes_value or name in (*_MEANINGLESS, *_IGNORED)
-            option = [name + equals + value, *([rest.pop(0)] if has_value and rest and not equals else [])]
-            if name in _IGNORED:
-                ignored.append(name)
-            elif name not in _MEANINGLESS:
-                words += option
-        return super().parse_args(context, [*words, *(rest if rest[:1] == ["--"] else ["--", *rest])])
+        context.meta["extras"] = line.extras
+        return super().parse_args(context, [*line.options, "--", *line.command])
 
 
 def _torchrun(name: str, text: str, metavar: str | None = None, **more: Any) -> Any:
-    """Return one of torchrun's options, which its variable can set too."""
-    variable = "PET_" + name.removeprefix("--").replace("-", "_").upper()
-    return typer.Option(name, help=text, metavar=metavar, envvar=variable, show_envvar=False, **more)
+    """Return one of torchrun's options."""
+    return typer.Option(name, help=text, metavar=metavar, **more)
 
 
 def launch(
@@ -74,9 +61,9 @@ def launch(
         ),
     ] = "",
     folder: Annotated[
-        Path,
-        typer.Option(metavar="DIR", help="Keep keys, history and checkpoints here. All nodes must share it."),
-    ] = Path(DEFAULT_FOLDER),
+        Path | None,
+        typer.Option(metavar="DIR", help="Keep keys, history and checkpoints here. Default: .gridctl."),
+    ] = None,
     job: Annotated[str, typer.Option(metavar="NAME", help="Name the job. Default: after the script.")] = "",
     fresh: Annotated[
         bool, typer.Option("--fresh", help="Begin a new job, though one with the same command is unfinished.")
@@ -101,8 +88,16 @@ def launch(
         ),
     ] = None,
     max_restarts: Annotated[
-        int, _torchrun("--max-restarts", "Restart all ranks at most this often.", "N", min=0, max=10**6)
-    ] = 100,
+        int | None,
+        _torchrun(
+            "--max-restarts",
+            "Restart all ranks this often, whatever has failed. Default: up to 100 times, unless the script"
+            " is at fault.",
+            "N",
+            min=0,
+            max=10**6,
+        ),
+    ] = None,
     hang_timeout: Annotated[
         str,
         typer.Option(
@@ -154,7 +149,9 @@ def launch(
     rdzv_id: Annotated[str, _torchrun("--rdzv-id", "Tell apart two jobs that start at once.", "ID")] = "",
     rdzv_endpoint: Annotated[
         str,
-        _torchrun("--rdzv-endpoint", "Use the network of this host. Nodes meet in the folder.", "HOST:PORT"),
+        _torchrun(
+            "--rdzv-endpoint", "Meet there, unless the nodes find each other in the folder.", "HOST:PORT"
+        ),
     ] = "",
     rdzv_backend: Annotated[
         str, _torchrun("--rdzv-backend", "With any but static, ignore --node-rank.", "NAME")
@@ -175,9 +172,11 @@ def launch(
     own, unless the site has a fleet. Crashes, hangs and lost nodes are recovered unattended. The same line
     continues a job that was stopped, and other commands find the job when you run them in its folder.
 
+    torchrun's other options work too, such as --tee, --log-dir and --shutdown-timeout, as do PET_ variables.
+
     Exits with the training's status; with 75 if the job was stopped and can be continued.
     """
-    from gridctl.launch import batch_script, jobs, main, request, script
+    from gridctl.launch import batch_script, jobs, main, request, script, torchrun_line
 
     rendezvous = request.Rendezvous(
         nnodes=nnodes,
@@ -192,10 +191,11 @@ def launch(
         rdzv_id=rdzv_id,
         rdzv_conf=rdzv_conf,
     )
+    folder = folder or default_folder()
     if continues and (fresh or job):
         raise UsageError("--continue names the job to continue: omit --fresh and --job")
     restarts = {
-        "--max-restarts": str(max_restarts),
+        "--max-restarts": str(_RESTARTS_MAX if max_restarts is None else max_restarts),
         "--keep-warm": {True: "yes", False: "no", None: "auto"}[keep_warm],
         "--hang-timeout": hang_timeout,
         "--checkpoint-signal": checkpoint_signal,
@@ -203,8 +203,11 @@ def launch(
         "--resume-args": resume_args,
         "--test-nodes": "yes" if test_nodes or node_check else "",
     }
+    extras = torchrun_line.extras_of(context.meta["extras"], os.environ)
     options = main.Options(
-        command=script.rank_command(command or [], is_module=module, no_python=no_python),
+        command=script.rank_command(
+            command or [], is_module=module, no_python=no_python, runs_path=extras.runs_path
+        ),
         folder=folder,
         rendezvous=rendezvous,
         wish=jobs.Wish(job, continues, fresh),
@@ -216,7 +219,8 @@ def launch(
         framework=framework,
         protect=protect.strip().lower(),
         restarts={option: value for option, value in restarts.items() if value},
-        ignored=tuple(context.meta["ignored"]),
+        extras=extras,
+        uses_all_restarts=max_restarts is not None,
     )
     main.check(options)
     if nodes := request.nodes_to_start(rendezvous, os.environ):

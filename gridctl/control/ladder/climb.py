@@ -22,7 +22,7 @@ from gridctl.control.ladder.rungs import Rungs, rung_of
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.unasked import apply_by_policy, journal_ruling
 from gridctl.control.scheduler.allocations import Allocations
-from gridctl.detect.job import repeats, troubles
+from gridctl.detect.job import repeats, troubles, typos
 from gridctl.detect.job.dead_ranks import RESUMED
 from gridctl.detect.job.observation import JobObservation
 from gridctl.detect.job.silence import countdown
@@ -172,11 +172,27 @@ class Climb:
             return False
         if armed and (recovery.lowering or self._undoes_growth(recovery, trouble, observed)):
             return await self._next_rung(recovery, trouble, observed)
+        if armed and self._is_typo(recovery, trouble, observed):
+            return True
         if trouble.kind == NOT_RESTORED and armed:
             self._fleet.checks.may_start(self._job)
             self._requeue(recovery, "another restart would fail alike")
             return True
         return await self._decide(recovery, trouble, observed, armed=armed)
+
+    def _is_typo(self, recovery: LadderRecovery, trouble: Trouble, observed: JobObservation) -> bool:
+        """End a launched job whose ranks all have a typo. Returns whether they have, or may yet show it."""
+        launch = observed.launch
+        if launch is None or launch.must_restart or not self._fleet.home.job or recovery.tried:
+            return False
+        count = typos.ranks_with_typo(observed)
+        if count < launch.world_size:
+            return count > 0 and time.time() - recovery.began_unix_s < typos.WAIT_S
+        self._fleet.checks.may_start(self._job)
+        lines = [trouble.text, "all ranks have met this mistake before their first step"]
+        lines.append("its ranks are ended; no node is blamed. Correct the script, and start it again")
+        records.give_up(self._state, self._job, lines, by_script=True, status=trouble.status or 1)
+        return True
 
     async def _begin(self, trouble: Trouble, observed: JobObservation) -> LadderRecovery:
         """Return the job's open recovery, and begin one if necessary. For a hang, take the stacks first."""
@@ -258,7 +274,8 @@ class Climb:
             return True
         is_faulty = is_faulty or bool(self._blame.failed_nodes(observed))
         verdict = None if is_faulty or recovery.doubted else repeats.script_failure(first, recovery.earlier)
-        if verdict and 0 <= waited_s < _LAST_CHECKPOINT_S:
+        must_restart = bool(observed.launch and observed.launch.must_restart and first.is_own_end)
+        if verdict and not must_restart and 0 <= waited_s < _LAST_CHECKPOINT_S:
             return True
         if armed and not is_faulty and self._blame.doubts_node(recovery, first, observed, verdict):
             return True
@@ -270,7 +287,9 @@ class Climb:
         if repeats.has_outlasted(first, recovery.earlier):
             self._requeue(recovery, f"it has failed for {repeats.OUTAGE_S / 60:.0f} minutes")
             return True
-        pause_s = 0.0 if is_faulty or recovery.tried else repeats.pause_s(first, recovery.earlier)
+        pause_s = (
+            0.0 if is_faulty or recovery.tried or must_restart else repeats.pause_s(first, recovery.earlier)
+        )
         if 0 <= waited_s < pause_s:
             self._note_wait(recovery, f"it has failed again without progress, so it waits {pause_s:.0f} s")
             await asyncio.sleep(min(_RETRY_S, pause_s - waited_s))
@@ -387,6 +406,8 @@ class Climb:
             self._fleet.checks.may_start(self._job)
             if self._blame.suspects_gridctl(recovery, trouble, verdict[1] if verdict else None, observed):
                 return True
+        if launch and launch.must_restart:
+            return False
         if verdict:
             why = verdict[0]
         elif is_spent:
@@ -491,11 +512,14 @@ class Climb:
         return False
 
     def _ways(self, recovery: LadderRecovery, trouble: Trouble, observed: JobObservation) -> list[Way]:
+        must_restart = observed.launch is not None and observed.launch.must_restart
         may_be_live = self._fleet.policy.unattended and not (
             recovery.doubted
             or recovery.lowering
             or recovery.ranks_before_growth
             or self._blame.failed_nodes(observed)
+            # Only a restart counts towards the user's limit.
+            or (must_restart and repeats.script_failure(recovery.trouble, recovery.earlier))
         )
         return troubles.ways(trouble, observed, is_fenced=self._is_fenced(), may_be_live=may_be_live)
 

@@ -8,10 +8,9 @@ from collections.abc import Iterable, Sequence
 
 from gridagent.wire.levels import CHECKPOINT, LIVE, RESTART, SESSION, LevelReport, Lowering
 from gridagent.wire.runner import Failure, RunnerStatus
+from gridctl.detect.job.typos import TYPOS
 from gridctl.model.recovery.ladder import Trouble
 
-#: Nothing that gridagent does before the first step makes a script raise these.
-_TYPOS = ("SyntaxError", "IndentationError", "TabError", "NameError", "ModuleNotFoundError")
 #: With these a `Session` tells a script that it is used wrongly.
 _MISUSE = ("SessionError", "StateError")
 _CRASHES = (signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT, signal.SIGILL, signal.SIGFPE)
@@ -59,7 +58,7 @@ def _error_type(failure: Failure | None) -> str:
 
 
 def _is_typo(trouble: Trouble, failure: Failure | None) -> bool:
-    return _error_type(failure) in _TYPOS and not trouble.has_trained
+    return _error_type(failure) in TYPOS and not trouble.has_trained
 
 
 def _is_misuse(failure: Failure | None) -> bool:

@@ -76,6 +76,12 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
         return [runner for runner in self.runners if runner.answers]
 
     @property
+    def must_restart(self) -> bool:
+        """Whether restarts are left that the user has asked for, so that no failure is given up on."""
+        is_asked = any(runner.of.uses_all_restarts for runner in self.runners)
+        return is_asked and self.restarts < self.restarts_max
+
+    @property
     def sizes(self) -> Sizes | None:
         """Its range of sizes, as the runner with the newest word of a session has it. None: it is fixed."""
         known = [runner.of for runner in self.runners if runner.of.sizes]

@@ -33,7 +33,9 @@ from gridctl.runbook.swap.selection import refuse_if_fatal
 
 _UNVERIFIED = "later losses are those of an undisturbed run only if the script resumes exactly"
 #: To end a process with a large GPU, and to outwait a rank that is cut off.
-_STOP_S = GRACE_S + 35.0 + FENCE_S
+_STOP_S = 35.0 + FENCE_S
+#: The runners of failed ranks wait ten minutes for their restart.
+_GRACE_S_MAX = 480.0
 #: How long a save that has begun may take.
 _SAVE_S = 1800.0
 #: Ranks that have saved train on after this long, if the restart is called off.
@@ -247,7 +249,8 @@ class Restart:
         silent = sorted(missed | {runner.node.name for runner in self._silent})
         order = Stop(self._launch.attempt + 1, silent, grace_s=self._grace_s(), evidence=self._evidence)
         seen = {runner.of.id: runner.of.activity for runner in self._launch.answering}
-        deadline_s = _STOP_S + blocked_after_s(max(activity.rhythm_s for activity in seen.values()))
+        deadline_s = _STOP_S + max(GRACE_S, order.grace_s)
+        deadline_s += blocked_after_s(max(activity.rhythm_s for activity in seen.values()))
 
         def order_for(member: Member) -> Stop:
             together_unix_s = seen[member.session].together_unix_s if member.session in seen else 0.0
@@ -273,7 +276,9 @@ class Restart:
         if self._request.before_step >= 0:  # a handler would save the very state that is to be left behind
             return 0.0
         waits_for_us = self._resume.saves or (self._resume.wait_s and self._launch.saves_when_asked)
-        return SHORT_GRACE_S if waits_for_us else GRACE_S
+        given = (runner.of.grace_s for runner in self._launch.runners if runner.of.grace_s is not None)
+        grace_s = min(max(given, default=GRACE_S), _GRACE_S_MAX)
+        return min(grace_s, SHORT_GRACE_S) if waits_for_us else grace_s
 
     def _start(self) -> Step:
         launch, rank_of = self._launch, {member.session: rank for rank, member in self._ranks.items()}

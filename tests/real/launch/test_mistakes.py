@@ -55,10 +55,10 @@ def test_a_mistake_in_the_folders_policy_is_named_with_its_file(machine) -> None
     assert "atuo" in line
 
 
-def test_nodes_that_do_not_share_the_folder_each_name_the_one_that_is_missing(machine) -> None:
+def test_nodes_that_share_no_folder_and_name_no_master_each_name_the_one_that_is_missing(machine) -> None:
     Training(machine.folder, COUNTER, 2)
     flags = ("--nnodes=2", "--rdzv-conf=join_timeout=1")
-    launchers = [machine.node(rank, *flags, f"--folder=disk-{rank}") for rank in range(2)]
+    launchers = [machine.launch(f"--node-rank={rank}", *flags, f"--folder=disk-{rank}") for rank in range(2)]
     for launcher, missing in zip(launchers, (1, 0), strict=True):
         line = message(launcher, 1)
         assert f"node rank {missing} has not arrived" in line
@@ -67,7 +67,8 @@ def test_nodes_that_do_not_share_the_folder_each_name_the_one_that_is_missing(ma
 
 def test_nodes_with_different_flags_say_which(machine) -> None:
     Training(machine.folder, COUNTER, 2)
-    launchers = [machine.node(rank, "--nnodes=2", f"--nproc-per-node={rank + 1}") for rank in range(2)]
+    flags = ("--nnodes=1", "--spares=1")
+    launchers = [machine.node(rank, *flags, f"--nproc-per-node={rank + 1}") for rank in range(2)]
     assert all("the nodes disagree" in message(launcher, 2) for launcher in launchers)
 
 

@@ -17,7 +17,7 @@ import gridctl.demo
 from gridctl.cli.exits import Exit
 from gridctl.common.job_folder import JobFolder
 from support.fleets import forkserver
-from support.fleets.agents import DEADLINE_S, wait_for
+from support.fleets.agents import DEADLINE_S, free_port, wait_for
 from support.fleets.command_line import without_error
 
 _DEMO = Path(gridctl.demo.__file__).parent
@@ -179,6 +179,7 @@ class Workstation:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.launchers: list[Launcher] = []
+        self.port = free_port()  #: or its nodes could meet those of another test
         self.within: list[str] = []  #: the command that starts each launcher, as another user
         own = {name: value for name, value in os.environ.items() if not name.startswith(("GRIDCTL_", "XDG_"))}
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
@@ -190,7 +191,8 @@ class Workstation:
         return self.launchers[-1]
 
     def node(self, rank: int, *flags: str, command: tuple[str, ...] = COMMAND) -> Launcher:
-        place = (f"--node-rank={rank}", "--master-addr=127.0.0.1", f"--local-addr=127.0.0.{rank + 1}")
+        master = ("--master-addr=127.0.0.1", f"--master-port={self.port}")
+        place = (f"--node-rank={rank}", *master, f"--local-addr=127.0.0.{rank + 1}")
         return self.launch(*place, *flags, command=command)
 
     def nodes(self, count: int, spares: int, *flags: str) -> list[Launcher]:

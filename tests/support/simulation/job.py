@@ -8,7 +8,8 @@ from gridagent.wire.levels import CHECKPOINT, RESTART
 from gridagent.wire.levels import SESSION as SESSION_FRAMEWORK
 from gridctl.common.job_folder import JOBS, JobFolder
 from gridctl.launch import jobs, main
-from gridctl.launch.gathering import Launch, gather
+from gridctl.launch.arrival import Arrival
+from gridctl.launch.gathering import Launch
 from gridctl.launch.notices import LaunchFailed
 from gridctl.launch.records import Applicant
 from gridctl.launch.request import Place
@@ -100,12 +101,14 @@ class Job:
         signals = seams.Signals()
         try:
             jobs.prepare_folder(launch.top)
-            seat = gather(launch, own, lambda: bool(signals.ending) or self.has_ended)
+            arrival = Arrival(launch, own, None, "", lambda: bool(signals.ending) or self.has_ended)
+            seated = arrival.wait()
+            seat = getattr(seated, "seat", seated)
             if seat is None or not seat.job or seat.start > 1 or seat.job != self.folder.name:
                 LOG.note(f"has no seat in this start: {seat}")
                 self.has_ended |= bool(seat and seat.job)  # the next start is another simulation's
                 return 1
-            node = main._prepare(options, launch, self.folder, seat, machine.name, signals)
+            node = main._prepare(options, launch, seated, signals)
         except (OSError, LaunchFailed) as error:
             LOG.note(f"cannot join: {error}")
             return 1

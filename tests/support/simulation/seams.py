@@ -217,7 +217,7 @@ def _replace_in_launcher(world: World) -> None:
     node.Scratch = make_scratch
     node.OutputCopy = _stub(close=_nothing)
     node.Witness = runner.Witness = _stub(close=_nothing, pids=[], has_seen_notice=lambda: False)
-    node.descendants = list
+    node.descendants = node.left_by_ranks = list
     node.end_descendants = _nothing  # they die with the launcher
     node.select = SimpleNamespace(select=select)
     runners.subprocess = SimpleNamespace(Popen=start_runner)
@@ -335,6 +335,8 @@ class _Child:
         folder = "/site-packages/torch/distributed" if self.rank.in_collective else ""
         return [Stack(self.pid, [f"{folder}/train.py:1 in {self.rank.place}"], "S", is_rank=True)]
 
+    let_survivors_go = _nothing
+
     def close(self) -> str:
         return self.rank.output
 
@@ -422,6 +424,7 @@ def _replace_in_runner(world: World) -> None:
     runner.ctypes = state_pipe.ctypes = SimpleNamespace(CDLL=_stub(prctl=_nothing))
     state_pipe.StatePipe._write = write_state
     runner.Future = Future
+    runner.router_from = _nothing
     runner.Link = Link
     runner.Calls = _Calls
     runner.Children = _stub(

@@ -20,7 +20,9 @@ _MEASURED = re.compile(
 )
 #: The reports of Lightning's profilers, which hold nothing but times.
 _PROFILE = re.compile(r"\.pt\.trace\.json$|^(fit|test|predict)-.*\.txt$")
-_LOG = re.compile(r"(^|/)((losses|notes|events)-\d+\.txt|open-\d+\.log|metrics\.csv)$")
+_LOG = re.compile(r"(^|/)((losses|notes|events|hooks)-\d+\.txt|open-\d+\.log|metrics\.csv)$")
+#: Lightning begins another such folder whenever it resumes by itself.
+_VERSION = re.compile(r"version_\d+")
 _TIME_IN_NAME = re.compile(r"\d{13,}")
 _SAVED_BY_TORCH = (".pt", ".pth", ".bin", ".ckpt")
 _SCALARS = (str, bytes, int, float, complex, type(None), enum.Enum, Path)
@@ -48,9 +50,12 @@ def losses_of_files(expected: Run, found: Run, *, is_exact: bool) -> list[str]:
     Steps are repeated after a fault, and so are their lines in logs.
     """
     lines = [] if found.status == expected.status else [f"status: {found.status}, not {expected.status}"]
+    versions = {_VERSION.sub("", name) for name in _files(found.work)}
     for line in differing_files(expected.work, found.work):
         name, _, what = line.partition(": ")
         is_log = bool(_LOG.search(name))
+        if what == "missing" and not is_exact and _VERSION.sub("", name) in versions:
+            continue
         if what == "missing" or (is_exact and not is_log and what != "not written under torchrun"):
             lines.append(line)
     return lines

@@ -43,7 +43,7 @@ def run(clock: Clock, seconds: float, *members: Election) -> list[int]:
     for _ in range(int(seconds)):
         clock.now_s += 1
         for member in members:
-            member.observe(stands=True)
+            member.observe(member._job.newest_term(), stands=True)
             if member.term:
                 member.publish(Term(start=1, node="any", beat=int(clock.now_s)))
     return [member.term for member in members]

@@ -1,10 +1,18 @@
 """The signals with which a launcher or scheduler ends a runner."""
 
 import signal
+from collections.abc import Mapping
 
 from gridagent.exits import notes
+from gridagent.wire.runner import ENDING_SIGNALS, LAUNCHED
 
 TERMINATING_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
+
+
+def ending_signals(environ: Mapping[str, str]) -> tuple[int, ...]:
+    """Return `TERMINATING_SIGNALS`, and those that the user has added with `gridctl launch`."""
+    names = environ.get(ENDING_SIGNALS, "").split(",") if LAUNCHED in environ else []
+    return (*TERMINATING_SIGNALS, *filter(None, map(signal.Signals.__members__.get, names)))
 
 
 class Cancellation:

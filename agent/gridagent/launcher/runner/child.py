@@ -16,7 +16,7 @@ from gridagent.exits.stacks import main_thread, stacks_of
 from gridagent.launcher.hook import SITE
 from gridagent.launcher.pod.reports import RUNNER_SOCKET, Inbox, RankReport
 from gridagent.launcher.relay import Relay
-from gridagent.launcher.runner.output import Output
+from gridagent.launcher.runner.output import Output, Writer
 from gridagent.launcher.runner.place import is_place, is_read_late
 from gridagent.launcher.runner.tree import Process, Tree, oom_kills, read_process
 from gridagent.launcher.site.gridagent_hook import HOOK
@@ -59,6 +59,7 @@ class Child:
         pipes: The read ends of its stdout and stderr.
         others: Further children of the runner, which do not belong to this child's tree.
         is_warm: It is a warm Python, whose output nobody should see unless it gets a command.
+        write: See `Output`.
     """
 
     def __init__(
@@ -69,6 +70,7 @@ class Child:
         others: Collection[int] = (),
         *,
         is_warm: bool = False,
+        write: Writer | None = None,
     ) -> None:
         self.was_warm = is_warm
         self.pid = pid
@@ -85,7 +87,7 @@ class Child:
         self._counts: dict[int, Collectives] = {}
         self._terminated: list[int] = []  #: the training processes that have got SIGTERM
         self._oom_kills = oom_kills()
-        self.output = Output(pipes, is_held=is_warm)
+        self.output = Output(pipes, is_held=is_warm, write=write)
 
     @classmethod
     def start(
@@ -96,6 +98,7 @@ class Child:
         folder: str | None = None,
         *,
         is_warm: bool = False,
+        write: Writer | None = None,
     ) -> "Child":
         """Start a command. Raises `OSError`.
 
@@ -104,7 +107,7 @@ class Child:
         name = f"gridagent-{secrets.token_hex(16)}"
         parent = os.getpid()
         inbox = Inbox(name)
-        pipes = open_channels()
+        pipes = open_channels(to_files=write is not None)
         task = secrets.token_hex(8)
         try:
             process = subprocess.Popen(
@@ -125,7 +128,7 @@ class Child:
         finally:
             for _, writer in pipes:
                 os.close(writer)
-        child = cls(process.pid, inbox, [reader for reader, _ in pipes], others, is_warm=is_warm)
+        child = cls(process.pid, inbox, [reader for reader, _ in pipes], others, is_warm=is_warm, write=write)
         child._process = process
         child.environment = dict(environ)
         child.task = task
@@ -135,7 +138,11 @@ class Child:
 
     @classmethod
     def warm_up(
-        cls, argv: Sequence[str], environ: Mapping[str, str], others: Collection[int]
+        cls,
+        argv: Sequence[str],
+        environ: Mapping[str, str],
+        others: Collection[int],
+        write: Writer | None = None,
     ) -> "Child | None":
         """Start a Python that imports the script's libraries; None for another command. Raises `OSError`."""
         words = script_args(argv) if is_direct(argv) else []
@@ -145,7 +152,7 @@ class Child:
         try:
             os.set_inheritable(reader, True)
             command = [*argv[: -len(words)], str(SITE / "gridagent_warm.py"), str(reader), *words]
-            child = cls.start(command, environ, others, is_warm=True)
+            child = cls.start(command, environ, others, is_warm=True, write=write)
         except OSError:
             os.close(writer)
             raise
@@ -264,6 +271,12 @@ class Child:
     def is_terminating(self) -> bool:
         """Whether a training process is still running its handler after `terminate`."""
         return any(map(read_process, self._terminated))
+
+    def let_survivors_go(self, folder: str) -> None:
+        """Call it once the command has succeeded. What it has left running then outlives the runner."""
+        if folder and self.task and self.tree.processes():
+            with contextlib.suppress(OSError), open(f"{folder}/left-{self.task}", "w", encoding="ascii"):
+                pass  # gridagent_collectives.py looks for it
 
     def stacks(self) -> list[Stack]:
         """Return the stacks of its Python processes. Each that does not answer takes up to a second."""

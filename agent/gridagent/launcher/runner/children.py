@@ -8,6 +8,7 @@ from gridagent.common.log_level import trace_log
 from gridagent.host.memory import limit_and_free_bytes
 from gridagent.launcher.hook import for_rank
 from gridagent.launcher.runner.child import Child
+from gridagent.launcher.runner.output import Writer
 from gridagent.launcher.runner.place import local_world_size
 from gridagent.launcher.runner.tree import Tree, descendants
 from gridagent.launcher.site.gridagent_warm import EXIT_NOT_WARM
@@ -36,9 +37,11 @@ class Children:
     Args:
         folder: Where commands run; None for the working folder.
         own: Further children of this process, which belong to no command.
+        write: Passes their output on; see `Output`.
     """
 
-    def __init__(self, folder: str | None, own: Collection[int]) -> None:
+    def __init__(self, folder: str | None, own: Collection[int], write: Writer | None = None) -> None:
+        self._write = write
         self._folder = folder
         self._warm: Child | None = None
         self._warm_ups = 0  #: warm Pythons started since a command was last started
@@ -59,7 +62,7 @@ class Children:
             return warm
         self.end_warm()
         try:
-            child = Child.start(command, environment, self._pids, self._folder)
+            child = Child.start(command, environment, self._pids, self._folder, write=self._write)
         except OSError as error:
             raise LaunchError(f"cannot run {command[0]}: {error.strerror}") from error
         self._pids.add(child.pid)
@@ -86,7 +89,7 @@ class Children:
         elif self._warm is None and self._warm_ups < FAILURES_MAX:
             self._warm_ups += 1
             with contextlib.suppress(OSError):
-                self._warm = Child.warm_up(argv, for_rank(os.environ, None), self._pids)
+                self._warm = Child.warm_up(argv, for_rank(os.environ, None), self._pids, self._write)
             self._pids.update([self._warm.pid] if self._warm else [])
 
     def end_warm(self) -> None:

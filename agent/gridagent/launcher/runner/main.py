@@ -34,7 +34,7 @@ from gridagent.launcher.requeue import requeue_if_due, status_after
 from gridagent.launcher.runner import failure, levels, place
 from gridagent.launcher.runner.activity import Monitor
 from gridagent.launcher.runner.calls import Calls
-from gridagent.launcher.runner.cancellation import TERMINATING_SIGNALS, Cancellation
+from gridagent.launcher.runner.cancellation import Cancellation, ending_signals
 from gridagent.launcher.runner.checkpoints import CheckpointWatch
 from gridagent.launcher.runner.child import Child
 from gridagent.launcher.runner.children import KILL_S, Children
@@ -44,11 +44,12 @@ from gridagent.launcher.runner.parking import Parking
 from gridagent.launcher.runner.peers import Peers, View
 from gridagent.launcher.runner.rendezvous import RendezvousPort
 from gridagent.launcher.runner.resume_args import ResumeArgs
+from gridagent.launcher.runner.routing import router_from
 from gridagent.launcher.runner.state_pipe import StatePipe
 from gridagent.launcher.runner.storage import StorageTest
 from gridagent.launcher.runner.timers import Timers
 from gridagent.launcher.runner.user_command import UserCommand
-from gridagent.launcher.site.gridagent_levels import SAVE_SIGNAL
+from gridagent.launcher.site.gridagent_levels import SAVE_SIGNAL, START_FOLDER
 from gridagent.launcher.spec import LaunchError, own_gpus, session_environment
 from gridagent.local.agent_link import Link, LinkError
 from gridagent.local.environment import ATTEMPT, EXIT_LEFT, EXIT_REQUEUE, hold_s, seat_from_environment
@@ -62,7 +63,9 @@ from gridagent.wire.runner import (
     GRACE_S,
     LAUNCHED,
     SHORT_GRACE_S,
+    SHUTDOWN_TIMEOUT,
     SKIP_STEPS,
+    USES_ALL_RESTARTS,
     AwaitCheckpoint,
     Begin,
     End,
@@ -159,7 +162,10 @@ class Runner:
         self._child: Child | None = None
         self._stuck: Child | None = None  #: a former child with a process that could not be killed
         self._witness = Witness(own_session=True)
-        self._children = Children(self._command.folder, self._witness.pids)
+        self._router = router_from(os.environ)
+        write = self._router.write if self._router and self._router.is_needed else None
+        self._children = Children(self._command.folder, self._witness.pids, write)
+        self._ending_signals = ending_signals(os.environ)
         self._calls = Calls()
         self._cancellation = Cancellation()
         self._parking = Parking()
@@ -202,7 +208,7 @@ class Runner:
         `spare` is a process that is about to take a rank live. Raises `LaunchError`.
         """
         ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1)
-        for number in (*TERMINATING_SIGNALS, *NOTICES):
+        for number in (*self._ending_signals, *NOTICES):
             signal.signal(number, self._on_signal)
         self._calls.wake_on_signals()
         self._home.launch.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -273,11 +279,16 @@ class Runner:
     def _become_rank(self, rank: int) -> None:
         os.environ.update(place.rank_variables(os.environ, rank, self._status.local_rank))
 
+    def _route_output(self) -> None:
+        if self._router:
+            os.environ.update(self._router.begin(os.environ))
+
     def _run_rank(self, rank: int, *, resume: bool) -> None:
         """Start the command as `rank`, and enter the state "running". Raises `LaunchError`."""
         if self._stuck:
             raise LaunchError("a process of the last attempt cannot be killed, and may hold the GPU")
         self._become_rank(rank)
+        self._route_output()
         more = [] if resume else self._resume_args.for_start(self._command.argv)
         argv, environment = self._command.prepare_rank(
             self._status.job, self._status.world_size, resume=resume, more=more
@@ -417,6 +428,8 @@ class Runner:
         oom_killed = status in (-9, 137) and child.was_oom_killed
         if status:
             self._kill_tree(child)  # its children may hold the GPU
+        elif has_rank:
+            child.let_survivors_go(os.environ.get(START_FOLDER, ""))
         output = self._forget(child)
         if has_rank and report.session:
             notes.write_child(
@@ -489,6 +502,7 @@ class Runner:
         with contextlib.suppress(LaunchError, LinkError):
             if not self._link.request("node", {}, 1.0)["cordoned"]:
                 replaces = self._status.state == "failed"
+                self._route_output()
                 argv, environment = self._command.prepare_spare(replaces=replaces)
                 self._child = self._children.start(argv, environment, replaces=replaces)
                 self._change(parking=True)
@@ -722,7 +736,7 @@ class Runner:
         if order.status:
             self._log(f"exits with status {shell_status(order.status)}: {order.why}")
         self._end = order
-        self._terminate(GRACE_S)
+        self._terminate(GRACE_S if self._status.grace_s is None else self._status.grace_s)
         if not self._is_in_grace():
             self._kill()
         self._enter("finished" if self._status.state == "finished" else "ended")
@@ -748,7 +762,7 @@ class Runner:
         )
 
     def _on_signal(self, number: int, _frame: object) -> None:
-        if number in TERMINATING_SIGNALS:
+        if number in self._ending_signals:
             self._cancellation.record(number)
         elif self._witness.has_seen_notice():
             return
@@ -795,9 +809,12 @@ def _first_status(status: RunnerStatus, options: Options, host: str, *, has_stor
     sizes = read_sizes(os.environ)
     node_rank = os.environ.get("GROUP_RANK", "") if has_store else ""
     has_adapter = "GRIDAGENT_AUTO" in os.environ and level_of(os.environ) == LIVE
+    has_grace = LAUNCHED in os.environ and os.environ.get(SHUTDOWN_TIMEOUT, "").isdecimal()
     return replace(
         status,
         restarts_max=options.restarts_max,
+        uses_all_restarts=USES_ALL_RESTARTS in os.environ,
+        grace_s=float(os.environ[SHUTDOWN_TIMEOUT]) if has_grace else None,
         launched_unix_s=time.time(),
         node_rank=int(node_rank) if node_rank.isdecimal() else -1,
         host=host,

@@ -6,7 +6,7 @@ import re
 import select
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from gridagent.output.recorder import copy_size, unread_bytes
 
@@ -23,6 +23,7 @@ _STDERR = 2
 _TRACEBACK = b"Traceback (most recent call last)"
 _ITERATION = re.compile(rb" iteration +([0-9]{1,12})/ *[0-9]+ \|([^\n]*)\n")
 _LOSS = re.compile(rb"\| (?:lm )?loss: (\S+) \|")
+Writer = Callable[[int, bytes], None]
 
 
 class Output:
@@ -31,9 +32,11 @@ class Output:
     Args:
         pipes: The read ends of its stdout and stderr. Each is closed when its last writer has gone.
         is_held: Pass nothing on until `release`.
+        write: Gets the number of the stream and its data. By default, that goes to this process's own.
     """
 
-    def __init__(self, pipes: Sequence[int], *, is_held: bool = False) -> None:
+    def __init__(self, pipes: Sequence[int], *, is_held: bool = False, write: Writer | None = None) -> None:
+        self._write = write or write_whole
         self._held: list[tuple[int, bytes]] | None = [] if is_held else None  #: targets and their data
         self.size_bytes = 0
         self._tail = b""
@@ -61,7 +64,7 @@ class Output:
         """Pass on what was held back, and all that follows."""
         with self._lock:
             for target, data in self._held or ():
-                _write(target, data)
+                self._write(target, data)
             self._held = None
 
     def drain(self) -> None:
@@ -104,7 +107,7 @@ class Output:
                 if held is not None and self.size_bytes <= _TAIL_BYTES:
                     held.append((target, data))
             if held is None:
-                _write(target, data)
+                self._write(target, data)
             self._writing.discard(pipe)
             if is_terminal:
                 copy_size(target, pipe)
@@ -113,7 +116,8 @@ class Output:
             os.close(pipe)
 
 
-def _write(target: int, data: bytes) -> None:
+def write_whole(target: int, data: bytes) -> None:
+    """Write all of it, or give up without a word."""
     with contextlib.suppress(OSError):  # the launcher is gone, or the log's disk is full
         while data:
             data = data[os.write(target, data) :]

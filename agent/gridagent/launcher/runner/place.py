@@ -4,7 +4,7 @@ import re
 from collections.abc import Mapping, Sequence
 
 from gridagent.local.environment import ATTEMPT, ranks_per_node
-from gridagent.wire.runner import SKIP_STEPS, Rendezvous
+from gridagent.wire.runner import ERROR_FILE, SKIP_STEPS, Rendezvous
 from gridagent.wire.sizes import FIRST_BATCH
 
 _RANK = ("ROLE_RANK", "SLURM_PROCID", "OMPI_COMM_WORLD_RANK", "PMI_RANK", "PMIX_RANK")
@@ -67,7 +67,7 @@ def rendezvous_variables(environ: Mapping[str, str], rendezvous: Rendezvous, att
 def is_read_late(name: str) -> bool:
     """Return whether a variable is read only once the script runs, and by no import."""
     late = ("MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_USE_AGENT_STORE", "TORCHELASTIC_RESTART_COUNT")
-    return name in (*late, ATTEMPT, SKIP_STEPS, FIRST_BATCH, "GRIDAGENT_RESUME")
+    return name in (*late, ATTEMPT, SKIP_STEPS, FIRST_BATCH, ERROR_FILE, "GRIDAGENT_RESUME")
 
 
 def is_place(name: str) -> bool:

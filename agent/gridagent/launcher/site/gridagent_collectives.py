@@ -1,6 +1,6 @@
 """Tell the runner what torch's flight recorder and the sampler have counted, and whether a debugger waits.
 
-The process ends if the runner is gone: below a shell, nothing else would end it.
+The process ends if the runner goes before its rank has succeeded: below a shell, nothing else would end it.
 """
 
 from __future__ import annotations
@@ -161,6 +161,12 @@ def _report(phases: Any) -> bool:
     return True
 
 
+def _may_stay() -> bool:
+    """Return whether the rank that has started this process has succeeded."""
+    folder, task = os.environ.get("GRIDAGENT_START_FOLDER"), os.environ.get("GRIDAGENT_TASK")
+    return bool(folder) and os.path.exists(f"{folder}/left-{task}")
+
+
 def start_reporting(phases: Any) -> None:
     """Sample and report from a thread. `phases` is the module gridagent_phases."""
     import threading
@@ -185,6 +191,8 @@ def start_reporting(phases: Any) -> None:
             try:
                 was_heard = _report(phases) or was_heard
             except ConnectionRefusedError:
+                if _may_stay():
+                    return
                 if was_heard and is_runners_child:
                     os.kill(pid, 9)
 

@@ -36,6 +36,8 @@ SAVE_EVERY = "GRIDAGENT_SAVE_EVERY"
 #: How many bytes those may take together; 0: any.
 SAVE_SPACE = "GRIDAGENT_SAVE_SPACE"
 VARIABLES = (LEVEL, LEVEL_WHY, LOWERED, FRAMEWORK, START_FOLDER, SAVES_FOLDER, SAVE_EVERY, SAVE_SPACE)
+#: With "1", each node has a `SAVES_FOLDER` of its own, so no rank could load what another has saved there.
+SAVES_ARE_LOCAL = "GRIDAGENT_SAVES_ARE_LOCAL"
 #: The value of `--resume-args`.
 RESUME_ARGS = "GRIDAGENT_RESUME_ARGS"
 

@@ -18,7 +18,7 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-from . import CHECKPOINT, RESTART, SAVE_EVERY, SAVE_SIGNAL, SAVE_SPACE, SAVES_FOLDER, pace
+from . import CHECKPOINT, RESTART, SAVE_EVERY, SAVE_SIGNAL, SAVE_SPACE, SAVES_ARE_LOCAL, SAVES_FOLDER, pace
 from .report import one_line, say, say_size, size_text, tell
 from .saves import RunSaves
 from .signals import HeldSignals, flush_files
@@ -45,6 +45,8 @@ def begin_run(output: str) -> tuple[RunSaves, bool]:
         raise Unprotected(
             "only a job of `gridctl launch` with a folder of its own has a place for checkpoints"
         )
+    if os.environ.get(SAVES_ARE_LOCAL):
+        raise Unprotected("its nodes share no folder for the framework's checkpoints")
     if not os.access(folder, os.W_OK):
         raise Unprotected(f"its ranks cannot write to {folder}")
     if getattr(getattr(sys.modules.get("gridagent.train"), "CONTEXT", None), "session", None) is not None:

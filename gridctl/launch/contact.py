@@ -1,0 +1,37 @@
+"""How a launcher reaches its job's folder: directly, or as a guest through the host."""
+
+from typing import Protocol
+
+from gridctl.common import shared_files
+from gridctl.common.job_folder import Ending, JobFolder, Term
+from gridctl.launch.records import Member, Seat, members_folder
+
+
+class Contact(Protocol):
+    """What a launcher that does not lead needs of the folder. Methods raise `OSError`."""
+
+    def write_heartbeat(self, member: Member) -> None:
+        """Call it first in each round: the other methods may answer as of this moment."""
+
+    def newest_term(self) -> tuple[int, Term | None]:
+        """See `JobFolder.newest_term`."""
+
+    def ending(self) -> Ending | None:
+        """Return how the start has ended. Ask only once the node's runners have exited."""
+
+
+class FolderContact:
+    """The `Contact` of a node that mounts the folder."""
+
+    def __init__(self, job: JobFolder, seat: Seat) -> None:
+        self._job = job
+        self._seat = seat
+
+    def write_heartbeat(self, member: Member) -> None:
+        shared_files.overwrite(members_folder(self._job, self._seat.start) / self._seat.node, member)
+
+    def newest_term(self) -> tuple[int, Term | None]:
+        return self._job.newest_term()
+
+    def ending(self) -> Ending | None:
+        return self._job.ending(self._seat.start)

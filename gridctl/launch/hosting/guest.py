@@ -1,0 +1,107 @@
+"""The side of a node that does not see the master's folder."""
+
+import hmac
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from gridctl.common import shared_files
+from gridctl.common.job_folder import Ending, JobFolder, Term
+from gridctl.launch.address import LOOPBACK
+from gridctl.launch.hosting.channel import Channel
+from gridctl.launch.hosting.messages import WRONG_SECRET, Admission, Knock, News, Report, Welcome, proof_of
+from gridctl.launch.notices import HostUnreachable, LaunchFailed
+from gridctl.launch.records import Applicant, Member, start_file
+
+#: Beside `jobs`: what this node keeps of jobs whose folder is elsewhere.
+PARTS = "parts"
+_APPLY_S = 0.1
+#: A master that no longer answers has given up, or was ended.
+_SILENT_S = 15.0
+
+
+class Guest:
+    """A node that has knocked at the master's port. The constructor raises `OSError`.
+
+    Once it is admitted, it is the node's `Contact`.
+    """
+
+    def __init__(self, host: str, port: int, job: str, secret: str) -> None:
+        self.name = host
+        self._channel: Channel | None = None
+        self._news = News()
+        door = Channel.to(host, port)
+        try:
+            self._certificate = door.certificate
+            own_address, self.address = door.addresses
+            self.own_address = LOOPBACK if own_address == "::1" else own_address
+            door.send(Knock(job=job, proof=proof_of(secret, "guest", self._certificate)))
+            self.welcome = door.receive(Welcome)
+        finally:
+            door.close()
+        if not (
+            self.welcome.refusal
+            or hmac.compare_digest(self.welcome.proof, proof_of(secret, "host", self._certificate))
+        ):
+            self.welcome = Welcome(refusal=WRONG_SECRET)
+
+    def wait_for_seat(self, own: Applicant, is_cancelled: Callable[[], bool]) -> Admission | None:
+        """Return this node's admission; None if it was cancelled first. Raises `LaunchFailed`."""
+        heard_s = time.monotonic()
+        while not is_cancelled():
+            own = replace(own, beat=own.beat + 1)
+            try:
+                if admission := self._ask(Report(key=self.welcome.key, applicant=own)).admission:
+                    return admission
+                heard_s = time.monotonic()
+            except HostUnreachable as error:
+                if time.monotonic() - heard_s > _SILENT_S:
+                    raise LaunchFailed(
+                        f"{error}: see the log there, and let the nodes reach each other on all TCP ports"
+                    ) from error
+            time.sleep(_APPLY_S)
+        return None
+
+    def write_heartbeat(self, member: Member) -> None:
+        """Raises `HostUnreachable`."""
+        self._news = self._ask(Report(key=self.welcome.key, member=member))
+
+    def newest_term(self) -> tuple[int, Term | None]:
+        return self._news.term_number, self._news.term
+
+    def ending(self) -> Ending | None:
+        return self._news.ending
+
+    def _ask(self, report: Report) -> News:
+        try:
+            if self._channel is None:
+                self._channel = Channel.to(self.address, self.welcome.port)
+                if self._channel.certificate != self._certificate:
+                    raise ConnectionError("another program has its port")
+            self._channel.send(report)
+            return self._channel.receive(News)
+        except OSError as error:
+            if self._channel:
+                self._channel.close()
+            self._channel = None
+            why = error.strerror or str(error)
+            raise HostUnreachable(
+                f"{self.name}, which keeps the job's folder, does not answer ({why})"
+            ) from error
+
+
+def own_part(top: Path, admission: Admission) -> JobFolder:
+    """Create this node's folder for its checkpoints and notes, which a later start finds again.
+
+    Raises `OSError`.
+    """
+    seat = admission.seat
+    job = JobFolder(top / PARTS / f"{Path(seat.job).name}-{Path(admission.job_id).name}")
+    for folder in (job.path.parent, job.path, job.starts, job.checkpoints, job.saves, job.output):
+        folder.mkdir(mode=0o700, exist_ok=True)
+    for number in {1, seat.start}:  # the time of the first tells the job's files from older ones
+        job.start(number).mkdir(mode=0o700, exist_ok=True)
+        shared_files.claim(start_file(job, number), admission.start)
+    return job

@@ -1,0 +1,196 @@
+"""The master's side: admit the job's other nodes, and keep the folder for them."""
+
+import contextlib
+import hmac
+import secrets
+import tempfile
+import threading
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from gridctl.common import shared_files
+from gridctl.common.job_folder import JOBS, JobFolder
+from gridctl.errors import GridctlError
+from gridctl.launch import address
+from gridctl.launch.hosting.channel import Channel, Identity, Listener
+from gridctl.launch.hosting.messages import (
+    FULL,
+    OTHER_JOB,
+    SECRET,
+    WRONG_SECRET,
+    Admission,
+    Knock,
+    News,
+    Report,
+    Welcome,
+    proof_of,
+)
+from gridctl.launch.records import Applicant, JobRecord, Member, Seat, Start, members_folder, start_file
+from gridctl.launch.waiting_room import WaitingRoom
+
+#: A guest without a seat that is silent for this long has gone, and its place is free again.
+_GONE_S = 10.0
+#: At the job's end, each guest that is still there has asked for news within this time.
+_FAREWELL_S = 4.0
+_TOO_LATE = f"the job has started without this node. To let nodes join late, set {SECRET} on all of them"
+
+
+@dataclass
+class _Guest:
+    token: str  #: in the waiting room
+    heard_s: float
+    admission: Admission | None = None
+    knows_end: bool = False
+
+
+class Host:
+    """Serves from its creation until `close`, in threads of its own. Raises `OSError` if the port is taken.
+
+    Args:
+        job: see `Knock`.
+        guests_max: how many are admitted without a secret.
+    """
+
+    def __init__(self, top: Path, group: str, job: str, port: int, secret: str, guests_max: int) -> None:
+        self._top = top
+        self._room = WaitingRoom(top, group)
+        self._group = group
+        self._job = job
+        self._secret = secret
+        self._guests_max = guests_max
+        self._guests: dict[str, _Guest] = {}  #: by key
+        self._lock = threading.Lock()
+        self._has_started = False
+        self._mark = f"{secrets.token_hex(8)}.host"
+        with contextlib.ExitStack() as opened:
+            door = opened.enter_context(address.bound_everywhere(port, may_share=True))
+            self._identity = Identity()
+            self._proofs = {
+                role: proof_of(secret, role, self._identity.certificate) for role in ("guest", "host")
+            }
+            self._room.path.mkdir(mode=0o700, exist_ok=True)
+            shared_files.overwrite(self._room.path / self._mark, None)
+            opened.callback(self._remove_mark)
+            self._service = Listener(address.bound_everywhere(0), self._identity, self._serve_guest)
+            opened.callback(self._service.close)
+            self._door: Listener | None = Listener(door, self._identity, self._answer_knock)
+            opened.pop_all()
+
+    def job_has_started(self, *, has_guests: bool) -> None:
+        """Without a secret, admit nobody else, and free the master's port for the ranks."""
+        self._has_started = True
+        if not (self._secret and has_guests):
+            self._close_door()
+
+    def close(self) -> None:
+        """Stop serving, once the guests know how the job has ended."""
+        self._close_door()
+        until_s = time.monotonic() + _FAREWELL_S
+        while time.monotonic() < until_s and any(map(_awaits_news, list(self._guests.values()))):
+            time.sleep(0.02)
+        self._service.close()
+        with self._lock:
+            guests = list(self._guests.values())
+            self._guests = {}
+        for guest in guests:
+            self._room.withdraw(guest.token)
+
+    def _close_door(self) -> None:
+        if door := self._door:
+            self._door = None
+            door.close()
+            self._remove_mark()
+
+    def _remove_mark(self) -> None:
+        with contextlib.suppress(OSError):
+            (self._room.path / self._mark).unlink()
+
+    def _answer_knock(self, channel: Channel) -> None:
+        knock = channel.receive(Knock)
+        if knock.job != self._job:
+            channel.send(Welcome(refusal=OTHER_JOB))
+        elif not hmac.compare_digest(knock.proof, self._proofs["guest"]):
+            channel.send(Welcome(refusal=WRONG_SECRET))
+        elif key := self._new_key():
+            place = {"group": self._group, "mark": self._mark}
+            channel.send(Welcome(proof=self._proofs["host"], port=self._service.port, key=key, **place))
+        else:
+            channel.send(Welcome(refusal=FULL))
+
+    def _new_key(self) -> str:
+        """Return the key of a new guest; "" if all that are expected are there."""
+        now_s = time.monotonic()
+        with self._lock:
+            for key, guest in list(self._guests.items()):
+                if guest.admission is None and now_s - guest.heard_s > _GONE_S:
+                    self._room.withdraw(self._guests.pop(key).token)
+            if not self._secret and len(self._guests) >= self._guests_max:
+                return ""
+            key = secrets.token_hex(16)
+            self._guests[key] = _Guest(secrets.token_hex(8), now_s)
+        return key
+
+    def _serve_guest(self, channel: Channel) -> None:
+        """If the folder fails, the connection ends, and the guest tries again."""
+        while True:
+            report = channel.receive(Report)
+            if (guest := self._guests.get(report.key)) is None:
+                return
+            guest.heard_s = time.monotonic()
+            if report.applicant:
+                news = News(admission=self._admit(guest, report.applicant))
+                is_last = bool(news.admission and not news.admission.start)
+            elif report.member and guest.admission and guest.admission.start:
+                news = self._exchange(guest.admission.seat, report.member)
+                is_last = bool(news.ending) or report.member.has_left
+            else:
+                return
+            channel.send(news)
+            guest.knows_end = is_last
+
+    def _admit(self, guest: _Guest, applicant: Applicant) -> Admission | None:
+        if guest.admission:
+            return guest.admission
+        had_started = self._has_started  # the seats are written before that is set
+        seat = self._room.seat_of(guest.token)
+        if seat is None and had_started and self._door is None:
+            seat = Seat(status=1, why=_TOO_LATE)
+        if seat is None:
+            self._room.apply(replace(applicant, token=guest.token, is_guest=True, has_site_agent=False))
+            return None
+        guest.admission = self._admission(seat, applicant.address) if seat.job else Admission(seat=seat)
+        self._room.withdraw(guest.token)
+        return guest.admission
+
+    def _admission(self, seat: Seat, own_address: str) -> Admission:
+        from gridctl.trust import Authority, TrustError
+
+        job = JobFolder(self._top / JOBS / seat.job)
+        start = shared_files.read(start_file(job, seat.start), Start)
+        record = shared_files.read(job.record_file, JobRecord)
+        if start is None or record is None:
+            raise FileNotFoundError(job.path)
+        trust: dict[str, bytes] = {}
+        try:
+            with tempfile.TemporaryDirectory() as folder:
+                if not start.folder_lack:
+                    Authority(job.home / "trust").write_own_node(Path(folder), seat.node, own_address)
+                trust = {file.name: file.read_bytes() for file in Path(folder).iterdir() if file.is_file()}
+        except (TrustError, GridctlError) as error:
+            return Admission(seat=Seat(status=1, why=f"the master cannot admit this node: {error}"))
+        return Admission(seat=seat, start=start, job_id=f"{record.created_unix_s:.0f}", trust=trust)
+
+    def _exchange(self, seat: Seat, member: Member) -> News:
+        """A guest can write no heartbeat but its own."""
+        job = JobFolder(self._top / JOBS / seat.job)
+        own = replace(member, name=seat.node, position=seat.position)
+        shared_files.overwrite(members_folder(job, seat.start) / seat.node, own)
+        number, term = job.newest_term()
+        return News(term_number=number, term=term, ending=job.ending(seat.start) if member.is_done else None)
+
+
+def _awaits_news(guest: _Guest) -> bool:
+    return not guest.knows_end and time.monotonic() - guest.heard_s < _FAREWELL_S

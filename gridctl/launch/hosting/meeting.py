@@ -1,0 +1,121 @@
+"""Look for the job's other nodes at the master's address, while the launcher looks for them in its folder."""
+
+import contextlib
+import threading
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from gridctl.common import shared_files
+from gridctl.launch import address
+from gridctl.launch.hosting.messages import FULL, OTHER_JOB, SECRET, WRONG_SECRET
+from gridctl.launch.request import Master, Place
+
+if TYPE_CHECKING:  # most launches need no TLS here
+    from gridctl.launch.hosting.guest import Guest
+    from gridctl.launch.hosting.host import Host
+
+#: Nodes that share a folder and were started together have found each other by then.
+_FOLDER_FIRST_S = 2.0
+_RETRY_S = 0.5
+_REFUSALS = {
+    OTHER_JOB: "waits for another job: compare the script's name, --nnodes, --spares and --rdzv-id",
+    FULL: "has all the nodes that it expects",
+    WRONG_SECRET: f"has another {SECRET} than this node: set the same on all nodes, or on none",
+}
+
+
+@dataclass(frozen=True)
+class Found:
+    """The master's answer, if it changes what this launcher does."""
+
+    guest: "Guest"
+    group: str = ""  #: the master shares this folder after all, but waits in this other room
+    error: str = ""
+
+
+class Meeting:
+    """Works in a thread of its own, from its creation until `stop`."""
+
+    def __init__(self, top: Path, place: Place, master: Master, secret: str) -> None:
+        self.host: Host | None = None
+        self.found: Found | None = None
+        self.problem = ""  #: why the master has not been met
+        self._top = top
+        self._place = place
+        self._master = master
+        self._secret = secret
+        self._is_over = threading.Event()
+        self._lock = threading.Lock()
+        threading.Thread(target=self._run, daemon=True).start()
+
+    @property
+    def is_master(self) -> bool:
+        return self.host is not None or self._place.index == 0
+
+    @property
+    def admits_late(self) -> bool:
+        """Whether nodes without this folder may join after the start."""
+        return bool(self._secret) and self.is_master
+
+    def stop(self) -> None:
+        """Look no further. From now on, `host` and `found` stay as they are."""
+        with self._lock:
+            self._is_over.set()
+
+    def open_if_master(self) -> None:
+        """Become the host if this node may be that, and the port is free."""
+        master = self._master
+        is_master = self._place.index == 0 if master.is_node_0 else address.is_own(master.host)
+        with self._lock:
+            if not is_master or self.host or self._is_over.is_set():
+                return
+            from gridctl.launch.hosting.host import Host
+
+            try:
+                guests_max = self._place.total - 1
+                self.host = Host(
+                    self._top, self._place.group, master.job, master.port, self._secret, guests_max
+                )
+                self.problem = f"no further node has come to port {master.port}"
+            except OSError as error:
+                self.problem = f"this node cannot listen on port {master.port} ({error.strerror})"
+
+    def _run(self) -> None:
+        pause_s = _FOLDER_FIRST_S
+        while not (self._is_over.wait(pause_s) or self.host or self.found):
+            pause_s = _RETRY_S
+            self.open_if_master()
+            is_node_0 = self._master.is_node_0 and self._place.index == 0
+            if not (self.host or is_node_0) and self._knock():
+                return
+
+    def _knock(self) -> bool:
+        """Return whether the master has answered for good."""
+        from gridctl.launch.hosting.guest import Guest
+
+        master = self._master
+        where = f"the master at {address.with_port(master.host, master.port)}"
+        try:
+            guest = Guest(master.host, master.port, master.job, self._secret)
+        except OSError as error:
+            self.problem = f"{where} does not answer ({error.strerror or error})"
+            return False
+        welcome = guest.welcome
+        if welcome.refusal:
+            self.problem = f"{where} {_REFUSALS.get(welcome.refusal, 'refuses this node')}"
+            found = Found(guest, error=self.problem) if welcome.refusal == WRONG_SECRET else None
+        elif not self._sees(welcome.group, welcome.mark):
+            found = Found(guest)
+        elif welcome.group == self._place.group:
+            return True
+        else:
+            found = Found(guest, group=welcome.group)
+        with self._lock:
+            self.found = None if self._is_over.is_set() else found
+        return found is not None
+
+    def _sees(self, group: str, mark: str) -> bool:
+        with contextlib.suppress(OSError, ValueError):
+            return group == Path(group).name and mark in shared_files.names(self._top / "waiting" / group)
+        return False
