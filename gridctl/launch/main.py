@@ -96,7 +96,7 @@ def run(options: Options) -> int:
     signals = Signals(options.extras.ending_signals)
     adopt_orphans()
     with contextlib.ExitStack() as held:
-        port = held.enter_context(address.reserve_port(launch.master_port))
+        port = held.enter_context(address.reserve_port(0 if launch.place.index else launch.master_port))
         own = Applicant(
             token=secrets.token_hex(8),
             index=launch.place.index,

@@ -199,7 +199,7 @@ class Runners:
         if self._replacements[local_rank] >= _REPLACEMENTS_MAX:
             return False
         self._replacements[local_rank] += 1
-        say(f"signal {number} has killed the runner of local rank {local_rank}; another starts as a spare")
+        say(f"signal {number} has killed the runner of local rank {local_rank}; another takes its place")
         try:
             self._start(local_rank, is_spare=True)
         except OSError:

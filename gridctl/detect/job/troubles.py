@@ -169,6 +169,13 @@ def _failures(observed: JobObservation) -> list[Trouble]:
 
 def _of_runner(observed: JobObservation, rank: int, runner: Runner) -> Trouble | None:
     status, name = runner.of, runner.node.name
+    # A live recovery shows in the rank's new session a moment before it does in the new runner.
+    is_replaced = status.process and any(
+        one.rank == rank and one.state in ACTIVE_STATES and one.session != status.process
+        for one in observed.ranks
+    )
+    if is_replaced:
+        return None
     about = Trouble(
         kind="signal", text="", since_unix_s=runner.local(status.changed_unix_s), node=name, rank=rank
     )

@@ -13,6 +13,7 @@ from support.fleets.agents import free_port, wait_for
 from support.fleets.one_line import (
     COMMAND,
     COUNTER,
+    PLAIN,
     SESSION,
     TRAINER,
     Launcher,
@@ -87,7 +88,7 @@ def test_a_job_outlives_a_rank_a_node_and_a_stop_with_torchruns_losses(machine, 
 
 
 def test_a_range_makes_one_job_which_ends_with_75_when_its_host_is_lost(machine) -> None:
-    job = Rented(machine, COUNTER)
+    job = Rented(machine, PLAIN)
     flags = ("--nnodes=1:2", "--rdzv-conf=last_call_timeout=1")
     guest = job.node(1, *flags)
     guest.says("does not answer")

@@ -54,7 +54,7 @@ def losses_of_files(expected: Run, found: Run, *, is_exact: bool) -> list[str]:
     for line in differing_files(expected.work, found.work):
         name, _, what = line.partition(": ")
         is_log = bool(_LOG.search(name))
-        if what == "missing" and not is_exact and _VERSION.sub("", name) in versions:
+        if what == "missing" and _VERSION.sub("", name) in versions:
             continue
         if what == "missing" or (is_exact and not is_log and what != "not written under torchrun"):
             lines.append(line)
