@@ -58,7 +58,7 @@ system-packages:
 	bash .ci/system-packages
 
 # What the tests outside the matrix need, beyond the sample's needs.
-test-tools: .venv/ready .venv/duckdb-1 .venv/deepspeed .venv/companions $(if $(filter kubernetes,$(LEAVE_OUT)),,.venv/kubernetes)
+test-tools: .venv/ready .venv/duckdb-1 .venv/deepspeed .venv/companions .venv/seaweedfs $(if $(filter kubernetes,$(LEAVE_OUT)),,.venv/kubernetes)
 
 matrix-tools: .venv/with-torchtitan test-tools .venv/apptainer .venv/conda .venv/public .venv/launchers .venv/torchao .venv/python-3.10 \
 	$(RELEASES:%=.venv/releases/%)
@@ -89,7 +89,7 @@ matrix-slurm: test-tools
 	PYTHON=$(BIN)/python bash .ci/newer-slurm
 
 # The matrix cases that CI runs for this commit.
-matrix-sample: .venv/ready .venv/duckdb-1 .venv/deepspeed .venv/companions
+matrix-sample: .venv/ready .venv/duckdb-1 .venv/deepspeed .venv/companions .venv/seaweedfs
 	$(PLAN) --workers $(WORKERS) cases $(ELAPSED_S:%=--elapsed-s %)
 
 newest-torch-tools: .venv/ready
@@ -202,7 +202,7 @@ $(FRAMEWORKS:%=.venv/with-%): .venv/with-%: .venv/with-demo
 	$(INSTALL) --no-compile --target $@.new $(COMPANIONS)
 	@mv $@.new $@
 
-.venv/apptainer .venv/conda: .venv/%: | .venv/pyvenv.cfg
+.venv/apptainer .venv/conda .venv/seaweedfs: .venv/%: | .venv/pyvenv.cfg
 	@if command -v $* >/dev/null; then :; \
 	elif command -v micromamba >/dev/null \
 		&& micromamba create -q -y -p "$(CURDIR)/$@" --override-channels -c conda-forge $* >/dev/null; then :; \

@@ -43,7 +43,7 @@ class Home:
 
         Raises `ConfigError` if neither can be determined.
         """
-        if root := environ.get("GRIDCTL_HOME"):
+        if (root := environ.get("GRIDCTL_HOME")) and "://" not in root:  # a bucket holds only jobs
             return cls.at(root)
         try:
             user = Path(environ.get("HOME") or Path.home())

@@ -15,6 +15,7 @@ from gridagent.checkpoint.tiers import chunk_defect
 from gridagent.wire import Copy, Holder
 from gridctl.assess.checkpoints import Marks, assemble, to_export
 from gridctl.backup.contents import unpack
+from gridctl.common.job_folder import JobFolder
 from gridctl.errors import Refused, UsageError
 from gridctl.home import Home
 from gridctl.model.records import parse
@@ -37,10 +38,16 @@ class OfflineSource:
         for record in journal.read(home.journal, damaged=True):
             self._marks.take(parse(record.kind, record.data))
 
-    def find(self, request: CheckpointRequest) -> Checkpoint:
-        job, flaws = request.name.partition("@")[0], list[str]()
+    def catalog(self, job: str) -> Catalog:
+        """Return a job's checkpoints in the stores."""
+        flaws: list[str] = []
         copies = [copy for place in self._stores for copy in self._copies(place, job, flaws)]
-        found = assemble(copies, self._marks)
+        return Catalog(assemble(copies, self._marks), flaws=flaws)
+
+    def find(self, request: CheckpointRequest) -> Checkpoint:
+        job = request.name.partition("@")[0]
+        catalog = self.catalog(job)
+        found, flaws = catalog.checkpoints, catalog.flaws
         if not any(checkpoint.matches_name(request.name) for checkpoint in found):
             there = ", ".join([c.id for c in found[-5:]] or flaws[:1]) or f"no folder {job}/ with manifests"
             text = f"no checkpoint {request.name} is in {', '.join(self._stores)}; found {there}"
@@ -94,6 +101,16 @@ def stores_at(places: Sequence[str]) -> list[Folder | Bucket]:
         else:
             raise UsageError(f"--from {place} is neither a folder nor the URL of an object store")
     return found
+
+
+def of_ended_job(job: JobFolder, bucket: str, places: Sequence[str] = ()) -> OfflineSource:
+    """Return the source of a launched job whose controller has ended. `places` are further ones to read."""
+    own = (
+        [f"{bucket}/checkpoints"]
+        if bucket
+        else [str(one) for one in (job.checkpoints, job.path / "copies") if one.is_dir()]
+    )
+    return OfflineSource(Home.at(job.home), stores_at([*own, *places]))
 
 
 @contextlib.contextmanager

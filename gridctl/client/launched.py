@@ -1,7 +1,10 @@
 """Find the job of `gridctl launch` that a command in its folder is about."""
 
+import atexit
+import functools
 import math
 import os
+import shutil
 import socket
 import tempfile
 import time
@@ -10,7 +13,9 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from gridctl.common import contexts, job_folder
+from gridctl.common.folder_log import ORIGIN, FolderLog, is_url
 from gridctl.common.job_folder import DEFAULT_FOLDER, JOBS, LEADER_SILENT_S, STALE_S, JobFolder
+from gridctl.errors import GridctlError, UsageError
 from gridctl.home import Home
 
 #: How long a command waits for a controller that is starting, or for the next leader's.
@@ -19,9 +24,14 @@ _CONNECT_S, _POLL_S = 1.0, 0.2
 
 
 def jobs_here(environ: Mapping[str, str] = os.environ) -> list[JobFolder]:
-    """Return the jobs with a controller of their own: in $GRIDCTL_HOME, or else in the working directory."""
+    """Return the jobs with a controller of their own: in $GRIDCTL_HOME, or else in the working directory.
+
+    Raises `GridctlError` for a bucket that cannot be read.
+    """
+    if is_url(named := environ.get("GRIDCTL_HOME", "")):
+        return _jobs_in_bucket(named)
     try:
-        if named := environ.get("GRIDCTL_HOME"):
+        if named:
             candidates = [Path(named).expanduser().absolute()]
         else:
             here = Path.cwd()
@@ -34,6 +44,28 @@ def jobs_here(environ: Mapping[str, str] = os.environ) -> list[JobFolder]:
     except (OSError, RuntimeError):
         pass
     return []
+
+
+@functools.cache
+def _jobs_in_bucket(url: str) -> list[JobFolder]:
+    """Copy the folder for as long as this process lives."""
+    top = Path(tempfile.mkdtemp(prefix="gridctl-"))
+    atexit.register(shutil.rmtree, top, ignore_errors=True)
+    log = FolderLog(url)
+    try:
+        log.download(top, *log.newest())
+        found = job_folder.jobs_in(top)
+    except OSError as error:
+        raise GridctlError(str(error)) from error
+    if not found:
+        raise UsageError(f"GRIDCTL_HOME: {url} holds no job. Give it the --folder of `gridctl launch`")
+    return found
+
+
+def bucket_of(job: JobFolder) -> str:
+    """Return the URL of the bucket of which this folder is a copy, or ""."""
+    file = job.top / ORIGIN
+    return file.read_text(encoding="utf-8") if file.exists() else ""
 
 
 def is_unfinished(job: JobFolder) -> bool:
@@ -79,8 +111,8 @@ def _await_controller(job: JobFolder, wait_s: float) -> str | None:
         waited_s = time.monotonic() - began_s
         if (url and _answers(url)) or waited_s >= wait_s:
             return url
-        if now == first and waited_s > 2 * LEADER_SILENT_S:
-            break  # all its nodes were lost
+        if bucket_of(job) or (now == first and waited_s > 2 * LEADER_SILENT_S):
+            break  # all its nodes were lost, or are out of this machine's reach
         time.sleep(_POLL_S)
     return None
 

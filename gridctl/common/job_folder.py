@@ -116,6 +116,11 @@ class JobFolder:
     def terms(self) -> Path:
         return self.path / "terms"
 
+    @property
+    def hold_file(self) -> Path:
+        """While it exists, no controller may act: see `launch/hosting/mirror.py`."""
+        return self.terms / "hold"
+
     def start(self, number: int) -> Path:
         return self.starts / str(number)
 

@@ -21,6 +21,8 @@ def check_term(job: JobFolder, term: int) -> None:
         newest = shared_files.newest(job.terms)
     except OSError as error:
         raise Refused("journal", f"nothing was done: cannot read {job.terms}: {error.strerror}") from error
+    if os.path.lexists(job.hold_file):
+        raise Refused("journal", "nothing was done: the job's bucket does not confirm that this node leads")
     if newest != term:
         raise Refused("fenced", "this controller is not the leader any more")
 

@@ -1,20 +1,28 @@
-"""Get a launcher its seat: in its folder, or else at the master's address."""
+"""Get a launcher its seat: in its folder, at the master's address, or through a bucket."""
 
 import dataclasses
+import hashlib
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from gridctl.common import shared_files
+from gridctl.common.folder_log import FolderLog
 from gridctl.common.job_folder import JOBS, JobFolder
 from gridctl.errors import UsageError
 from gridctl.launch.contact import FolderContact
 from gridctl.launch.gathering import Launch, gather
 from gridctl.launch.hosting.meeting import Found, Meeting
+from gridctl.launch.jobs import node_trust
 from gridctl.launch.node import Seated
 from gridctl.launch.notices import LaunchFailed
 from gridctl.launch.records import Applicant, Seat, Start, start_file
 from gridctl.launch.request import Master
+
+if TYPE_CHECKING:  # most launches need no TLS here
+    from gridctl.launch.hosting.bucket import InBucket
+    from gridctl.launch.hosting.guest import Guest
 
 
 class Arrival:
@@ -31,7 +39,11 @@ class Arrival:
         self.launch = launch  #: with the master's group, once the launcher has learnt that
         self._own = own
         self._is_cancelled = is_cancelled
-        self._meeting = Meeting(launch.top, launch.place, master, secret) if master else None
+        self._master = master
+        self._bucket: InBucket | None = None
+        self._meeting = (
+            Meeting(launch.top, launch.place, master, secret) if master and not launch.bucket else None
+        )
 
     def wait(self, *, keeps_address: bool = False) -> Seated | Seat | None:
         """Return the launcher's place, or a `Seat` that says why it has none; None if it was cancelled.
@@ -39,6 +51,8 @@ class Arrival:
         Unless it `keeps_address`, a node takes the address from which it has reached the master.
         Raises `GridctlError` or `OSError`.
         """
+        if self.launch.bucket:
+            return self._in_bucket()
         meeting = self._meeting
         seat = gather(
             self.launch, self._own, lambda: self._is_cancelled() or bool(meeting and meeting.found), meeting
@@ -53,6 +67,8 @@ class Arrival:
         return seated
 
     def close(self) -> None:
+        if self._bucket:
+            self._bucket.close()
         if meeting := self._meeting:
             meeting.stop()
             if meeting.host:
@@ -62,24 +78,54 @@ class Arrival:
         if found.error:
             raise UsageError(found.error)
         guest = found.guest
-        own = self._own = replace(self._own, master=(guest.name, guest.address))
+        self._own = replace(self._own, master=(guest.name, guest.address))
         if not keeps_address:
-            own = self._own = replace(own, address=guest.own_address)
+            self._own = replace(self._own, address=guest.own_address)
         if found.group:
             place = dataclasses.replace(self.launch.place, group=found.group)
             self.launch = dataclasses.replace(self.launch, place=place)
             return self._in_folder(gather(self.launch, self._own, self._is_cancelled))
+        return self._as_guest(guest)
+
+    def _in_bucket(self) -> Seated | Seat | None:
+        from gridctl.launch.hosting.bucket import InBucket
         from gridctl.launch.hosting.guest import own_part
 
-        if (admission := guest.wait_for_seat(own, self._is_cancelled)) is None:
+        launch, place = self.launch, self.launch.place
+        # Jobs with the same flags and master cannot run at once, so only without one must the commands agree.
+        alike = (self._master or launch.script.digest, place.nodes, place.spares, place.allocation)
+        job = hashlib.sha256(ascii(alike).encode()).hexdigest()
+        bucket = self._bucket = InBucket(FolderLog(launch.bucket), launch.top, place, job, self._own.address)
+        bucket.arrive(self._is_cancelled)
+        if self._is_cancelled():
             return None
-        if admission.start is None:
-            return admission.seat
+        if bucket.guest:
+            seated = self._as_guest(bucket.guest)
+        else:
+            seated = self._in_folder(gather(launch, self._own, self._is_cancelled))
+        if not isinstance(seated, Seated):
+            return seated
+        bucket.seat = seated.seat
+        if not bucket.guest:  # a host's copy of the folder is replaced whenever it takes over again
+            part = own_part(launch.top, seated.seat, seated.start, "host")
+            trust = node_trust(seated.job, seated.seat.node, seated.address)
+            seated = dataclasses.replace(seated, part=part, trust=trust)
+        return dataclasses.replace(seated, contact=bucket)
+
+    def _as_guest(self, guest: "Guest") -> Seated | Seat | None:
+        from gridctl.launch.hosting.guest import own_part
+
+        if (admission := guest.wait_for_seat(self._own, self._is_cancelled)) is None:
+            return None
+        seat, start = admission.seat, admission.start
+        if start is None:
+            return seat
         return Seated(
-            job=own_part(self.launch.top, admission),
-            seat=admission.seat,
-            start=admission.start,
-            address=own.address,
+            job=JobFolder(self.launch.top / JOBS / seat.job),
+            part=own_part(self.launch.top, seat, start, admission.job_id),
+            seat=seat,
+            start=start,
+            address=self._own.address,
             contact=guest,
             trust=admission.trust,
         )
@@ -92,4 +138,11 @@ class Arrival:
         if (start := shared_files.read(file, Start)) is None:
             raise LaunchFailed(f"{file} cannot be read: do all nodes mount the same folder?")
         address = self._own.address if seat.position else start.first_address or self._own.address
-        return Seated(job=job, seat=seat, start=start, address=address, contact=FolderContact(job, seat))
+        return Seated(
+            job=job,
+            part=job,
+            seat=seat,
+            start=start,
+            address=address,
+            contact=FolderContact(job, seat, start.host),
+        )

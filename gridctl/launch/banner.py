@@ -41,6 +41,10 @@ def first_lines(
     else:
         heading = "it is protected against:"
         where = f"keys, history and checkpoints are in {launch.top}; `gridctl tui` shows the job"
+    if start.bucket:
+        where = (
+            f"keys, history and checkpoints are in {start.bucket}; other commands take that in GRIDCTL_HOME"
+        )
     if start.host:
         changes += _hosting_lines(start.host, has_secret=has_secret)
         where = f"keys and history are on {start.host}; `gridctl tui` shows the job there"

@@ -1,4 +1,4 @@
-"""How a launcher reaches its job's folder: directly, or as a guest through the host."""
+"""How a launcher reaches its job's folder: directly, through its host, or through a bucket."""
 
 from typing import Protocol
 
@@ -9,6 +9,10 @@ from gridctl.launch.records import Member, Seat, members_folder
 
 class Contact(Protocol):
     """What a launcher that does not lead needs of the folder. Methods raise `OSError`."""
+
+    @property
+    def may_lead(self) -> bool:
+        """Whether this node has the folder itself now, and so could run the controller."""
 
     def write_heartbeat(self, member: Member) -> None:
         """Call it first in each round: the other methods may answer as of this moment."""
@@ -23,7 +27,8 @@ class Contact(Protocol):
 class FolderContact:
     """The `Contact` of a node that mounts the folder."""
 
-    def __init__(self, job: JobFolder, seat: Seat) -> None:
+    def __init__(self, job: JobFolder, seat: Seat, host: str = "") -> None:
+        self.may_lead = host in ("", seat.node)
         self._job = job
         self._seat = seat
 

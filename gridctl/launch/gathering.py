@@ -52,6 +52,7 @@ class Launch:
     notify: str
     node_check: str = ""  #: a shell command
     protect: str = ""  #: a level, or "auto"; "": as the policy says
+    bucket: str = ""  #: the URL of the folder, of which `top` is then only this node's copy
 
     @property
     def world_size(self) -> int:
@@ -129,6 +130,7 @@ class _Gathering:
             self._room.apply(self._own)
             if (
                 not self._own.index
+                or self._launch.bucket
                 or waited_s > min(_REMIND_S, place.join_s, place.last_call_s) - _LAST_LOOK_S
             ):
                 self._look(is_late=waited_s > place.join_s)
@@ -189,7 +191,7 @@ class _Gathering:
         if self._meeting and self._meeting.admits_late and len(chosen) == 1:
             self._meeting.open_if_master()
             return self._meeting.host is not None
-        return any(one.is_guest for one in chosen)
+        return any(one.is_guest for one in chosen) and not self._launch.bucket
 
     def _has_had_last_call(self) -> bool:
         """Return whether a job that could start smaller has waited long enough for more nodes."""
@@ -236,7 +238,7 @@ class _Gathering:
         if None in present or not missing:
             return f"{max(1, len(self._present))} of {plural(self._place.nodes, 'node')} can be seen"
         names = hostlist.compress(missing)
-        return f"node rank {names[:200]} has not arrived in {self._launch.top}"
+        return f"node rank {names[:200]} has not arrived in {self._launch.bucket or self._launch.top}"
 
     def _gave_up(self) -> str:
         advice = (
@@ -305,9 +307,11 @@ def _seat_all(launch: Launch, chosen: Sequence[Applicant], folder_lack: str, hos
         allocation=place.allocation,
         requeues=place.requeues,
         in_site_fleet=in_site_fleet,
-        may_have_checkpoint=not choice.is_new and (in_site_fleet or jobs.has_checkpoint(job)),
+        may_have_checkpoint=not choice.is_new
+        and (in_site_fleet or bool(launch.bucket) or jobs.has_checkpoint(job)),
         training_nodes=place.nodes_at_start(len(chosen)),
         ranks=ranks,
+        bucket=launch.bucket,
         has_store=launch.script.can_share_store and world_size > 1 and not in_site_fleet,
         host=next((name for name, one in zip(names, chosen, strict=True) if one.token == host), ""),
         notes=[choice.note, *_last_end(choice), *_changes(launch, chosen, in_site_fleet=in_site_fleet)],
@@ -349,7 +353,7 @@ def _with_level(start: Start, launch: Launch, job: JobFolder, table: Protect, *,
         asked=launch.protect or table.level,
         asked_by="--protect" if launch.protect else "policy.toml",
         framework=launch.script.framework,
-        why_never_moves="" if start.in_site_fleet else never_moves,
+        why_never_moves="" if start.in_site_fleet or start.bucket else never_moves,
         lowering=levels.kept_lowering(job),
         has_checkpoint=start.may_have_checkpoint,
         has_saves=has_saves(str(job.saves)),

@@ -5,6 +5,7 @@ import hashlib
 import itertools
 import os
 import secrets
+import tempfile
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -190,11 +191,18 @@ def create(top: Path, record: JobRecord) -> JobFolder:
             if name not in taken and name != "fleet":
                 job.path.mkdir(mode=0o700)
                 break
-    for folder in (job.starts, job.terms, job.checkpoints, job.output, job.home):
-        folder.mkdir(mode=0o700)
+    make_folders(job)
     _claim_start(job, 1)
     shared_files.overwrite(job.record_file, record)
     return job
+
+
+def make_folders(job: JobFolder) -> None:
+    """Create those that a job has from its beginning. A bucket keeps no empty ones."""
+    for folder in (job.starts, job.terms, job.checkpoints, job.output, job.home):
+        folder.mkdir(mode=0o700, exist_ok=True)
+    if newest := shared_files.newest(job.starts):
+        members_folder(job, newest).mkdir(mode=0o700, exist_ok=True)
 
 
 def prepare_keys(job: JobFolder) -> None:
@@ -208,6 +216,15 @@ def prepare_keys(job: JobFolder) -> None:
     (trust / "lock").unlink(missing_ok=True)  # NFS keeps the lock of a machine that has died
     if (authority := Authority(trust)).issuer_age_s() > _RENEW_AFTER_S:
         authority.renew_issuer(None)
+
+
+def node_trust(job: JobFolder, node: str, address: str) -> dict[str, bytes]:
+    """Return the trust files of a node that cannot reach the job's CA. Raises `TrustError` too."""
+    from gridctl.trust import Authority
+
+    with tempfile.TemporaryDirectory() as folder:
+        Authority(job.home / "trust").write_own_node(Path(folder), node, address)
+        return {file.name: file.read_bytes() for file in Path(folder).iterdir() if file.is_file()}
 
 
 def has_checkpoint(job: JobFolder) -> bool:
@@ -264,6 +281,8 @@ def _is_running(known: _Known, place: Place) -> bool:
     """If its nodes have vanished, only their silence tells. That takes some seconds."""
     job = known.job
     if place.scheduler == "slurm" and _is_rerun(known, place):
+        return False
+    if known.start and known.start.bucket:  # only the host asks, and it has waited for the last one
         return False
     if job.ending(known.number) or shared_files.now_unix_s(job.top / JOBS) - job.active_unix_s() > STALE_S:
         return False

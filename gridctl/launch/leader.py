@@ -162,7 +162,7 @@ class Leader:
         for applicant in self._room.applicants():
             has_flags = (applicant.shape, applicant.sizes) == (shape, sizes)
             fits = has_flags and (applicant.has_site_agent or not self._start.in_site_fleet)
-            fits = fits and (bool(self._start.host) or not applicant.is_guest)
+            fits = fits and not (self._start.shares_folder and applicant.is_guest)
             if fits and applicant.index not in indexes and self._room.claim([applicant]):
                 name = node_name(applicant.host, self._members)
                 position = max(place.nodes, len(self._members))

@@ -81,7 +81,7 @@ def rank_variables(job: JobFolder, number: int, start: Start, framework: str) ->
         names.FRAMEWORK: framework,
         names.START_FOLDER: str(job.start(number)),
         names.SAVES_FOLDER: str(job.saves),
-        names.SAVES_ARE_LOCAL: "1" if start.host else "",
+        names.SAVES_ARE_LOCAL: "" if start.shares_folder else "1",
         names.SAVE_EVERY: start.save_every,
         names.SAVE_SPACE: str(start.space_bytes),
     }

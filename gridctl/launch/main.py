@@ -32,6 +32,7 @@ from gridctl.launch.notices import LaunchFailed, folder_problem, say
 from gridctl.launch.processes import Signals, adopt_orphans
 from gridctl.launch.records import Applicant, Seat
 from gridctl.launch.runners import rank_variables
+from gridctl.launch.scratch import Scratch
 from gridctl.launch.torchrun_line import Extras, endpoint_of
 from gridctl.model.recovery.protection import AUTO
 
@@ -45,6 +46,7 @@ class Options:
 
     command: list[str]
     folder: Path
+    bucket: str = ""  #: a URL, in place of `folder`
     rendezvous: request.Rendezvous = field(default_factory=request.Rendezvous)
     wish: jobs.Wish = field(default_factory=jobs.Wish)
     nproc_per_node: str = "1"
@@ -83,19 +85,25 @@ def check(options: Options) -> None:
 def run(options: Options) -> int:
     """Run this node's part of the job, and return the job's status. Raises `GridctlError`."""
     launch = _resolve(options)
-    has_site_agent = site.has_agent()
-    if launch.place.scheduler == "kubernetes" and site.has_pod_mount():
+    has_site_agent = not launch.bucket and site.has_agent()
+    if launch.place.scheduler == "kubernetes" and not launch.bucket and site.has_pod_mount():
         site.become_pod_launcher(launch, _runner_options(options, launch))
     own_ranks.check(options.extras, launch.ranks_per_node, os.environ)
     mode = options.extras.numa_binding
     cpus = scripts.numa_cpus(mode, launch.ranks_per_node, launch.script.python_with_torch) if mode else []
     master = request.find_master(options.rendezvous, launch.place, launch.wish.name or launch.script.name)
     secret = _take_secret()
-    if master and secret and master.port == launch.master_port:  # late nodes must find the master there
+    if (
+        master and secret and not launch.bucket and master.port == launch.master_port
+    ):  # late nodes must find the master there
         launch = replace(launch, master_port=0)
     signals = Signals(options.extras.ending_signals)
     adopt_orphans()
     with contextlib.ExitStack() as held:
+        if launch.bucket:
+            scratch = Scratch()
+            held.callback(scratch.remove)
+            launch = replace(launch, top=scratch.disk / "folder")
         port = held.enter_context(address.reserve_port(0 if launch.place.index else launch.master_port))
         own = Applicant(
             token=secrets.token_hex(8),
@@ -121,13 +129,12 @@ def run(options: Options) -> int:
             node = _prepare(options, arrival.launch, seated, signals, cpus, has_secret=bool(secret))
         except OSError as error:
             raise LaunchFailed(folder_problem(launch.top, error)) from error
-        job, seat = seated.job, seated.seat
+        job, seat = seated.part, seated.seat
         if seat.position:
             port.close()
         ending = node.run()
-    if ending.status == 0 and (
-        ending.speaker == seat.node or seated.start.host
-    ):  # nothing will ever resume from them
+    owns_saves = ending.speaker == seat.node or not seated.start.shares_folder
+    if ending.status == 0 and owns_saves:  # nothing will ever resume from them
         shutil.rmtree(job.saves, ignore_errors=True)
     if not launch.place.shares_log or ending.speaker == seat.node:
         say(*banner.last_lines(seat.job, ending))
@@ -174,6 +181,7 @@ def _resolve(options: Options) -> Launch:
         master_addr=flags.store[0],
         master_port=flags.store[1],
         notify=options.notify,
+        bucket=options.bucket.rstrip("/"),
         node_check=options.node_check,
         protect=options.protect or (LIVE if options.framework else ""),
     )
@@ -233,7 +241,7 @@ def _prepare(
         role=options.role,
         restarts_max=restarts_max,
     )
-    environ |= levels.rank_variables(seated.job, seat.start, start, launch.script.framework)
+    environ |= levels.rank_variables(seated.part, seat.start, start, launch.script.framework)
     environ |= {USES_ALL_RESTARTS: "1"} if options.uses_all_restarts else {}
     log_folder = own_ranks.make_log_folder(options.extras, run_id)
     if log_folder and not options.extras.log_dir:

@@ -25,6 +25,8 @@ _EAGER_PAUSE_S = 0.1
 _LEAVE_S = 20.0
 #: A node without ranks cannot see whether the job trains on.
 _HOST_LOST_FOR_SPARE_S = 45.0
+#: By then some node has taken over from the bucket, unless that or this node is cut off.
+_NO_HOST_S = 180.0
 #: A leader that has given way because it was cut off does not do so again for this long.
 _GIVE_WAY_AGAIN_S = 600.0
 
@@ -61,8 +63,8 @@ class Membership:
         self._lead = lead
         self._on_news = on_news
         self._contact = contact
-        self._host = start.host
-        turn = 0 if start.host else turn_of(seat.position, len(start.nodes))
+        self._start = start
+        turn = turn_of(seat.position, len(start.nodes)) if start.shares_folder else 0
         self._election = Election(job, seat.start, seat.node, turn)
         self._unreached = Silence()
         self.has_lost_host = False
@@ -111,12 +113,18 @@ class Membership:
             self._leader.close()
 
     def _check_host(self) -> None:
-        """Nobody can take a host's place, so a job that is blocked without it must start again."""
+        """Without a host, a job that is blocked must start again. Only a bucket lets another take over."""
+        if self._leader and not self._contact.may_lead:
+            self._leader.close()
+            self._leader = None
+            self._election.term = 0
         silent_s = self._unreached.observe(self.heard_s)
         patience_s = LOST_S if self._own.busy else _HOST_LOST_FOR_SPARE_S
-        if self._host in ("", self._seat.node) or silent_s < patience_s or self.has_lost_host:
+        if self._start.bucket:
+            patience_s = _NO_HOST_S
+        if self._start.shares_folder or self._contact.may_lead or silent_s < patience_s or self.has_lost_host:
             return
-        why = f"it has lost {self._host}, which kept its folder"
+        why = f"it has lost {self._start.host or 'the node'}, which kept its folder"
         if stop := verdicts.stop_for(EXIT_REQUEUE, Ground.UNHEARD, why, is_blocked=self._own.is_blocked):
             self.stop = self.stop or stop
             self.has_lost_host = True
@@ -137,9 +145,7 @@ class Membership:
         contact.write_heartbeat(replace(self._own, beat=self._beat))
         before = election.leader
         ending = contact.ending() if self._own.is_done and not self._leader else None
-        election.observe(
-            contact.newest_term(), stands=self._host in ("", seat.node) and not (is_last or ending)
-        )
+        election.observe(contact.newest_term(), stands=contact.may_lead and not (is_last or ending))
         self._follow_election(is_last=is_last)
         if record := election.leader:
             self.is_job_ending = record.is_ending
@@ -174,7 +180,9 @@ class Membership:
                 if election.leader.status is not None:  # it has ended a job that goes on here
                     self._job.ending_file(self._seat.start).unlink(missing_ok=True)
             lost = election.leader.lost if election.leader else []
-            may_give_way = not self._host and time.monotonic() - self._gave_way_s > _GIVE_WAY_AGAIN_S
+            may_give_way = (
+                self._start.shares_folder and time.monotonic() - self._gave_way_s > _GIVE_WAY_AGAIN_S
+            )
             self._leader = self._lead(election.term, lost, may_give_way)
         if leader := self._leader:
             record = leader.record

@@ -42,7 +42,8 @@ log = logging.getLogger("gridctl.launch")
 class Seated:
     """A launcher's place in a start of a job."""
 
-    job: JobFolder  #: of a guest: only its own part
+    job: JobFolder  #: it is there only while the node may lead
+    part: JobFolder  #: for this node's checkpoints and notes; the same, if the node always has `job`
     seat: Seat
     start: Start
     address: str
@@ -64,6 +65,7 @@ class Node:
 
     def __init__(self, launch: Launch, seated: Seated, line: RankLine, signals: Signals) -> None:
         job, seat, start = seated.job, seated.seat, seated.start
+        self._part = seated.part
         self._contact = seated.contact
         self._launch = launch
         self._job = job
@@ -76,14 +78,17 @@ class Node:
         self._agent: parts.Agent | None = None
         if not start.in_site_fleet:
             self._scratch = Scratch()
-            keys = {"check": ["/bin/sh", "-c", launch.node_check]} if launch.node_check else {}
+            keys: dict[str, object] = (
+                {"check": ["/bin/sh", "-c", launch.node_check]} if launch.node_check else {}
+            )
+            keys |= {"checkpoint_object": f"{start.bucket}/checkpoints"} if start.bucket else {}
             self._agent = parts.Agent(
-                job,
+                seated.part,
                 self._scratch,
                 seat.node,
                 seated.address,
                 keys,
-                is_shared=not start.host,
+                is_shared=start.shares_folder,
                 trust=seated.trust,
             )
         program = [*line.program, *([f"--home={self._agent.home}"] if self._agent else [])]
@@ -110,7 +115,7 @@ class Node:
             if self._scratch:
                 stack.callback(self._scratch.remove)
             if agent := self._agent:
-                target = self._job.output / self._seat.node
+                target = self._part.output / self._seat.node
                 stack.callback(OutputCopy(agent.home / "output", agent.log, target, self._seat.start).close)
             janitors = [self._scratch.janitor_pid] if self._scratch else []
             kept = [*self._inherited, *janitors]

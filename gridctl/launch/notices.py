@@ -6,6 +6,7 @@ import os
 import threading
 from pathlib import Path
 
+from gridctl.common.folder_log import BucketError
 from gridctl.common.visible import visible
 from gridctl.errors import GridctlError
 
@@ -40,6 +41,8 @@ def _write(data: bytes) -> None:
 
 def folder_problem(folder: Path, error: OSError) -> str:
     """Return what is wrong with the job's folder, and what to do about it."""
+    if isinstance(error, HostUnreachable | BucketError):
+        return str(error)
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
         return f"there is no space left in {folder}: free some, or name another place with --folder"
     return (
@@ -50,6 +53,4 @@ def folder_problem(folder: Path, error: OSError) -> str:
 
 def any_problem(top: Path, error: Exception) -> str:
     """Describe an error of a thread that must go on, whether it is the folder's or our own."""
-    if isinstance(error, HostUnreachable):
-        return str(error)
     return folder_problem(top, error) if isinstance(error, OSError) else repr(error)

@@ -6,7 +6,6 @@ import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from gridagent.host.fsync import write_file
 from gridctl.client.daemon import Daemon
 from gridctl.common.job_folder import JobFolder
 from gridctl.errors import GridctlError
@@ -108,7 +107,9 @@ class Agent(SupervisedDaemon):
             own |= {"snapshot_disk": str(job.path), "checkpoint_buddy": str(job.path / "copies")}
         for name, content in (trust or {}).items():
             (self.home / "trust").mkdir(mode=0o700, exist_ok=True)
-            write_file(self.home / "trust" / Path(name).name, content, 0o600)
+            file = self.home / "trust" / Path(name).name
+            file.touch(0o600)
+            file.write_bytes(content)
         (self.home / "agent.toml").write_text(toml({**own, **(keys or {})}), encoding="utf-8")
 
     @property

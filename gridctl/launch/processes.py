@@ -7,8 +7,8 @@ import select
 import signal
 import time
 from collections.abc import Collection, Iterator
+from pathlib import Path
 
-from gridagent.exits import process
 from gridagent.launcher.runner.tree import Tree, descendants
 from gridagent.local.environment import TASK
 
@@ -70,7 +70,7 @@ def left_by_ranks() -> list[int]:
     found = []
     for pid in descendants():
         with contextlib.suppress(OSError):
-            if TASK in process.variables(pid):
+            if f"\0{TASK}=".encode() in b"\0" + Path(f"/proc/{pid}/environ").read_bytes():
                 found.append(pid)
     return found
 

@@ -92,6 +92,12 @@ class Start(msgspec.Struct, frozen=True, kw_only=True):
     )
     has_store: bool = False  #: the first node's launcher hosts the ranks' first store
     host: str = ""  #: the node that keeps the folder, if the others cannot see it; only that node leads
+    bucket: str = ""  #: the URL of the folder, if it is in a bucket. Then any node may keep it
+
+    @property
+    def shares_folder(self) -> bool:
+        """Whether all nodes mount the folder."""
+        return not (self.host or self.bucket)
 
     def first_rank(self, position: int, ranks_per_node: int) -> int:
         return sum(self.ranks[:position]) if self.ranks else position * ranks_per_node

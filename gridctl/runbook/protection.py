@@ -77,6 +77,7 @@ class Measures(msgspec.Struct, frozen=True, kw_only=True):
     space_bytes: float = math.inf  #: that its checkpoints may take in the job's folder
     wants_checkpoints: bool = False
     has_store: bool = False  #: all its nodes have an object store
+    has_only_store: bool = False  #: and nothing on those nodes outlasts the job's start
     has_shared: bool = False  #: all its nodes write checkpoints to a shared folder
 
     @property
@@ -339,7 +340,7 @@ def _with_advised_tiers(schedule: Schedule, job: Job, measures: Measures) -> Sch
     if measures.has_shared:  # it outlives a node without a buddy
         schedule = replace(schedule, memory_each=0)
     if measures.has_store and resumes_by_itself(job):
-        schedule = replace(schedule, object_each=OBJECT_EACH)
+        schedule = replace(schedule, object_each=1 if measures.has_only_store else OBJECT_EACH)
     return schedule
 
 

@@ -21,7 +21,9 @@ from gridctl.cli.output import Column, Format, attribute_columns, print_notice
 from gridctl.cli.page import Output, Page, age, listing, local_time, present, to_full_builtins, where_option
 from gridctl.cli.runner import Change, changes
 from gridctl.client import launched, routes
+from gridctl.common.job_folder import JobFolder
 from gridctl.errors import UsageError
+from gridctl.home import Home
 from gridctl.model.display.units import size
 from gridctl.model.fleet import join_names
 from gridctl.model.recovery.checkpoints import (
@@ -84,6 +86,11 @@ class ExportFormat(enum.StrEnum):
     safetensors = "safetensors"
 
 
+def _ended_job(home: Home) -> JobFolder | None:
+    """Return the home's launched job if no controller of it is within reach, so that its files are read."""
+    return None if home.context else home.job
+
+
 @app.command("list")
 def list_checkpoints(
     context: typer.Context,
@@ -95,11 +102,17 @@ def list_checkpoints(
 
     Reads the manifests; chunks are only listed, not read.
     """
-    found = Console.of(context).controller.request(routes.CHECKPOINTS, CheckpointRequest(name=job))
     empty = "no checkpoints: `gridctl checkpoint start JOB` schedules them"
-    if (own := Console.of(context).home.job) and not launched.is_unfinished(own):
-        empty = f"unknown: checkpoints are listed only while the job runs; its files are in {own.checkpoints}"
-    elif job:
+    if own := _ended_job(Console.of(context).home):
+        from gridctl.backup import offline
+
+        found = offline.of_ended_job(own, launched.bucket_of(own)).catalog(job or own.name)
+        empty = f"{own.name} has no checkpoint in gridctl's format"
+        if own.saves.is_dir() and any(own.saves.glob("*/checkpoint-*")):
+            empty += f". Its framework has saved for gridctl, in its own format, below {own.saves}"
+    else:
+        found = Console.of(context).controller.request(routes.CHECKPOINTS, CheckpointRequest(name=job))
+    if job and not own:
         empty += f". Only the exact name {job!r} was looked up; `gridctl checkpoint list` lists all"
     present(listing(found.checkpoints, CHECKPOINTS, empty, where), output)
     for text in (*found.flaws, *(f"the list may be incomplete: {why}" for why in found.blind)):
@@ -208,7 +221,7 @@ def export(
     places: Annotated[
         list[str] | None,
         typer.Option(
-            "--from", metavar="PLACE", help="With --backup: read this folder or bucket; repeatable."
+            "--from", metavar="PLACE", help="With --backup, or an ended job: read this too; repeatable."
         ),
     ] = None,
     passphrase_file: PassphraseFile = "",
@@ -227,7 +240,8 @@ def export(
     from gridctl.backup import export as exporting
     from gridctl.backup import offline
 
-    if bool(backup) != bool(places) or ((passphrase_file or share) and not backup):
+    ended = None if backup else _ended_job(change.console.home)
+    if (bool(backup) != bool(places) and not ended) or ((passphrase_file or share) and not backup):
         raise UsageError("an offline export needs both --backup FILE and --from FOLDER or URL")
     if module and form is ExportFormat.dcp:
         raise UsageError("--module needs --format safetensors: a DCP folder has all modules")
@@ -240,6 +254,8 @@ def export(
             source = cleanup.enter_context(
                 offline.opened(backup, read_passphrase(passphrase_file), stores, given)
             )
+        elif ended:
+            source = offline.of_ended_job(ended, launched.bucket_of(ended), places or ())
         else:
             source = exporting.ControllerSource(change.client)
         found = source.find(request)

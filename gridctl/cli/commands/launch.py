@@ -7,6 +7,7 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperCommand
 
+from gridctl.common.folder_log import is_url
 from gridctl.common.job_folder import default_folder
 from gridctl.errors import UsageError
 
@@ -61,9 +62,12 @@ def launch(
         ),
     ] = "",
     folder: Annotated[
-        Path | None,
-        typer.Option(metavar="DIR", help="Keep keys, history and checkpoints here. Default: .gridctl."),
-    ] = None,
+        str,
+        typer.Option(
+            metavar="DIR",
+            help="Keep keys, history and checkpoints here, or in s3://BUCKET/PREFIX. Default: .gridctl.",
+        ),
+    ] = "",
     job: Annotated[str, typer.Option(metavar="NAME", help="Name the job. Default: after the script.")] = "",
     fresh: Annotated[
         bool, typer.Option("--fresh", help="Begin a new job, though one with the same command is unfinished.")
@@ -191,7 +195,8 @@ def launch(
         rdzv_id=rdzv_id,
         rdzv_conf=rdzv_conf,
     )
-    folder = folder or default_folder()
+    bucket = folder if is_url(folder) else ""
+    top = Path(folder) if folder and not bucket else default_folder()
     if continues and (fresh or job):
         raise UsageError("--continue names the job to continue: omit --fresh and --job")
     restarts = {
@@ -208,7 +213,8 @@ def launch(
         command=script.rank_command(
             command or [], is_module=module, no_python=no_python, runs_path=extras.runs_path
         ),
-        folder=folder,
+        folder=top,
+        bucket=bucket,
         rendezvous=rendezvous,
         wish=jobs.Wish(job, continues, fresh),
         nproc_per_node=nproc_per_node,
@@ -225,5 +231,5 @@ def launch(
     main.check(options)
     if nodes := request.nodes_to_start(rendezvous, os.environ):
         arguments = ["launch", *context.meta["launch_words"]]
-        raise typer.Exit(batch_script.run_on_all_nodes(nodes, arguments, folder.expanduser().absolute()))
+        raise typer.Exit(batch_script.run_on_all_nodes(nodes, arguments, top.expanduser().absolute()))
     raise typer.Exit(main.run(options))

@@ -346,6 +346,7 @@ class Protector:
             space_bytes=self._space_bytes(job),
             wants_checkpoints=protection.is_on(wanted_for(fleet, job).get(CHECKPOINTS)),
             has_store=all((status := fleet.nodes[node].status) and status.object_store for node in ranks_on),
+            has_only_store=fleet.home.job is not None,
             has_shared=all_share(ranks_on, fleet.nodes),
         )
 

@@ -13,7 +13,7 @@ from gridctl.launch.address import LOOPBACK
 from gridctl.launch.hosting.channel import Channel
 from gridctl.launch.hosting.messages import WRONG_SECRET, Admission, Knock, News, Report, Welcome, proof_of
 from gridctl.launch.notices import HostUnreachable, LaunchFailed
-from gridctl.launch.records import Applicant, Member, start_file
+from gridctl.launch.records import Applicant, Member, Seat, Start, start_file
 
 #: Beside `jobs`: what this node keeps of jobs whose folder is elsewhere.
 PARTS = "parts"
@@ -28,7 +28,9 @@ class Guest:
     Once it is admitted, it is the node's `Contact`.
     """
 
-    def __init__(self, host: str, port: int, job: str, secret: str) -> None:
+    may_lead = False
+
+    def __init__(self, host: str, port: int, job: str, secret: str, seat: Seat | None = None) -> None:
         self.name = host
         self._channel: Channel | None = None
         self._news = News()
@@ -37,7 +39,7 @@ class Guest:
             self._certificate = door.certificate
             own_address, self.address = door.addresses
             self.own_address = LOOPBACK if own_address == "::1" else own_address
-            door.send(Knock(job=job, proof=proof_of(secret, "guest", self._certificate)))
+            door.send(Knock(job=job, proof=proof_of(secret, "guest", self._certificate), seat=seat))
             self.welcome = door.receive(Welcome)
         finally:
             door.close()
@@ -92,16 +94,15 @@ class Guest:
             ) from error
 
 
-def own_part(top: Path, admission: Admission) -> JobFolder:
+def own_part(top: Path, seat: Seat, start: Start, job_id: str) -> JobFolder:
     """Create this node's folder for its checkpoints and notes, which a later start finds again.
 
     Raises `OSError`.
     """
-    seat = admission.seat
-    job = JobFolder(top / PARTS / f"{Path(seat.job).name}-{Path(admission.job_id).name}")
+    job = JobFolder(top / PARTS / f"{Path(seat.job).name}-{Path(job_id).name}")
     for folder in (job.path.parent, job.path, job.starts, job.checkpoints, job.saves, job.output):
         folder.mkdir(mode=0o700, exist_ok=True)
     for number in {1, seat.start}:  # the time of the first tells the job's files from older ones
         job.start(number).mkdir(mode=0o700, exist_ok=True)
-        shared_files.claim(start_file(job, number), admission.start)
+        shared_files.claim(start_file(job, number), start)
     return job

@@ -3,7 +3,6 @@
 import contextlib
 import hmac
 import secrets
-import tempfile
 import threading
 import time
 from dataclasses import dataclass
@@ -28,6 +27,7 @@ from gridctl.launch.hosting.messages import (
     Welcome,
     proof_of,
 )
+from gridctl.launch.jobs import node_trust
 from gridctl.launch.records import Applicant, JobRecord, Member, Seat, Start, members_folder, start_file
 from gridctl.launch.waiting_room import WaitingRoom
 
@@ -77,7 +77,16 @@ class Host:
             self._service = Listener(address.bound_everywhere(0), self._identity, self._serve_guest)
             opened.callback(self._service.close)
             self._door: Listener | None = Listener(door, self._identity, self._answer_knock)
+            self.port = self._door.port
             opened.pop_all()
+
+    @property
+    def misses_guest(self) -> bool:
+        """Whether a node has become silent without saying that it leaves, and has not been replaced."""
+        since_s = time.monotonic() - _FAREWELL_S
+        guests = [guest for guest in list(self._guests.values()) if guest.admission and not guest.knows_end]
+        heard = sum(guest.heard_s > since_s for guest in guests)
+        return heard < min(len(guests), self._guests_max)
 
     def job_has_started(self, *, has_guests: bool) -> None:
         """Without a secret, admit nobody else, and free the master's port for the ranks."""
@@ -114,13 +123,13 @@ class Host:
             channel.send(Welcome(refusal=OTHER_JOB))
         elif not hmac.compare_digest(knock.proof, self._proofs["guest"]):
             channel.send(Welcome(refusal=WRONG_SECRET))
-        elif key := self._new_key():
+        elif key := self._new_key(knock.seat if self._secret else None):
             place = {"group": self._group, "mark": self._mark}
             channel.send(Welcome(proof=self._proofs["host"], port=self._service.port, key=key, **place))
         else:
             channel.send(Welcome(refusal=FULL))
 
-    def _new_key(self) -> str:
+    def _new_key(self, seat: Seat | None) -> str:
         """Return the key of a new guest; "" if all that are expected are there."""
         now_s = time.monotonic()
         with self._lock:
@@ -130,7 +139,7 @@ class Host:
             if not self._secret and len(self._guests) >= self._guests_max:
                 return ""
             key = secrets.token_hex(16)
-            self._guests[key] = _Guest(secrets.token_hex(8), now_s)
+            self._guests[key] = _Guest(secrets.token_hex(8), now_s, Admission(seat=seat) if seat else None)
         return key
 
     def _serve_guest(self, channel: Channel) -> None:
@@ -143,7 +152,7 @@ class Host:
             if report.applicant:
                 news = News(admission=self._admit(guest, report.applicant))
                 is_last = bool(news.admission and not news.admission.start)
-            elif report.member and guest.admission and guest.admission.start:
+            elif report.member and guest.admission and guest.admission.seat.job:
                 news = self._exchange(guest.admission.seat, report.member)
                 is_last = bool(news.ending) or report.member.has_left
             else:
@@ -166,19 +175,15 @@ class Host:
         return guest.admission
 
     def _admission(self, seat: Seat, own_address: str) -> Admission:
-        from gridctl.trust import Authority, TrustError
+        from gridctl.trust import TrustError
 
         job = JobFolder(self._top / JOBS / seat.job)
         start = shared_files.read(start_file(job, seat.start), Start)
         record = shared_files.read(job.record_file, JobRecord)
         if start is None or record is None:
             raise FileNotFoundError(job.path)
-        trust: dict[str, bytes] = {}
         try:
-            with tempfile.TemporaryDirectory() as folder:
-                if not start.folder_lack:
-                    Authority(job.home / "trust").write_own_node(Path(folder), seat.node, own_address)
-                trust = {file.name: file.read_bytes() for file in Path(folder).iterdir() if file.is_file()}
+            trust = {} if start.folder_lack else node_trust(job, seat.node, own_address)
         except (TrustError, GridctlError) as error:
             return Admission(seat=Seat(status=1, why=f"the master cannot admit this node: {error}"))
         return Admission(seat=seat, start=start, job_id=f"{record.created_unix_s:.0f}", trust=trust)

@@ -20,6 +20,7 @@ class Knock(msgspec.Struct, frozen=True, kw_only=True):
 
     job: str  #: a digest of what all launchers of one job have in common
     proof: bytes  #: empty without a secret
+    seat: Seat | None = None  #: that an earlier host has given it
 
 
 class Welcome(msgspec.Struct, frozen=True, kw_only=True):

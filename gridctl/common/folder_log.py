@@ -1,0 +1,209 @@
+"""The folder of `gridctl launch` in a bucket, as a log of its changes.
+
+log/NUMBER          an `Entry`. It is created by a conditional put, and never changed
+checkpoints/        the tier `object`, which the nodes write themselves
+policy.toml, notify.toml
+
+Whoever has created the newest entry is the host. So one put is the election, the heartbeat and the fence: a
+host that was replaced finds its next number taken.
+"""
+
+import contextlib
+import os
+import secrets
+import zlib
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from pathlib import Path
+
+import msgspec
+
+from gridctl.errors import UsageError
+
+#: In a copy of such a folder: the bucket's URL.
+ORIGIN = "bucket.url"
+_SCHEMES = ("s3", "s3a", "gs", "az", "azure", "abfs", "abfss")
+_SETTINGS = ("policy.toml", "notify.toml")
+_TIMEOUT_S, _CONNECT_S = 30.0, 3.0
+_READERS = 16
+
+
+class BucketError(OSError):
+    """The bucket does not answer, or refuses."""
+
+
+class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """Where the other nodes reach the host. Whoever can read it may join the job."""
+
+    address: str
+    port: int
+    secret: str
+    has_left: bool = False
+
+
+class Piece(msgspec.Struct, frozen=True, array_like=True):
+    """A file's content from `offset` to its end."""
+
+    path: str
+    offset: int
+    data: bytes
+
+
+class Entry(msgspec.Struct, frozen=True, kw_only=True):
+    """What has changed since the entry before."""
+
+    host: HostRecord
+    t_unix_s: float
+    base: int  #: the last entry that has all files
+    pieces: list[Piece] = []
+    removed: list[str] = []
+    version: int = 1
+
+
+def is_url(text: str) -> bool:
+    """Return whether a --folder or a GRIDCTL_HOME names a bucket."""
+    return "://" in text
+
+
+class FolderLog:
+    """Endpoint and credentials come from the environment. Methods raise `BucketError`.
+
+    The constructor raises `UsageError`.
+    """
+
+    def __init__(self, url: str) -> None:
+        self.url = url.rstrip("/")
+        scheme, _, rest = self.url.partition("://")
+        if scheme not in _SCHEMES or not rest:
+            raise UsageError(f"{url[:200]!a} is no bucket: write s3://, gs:// or az:// and BUCKET/PREFIX")
+        try:
+            from obstore.store import from_url
+        except ImportError as error:
+            raise UsageError("a folder in a bucket needs obstore: run `pip install obstore`") from error
+        # Passed explicitly, because `client_options` overrides the environment.
+        allows_http = os.environ.get("AWS_ALLOW_HTTP", "").lower() in ("1", "true")
+        try:
+            with self._errors():
+                self._store = from_url(
+                    self.url,
+                    client_options={
+                        "timeout": timedelta(seconds=_TIMEOUT_S),
+                        "connect_timeout": timedelta(seconds=_CONNECT_S),
+                        "allow_http": allows_http,
+                    },
+                    retry_config={"max_retries": 2, "retry_timeout": timedelta(seconds=_CONNECT_S)},
+                )
+        except BucketError as error:
+            raise UsageError(str(error)) from error
+
+    def check(self) -> None:
+        """Find out that the bucket can be written, and has conditional puts."""
+        name = f"tests/{secrets.token_hex(8)}"
+        try:
+            if not self._create(name, b"first") or self._create(name, b"second"):
+                raise BucketError(f"{self.url} lacks conditional puts, so two nodes could lead the job")
+        finally:
+            with contextlib.suppress(BucketError), self._errors():
+                self._store.delete(name)
+
+    def newest(self) -> tuple[int, Entry | None]:
+        """Return the newest entry and its number; 0 and None in a new folder."""
+        number = max(self._numbers(), default=0)
+        return number, self._entry(number) if number else None
+
+    def append(self, number: int, entry: Entry) -> bool:
+        """Create an entry, and return True; or False if somebody else has created one of that number."""
+        return self._create(_name(number), zlib.compress(msgspec.msgpack.encode(entry), 1))
+
+    def prune(self, before: int) -> None:
+        if old := [_name(number) for number in self._numbers() if number < before]:
+            with self._errors():
+                self._store.delete(old)
+
+    def download(self, top: Path, number: int, entry: Entry | None) -> None:
+        """Write the folder, as of this entry, into `top`. Also raises `OSError`."""
+        with ThreadPoolExecutor(_READERS) as pool:
+            settings = pool.map(self._read_if_there, _SETTINGS)
+            entries = [*pool.map(self._entry, range(entry.base, number)), entry] if entry else []
+        files: dict[str, bytearray] = {}
+        for one in entries:
+            for piece in one.pieces:
+                files.setdefault(piece.path, bytearray())[piece.offset :] = piece.data
+            for name in one.removed:
+                files.pop(name, None)
+        files |= {name: bytearray(text) for name, text in zip(_SETTINGS, settings, strict=True) if text}
+        files[ORIGIN] = bytearray(self.url.encode())
+        for name, content in files.items():
+            _write(top, name, content, entry.t_unix_s if entry else None)
+
+    def _numbers(self) -> list[int]:
+        with self._errors():
+            names = [found["path"].rpartition("/")[2] for batch in self._store.list("log") for found in batch]
+        return [int(name) for name in names if name.isascii() and name.isdecimal()]
+
+    def _entry(self, number: int) -> Entry:
+        try:
+            entry = msgspec.msgpack.decode(zlib.decompress(self._read(_name(number))), type=Entry)
+        except (msgspec.MsgspecError, zlib.error, FileNotFoundError) as error:
+            raise BucketError(f"{self.url}/{_name(number)} is missing, or is not gridctl's") from error
+        if entry.version != 1:
+            raise BucketError(f"a newer release of gridctl has written {self.url}: use that one")
+        return entry
+
+    def _read(self, name: str) -> bytes:
+        with self._errors(may_be_missing=True):
+            return bytes(self._store.get(name).bytes())
+
+    def _read_if_there(self, name: str) -> bytes:
+        with contextlib.suppress(FileNotFoundError):
+            return self._read(name)
+        return b""
+
+    def _create(self, name: str, content: bytes) -> bool:
+        from obstore.exceptions import AlreadyExistsError
+
+        with self._errors(), contextlib.suppress(AlreadyExistsError):
+            self._store.put(name, content, mode="create", use_multipart=False)
+            return True
+        with contextlib.suppress(FileNotFoundError):  # S3 also refuses the loser of a race that is not over
+            return self._read(name) == content  # the answer to an earlier try may have been lost
+        return False
+
+    @contextlib.contextmanager
+    def _errors(self, *, may_be_missing: bool = False) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:  # obstore has many types, each with a very long message
+            if may_be_missing and isinstance(error, FileNotFoundError):
+                raise
+            raise BucketError(f"cannot use {self.url}: {_why(error)}") from error
+
+
+def _why(error: Exception) -> str:
+    from obstore.exceptions import PermissionDeniedError, UnauthenticatedError
+
+    if isinstance(error, PermissionDeniedError | UnauthenticatedError):
+        return "access is denied. Check the credentials, such as AWS_ACCESS_KEY_ID, and their rights"
+    if isinstance(error, FileNotFoundError):
+        return "there is no such bucket. Create it, or correct its name"
+    said = str(error).partition("\n")[0][:300]
+    return f"{said}. Check its address, such as AWS_ENDPOINT_URL and AWS_REGION"
+
+
+def _name(number: int) -> str:
+    return f"log/{number:012d}"
+
+
+def _write(top: Path, name: str, content: bytearray, t_unix_s: float | None) -> None:
+    path = top
+    *folders, last = Path(name).parts or (".",)
+    if Path(name).is_absolute() or ".." in (*folders, last):
+        raise BucketError(f"the folder's log names a file outside of it: {name[:100]!a}")
+    for folder in folders:
+        path /= folder
+        path.mkdir(mode=0o700, exist_ok=True)
+    with open(os.open(path / last, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
+        file.write(content)
+    if t_unix_s:
+        os.utime(path / last, (t_unix_s, t_unix_s))

@@ -1,0 +1,140 @@
+"""A job whose folder is in a bucket outlives all its machines. Each node has temporary folders of its own."""
+
+import os
+import signal
+import time
+from collections.abc import Iterator
+
+import pytest
+from safetensors.torch import load_file
+
+from gridctl.common.folder_log import FolderLog
+from support.fleets.agents import free_port, wait_for
+from support.fleets.one_line import (
+    AGREED,
+    COUNTER,
+    SESSION,
+    TRAINER,
+    Launcher,
+    Training,
+    Workstation,
+    workstation,
+)
+from support.marks import in_full
+from support.services.seaweedfs import BUCKET, WEED, Server, seaweedfs
+
+pytestmark = pytest.mark.skipif(not WEED and not os.environ.get("CI"), reason="make .venv/seaweedfs")
+#: $TMPDIR and /dev/shm are the node's disks. Its working directory, for the test's sake, is common.
+OWN_DISKS = 'mount -t tmpfs none /dev/shm && mount -t tmpfs none /var/tmp && TMPDIR=/var/tmp exec "$@"'
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory) -> Iterator[Server]:
+    with seaweedfs(tmp_path_factory.mktemp("s3") / "data") as made:
+        yield made
+
+
+@pytest.fixture
+def machine(tmp_path, server, monkeypatch) -> Iterator[Workstation]:
+    for name, value in server.environ.items():
+        monkeypatch.setenv(name, value)
+    with workstation(tmp_path / "project") as made:
+        made.within = ["unshare", "--map-root-user", "--mount", "sh", "-c", OWN_DISKS, "sh"]
+        made.environ["GRIDCTL_HOME"] = f"s3://{BUCKET}/{tmp_path.name}"
+        yield made
+
+
+def node(machine: Workstation, *flags: str, **environ: str) -> Launcher:
+    address = f"--local-addr=127.0.0.{len(machine.launchers) + 1}"
+    return machine.launch(f"--folder={machine.environ['GRIDCTL_HOME']}", address, *flags, **environ)
+
+
+def host_of(machine: Workstation) -> Launcher:
+    _, entry = FolderLog(machine.environ["GRIDCTL_HOME"]).newest()
+    return machine.launchers[int(entry.host.address.rpartition(".")[2]) - 1]
+
+
+def stored_step(machine: Workstation) -> int:
+    found = machine.data("checkpoint", "list") or []
+    return max((one["step"] for one in found if any(c["tier"] == "object" for c in one["copies"])), default=0)
+
+
+@pytest.mark.parametrize("script", [TRAINER, *in_full(SESSION)], ids=["trainer", "session"])
+def test_a_job_loses_a_rank_its_leader_and_all_nodes_and_has_torchruns_losses(
+    machine, tmp_path, script
+) -> None:
+    training = Training(machine.folder, script, 2)
+    flags = ("--nnodes=2", "--spares=1")
+    quiet = {"GRIDCTL_DEMO_SAVE_STEPS": "100000"}
+    first = [node(machine, *flags, f"--node-rank={rank}", **quiet) for rank in range(1)]
+    wait_for("the first is the host", lambda: FolderLog(machine.environ["GRIDCTL_HOME"]).newest()[0])
+    first += [node(machine, *flags, f"--node-rank={rank}", **quiet) for rank in (1, 2)]
+    training.advances()
+    wait_for("a checkpoint is in the bucket", lambda: stored_step(machine))
+    os.kill(training.pid(1), signal.SIGKILL)
+    training.advances()
+
+    first[0].lose()
+    training.advances()
+    assert host_of(machine) in first[1:]
+    wait_for(
+        "both are over", lambda: [f["outcome"] for f in machine.data("digest")["faults"]] == ["recovered"] * 2
+    )
+
+    reached = training.step()
+    wait_for("a later checkpoint is in the bucket", lambda: stored_step(machine) > reached)
+    for launcher in first[1:]:
+        launcher.lose()
+    logged = len(training.rows(0))
+    again = [node(machine, *flags, f"--node-rank={rank}", **quiet) for rank in range(2)]
+    training.advances()
+    training.stop_soon()
+    assert [launcher.status() for launcher in again] == [0, 0]
+    assert training.rows(0)[logged][0] >= reached
+    training.check_against_torchrun(tmp_path / "reference")
+    assert not (machine.folder / ".gridctl").exists()
+
+    faults = machine.data("digest")["faults"]
+    assert [fault["outcome"] for fault in faults] == ["recovered", "recovered", "ended"]
+    assert "SIGKILL" in machine.do("incident", "report", faults[0]["incident"])
+    machine.do("checkpoint", "export", "train", "weights", "--format=safetensors", *AGREED)
+    assert load_file(next((machine.folder / "weights").glob("*.safetensors")))
+
+
+def test_a_bucket_that_hangs_stops_neither_training_nor_a_recovery_and_holds_one_job(machine, server) -> None:
+    training = Training(machine.folder, COUNTER, 2)
+    launchers = [node(machine, "--nnodes=2") for _ in range(2)]
+    training.advances()
+    other = node(machine, "--nnodes=3")
+    assert other.status() == 2
+    assert "another job runs in" in other.log
+    os.kill(server.pid, signal.SIGSTOP)
+    try:
+        until_s = time.monotonic() + 8
+        while time.monotonic() < until_s:
+            training.advances()
+        os.kill(training.pid(0), signal.SIGKILL)
+        training.advances()
+    finally:
+        os.kill(server.pid, signal.SIGCONT)
+    training.stop_soon()
+    assert [launcher.status() for launcher in launchers] == [0, 0]
+    assert machine.data("digest")["summary"].startswith("1 fault in 1 job, recovered")
+
+
+@pytest.mark.parametrize(
+    ("wrong", "text"),
+    [("secret", "access is denied"), ("bucket", "cannot use s3://other"), ("address", "Check its address")],
+)
+def test_a_wrong_credential_bucket_or_address_gets_one_message(machine, wrong, text) -> None:
+    training = Training(machine.folder, COUNTER, 1)
+    machine.environ |= {
+        "secret": {"AWS_SECRET_ACCESS_KEY": "another"},
+        "bucket": {"GRIDCTL_HOME": "s3://other_/prefix"},
+        "address": {"AWS_ENDPOINT_URL": f"http://127.0.0.1:{free_port()}"},
+    }[wrong]
+    launcher = node(machine)
+    assert launcher.status() == 1
+    (line,) = launcher.log.splitlines()
+    assert text in line
+    assert training.rows(0) == []
