@@ -27,6 +27,7 @@ from gridctl.home import Home
 from gridctl.model.display.units import size
 from gridctl.model.fleet import join_names
 from gridctl.model.recovery.checkpoints import (
+    Checkpoint,
     CheckpointRequest,
     Exported,
     Trial,
@@ -91,6 +92,12 @@ def _ended_job(home: Home) -> JobFolder | None:
     return None if home.context else home.job
 
 
+def _as_listed(checkpoint: Checkpoint, bucket: str) -> Checkpoint:
+    """Whatever is read without a controller looks like a node's disk."""
+    tiers = ["object" if bucket else "shared"] if checkpoint.tiers else []
+    return replace(checkpoint, tiers=tiers, needs=[], copies=[])
+
+
 @app.command("list")
 def list_checkpoints(
     context: typer.Context,
@@ -106,7 +113,9 @@ def list_checkpoints(
     if own := _ended_job(Console.of(context).home):
         from gridctl.backup import offline
 
-        found = offline.of_ended_job(own, launched.bucket_of(own)).catalog(job or own.name)
+        bucket = launched.bucket_of(own)
+        found = offline.of_ended_job(own, bucket).catalog(job or own.name)
+        found = replace(found, checkpoints=[_as_listed(one, bucket) for one in found.checkpoints])
         empty = f"{own.name} has no checkpoint in gridctl's format"
         if own.saves.is_dir() and any(own.saves.glob("*/checkpoint-*")):
             empty += f". Its framework has saved for gridctl, in its own format, below {own.saves}"

@@ -56,7 +56,7 @@ def host_of(machine: Workstation) -> Launcher:
 
 def stored_step(machine: Workstation) -> int:
     found = machine.data("checkpoint", "list") or []
-    return max((one["step"] for one in found if any(c["tier"] == "object" for c in one["copies"])), default=0)
+    return max((one["step"] for one in found if "object" in one["tiers"]), default=0)
 
 
 @pytest.mark.parametrize("script", [TRAINER, *in_full(SESSION)], ids=["trainer", "session"])
