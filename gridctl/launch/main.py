@@ -239,7 +239,7 @@ def _prepare(
         ranks_per_node=launch.ranks_per_node,
         run_id=run_id,
         role=options.role,
-        restarts_max=restarts_max,
+        restarts_max=restarts_max if options.uses_all_restarts else 0,
     )
     environ |= levels.rank_variables(seated.part, seat.start, start, launch.script.framework)
     environ |= {USES_ALL_RESTARTS: "1"} if options.uses_all_restarts else {}

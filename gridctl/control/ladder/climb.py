@@ -250,7 +250,7 @@ class Climb:
             self._close(recovery, observed)
         elif resuming.has_progressed(recovery, plan, observed):
             resuming.note_recovered(self._state, self._job)
-        elif trouble and resuming.is_new(trouble, recovery, plan):
+        elif trouble and resuming.is_new(trouble, recovery, plan, observed):
             resuming.note_failed_again(self._state, self._job, trouble)
         elif observed.is_alive or not observed.is_in_sight:
             resuming.page_if_overdue(self._state, self._job)

@@ -19,6 +19,8 @@ from gridctl.model.recovery.launches import Runner
 
 #: A person is paged if the job has shown no progress so long after the run, or after so many start-ups.
 _PROGRESS_S, _PROGRESS_STARTUPS = 600.0, 3
+#: The nodes report a restart one by one, and all within this time.
+_STATUSES_S = 5.0
 
 
 def note_committed_run(state: JournalState, job: str, observed: JobObservation) -> bool:
@@ -115,9 +117,12 @@ def note_finished(state: JournalState, job: str, observed: JobObservation) -> No
         close_incident(state, recovery.incident, f"{job} has finished", topics.JOB_RESUMED)
 
 
-def is_new(trouble: Trouble, recovery: LadderRecovery, plan: Plan) -> bool:
+def is_new(trouble: Trouble, recovery: LadderRecovery, plan: Plan, observed: JobObservation) -> bool:
     """Return whether a trouble has come since the plan's run, and is not from statuses before it. Pure."""
     before = recovery.trouble
+    is_behind = any(runner.of.attempt < trouble.attempt for runner in observed.holders.values())
+    if is_behind and observed.now_unix_s < recovery.resumed_unix_s + _STATUSES_S:
+        return False
     is_later = trouble.attempt > before.attempt or trouble.launch != before.launch
     if is_later or plan.traits.restarts:
         return is_later
