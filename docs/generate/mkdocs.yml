@@ -42,6 +42,7 @@ nav:
       - start/concepts.md
   - Train:
       - train/launch.md
+      - train/clouds.md
       - train/levels.md
       - train/frameworks.md
       - train/own-loop.md

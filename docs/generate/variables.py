@@ -16,7 +16,8 @@ _PAGE = """\
 
 | Variable | Default | Meaning |
 |---|---|---|
-| `GRIDCTL_HOME` | `gridctl` in `$XDG_CONFIG_HOME` and `$XDG_STATE_HOME` | One folder for all configuration and state, or the folder of `gridctl launch`. |
+| `GRIDCTL_HOME` | `gridctl` in `$XDG_CONFIG_HOME` and `$XDG_STATE_HOME` | One folder for all configuration and state, or the folder or bucket of `gridctl launch`. |
+| `GRIDCTL_JOB_SECRET` | unset | Nodes that share no folder must all know it, and may then join late. |
 | `GRIDCTL_CONTEXT` | the context in use | The controller to talk to, as with `--context`. |
 | `GRIDCTL_READ_ONLY` | off | `1` refuses all changes, as with `--read-only`. |
 | `GRIDCTL_PAGER` | `$PAGER`, then `less` | Shows a table that is taller than the terminal. If empty, there is no pager. |
@@ -93,6 +94,9 @@ A script may read these. Do not set them.
 | `GRIDAGENT_SAVES_FOLDER` | Where Trainer or Lightning saves for gridctl. |
 | `GRIDAGENT_SAVE_EVERY` | The policy's interval between those saves. |
 | `GRIDAGENT_SAVE_SPACE` | How many bytes those saves may take. |
+| `GRIDAGENT_SAVES_ARE_LOCAL` | `1` if each node has such a folder of its own. |
+| `GRIDAGENT_ROUTES` | Where a runner sends its rank's output: `--tee`, `--redirects` and `--log-dir`. |
+| `GRIDAGENT_USES_ALL_RESTARTS` | `1` if the user has given `--max-restarts`. |
 | `GRIDAGENT_STATE_PIPE` | Where a runner reports to `gridctl launch`. |
 | `GRIDAGENT_LIFELINE` | The pipe whose closing stops a job's own agent or controller. |
 | `GRIDCTL_DEMO` | Marks the processes of `gridctl demo`, and names its temporary folder. |

@@ -23,6 +23,8 @@ _WRITE_BYTES_PER_S, _UPLOAD_BYTES_PER_S = 500e6, 200e6
 _AGREEMENT_S = 1.0
 #: A job stops at least so long before its time limit, and ranks leave a spare so long before that ends.
 _STOP_AHEAD_S, _LEAVE_AHEAD_S = 120.0, 1800.0
+#: The shortest notice that the large clouds give.
+_SPOT_GRACE_S = 30.0
 
 
 class End(msgspec.Struct, frozen=True):
@@ -141,10 +143,16 @@ def stopping_s(job: Job) -> float:
 
 def grace_warning(job: Job, found: Allocation | None) -> str:
     """Return why a preemption would lose steps, or ""."""
-    if (
-        not (found and found.grace_s and takes_checkpoints(job))
-        or (need_s := stopping_s(job)) <= found.grace_s
-    ):
+    need_s = stopping_s(job) if takes_checkpoints(job) else 0.0
+    if not (found and found.grace_s):
+        depends_on_bucket = job.checkpointing is not None and job.checkpointing.schedule.object_each == 1
+        if not depends_on_bucket or need_s <= _SPOT_GRACE_S:
+            return ""
+        return (
+            f"{job.name} needs about {need_s:.0f} s to end its step and upload a checkpoint, and a rented"
+            f" machine may get only {_SPOT_GRACE_S:.0f} s: a preemption loses the steps since the last one"
+        )
+    if need_s <= found.grace_s:
         return ""
     setting = "terminationGracePeriodSeconds" if found.name else "the partition's GraceTime, or KillWait"
     return (

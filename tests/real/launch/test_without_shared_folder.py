@@ -21,8 +21,10 @@ from support.fleets.one_line import (
     Workstation,
     workstation,
 )
+from support.manual import DOCS, blocks
 from support.marks import in_full
 
+PLATFORMS = ("skypilot", "sagemaker", "kubeflow")
 SECRET = {"GRIDCTL_JOB_SECRET": "a secret of this test"}
 
 
@@ -121,3 +123,48 @@ def test_with_a_rendezvous_endpoint_one_node_hosts_and_a_stranger_at_the_port_ha
     training.stop_soon()
     assert [first.status(), second.status()] == [0, 0]
     assert "1 fault in 1 job, recovered" in second.log
+
+
+def platform_variables(name: str, node: int, port: int) -> dict[str, object]:
+    return {
+        "skypilot": {
+            "SKYPILOT_NUM_NODES": 2,
+            "SKYPILOT_NUM_GPUS_PER_NODE": 1,
+            "SKYPILOT_NODE_RANK": node,
+            "SKYPILOT_NODE_IPS": "127.0.0.1\n127.0.0.2",
+            "PET_MASTER_PORT": port,  # other tests may have the default one
+        },
+        "sagemaker": {
+            "SM_HOST_COUNT": 2,
+            "SM_NUM_GPUS": 1,
+            "SM_CURRENT_HOST_RANK": node,
+            "SM_MASTER_ADDR": "localhost",
+            "SM_MASTER_PORT": port,
+        },
+        "kubeflow": {
+            "PET_NNODES": 2,
+            "PET_NPROC_PER_NODE": 1,
+            "PET_NODE_RANK": node,
+            "PET_MASTER_ADDR": "localhost",
+            "PET_MASTER_PORT": port,
+            "JOB_COMPLETION_INDEX": node,
+        },
+    }[name]
+
+
+@pytest.mark.parametrize("name", PLATFORMS)
+def test_a_platforms_line_trains_one_job(machine, name) -> None:
+    lines = [block.text for block in blocks("sh") if block.page == DOCS / "train/clouds.md"]
+    nodes = []
+    for node in range(2):
+        (folder := machine.folder / f"node-{node}").mkdir()
+        (folder / "train.py").write_text(
+            "import os; print('rank', os.environ['RANK'], os.environ['WORLD_SIZE'])"
+        )
+        variables = {key: str(value) for key, value in platform_variables(name, node, machine.port).items()}
+        # The launcher's own words follow the line, which ignores them.
+        shell = ["bash", "-c", f"exec {lines[PLATFORMS.index(name)]}"]
+        nodes.append(Launcher(folder, [], machine.environ | variables, shell))
+    machine.launchers += nodes
+    assert [launcher.status() for launcher in nodes] == [0, 0]
+    assert all(f"rank {node} 2" in launcher.log for node, launcher in enumerate(nodes))

@@ -1,0 +1,104 @@
+"""How fast a launched job uploads a checkpoint to its bucket, beside a bare client.
+
+usage: python benchmarks/uploads.py [--megabytes 100 1000]
+
+The bucket is SeaweedFS on loopback (`make .venv/seaweedfs`). gridctl's time runs from a checkpoint's first
+object to its manifest. The bare client is obstore, which puts objects of the same sizes from eight threads.
+"""
+
+import argparse
+import os
+import statistics
+import sys
+import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from obstore.store import S3Store, from_url
+
+sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
+
+from support.fleets.agents import wait_for
+from support.fleets.one_line import AGREED, Workstation, workstation
+from support.services.seaweedfs import BUCKET, seaweedfs
+
+SCRIPT = """\
+import sys, time, torch, torch.distributed as dist
+from gridagent.train import Session
+dist.init_process_group("gloo")
+model = torch.nn.ParameterList(torch.randn(2_500_000) for _ in range(int(sys.argv[1]) // 10))
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+session = Session(model=model, optimizer=optimizer)
+while True:
+    with torch.no_grad():
+        for parameter in model if session.step % 10 == 0 else ():
+            parameter.add_(1)
+    time.sleep(0.2)
+    session.end_step()
+"""
+ROUNDS = 3
+POLL_S = 0.05
+
+
+def sizes_in(store: S3Store) -> dict[str, int]:
+    return {found["path"]: found["size"] for batch in store.list("checkpoints") for found in batch}
+
+
+def upload(machine: Workstation, store: S3Store) -> tuple[float, list[int]]:
+    """Return the time of one checkpoint's upload, and the sizes of the objects that came in that time."""
+    known = sizes_in(store)
+    first: dict[str, int] = {}
+    began_s = 0.0
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(machine.do, "checkpoint", "now", "train", *AGREED)
+        while True:
+            new = {path: size for path, size in sizes_in(store).items() if path not in known}
+            if new and not first:
+                first = new
+                began_s = time.monotonic()
+            if any(path.endswith(".manifest") for path in new):
+                return time.monotonic() - began_s, [size for path, size in new.items() if path not in first]
+            time.sleep(POLL_S)
+
+
+def bare_s(store: S3Store, sizes: list[int]) -> float:
+    data = memoryview(os.urandom(max(sizes)))
+    names = [f"bare/{index}" for index in range(len(sizes))]
+    began_s = time.monotonic()
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(lambda name, size: store.put(name, data[:size], use_multipart=False), names, sizes))
+    took_s = time.monotonic() - began_s
+    store.delete(names)
+    return took_s
+
+
+def measure(folder: Path, megabytes: int) -> None:
+    url = f"s3://{BUCKET}/{megabytes}"
+    store = from_url(url)
+    with workstation(folder, is_quiet=True) as machine:
+        (folder / "train.py").write_text(SCRIPT)
+        machine.environ["GRIDCTL_HOME"] = url
+        machine.launch(f"--folder={url}", "--no-keep-warm", command=("python", "train.py", str(megabytes)))
+        wait_for("the first checkpoint", lambda: any(path.endswith(".manifest") for path in sizes_in(store)))
+        shares = []
+        for _ in range(ROUNDS):
+            time.sleep(3)  # in which the state changes
+            took_s, sizes = upload(machine, store)
+            shares.append(bare_s(store, sizes) / took_s)
+    spread = f"{min(shares):.2f} to {max(shares):.2f}"
+    print(f"{megabytes} MB: {statistics.median(shares):.2f} of the bare client's rate ({spread})", flush=True)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("--megabytes", nargs="+", type=int, default=[100, 1000])
+    options = parser.parse_args()
+    with tempfile.TemporaryDirectory() as folder, seaweedfs(Path(folder, "s3")) as server:
+        os.environ.update(server.environ)
+        for megabytes in options.megabytes:
+            measure(Path(folder, str(megabytes)), megabytes)
+
+
+if __name__ == "__main__":
+    main()

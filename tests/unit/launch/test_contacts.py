@@ -1,0 +1,192 @@
+"""A folder, a host and a bucket give a launcher the same `Contact`, and a bucket's log has one writer."""
+
+import contextlib
+import secrets
+import tempfile
+import urllib.request
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from gridctl.common import shared_files
+from gridctl.common.folder_log import BucketError, Entry, FolderLog, HostRecord, Piece
+from gridctl.common.job_folder import Ending, JobFolder, Term
+from gridctl.launch import jobs
+from gridctl.launch.contact import FolderContact
+from gridctl.launch.hosting import bucket
+from gridctl.launch.hosting.bucket import InBucket
+from gridctl.launch.hosting.guest import Guest
+from gridctl.launch.hosting.host import Host
+from gridctl.launch.hosting.messages import FULL, OTHER_JOB, WRONG_SECRET
+from gridctl.launch.hosting.mirror import Changes, Mirror
+from gridctl.launch.records import JobRecord, Member, Seat, members_folder
+from gridctl.launch.request import Place
+from support.fleets.agents import wait_for
+from support.services.s3 import moto
+
+SEAT = Seat(job="train", start=1, node="n1", position=1)
+MEMBER = Member(name="n1", position=1, beat=7, busy=1)
+PLACE = Place(nodes=2, spares=0, index=None, group="g", join_s=60.0)
+HOST = HostRecord(address="127.0.0.1", port=1, secret="s")
+LOCAL = "127.0.0.1"
+
+
+@pytest.fixture(scope="module")
+def endpoint():
+    with moto() as (url, _):
+        urllib.request.urlopen(urllib.request.Request(f"{url}/jobs", method="PUT")).close()
+        yield url
+
+
+@pytest.fixture
+def log(endpoint, monkeypatch) -> FolderLog:
+    variables = {
+        "ENDPOINT_URL": endpoint,
+        "ALLOW_HTTP": "true",
+        "ACCESS_KEY_ID": "a",
+        "SECRET_ACCESS_KEY": "b",
+    }
+    for name, value in variables.items():
+        monkeypatch.setenv(f"AWS_{name}", value)
+    return FolderLog(f"s3://jobs/{secrets.token_hex(4)}")
+
+
+@pytest.fixture
+def held():
+    with contextlib.ExitStack() as stack:
+        yield stack
+
+
+def new_job(top: Path) -> JobFolder:
+    jobs.prepare_folder(top)
+    return jobs.create(top, JobRecord(base="train"))
+
+
+def in_bucket(log: FolderLog, top: Path, held: contextlib.ExitStack) -> InBucket:
+    top.mkdir()
+    node = InBucket(log, top, PLACE, "job", LOCAL)
+    held.callback(node.close)
+    return node
+
+
+@pytest.fixture(params=["folder", "host", "bucket"])
+def reached(request, tmp_path, held):
+    """A job's folder, and the contact of one of its nodes."""
+    if request.param == "bucket":
+        log = request.getfixturevalue("log")
+        in_bucket(log, tmp_path / "first", held).arrive(bool)
+        second = in_bucket(log, tmp_path / "second", held)
+        second.seat = SEAT
+        return new_job(tmp_path / "first"), second
+    job = new_job(tmp_path / "top")
+    if request.param == "folder":
+        return job, FolderContact(job, SEAT)
+    host = Host(job.top, "g", "job", 0, "secret", 1)
+    held.callback(host.close)
+    return job, Guest(LOCAL, host.port, "job", "secret", SEAT)
+
+
+def test_a_heartbeat_arrives_and_brings_the_newest_term_and_the_end(reached) -> None:
+    job, contact = reached
+    contact.write_heartbeat(MEMBER)
+    assert shared_files.read(members_folder(job, 1) / "n1", Member) == MEMBER
+    assert contact.newest_term() == (0, None)
+    for number in (1, 2):
+        shared_files.claim(job.term_file(number), Term(start=1, node=f"n{number}"))
+    contact.write_heartbeat(MEMBER)
+    assert contact.newest_term() == (2, Term(start=1, node="n2"))
+    done = Member(name="n1", position=1, beat=8)
+    contact.write_heartbeat(done)
+    assert contact.ending() is None
+    shared_files.overwrite(job.ending_file(1), Ending(status=3))
+    contact.write_heartbeat(done)
+    assert contact.ending() == Ending(status=3)
+
+
+def test_a_host_admits_only_its_own_job_its_own_secret_and_as_many_as_it_expects(tmp_path, held) -> None:
+    top = new_job(tmp_path / "top").top
+    guarded, plain = (Host(top, "g", "job", 0, secret, 1) for secret in ("secret", ""))
+    held.callback(guarded.close)
+    held.callback(plain.close)
+    tries = [
+        (guarded, "other", "secret"),
+        (guarded, "job", "wrong"),
+        (guarded, "job", ""),
+        (plain, "job", "secret"),
+    ]
+    refusals = [Guest(LOCAL, host.port, job, secret).welcome.refusal for host, job, secret in tries]
+    assert refusals == [OTHER_JOB, WRONG_SECRET, WRONG_SECRET, WRONG_SECRET]
+    first, second = (Guest(LOCAL, plain.port, "job", "", SEAT) for _ in range(2))
+    assert (first.welcome.refusal, second.welcome.refusal) == ("", FULL)
+    with pytest.raises(OSError, match="does not answer"):  # without a secret, nobody can claim a seat
+        first.write_heartbeat(MEMBER)
+    plain.job_has_started(has_guests=True)
+    with pytest.raises(ConnectionRefusedError):
+        Guest(LOCAL, plain.port, "job", "")
+
+
+def test_a_node_takes_over_with_the_folder_and_the_old_host_is_held_back(
+    log, tmp_path, held, monkeypatch
+) -> None:
+    job = new_job(tmp_path / "first")
+    (job.home / "journal").mkdir()
+    (job.home / "journal" / "1.jsonl").write_text("whole\nunfinis")
+    old = Mirror(log, job.top, HOST, bool)  # nothing answers at its port
+    assert old.claim(0)
+    held.callback(old.close)
+    assert not Mirror(log, job.top, HOST, bool).claim(0)
+    monkeypatch.setattr(bucket, "SILENT_S", 0.0)
+    node = in_bucket(log, tmp_path / "second", held)
+    node.seat = SEAT
+
+    def has_taken_over() -> bool:
+        with contextlib.suppress(OSError):
+            node.write_heartbeat(MEMBER)
+        return node.may_lead
+
+    wait_for("the node takes over", has_taken_over)
+    assert (tmp_path / "second/jobs/train/controller/journal/1.jsonl").read_text() == "whole\n"
+    wait_for("the old host may not act", job.hold_file.exists)
+    assert old.is_deposed
+
+
+def test_a_log_cannot_write_outside_of_its_folder(log, tmp_path) -> None:
+    entry = Entry(host=HOST, t_unix_s=1.0, base=1, pieces=[Piece("jobs/../../other", 0, b"x")])
+    assert log.append(1, entry)
+    with pytest.raises(BucketError, match="outside"):
+        log.download(tmp_path, *log.newest())
+
+
+def test_a_store_without_conditional_puts_is_refused(log, monkeypatch) -> None:
+    log.check()
+    monkeypatch.setattr(log, "_create", lambda *_: True)  # as stores that ignore the condition
+    with pytest.raises(BucketError, match="lacks conditional puts"):
+        log.check()
+
+
+NAMES = ("job.json", "terms/1", "controller/journal/1.jsonl")
+
+
+@given(st.lists(st.tuples(st.sampled_from(NAMES), st.sampled_from(("a\n", "bb\n", "")), st.booleans())))
+def test_the_changes_that_were_stored_add_up_to_the_folder(steps) -> None:
+    with tempfile.TemporaryDirectory() as top:
+        changes = Changes(Path(top))
+        copy: dict[str, bytes] = {}
+        for name, text, is_stored in [*steps, (NAMES[0], "last", True)]:
+            path = Path(top, "jobs/train", name)
+            path.parent.mkdir(parents=True, exist_ok=True)
+            if text or name.endswith(".jsonl"):
+                with path.open("a") as file:
+                    file.write(text)
+            else:
+                path.unlink(missing_ok=True)
+            pieces, removed = changes.find(is_whole=False)
+            if is_stored:
+                changes.commit()
+                copy |= {
+                    piece.path: copy.get(piece.path, b"")[: piece.offset] + piece.data for piece in pieces
+                }
+                copy = {key: value for key, value in copy.items() if key not in removed}
+        assert copy == {str(p.relative_to(top)): p.read_bytes() for p in Path(top).rglob("*") if p.is_file()}
