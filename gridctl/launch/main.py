@@ -21,6 +21,7 @@ from gridagent.local.names import job_name_error
 from gridagent.wire.exits import EXIT_REQUEUE
 from gridagent.wire.levels import CHECKPOINT, LEVELS, LIVE, SESSION
 from gridagent.wire.runner import USES_ALL_RESTARTS
+from gridctl.common.job_folder import Ending
 from gridctl.errors import UsageError
 from gridctl.launch import address, banner, jobs, levels, own_ranks, request, settings, site
 from gridctl.launch import script as scripts
@@ -93,9 +94,8 @@ def run(options: Options) -> int:
     cpus = scripts.numa_cpus(mode, launch.ranks_per_node, launch.script.python_with_torch) if mode else []
     master = request.find_master(options.rendezvous, launch.place, launch.wish.name or launch.script.name)
     secret = _take_secret()
-    if (
-        master and secret and not launch.bucket and master.port == launch.master_port
-    ):  # late nodes must find the master there
+    takes_late_nodes = bool(secret) and not launch.bucket
+    if master and takes_late_nodes and master.port == launch.master_port:  # they must find the master there
         launch = replace(launch, master_port=0)
     signals = Signals(options.extras.ending_signals)
     adopt_orphans()
@@ -129,18 +129,23 @@ def run(options: Options) -> int:
             node = _prepare(options, arrival.launch, seated, signals, cpus, has_secret=bool(secret))
         except OSError as error:
             raise LaunchFailed(folder_problem(launch.top, error)) from error
-        job, seat = seated.part, seated.seat
-        if seat.position:
+        if seated.seat.position:
             port.close()
         ending = node.run()
+    _conclude(launch, seated, ending, signals)
+    return ending.status
+
+
+def _conclude(launch: Launch, seated: Seated, ending: Ending, signals: Signals) -> None:
+    """Print the last lines, and remove what nothing needs any more."""
+    seat = seated.seat
     owns_saves = ending.speaker == seat.node or not seated.start.shares_folder
     if ending.status == 0 and owns_saves:  # nothing will ever resume from them
-        shutil.rmtree(job.saves, ignore_errors=True)
+        shutil.rmtree(seated.part.saves, ignore_errors=True)
     if not launch.place.shares_log or ending.speaker == seat.node:
         say(*banner.last_lines(seat.job, ending))
     if launch.place.scheduler == "slurm" and ending.status == EXIT_REQUEUE and not seat.position:
         signals.wait_for_next(requeue.outlast_s(was_terminated=signals.ending == signal.SIGTERM))
-    return ending.status
 
 
 def _take_secret() -> str:

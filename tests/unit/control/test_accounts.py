@@ -30,7 +30,9 @@ class Site(Night):
     def __init__(self, home: Home) -> None:
         self.history, self.now_unix_s = History(home.journal), 1_800_000_000.0
         super().__init__(JournalState(home, "test", Journal(home.journal, clock=lambda: self.now_unix_s)))
-        self.fleet = SimpleNamespace(state=self.state, nodes={}, policy=Policy())
+        self.fleet = SimpleNamespace(
+            state=self.state, nodes={}, policy=Policy(), home=SimpleNamespace(job=None)
+        )
 
     def n2(self, **status) -> None:
         self.fleet.nodes["n2"] = Node(name="n2", url="", reachable=True, status=replace(EMPTY, **status))

@@ -154,6 +154,7 @@ def test_it_is_quiet_only_if_auto_is_armed_for_all_that_it_concerns():
             files=SimpleNamespace(config_error=""),
             state=journal,
             read_only="",
+            home=SimpleNamespace(job=None),
         )
         incident = Incident(id="i", kind="job_failed", state="open", title="", node="n2", job=job)
         return judge_now(fleet, incident, 1.0)
