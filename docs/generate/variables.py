@@ -83,6 +83,7 @@ A script may read these. Do not set them.
 | `GRIDAGENT_HOOK` | The settings of the hook that runs in each Python below a rank's command. |
 | `GRIDAGENT_TASK` | By which a task or the agent knows a process that it has started through a wrapper. |
 | `GRIDAGENT_LAUNCHED` | Tells a runner that `gridctl launch` has started it, and will requeue the job. |
+| `GRIDAGENT_LAUNCHER_TELLS_FAULTS` | `1` if `gridctl launch` prints each fault, so that the ranks need not. |
 | `GRIDAGENT_FIRST_BATCH` | After a restart: the batch size and accumulation with which a job of `--nnodes MIN:MAX` began. |
 | `GRIDAGENT_RANKS_PER_NODE` | How many ranks make one node of `--nnodes`, as of the job's start. |
 | `GRIDAGENT_LEVEL` | The highest [level](../train/levels.md) that a rank may have; once it has chosen, its level. |

@@ -41,7 +41,7 @@ TASKS = {
         "digest": ("incidents:digest", "Sum up the faults of a night, and what needs a person now."),
         "nodes": ("fleet:nodes", "List nodes and what runs on them."),
         "gpus": ("gpus:gpus", "Show each GPU's readings, errors and processes."),
-        "jobs": ("fleet:jobs", "List training jobs and their ranks."),
+        "jobs": ("jobs:app", "List training jobs and their ranks; stop or remove one."),
         "logs": ("logs:logs", "Print a rank's output, across its moves and restarts."),
         "risk": ("risk:risk", "Show each node's failure risk and the recommended action."),
         "topology": ("topology:topology", "Show racks, switches and cooling zones."),
@@ -110,7 +110,7 @@ TASKS = {
 #: The modules of `gridctl.actions` that have `VERBS`, in menu order.
 TOPICS = (
     *("fixing", "planning", "nodes", "maintenance", "runs", "incidents", "cadence", "checkpoints"),
-    *("attestation", "fabric", "slurm", "notify", "tenants", "safety"),
+    *("attestation", "fabric", "slurm", "notify", "tenants", "launched_jobs", "safety"),
 )
 
 
@@ -171,6 +171,8 @@ _PLACES = (
     Place("xid", "hardware.gpu:XidView", "NODE/GPU/XID: its meaning and log lines", "gpus", about=True),
     # Jobs and their protection
     Place("job", "job:JobView", "a job's ranks, loss and step time", "jobs", about=True),
+    Place("folder", "folder.listing:FolderView", "every job of `gridctl launch` here", "jobs"),
+    Place("launched", "folder.one_job:LaunchedView", "its loss curve, faults and log", "jobs", about=True),
     Place("logs", "output:OutputView", "JOB or JOB/RANK: its output, live", "logs", about=True),
     Place("rehearsals", "rehearsals:RehearsalsView", "rehearsed swaps", "rehearsals"),
     Place("protection", "operations.protection:ProtectionView", "snapshot and checkpoint cadence", "jobs"),
@@ -215,6 +217,7 @@ NAMES_OF = {
     "replay": "incident",
     "checkpoints": "job",
     "logs": "job",
+    "launched": "launched job",
     "gpu": "node",
     "xid": "node",
     "planner": "node",
@@ -224,6 +227,7 @@ NAMES_OF = {
 LISTED_IN = {
     "node": "nodes",
     "job": "jobs",
+    "launched job": "folder",
     "incident": "incidents",
     "run": "runs",
     "rack": "overview",

@@ -156,6 +156,16 @@ PLAN: Verb[None] = Verb(
     opens="planner {name}",
     together=True,
 )
+REPAIR: Verb[None] = Verb(
+    "repair",
+    "R",
+    "node",
+    "plan a window from now on, in which you repair it; plan only",
+    READ_ONLY,
+    "maintain plan --nodes {name} --window now+4h --work repair --no-deferred",
+    opens="planner repair {name}",
+    together=True,
+)
 REPLAN: Verb[None] = Verb(
     "replan",
     "r",
@@ -221,4 +231,16 @@ RELEASE: Verb[list[QuarantineCase]] = Verb(
     preview=_case,
 )
 
-VERBS: tuple[Verb[Any], ...] = (PLAN, QUARANTINE, RETURN, RELEASE, APPLY, DONE, PAUSE, RESUME, REPLAN, CANCEL)
+VERBS: tuple[Verb[Any], ...] = (
+    PLAN,
+    REPAIR,
+    QUARANTINE,
+    RETURN,
+    RELEASE,
+    APPLY,
+    DONE,
+    PAUSE,
+    RESUME,
+    REPLAN,
+    CANCEL,
+)

@@ -119,6 +119,7 @@ class Verb(Generic[T]):
     opens: str = ""  #: "VIEW ABOUT" to open afterwards; {name}, {result} and the params are filled in
     together: bool = False  #: acts once on all marked nodes: the name that it gets is a hostlist
     views: tuple[str, ...] = ()  #: if any, only their menus offer it
+    needs_controller: bool = True  #: False: `call` and `preview` use only the client's home
     plans: bool = False  #: `call` only returns the `Request` for a plan, which is reviewed and then applied
     #: (subject's name, texts of `params`) -> the name to type as confirmation
     confirms: Callable[[str, Mapping[str, str]], str] = lambda name, _: name
@@ -132,7 +133,10 @@ class Verb(Generic[T]):
 
     def level_of(self, names: Sequence[str]) -> str:
         """Return the confirmation level for acting on all of these at once."""
-        return self.level if self.level == READ_ONLY or len(names) < BLAST_FROM else BLAST
+        is_of_fleet = (
+            self.needs_controller and self.level != READ_ONLY
+        )  # one's own files need no second person
+        return BLAST if is_of_fleet and len(names) >= BLAST_FROM else self.level
 
     def given(self, words: Sequence[str]) -> dict[str, str]:
         """Return the texts in `VALUE ... NAME=VALUE ...`. The first param takes all unnamed words."""

@@ -206,11 +206,17 @@ def _job_home(context: typer.Context, context_name: str) -> Home | None:
 
     jobs = launched.jobs_here()
     words = [word for word in context.meta["words"] if word != context.invoked_subcommand]
+    if not jobs and (above := launched.jobs_here(looks_above=True)):
+        home = Home.find()
+        has_fleet = home.fleet_file.exists() or contexts.current(home.config) != contexts.LOCAL
+        # The commands of a person with a fleet stay with it, unless they name a job above.
+        jobs = above if not has_fleet or launched.named_by(above, [context_name, *words]) else []
     job = launched.choose(jobs, context_name, words)
     if job is None:
         return None
-    if len(jobs) > 1 and not context_name and not any(job.name in word for word in words):
-        print_notice(f"showing the job {job.name}; `gridctl context list` has this folder's others")
+    is_about_all = context.invoked_subcommand in (None, "jobs", "tui")
+    if len(jobs) > 1 and not (context_name or is_about_all or launched.named_by(jobs, words)):
+        print_notice(f"showing the job {job.name}; `gridctl jobs` lists this folder's others")
     return launched.home_of(job)
 
 

@@ -59,6 +59,12 @@ class Change:
         """The home's controller."""
         return self.console.controller
 
+    def client_for(self, verb: Verb[Any]) -> "Client":
+        """Return the client that an action gets. One that needs no controller starts none."""
+        from gridctl.client.api import Client
+
+        return self.client if verb.needs_controller else Client(self.console.home)
+
     def show(self, page: Page) -> None:
         """Print a result in the format of --output."""
         present(page, self.output)
@@ -90,7 +96,7 @@ class Change:
     def run(self, verb: Verb[T], name: str, gate: Gate | None = None, /, **values: Any) -> T:
         """Carry out an action and return its result. Without a gate from `confirm`, `name` is confirmed."""
         gate = gate or self.confirm(name)
-        call = functools.partial(verb.call, self.client, name, gate, **values)
+        call = functools.partial(verb.call, self.client_for(verb), name, gate, **values)
         try:
             return call()
         except Refused as refused:

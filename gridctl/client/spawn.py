@@ -4,6 +4,7 @@ import contextlib
 import fcntl
 import os
 import sys
+import threading
 import time
 from typing import TYPE_CHECKING
 
@@ -161,12 +162,15 @@ class Connector:
 
     def __init__(self, home: Home) -> None:
         self._home, self._connected = home, False
+        self._starting = threading.Lock()  # two threads must not both start a job's reader
 
     def __call__(self) -> Client:
         """Return a client. Raises as `ensure_running` does."""
-        ended = self._connected and not self._home.context and not self._home.socket.exists()
-        client = (connect_running if ended else ensure_running)(self._home)
-        self._connected = True
+        is_first_reader = self._home.job and not (self._home.context or self._connected)
+        with self._starting if is_first_reader else contextlib.nullcontext():
+            ended = self._connected and not self._home.context and not self._home.socket.exists()
+            client = (connect_running if ended else ensure_running)(self._home)
+            self._connected = True
         return client
 
 

@@ -3,18 +3,20 @@
 policy.toml, notify.toml      the user's settings, for all jobs of the folder
 waiting/GROUP/                launchers that wait for each other
 jobs/NAME/job.json            the command, by which a later launch recognises the job
+jobs/NAME/progress.json       its line, state, loss curve and faults, for `gridctl jobs`
 jobs/NAME/controller/         the controller's home: keys, journal, history
 jobs/NAME/checkpoints/        the shared tier
 jobs/NAME/saves/              what Trainer or Lightning saves for gridctl, at the level `checkpoint`
 jobs/NAME/lowering.json       the lower level at which the job stays, since gridctl has made it fail
 jobs/NAME/output/NODE/        a copy of what the ranks have printed, and of the agent's log
-jobs/NAME/starts/N/           one start of the job: its nodes, how it ended, and what it lost
+jobs/NAME/starts/N/           one start of the job: its nodes, who stopped it, how it ended, what it lost
 jobs/NAME/terms/N             a `Term`; the launcher that created the highest one runs the controller
 """
 
 import hashlib
 import os
 import shutil
+import signal
 import sys
 import tempfile
 from dataclasses import dataclass
@@ -32,6 +34,8 @@ JOBS, RECORD, HOME = "jobs", "job.json", "controller"
 BEAT_S, LEADER_SILENT_S = 1.0, 6.0
 #: A heartbeat of this age is over, even by a clock that is set badly.
 STALE_S = 300.0
+#: The status of a job that a person has stopped. Unlike 75, it makes no scheduler start the job again.
+EXIT_STOPPED = 128 + signal.SIGTERM
 #: Checkpoints take at most this share of the free space unasked. A home's quota does not show in that.
 _FREE_SHARE, _HOME_BYTES = 0.25, 50 * 10**9
 
@@ -51,6 +55,18 @@ class Term(msgspec.Struct, frozen=True, kw_only=True):
     stop: tuple[int, str] | None = None  #: all ranks must stop now: the job's status, and why
     ruling: Ruling | None = None  #: on which `stop` rests, if nobody has asked for it
     status: int | None = None  #: the job has ended with this
+    news: list[str] = []  #: the leader's last lines about faults, for the nodes with a log of their own
+
+
+class StopRequest(msgspec.Struct, frozen=True):
+    """starts/N/stop.json: a person wants this start to save and end."""
+
+    who: str
+    reason: str
+
+    @property
+    def text(self) -> str:
+        return f"{self.who} has stopped it ({self.reason})"
 
 
 class Ending(msgspec.Struct, frozen=True, kw_only=True):
@@ -60,12 +76,13 @@ class Ending(msgspec.Struct, frozen=True, kw_only=True):
     why: str = ""
     digest: list[str] = []
     speaker: str = ""  #: the node that prints this where all nodes share one log
+    cause: str = ""  #: for `gridctl jobs`, where `why` is empty or says less
 
     @property
     def verdict(self) -> str:
         """What follows the job's name in a sentence."""
-        if self.status == EXIT_REQUEUE:
-            return "has stopped with status 75, and the same line continues it"
+        if self.status in (EXIT_REQUEUE, 128 + signal.SIGINT):
+            return f"has stopped with status {self.status}, and the same line continues it"
         return f"has ended with status {self.status}" if self.status else "has finished"
 
 
@@ -87,6 +104,10 @@ class JobFolder:
     @property
     def record_file(self) -> Path:
         return self.path / RECORD
+
+    @property
+    def progress_file(self) -> Path:
+        return self.path / "progress.json"
 
     @property
     def home(self) -> Path:
@@ -129,6 +150,18 @@ class JobFolder:
 
     def ending_file(self, start: int) -> Path:
         return self.start(start) / "end.json"
+
+    def stop_file(self, start: int) -> Path:
+        return self.start(start) / "stop.json"
+
+    def stop_request(self, start: int) -> StopRequest | None:
+        return shared_files.read(self.stop_file(start), StopRequest)
+
+    def started_unix_s(self) -> float:
+        """Return when its newest start began, by the file system's clock."""
+        start = self.start(shared_files.newest(self.starts))
+        found = next((path for path in (start / "start.json", start) if path.exists()), self.record_file)
+        return found.stat().st_mtime
 
     def ending(self, start: int) -> Ending | None:
         """Return how a start has ended; None while it runs, or if all its nodes were lost."""

@@ -6,10 +6,10 @@ from collections.abc import Iterator
 import msgspec
 
 from gridctl.common import shared_files
-from gridctl.common.job_folder import JobFolder
+from gridctl.common.job_folder import LEADER_SILENT_S, JobFolder
 
 #: A start without an end is taken for lost once no launcher has written for this long.
-SILENT_S = 20.0
+SILENT_S = 2 * LEADER_SILENT_S
 ALL_LOST = "its launchers were killed, or their machines were lost"
 
 
@@ -51,10 +51,16 @@ def vanished_unix_s(job: JobFolder, start: int, now_unix_s: float) -> float:
     term = job.newest_term()[1]
     if job.ending(start) or (term and term.start == start and term.status is not None):
         return 0.0
+    beat_unix_s = last_beat_unix_s(job, start)
+    is_over = start < shared_files.newest(job.starts) or now_unix_s - beat_unix_s > SILENT_S
+    return beat_unix_s if is_over else 0.0
+
+
+def last_beat_unix_s(job: JobFolder, start: int) -> float:
+    """Return when a launcher of this start last wrote its heartbeat; 0 if none has. Raises `OSError`."""
     folder = job.start(start) / "nodes"
     beat_unix_s = 0.0
     for name in shared_files.names(folder):
         (folder / name).read_bytes()  # NFS refreshes a file's times only when it is opened
         beat_unix_s = max(beat_unix_s, (folder / name).stat().st_mtime)
-    is_over = start < shared_files.newest(job.starts) or now_unix_s - beat_unix_s > SILENT_S
-    return beat_unix_s if is_over else 0.0
+    return beat_unix_s

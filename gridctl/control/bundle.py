@@ -1,4 +1,4 @@
-"""The archive of `gridctl doctor --bundle`. It never reads keys, tokens, finops.toml or the journal."""
+"""The archive of `gridctl doctor --bundle`. It never reads keys, tokens, finops.toml or a fleet's journal."""
 
 import io
 import json
@@ -16,7 +16,7 @@ import msgspec
 
 import gridctl
 from gridagent.common.redact import REDACTED, redacted, without_secrets
-from gridctl.control import connect
+from gridctl.control import connect, job_bundle
 from gridctl.control.hosted.checks import Check
 from gridctl.control.hosted.settings import KINDS, settings
 from gridctl.errors import ConfigError, GridctlError
@@ -34,6 +34,7 @@ def write(home: Home, checks: list[Check], path: Path) -> None:
             "gridctl": gridctl.__version__,
             "python": platform.python_version(),
             "system": platform.platform(),
+            **job_bundle.package_versions(),
         },
         "doctor": lambda: _clean(msgspec.to_builtins(checks)),
         **{f"config-{name}": partial(settings, home, name) for name in KINDS if name != "finops"},
@@ -41,6 +42,8 @@ def write(home: Home, checks: list[Check], path: Path) -> None:
         **{view: partial(_ask, home, f"view/{view}") for view in ("nodes", "jobs", "open-incidents")},
         "log": partial(_log, home),
     }
+    if home.job:
+        parts |= {name: partial(_cleaned, part) for name, part in job_bundle.parts(home.job).items()}
     contents = {name: _encoded(part) for name, part in parts.items()}
     with (
         open(path, "xb", opener=partial(os.open, mode=0o600)) as file,
@@ -58,6 +61,10 @@ def _encoded(part: Callable[[], Any]) -> bytes:
     except (GridctlError, OSError) as error:
         value = {"missing": _clean(str(error))}
     return json.dumps(value, indent=2).encode()
+
+
+def _cleaned(part: Callable[[], Any]) -> Any:
+    return _clean(redacted(part()))
 
 
 def _ask(home: Home, route: str) -> Any:

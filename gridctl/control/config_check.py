@@ -11,17 +11,12 @@ from gridctl.common import toml_file
 from gridctl.config.files import PLACES, Fleet, check_fleet, check_policy, check_tenants, load_tenants
 from gridctl.errors import ConfigError
 from gridctl.home import CONFIG_ENDINGS, Home
+from gridctl.model.incident_kinds import KINDS
 from gridctl.model.maintenance import TICKETS
 from gridctl.model.policy import Policy
 from gridctl.model.recovery import ladder
 from gridctl.notify.check import route_warnings
 from gridctl.notify.config import Config
-
-#: Kinds of incident that no row of the rules' tables has.
-_OTHER_KINDS = (
-    "manual unknown_xid missing_data peer_unreachable straggler loss_spike host_oom rank_died rank_silent"
-    " job_slow steps_differ job_died disk_full no_leader"
-).split()
 
 
 class Problems(NamedTuple):
@@ -70,7 +65,7 @@ def incident_kinds() -> set[str]:
     """Return every kind that an incident can have."""
     from gridctl.rules.listing import all_rows  # reads every table
 
-    return {*(row.kind for row in all_rows()), *TICKETS, *ladder.KINDS, *_OTHER_KINDS}
+    return {*(row.kind for row in all_rows()), *TICKETS, *ladder.KINDS, *KINDS}
 
 
 def _attestation_warnings(home: Home, policy: Policy) -> Iterator[str]:

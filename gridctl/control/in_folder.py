@@ -88,6 +88,9 @@ class JobController(Controller):
             record = shared_files.read(self._job.term_file(self._term), Term)
             if record and record.ruling:
                 journal_ruling(self.fleet.state, self._job.name, record.ruling, f"start {record.start}")
+            if record and (request := self._job.stop_request(record.start)):
+                note = Note(job=self._job.name, text=request.text, key=["stop", str(record.start)])
+                self.fleet.state.write_once(note)
         with suppress(GridctlError):
             await self.notifier.tick()
         await super().close()

@@ -24,9 +24,10 @@ from gridctl.diagnose.job.checkpoint_content import checkpoint_facts
 from gridctl.diagnose.job.checkpoint_files import checkpoint_files
 from gridctl.diagnose.job.cuda_log import cuda_log
 from gridctl.diagnose.job.endings import endings
-from gridctl.diagnose.job.first_failure import first_failure
+from gridctl.diagnose.job.first_failure import STOPS, first_failure
 from gridctl.diagnose.job.flight_recorder import flight_recorder
 from gridctl.diagnose.job.nccl import nccl
+from gridctl.diagnose.job.start_up import start_up
 from gridctl.diagnose.job.torch_log import torch_log
 from gridctl.diagnose.kubernetes.health import kubernetes
 from gridctl.diagnose.overrule import overruled, with_hosts
@@ -34,7 +35,7 @@ from gridctl.diagnose.slurm.accounting import slurm_jobs
 from gridctl.diagnose.slurm.events import slurm_events
 from gridctl.diagnose.slurm.states import slurm, unexplained_nodes
 from gridctl.diagnose.slurm.stepd import slurmstepd
-from gridctl.diagnose.unread import UNREAD_RULES, stands_alone, unread_inputs
+from gridctl.diagnose.unread import UNREAD_RULES, first_unread_line, stands_alone, unread_inputs
 from gridctl.model.health.diagnosis import Diagnosis, InputText
 from gridctl.model.health.findings import SEVERITIES
 from gridctl.rules.diagnosis import clean, diagnosis_for_rule
@@ -60,6 +61,7 @@ LAYERS: tuple[Layer, ...] = (
     torch_log,
     cuda_log,
     endings,
+    start_up,
     flight_recorder,
     slurm,
     slurm_events,
@@ -100,11 +102,24 @@ def _without_all_clears(found: list[Diagnosis]) -> list[Diagnosis]:
     unread = next((one for one in found if one.why.rule in UNREAD_RULES), None)
     if not cleared or (unread is None and all(map(_is_calm, found))):
         return found
-    if unread is not None:
+    if all(_is_calm(one) or one.why.rule in UNREAD_RULES for one in found):
+        errors = [one for one in found if one.why.rule in UNREAD_RULES and one.severity != "info"]
+        cleared = [one for one in cleared if not _is_known_stop(one, errors)]
+    if unread is not None and cleared:
         unread.why.evidence.insert(
             -1, clean(f"what was understood shows no fault: {cleared[0].why.evidence[0]}")
         )
     return [one for one in found if one not in cleared]
+
+
+def _is_known_stop(one: Diagnosis, unread_errors: Sequence[Diagnosis]) -> bool:
+    """Return whether it says how a job was stopped, and no unread error may be the reason for that."""
+    if one.why.rule == "job.preempted":  # no fault brings that about
+        return True
+    if one.why.rule not in STOPS or (stop := one.first_failure) is None or stop.line is None:
+        return False
+    events = [event for error in unread_errors for event in error.events]
+    return all(event.get("file") == stop.file and first_unread_line(event) > stop.line for event in events)
 
 
 def _is_calm(diagnosis: Diagnosis) -> bool:

@@ -22,6 +22,7 @@ _GPU_FAULTS = {
 _FABRIC_FAULTS = {"fabricmanager_down", "fabric_registration_failed", "nvlink_fabric_error"}
 #: These say that nothing identifies the cause. Any host's fault may, but only times could prove it.
 _UNEXPLAINED = ("torch.timeout", "job.timeout", "job.connection-lost", "nccl.peer-closed", "job.nccl-failed")
+_OF_PROGRAM = ("cuda.address", "cuda.program")
 #: An access that the GPU or its peer refused.
 _REFUSED_XIDS = (31, 137)
 _ADDRESS = re.compile(r"[0-9.]+")
@@ -40,6 +41,10 @@ def _lost_data(one: Diagnosis) -> bool:
     return _broken_gpu(one) or one.kind == "ecc_contained"
 
 
+def _upsets_kernels(one: Diagnosis) -> bool:
+    return _lost_data(one) or one.kind in ("ecc_dbe", "context_switch_timeout")
+
+
 def _no_gpu(one: Diagnosis) -> bool:
     unfit = one.kind == "config_mismatch" and one.why.rule.startswith("driver.")
     return unfit or _broken_gpu(one) or (one.kind == "gpu_init_failure" and _is_severe(one))
@@ -53,8 +58,8 @@ def _no_fabric(one: Diagnosis) -> bool:
 _EXPLAINED_BY: dict[str, Callable[[Diagnosis], bool]] = {
     "cuda.nvlink": _lost_data,
     "cuda.memory": lambda one: one.kind.startswith("ecc_") and _lost_data(one),
-    "cuda.address": _broken_gpu,
-    "cuda.program": _broken_gpu,
+    "cuda.address": _upsets_kernels,
+    "cuda.program": _upsets_kernels,
     # The program's own faults have an Xid too.
     "cuda.launch": lambda one: _lost_data(one) or bool(one.xid and one.fault == "app"),
     "job.device-number": _no_gpu,
@@ -99,8 +104,15 @@ def overruled(found: Sequence[Diagnosis]) -> list[Diagnosis]:
     """Return the diagnoses without those that another input settles. They must have their hosts."""
     kept = dict(enumerate(found))
     of_nodes = [at for at, one in kept.items() if not one.why.rule.startswith(_OF_JOB)]
-    for at, one in enumerate(found):
-        if one.why.rule in _UNEXPLAINED:
+    ecc_error = next((at for at, one in kept.items() if one.why.rule == "cuda.memory"), None)
+    for at, one in sorted(enumerate(found), key=lambda pair: pair[1].why.rule not in _OF_PROGRAM):
+        if (
+            one.why.rule in _OF_PROGRAM and ecc_error is not None
+        ):  # bad data reaches the job's other ranks too
+            del kept[at]
+            cause = with_remarks(kept[ecc_error], f"{EXPLAINS}{one.why.evidence[0]}")
+            kept[ecc_error] = replace(cause, first_failure=cause.first_failure or one.first_failure)
+        elif one.why.rule in _UNEXPLAINED:
             kept[at] = _hinted(one, [found[other] for other in of_nodes])
         elif one.why.rule == "fabric.not_applicable" and _waits_for_fabric(one, found):
             del kept[at]

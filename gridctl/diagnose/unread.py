@@ -5,7 +5,7 @@ sound like a fault must be; but if nothing else asks for attention, each must be
 """
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import filterfalse, islice
 
 from gridagent.common.plural import plural
@@ -229,6 +229,12 @@ def _diagnosis(rule: str, input_text: Sifted, examples: Sequence[Line]) -> Diagn
     return diagnosis_for_rule(
         rule, [what, *quoted], events=events, event_count=len(forms), raw_lines=len(numbers)
     )
+
+
+def first_unread_line(event: Mapping[str, object]) -> int:
+    """Return the first line that an event of one of `UNREAD_RULES` lists; 0 if it lists none."""
+    first = re.match("[0-9]+", str(event.get("lines", "")))
+    return int(first[0]) if first else 0
 
 
 def _ranges(numbers: Sequence[int]) -> list[str]:

@@ -128,6 +128,7 @@ class Handling:
         self.by_node: dict[str, list[Recovery]] = defaultdict(list)
         #: The watchdog's faults of nodes, oldest first. One has a `rung` once a job is moved off for it.
         self.node_faults: list[Recovery] = []
+        self.slowdowns: list[Recovery] = []  #: those that are over
         self.last_fault_of: dict[str, Recovery] = {}  #: by node
         self.starting: dict[str, list[Recovery]] = {}  #: by job: it was restarted, and no step is seen yet
         self.regaining: dict[str, Recovery] = {}  #: by job: it is not yet back at its `reached_step`
@@ -182,6 +183,8 @@ class Handling:
 
     def _take_account(self, record: RecordData, t_unix_s: float, incident: Incident) -> None:
         """Fold in what only the fault's record needs. Paging depends on none of it."""
+        if isinstance(record, Note) and record.slowed_lost_s is not None:
+            self.slowdowns.append(_slowdown(record, incident))
         if isinstance(record, DecisionRecord):
             if record.type == "decision" and record.node and record.action != RECOVER:
                 self._take_node_fault(record.node, record.happened_unix_s(t_unix_s), incident)
@@ -495,3 +498,16 @@ def _gpus_of(plan: dict[str, Any]) -> int | None:
     ranks = {member.get("rank", -1) for member in plan.get("members", ())} - {-1}
     gpus_per_rank = max([1, *(len(move.get("gpus", ())) for move in plan.get("moves", [])[:1])])
     return len(ranks) * gpus_per_rank or None
+
+
+def _slowdown(note: Note, incident: Incident) -> Recovery:
+    return Recovery(
+        t_unix_s=incident.opened_unix_s,
+        incident=incident.id,
+        job=note.job or incident.job,
+        node=incident.node,
+        what=note.text or incident.title,
+        outcome=ENDED,
+        lost_s=note.slowed_lost_s,
+        tenant=incident.tenant,
+    )

@@ -111,7 +111,7 @@ def _protections(launch: Launch, restarts_max: int, spares: int) -> Iterator[str
         yield "a node that fails or is lost: a spare takes its ranks"
     if sizes := launch.place.sizes:
         yield f"a lost node and no spare: it goes on smaller, within --nnodes {sizes.text}, and grows back"
-    elif not spares and launch.place.scheduler == "slurm":
+    elif not spares and launch.place.started_by.can_requeue:
         yield "a node that is lost: the job is requeued on other nodes"
 
 

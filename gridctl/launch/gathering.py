@@ -5,7 +5,7 @@ import ipaddress
 import os
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import msgspec
@@ -16,7 +16,8 @@ from gridagent.launcher.site.gridagent_levels.saves import has_saves
 from gridagent.launcher.site.gridagent_levels.stack import visible_gpu
 from gridagent.wire.levels import CHECKPOINT, LEVELS, LIVE, RESTART
 from gridctl.common import shared_files
-from gridctl.common.job_folder import JOBS, Ending, JobFolder
+from gridctl.common.job_folder import EXIT_STOPPED, JOBS, Ending, JobFolder
+from gridctl.common.job_progress import Line
 from gridctl.errors import ConfigError, GridctlError, UsageError
 from gridctl.launch import address, folder_test, jobs, levels, settings
 from gridctl.launch.hosting.meeting import Meeting
@@ -53,6 +54,7 @@ class Launch:
     node_check: str = ""  #: a shell command
     protect: str = ""  #: a level, or "auto"; "": as the policy says
     bucket: str = ""  #: the URL of the folder, of which `top` is then only this node's copy
+    line: Line = field(default_factory=Line)
 
     @property
     def world_size(self) -> int:
@@ -149,7 +151,7 @@ class _Gathering:
 
     def _seat_if_finished(self) -> Seat | None:
         """Kubernetes replaces a lost pod also after the others have finished, and waits for its success."""
-        if self._place.scheduler != "kubernetes" or self._own.beat % 10 != 1:
+        if not self._place.started_by.replaces_launchers or self._own.beat % 10 != 1:
             return None
         launch = self._launch
         wanted = jobs.describe(launch.script, launch.wish, launch.world_size, in_site_fleet=False)
@@ -260,6 +262,9 @@ def _disagreement(one: Applicant, other: Applicant) -> str:
 
 
 def _finished(finished: jobs.AlreadyFinished) -> Seat:
+    if isinstance(finished, jobs.WasStopped):
+        why = f"a person has stopped the job {finished}, so only a new Job of Kubernetes continues it"
+        return Seat(status=EXIT_STOPPED, why=why)
     return Seat(why=f"the job {finished} has already finished in this allocation, so it is not run again")
 
 

@@ -62,6 +62,10 @@ class AlreadyFinished(Exception):
     """The scheduler has started a job again that has already finished."""
 
 
+class WasStopped(AlreadyFinished):
+    """Kubernetes has started a job again that a person has stopped."""
+
+
 @dataclass(frozen=True)
 class _Known:
     job: JobFolder
@@ -135,8 +139,12 @@ def difference(old: JobRecord, new: JobRecord, *, is_same_launch: bool = False) 
 def check_not_finished(top: Path, wanted: JobRecord, place: Place) -> None:
     """Raise `AlreadyFinished` if this allocation has run the same job to its end before."""
     for known in _known(top, wanted.base):
-        if _is_rerun(known, place) and _is_same(known, wanted, place) and known.has_finished:
+        if not (_is_rerun(known, place) and _is_same(known, wanted, place)):
+            continue
+        if known.has_finished:
             raise AlreadyFinished(known.job.name)
+        if place.started_by.replaces_launchers and known.job.stop_request(known.number):
+            raise WasStopped(known.job.name)
 
 
 def was_shared(top: Path, base: str) -> bool:
@@ -274,13 +282,13 @@ def _is_rerun(known: _Known, place: Place) -> bool:
     """Return whether the scheduler has started the allocation of the job's last start again."""
     if not (known.start and place.allocation and known.start.allocation == place.allocation):
         return False
-    return place.scheduler == "kubernetes" or place.requeues > known.start.requeues
+    return place.started_by.replaces_launchers or place.requeues > known.start.requeues
 
 
 def _is_running(known: _Known, place: Place) -> bool:
     """If its nodes have vanished, only their silence tells. That takes some seconds."""
     job = known.job
-    if place.scheduler == "slurm" and _is_rerun(known, place):
+    if place.started_by.can_requeue and _is_rerun(known, place):
         return False
     if known.start and known.start.bucket:  # only the host asks, and it has waited for the last one
         return False

@@ -2,7 +2,6 @@
 
 import contextlib
 import logging
-import shutil
 import signal
 import threading
 import time
@@ -14,7 +13,7 @@ from gridagent.launcher import requeue
 from gridagent.wire.exits import EXIT_REQUEUE
 from gridagent.wire.rulings import Ground
 from gridctl.common import job_losses, shared_files
-from gridctl.common.job_folder import BEAT_S, Ending, JobFolder, Term
+from gridctl.common.job_folder import BEAT_S, EXIT_STOPPED, Ending, JobFolder, StopRequest, Term
 from gridctl.launch import banner, jobs, settings, verdicts
 from gridctl.launch.election import Silence
 from gridctl.launch.gathering import Launch
@@ -22,6 +21,7 @@ from gridctl.launch.heartbeats import Heartbeats
 from gridctl.launch.notices import any_problem, say
 from gridctl.launch.own_controller import OwnController
 from gridctl.launch.records import JobRecord, Member, Seat, Start, Stop, members_folder
+from gridctl.launch.reporter import Reporter
 from gridctl.launch.space import SpaceCheck
 from gridctl.launch.waiting_room import WaitingRoom, node_name
 from gridctl.model.fleet import join_names
@@ -69,6 +69,7 @@ class Leader:
         self._may_give_way = may_give_way
         self._period_s = max(BEAT_S, launch.place.total / 100)
         self._room = WaitingRoom(launch.top, launch.place.group, is_new=launch.place.shares_log)
+        self._reporter = Reporter(job, seat.start, launch.line, controller)
         self._space = SpaceCheck(job, seat.node)
         self._beats = Heartbeats(members_folder(job, seat.start), start, seat.node, lost, self._period_s)
         self._members = self._beats.members
@@ -117,6 +118,7 @@ class Leader:
         live = self._beats.live
         lost = sorted(member.name for member in self._beats.gone)
         unprotected = self._tend_controller()
+        self._reporter.tend(has_failure=any(member.failure for member in live))
         if all(member.busy or member.idle for member in live) and not any(
             m.is_blocked for m in live if m.busy
         ):
@@ -134,6 +136,7 @@ class Leader:
             self.record,
             url=self._controller.url if self._controller else "",
             lost=lost,
+            news=self._reporter.news,
             is_ending=is_ending,
             told_alone=[] if is_ending else self._beats.told_alone,
             stop=(self.stop.status, self.stop.why) if self.stop else None,
@@ -179,13 +182,11 @@ class Leader:
         before = self.record.unprotected
         urls = {name: member.url for name, member in self._members.items() if member.url}
         if urls != self._urls:
-            asks_slurm = self._launch.place.scheduler == "slurm" and bool(shutil.which("squeue"))
+            asks_slurm = self._launch.place.started_by.answers_controller()
             with contextlib.suppress(OSError):  # on a full disk the controller keeps the nodes that it has
                 settings.write_fleet(self._job, urls, asks_slurm=asks_slurm)
                 self._urls = urls
         trouble = controller.tend()
-        if pages := controller.new_pages():
-            say(*pages)
         unprotected = self._space.problem() or trouble
         if unprotected != before:
             text = f"the job is UNPROTECTED, and trains on: {unprotected}"
@@ -215,9 +216,16 @@ class Leader:
             without_ranks_s=self._without_ranks.observe(time.monotonic() if has_ranks else None),
             may_lack_node=self._beats.is_any_unheard_since_failure,
         )
+        if not (stop and stop.status == 0) and (request := self._stop_request()):
+            return Stop(EXIT_STOPPED, request.text)
         if any(member.signal and member.name == self._start.host for member in live):
             stop = stop or self._why_host_stops(live)
         return stop or self._why_never_protected(live) or self._why_batch_node_stops(live)
+
+    def _stop_request(self) -> StopRequest | None:
+        with contextlib.suppress(OSError):
+            return self._job.stop_request(self._seat.start)
+        return None
 
     def _why_host_stops(self, live: list[Member]) -> Stop | None:
         """The job cannot outlive its host, so the others save and end with it."""
@@ -262,18 +270,24 @@ class Leader:
         status = self.stop.status if self.stop else verdicts.status_of(exits)
         loss = self._record_loss() if status else ""
         why = (self.stop.why if self.stop else "") or loss
+        request = self._stop_request() if status else None
+        if request:  # also if a preemption came first, whose requeue would undo the person's stop
+            status, why = EXIT_STOPPED, request.text
         digest: list[str] = []
         states: dict[str, str] = {}
         if controller := self._controller:
             record = shared_files.read(self._job.record_file, JobRecord)
             digest = controller.digest(record.created_unix_s if record else 0.0)
+            self._reporter.report(is_last=True)
             states = controller.node_states()
             if status == 0 and jobs.has_checkpoint(self._job):
                 controller.keep_newest_checkpoint(self._job.name)
             controller.close()
-        ending = Ending(status=status, why=why, digest=digest, speaker=live[0].name)
+        cause = why or _signal_of(live) or self._reporter.last_fault
+        ending = Ending(status=status, why=why, digest=digest, speaker=live[0].name, cause=cause)
         # With the batch script gone, only another start can end the Slurm job. It finds the job finished.
-        if self._launch.place.scheduler == "slurm" and (status == EXIT_REQUEUE or self._lost_batch_node()):
+        may_requeue = self._launch.place.started_by.can_requeue and not request
+        if may_requeue and (status == EXIT_REQUEUE or self._lost_batch_node()):
             if self._launch.place.shares_log:  # srun passes nothing on after a requeue
                 say(*banner.last_lines(self._job.name, ending))
                 ending = replace(ending, speaker="")
@@ -282,14 +296,11 @@ class Leader:
             bad = (
                 m for m in self._members.values() if m not in live or states.get(m.name, "ready") != "ready"
             )
-            requeue.requeue(
-                was_terminated=any(member.signal == signal.SIGTERM for member in live),
-                resumes=True,
-                bad_nodes={member.slurm_node for member in bad} - {""},
-                say=say,
-            )
+            was_terminated = any(member.signal == signal.SIGTERM for member in live)
+            bad_nodes = {member.slurm_node for member in bad} - {""}
+            self._launch.place.started_by.requeue(bad_nodes, was_terminated=was_terminated)
         self._write(ending)
-        self.record = replace(self.record, url="", status=status)
+        self.record = replace(self.record, url="", status=status, news=self._reporter.news)
         self.ending = ending
 
     def _record_loss(self) -> str:
@@ -305,3 +316,8 @@ class Leader:
     def _write(self, ending: Ending) -> None:
         with contextlib.suppress(OSError):  # on a full disk the heartbeat tells the others
             shared_files.overwrite(self._job.ending_file(self._seat.start), ending)
+
+
+def _signal_of(live: list[Member]) -> str:
+    number = next((member.signal for member in live if member.signal), 0)
+    return f"it has received {signal.Signals(number).name}" if number else ""

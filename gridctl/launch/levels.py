@@ -7,6 +7,7 @@ import contextlib
 from dataclasses import dataclass
 
 from gridagent.launcher.site import gridagent_levels as names
+from gridagent.launcher.site.gridagent_levels.frameworks import BY_NAME
 from gridagent.wire.levels import CHECKPOINT, LIVE, SESSION, Lowering
 from gridctl.common import shared_files
 from gridctl.common.job_folder import JobFolder
@@ -37,7 +38,8 @@ def allowed_level(facts: Facts) -> tuple[str, str]:
         return LIVE, ""
     if facts.has_saves:
         return CHECKPOINT, "it continues from a checkpoint of that level"
-    if facts.why_never_moves and facts.framework != "torchtitan":  # which has no callback
+    lacks_callback = facts.framework in BY_NAME and not BY_NAME[facts.framework].callback
+    if facts.why_never_moves and not lacks_callback:
         return CHECKPOINT, facts.why_never_moves
     return LIVE, ""
 

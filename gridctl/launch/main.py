@@ -12,7 +12,6 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from gridagent.errors import AgentError
-from gridagent.launcher import requeue
 from gridagent.launcher.containers import why_place_is_lost
 from gridagent.launcher.relay import why_sigterm_is_lost
 from gridagent.launcher.runner import options as restart_options
@@ -22,8 +21,20 @@ from gridagent.wire.exits import EXIT_REQUEUE
 from gridagent.wire.levels import CHECKPOINT, LEVELS, LIVE, SESSION
 from gridagent.wire.runner import USES_ALL_RESTARTS
 from gridctl.common.job_folder import Ending
+from gridctl.common.job_progress import Line
 from gridctl.errors import UsageError
-from gridctl.launch import address, banner, jobs, levels, own_ranks, request, settings, site
+from gridctl.launch import (
+    address,
+    banner,
+    jobs,
+    levels,
+    own_line,
+    own_ranks,
+    request,
+    settings,
+    site,
+    torchrun_line,
+)
 from gridctl.launch import script as scripts
 from gridctl.launch.arrival import Arrival
 from gridctl.launch.gathering import Launch
@@ -60,6 +71,7 @@ class Options:
     restarts: Mapping[str, str] = field(default_factory=dict)  #: options of `gridagent exec` -> their values
     extras: Extras = field(default_factory=Extras)
     uses_all_restarts: bool = False  #: the user has given --max-restarts
+    given: torchrun_line.Line | None = None
 
 
 def check(options: Options) -> None:
@@ -144,8 +156,9 @@ def _conclude(launch: Launch, seated: Seated, ending: Ending, signals: Signals) 
         shutil.rmtree(seated.part.saves, ignore_errors=True)
     if not launch.place.shares_log or ending.speaker == seat.node:
         say(*banner.last_lines(seat.job, ending))
-    if launch.place.scheduler == "slurm" and ending.status == EXIT_REQUEUE and not seat.position:
-        signals.wait_for_next(requeue.outlast_s(was_terminated=signals.ending == signal.SIGTERM))
+    if launch.place.started_by.can_requeue and ending.status == EXIT_REQUEUE and not seat.position:
+        was_terminated = signals.ending == signal.SIGTERM
+        signals.wait_for_next(launch.place.started_by.outlast_s(was_terminated=was_terminated))
 
 
 def _take_secret() -> str:
@@ -189,6 +202,7 @@ def _resolve(options: Options) -> Launch:
         bucket=options.bucket.rstrip("/"),
         node_check=options.node_check,
         protect=options.protect or (LIVE if options.framework else ""),
+        line=own_line.to_keep(options.given, script, place, os.environ) if options.given else Line(),
     )
 
 

@@ -40,6 +40,7 @@ class Membership:
         lead: returns the leader for a term that this launcher has won. It is told which nodes were lost
             before, and whether it may give way.
         on_news: is called in the thread when an attribute may have changed.
+        has_own_log: the leader's lines about faults do not reach this node's log by themselves.
     """
 
     def __init__(
@@ -51,6 +52,8 @@ class Membership:
         own: Member,
         lead: Callable[[int, list[str], bool], Leader],
         on_news: Callable[[], None],
+        *,
+        has_own_log: bool = False,
     ) -> None:
         self.stop: Stop | None = None
         self.ending: Ending | None = None
@@ -69,6 +72,8 @@ class Membership:
         self._unreached = Silence()
         self.has_lost_host = False
         self._leader: Leader | None = None
+        self._has_own_log = has_own_log
+        self._news: list[str] | None = None  #: the leader's, as last seen
         self._beat = 0
         self._gave_way_s = float("-inf")
         self._problem = ""
@@ -148,6 +153,7 @@ class Membership:
         election.observe(contact.newest_term(), stands=contact.may_lead and not (is_last or ending))
         self._follow_election(is_last=is_last)
         if record := election.leader:
+            self._repeat(record.news)
             self.is_job_ending = record.is_ending
             self.is_told_alone = seat.node in record.told_alone
             self.stop = self.stop or self._order_in(record)
@@ -159,6 +165,12 @@ class Membership:
         self.ending = (self._leader.ending if self._leader else None) or ending
         if self.stop or self.ending or self.is_superseded:
             self._on_news()
+
+    def _repeat(self, news: list[str]) -> None:
+        is_due = self._has_own_log and self._news is not None and not self._leader
+        if is_due and (lines := [line for line in news if line not in (self._news or ())]):
+            say(*lines)
+        self._news = news
 
     def _order_in(self, record: Term) -> Stop | None:
         stop = Stop(*record.stop, record.ruling, record.lost) if record.stop else None

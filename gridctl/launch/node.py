@@ -13,7 +13,7 @@ from gridagent.launcher.relay import NOTICES, Witness
 from gridagent.launcher.runner.tree import descendants
 from gridagent.wire.exits import EXIT_LEFT, EXIT_REQUEUE
 from gridagent.wire.levels import RESTART
-from gridctl.common.job_folder import Ending, JobFolder
+from gridctl.common.job_folder import EXIT_STOPPED, Ending, JobFolder
 from gridctl.launch import banner, levels, parts, verdicts
 from gridctl.launch.contact import Contact
 from gridctl.launch.gathering import Launch
@@ -102,6 +102,7 @@ class Node:
             program, launch.script.command, line.environ, seat.position, first_rank, self._own
         )
         self._kill_s: float | None = None  #: when runners that were told to end are killed
+        self._is_saving = False
         self._done_s: float | None = None  #: since when all runners have exited
         self._url = ""
         #: The level that the job's log has named last.
@@ -136,6 +137,7 @@ class Node:
                 self._report(None),
                 self._lead,
                 self._signals.wake,
+                has_own_log=not self._launch.place.shares_log,
             )
             stack.callback(membership.close)
             ending = self._loop(membership)
@@ -157,6 +159,7 @@ class Node:
         while True:
             self._pass_signals_on(membership)
             self._runners.poll()
+            self._wait_for_save(membership)
             self._announce_levels()
             self._tend_agent()
             own = self._report(membership)
@@ -206,9 +209,21 @@ class Node:
                 self._end_within(_TERMINATED_S if number == signal.SIGTERM else _INTERRUPTED_S)
         if (stop := membership.stop) and self._kill_s is None:
             self._runners.send_signal(signal.SIGTERM)
-            self._end_within(_TERMINATED_S if stop.status == EXIT_REQUEUE else _INTERRUPTED_S)
+            self._end_within(_TERMINATED_S if stop.status in (EXIT_REQUEUE, EXIT_STOPPED) else _INTERRUPTED_S)
         if membership.is_superseded or (self._kill_s is not None and time.monotonic() > self._kill_s):
             self._runners.send_signal(signal.SIGKILL)
+
+    def _wait_for_save(self, membership: Membership) -> None:
+        """Give ranks that save after a Ctrl-C, on this node or on another, the time that SIGTERM gives."""
+        is_here = self._signals.ending == signal.SIGINT
+        is_elsewhere = membership.stop is not None and membership.stop.status == 128 + signal.SIGINT
+        if self._is_saving or not (self._runners.is_saving and (is_here or is_elsewhere)):
+            return
+        self._is_saving = True
+        self._kill_s = None
+        self._end_within(_TERMINATED_S)
+        if is_here and not (self._launch.place.shares_log and self._seat.position):
+            say("Ctrl-C: the job saves a checkpoint, and then stops. Press Ctrl-C again to end it at once")
 
     def _end_within(self, grace_s: float) -> None:
         given_s = self._own.extras.shutdown_s

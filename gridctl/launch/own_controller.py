@@ -10,7 +10,7 @@ from gridctl.launch.parts import Controller
 
 if TYPE_CHECKING:
     from gridctl.client.api import Client
-    from gridctl.model.display.digest import Waiting
+    from gridctl.launch.progress import Look
 
 _ASK_S, _ANSWER_S = 3.0, 3.0
 #: A controller that has answered before and then does not for this long is killed, and started again.
@@ -21,7 +21,6 @@ _DIGEST_WAIT_S = 10.0
 _REMOVE_S = 30.0
 _DIGEST_ROWS_MAX = 30
 _RECOVERY_S_MAX = 3600.0
-_PAGES_PERIOD_S = 5.0
 
 
 class OwnController:
@@ -31,9 +30,6 @@ class OwnController:
         self._part = part
         self._answered_s = self._reached_s = time.monotonic()
         self._is_closed = False
-        self._pages_due_s = time.monotonic() + _PAGES_PERIOD_S
-        self._paged: set[tuple[str, bool]] = set()
-        self._warned: set[str] = set()  #: the incidents of the suspicions that last
         self.url = ""
         self.reachable: int | None = None  #: how many nodes it reaches; None: unknown
 
@@ -116,22 +112,20 @@ class OwnController:
             request = CheckpointRequest(name=job, keep=1, force=True, gate=gate)
             client.call(route.method, route.target(), route.answer, request, _REMOVE_S)
 
-    def new_pages(self) -> list[str]:
-        """Return a line for each suspicion, and each critical incident, that is newly left to a person."""
-        if not self.url or time.monotonic() < self._pages_due_s:
-            return []
-        from gridctl.client.queries import fetch_digest
+    def look(self, job: str, since_unix_s: float) -> "Look | None":
+        """Return the job's state, steps and faults; None if the controller does not answer."""
+        if not self.url:
+            return None
+        from gridctl.client import routes
+        from gridctl.client.queries import fetch_digest, stalls_of
+        from gridctl.launch.progress import Look
 
-        self._pages_due_s = time.monotonic() + _PAGES_PERIOD_S
         with self._client() as client:
-            waiting = fetch_digest(client, 1.0).waiting
-            lines = {(one.incident, one.is_suspicion): _line(one) for one in waiting if _is_news(one)}
-            new = [line for key, line in lines.items() if key not in self._paged]
-            self._paged.update(lines)
-            over = self._warned - {one.incident for one in waiting}
-            self._warned = {one.incident for one in waiting if one.is_suspicion}
-            return [*("the last warning is over, and nobody is needed for it" for _ in over), *new]
-        return []
+            digest = fetch_digest(client, time.time() - since_unix_s + 1.0)
+            found = next((one for one in client.request(routes.JOBS) if one.name == job), None)
+            is_stalled = any(stall.job == job for stall in stalls_of(client))
+            return Look(time.time(), digest, found, is_stalled, client.request(routes.STEPS, name=job))
+        return None
 
     def digest(self, since_unix_s: float) -> list[str]:
         """Return the lines of the digest; none if the controller does not answer."""
@@ -164,13 +158,3 @@ class OwnController:
 
         with contextlib.suppress(GridctlError), Client(self._part.home) as client:
             yield client
-
-
-def _is_news(waiting: "Waiting") -> bool:
-    return waiting.severity == "critical" or waiting.is_suspicion
-
-
-def _line(waiting: "Waiting") -> str:
-    if waiting.is_suspicion:
-        return f"WARNING: {waiting.title}; {waiting.why}"
-    return f"NEEDS YOU: {waiting.title}; `gridctl fix {waiting.incident}` says what to do"

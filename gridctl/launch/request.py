@@ -11,6 +11,7 @@ from gridagent.common import duration
 from gridagent.common.plural import plural
 from gridagent.wire.sizes import Sizes, parse_sizes
 from gridctl.errors import UsageError
+from gridctl.launch import schedulers
 from gridctl.launch.torchrun_line import endpoint_of
 
 #: The step of the shell that `salloc` opens.
@@ -71,7 +72,7 @@ class Place:
     index: int | None  #: its node rank; None: any
     group: str  #: the same for all launchers of the job; "": this is the only one
     join_s: float
-    scheduler: str = ""  #: "slurm", "kubernetes" or ""
+    scheduler: str = ""  #: a key of `schedulers.BY_NAME`
     allocation: str = ""  #: the Slurm job, or the UID of the Kubernetes Job
     requeues: int = 0
     shares_log: bool = False  #: all launchers are tasks of one srun
@@ -79,6 +80,10 @@ class Place:
     sizes: Sizes | None = None  #: None: the job's size never changes
     tasks: int = 0  #: that srun has started for it
     last_call_s: float = _LAST_CALL_S
+
+    @property
+    def started_by(self) -> schedulers.Scheduler:
+        return schedulers.BY_NAME[self.scheduler]
 
     @property
     def total(self) -> int:
@@ -160,7 +165,7 @@ def find_place(flags: Rendezvous, environ: Mapping[str, str], host: str, command
         group = _group(flags, environ, host, command_digest)
     else:
         group = ""
-    in_slurm = "SLURM_JOB_ID" in environ
+    scheduler = schedulers.find_scheduler(environ)
     return Place(
         nodes=nodes,
         spares=flags.spares,
@@ -168,9 +173,9 @@ def find_place(flags: Rendezvous, environ: Mapping[str, str], host: str, command
         group=group,
         join_s=_timeout_s(flags.rdzv_conf, "join_timeout", "timeout")
         or (_SLURM_JOIN_S if is_step else _JOIN_S),
-        scheduler="slurm" if in_slurm else "kubernetes" if in_pod else "",
-        allocation=environ.get("SLURM_JOB_ID") or environ.get("POD_JOB_UID", ""),
-        requeues=_count(environ.get("SLURM_RESTART_COUNT", "")),
+        scheduler=scheduler.name,
+        allocation=scheduler.allocation(environ),
+        requeues=_count(scheduler.requeues(environ)),
         shares_log=is_step,
         sizes=sizes if sizes.is_range else None,
         tasks=tasks if is_step else 0,

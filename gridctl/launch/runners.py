@@ -10,7 +10,16 @@ import msgspec
 
 from gridagent.launcher.relay import NOTICES
 from gridagent.wire.levels import LevelStatus
-from gridagent.wire.runner import CONTINUED, HAS_LEVEL, HAS_ROSTER, LAUNCHED, STATE_PIPE, SUSPENDED
+from gridagent.wire.runner import (
+    CONTINUED,
+    HAS_LEVEL,
+    HAS_ROSTER,
+    LAUNCHED,
+    SAVES,
+    STATE_PIPE,
+    SUSPENDED,
+    TELLS_FAULTS,
+)
 from gridctl.launch.notices import say
 from gridctl.launch.own_ranks import OwnRanks
 from gridctl.launch.records import RunnerExit, Start
@@ -52,6 +61,8 @@ def rank_variables(
         "TORCHELASTIC_USE_AGENT_STORE": start.has_store,
         LAUNCHED: 1,
     }
+    if not (start.in_site_fleet or start.folder_lack):
+        own[TELLS_FAULTS] = 1
     tasks = environ.get("SLURM_STEP_NUM_TASKS", "")
     if tasks.isdecimal() and int(tasks) > nodes > 0 and start.group.startswith("slurm-"):
         # Scripts take their number of nodes from these, and the spares are not among them.
@@ -70,6 +81,7 @@ class _Runner:
         self.was_signalled = False
         self.has_roster = False
         self.is_suspended = False
+        self.is_saving = False
         self.levels: list[LevelStatus] = []  #: that it has reported as rank 0, and nobody has taken yet
         self._unread = b""
         self.pipe, writer = os.pipe()
@@ -93,6 +105,9 @@ class _Runner:
             for line in map(bytes.decode, lines):
                 if line == HAS_ROSTER:
                     self.has_roster = True
+                    continue
+                if line == SAVES:
+                    self.is_saving = True
                     continue
                 if line in (SUSPENDED, CONTINUED):
                     self.is_suspended = line == SUSPENDED
@@ -151,6 +166,11 @@ class Runners:
     @property
     def is_suspended(self) -> bool:
         return any(runner.is_suspended for runner in self._running.values())
+
+    @property
+    def is_saving(self) -> bool:
+        """Whether a rank that was told to end writes a checkpoint first."""
+        return any(runner.is_saving for runner in self._running.values())
 
     @property
     def failure(self) -> tuple[float, int] | None:

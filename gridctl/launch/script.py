@@ -18,6 +18,7 @@ from gridagent.common.read_variables import patterns_read_by
 from gridagent.common.script import is_direct, is_python, script_args
 from gridagent.launcher.command import starts_launcher
 from gridagent.launcher.hook import is_own_python
+from gridagent.launcher.site.gridagent_levels.frameworks import FRAMEWORKS
 from gridagent.local.environment import ALWAYS_COMPARED, identifying_digests
 from gridagent.wire.levels import SESSION
 from gridctl import __version__
@@ -26,14 +27,7 @@ from gridctl.errors import UsageError
 #: For a wrapper or a library, whose process shows only at run time whether it has an adapter or a `Session`.
 UNKNOWN = "unknown"
 #: Package -> the trainer with an adapter that it has or builds on.
-_FRAMEWORKS = {
-    "transformers": "Trainer",
-    "trl": "Trainer",
-    "sentence_transformers": "Trainer",
-    "lightning": "Lightning",
-    "pytorch_lightning": "Lightning",
-    "torchtitan": "torchtitan",
-}
+_FRAMEWORKS = {package: one for one in FRAMEWORKS for package in (*one.packages, *one.built_on_by)}
 #: Many libraries also name a framework in the extras for their own tests.
 _TRAINING_EXTRAS = ("torch", "train")
 _TRAINER = re.compile("Trainer|LightningCLI")
@@ -288,9 +282,8 @@ def _framework(sources: Mapping[Path, tuple[bytes, set[str]]]) -> str:
     has_trainer = any(_names_trainer(content) for content, _ in sources.values())
     packages = {name.partition(".")[0] for name in imported}
     found = [framework for package, framework in _FRAMEWORKS.items() if package in packages]
-    # Lightning and torchtitan scripts often take only their models from transformers.
-    if found and (has_trainer or found[-1] == "torchtitan"):
-        return found[-1]
+    if found and (has_trainer or not found[-1].is_model_library):
+        return found[-1].name
     libraries = packages - sys.stdlib_module_names - {"transformers"}
     return UNKNOWN if any(map(_builds_on_framework, _distributions(libraries))) else ""
 

@@ -124,6 +124,11 @@ class Maintenance(msgspec.Struct, frozen=True, kw_only=True):
     gate: Gate | None = None
 
     @property
+    def only_node(self) -> str:
+        """The name of its node if it has one, which then confirms it as its id does; else ""."""
+        return self.entries[0].node if len(self.entries) == 1 else ""
+
+    @property
     def actor(self) -> str:
         """The name under which its actions are journaled; "" until it is confirmed."""
         return f"{self.gate.who}/{self.id}" if self.gate else ""

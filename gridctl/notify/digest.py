@@ -47,6 +47,7 @@ def summary(
     smaller: Sequence[SmallerSpan] = (),
     other_faults: Sequence[FaultRecord] = (),
     repairs: Sequence[Repair] = (),
+    slowdowns: Sequence[FaultRecord] = (),
 ) -> str:
     """Return the digest in one line."""
     parts = [] if other_faults else ["no faults"]
@@ -55,6 +56,9 @@ def summary(
         parts = [f"{where}, {_outcomes(faults)}", _losses(faults)]
     if other_faults:
         parts.append(f"{plural(len(other_faults), 'node fault')} that stopped no job")
+    if slowdowns:
+        lost = units.duration(sum(one.lost_s or 0.0 for one in slowdowns))
+        parts.append(f"{plural(len(slowdowns), 'slowdown')}, which cost at least {lost}")
     if swaps:
         undone = sum(swap.outcome != RECOVERED for swap in swaps)
         parts.append(plural(len(swaps), "automatic swap") + (f" ({undone} not done)" if undone else ""))
@@ -72,14 +76,15 @@ def summary(
     return "; ".join(parts)
 
 
-def _outcome(fault: FaultRecord) -> str:
+def outcome_text(fault: FaultRecord) -> str:
+    """Return what has become of a fault."""
     if fault.outcome == RECOVERED:
         return "recovered by a person" if fault.person else "recovered without a person"
     return _OUTCOMES.get(fault.outcome, fault.outcome)
 
 
 def _outcomes(faults: Sequence[FaultRecord]) -> str:
-    texts = [_outcome(fault) for fault in faults]
+    texts = [outcome_text(fault) for fault in faults]
     if len(set(texts)) == 1:
         return ("all " if len(texts) > 1 else "") + texts[0]
     return ", ".join(f"{texts.count(text)} {text}" for text in sorted(set(texts), reverse=True))
@@ -112,9 +117,10 @@ def _time(t_unix_s: float, form: str = "%m-%d %H:%M:%S") -> str:
 def sections(digest: Digest) -> Iterator[tuple[str, list[str]]]:
     """Yield the heading and the lines of each part that is not empty. Untrusted text is sanitised."""
     waiting = [[_time(w.t_unix_s), w.incident, w.severity, _waiting_text(w)] for w in digest.waiting]
-    faults = [_row(fault, _outcome(fault).removesuffix(" without a person")) for fault in digest.faults]
+    faults = [_row(fault, outcome_text(fault).removesuffix(" without a person")) for fault in digest.faults]
     others = [[_time(f.t_unix_s), f.node, f.incident, f.what] for f in digest.other_faults]
     repairs = [[_time(r.t_unix_s), r.node, r.incident, r.title] for r in digest.repairs]
+    slowdowns = [[_time(s.t_unix_s), s.job, units.duration(s.lost_s), s.what] for s in digest.slowdowns]
     words = {RECOVERED: "done", GAVE_UP: "not done"}
     swaps = [_row(swap, words.get(swap.outcome, swap.outcome)) for swap in digest.swaps]
     for heading, titles, rows in (
@@ -122,6 +128,7 @@ def sections(digest: Digest) -> Iterator[tuple[str, list[str]]]:
         (AWAITING_REPAIR, "SINCE,NODE,INCIDENT,WHAT FAILED", repairs),
         (_faults_heading(digest.faults), "TIME,JOB,RUNG,TIME LOST,STEPS LOST,OUTCOME,WHAT FAILED", faults),
         ("Node faults that stopped no job", "TIME,NODE,INCIDENT,WHAT FAILED", others),
+        ("Slowdowns that are over", "TIME,JOB,TIME LOST,WHAT WAS SLOW", slowdowns),
         ("Automatic swaps", "TIME,JOB,RUNBOOK,PAUSE,STEPS LOST,OUTCOME,WHY", swaps),
         ("Jobs on fewer ranks", "SINCE,JOB,RANKS,FOR,TRAINING LOST", list(map(_size_row, digest.smaller))),
         ("Nodes that are still out", "NODE,STATE,WHY", [[n.node, n.state, n.why] for n in digest.nodes_out]),
@@ -147,12 +154,17 @@ def _waiting_text(waiting: Waiting) -> str:
     return "; ".join(filter(None, (waiting.title, acked, waiting.why)))
 
 
+def repeats_text(fault: FaultRecord) -> str:
+    """Return what the repeated steps have shown; "" if none was repeated."""
+    if fault.repeats == IDENTICAL:  # the text says how many steps were compared, which may not be all
+        return fault.repeats_text
+    return fault.repeats and f"repeated steps {_REPEATS.get(fault.repeats, fault.repeats)}"
+
+
 def _row(entry: FaultRecord, outcome: str) -> list[str]:
     steps = "?" if entry.steps_lost is None else str(entry.steps_lost)
-    if entry.repeats == IDENTICAL:  # the text says how many steps were compared, which may not be all
-        outcome += f", {entry.repeats_text}"
-    elif entry.repeats:
-        outcome += f", repeated steps {_REPEATS.get(entry.repeats, entry.repeats)}"
+    if repeats := repeats_text(entry):
+        outcome += f", {repeats}"
     return [
         _time(entry.t_unix_s),
         entry.job,

@@ -1,17 +1,11 @@
 """What a person must do where no runbook helps: words and a command, with {node}, {job} and {id}."""
 
 from gridctl.assess.decide import LEAVING
-from gridctl.detect.job.dead_jobs import JOB_DIED
-from gridctl.detect.liveness.conditions import DISK_FULL
 from gridctl.model.cluster.drains import NODE_DRAINED
-from gridctl.model.recovery.ladder import SCRIPT_FAILED
+from gridctl.model.incident_kinds import KINDS, Advice
 from gridctl.model.runs import Incident
 
-Advice = tuple[str, str]
-
 READ_FINDINGS: Advice = ("read the findings and decide", "gridctl incident show {id}")
-CHECK_NODE: Advice = ("check the power, network and agent of {node}, which does not report", "gridctl doctor")
-READ_LOG: Advice = ("find the error in the log of {job}, and start the job again", "gridctl logs {job}")
 REPLACE_NODE: Advice = (
     "have {node} checked, which was lost, and start {job} again without it",
     "gridctl doctor",
@@ -20,28 +14,7 @@ _QUARANTINE = "gridctl quarantine add {node}"
 _COLLECT = "gridctl collect {id}"
 
 #: By the incident's kind. These say more than the action of a finding, or have no finding.
-BY_KIND: dict[str, Advice] = {
-    JOB_DIED: READ_LOG,
-    SCRIPT_FAILED: READ_LOG,
-    DISK_FULL: ("free space on the agent's disk of {node}", "gridctl nodes {node}"),
-    "missing_data": CHECK_NODE,
-    "straggler": ("swap {node} to see whether its rank is faster elsewhere", "gridctl nodes {node}"),
-    "job_slow": ("look at what all ranks of {job} share: storage, network, batch size", "gridctl jobs {job}"),
-    "steps_differ": (
-        "look for state of {job} that no snapshot holds, such as a file or a clock",
-        "gridctl jobs {job}",
-    ),
-    "quarantine": ("repair {node}, then have it tested", "gridctl quarantine return {node}"),
-    "quarantine_overdue": (
-        "repair or replace {node}, then have it tested",
-        "gridctl quarantine return {node}",
-    ),
-    "not_purged": ("wipe the disks of {node} before it leaves the site", ""),
-    "maintenance": ("see why the work on {node} stopped, and resume or cancel it", "gridctl maintain list"),
-    "auto_disarmed": ("review the runs that disarmed `auto`, then arm it again", "gridctl policy rearm"),
-    "attestation_failed": ("find out what has changed in the boot chain", "gridctl attest status"),
-    "protection_lost": ("give {job} back the protection that it lacks", "gridctl jobs {job}"),
-}
+BY_KIND = {name: kind.advice for name, kind in KINDS.items() if kind.advice}
 
 _GROUPS: dict[str, Advice] = {
     "per_gpu per_node manual_review": READ_FINDINGS,

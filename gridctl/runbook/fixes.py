@@ -21,6 +21,7 @@ from gridctl.model.cluster.drains import NODE_DRAINED
 from gridctl.model.cluster.hostlist import compress
 from gridctl.model.fleet import GIVEN_UP, Job, JobIndex, Node, Rank, active_ranks, join_names, state_of
 from gridctl.model.health.actions import strength
+from gridctl.model.incident_kinds import CHECK_NODE, READ_LOG, Advice
 from gridctl.model.maintenance import TICKETS
 from gridctl.model.policy import Policy
 from gridctl.model.recovery import ladder
@@ -395,7 +396,10 @@ def _by_kind(scene: Scene, incident: Incident) -> Fix | None:
         if kind == LEFT_OUT and job and job.quorum and job.quorum.left_out:
             return _of_replicas(scene, job)
         if incident.job not in scene.observations:
-            return _advised(advice.REPLACE_NODE if kind == ladder.NODE_LOST else advice.READ_LOG, incident)
+            return _advised(advice.REPLACE_NODE if kind == ladder.NODE_LOST else READ_LOG, incident)
+        if incident.job in scene.recovering:  # its incident still says that it is stalled
+            text = f"wait: {incident.job} has its ranks again, and gridctl watches whether it makes progress"
+            return Fix(action=WAIT, text=text)
         if not incident.decision.get("preempt_job"):
             return Fix(action=NOTHING, text=f"nothing to do: {incident.job} is not stalled now")
     return None
@@ -404,7 +408,7 @@ def _by_kind(scene: Scene, incident: Incident) -> Fix | None:
 def _of_node(scene: Scene, incident: Incident) -> Fix:
     node, choice = scene.nodes.get(incident.node), incident.choice
     if node and not node.reachable:
-        return _advised(advice.CHECK_NODE, incident)
+        return _advised(CHECK_NODE, incident)
     wanted = choice.get("wanted") or incident.decision.get("decision")
     if wanted in LEAVING and choice.get("action") == "watch":  # somebody holds the node
         return Fix(action=PERSON, text=str(next(iter(choice.get("why", ())), "ask whoever holds the node")))
@@ -503,7 +507,7 @@ def _repair(scene: Scene, incident: Incident, node: Node | None) -> Fix:
     )
 
 
-def _advised(found: advice.Advice, incident: Incident) -> Fix:
+def _advised(found: Advice, incident: Incident) -> Fix:
     text, command = found
     names = {"node": incident.node, "job": incident.job, "id": incident.id}
     return Fix(

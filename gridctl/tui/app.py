@@ -50,6 +50,8 @@ if TYPE_CHECKING:
     from gridctl.client.api import Client
 
 _CRUMB_CELLS = 24
+#: In a folder of `gridctl launch`, the console opens on this view, and shows it in place of the jobs.
+_FOLDER = "folder"
 
 
 def view_class(name: str) -> type[View]:
@@ -114,7 +116,7 @@ class ConsoleApp(LiveApp, inherit_bindings=False):
         self.commands = Commands(self, self.action_flow)
         self._tabs, self._footer = Tabs(self.action_view), Footer(id="foot")
         self._line = Line(self.commands.complete, lambda: self.current_view.read_ahead(), self._submitted)
-        self._trail = Trail((HOME, ""))
+        self._trail = Trail((_FOLDER if self.preferences.attach and not player else HOME, ""))
         self._message = self.preferences.saved_layouts.problem
         self.themes = themes  #: Textual's own have no colours for states
         for theme in themes.values():
@@ -182,7 +184,10 @@ class ConsoleApp(LiveApp, inherit_bindings=False):
     def _show_tabs(self) -> None:
         """Mark the visible view's tab, or that of the view from which its subject was opened."""
         names = (name for name, _ in reversed(self._trail.crumbs) if not PLACES[name].about)
-        self._tabs.show(next(names, ""), self.preferences.keys)
+        name = next(names, "")
+        self._tabs.show(
+            "jobs" if name == _FOLDER and self.preferences.attach else name, self.preferences.keys
+        )
 
     def show_footer(self) -> None:
         """Update the footer and the view's frame."""
@@ -198,6 +203,8 @@ class ConsoleApp(LiveApp, inherit_bindings=False):
             for name, about in self._trail.crumbs
         )
         first = REPLAY_HINTS if self.player else {"replay.pause": "resume"} if self.paused else {}
+        if not self.player and self.action_flow.has_fix():
+            first = {**first, "console.fix": "fix"}
         (help_key, _), *keys = hints({**self._stage.keys, **self.preferences.keys}, first, view.hints)
         if self._editing and not self._line.display:
             help_key = f"{key_word(self.preferences.keys.get('console.back', 'escape'))} {help_key}"
@@ -221,7 +228,8 @@ class ConsoleApp(LiveApp, inherit_bindings=False):
 
     def go(self, name: str, about: str = "") -> None:
         """Open a view and add it to the history."""
-        self._trail.go((name, about))
+        is_of_folder = name == "jobs" and self.preferences.attach and not self.player
+        self._trail.go((_FOLDER if is_of_folder else name, about))
         self._open()
 
     def _open(self) -> None:

@@ -9,7 +9,7 @@ from gridctl.tui.data.feed import Feed, KeyPriority, Lost, Received, in_thread
 from gridctl.tui.data.replay import Player
 from gridctl.tui.frame.header import Header
 from gridctl.tui.frame.stage import Stage
-from gridctl.tui.settings.preferences import Preferences
+from gridctl.tui.settings.preferences import Connection, Preferences
 from gridctl.tui.terminal.screen_diff import ScreenDiffApp
 from gridctl.tui.views.base import Change
 
@@ -38,9 +38,10 @@ class LiveApp(ScreenDiffApp, inherit_bindings=False):
         self.client, self.preferences, self.player, self.clock = client, preferences, player, clock
         self.picture = FleetPicture()  #: what the views show
         self.lost = ""  #: why updates have stopped
-        self.has_job_ended = False  #: while `lost`, whether the reason is the end of a launched job
+        self._has_job_ended = False  #: while `lost`, whether the reason is the end of a launched job
         self._withheld: FleetPicture | None = None  #: the latest state, while the views are paused
         self._opening: object = None  #: stands for the replay that was last asked for, until it is open
+        self._attaching: object = None  #: likewise, for the job that was last asked for
         self._updated_s = self._paused_at_s = 0.0
         self._listen, self._key_priority = listen, KeyPriority()
         self._feed = self._new_feed()
@@ -77,6 +78,9 @@ class LiveApp(ScreenDiffApp, inherit_bindings=False):
 
     def _follow(self, player: Player | None) -> None:
         """Take all further updates from this player, or (None) from the controller."""
+        self._restart_feed(player)
+
+    def _restart_feed(self, player: Player | None) -> None:
         self._end_feed()
         self.player, self.picture, self.lost, self._withheld = player, FleetPicture(), "", None
         self._feed = self._new_feed()
@@ -104,7 +108,7 @@ class LiveApp(ScreenDiffApp, inherit_bindings=False):
         if lost.feed is not self._feed or not self.is_running:
             return
         self.lost = lost.why
-        self.has_job_ended = lost.has_job_ended
+        self._has_job_ended = lost.has_job_ended
         for view in self._stage.views:
             view.lost()
         self.show_age()
@@ -114,15 +118,38 @@ class LiveApp(ScreenDiffApp, inherit_bindings=False):
         """Return the seconds since the last update."""
         return self.clock() - self._updated_s
 
+    @property
+    def ended(self) -> str:
+        """Return how the launched job has ended that the console is attached to; "" if it has not."""
+        if self.player:
+            return ""
+        return self.preferences.ended or (self.lost if self._has_job_ended else "")
+
+    def attach(self, job: str, then: Callable[[], None]) -> None:
+        """Take all further data from this job of the folder, and then call `then`."""
+        if (connect := self.preferences.attach) is None:
+            return
+        token = self._attaching = object()
+
+        def attached(connection: Connection) -> None:
+            if self._attaching is not token:
+                return
+            if connection.client is not self.client:
+                self._listen, self.client, self.preferences = connection
+                self._restart_feed(None)
+            then()
+
+        in_thread(self, lambda: connect(job), attached, self._show_error)
+
     def _show_header(self, armed_s: float, *, replayable: bool) -> None:
-        if self.picture.health is None:
+        if self.ended:
+            self._header.show_ended(self.ended)
+        elif self.picture.health is None:
             self._header.show_waiting(self.lost)
         elif self.player and not replayable:
             self._header.show_beside_replay(self.player.name)
         elif self.player:
             self._header.show_replay(self.player.status_text, self.player.name)
-        elif self.lost and self.has_job_ended:
-            self._header.show_ended(self.lost)
         else:
             if self.age_s > STALE_S and not self.lost:
                 self.on_lost(Lost(self._feed, "no updates from the controller"))
@@ -136,8 +163,13 @@ class LiveApp(ScreenDiffApp, inherit_bindings=False):
         call: "Callable[[Client], T]",
         then: Callable[[T], None],
         on_error: Callable[[GridctlError], None] | None = None,
+        *,
+        needs_controller: bool = True,
     ) -> None:
-        """Call the controller in a thread. `then` gets the result, `on_error` an error (default: show it)."""
+        """Call the controller in a thread. `then` gets the result, `on_error` an error (default: show it).
+
+        Without `needs_controller`, the call gets a client that is good only for its home.
+        """
         on_error = on_error or self._show_error
         if self.replaying:
             error = Refused("read-only", "controller queries are not available in a replay")
@@ -145,7 +177,10 @@ class LiveApp(ScreenDiffApp, inherit_bindings=False):
             return
 
         def call_controller() -> T:
-            with self.client() as client:
+            from gridctl.client.api import Client
+
+            home = None if needs_controller else self.preferences.home
+            with Client(home) if home else self.client() as client:
                 return call(client)
 
         in_thread(self, call_controller, then, on_error)

@@ -21,7 +21,7 @@ from gridagent.launcher.runner.options import VARIABLES as RESTART_VARIABLES
 from gridagent.launcher.site.gridagent_levels import VARIABLES as LEVEL_VARIABLES
 from gridagent.wire import LaunchSpec, PodRef, Seat, exits
 from gridagent.wire.preemption import AUTO_RESUME
-from gridagent.wire.runner import LAUNCHED, SKIP_STEPS
+from gridagent.wire.runner import LAUNCHED, SKIP_STEPS, TELLS_FAULTS
 from gridagent.wire.sizes import FIRST_BATCH
 
 EXIT_REQUEUE, EXIT_LEFT = exits.EXIT_REQUEUE, exits.EXIT_LEFT
@@ -62,6 +62,7 @@ JOB_VARIABLES = (
     ),
     SUPERVISED,
     LAUNCHED,
+    TELLS_FAULTS,
     *LAUNCHER_VARIABLES,
 )
 

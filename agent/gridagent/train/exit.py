@@ -23,6 +23,7 @@ from gridagent.train import script_line, trace
 from gridagent.train.context import CONTEXT
 from gridagent.train.runtime import Runtime
 from gridagent.train.supervisors import REPORTER
+from gridagent.wire.runner import TELLS_FAULTS
 
 
 def note_end(what: str, detail: str = "", status: int | None = None) -> None:
@@ -111,9 +112,12 @@ def end_soon(runtime: Runtime, reason: str) -> None:
 
 def requeue(runtime: Runtime, why: str) -> None:
     """Print the reason and exit with `EXIT_REQUEUE`."""
-    unless = ", unless it was cancelled" if runtime.leaving else ""
-    print_notice(
-        f"rank {runtime.rank}, step {runtime.step}{'' if runtime.leaving else script_line.of_training()}:"
-        f" {why}; exiting so that the scheduler can requeue the job{unless}"
-    )
+    if not (runtime.leaving and TELLS_FAULTS in os.environ):
+        unless = ", unless it was cancelled" if runtime.leaving else ""
+        print_notice(
+            f"rank {runtime.rank}, step {runtime.step}{'' if runtime.leaving else script_line.of_training()}:"
+            f" {why}; exiting so that the scheduler can requeue the job{unless}"
+        )
+    elif os.environ.get("LOCAL_RANK", "0") == "0":  # the ranks stop together, and the launcher says the rest
+        print_notice(f"rank {runtime.rank}, step {runtime.step}: {why}")
     end_process(runtime, "failed", EXIT_REQUEUE, why)

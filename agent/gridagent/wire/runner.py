@@ -28,6 +28,10 @@ LAUNCHED, STATE_PIPE = "GRIDAGENT_LAUNCHED", "GRIDAGENT_STATE_PIPE"
 HAS_ROSTER = "roster"
 #: Lines in that pipe: the runner has suspended its rank, or has let it go on.
 SUSPENDED, CONTINUED = "suspended", "continued"
+#: A line in that pipe: the rank was told to end, and saves first.
+SAVES = "saves"
+#: Set to 1 if the launcher tells each fault once, so that the ranks need not all tell it.
+TELLS_FAULTS = "GRIDAGENT_LAUNCHER_TELLS_FAULTS"
 #: The first word of a line in that pipe from rank 0's runner. A `LevelStatus` follows, as JSON.
 HAS_LEVEL = "level"
 #: `gridctl launch` sets these too: a `Routes` as JSON, and 1 if the user has given --max-restarts.

@@ -15,7 +15,7 @@ _RESTARTS_MAX = 100
 
 
 class OwnParsing(TyperCommand):
-    """Reads the line as torchrun does, and leaves its rarer options in `context.meta["extras"]`."""
+    """Reads the line as torchrun does, and leaves it in `context.meta["line"]`."""
 
     def parse_args(self, context: Any, args: list[str]) -> list[str]:
         from gridctl.launch import torchrun_line
@@ -23,7 +23,7 @@ class OwnParsing(TyperCommand):
         own = {name: not getattr(one, "is_flag", True) for one in self.params for name in one.opts}
         line = torchrun_line.read(args, own, os.environ)
         context.meta["launch_words"] = list(args)
-        context.meta["extras"] = line.extras
+        context.meta["line"] = line
         return super().parse_args(context, [*line.options, "--", *line.command])
 
 
@@ -208,7 +208,7 @@ def launch(
         "--resume-args": resume_args,
         "--test-nodes": "yes" if test_nodes or node_check else "",
     }
-    extras = torchrun_line.extras_of(context.meta["extras"], os.environ)
+    extras = torchrun_line.extras_of(context.meta["line"].extras, os.environ)
     options = main.Options(
         command=script.rank_command(
             command or [], is_module=module, no_python=no_python, runs_path=extras.runs_path
@@ -226,6 +226,7 @@ def launch(
         protect=protect.strip().lower(),
         restarts={option: value for option, value in restarts.items() if value},
         extras=extras,
+        given=context.meta["line"],
         uses_all_restarts=max_restarts is not None,
     )
     main.check(options)

@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import closing
+from dataclasses import replace
 from itertools import chain, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from gridctl.model.policy import Policy
     from gridctl.replay.player import SeekableReplay
     from gridctl.tui.data.replay import Player
+    from gridctl.tui.settings.preferences import Connection, Preferences
 
 _PR_SET_PDEATHSIG = 1
 #: Allocations between garbage collections. Python's default of 700 causes a dozen collections per repaint;
@@ -185,7 +187,7 @@ def _show(
     listen = _Listener(connect, prefetch=not replay)
     from gridctl.tui.app import ConsoleApp, known_keys
     from gridctl.tui.settings.keys import keymap
-    from gridctl.tui.settings.preferences import Preferences, SavedLayouts
+    from gridctl.tui.settings.preferences import Connection, Preferences, SavedLayouts
     from gridctl.tui.settings.themes import themes
 
     gc.freeze()  # imported objects are permanent: skip them, so that collections do not delay keys
@@ -194,6 +196,29 @@ def _show(
     known = themes(console.home.personal / "themes")
     if theme and theme not in known:
         raise UsageError(f"unknown theme {theme!a}; available: {', '.join(known)}")
+
+    if simulation:
+        simulation.connect().close()  # its configuration is written by now
+    keys_file = console.home.personal / "keys.toml"  # checking it imports every view
+    personal = Preferences(
+        who=who(),
+        simulated=simulation is not None,
+        theme=theme,
+        saved_layouts=SavedLayouts(console.home.state / "console.json"),
+        keys=keymap(keys_file, known_keys()) if os.path.lexists(keys_file) else {},
+        ascii=ascii or "utf" not in (sys.stderr.encoding or "").casefold(),
+    )
+    preferences = _about_home(personal, console)
+    if console.home.job:
+        first = Connection(listen, connect, preferences)
+        preferences = _FolderConnections(console, first).first.preferences
+    app = ConsoleApp(listen, connect, known, preferences, preferences.play(replay) if replay else None)
+    app.run(mouse=mouse)
+    return app.return_code or 0
+
+
+def _about_home(personal: "Preferences", console: Console) -> "Preferences":
+    """Add what depends on the console's home."""
 
     def policy() -> "Policy":
         from gridctl.control.hosted import config
@@ -205,32 +230,60 @@ def _show(
 
         return config.problems(console.home)
 
-    if simulation:
-        simulation.connect().close()  # its configuration is written by now
-    keys_file = console.home.personal / "keys.toml"  # checking it imports every view
-    preferences = Preferences(
-        who=who(),
-        simulated=simulation is not None,
+    return replace(
+        personal,
         home=console.home,
         why_not=console.read_only_reason,
         context=console.home.context.name if console.home.context else "",
-        theme=theme,
-        saved_layouts=SavedLayouts(console.home.state / "console.json"),
-        keys=keymap(keys_file, known_keys()) if os.path.lexists(keys_file) else {},
         policy=policy,
         problems=problems,
         play=lambda what: open_player(console.home, what),
-        ascii=ascii or "utf" not in (sys.stderr.encoding or "").casefold(),
     )
-    app = ConsoleApp(
-        listen,
-        connect,
-        known,
-        preferences,
-        preferences.play(replay) if replay else None,
-    )
-    app.run(mouse=mouse)
-    return app.return_code or 0
+
+
+class _FolderConnections:
+    """The connections to the jobs of a folder. Each is kept, since an ended job's needs a process."""
+
+    def __init__(self, console: Console, first: "Connection") -> None:
+        assert console.home.job
+        self._top = console.home.job.top
+        self._is_read_only = console.read_only_flag
+        self._known: dict[tuple[str, str], Connection] = {}
+        self.first = self._keep(console.home, first)
+
+    def _attach(self, name: str) -> "Connection":
+        from gridctl.client import folder_jobs, launched
+
+        try:
+            job = folder_jobs.find(self._top, name)
+            home = launched.home_of(job)
+            if known := self._known.get((name, self._how_ended(home))):
+                return known
+            connect = Connector(home)
+            preferences = _about_home(self.first.preferences, Console(home, read_only=self._is_read_only))
+            return self._keep(
+                home, type(self.first)(_Listener(connect, prefetch=False), connect, preferences)
+            )
+        except OSError as error:
+            raise ConfigError(f"cannot read the job {name}: {error.strerror}") from error
+
+    def _keep(self, home: Home, connection: "Connection") -> "Connection":
+        assert home.job
+        ended = self._how_ended(home)
+        preferences = replace(connection.preferences, attach=self._attach, ended=ended)
+        kept = self._known[home.job.name, ended] = connection._replace(preferences=preferences)
+        return kept
+
+    @staticmethod
+    def _how_ended(home: Home) -> str:
+        """Return "" for a job whose controller the home reaches."""
+        from gridctl.client import folder_jobs
+
+        if home.context or home.job is None:
+            return ""
+        summary = folder_jobs.current(home.job)
+        step = "" if summary.step is None else f" at step {summary.step}"
+        return f"job {summary.name} is {summary.state}{step}" + (f": {summary.why}" if summary.why else "")
 
 
 def open_player(home: Home, what: str) -> "Player":

@@ -7,6 +7,7 @@ from collections.abc import Sequence, Set
 from typing import TYPE_CHECKING, NamedTuple
 
 from gridctl import __version__
+from gridctl.control.fleet.known import replaced_nodes
 from gridctl.control.incidents.repairs import awaiting_repair
 from gridctl.control.runs.placement import judged_spares
 from gridctl.control.runs.rollout import rollout_status
@@ -72,10 +73,11 @@ class PictureBuilder:
         scene = controller.scenes.now()
         unended = set(state.unfinished_runs())
         hidden = set([run for run in state.runs if run not in unended][:-RECENT_RUNS])
+        replaced = replaced_nodes(controller.fleet)
         return FleetPicture(
             t_unix_s=now_unix_s,
             health=self._health(),
-            nodes=self._rows(nodes, parked, now_unix_s),
+            nodes=self._rows([node for node in nodes if node.name not in replaced], parked, now_unix_s),
             jobs=self._jobs(nodes),
             stalls=list(scene.stalls.values()),
             spares=parked,

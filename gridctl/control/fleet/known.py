@@ -9,7 +9,7 @@ from gridctl.control.fleet.polling.poller import Poll
 from gridctl.control.fleet.role import Role
 from gridctl.home import Home
 from gridctl.journal.state import JournalState
-from gridctl.model.fleet import Node
+from gridctl.model.fleet import Node, jobs
 from gridctl.model.health.device_cache import DeviceLog
 from gridctl.model.policy import Policy
 from gridctl.runbook.scheduling import SchedulerView
@@ -47,3 +47,11 @@ class KnownFleet(Protocol):
     def scheduling(self) -> SchedulerView: ...
 
     def refresh(self) -> None: ...
+
+
+def replaced_nodes(fleet: KnownFleet) -> set[str]:
+    """Return the lost nodes that a launched job has gone on without. They are not its owner's to repair."""
+    if not fleet.home.job or fleet.state.recoveries.open or not (lost := fleet.role.lost_nodes()):
+        return set()
+    holding = {rank.node for job in jobs(fleet.nodes.values()) for rank in job.ranks}
+    return {name for name in lost - holding if name in fleet.nodes and not fleet.nodes[name].reachable}

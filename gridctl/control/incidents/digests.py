@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from gridagent.wire.rehearsal import is_rehearsal
 from gridctl.common import job_losses
-from gridctl.control.fleet.known import KnownFleet
+from gridctl.control.fleet.known import KnownFleet, replaced_nodes
 from gridctl.control.incidents.job_notices import routine, severity_of
 from gridctl.control.incidents.repairs import list_repairs
 from gridctl.control.incidents.unattended import TAKE_UP_S, judge_now, out_of_service
@@ -76,11 +76,17 @@ def gather(
     repairs = list_repairs(fleet, job, tenant)
     skipped = _skipped(fleet, since_unix_s, job, recoveries if tenant else None)
     smaller = _smaller(fleet, (since_unix_s, min(until_unix_s, now_unix_s)), job, tenant)
+    slowdowns = [
+        one.entry()
+        for one in incidents.handling.slowdowns
+        if since_unix_s <= one.t_unix_s < until_unix_s and is_chosen(one)
+    ]
     concerned = {name for recovery in recoveries for name in (recovery.node, *recovery.lost_nodes)}
     return Digest(
         since_unix_s=since_unix_s,
         until_unix_s=until_unix_s,
-        summary=summary(faults, swaps, waiting, skipped, smaller, other_faults, repairs),
+        summary=summary(faults, swaps, waiting, skipped, smaller, other_faults, repairs, slowdowns),
+        slowdowns=slowdowns,
         smaller=smaller,
         skipped_steps=skipped,
         waiting=waiting,
@@ -100,10 +106,12 @@ def _is_only_pause(recovery: Recovery) -> bool:
 
 def _nodes_out(fleet: KnownFleet, concerned: set[str], job: str, tenant: str) -> list[NodeOut]:
     """Return the nodes that are out of service. `concerned` are those of the digest's faults and swaps."""
+    replaced = replaced_nodes(fleet)
     return [
         NodeOut(node=name, state=state, why=_why_out(node, state))
         for name, node in sorted(fleet.nodes.items())
         if (state := out_of_service(node))
+        and name not in replaced
         and (not job or name in concerned)
         and (tenant in ("", node.tenant) or (name in concerned and not node.tenant))
     ]

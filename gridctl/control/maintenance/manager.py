@@ -117,7 +117,8 @@ class MaintenanceManager:
         current = self._all[request.id]
         if verb != "show":
             fleet.checks.may_act() if verb in ("pause", "cancel") else fleet.checks.may_start("fleet")
-            gates.check_confirmed(request.node or current.id, gate)
+            is_by_node = gate.typed == current.only_node != ""
+            gates.check_confirmed(request.node or (current.only_node if is_by_node else current.id), gate)
         if verb == "apply":
             if gate.digest != current.digest:
                 raise Refused(

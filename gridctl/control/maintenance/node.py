@@ -299,6 +299,9 @@ class NodeMaintenance:
             return "left", f"{entry.why}, but it is in quarantine: {case.reason}"
         self._quarantine.release(self._name, entry.why, self._gate.who)
         close_incident(fleet.state, entry.incident, f"{self._name} was serviced ({self._id})")
+        for ticket in list(fleet.state.incidents.open()):
+            if (ticket.kind, ticket.node) == ("not_purged", self._name):
+                close_incident(fleet.state, ticket.id, f"{self._name} is back from its repair ({self._id})")
         return "renewed", entry.why + await self._return_to_service()
 
     async def _reopen(self) -> Next:
@@ -382,7 +385,10 @@ class NodeMaintenance:
             )
         if plan.standing or (plan.moves_job and self._maintenance.state != "running"):
             raise _not_yet(f"{plan.job} is stalled" if plan.standing else self._maintenance.why)
-        if why := gates.reasons_against_auto(plan, may_restart=True):
+        why = gates.reasons_against_auto(plan, may_restart=True)
+        if plan.resize and not self._entry.shrinks:
+            why.append(f"{plan.job} would go on with fewer ranks, which the confirmed plan did not say")
+        if why:
             if (opened := fleet.state.incident(plan.incident)).kind == "manual" and not opened.plans[1:]:
                 close_incident(fleet.state, opened.id, f"{self._id} leaves {self._name} to an operator")
             raise Refused("not-possible", f"its swap needs an operator: {'; '.join(why)}")

@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 from gridagent.wire.rulings import Action, Evidence, Ground, rule
@@ -42,11 +43,22 @@ _RESULT_WINDOWS, _RESULT_S_MAX, _POLL_S = 10, 3600.0, 0.5
 
 
 @dataclass
+class _Spell:
+    """A slowdown that lasts."""
+
+    incident: str
+    text: str
+    lost_s: float = 0.0
+
+
+@dataclass
 class _Watched:
     pace: JobPace
     reported: dict[str, float] = field(default_factory=dict)  #: slow node -> when to try a swap next
     inherited: set[str] = field(default_factory=set)  #: nodes that an earlier controller has reported
     is_slowed: bool = False
+    spells: dict[str, _Spell] = field(default_factory=dict)  #: by slow node; "": the job as a whole
+    counted_s: float = field(default_factory=time.monotonic)
     trial: asyncio.Task[None] | None = None
 
 
@@ -76,13 +88,24 @@ class SlowJobs:
                 watched = self._watched[name] = _Watched(self._new_pace(), inherited=nodes)
             if job.state == "training" and not self._state.run_holding(name):
                 watched.pace.take(job.ranks)
+                _count_loss(watched)
             else:
                 watched.pace.interrupt()
+            watched.counted_s = time.monotonic()
             self._report(name, watched, watched.pace if job.state != "finished" else self._new_pace())
             self._try_if_due(job, watched)
 
     async def close(self) -> None:
         await cancel_all(*(watched.trial for watched in self._watched.values()))
+        with suppress(Refused):
+            for job, watched in self._watched.items():
+                for node in list(watched.spells):
+                    self._end_spell(job, watched, node)
+
+    def _end_spell(self, job: str, watched: _Watched, node: str) -> None:
+        if spell := watched.spells.pop(node, None):
+            lost_s = round(spell.lost_s, 1)
+            self._state.write(Note(incident=spell.incident, job=job, text=spell.text, slowed_lost_s=lost_s))
 
     def _new_pace(self) -> JobPace:
         return JobPace(builtin().thresholds.straggler)
@@ -95,17 +118,24 @@ class SlowJobs:
             self._monitor.report(straggler_finding(time.time(), node, text))
             if incident := self._incident_on(node):
                 open_incident(self._state, incident.id, STRAGGLER, node, incident.job, text)
+                watched.spells[node] = _Spell(incident.id, f"it was slowed: {slow_on[node].text}")
         suspects = set(watched.reported)
         if pace is not watched.pace or pace.windows > _INHERITED_WINDOWS:
             suspects, watched.inherited = suspects | watched.inherited, set()
         for node in suspects - slow_on.keys():
             watched.reported.pop(node, None)
+            self._end_spell(job, watched, node)
             self._monitor.clear(node, STRAGGLER_CLEARED)
             self._monitor.close_condition(node, STRAGGLER_RULE, f"{job} no longer waits for {node}")
         slowed = pace.slowed
         if slowed and not watched.is_slowed:
             self._monitor.report(_slowed_finding(job, *slowed))
+            for incident in self._state.incidents.index.open_on("", job):
+                if incident.kind == JOB_SLOW:
+                    text = f"its steps took {slowed[1]:.3g} s, up from {slowed[0]:.3g} s"
+                    watched.spells[""] = _Spell(incident.id, text)
         elif watched.is_slowed and not slowed:
+            self._end_spell(job, watched, "")
             self._monitor.close_condition("", _JOB_SLOW_RULE, f"{job} is no longer slow as a whole", job)
         watched.is_slowed = bool(slowed)
 
@@ -200,6 +230,18 @@ class SlowJobs:
         status = self._fleet.nodes[plan.node].status
         if status and status.cordoned and status.cordon_reason == self._state.reasons.get(self._run_of(plan)):
             await self._runs.uncordon(plan.node, Gate(who=POLICY, reason=why, yes=True), repaired=False)
+
+
+def _count_loss(watched: _Watched) -> None:
+    """The job waits only for its slowest rank, so the time since the last tick counts for one spell."""
+    shares = {
+        slow.node: slow.share for slow in sorted(watched.pace.slow.values(), key=lambda slow: slow.share)
+    }
+    if slowed := watched.pace.slowed:
+        shares[""] = 1 - slowed[0] / slowed[1]
+    node = max(shares, key=shares.__getitem__, default=None)
+    if node is not None and node in watched.spells:
+        watched.spells[node].lost_s += shares[node] * (time.monotonic() - watched.counted_s)
 
 
 def _check_pays(plan: Plan, slow: Slow) -> None:

@@ -56,6 +56,10 @@ _LOAD_WORDS = sought(
 _PART_MISSING = re.compile(
     r"FileNotFoundError: .{0,600}(?:/\.metadata|\.distcp|_(?:optim|model)_states\.pt|/model_optim_rng\.pt)'"
 )
+_MISSING_WORDS = sought("checkpoints paths are missing")
+_MISSING_PATHS = re.compile(r"The following zero checkpoints paths are missing: \[(.*)")
+_QUOTED_PATH = re.compile(r"'([^']{1,4096})'")
+_HOSTS_MAX = 4096
 _STATISTICS = (
     "abs_mean",
     "mean_abs",
@@ -120,6 +124,7 @@ def checkpoint_facts(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
             understood(input_text)
             yield diagnosis
         yield from _load_error(input_text)
+    yield from _missing_shards(inputs)
     bad = _Bad()
     previous: dict[str, float] = {}
     for input_text, document in objects_of(inputs, _ROOTS):
@@ -193,6 +198,24 @@ def _load_error(input_text: InputText) -> Iterator[Diagnosis]:
                 understood(line)
                 first.setdefault(rule, message)
     yield from (diagnosis_for_rule(rule, [message]) for rule, message in first.items())
+
+
+def _missing_shards(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
+    """Diagnose DeepSpeed's lists of missing shards. If no shard is in all hosts' lists, each exists somewhere."""
+    missing: dict[str, set[str]] = {}
+    first = ""
+    for input_text in inputs:
+        for line in log_lines(input_text, *_MISSING_WORDS):
+            if (match := _MISSING_PATHS.search(line)) and len(missing) < _HOSTS_MAX:
+                understood(line)
+                first = first or line.strip()
+                missing.setdefault(line.host or input_text.name, set()).update(_QUOTED_PATH.findall(match[1]))
+    folders = {path.rpartition("/")[0].rpartition("/")[2] for paths in missing.values() for path in paths}
+    if len(missing) > 1 and len(folders) == 1 and not set.intersection(*missing.values()):
+        what = ", ".join(f"{host} lacks {len(paths)}" for host, paths in sorted(missing.items())[:8])
+        yield diagnosis_for_rule("checkpoint.not-shared", [f"each host lacks other shards: {what}", first])
+    elif missing:
+        yield diagnosis_for_rule("checkpoint.part-missing", [first])
 
 
 def _steps(document: Mapping[str, object]) -> Iterator[Diagnosis]:

@@ -71,6 +71,11 @@ _RAISED = re.compile(
 #: Monitors of Kubernetes and DCGM's tables quote the same texts, and have their own readers.
 _QUOTED = re.compile(r"\s*(?:[|\"]|Warning  )")
 _WORDS = sought(*(words for words, _ in _RULE_BY_RAISED_TEXT), "Memory access fault by GPU", "] Assertion ")
+_TIMEOUT_WORDS = sought("DeepEP ", "CUDASymmetricMemory::", "launch timed out and was terminated")
+_KERNEL_TIMEOUT = re.compile(
+    r"DeepEP (?:error: .{0,100}|(?:\w{1,20} ){0,4})timeout|CUDASymmetricMemory::.{0,300}microseconds"
+    r"|launch timed out and was"
+)
 
 
 def cuda_log(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
@@ -84,8 +89,20 @@ def cuda_log(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
 
 
 def cuda_errors(input_text: InputText) -> Iterator[tuple[str, Line]]:
-    """Yield the lines with a known error, each with its rule."""
-    return ((rule, line) for line in log_lines(input_text, *_WORDS) if (rule := cuda_error_in(line)))
+    """Yield the lines with a known error, each with its rule.
+
+    A kernel that gives up waiting for a peer ends itself with a trap, which CUDA reports like a bug.
+    """
+    timeouts = (
+        line for line in log_lines(input_text, *_TIMEOUT_WORDS) if _KERNEL_TIMEOUT.search(line, 0, 2000)
+    )
+    timeout = next(timeouts, None)
+    for line in log_lines(input_text, *_WORDS):
+        rule = cuda_error_in(line)
+        if rule in ("cuda.address", "cuda.program") and timeout and timeout.number <= line.number:
+            rule = "cuda.launch"
+        if rule:
+            yield rule, line
 
 
 def cuda_error_in(line: str) -> str:

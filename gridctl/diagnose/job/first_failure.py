@@ -37,9 +37,9 @@ _VICTIMS = {_VICTIM, "job.timeout", "job.connection-lost", "job.rendezvous", "jo
 #: Failures that no peer can cause, so they count wherever they stand in a log.
 _INDEPENDENT = {_OOM_KILL, "job.gpu-memory", "job.host-memory", "job.shared-memory", "job.disk-full"}
 _INDEPENDENT |= {"job.no-number", "job.setup", "job.device-number", "cuda.versions"}
-_STOPS = {"job.time-limit", "job.preempted", "job.cancelled"}
+STOPS = {"job.time-limit", "job.preempted", "job.cancelled"}
 #: Endings that any failure may bring about, so they are reported only if nothing came before them.
-_LAST_WORDS = _STOPS | {"job.killed", "job.crashed", "job.bus-error", "job.signalled", "job.exited"}
+_LAST_WORDS = STOPS | {"job.killed", "job.crashed", "job.bus-error", "job.signalled", "job.exited"}
 #: An error that ends a kernel which has given up waiting, and also a broken one.
 _ABORTED = "cuda.launch"
 _REPORTS = {"job.exited", "job.signalled", "job.nccl-failed", _OF_PEER}
@@ -62,11 +62,12 @@ _FOLLOWING = (
 _VAGUER = {
     "job.timeout": ("torch.",),
     "job.connection-lost": ("nccl.peer", "nccl.reporter", "nccl.port", "nccl.nic", "torch.", "slurm.node-"),
-    "job.rendezvous": ("slurm.node-", "nccl.peer-interface"),
+    "job.exited": ("job.container-",),
+    "job.rendezvous": ("job.name-", "slurm.node-", "nccl.peer-interface"),
     "job.no-route": ("nccl.peer-interface",),
     "job.nvlink-setup": ("job.imex-channel",),
     "job.host-memory": ("slurm.job-memory",),
-    "job.killed": ("job.host-memory", "slurm.job-memory", "oom.", "slurm.node-", *_STOPS),
+    "job.killed": ("job.host-memory", "slurm.job-memory", "oom.", "slurm.node-", *STOPS),
     "job.nccl-failed": (
         "nccl.",
         "cuda.",
@@ -81,7 +82,7 @@ _VAGUER = {
         *_VICTIMS,
     ),
     "job.bus-error": ("job.shared-memory",),
-    "job.signalled": ("slurm.node-", *_STOPS),
+    "job.signalled": ("slurm.node-", *STOPS),
 }
 _EXCEPTION_FORM = sought_form(r"(?:Error|Exption)(?::|\n)|Assrtion ")
 _OTHER_EXCEPTION_FORM = sought_form(r"\n(?:[\w.]*\.[A-Z]\w*|Stop\w*Itrtion)(?::| *\n)")
@@ -324,14 +325,14 @@ class _Causes:
                     doubt |= any(one.sign.rule == _VICTIM for one in victims)
         if not verdicts:  # or the reports are not lines of a log: a flight recorder's dumps, a table of RAS
             last = (one for _, episode, one in self._first if not episode.survived and self._is_own(one))
-            vague = ("job.exited", _OF_DEVICE, *_STOPS)  # a job that hangs runs into its time limit
+            vague = ("job.exited", _OF_DEVICE, *STOPS)  # a job that hangs runs into its time limit
             return None if doubt else next((one for one in last if one.sign.rule not in vague), None), True
         if any(cause is None for cause, _ in verdicts):
             return None, False
         return verdicts[-1][0], not doubt and all(certain for _, certain in verdicts)
 
     def _is_own(self, one: Failure) -> bool:
-        return one.sign.rule not in _NOT_OWN and (not self._broken or one.sign.rule in _INDEPENDENT | _STOPS)
+        return one.sign.rule not in _NOT_OWN and (not self._broken or one.sign.rule in _INDEPENDENT | STOPS)
 
     def _not_after(self, log: int, episode: Episode, victim: Failure) -> Iterator[tuple[Episode, Failure]]:
         """Yield the leading failures that may have happened shortly before the victim's."""

@@ -112,11 +112,16 @@ def _thinned(signs: Iterable[Sign]) -> list[Sign]:
     return sorted(chosen, key=lambda sign: sign.line.number)
 
 
+def reports_step(line: str) -> bool:
+    """Return whether a line is a training's report of a step."""
+    head = line[:_CHARS_MAX]
+    return bool(_STEP.search(head) and (_LOSS.search(head) or _RATE.search(head)))
+
+
 def _goes_on(lines: Iterable[str], steps: set[float]) -> bool:
     """Return whether two different steps were logged. A slower rank may still log the last one."""
     for line in lines:
-        head = line[:_CHARS_MAX]
-        if (step := _STEP.search(head)) and (_LOSS.search(head) or _RATE.search(head)):
+        if (step := _STEP.search(line, 0, _CHARS_MAX)) and reports_step(line):
             steps.add(float(step[step.lastindex or 0]))
             if len(steps) > 1:
                 return True

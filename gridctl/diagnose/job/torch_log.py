@@ -260,8 +260,22 @@ def lagging_ranks(counters: Mapping[int, Sequence[int]]) -> list[int]:
         ahead = max(known.values(), default=0)
         behind = [rank for rank, value in known.items() if value < ahead]
         if behind:
-            return sorted(behind) if 2 * len(behind) <= len(known) else []
+            is_suspect = 2 * len(behind) <= len(known) and not _all_have_entered(counters, behind)
+            return sorted(behind) if is_suspect else []
     return []
+
+
+def _all_have_entered(counters: Mapping[int, Sequence[int]], behind: Sequence[int]) -> bool:
+    """Return whether nobody waits for the ranks that are behind: they have entered the stuck collective too.
+
+    How many more a rank has queued behind that one depends on its CPU. Only a few ranks that stop right at
+    it, while the others run on, stand out.
+    """
+    pairs = {rank: both[:2] for rank, both in counters.items() if len(both) > 1 and min(both[:2]) >= 0}
+    if len({completed for _, completed in pairs.values()}) != 1 or not pairs.keys() >= set(behind):
+        return False
+    least_queued = min(enqueued - completed for enqueued, completed in pairs.values())
+    return least_queued > 1 or (least_queued == 1 and 2 * len(behind) >= len(pairs) > 2)
 
 
 def _contradict(counters: Mapping[int, Sequence[int]]) -> bool:

@@ -76,7 +76,7 @@ _AFTERMATH = re.compile(
     r"|Error waiting on exit"
     r"|Caught \w{1,60} in (?:DataLoader|replica|pin)"
     r"|srun: (?:Job step aborted|Terminating|Force Term|got SIGCONT|forcing job)"
-    r"|srun: error: Timed out waiting for job"
+    r"|srun: error: Timed out waiting for job|Failed to send MESSAGE_TASK_EXIT"
     r"|ProcessRaisedException: *$|RayTaskError\(\w{1,80}\): .{0,10}ray::|Error executing job with overrides"
     r"|^ \.\. \S{1,255} pid [0-9]+: Test failure"
     r"|^Aborted|^Terminated|queue\.Empty|Refer to the documentation on how to address"
@@ -93,6 +93,7 @@ _STALLED = re.compile(
 )
 _TAKING_DOWN = re.compile(
     r"srun: (?:Job step aborted|Terminating|Force Term|got SIGCONT|forcing job)|closing signal SIGTERM"
+    r"|Failed to send MESSAGE_TASK_EXIT"
 )
 #: Exceptions that the death of a peer causes, and those that a broken device may.
 _BY_PEER = re.compile(

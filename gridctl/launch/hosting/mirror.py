@@ -16,7 +16,7 @@ from gridctl.launch.notices import say
 
 #: What a successor needs of each job. Telemetry and the ranks' output stay on their nodes.
 _KEPT = (
-    *("job.json", "lowering.json", "terms/[0-9]*", "starts/*/*.json", "starts/*/nodes/*"),
+    *("job.json", "lowering.json", "progress.json", "terms/[0-9]*", "starts/*/*.json", "starts/*/nodes/*"),
     *("controller/fleet.toml", "controller/notify.toml", "controller/holder", "controller/trust/**/*"),
 )
 _JOURNAL = "controller/journal/*.jsonl"

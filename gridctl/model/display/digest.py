@@ -114,6 +114,9 @@ class Digest(msgspec.Struct, frozen=True, kw_only=True):
     faults: list[FaultRecord] = []  #: those that stalled a job, or made it leave a node
     other_faults: list[FaultRecord] = []  #: faults of nodes that did neither
     swaps: list[FaultRecord] = []  #: a swap for a node's fault is in `faults` too
+    slowdowns: list[
+        FaultRecord
+    ] = []  #: those that are over; `lost_s` is what each has cost once it was found
     nodes_out: list[NodeOut] = []
     skipped_steps: dict[str, list[int]] = {}  #: by job, which is thereby not bit-identical
     smaller: list[SmallerSpan] = []  #: by job, and then by time

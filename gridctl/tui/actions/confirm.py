@@ -1,4 +1,4 @@
-"""The confirmation dialog. No single key and no stray Enter can confirm an action."""
+"""The confirmation dialog. Enter confirms it, but only once all that it asks for has been typed."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -28,6 +28,7 @@ class Field:
     initial: str = ""
     rejected_user: str = ""  #: a user name that is rejected, on any host
     required: bool = True
+    also_valid: str = ""  #: an answer that is accepted, but not offered
     check: Callable[[str], object] = str  #: raises `UsageError`
 
     def wrong(self, text: str) -> str:
@@ -40,7 +41,7 @@ class Field:
             return f"{self.label}: required{choices}"
         if self.rejected_user and text.partition("@")[0].casefold() == self.rejected_user.casefold():
             return f"{self.label}: must not be your own"
-        if self.wanted and text not in self.wanted:
+        if self.wanted and text not in (*self.wanted, self.also_valid):
             return f"{self.label}: expected {' or '.join(self.wanted)}"
         try:
             self.check(text)
@@ -66,8 +67,6 @@ class Question:
     age: Callable[[], str]
     why_not: Callable[[], str] = str
     low: bool = False  #: sits at the bottom, so that the plan above it stays readable
-    #: Enter in the last field confirms. Only for a dialog in which a name must be typed.
-    enter_confirms: bool = False
     #: Keys that mean yes. Only for a question that the same keys answer outside the dialog too.
     yes_keys: tuple[str, ...] = ()
     ignored_letter: str = ""  #: it is dropped as long as no field has the focus
@@ -139,7 +138,7 @@ class Confirm(ModalScreen[dict[str, str] | None]):
         for widget in self.query("Input, #cancel"):
             widget.disabled = False
         self._refresh_dialog()
-        self.set_focus(self.query_one("#cancel"))
+        self.set_focus(self.query_one("#cancel" if self._problems() else "#do"))
 
     @property
     def answers(self) -> dict[str, str]:
@@ -161,9 +160,8 @@ class Confirm(ModalScreen[dict[str, str] | None]):
         return first if not answers[first.name] and len(first.wanted) <= 1 else None
 
     def _how_to_confirm(self) -> str:
-        if self.question.enter_confirms:
-            return "Enter in the last field confirms; Esc cancels."
-        return "Tab to the button, then Enter confirms; Esc cancels."
+        is_early = isinstance(self.focused, Input) and self.focused is not [*self.query(Input)][-1]
+        return f"Enter {'in the last field ' if is_early else ''}confirms; Esc cancels."
 
     def _refresh_dialog(self) -> None:
         wrong = self._problems()
@@ -172,7 +170,7 @@ class Confirm(ModalScreen[dict[str, str] | None]):
         self.query_one("#twin", Static).update(visible(f"$ {self.question.cli_command(self.answers)}"))
         hint = wrong[0] if wrong else self._how_to_confirm()
         if awaited := self._awaited_field():
-            is_last = self.question.enter_confirms and awaited is self.question.fields[-1]
+            is_last = awaited is self.question.fields[-1]
             hint += " (type it; Enter confirms)" if is_last else " (type it; Enter: next field)"
         hint = hint if self.accepts_input else "one moment ..."
         self.query_one("#wrong", Static).update(visible(f"{hint}   [{self.question.age()}]"))
@@ -192,12 +190,12 @@ class Confirm(ModalScreen[dict[str, str] | None]):
         told.scroll_relative(y=by * told.size.height, animate=False)
 
     def action_enter(self) -> None:
-        """Press the focused button, or move to the next field. Never move from a field to a button."""
+        """Press the focused button, or move to the next field. In the last field, confirm."""
         if isinstance(self.focused, Button):
             self.focused.press()
         elif self.focused is not None and self.focused is not [*self.query(Input)][-1]:
             self.focus_next()
-        elif self.focused is not None and self.question.enter_confirms:
+        elif self.focused is not None:
             # Queued behind the letters that the field has yet to take, or the reason would be cut short.
             self.focused.call_later(self._confirm_if_valid)
 

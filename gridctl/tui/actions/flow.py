@@ -167,6 +167,12 @@ class ActionFlow:
             shown_fix(self._app.picture, subjects[0].kind, subjects[0].name) if len(subjects) == 1 else None
         )
 
+    def has_fix(self) -> bool:
+        """Return whether `fix` has something to do in the visible view."""
+        if self._app.lost or self._app.is_taking_input:
+            return False
+        return bool(self._app.picture.stalls or self._fix_of(self._app.current_view.subjects()))
+
     def fix(self) -> None:
         """Confirm the open plan; or else plan the recommended action, and then confirm that.
 
@@ -331,7 +337,7 @@ class ActionFlow:
             self._confirm(verb, subjects, values, lines)
 
         self._app.say(f"{verb.name}: checking ...")
-        self._app.ask(check, checked)
+        self._app.ask(check, checked, needs_controller=verb.needs_controller)
 
     def _offer_arming(self, then: Callable[[], None], *, low: bool) -> None:
         if why := self._arming_refusal():
@@ -396,7 +402,6 @@ class ActionFlow:
             title=f"{verb.name} {title}  ({level})",
             lines=lines,
             low=bool(plan),
-            enter_confirms=bool(plan),
             ignored_letter=APPLY.key if is_habit else "",
             fields=self._fields(verb, subjects, level, phrase, values),
             button_label=verb.name.capitalize(),
@@ -419,7 +424,8 @@ class ActionFlow:
             elif len(wanted) == 1:
                 self._run(verb, *wanted[0])
             else:
-                self._app.ask(lambda client: _run_all(client, verb, wanted), self._report)
+                run_all = partial(_run_all, verb=verb, wanted=wanted)
+                self._app.ask(run_all, self._report, needs_controller=verb.needs_controller)
 
         self._app.push_screen(Confirm(question), answered)
 
@@ -431,7 +437,9 @@ class ActionFlow:
             self._report(f"{verb.name} {name}: accepted" if followed else verb.result(name, result))
 
         self._app.say(f"{verb.name} ...")
-        self._app.ask(lambda client: verb.run(client, name, entered), done)
+        self._app.ask(
+            lambda client: verb.run(client, name, entered), done, needs_controller=verb.needs_controller
+        )
 
     def _open(self, verb: Verb[Any], name: str, entered: Answers, result: object) -> None:
         if verb.opens:
@@ -500,7 +508,8 @@ class ActionFlow:
             fields.append(Field("phrase", f'type "{phrase}"', wanted=(phrase,)))
         elif level == DISRUPTIVE:
             typed = subjects[0].typed or verb.confirms(subjects[0].name, values)
-            fields.append(Field("typed", f"type {typed}", wanted=(typed,)))
+            also = subjects[0].name if verb.on == "maintenance" else ""
+            fields.append(Field("typed", f"type {typed}", wanted=(typed,), also_valid=also))
         team = self._app.picture.team
         if level == BLAST and not (team and team.second_person):
             user = self._who.partition("@")[0]

@@ -2,9 +2,10 @@
 
 import contextlib
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
@@ -12,6 +13,10 @@ from gridctl.errors import UsageError
 from gridctl.home import Home
 from gridctl.model.policy import Policy
 from gridctl.tui.data.replay import Player
+
+if TYPE_CHECKING:
+    from gridctl.client.api import Client
+    from gridctl.model.display.live import Live
 
 _BYTES_MAX = 100_000
 
@@ -72,3 +77,14 @@ class Preferences:
     simulated: bool = False  #: the fleet is made up, and the header says so
     home: Home | None = None  #: for the calls of `control.hosted`
     context: str = ""  #: its name, if the controller is on another machine
+    #: In a folder of `gridctl launch`: returns the connection to one of its jobs. Raises `GridctlError`.
+    attach: "Callable[[str], Connection] | None" = None
+    ended: str = ""  #: how the home's job has ended, if the console only reads its history
+
+
+class Connection(NamedTuple):
+    """What ties the console to one controller. See `ConsoleApp`."""
+
+    listen: "Callable[[], Iterator[Live]]"
+    client: "Callable[[], Client]"
+    preferences: Preferences

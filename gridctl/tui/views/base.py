@@ -65,13 +65,14 @@ class Host(Protocol):
 
     picture: FleetPicture
     lost: str
-    has_job_ended: bool
     preferences: Preferences
     client: "Callable[[], Client]"
     views: "Mapping[str, View]"
 
     @property
     def current_view(self) -> "View": ...
+    @property
+    def ended(self) -> str: ...
     @property
     def age_s(self) -> float: ...
     @property
@@ -91,7 +92,10 @@ class Host(Protocol):
         call: "Callable[[Client], T]",
         then: Callable[[T], None],
         on_error: Callable[[GridctlError], None] | None = None,
+        *,
+        needs_controller: bool = True,
     ) -> None: ...
+    def attach(self, job: str, then: Callable[[], None]) -> None: ...
 
 
 class View(Vertical):

@@ -18,6 +18,7 @@ class FetchedView(ListView):
     """Fetches when it is opened, after an action, and every `refresh_s` while it is visible."""
 
     refresh_s = 5.0
+    needs_controller = True  #: False: `fetch` uses only the client's home
 
     def __init__(self) -> None:
         super().__init__()
@@ -51,7 +52,7 @@ class FetchedView(ListView):
             self._outdated = True
         elif not self.console.replaying:
             self._fetching = True
-            self.ask(self.fetch, self._take, self._take)
+            self.console.ask(self.fetch, self._take, self._take, needs_controller=self.needs_controller)
 
     def empty_text(self) -> str:
         if self.console.replaying or self.table.counts[1]:

@@ -25,7 +25,7 @@ from gridctl.tui.views.base import Change, Subject
 from gridctl.tui.views.chooser import Chooser
 from gridctl.tui.views.decision import SENTENCE, WORD
 from gridctl.tui.views.detail import Heading, Page, PageView, dimmed
-from gridctl.tui.views.overview.items import line_chart, verdict_line
+from gridctl.tui.views.overview.items import line_chart, verdict_lines
 from gridctl.tui.views.overview.safety import Safety, judge, protection
 from gridctl.tui.views.query import Answer
 from gridctl.tui.widgets.lines import Line, Lines
@@ -92,7 +92,7 @@ class JobView(PageView):
 
     def _draw_verdict(self, width: int, height: int) -> list[Line]:
         row = None if self.console.lost else self._row()
-        return [verdict_line(judge(row, self.picture) if row else Safety("UNKNOWN", "no current data"))]
+        return verdict_lines(judge(row, self.picture) if row else Safety("UNKNOWN", "no current data"), width)
 
     def cli_command(self) -> str:
         return f"gridctl jobs {quote(short(self.about, WORD))}"
@@ -128,6 +128,7 @@ class JobView(PageView):
             self.answer.refresh(self.about, _call(row.name), (row.state, row.epoch, row.missing, now))
         super().show()
         self._charts.display = row is not None and self.app.size.height >= _CHARTS_LINES
+        self._verdict.styles.height = len(self._draw_verdict(*self.app.size))
         for sheet in (self._verdict, *self._sheets.values()):
             sheet.redraw()
 

@@ -229,7 +229,7 @@ class JobsView(ListView):
     """Every job."""
 
     name, command, shown = "jobs", "gridctl jobs", columns.JOBS
-    none = "No known jobs: start ranks with `gridagent exec --job NAME -- COMMAND` on a node."
+    none = "No known jobs: start one with `gridctl launch -- COMMAND`."
     key = staticmethod(lambda job: job.name)
     hints = {**ListView.hints, "jobs.logs": "logs"}
     BINDINGS: ClassVar[list[BindingType]] = [Binding("L", "logs", "The job's output", id="jobs.logs")]

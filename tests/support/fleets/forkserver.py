@@ -64,6 +64,7 @@ PROGRAMS = (
     "gridctl.cli.app",
     "gridctl.cli.commands.incidents",
     "gridctl.cli.commands.fleet",
+    "gridctl.cli.commands.jobs",
     "gridctl.client.api",
     "gridctl.control.api.server",
     "gridctl.history.query.reader",

@@ -17,7 +17,7 @@ from gridagent.wire import DiskStatus, Holdings, RankStatus, Seat, SourceStatus,
 from gridagent.wire.exits import RankExit
 from gridagent.wire.maintenance import PodRef
 from gridagent.wire.runner import RunnerStatus
-from gridctl.cli.commands.fleet import ENDED, JOBS
+from gridctl.cli.job_pages import ENDED, JOBS
 from gridctl.control.fleet.checkpoint_catalog import Catalogs
 from gridctl.control.fleet.polling.step_cache import StepLog
 from gridctl.control.incidents import job_deaths, job_notices

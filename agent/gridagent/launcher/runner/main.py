@@ -56,7 +56,7 @@ from gridagent.local.environment import ATTEMPT, EXIT_LEFT, EXIT_REQUEUE, hold_s
 from gridagent.local.program import hidden_status_of, status_of_task
 from gridagent.output.capture import drain, label
 from gridagent.users.names import own_uid, session_of
-from gridagent.wire.levels import LIVE, LevelReport, Lowering, level_of
+from gridagent.wire.levels import CHECKPOINT, LIVE, LevelReport, Lowering, level_of
 from gridagent.wire.rulings import Action, Evidence, Ground, blocked_after_s, rule
 from gridagent.wire.runner import (
     FENCE_S,
@@ -65,6 +65,7 @@ from gridagent.wire.runner import (
     SHORT_GRACE_S,
     SHUTDOWN_TIMEOUT,
     SKIP_STEPS,
+    TELLS_FAULTS,
     USES_ALL_RESTARTS,
     AwaitCheckpoint,
     Begin,
@@ -90,6 +91,8 @@ _LINGER_S = 4.0
 _WARM_AFTER_S = 3.0
 #: A rank that reports no steps is taken to have started up after this long.
 _START_UP_S = 20.0
+#: If its launcher tells the faults, a runner names its rank's only once it has waited this long.
+_UNTOLD_S = 15.0
 #: A borrowed runner waits this long for its restart.
 _UNUSED_S = 120.0
 #: A rank waits this long for its node's test. It then starts untested, before it would count as hung.
@@ -173,6 +176,7 @@ class Runner:
         self._lockstep = Lockstep()
         self._grace_until_s = 0.0  #: of the rank that has got SIGTERM from this runner
         self._asked_to_save = False
+        self._untold = ""  #: the failure of its rank, while the log does not have it from this runner
         self._has_served = False  #: Once this is set, a borrowed runner without a rank returns to the pool.
         self._published_s = 0.0
         self._published: RunnerStatus | None = None
@@ -201,6 +205,12 @@ class Runner:
     @property
     def _level_report(self) -> LevelReport:
         return self._status.level.report if self._status.level else LevelReport()
+
+    @property
+    def _saves_when_told(self) -> bool:
+        """Whether SIGTERM makes its rank write a checkpoint."""
+        has_rank = self._child is not None and self._status.rank >= 0 and not self._status.parking
+        return has_rank and self._level_report.level in (LIVE, CHECKPOINT)
 
     def run(self, rank: int, spare: Child | None = None) -> int:
         """Run as `rank`, or with -1 as a spare, and return the job's exit status.
@@ -255,8 +265,12 @@ class Runner:
             is_calm = self._is_calm() and (inbox is not None or self._child is None)
             self._calls.run_next(_CALM_TICK_S if is_calm else _TICK_S, inbox)
             self._timers.tick()
+            if self._status.state == "failed" and (self.was_cancelled or self._timers.in_state_s > _UNTOLD_S):
+                self._tell_failure()
             if self.was_cancelled and self._status.state in ("running", "failed", "stopped", "idle"):
                 self._suspend(False)
+                if self._saves_when_told:
+                    self._state_pipe.tell_saving()
                 self._enter("cancelled")
             if self._status.awaits_test and self._timers.in_state_s > _TEST_S:
                 self._begin(Begin(f"gridctl has not tested its node within {_TEST_S:.0f} s"))
@@ -458,8 +472,15 @@ class Runner:
         self._parking.on_rank_failure()
         self._enter("failed", failure=how)
         self._publish()
-        waits = "waiting for gridctl" if self._has_agent() else "no agent runs on this node"
-        self._log(f"has failed ({how.text}); {waits}")
+        self._untold = how.text
+        if TELLS_FAULTS not in os.environ:
+            self._tell_failure()
+
+    def _tell_failure(self) -> None:
+        if self._untold:
+            waits = "waiting for gridctl" if self._has_agent() else "no agent runs on this node"
+            self._log(f"has failed ({self._untold}); {waits}")
+        self._untold = ""
 
     def _has_agent(self) -> bool:
         """Return whether an agent is connected, or is expected to be.
@@ -730,7 +751,8 @@ class Runner:
             self._change(rank=order.rank, started_unix_s=time.time())
             self._fail(Failure("status", str(error), 1, time.time()))
             return
-        self._log(f"starts again, as attempt {order.roster.attempt}")
+        if TELLS_FAULTS not in os.environ:
+            self._log(f"starts again, as attempt {order.roster.attempt}")
 
     def _finish(self, order: End) -> None:
         if order.status:
@@ -762,6 +784,8 @@ class Runner:
         )
 
     def _on_signal(self, number: int, _frame: object) -> None:
+        if number == signal.SIGINT and LAUNCHED in os.environ and self._saves_when_told:
+            number = signal.SIGTERM  # the launcher ends the job at a second Ctrl-C
         if number in self._ending_signals:
             self._cancellation.record(number)
         elif self._witness.has_seen_notice():

@@ -8,7 +8,7 @@ import signal
 import msgspec
 
 from gridagent.wire.levels import LevelStatus
-from gridagent.wire.runner import CONTINUED, HAS_LEVEL, HAS_ROSTER, STATE_PIPE, SUSPENDED
+from gridagent.wire.runner import CONTINUED, HAS_LEVEL, HAS_ROSTER, SAVES, STATE_PIPE, SUSPENDED
 
 _PR_SET_PDEATHSIG = 1
 
@@ -37,6 +37,9 @@ class StatePipe:
 
     def tell_suspended(self, is_suspended: bool) -> None:
         self._write(SUSPENDED if is_suspended else CONTINUED)
+
+    def tell_saving(self) -> None:
+        self._write(SAVES)
 
     def tell_level(self, level: LevelStatus) -> None:
         """Report the level of rank 0, and whether it has had to step down."""

@@ -1,6 +1,7 @@
 """Adapters that give a framework's training loop a `Session`, so that its scripts need no change.
 
-To add a framework: write a module with `install(module)`, built on `run.Run`, and list it in `_ADAPTERS`.
+To add a framework: write a module with `install(module)`, built on `run.Run`, and list it in
+`gridagent_levels/frameworks.py`.
 """
 
 import importlib
@@ -13,18 +14,11 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from gridagent.launcher.site.gridagent_hook import ImportWatch
 from gridagent.launcher.site.gridagent_levels import SAVES_FOLDER
-from gridagent.launcher.site.gridagent_levels.loading import add_callback
+from gridagent.launcher.site.gridagent_levels.frameworks import BY_MODULE, add_callback
 from gridagent.train.context import CONTEXT
 from gridagent.train.support import NOTICES
 from gridagent.wire.levels import LIVE, level_of
 
-#: The module that holds a framework's trainer -> its adapter.
-_ADAPTERS = {
-    "transformers.trainer": "hf_trainer",
-    "lightning.pytorch": "lightning",
-    "pytorch_lightning": "lightning",
-    "torchtitan": "torchtitan",
-}
 #: Importing a framework takes seconds, so its adapter is installed only once the script has done that.
 _IMPORTS = ImportWatch()
 
@@ -40,7 +34,7 @@ def enable() -> None:
         NOTICES.warn_no_handover("there is no agent here (start the script with `gridagent exec`)")
         return
     sys.meta_path.insert(0, _IMPORTS)
-    for name in _ADAPTERS:
+    for name in BY_MODULE:
         _IMPORTS.when_loaded(name, _install)
 
     def stepped(*_: Any) -> None:
@@ -54,6 +48,6 @@ def enable() -> None:
 
 
 def _install(module: ModuleType) -> None:
-    importlib.import_module(f"{__name__}.{_ADAPTERS[module.__name__]}").install(module)
+    importlib.import_module(f"{__name__}.{BY_MODULE[module.__name__].adapter}").install(module)
     if SAVES_FOLDER in os.environ:  # for a run that the adapter cannot serve
         add_callback(module)

@@ -1,5 +1,6 @@
 """The wait of a rank whose step was aborted."""
 
+import os
 import queue
 import time
 
@@ -9,6 +10,7 @@ from gridagent.train.collectives.failures import FailureHandler
 from gridagent.train.exit import requeue
 from gridagent.train.runtime import Runtime
 from gridagent.train.step.progress import StepProgress
+from gridagent.wire.runner import TELLS_FAULTS
 
 
 class Stall:
@@ -41,9 +43,10 @@ class Stall:
         left_s = max(0.0, self._until_s - time.monotonic())
         runtime.waits_until_unix_s = time.time() + left_s
         remedy = f"until recovery (`gridctl fix {runtime.job}`), for at most {left_s:.0f} s"
-        print_notice(
-            f"step {runtime.step} was aborted; rank {runtime.rank} is blocked {remedy}: {self.cause}"
-        )
+        if TELLS_FAULTS not in os.environ:
+            print_notice(
+                f"step {runtime.step} was aborted; rank {runtime.rank} is blocked {remedy}: {self.cause}"
+            )
         runtime.aborted = True
         runtime.set_blocked(True)
 

@@ -51,7 +51,7 @@ class _Field(Input):
 
 
 class PlannerView(View):
-    """Opened on a hostlist, on a /filter, on nothing, or on "replan ID"."""
+    """Opened on a hostlist, on a /filter, on nothing, on "replan ID", or on "repair HOSTLIST"."""
 
     DEFAULT_CSS = """
     PlannerView #form { height: auto; padding: 0 1; }
@@ -103,6 +103,12 @@ class PlannerView(View):
         self._asking, self._refusal = None, ""
         if about.startswith("replan "):
             self._load(about)
+        elif about.startswith("repair "):
+            if about != self._about:  # otherwise the operator has come back, to change it
+                self._about = about
+                nodes = about.removeprefix("repair ")
+                self._fill(replace(form.DEFAULTS, nodes=nodes, work="repair", deferred=False), "")
+                self.action_plan()
         elif about != self._about:
             self._about = about
             self._fill(replace(form.DEFAULTS, nodes=about), "")

@@ -154,7 +154,7 @@ class WindowView(FetchedView):
     def subject(self) -> Subject | None:
         if self.answer is None or self.about in self.previews:
             return None
-        return Subject("maintenance", self.answer.id, digest=self.answer.digest)
+        return Subject("maintenance", self.answer.id, self.answer.only_node, self.answer.digest)
 
     def follows(self, result: object) -> bool:
         """Return whether an action's result is the maintenance that is shown."""

@@ -112,7 +112,7 @@ def details(lane: Lane, *, ascii_only: bool) -> Iterator[Content]:
         yield line(f"Expected from {clock(lane.spans[0].start_unix_s)} to {clock(lane.spans[-1].end_unix_s)}")
     yield from map(_swap, entry.swaps)
     if entry.why:
-        yield line(f"ready for you to {entry.work}" if entry.awaits_person else entry.why, lane.tone)
+        yield line(entry.why, lane.tone)
     if entry.phase == "waiting" and lane.spans:
         yield line(_forecast(entry), "dim")
 

@@ -52,7 +52,7 @@ class ProtectionView(DetailedList):
     """The cadence of each job's snapshots and checkpoints."""
 
     name, command, kind, neighbours = "protection", "gridctl jobs -o yaml", "job", _LISTS
-    none = "No known jobs: start ranks with gridagent exec --job NAME -- COMMAND."
+    none = "No known jobs: start one with `gridctl launch -- COMMAND`."
     key = attrgetter("name")
     shown = (
         column("name", 12, share=1),

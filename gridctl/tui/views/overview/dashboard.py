@@ -21,7 +21,7 @@ from gridctl.tui.widgets.panel import Panel
 
 #: The panels, named after the view that each sums up, and what they say when empty.
 PANELS = {
-    "jobs": "No known jobs: start ranks with `gridagent exec --job NAME -- COMMAND`.",
+    "jobs": "No known jobs: start one with `gridctl launch -- COMMAND`.",
     "fleet": "No nodes yet: `gridctl enroll NAME` prints what a node needs to join. "
     "To look around a simulated fleet first, run `gridctl tui --demo`.",
     "incidents": "No open incident.",
@@ -47,6 +47,7 @@ class Dashboard(View):
     def __init__(self) -> None:
         super().__init__(id=self.name)
         self._active = "jobs"
+        self._verdict_lines = 1
         self._listed: dict[str, list[Subject]] = {}
         self._cursors: dict[str, Subject | None] = {}
         self._jobs: dict[Subject, tuple[JobRow, Safety]] = {}
@@ -116,7 +117,10 @@ class Dashboard(View):
             "spares": items.spares(picture),
             "maintenance": items.maintenances(picture),
         }
-        if remap or self._items != before or len(self._jobs) != jobs:
+        verdict_lines = len(self._draw_verdict(*self.size))
+        has_wrapped = verdict_lines != self._verdict_lines
+        self._verdict_lines = verdict_lines
+        if remap or has_wrapped or self._items != before or len(self._jobs) != jobs:
             self._share_lines(*self.size)
             for name, sheet in self._sheets.items():
                 if remap or name not in ("fleet", *gpus.FIGURES):
@@ -126,21 +130,24 @@ class Dashboard(View):
             self._redraw_jobs()
 
     def _share_lines(self, width: int, height: int) -> None:
-        self._panels["attention"].display = width >= _WIDE_CELLS or self._active == "attention"
+        for name in _BOTTOM:  # on a narrow screen, an empty panel gives up its room
+            has_room = width >= _WIDE_CELLS or (name != "attention" and bool(self._items[name]))
+            self._panels[name].display = has_room or self._active == name
         for name in PANELS:
             self._panels[name].tone("accent" if name == self._active else "")
-        longest = max(
+        lengths = [
             sum(map(len, self._items[name].values())) for name in _BOTTOM if self._panels[name].display
-        )
+        ]
         jobs = 2 + 2 * max(1, min(len(self._jobs), height // 8))
-        bottom = 2 + max(2, min(longest, height // 7))
-        left = max(3, height - 1 - jobs - bottom)
+        bottom = 2 + max(2, min(max(lengths), height // 7)) if lengths else 0
+        left = max(3, height - self._verdict_lines - jobs - bottom)
         least = _CHART_LINES if self._jobs else 0
         fleet = self._fleet_lines(width - 2, left * 2 // 3 if least and left >= 2 * least else left)
         histograms = gpus.BINS + 2 if self._states and left - fleet >= gpus.BINS + 2 + least else 0
         rest = left - fleet - histograms
         charts = rest if 0 < least <= rest else 0
         for widget, lines in (
+            (self._sheets["verdict"], self._verdict_lines),
             (self._panels["jobs"], jobs),
             (self._charts, charts),
             (self._panels["fleet"], fleet + rest - charts),
@@ -229,16 +236,18 @@ class Dashboard(View):
             self._places[panel].append((Region(column * cells, top + row * tall, cells, tall), subject))
         return tiled(list(shown.values()), columns, cells, at % page if panel == self._active else None)
 
+    def _verdict(self) -> Safety:
+        if self.console.lost or self.console.ended or self.picture.health is None:
+            return self._without_data(f"no current data: {self.console.lost or 'connecting'}")
+        return headline(list(self._jobs.values()), self.picture)
+
     def _draw_verdict(self, width: int, height: int) -> list[Line]:
-        verdict = headline(list(self._jobs.values()), self.picture)
-        if self.console.lost or self.picture.health is None:
-            verdict = self._without_data(f"no current data: {self.console.lost or 'connecting'}")
-        return [items.verdict_line(verdict)]
+        return items.verdict_lines(self._verdict(), width)
 
     def _without_data(self, why: str) -> Safety:
         """Return the verdict while no updates arrive."""
-        if self.console.lost and self.console.has_job_ended:
-            return Safety("ENDED", self.console.lost)
+        if self.console.ended:
+            return Safety("ENDED", self.console.ended)
         return Safety("UNKNOWN", why)
 
     def _draw_jobs(self, width: int, height: int) -> list[Line]:

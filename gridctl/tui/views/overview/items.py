@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
+from textwrap import wrap
 
 from gridctl.model.display import units
 from gridctl.model.display.live import FleetPicture, IncidentRow, JobRow, without_members
@@ -17,6 +18,7 @@ from gridctl.tui.widgets.text import fitted
 
 Items = dict[Subject, list[Line]]
 _NO_DOTS = "\u2800"  #: as wide as other braille, also where that comes from a fallback font
+_VERDICT_LINES_MAX, _REASON_CELLS_MIN = 4, 20
 _sparkline = lru_cache(maxsize=64)(sparkline)
 _ASCII = str.maketrans("■·▁▂▃▄▅▆▇█", "#.____####")
 
@@ -26,9 +28,15 @@ def in_ascii(lines: list[Line]) -> list[Line]:
     return [[(text.translate(_ASCII), style) for text, style in line] for line in lines]
 
 
-def verdict_line(safety: Safety) -> Line:
-    """Return a verdict as a badge, with its reason."""
-    return [(f" {safety.word} ", f"{TONES[safety.word]} bold reverse"), (f" {safety.why}", "bold")]
+def verdict_lines(safety: Safety, width: int) -> list[Line]:
+    """Return a verdict as a badge, with its reason wrapped beside it."""
+    badge = f" {safety.word} "
+    room = max(_REASON_CELLS_MIN, width - len(badge) - 1)
+    first, *rest = wrap(safety.why, room, max_lines=_VERDICT_LINES_MAX, break_on_hyphens=False) or [""]
+    return [
+        [(badge, f"{TONES[safety.word]} bold reverse"), (f" {first}", "bold")],
+        *([(f"{' ' * len(badge)} {line}", "bold")] for line in rest),
+    ]
 
 
 def job_lines(

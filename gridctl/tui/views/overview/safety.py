@@ -72,6 +72,8 @@ def judge(job: JobRow, picture: FleetPicture) -> Safety:
         return Safety("AT RISK", why)
     if why := _doubt(job, picture):
         return Safety("UNKNOWN", why)
+    if _is_workstation(picture) and not _gaps(job, picture):
+        return Safety("SAFE", "on one healthy machine, with a recent checkpoint; losing the machine stops it")
     if why := _gaps(job, picture) or _unproved(job, picture):
         return Safety("EXPOSED", why)
     proved = _proved(job, picture)
@@ -81,6 +83,11 @@ def judge(job: JobRow, picture: FleetPicture) -> Safety:
         + (f"; proved: {', '.join(proved)}" if proved else "")
         + ("; it reports no loss" if job.no_loss == "none" else ""),
     )
+
+
+def _is_workstation(picture: FleetPicture) -> bool:
+    """One machine can have neither a spare node nor a proof on one."""
+    return len(picture.nodes) == 1
 
 
 def _proved(job: JobRow, picture: FleetPicture) -> list[str]:
@@ -146,7 +153,8 @@ def _gaps(job: JobRow, picture: FleetPicture) -> str:
         else guards.restarts_left > 0
         or (guards.waits and (guards.replicas or guards.has_snapshot(job.step) or followed)),
         f"{plural(parked, 'spare')} for a node's {needed} ranks" if parked else "no spare": followed
-        or parked >= needed,
+        or parked >= needed
+        or _is_workstation(picture),
         _checkpoint(job, picture): recent,
         guards.trouble: not guards.trouble,
     }

@@ -13,30 +13,17 @@ import importlib.machinery
 import os
 import sys
 
-from . import CHECKPOINT, FRAMEWORK, LEVEL, LIGHTNING, LIVE, LOWERED, RESTART, SESSION, TRAINER
+from . import CHECKPOINT, FRAMEWORK, LEVEL, LIVE, LOWERED, RESTART, SESSION
 from .continuing import LIBRARIES, START_UP
+from .frameworks import BY_MODULE, FRAMEWORKS, add_callback
 
 TYPE_CHECKING = False  # importing typing would slow the start of every Python
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from importlib.machinery import ModuleSpec
-    from types import ModuleType
 
     from ..gridagent_hook import ImportWatch
 
-#: The packages with the trainers that have an adapter -> their framework.
-_PACKAGES = {
-    "transformers": TRAINER,
-    "lightning": LIGHTNING,
-    "pytorch_lightning": LIGHTNING,
-    "torchtitan": "torchtitan",
-}
-#: The module that holds a framework's trainer -> the module of this package with its callback.
-_CALLBACKS = {
-    "transformers.trainer": "trainer",
-    "lightning.pytorch": "lightning",
-    "pytorch_lightning": "lightning",
-}
 _LIBRARY = "gridagent.train"
 
 
@@ -64,8 +51,9 @@ class Loader:
 
     def adapt_before_framework(self) -> None:
         """Adapt a process below a wrapper, where most Pythons with torch do not train."""
-        for package, framework in _PACKAGES.items():
-            self._imports.before[package] = functools.partial(self._adapt, framework)
+        for framework in FRAMEWORKS:
+            for package in framework.packages:
+                self._imports.before[package] = functools.partial(self._adapt, framework.name)
 
     def level_for(self, framework: str) -> str:
         """Return the level of this process. The first call chooses it, and tells the runner."""
@@ -99,7 +87,7 @@ class Loader:
         if level == LIVE and not self._enable_adapters():
             level = CHECKPOINT
         if level == CHECKPOINT:
-            for name in _CALLBACKS:
+            for name in (name for name, one in BY_MODULE.items() if one.callback):
                 self._imports.when_loaded(name, add_callback)
 
     def _enable_adapters(self) -> bool:
@@ -120,18 +108,6 @@ class Loader:
 def _is_warm(words: Sequence[str]) -> bool:
     """Return whether this Python waits for a script, and learns only then whether it continues a job."""
     return any(word.endswith(("gridagent_warm", "gridagent_warm.py")) for word in words[:3])
-
-
-def add_callback(module: ModuleType) -> None:
-    """Give the trainer of a module its callback, if there is one for it. Never raises."""
-    from .report import one_line, tell
-
-    if module.__name__ not in _CALLBACKS:
-        return
-    try:
-        importlib.import_module(f"{__package__}.{_CALLBACKS[module.__name__]}").install(module)
-    except Exception as error:
-        tell(level=RESTART, why=f"gridagent's callback does not fit {module.__name__} ({one_line(error)})")
 
 
 class _SessionFinder:

@@ -10,21 +10,19 @@ import re
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from . import CHECKPOINT, LIGHTNING, LIVE, TRAINER
+from . import CHECKPOINT, LIVE
+from .frameworks import FRAMEWORKS
 
 #: The releases on which the tests have run. Any other needs the self-test, and a proof for a live move.
 TESTED = {
     "python": ("3.11", "3.12", "3.13"),
     "torch": ("2.13", "2.14", "2.16"),
-    "transformers": ("4.57", "5.0", "5.27"),
-    "accelerate": ("1.0", "1.16"),
-    "lightning": ("2.2", "2.5", "2.6"),
-    "pytorch_lightning": ("2.2", "2.5", "2.6"),
-    "torchtitan": ("0.2.2",),  # its patch releases rearrange the trainer too
+    **{package: releases for framework in FRAMEWORKS for package, releases in framework.tested.items()},
     "deepspeed": ("0.20",),
     "megatron.core": ("0.16",),
 }
-_PACKAGES = {TRAINER: ("transformers", "accelerate"), LIGHTNING: ("lightning", "pytorch_lightning")}
+#: The self-test has a trial for each framework with a callback.
+_PACKAGES = {framework.name: tuple(framework.tested) for framework in FRAMEWORKS if framework.callback}
 _LIVE_TORCH_MIN = (2, 9)
 #: The releases of torch with whose NCCL backend gridagent's process groups were compared. In 2.15, "nccl"
 #: means the rewritten backend, while `ProcessGroupNCCL`, which those groups would use, is still the old one.

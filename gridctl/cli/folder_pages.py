@@ -1,0 +1,92 @@
+"""The pages of `gridctl jobs` in a folder of `gridctl launch`, which also has jobs that have ended."""
+
+import dataclasses
+import time
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from gridctl.cli.job_pages import JOBS
+from gridctl.cli.output import Column, Format, attribute_columns
+from gridctl.cli.page import Page, listing, local_time, to_full_builtins
+from gridctl.common.job_progress import Mark
+from gridctl.model.display.job_summary import JobSummary, size_text, time_text
+from gridctl.model.fleet import Job
+
+
+class Row(NamedTuple):
+    """A job of the folder. `live` is what its controller says, if this command has asked that."""
+
+    summary: JobSummary
+    live: Job | None = None
+
+    @property
+    def job(self) -> Job:
+        """The job with the keys of a fleet's. One that no controller was asked about has no ranks."""
+        one = self.summary
+        return self.live or Job(
+            name=one.name, world_size=one.world_size, epoch=0, step=one.step or 0, ranks=[], state=one.state
+        )
+
+    def data(self) -> dict[str, Any]:
+        """Return the keys of a fleet's job, and those of the summary."""
+        own = to_full_builtins(self.summary)
+        return {**own, **to_full_builtins(self.job), "outcome": self.summary.state}
+
+
+def _of_summary(name: str, show: Any = None, **more: Any) -> Column:
+    return Column(name, lambda row: getattr(row.summary, name), show, **more)
+
+
+def _of_job(column: Column) -> Column:
+    return Column(column.title, lambda row: column.value(row.job), label=column.label)
+
+
+_STATE = dataclasses.replace(_of_job(JOBS[1]), cell=lambda row: row.summary.state)
+_FIGURES = (
+    _of_summary("loss", cell=lambda row: row.summary.loss_text),
+    _of_summary("trained_s", time_text),
+    _of_summary("lost_s", time_text),
+    _of_summary("level"),
+    _of_summary("size_bytes", size_text, label="size"),
+    _of_summary("started_unix_s", lambda t_unix_s: time.strftime("%m-%d %H:%M", time.localtime(t_unix_s))),
+)
+_DIFFERS = _of_summary("differs", label="its line has")
+COLUMNS = (
+    _of_job(JOBS[0]),
+    _STATE,
+    *map(_of_job, JOBS[2:]),
+    *_FIGURES,
+    _DIFFERS,
+    _of_summary("why"),
+    _of_summary("continue_line"),
+)
+_MARKS = (
+    Column("t_unix_s", lambda mark: mark.t_unix_s, local_time, label="time"),
+    *attribute_columns("incident"),
+    Column("what", lambda mark: "; ".join(filter(None, (mark.text, mark.result))), wraps=True),
+)
+
+
+def folder_page(rows: Sequence[Row], where: str) -> Page:
+    """Return a row for each job. Causes and lines are too long for a cell, and follow below."""
+    page = listing(rows, COLUMNS, "this folder has no jobs", where, Row.data)
+    differs = [_DIFFERS] if any(row.summary.differs for row in page.items) else []
+    shown = [COLUMNS[0], _STATE, _of_summary("step"), *_FIGURES, *differs]
+    below = []
+    for summary in (row.summary for row in page.items):
+        facts = [(summary.name, f"{summary.state}: {summary.why}")] if summary.why else []
+        facts += [("  continue", summary.continue_line)] if summary.continue_line else []
+        below.append(Page(data=None, columns=(), items=(), facts=facts))
+    return dataclasses.replace(page, shown=shown, below=below)
+
+
+def ended_page(summary: JobSummary, marks: Sequence[Mark], output: Format) -> Page:
+    """Return a job of which no controller sees any rank, with its faults."""
+    row = Row(summary)
+    if output is Format.csv:
+        return Page(data=None, columns=COLUMNS, items=[row])
+    facts = [*summary.facts(), ("its log", f"gridctl logs {summary.name}")]
+    if incident := next((mark.incident for mark in reversed(marks) if mark.incident), ""):
+        facts.append(("last fault", f"gridctl incident report {incident}"))
+    data = row.data() | {"events": to_full_builtins(list(marks))}
+    return Page(data=data, columns=_MARKS, items=marks, facts=facts)

@@ -1,0 +1,216 @@
+"""Advance a job's `Progress` by what its controller says, and word the news for the job's log. Pure."""
+
+import math
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from gridagent.common.plural import plural
+from gridagent.wire import StepEntry
+from gridctl.common.job_progress import CONTINUED, FAULT, WENT_BACK, Line, Mark, Point, Progress
+from gridctl.model.display import units
+from gridctl.model.display.digest import GAVE_UP, RECOVERED, RUNNING, Digest, FaultRecord, Waiting
+from gridctl.model.display.live import shown_state
+from gridctl.model.fleet import NOT_FINITE, Job
+from gridctl.model.runbooks import RESTART
+from gridctl.notify.digest import outcome_text, repeats_text
+
+POINTS_MAX, MARKS_MAX = 400, 100
+#: A longer gap between two looks is a clock that was set, or a job without a leader.
+_GAP_S_MAX = 120.0
+#: The line of a recovery waits this long for the job to be back at its step, which settles the cost.
+_SETTLE_S = 20.0
+#: By the rung of a recovery: what gridctl does, and what it has done.
+_REMEDIES = {
+    "": ("gridctl is recovering the job", ""),
+    "fence": ("gridctl ends that rank, and replaces it", "the rank was replaced"),
+    "replica": ("gridctl replaces the rank while the others wait", "the rank was replaced"),
+    "standby": ("a standby takes the rank", "a standby took the rank"),
+    "snapshot": ("gridctl replaces the rank while the others wait", "the rank was replaced, from a snapshot"),
+    "shrink": ("the job goes on without that rank", "the job went on without that rank"),
+    RESTART: ("gridctl restarts all ranks", "all ranks were restarted"),
+}
+
+
+@dataclass(frozen=True)
+class Look:
+    """What the controller says of the job at one moment."""
+
+    t_unix_s: float
+    digest: Digest  #: of the job's whole life
+    job: Job | None
+    is_stalled: bool
+    steps: Sequence[StepEntry]
+
+
+def begun(progress: Progress, start: int, line: Line, now_unix_s: float) -> Progress:
+    """Return the progress with which a leader takes up this start."""
+    if progress.start == start:
+        return progress
+    marks = progress.marks
+    if progress.start:
+        text = f"start {start} began"
+        marks = [*marks, Mark(kind=CONTINUED, t_unix_s=now_unix_s, ran_s=progress.ran_s, text=text)]
+    return replace(progress, line=line, start=start, t_unix_s=now_unix_s, state="", marks=marks[-MARKS_MAX:])
+
+
+def advanced(progress: Progress, look: Look) -> Progress:
+    """Return the progress with the look's time, state and steps."""
+    gap_s = look.t_unix_s - progress.t_unix_s
+    losses = [*look.digest.faults, *look.digest.slowdowns]
+    progress = replace(
+        progress,
+        t_unix_s=look.t_unix_s,
+        ran_s=progress.ran_s + (gap_s if 0 < gap_s < _GAP_S_MAX else 0.0),
+        lost_s=sum(one.least_lost_s or 0.0 for one in losses),
+    )
+    if (job := look.job) is None:
+        return progress
+    state = shown_state(job, [job.name] if look.is_stalled else [])
+    progress = replace(progress, state=state, level=job.level or progress.level)
+    no_loss = next((rank.no_loss for rank in job.ranks if rank.no_loss in NOT_FINITE), "")
+    points = [_point(progress, entry) for entry in look.steps if entry.t_unix_s > progress.stepped_unix_s]
+    if points:
+        progress = replace(progress, stepped_unix_s=look.steps[-1].t_unix_s)
+    elif not look.steps and job.state == "training" and job.step > 0 and job.step != progress.step:
+        loss = next((rank.loss for rank in job.ranks if rank.loss is not None), None)
+        points = [Point(round(progress.ran_s, 2), job.step, loss)]  # its runners only report the last step
+    return replace(_with_points(progress, points), no_loss=no_loss) if points else progress
+
+
+def _point(progress: Progress, entry: StepEntry) -> Point:
+    earliest_s = progress.curve[-1].ran_s if progress.curve else 0.0
+    ran_s = progress.ran_s - max(0.0, progress.t_unix_s - entry.t_unix_s)
+    return Point(round(max(ran_s, earliest_s), 2), entry.step, entry.loss)
+
+
+def _with_points(progress: Progress, points: list[Point]) -> Progress:
+    marks = list(progress.marks)
+    step = progress.step
+    for point in points:
+        if step is not None and point.step < step:
+            text = f"the job went back from step {step} to {point.step}"
+            t_unix_s = progress.t_unix_s - (progress.ran_s - point.ran_s)
+            marks.append(Mark(kind=WENT_BACK, t_unix_s=t_unix_s, ran_s=point.ran_s, text=text))
+        step = point.step
+    loss = next((point.loss for point in reversed(points) if point.loss is not None), progress.loss)
+    curve = thinned([*progress.curve, *(point for point in points if point.loss is not None)])
+    return replace(progress, step=step, loss=loss, curve=curve, marks=marks[-MARKS_MAX:])
+
+
+def thinned(curve: list[Point]) -> list[Point]:
+    """Return at most `POINTS_MAX` points, evenly spread over the time, with the first and the last."""
+    if len(curve) <= POINTS_MAX:
+        return curve
+    first, last = curve[0], curve[-1]
+    # Each width is twice the last, so that a point which was kept is still the first of its span.
+    width_s = 2.0 ** math.ceil(math.log2(max(last.ran_s - first.ran_s, 1e-3) / (POINTS_MAX * 0.75)))
+    kept: dict[int, Point] = {}
+    for point in curve[:-1]:
+        kept.setdefault(int(point.ran_s / width_s), point)
+    return [*kept.values(), last]
+
+
+class News:
+    """Finds what the job's log has not said yet. A next leader knows that from the marks."""
+
+    def __init__(self, began_unix_s: float) -> None:
+        self._began_unix_s = began_unix_s
+        self._over_unix_s: dict[str, float] = {}  #: by a fault's key: since when its cost is awaited
+        self._paged: set[tuple[str, bool]] = set()
+        self._warned: set[str] = set()  #: the incidents of the suspicions that last
+
+    def take(self, progress: Progress, look: Look, *, is_last: bool) -> tuple[Progress, list[str]]:
+        """Return the progress with its faults marked, and the lines to print."""
+        marks = list(progress.marks)
+        places = {mark.key: at for at, mark in enumerate(marks) if mark.key}
+        oldest_unix_s = marks[0].t_unix_s if len(marks) == MARKS_MAX else 0.0
+        lines = []
+        for key, fault in _keyed(look.digest.faults):
+            is_news = fault.t_unix_s >= self._began_unix_s
+            if key not in places and fault.t_unix_s > oldest_unix_s:
+                places[key] = len(marks)
+                marks.append(_mark_of(fault, key, progress))
+                lines += [_seen_line(fault)] if is_news else []
+            if key in places and not marks[places[key]].result and self._is_over(key, fault, look, is_last):
+                marks[places[key]] = replace(marks[places[key]], result=_result(fault))
+                lines += [_over_line(fault)] if is_news and fault.outcome != GAVE_UP else []
+        marks.sort(key=lambda mark: mark.t_unix_s)
+        return replace(progress, marks=marks[-MARKS_MAX:]), [*lines, *self._pages(look.digest.waiting)]
+
+    def _is_over(self, key: str, fault: FaultRecord, look: Look, is_last: bool) -> bool:
+        if fault.outcome == RUNNING or (fault.outcome == GAVE_UP and not is_last):  # a person may yet help
+            return False
+        is_settled = fault.outcome != RECOVERED or fault.lost_s is not None or not fault.steps_lost
+        since_unix_s = self._over_unix_s.setdefault(key, look.t_unix_s)
+        if is_over := is_last or is_settled or look.t_unix_s - since_unix_s > _SETTLE_S:
+            del self._over_unix_s[key]
+        return is_over
+
+    def _pages(self, waiting: Sequence[Waiting]) -> list[str]:
+        """Return a line for each suspicion, and each critical incident, that is newly left to a person."""
+        pages = {
+            (one.incident, one.is_suspicion): _page_line(one)
+            for one in waiting
+            if one.severity == "critical" or one.is_suspicion
+        }
+        new = [line for key, line in pages.items() if key not in self._paged]
+        self._paged.update(pages)
+        over = self._warned - {one.incident for one in waiting}
+        self._warned = {one.incident for one in waiting if one.is_suspicion}
+        return [*("the last warning is over, and nobody is needed for it" for _ in over), *new]
+
+
+def _keyed(faults: Sequence[FaultRecord]) -> Iterator[tuple[str, FaultRecord]]:
+    """A fault's time is no key: it changes when a recovery takes the fault up."""
+    counts: Counter[str] = Counter()
+    for fault in faults:
+        counts[fault.incident] += 1
+        yield f"{fault.incident}/{counts[fault.incident]}", fault
+
+
+def _mark_of(fault: FaultRecord, key: str, progress: Progress) -> Mark:
+    start_s = next((mark.ran_s for mark in reversed(progress.marks) if mark.kind == CONTINUED), 0.0)
+    ran_s = max(start_s, progress.ran_s - max(0.0, progress.t_unix_s - fault.t_unix_s))
+    return Mark(
+        kind=FAULT,
+        t_unix_s=fault.t_unix_s,
+        ran_s=round(ran_s, 2),
+        text=fault.what,
+        incident=fault.incident,
+        key=key,
+    )
+
+
+def _clock(fault: FaultRecord) -> str:
+    return time.strftime("%H:%M:%S", time.localtime(fault.t_unix_s))
+
+
+def _seen_line(fault: FaultRecord) -> str:
+    doing = "" if fault.outcome == GAVE_UP else _REMEDIES.get(fault.rung, _REMEDIES[""])[0]
+    return "; ".join(filter(None, (f"FAULT at {_clock(fault)}: {fault.what}", fault.extent, doing)))
+
+
+def _over_line(fault: FaultRecord) -> str:
+    report = f" (`gridctl incident report {fault.incident}`)" if fault.incident else ""
+    return f"the fault of {_clock(fault)} is over: {_result(fault)}{report}"
+
+
+def _result(fault: FaultRecord) -> str:
+    done = _REMEDIES.get(fault.rung, _REMEDIES[""])[1]
+    costs = []
+    if (lost_s := fault.least_lost_s) is not None:
+        costs.append(("at least " if fault.lost_s is None else "") + units.duration(lost_s))
+    if fault.steps_lost is not None:
+        costs.append(plural(fault.steps_lost, "step"))
+    cost = f"it cost {' and '.join(costs)}" if costs else ""
+    return "; ".join(filter(None, (outcome_text(fault), done, cost, repeats_text(fault))))
+
+
+def _page_line(waiting: Waiting) -> str:
+    if waiting.is_suspicion:
+        return f"WARNING: {waiting.title}; {waiting.why}"
+    return f"NEEDS YOU: {waiting.title}; `gridctl fix {waiting.incident}` says what to do"

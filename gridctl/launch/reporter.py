@@ -1,0 +1,71 @@
+"""Keep a job's progress in its folder, and tell its faults in its log. Only for the leader's thread."""
+
+import contextlib
+import time
+
+from gridctl.common import job_progress, shared_files
+from gridctl.common.job_folder import JobFolder
+from gridctl.common.job_progress import FAULT, Line, Progress
+from gridctl.launch import progress
+from gridctl.launch.notices import say
+from gridctl.launch.own_controller import OwnController
+from gridctl.launch.records import JobRecord, start_file
+
+_CALM_S, _TROUBLED_S = 5.0, 1.0
+#: Nodes with a log of their own repeat the leader's lines, and find so many of them in its heartbeat.
+_NEWS_MAX = 4
+
+
+class Reporter:
+    """`controller` is None if the job has none of its own. Only its line is then kept."""
+
+    def __init__(self, job: JobFolder, start: int, line: Line, controller: OwnController | None) -> None:
+        self.news: list[str] = []
+        self._job = job
+        self._start = start
+        self._line = line
+        self._controller = controller
+        self._progress = Progress()
+        self._news: progress.News | None = None
+        self._created_unix_s = 0.0
+        self._looked_s = float("-inf")
+
+    @property
+    def last_fault(self) -> str:
+        """What has failed last in this start; "" if nothing has."""
+        for mark in reversed(self._progress.marks):
+            if mark.kind == job_progress.CONTINUED:
+                break
+            if mark.kind == FAULT:
+                return mark.text
+        return ""
+
+    def tend(self, *, has_failure: bool) -> None:
+        """Report, if that is due. Raises nothing."""
+        is_troubled = has_failure or self._progress.state not in ("training", "finished")
+        is_troubled = is_troubled or any(mark.key and not mark.result for mark in self._progress.marks[-3:])
+        if time.monotonic() - self._looked_s >= (_TROUBLED_S if is_troubled else _CALM_S):
+            self.report(is_last=False)
+
+    def report(self, *, is_last: bool) -> None:
+        """Raises nothing: a full disk must not keep a fault from the log."""
+        self._looked_s = time.monotonic()
+        with contextlib.suppress(OSError):
+            news = self._news or self._begin()
+            if self._controller and (look := self._controller.look(self._job.name, self._created_unix_s)):
+                advanced = progress.advanced(self._progress, look)
+                self._progress, lines = news.take(advanced, look, is_last=is_last)
+                if lines:
+                    say(*lines)
+                    self.news = [*self.news, *lines][-_NEWS_MAX:]
+                shared_files.overwrite(self._job.progress_file, self._progress)
+
+    def _begin(self) -> progress.News:
+        record = shared_files.read(self._job.record_file, JobRecord)
+        self._created_unix_s = record.created_unix_s if record else 0.0
+        self._progress = progress.begun(job_progress.read(self._job), self._start, self._line, time.time())
+        age_s = shared_files.now_unix_s(self._job.terms) - start_file(self._job, self._start).stat().st_mtime
+        self._news = progress.News(time.time() - age_s)
+        with contextlib.suppress(OSError):
+            shared_files.overwrite(self._job.progress_file, self._progress)
+        return self._news

@@ -1,0 +1,74 @@
+"""A job of a folder of `gridctl launch`, as `gridctl jobs` and the console list it."""
+
+import msgspec
+from msgspec.structs import replace
+
+from gridctl.model.display import units
+from gridctl.model.fleet import NOT_FINITE, loss_text
+
+#: The states of a job that does not run. A lost one has fallen silent without an end on record.
+FINISHED, STOPPED, FAILED, LOST = "finished", "stopped", "failed", "lost"
+#: Its launchers are silent, but not yet for long.
+UNKNOWN = "unknown"
+
+
+class JobSummary(msgspec.Struct, frozen=True, kw_only=True):
+    """A figure is None if the job has not reported it."""
+
+    name: str
+    state: str
+    why: str = ""  #: the cause of that state
+    step: int | None = None
+    loss: float | None = None
+    no_loss: str = ""
+    world_size: int = 0
+    trained_s: float | None = None
+    lost_s: float | None = None
+    level: str = ""
+    size_bytes: int | None = None  #: of its part of the folder
+    started_unix_s: float = 0.0  #: its last start
+    words: list[str] = []  #: the variables, options and command of its line
+    differs: str = ""  #: those of them that some other job of the folder lacks
+    continue_line: str = ""
+
+    @property
+    def is_running(self) -> bool:
+        """Whether it is not known to have ended."""
+        return self.state not in (FINISHED, STOPPED, FAILED, LOST)
+
+    @property
+    def loss_text(self) -> str:
+        return self.no_loss if self.no_loss in NOT_FINITE else loss_text(self.loss, "", ".4f")
+
+    def with_live_state(self, state: str, step: int, cause: str = "") -> "JobSummary":
+        """Return the summary with the state that the job's controller gives now, while the job goes on."""
+        if not self.is_running or self.state == "stopping" or state in (FINISHED, STOPPED):
+            return self
+        why = cause or (self.why if state == self.state else "")
+        return replace(self, state=state, why=why, step=step if step > 0 else self.step)
+
+    def facts(self) -> list[tuple[str, str]]:
+        """Return labels and texts. One that is unknown is left out."""
+        facts = (
+            ("job", self.name),
+            ("state", self.state),
+            ("why", self.why),
+            ("step", "" if self.step is None else str(self.step)),
+            ("loss", self.loss_text),
+            ("trained for", time_text(self.trained_s)),
+            ("time lost", time_text(self.lost_s)),
+            ("level", self.level),
+            ("on disk", size_text(self.size_bytes)),
+            ("to continue", self.continue_line),
+        )
+        return [(label, text) for label, text in facts if text not in ("", "-")]
+
+
+def time_text(time_s: float | None) -> str:
+    """Format a time that may be unknown, for a cell."""
+    return "-" if time_s is None else units.elapsed(time_s)
+
+
+def size_text(size_bytes: int | None) -> str:
+    """Format a size that may be unknown, for a cell."""
+    return "-" if size_bytes is None else units.size(size_bytes)
