@@ -40,8 +40,10 @@ nav:
       - start/install.md
       - start/try-it.md
       - start/concepts.md
+      - start/when-a-rank-dies.md
   - Train:
       - train/launch.md
+      - train/my-jobs.md
       - train/clouds.md
       - train/levels.md
       - train/frameworks.md
@@ -80,7 +82,6 @@ nav:
       - internals/architecture.md
       - internals/protocol.md
       - internals/formats.md
-      - internals/upgrade-0.1.md
       - internals/detection.md
       - internals/benchmarks.md
   - Reference:

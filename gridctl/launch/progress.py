@@ -144,7 +144,8 @@ class News:
     def _is_over(self, key: str, fault: FaultRecord, look: Look, is_last: bool) -> bool:
         if fault.outcome == RUNNING or (fault.outcome == GAVE_UP and not is_last):  # a person may yet help
             return False
-        is_settled = fault.outcome != RECOVERED or fault.lost_s is not None or not fault.steps_lost
+        may_repeat_steps = fault.steps_lost != 0 and look.job is not None and look.job.step > 0
+        is_settled = fault.outcome != RECOVERED or fault.lost_s is not None or not may_repeat_steps
         since_unix_s = self._over_unix_s.setdefault(key, look.t_unix_s)
         if is_over := is_last or is_settled or look.t_unix_s - since_unix_s > _SETTLE_S:
             del self._over_unix_s[key]

@@ -345,7 +345,7 @@ def _unlikely(entries: list[MaintenanceEntry]) -> Iterator[str]:
 def _notes(maintenance: Maintenance, fleet: FleetView) -> Iterator[str]:
     yield from _unlikely(maintenance.entries)
     if shrinking := {job for v in maintenance.entries if v.at_unix_s and v.shrinks for job in v.jobs}:
-        yield f"too few spares: {join_names(shrinking)} will restart on fewer nodes, which is not bit-identical"
+        yield f"too few spares: {join_names(shrinking)} restarts on fewer nodes, which is not bit-identical"
     if any(v.jobs and v.at_unix_s and not v.shrinks for v in maintenance.entries):
         yield "only bit-identical swaps are made; the spares they use are unavailable for faults meanwhile"
         ranks = (

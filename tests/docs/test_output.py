@@ -139,7 +139,7 @@ def test_a_launched_job_loses_a_rank(tmp_path):
         training.stop_soon()
         assert launcher.status() == 0
         compare("train/launch.md", "gridctl launch", launcher.log)
-        page_shows("train/own-loop.md", launcher.log)
+        page_shows("start/when-a-rank-dies.md", launcher.log)
 
 
 @pytest.mark.matrix

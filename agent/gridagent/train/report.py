@@ -4,6 +4,7 @@ import hashlib
 import os
 import statistics
 import sys
+import time
 from collections.abc import Iterator, Sequence
 
 from gridagent import wire
@@ -183,21 +184,30 @@ class StructureWatch:
             self._runtime.send_hello()
 
 
+#: Each recovery changes the mode for some steps. The log names an earlier mode again only once it lasts.
+_LASTING_S = 60.0
+
+
 class ModeWatch:
     """Tells the agent, and the job's log, when the mode of recovery is first known or has changed."""
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
         self._last: Choice | None = None
+        self._printed: list[object] = []  #: the modes that the log has named, the newest last
+        self._due_s = 0.0
 
     def step_ended(self, choice: Choice | None, *, speaks_for_job: bool) -> None:
         """Report `choice` if it is new. Only the rank that `speaks_for_job` prints it."""
-        last = self._last
-        if choice is None or choice == last:
+        if choice is None:
             return
-        self._last = choice
-        self._runtime.send_hello()
-        if speaks_for_job and (last is None or last.mode is not choice.mode):
+        if choice != self._last:
+            if self._last is None or self._last.mode is not choice.mode:
+                self._due_s = time.monotonic() + (_LASTING_S if choice.mode in self._printed else 0.0)
+            self._last = choice
+            self._runtime.send_hello()
+        if speaks_for_job and self._printed[-1:] != [choice.mode] and time.monotonic() >= self._due_s:
+            self._printed = [*(mode for mode in self._printed if mode is not choice.mode), choice.mode]
             print_notice(f"if a rank dies, {mode_phrase(choice.mode)} ({choice.reason})")
 
 

@@ -201,7 +201,7 @@ def _load_error(input_text: InputText) -> Iterator[Diagnosis]:
 
 
 def _missing_shards(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
-    """Diagnose DeepSpeed's lists of missing shards. If no shard is in all hosts' lists, each exists somewhere."""
+    """Diagnose DeepSpeed's lists of missing shards. One that some host does not list exists there."""
     missing: dict[str, set[str]] = {}
     first = ""
     for input_text in inputs:

@@ -276,7 +276,7 @@ _MESSAGES: dict[str, tuple[tuple[str, str], ...]] = {
         ("Device or resource busy", rf"{_RAISED}.*\.nfs[0-9a-f]{{8}}"),
     ),
     "job.service": (
-        ("Temporary failure in name resolution", _RAISED),
+        ("Temporary failure in name resolution", rf"^(?!.*gai error){_RAISED}"),
         ("Max retries exceeded with url", _RAISED),
         ("Could not connect to the endpoint URL", _RAISED),
         ("timeout on endpoint URL", _RAISED),

@@ -114,7 +114,7 @@ def test_restarts_that_the_user_gives_are_used_in_full_and_the_error_is_recorded
 def test_a_typo_ends_the_job_at_its_first_attempt(machine, line, status) -> None:
     launcher = launch(machine, f"import argparse\n{line}\n", TWO, "train.py", "--misspelt")
     assert launcher.status() == status
-    assert "starts again" not in launcher.log
+    assert "restarts all ranks" not in launcher.log
     assert "before their first step" in launcher.log
 
 

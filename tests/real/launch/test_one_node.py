@@ -56,7 +56,7 @@ def test_a_killed_rank_is_restarted_and_the_history_outlives_the_job(machine) ->
     launcher = machine.launch(TWO)
     training.advances()
     os.kill(training.pid(1), signal.SIGKILL)
-    launcher.says("rank 1 of train starts again")
+    launcher.says("all ranks were restarted")
     training.advances()
     assert "rank 1 starts at step" in machine.do("logs", "train", "--rank", "1")
     training.stop_soon()
@@ -78,7 +78,7 @@ def test_an_open_console_says_how_the_job_ended_and_follows_it_when_it_continues
     try:
         console.sees("1 node")
         launcher.process.send_signal(signal.SIGINT)
-        console.sees("ENDED.*job train has ended with status 130")
+        console.sees("ENDED.*job train has stopped with status 130")
         launcher.status()
         machine.launch()
         console.screen = ""

@@ -132,7 +132,7 @@ def test_a_damaged_snapshot_leaves_a_smaller_job_its_checkpoint(machine) -> None
     checkpoint_step = is_far_past_its_checkpoint(machine, training)
     series = machine.data("jobs", "train")["ranks"][0]["protection"]["replication"]["series"]
     nodes[0].lose()
-    nodes[1].says("was aborted")
+    nodes[1].says("FAULT at")
     for file in Path("/dev/shm").glob(f"**/{series}/0-*.snapshot"):
         file.write_bytes(file.read_bytes()[:-100])
     training.trains_on(1)

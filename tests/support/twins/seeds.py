@@ -79,7 +79,7 @@ def judge(seed: int, folder: Path, *, has_faults: bool = False) -> tuple[bool, s
         pause_s = min(jobs.LONG_S / 2 / batches, _PAUSE_S_MAX)
         strike = faults.striker(seed, batches, job.ranks)
         twin = running.under_gridctl(job, folder / "start", flags, pause_s, strike)
-        may_begin_anew = "no checkpoint is written" in twin.log or "starts again" in twin.log
+        may_begin_anew = "no checkpoint is written" in twin.log or "all ranks were restarted" in twin.log
         found = losses_of_files(reference, twin, is_exact="the level live" in twin.log and not may_begin_anew)
         length = " and ".join(name for _, name in faults.draw(seed))
     else:

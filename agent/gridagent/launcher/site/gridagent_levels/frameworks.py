@@ -1,4 +1,4 @@
-"""The frameworks that gridctl adapts: the one list from which the launcher, the hook and the adapters work."""
+"""The frameworks that gridctl adapts: the list from which the launcher, the hook and the adapters work."""
 
 from __future__ import annotations
 

@@ -1,0 +1,79 @@
+"""What a leader keeps of its job's progress, and what it says in the job's log."""
+
+import random
+from itertools import pairwise
+
+import pytest
+from msgspec.structs import replace
+
+from gridagent.wire import StepEntry
+from gridctl.common.job_progress import Line, Point, Progress
+from gridctl.launch import progress
+from gridctl.launch.progress import POINTS_MAX, Look, News
+from gridctl.model.display.digest import GAVE_UP, RECOVERED, Digest, FaultRecord
+from gridctl.model.fleet import Job
+
+T0 = 1_800_000_000.0
+JOB = Job(name="train", world_size=2, epoch=0, step=1, ranks=[], state="training")
+KILL = FaultRecord(t_unix_s=T0 + 5, incident="i-1", job="train", node="n", what="rank 1 was killed")
+BEGUN = progress.begun(Progress(), 1, Line(), T0)
+
+
+def look(after_s, *faults, steps=()):
+    digest = Digest(since_unix_s=T0, until_unix_s=T0 + after_s, summary="", faults=list(faults))
+    return Look(T0 + after_s, digest, JOB, False, steps)
+
+
+def told(news, state, one, is_last=False):
+    return news.take(progress.advanced(state, one), one, is_last=is_last)
+
+
+def test_a_fault_is_told_when_it_is_seen_and_when_its_cost_is_known_also_by_a_next_leader():
+    state, lines = told(News(T0), BEGUN, look(6, KILL))
+    assert [line.partition(": ")[2] for line in lines] == ["rank 1 was killed; gridctl is recovering the job"]
+    successor = News(T0)
+    going = replace(KILL, t_unix_s=T0 + 4, outcome=RECOVERED, rung="snapshot", stalled_s=1.0, steps_lost=9)
+    state, lines = told(successor, state, look(8, going))
+    assert lines == []
+    state, (line,) = told(successor, state, look(9, replace(going, lost_s=2.5)))
+    assert "it cost 2.5 s and 9 steps" in line
+    assert "incident report i-1" in line
+    assert told(News(T0), state, look(10, replace(going, lost_s=2.5)))[1] == []
+    assert state.lost_s == 2.5
+
+
+def test_a_long_way_back_is_told_as_at_least_the_stall():
+    news, going = News(T0), replace(KILL, outcome=RECOVERED, rung="restart", stalled_s=8.0, steps_lost=900)
+    state, _ = told(news, BEGUN, look(10, going))
+    assert "at least 8.0 s and 900 steps" in told(news, state, look(40, going))[1][0]
+
+
+def test_neither_a_fault_that_is_given_up_nor_one_of_an_earlier_start_is_called_over():
+    assert len(told(News(T0), BEGUN, look(6, replace(KILL, outcome=GAVE_UP)), is_last=True)[1]) == 1
+    state, lines = told(News(T0 + 100), BEGUN, look(101, replace(KILL, outcome="ended")))
+    assert (lines, len(state.marks)) == ([], 1)
+
+
+def test_the_time_between_two_starts_is_not_counted():
+    state = progress.advanced(BEGUN, look(50))
+    state = progress.begun(state, 2, Line(), T0 + 100)
+    assert progress.advanced(state, look(110)).ran_s == 60
+
+
+def test_going_back_is_marked_and_a_step_is_taken_once():
+    steps = [StepEntry(step, T0 + 1 + at, 1.0, 0.5) for at, step in enumerate((1, 2, 3, 2, 3))]
+    state = progress.advanced(progress.advanced(BEGUN, look(3, steps=steps[:3])), look(5, steps=steps))
+    assert [point.step for point in state.curve] == [1, 2, 3, 2, 3]
+    assert [mark.text for mark in state.marks] == ["the job went back from step 3 to 2"]
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_long_curve_stays_small_and_even(seed):
+    chance, curve, ran_s = random.Random(seed), [], 0.0
+    for step in range(0, 20_000, 20):
+        points = [Point(ran_s := ran_s + chance.uniform(0.05, 0.3), step + at, 1.0) for at in range(20)]
+        curve = progress.thinned([*curve, *points])
+        assert len(curve) <= POINTS_MAX
+        assert curve[-1] == points[-1]
+    assert curve[0].step == 0
+    assert max(b.ran_s - a.ran_s for a, b in pairwise(curve)) < ran_s / 70
