@@ -21,7 +21,7 @@ from support.fleets.maintenance_site import site_of
 from support.fleets.one_line import SESSION, TRAINER, Training, workstation
 from support.fleets.scripts import YES, Script, ScriptFleet, script
 from support.fleets.swap_fleet import controller_of, kill_controller, swap_fleet, wait_for
-from support.manual import BLOCKS, DOCS, blocks, match_output, page_shows
+from support.manual import BLOCKS, DOCS, examples_of, match_output, page_shows
 from support.services.notices import served
 from support.services.slurm import Cluster, missing
 
@@ -32,10 +32,6 @@ PASSPHRASE = "a long passphrase\n"
 
 def first_block(page, language):
     return next(block.text for block in BLOCKS if block.page == DOCS / page and block.language == language)
-
-
-def examples_of(page):
-    return [example for block in blocks("console") if block.page == DOCS / page for example in block.examples]
 
 
 def compare(page, command, printed):

@@ -139,6 +139,10 @@ def blocks(*languages: str) -> list[Block]:
     return [block for block in BLOCKS if block.language in languages]
 
 
+def examples_of(page: str) -> list[Example]:
+    return [example for block in blocks("console") if block.page == DOCS / page for example in block.examples]
+
+
 def page_shows(page: str, printed: str) -> None:
     """Check that the page's first `text` block is in what a real job or command has printed."""
     shown = next(block for block in blocks("text") if block.page == DOCS / page)

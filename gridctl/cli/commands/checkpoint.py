@@ -22,7 +22,7 @@ from gridctl.cli.page import Output, Page, age, listing, local_time, present, to
 from gridctl.cli.runner import Change, changes
 from gridctl.client import launched, routes
 from gridctl.common.job_folder import JobFolder
-from gridctl.errors import UsageError
+from gridctl.errors import Refused, UsageError
 from gridctl.home import Home
 from gridctl.model.display.units import size
 from gridctl.model.fleet import join_names
@@ -87,6 +87,15 @@ class ExportFormat(enum.StrEnum):
     safetensors = "safetensors"
 
 
+def _framework_save(job: JobFolder | None) -> str:
+    """Return where a job at the level `checkpoint` has its state; "" for any other."""
+    saves = [*job.saves.glob("*/checkpoint-*"), *job.saves.glob("*/*.ckpt")] if job else []
+    if not (job and saves):
+        return ""
+    newest = max(saves, key=lambda path: path.stat().st_mtime)
+    return f"{job.name} is saved in its framework's own format, which needs no export: copy {newest}"
+
+
 def _ended_job(home: Home) -> JobFolder | None:
     """Return the home's launched job if no controller of it is within reach, so that its files are read."""
     return None if home.context else home.job
@@ -116,9 +125,7 @@ def list_checkpoints(
         bucket = launched.bucket_of(own)
         found = offline.of_ended_job(own, bucket).catalog(job or own.name)
         found = replace(found, checkpoints=[_as_listed(one, bucket) for one in found.checkpoints])
-        empty = f"{own.name} has no checkpoint in gridctl's format"
-        if own.saves.is_dir() and any(own.saves.glob("*/checkpoint-*")):
-            empty += f". Its framework has saved for gridctl, in its own format, below {own.saves}"
+        empty = _framework_save(own) or f"{own.name} has no checkpoint in gridctl's format"
     else:
         found = Console.of(context).controller.request(routes.CHECKPOINTS, CheckpointRequest(name=job))
     if job and not own:
@@ -267,7 +274,12 @@ def export(
             source = offline.of_ended_job(ended, launched.bucket_of(ended), places or ())
         else:
             source = exporting.ControllerSource(change.client)
-        found = source.find(request)
+        try:
+            found = source.find(request)
+        except Refused as refused:
+            if hint := _framework_save(change.console.home.job):
+                refused.add_note(hint)
+            raise
         page = listing([replace(found, copies=[], needs=[])], CHECKPOINTS, "")
         if change.dry_run:
             return change.show(page)

@@ -50,7 +50,7 @@ def test_the_rank_that_is_behind_is_the_suspect() -> None:
     assert brief(found) == [SUSPECT]
     assert found[0].events == [{"rank": 6, "last_enqueued": 500, "last_completed": 500}]
     assert found[0].raw_lines == 12
-    two = of_torch(*(timeout(rank, 505 if rank in (1, 2) else 512) for rank in range(12)))
+    two = of_torch(*(timeout(rank, 501 if rank in (1, 2) else 512) for rank in range(12)))
     assert [event["rank"] for event in two[0].events] == [1, 2]
 
 
