@@ -160,7 +160,7 @@ async def story(camera: Photographer) -> None:
     await camera.presses("enter")
     await camera.types("failing memory")
     await camera.takes("question")
-    await camera.presses("enter", "tab", "enter")
+    await camera.presses("enter")
     await camera.until(lambda: "DONE" in camera.page("runbook"))
     await camera.takes("run")
 

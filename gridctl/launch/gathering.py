@@ -16,7 +16,7 @@ from gridagent.launcher.site.gridagent_levels.saves import has_saves
 from gridagent.launcher.site.gridagent_levels.stack import visible_gpu
 from gridagent.wire.levels import CHECKPOINT, LEVELS, LIVE, RESTART
 from gridctl.common import shared_files
-from gridctl.common.job_folder import EXIT_STOPPED, JOBS, Ending, JobFolder
+from gridctl.common.job_folder import JOBS, Ending, JobFolder
 from gridctl.common.job_progress import Line
 from gridctl.errors import ConfigError, GridctlError, UsageError
 from gridctl.launch import address, folder_test, jobs, levels, settings
@@ -37,6 +37,8 @@ _LAST_LOOK_S = 3.0
 _SEAT_S = 120.0
 _REMIND_S = 15.0
 _EXIT_FAILED, _EXIT_USAGE = 1, 2
+#: Unlike 143, a Job's failure policy does not take this for a signal that is worth another pod.
+_EXIT_CANCELLED = 130
 
 
 @dataclass(frozen=True)
@@ -264,7 +266,7 @@ def _disagreement(one: Applicant, other: Applicant) -> str:
 def _finished(finished: jobs.AlreadyFinished) -> Seat:
     if isinstance(finished, jobs.WasStopped):
         why = f"a person has stopped the job {finished}, so only a new Job of Kubernetes continues it"
-        return Seat(status=EXIT_STOPPED, why=why)
+        return Seat(status=_EXIT_CANCELLED, why=why)
     return Seat(why=f"the job {finished} has already finished in this allocation, so it is not run again")
 
 

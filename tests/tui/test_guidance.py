@@ -51,8 +51,6 @@ def test_a_burst_of_keys_acts_like_single_keys() -> None:
         burst(world, "a", "n")
         await world.until(pilot, lambda: isinstance(world.app.screen, Confirm) and asked(world).accepts_input)
         burst(world, "tab", *"ok", "enter")
-        await world.until(pilot, lambda: asked(world).answers == {"reason": "ok"})
-        await pilot.press("tab", "enter")
         await world.until(pilot, lambda: "no controller answers" in world.text("foot"))
 
     play(world, test)
@@ -113,7 +111,7 @@ def test_a_burst_of_answers_fills_the_right_fields() -> None:
     play(world, test)
 
 
-def test_a_confirmation_accepts_typing_and_ignores_a_second_enter() -> None:
+def test_enter_confirms_only_once_all_is_typed() -> None:
     world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
@@ -122,11 +120,11 @@ def test_a_confirmation_accepts_typing_and_ignores_a_second_enter() -> None:
         question = asked(world)
         await world.until(pilot, lambda: question.accepts_input)
         assert question.focused is question.query_one("#cancel")
-        await pilot.press(*"llm", "enter", *"hot", "enter", "enter")
-        await world.until(pilot, lambda: "Tab to the button" in painted(world))
+        await pilot.press(*"llm", "enter", "enter", "enter", *"hot")
+        await world.until(pilot, lambda: "Enter confirms" in painted(world))
         assert world.app.screen is question
         assert question.answers == {"typed": "llm", "reason": "hot"}
-        await pilot.press("tab", "enter")
+        await pilot.press("enter")
         await world.until(pilot, lambda: "no controller answers" in world.text("foot"))
 
     play(world, test)

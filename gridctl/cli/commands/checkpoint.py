@@ -89,7 +89,7 @@ class ExportFormat(enum.StrEnum):
 
 def _framework_save(job: JobFolder | None) -> str:
     """Return where a job at the level `checkpoint` has its state; "" for any other."""
-    saves = [*job.saves.glob("*/checkpoint-*"), *job.saves.glob("*/*.ckpt")] if job else []
+    saves = list(job.saves.glob("*/checkpoint-*")) if job else []
     if not (job and saves):
         return ""
     newest = max(saves, key=lambda path: path.stat().st_mtime)

@@ -138,7 +138,8 @@ class Confirm(ModalScreen[dict[str, str] | None]):
         for widget in self.query("Input, #cancel"):
             widget.disabled = False
         self._refresh_dialog()
-        self.set_focus(self.query_one("#cancel" if self._problems() else "#do"))
+        # Without a focus, Enter confirms. It cancels a dialog that still needs something typed.
+        self.set_focus(self.query_one("#cancel") if self._problems() else None)
 
     @property
     def answers(self) -> dict[str, str]:
@@ -182,6 +183,8 @@ class Confirm(ModalScreen[dict[str, str] | None]):
         """Focus the next field or button, or (-1) the previous one, and select its text."""
         for line in self.query(Input):
             line.select_on_focus = True
+        if self.focused is None and self.accepts_input:
+            self.set_focus(self.query_one("#cancel"))
         (self.focus_next if by > 0 else self.focus_previous)()
 
     def action_page(self, by: int) -> None:
@@ -193,9 +196,11 @@ class Confirm(ModalScreen[dict[str, str] | None]):
         """Press the focused button, or move to the next field. In the last field, confirm."""
         if isinstance(self.focused, Button):
             self.focused.press()
-        elif self.focused is not None and self.focused is not [*self.query(Input)][-1]:
+        elif self.focused is None:
+            self._confirm_if_valid()
+        elif self.focused is not [*self.query(Input)][-1]:
             self.focus_next()
-        elif self.focused is not None:
+        else:
             # Queued behind the letters that the field has yet to take, or the reason would be cut short.
             self.focused.call_later(self._confirm_if_valid)
 

@@ -267,7 +267,7 @@ def test_the_console_asks_for_approval_and_gives_it(fleet: SwapFleet, team: Team
         await person.question()
         await person.presses("tab")
         await person.types(typed)
-        await person.presses("enter", "x", "enter", "tab", "enter")
+        await person.presses("enter", "x", "enter")
 
     async def play(person: Person) -> None:
         assert re.search(r"ann@\w+ \(operator\)", person.top())
@@ -310,7 +310,7 @@ def test_six_items_in_the_console_wait_for_approval(fleet: SwapFleet, team: Team
             await person.question()
             await person.presses("tab", "enter")
             await person.types("assign 6 incidents")
-            await person.presses("enter", "x", "enter", "tab", "enter")
+            await person.presses("enter", "x", "enter")
             await person.sees("the wait", lambda: "waiting for another operator" in person.foot())
             assert not assigned()
             approvals.answer(bob, re.findall(r"approval-\d+", person.foot())[0], answer, GATE)

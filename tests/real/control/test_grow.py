@@ -148,7 +148,7 @@ def test_the_last_process_gives_two_ranks_back_from_the_console(crashing: CrashF
         await person.types(it.run.name)
         await person.presses("enter")
         await person.types("repaired")
-        await person.presses("enter", "tab", "enter")
+        await person.presses("enter")
         await person.sees("the end", lambda: "Done, but not verified as bit-identical" in person.page())
 
     with drill(crashing, JOB, spares=2, policy=f"{POLICY}shares_per_rank_max = 3\n") as it:

@@ -205,6 +205,28 @@ def test_without_a_spare_the_job_waits_for_the_pods_successor(job) -> None:
     assert job.outcome()[0] == "Complete"
 
 
+def test_pods_that_share_no_folder_outlive_a_deleted_pod(job, tmp_path) -> None:
+    """gridctl's folder is each pod's own. The volume only lets the test read the script's losses."""
+    job.manifest["spec"] |= {"completions": 2, "parallelism": 2}
+    job.manifest["spec"]["template"]["spec"]["subdomain"] = "lm"
+    job.container["command"].remove("--spares=1")
+    job.container["env"].append({"name": "GRIDCTL_JOB_SECRET", "value": "a secret of this test"})
+    selector = {"batch.kubernetes.io/job-name": "lm"}
+    service = {"clusterIP": "None", "selector": selector, "publishNotReadyAddresses": True}
+    about = {"name": "lm", "namespace": job.namespace}
+    job.cluster.apply({"apiVersion": "v1", "kind": "Service", "metadata": about, "spec": service})
+    training = job.start(SESSION, "--folder=/dev/shm/gridctl", "--master-addr=lm-0.lm")
+    training.advances(60)
+    job.says(job.pod(0), "the nodes share no folder")
+    job.kubectl("delete", "pod", job.pod(1))
+    training.advances(30)
+    job.says(job.pod(0), "is over: recovered")
+    training.stop_soon()
+    assert job.outcome()[0] == "Complete"
+    assert not (job.folder / ".gridctl").exists()
+    training.check_against_torchrun(tmp_path / "reference")
+
+
 def test_a_script_that_always_fails_fails_the_job(job) -> None:
     training = job.start(COUNTER)
     for rank in range(2):

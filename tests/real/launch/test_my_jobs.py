@@ -57,7 +57,7 @@ def test_a_job_is_killed_stopped_twice_and_continued_by_its_line(machine, tmp_pa
     assert job["why"].endswith("has stopped it (a test)")
     assert min(job["lost_s"], job["trained_s"], job["size_bytes"]) > 0
     match_output(next(iter(examples_of("train/my-jobs.md"))).output, machine.do("jobs"))
-    assert "(a test)" in machine.do("sql", "select text from notes")
+    assert "(a test)" in machine.do("audit", "export")
 
     words = shlex.split(job["continue_line"])
     flags = words[words.index("launch") + 1 : words.index("--")]

@@ -201,6 +201,25 @@ def test_a_maintenance_without_spares_shrinks_the_job_which_then_grows_back(mach
 
 
 @pytest.mark.matrix
+def test_a_maintenance_that_has_lost_its_spare_does_not_shrink_the_job_unannounced(machine) -> None:
+    training = ResizedTraining(machine.folder, "plain")
+    flags = ("--nnodes=1:2", "--spares=1")
+    nodes = [machine.node(rank, *flags, command=training.command) for rank in range(3)]
+    training.trains_on(2, 12)
+    wait_for("a spare is parked", lambda: [one for one in machine.data("spares") if one["state"] == "parked"])
+    due = machine.data("jobs", "train")["ranks"][1]["node"]
+    terms = ("--window=now+1h", f"--nodes={due}", "--work=none", "--soak=1s", "--checkpoint-age=0s")
+    plan = machine.data("maintain", "plan", *terms)
+    assert "fewer nodes" not in str(plan)
+    nodes[2].process.terminate()
+    nodes[2].status()
+    machine.do("maintain", "apply", plan["id"], *AGREED)
+    wait_for("it says why", lambda: machine.data("maintain", "show", plan["id"])["visits"][0]["why"])
+    training.trains_on(2, 60)
+    assert {row["attempt"] for row in training.rows()} == {0}
+
+
+@pytest.mark.matrix
 def test_a_plain_script_starts_on_two_nodes_and_grows_with_its_own_checkpoint(machine) -> None:
     training = ResizedTraining(machine.folder, "plain")
     flags = ("--rdzv-conf=last_call_timeout=1", "--nproc-per-node=1")

@@ -58,6 +58,10 @@ def test_a_slow_rank_is_named_with_its_phase_and_cleared_again(machine, words, p
     assert "DATA/COMPUTE/WAIT" in machine.do("jobs", "train")
     order(machine, f"{phase}-2", "")
     wait_for("it is closed", lambda: machine.data("incidents") == [])
+    digest = machine.data("digest")
+    assert "slowdown" in digest["summary"]
+    assert "rank 2 on" in digest["slowdowns"][0]["what"]
+    assert digest["slowdowns"][0]["lost_s"] > 0
 
 
 @pytest.mark.matrix

@@ -23,9 +23,9 @@ IN_CI = {"trainer": 1, "lightning": 2, "session": 0}
 SEEDS = (*range(16), 68, 82, 114)
 
 
-def check_seed(seed: int, folder: Path) -> None:
+def check_seed(seed: int, folder: Path, *flags: str) -> None:
     """The command forks its own process, which pytest's must not be."""
-    command = [sys.executable, "-m", "support.twins", str(seed), str(seed), f"--folder={folder}"]
+    command = [sys.executable, "-m", "support.twins", str(seed), str(seed), f"--folder={folder}", *flags]
     environ = {**os.environ, "PYTHONPATH": str(TESTS)}
     done = subprocess.run(command, env=environ, capture_output=True, text=True, check=False)
     for file in [*folder.glob("*/differences.txt"), *folder.glob("*/gridctl/output.log")]:
@@ -43,6 +43,11 @@ def test_each_kind_of_job_has_an_equal_twin(tmp_path, kind, seed) -> None:
 @pytest.mark.parametrize("seed", in_full(*(seed for seed in SEEDS if seed not in IN_CI.values())))
 def test_a_seed_has_an_equal_twin(tmp_path, seed) -> None:
     check_seed(seed, tmp_path)
+
+
+@pytest.mark.parametrize("seed", in_full(300, 301, 302))
+def test_a_twin_that_is_killed_and_preempted_loses_no_file(tmp_path, seed) -> None:
+    check_seed(seed, tmp_path, "--faults")
 
 
 TRAINER = Job(

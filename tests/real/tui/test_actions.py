@@ -50,7 +50,7 @@ def test_incidents_are_acknowledged_together_and_closed_one_by_one(fleet: SwapFl
         assert asked.query_one("#do").disabled
         await person.presses("shift+tab")
         await person.types("ack 2 incidents")
-        await person.presses("enter", "enter", "tab", "enter")
+        await person.presses("enter", "enter")
         await person.sees("both", lambda: "ack: 2 of 2 done" in person.foot())
         await person.presses("colon")
         await person.types(f"close {both[0]} grue")
@@ -62,7 +62,7 @@ def test_incidents_are_acknowledged_together_and_closed_one_by_one(fleet: SwapFl
         await person.types("false_alarm")
         await person.presses("enter")
         await person.types("a test")
-        await person.presses("enter", "tab", "enter")
+        await person.presses("enter")
         await person.sees("it", lambda: f"{both[0]}: closed, false_alarm" in person.foot())
 
     sit(fleet, play)
@@ -84,7 +84,7 @@ def test_a_freeze_needs_the_typed_name_and_a_thaw_a_second_person(fleet: SwapFle
         await person.types("fleet")
         await person.presses("enter")
         await person.types("stop")
-        await person.presses("enter", "tab", "enter")
+        await person.presses("enter")
         await person.sees("frozen", lambda: "fleet: frozen" in person.foot())
         assert fleet.agents["n1"].client().status().frozen == ["fleet"]
         await person.presses("colon")
@@ -100,7 +100,7 @@ def test_a_freeze_needs_the_typed_name_and_a_thaw_a_second_person(fleet: SwapFle
         assert asked.query_one("#do").disabled, "nobody is their own second person"
         await person.presses("shift+tab")
         await person.types("bob")
-        await person.presses("enter", "enter", "tab", "enter")
+        await person.presses("enter", "enter")
         await person.sees("thawed", lambda: "fleet: thawed" in person.foot())
 
     sit(fleet, play)

@@ -174,3 +174,32 @@ def test_a_failed_node_returns_from_quarantine_and_the_rest_is_replanned_and_can
         sit(site, play)
         assert [made.state for made in maintenances(site.client)] == ["ended", "ended", "done"]
         assert (site.called("renew"), site.called("load")) == (["n1"], ["n1", "n1"])
+
+
+def test_the_repair_of_one_node_takes_fifteen_keys() -> None:
+    pressed: list[str] = []
+
+    async def play(person: Newcomer) -> None:
+        async def presses(*keys: str) -> None:
+            pressed.extend(keys)
+            await person.presses(*keys)
+
+        await person.presses("2")
+        await presses("a", "R")
+        await person.reads(r"Maintenance m-\w+: planned")
+        await presses("c")
+        await person.question()
+        await presses("A")
+        await person.reads(r"type n1: +")
+        await person.question()
+        await presses("n", "1", "enter", "x", "enter")
+        await person.reads("ready for manual work")
+        await presses("d")
+        await person.question()
+        await presses("n", "1", "enter", "x", "enter")
+        await person.reads(r"\[test ")
+
+    with site_of(1) as site:
+        sit(site, play)
+        assert len(pressed) == 15
+        assert [made.terms.work for made in maintenances(site.client)] == ["repair"]

@@ -31,7 +31,7 @@ def test_a_failed_job_is_restarted_from_its_page():
         await person.types(JOB)
         await person.presses("enter")
         await person.types("a test")
-        await person.presses("enter", "tab", "enter")
+        await person.presses("enter")
         await person.sees("its end", lambda: "DONE" in person.page())
         await open_job(person)
         await person.sees("one used", lambda: "restarts: 1 of 9 used" in person.page("job"))

@@ -52,7 +52,7 @@ def test_from_a_node_to_a_verified_swap_with_keys_alone() -> None:
         assert asked.query_one("#do").disabled, "another node's name is no consent"
         await person.presses("shift+tab")  # selects the field's text
         await person.types("n2")
-        await person.presses("enter", "enter", "tab", "enter")
+        await person.presses("enter", "enter")
         await person.sees("a run", lambda: "run:" in person.page())
         await person.sees("its end", lambda: "DONE" in person.page())
         for words in ("proved for 2 steps", "handover:  commit", "capture", "rank 1: ", "parameters"):

@@ -1,0 +1,47 @@
+"""A rollback keeps the script's later saves, and a dated output folder stays the job's."""
+
+import os
+
+from gridagent.launcher.site.gridagent_levels import SAVES_FOLDER
+from gridagent.launcher.site.gridagent_levels.saves import RunSaves
+from gridagent.train.costs import WholeSteps
+from gridagent.train.saved_files import SavedFiles
+
+
+def test_later_saves_are_put_aside_also_by_the_next_process(tmp_path, monkeypatch):
+    monkeypatch.setenv(SAVES_FOLDER, str(tmp_path))
+    out = tmp_path / "out"
+    for step in (10, 20):
+        (out / f"checkpoint-{step}").mkdir(parents=True)
+        (out / "last.pt").write_text(str(step))
+        for path in (out / f"checkpoint-{step}", out / "last.pt", out):
+            SavedFiles(0, 0).note(step, path)
+    SavedFiles(0, 0).put_aside_after(15)
+    assert sorted(os.listdir(out)) == ["checkpoint-10", "last.pt", "rolled-back-to-15"]
+    assert sorted(os.listdir(out / "rolled-back-to-15")) == ["checkpoint-20", "last.pt"]
+
+    (out / "checkpoint-20").mkdir()
+    SavedFiles(0, 0).note(20, out / "checkpoint-20")
+    SavedFiles(0, 0).put_aside_after(15)
+    assert (out / "rolled-back-to-15/again/checkpoint-20").is_dir()
+
+
+def test_a_dated_folder_leads_to_the_jobs_unless_it_has_files_of_its_own(tmp_path):
+    first, second, used = (tmp_path / f"run-2027-01-0{day}" for day in (1, 2, 3))
+    for folder in (first / "checkpoint-5", second, used / "notes", tmp_path / "saves"):
+        folder.mkdir(parents=True)
+    RunSaves(str(tmp_path / "saves"), str(first)).add_own(5, str(first / "checkpoint-5"))
+    for folder in (second, used):
+        assert RunSaves(str(tmp_path / "saves"), str(folder)).newest(is_first_run=True)[1].step == 5
+    assert second.resolve() == first
+    assert os.listdir(used) == ["notes"]
+
+
+def test_a_disturbance_costs_what_its_steps_take_beyond_the_usual_one():
+    steps = WholeSteps()
+    for now_s in range(30):
+        steps.step_ended(float(now_s))
+    steps.disturb()
+    steps.step_ended(30.5)
+    steps.step_ended(31.75)
+    assert (steps.take_delay_s(), steps.take_delay_s()) == (0.75, None)
