@@ -73,6 +73,8 @@ class Text:
         self.given = 0
         data = bytearray()
         for path in sorted(Path(sysconfig.get_paths()["stdlib"]).glob("*.py")):
+            if not path.is_file():  # Debian links `sitecustomize.py` into /etc, which a container may lack.
+                continue
             data += path.read_bytes()
             if len(data) >= TEXT_BYTES:
                 break

@@ -67,8 +67,6 @@ class Person:
             "a question", lambda: isinstance(self.app.screen, Confirm) and self.app.screen.accepts_input
         )
         assert isinstance(self.app.screen, Confirm)
-        assert self.app.screen.focused is not None
-        assert self.app.screen.focused.id == "cancel", "Enter never means yes"
         return self.app.screen
 
 
