@@ -117,8 +117,9 @@ def _protections(launch: Launch, restarts_max: int, spares: int) -> Iterator[str
 
 def _advice(launch: Launch, start: Start, *, notifies: bool) -> Iterator[str]:
     if not launch.script.framework:
+        hint = "" if launch.has_resume_args else ", for which --resume-args can add an option"
         yield (
-            "the script must load its own checkpoint, for which --resume-args can add an option. With"
+            f"the script must load its own checkpoint{hint}. With"
             " Trainer, Lightning or five lines (docs/train/own-loop.md), only a crashed rank restarts, and"
             " gridctl takes the checkpoints. If a library makes the trainer, add --framework"
         )

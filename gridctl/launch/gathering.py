@@ -57,6 +57,7 @@ class Launch:
     protect: str = ""  #: a level, or "auto"; "": as the policy says
     bucket: str = ""  #: the URL of the folder, of which `top` is then only this node's copy
     line: Line = field(default_factory=Line)
+    has_resume_args: bool = False
 
     @property
     def world_size(self) -> int:

@@ -203,6 +203,7 @@ def _resolve(options: Options) -> Launch:
         node_check=options.node_check,
         protect=options.protect or (LIVE if options.framework else ""),
         line=own_line.to_keep(options.given, script, place, os.environ) if options.given else Line(),
+        has_resume_args="--resume-args" in options.restarts,
     )
 
 

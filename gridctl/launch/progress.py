@@ -12,7 +12,15 @@ from gridagent.common.plural import plural
 from gridagent.wire import StepEntry
 from gridctl.common.job_progress import CONTINUED, FAULT, WENT_BACK, Line, Mark, Point, Progress
 from gridctl.model.display import units
-from gridctl.model.display.digest import GAVE_UP, RECOVERED, RUNNING, Digest, FaultRecord, Waiting
+from gridctl.model.display.digest import (
+    FAILED_AGAIN,
+    GAVE_UP,
+    RECOVERED,
+    RUNNING,
+    Digest,
+    FaultRecord,
+    Waiting,
+)
 from gridctl.model.display.live import shown_state
 from gridctl.model.fleet import NOT_FINITE, Job
 from gridctl.model.runbooks import RESTART
@@ -197,7 +205,8 @@ def _seen_line(fault: FaultRecord) -> str:
 
 def _over_line(fault: FaultRecord) -> str:
     report = f" (`gridctl incident report {fault.incident}`)" if fault.incident else ""
-    return f"the fault of {_clock(fault)} is over: {_result(fault)}{report}"
+    verb = "has come back" if fault.outcome == FAILED_AGAIN else "is over"
+    return f"the fault of {_clock(fault)} {verb}: {_result(fault)}{report}"
 
 
 def _result(fault: FaultRecord) -> str:

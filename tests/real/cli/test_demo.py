@@ -225,7 +225,7 @@ RESUMES = (
     + "    if step == 5 and session.rank == 0:\n        torch.save(model.state_dict(), 'last.pt')\n"
 )
 PLAIN = SHORTEST.replace("session = ", "# ").replace("session.steps(1000)", "range(10**9)")
-PLAIN = PLAIN.replace("with session.attempt(end_step=True)", "if True")
+PLAIN = PLAIN.replace("with session.attempt()", "if True").replace("session.end_step(loss=loss)", "")
 
 
 def own_script(folder: Path, script: str) -> "subprocess.Popen[str]":
