@@ -16,6 +16,7 @@ from gridctl.model.runs import Incident
 
 if TYPE_CHECKING:
     from gridctl.client.api import Client
+    from gridctl.common.job_folder import JobFolder
 
 _KINDS = ("incident", "job", "node")
 #: Refusals of a live recovery that trying again will not change.
@@ -59,6 +60,8 @@ def find_fixes(client: "Client", subject: str) -> list[Fix]:
         "job": {*jobs, *(stall.job for stall in stalls), *(incident.job for incident in incidents)} - {""},
         "node": set(by_name),
     }
+    if (folder := client.home.job) and subject == folder.name and subject not in known["job"]:
+        return [_of_launched_job(folder)]
     kind, name = _resolve(subject, known)
     if name not in known[kind]:
         closed = client.get("incident", name, Incident)
@@ -73,6 +76,17 @@ def find_fixes(client: "Client", subject: str) -> list[Fix]:
     if kind == "node" and (fix := _of_repair(client, name)):
         return [fix, *found]
     return found or [_without_incident(name, by_name[name] if kind == "node" else None)]
+
+
+def _of_launched_job(folder: "JobFolder") -> Fix:
+    """Return the fix of a job that its controller does not see, because it has ended or is starting."""
+    from gridctl.client import folder_jobs
+
+    job = folder_jobs.current(folder)
+    text = f"{job.name} is {job.state}" + (f": {job.why}" if job.why else "")
+    if job.continue_line:
+        return Fix(action=PERSON, text=text, command=job.continue_line)
+    return Fix(action=WAIT if job.is_running else NOTHING, text=text)
 
 
 def _of_repair(client: "Client", node: str) -> Fix | None:

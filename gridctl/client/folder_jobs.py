@@ -88,7 +88,7 @@ def _outcome(job: JobFolder, progress: Progress, now_unix_s: float) -> tuple[str
     if ending and not ending.status:
         return FINISHED, ""
     if ending:
-        why = ending.cause or ending.why
+        why = "; ".join(filter(None, (ending.cause or ending.why, ending.unsaved)))
         if ending.status in _STOPS:
             return STOPPED, why or f"it has ended with status {ending.status}"
         return FAILED, f"status {ending.status}" + (f": {why}" if why else "")
@@ -198,7 +198,7 @@ def check_can_remove(job: JobFolder) -> JobSummary:
         raise Refused("not-now", f"{job.name} is running: `gridctl jobs stop {job.name}` stops it")
     wait_s = STALE_S - (launched.folder_time_unix_s(job.top) - job.active_unix_s())
     if summary.state == LOST and wait_s > 0:
-        text = f"{job.name} is silent, but may only have lost its folder and train on"
+        text = f"{job.name} has not been silent for long, and may still be training"
         raise Refused("not-now", f"{text}: it can be removed in {wait_s:.0f} s")
     return summary
 

@@ -77,6 +77,7 @@ class Ending(msgspec.Struct, frozen=True, kw_only=True):
     digest: list[str] = []
     speaker: str = ""  #: the node that prints this where all nodes share one log
     cause: str = ""  #: for `gridctl jobs`, where `why` is empty or says less
+    unsaved: str = ""  #: says that a job which was stopped has not saved its last steps
 
     @property
     def verdict(self) -> str:

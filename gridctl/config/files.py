@@ -181,7 +181,7 @@ def _fleet_document(home: Home) -> Document:
     except FileNotFoundError:
         raise ConfigError(
             f"{home.fleet_file} is missing: run `gridctl init` first, or join a team's controller with"
-            " `gridctl context add`. For a job of `gridctl launch`, go to the folder that it ran in"
+            " `gridctl context add`. For a job of `gridctl launch`, go to its directory, on its master node"
         ) from None
 
 

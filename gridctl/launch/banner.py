@@ -142,6 +142,8 @@ def last_lines(job: str, ending: Ending) -> list[str]:
     if ending.status == EXIT_LEFT and not ending.digest:
         return [ending.why]
     lines = [f"job {job} {ending.verdict}" + (f": {ending.why}" if ending.why else "")]
+    if ending.unsaved:
+        lines.append(ending.unsaved)
     if ending.digest:
         lines += [f"digest: {ending.digest[0]}", *ending.digest[1:]]
     return lines

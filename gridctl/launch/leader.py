@@ -275,16 +275,21 @@ class Leader:
             status, why = EXIT_STOPPED, request.text
         digest: list[str] = []
         states: dict[str, str] = {}
+        unsaved = ""
         if controller := self._controller:
             record = shared_files.read(self._job.record_file, JobRecord)
             digest = controller.digest(record.created_unix_s if record else 0.0)
             self._reporter.report(is_last=True)
             states = controller.node_states()
+            if status in (EXIT_REQUEUE, EXIT_STOPPED, 128 + signal.SIGINT):
+                unsaved = self._reporter.unsaved()
             if status == 0 and jobs.has_checkpoint(self._job):
                 controller.keep_newest_checkpoint(self._job.name)
             controller.close()
         cause = why or _signal_of(live) or self._reporter.last_fault
-        ending = Ending(status=status, why=why, digest=digest, speaker=live[0].name, cause=cause)
+        ending = Ending(
+            status=status, why=why, digest=digest, speaker=live[0].name, cause=cause, unsaved=unsaved
+        )
         # With the batch script gone, only another start can end the Slurm job. It finds the job finished.
         may_requeue = self._launch.place.started_by.can_requeue and not request
         if may_requeue and (status == EXIT_REQUEUE or self._lost_batch_node()):

@@ -112,6 +112,19 @@ class OwnController:
             request = CheckpointRequest(name=job, keep=1, force=True, gate=gate)
             client.call(route.method, route.target(), route.answer, request, _REMOVE_S)
 
+    def saved_step(self, job: str) -> int | None:
+        """Return the step of the job's newest sound checkpoint; 0 if it has none, None if that is unknown."""
+        from gridctl.client import routes
+        from gridctl.model.recovery.checkpoints import GOOD, CheckpointRequest
+
+        route = routes.CHECKPOINTS
+        with self._client() as client:
+            request = CheckpointRequest(name=job)
+            catalog = client.call(route.method, route.target(), route.answer, request, _ANSWER_S)
+            steps = [one.step for one in catalog.checkpoints if one.state in GOOD and not one.abandoned]
+            return None if catalog.blind else max(steps, default=0)
+        return None
+
     def look(self, job: str, since_unix_s: float) -> "Look | None":
         """Return the job's state, steps and faults; None if the controller does not answer."""
         if not self.url:

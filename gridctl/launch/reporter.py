@@ -3,6 +3,7 @@
 import contextlib
 import time
 
+from gridagent.wire.levels import LIVE
 from gridctl.common import job_progress, shared_files
 from gridctl.common.job_folder import JobFolder
 from gridctl.common.job_progress import FAULT, Line, Progress
@@ -39,6 +40,17 @@ class Reporter:
             if mark.kind == FAULT:
                 return mark.text
         return ""
+
+    def unsaved(self) -> str:
+        """Say how far the checkpoints of a job that has stopped are behind it; "" if they are not."""
+        step = self._progress.step
+        if not (self._controller and step and self._progress.level == LIVE):
+            return ""
+        saved = self._controller.saved_step(self._job.name)
+        if saved is None or saved + 1 >= step:
+            return ""
+        newest = f"gridctl's newest checkpoint is of step {saved}" if saved else "gridctl has no checkpoint"
+        return f"it COULD NOT SAVE step {step}: {newest}"
 
     def tend(self, *, has_failure: bool) -> None:
         """Report, if that is due. Raises nothing."""

@@ -34,7 +34,7 @@ _OUTCOMES = {
     RUNNING: "being recovered",
     GAVE_UP: "left to a person",
     ENDED: "over without a recovery",
-    FAILED_AGAIN: "failed again after a restart",
+    FAILED_AGAIN: "failed again before any progress",
     BEGAN_AGAIN: "began again from nothing",
 }
 

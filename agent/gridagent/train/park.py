@@ -28,7 +28,7 @@ from gridagent.common.log_level import set_up_agent_log
 from gridagent.common.notice import print_notice
 from gridagent.common.plural import plural
 from gridagent.launcher.hook import with_site
-from gridagent.launcher.pod.reports import RUNNER_SOCKET
+from gridagent.launcher.pod.reports import RUNNER_SOCKET, report_now
 from gridagent.launcher.runner.borrowed import Loan, become_runner, borrowed_command, start_runner
 from gridagent.launcher.runner.place import is_place
 from gridagent.launcher.site.gridagent_hook import HOOK
@@ -95,6 +95,7 @@ def main(wanted_gpu: str = "") -> int:
                 f"DDP's buckets are {report.buckets!r} here and {CONTEXT.spare.buckets!r} in the job: "
                 "mismatched gradients would be reduced. Is the model built in the same way on every rank?"
             )
+        report_now()  # its runner must know that it is in use before any handover can commit
         return wire.plain(report)
 
     def retire(args: dict[str, Any]) -> Any:

@@ -300,6 +300,8 @@ def export(
         )
     for text in done.notes:
         print_notice(text)
+    if form is ExportFormat.safetensors:
+        print_notice("These are only weights: for `from_pretrained`, copy your model's config.json there.")
     return change.show(Page(data=to_full_builtins(done), columns=EXPORTED, items=[done], vertical=True))
 
 

@@ -25,7 +25,10 @@ def doctor(
         bool, typer.Option("--bundle", help="Also write a support bundle, with secrets redacted.")
     ] = False,
     file: Annotated[
-        Path | None, typer.Argument(help="Name the bundle (default: gridctl-bundle-TIME.tar.gz).")
+        Path | None,
+        typer.Argument(
+            help="Name the bundle (default: gridctl-bundle-TIME.tar.gz), or a job of this folder."
+        ),
     ] = None,
     output: Output = Format.table,
     fail_unknown: Annotated[
@@ -44,10 +47,13 @@ def doctor(
     if bundle:
         from gridctl.control.bundle import write
 
-        file = file or Path(time.strftime("gridctl-bundle-%Y%m%d-%H%M%S.tar.gz"))
+        job = console.home.job
+        if file is None or (job and str(file) == job.name):
+            file = Path(time.strftime("gridctl-bundle-%Y%m%d-%H%M%S.tar.gz"))
         write(console.home, checks, file)
+        about = f", for the job {job.name}" if job else ""
         print_notice(
-            f"{file}: written. Secrets are redacted, but names and addresses are not: read it first."
+            f"{file}: written{about}. Secrets are redacted, but names and addresses are not: read it first."
         )
     present_checks(checks, output)
     if fail_unknown and any(check.state == "unknown" for check in checks):

@@ -17,6 +17,8 @@ from support.fleets.one_line import AGREED, COMMAND, COUNTER, SESSION, Training,
 from support.manual import examples_of, match_output
 
 TWO = "--nproc-per-node=2"
+#: Its runner hears of a takeover only after the other runners have.
+SLOW_REPORTS = "import gridagent.launcher.pod.reports\ngridagent.launcher.pod.reports._POLL_S = 4.0\n"
 FAILING = """\
 import os, sys
 print("my private data")
@@ -50,6 +52,7 @@ def test_a_job_is_killed_stopped_twice_and_continued_by_its_line(machine, tmp_pa
     assert len(re.findall("FAULT at .*killed by SIGKILL", launcher.log)) == 1
     assert len(re.findall("SIGKILL", launcher.log.partition("digest:")[0])) == 1
     assert "gridctl fix" not in launcher.log
+    assert "COULD NOT SAVE" not in launcher.log
 
     job, last = listed(machine)["train"], training.step()
     assert (job["state"], job["level"], job["step"]) == ("stopped", "live", last)
@@ -67,6 +70,7 @@ def test_a_job_is_killed_stopped_twice_and_continued_by_its_line(machine, tmp_pa
     launcher.process.send_signal(signal.SIGINT)
     assert launcher.status() == 130
     assert "Ctrl-C: the job saves a checkpoint" in launcher.log
+    assert "COULD NOT SAVE" not in launcher.log
     interrupted = training.step()
 
     training.stop_soon()
@@ -79,6 +83,28 @@ def test_a_job_is_killed_stopped_twice_and_continued_by_its_line(machine, tmp_pa
     assert [event["kind"] for event in job["events"] if event["kind"] != "went back"] == [
         *("fault", "continued", "continued")
     ]
+
+
+def test_a_warm_replacement_that_reports_late_lives_and_a_stop_that_cannot_save_says_so(machine) -> None:
+    training = Training(machine.folder, SESSION, 2)
+    script = machine.folder / "train.py"
+    script.write_text(SLOW_REPORTS + script.read_text())
+    launcher = machine.launch(TWO, "--keep-warm")
+    wait_for("torch has started", lambda: training.rows(0))
+    training.advances(30)
+    wait_for("both ranks have a warm Python", lambda: len(launcher.processes("gridagent_warm")) == 2)
+    os.kill(training.pid(1), signal.SIGKILL)
+    launcher.says("is over: recovered without a person; the rank was replaced")
+    assert launcher.log.count("FAULT at") == 1
+
+    training.advances(10)
+    os.kill(training.pid(1), signal.SIGKILL)
+    launcher.process.send_signal(signal.SIGINT)
+    assert launcher.status() == 130
+    saved = max((one["step"] for one in machine.data("checkpoint", "list", "train")), default=0)
+    is_behind = saved + 1 < listed(machine)["train"]["step"]
+    assert ("COULD NOT SAVE" in launcher.log) == is_behind
+    assert ("COULD NOT SAVE" in listed(machine)["train"]["why"]) == is_behind
 
 
 def check_bundle(machine: Workstation, incident: str) -> None:
@@ -125,6 +151,7 @@ def test_every_job_of_a_folder_says_how_it_ended(machine) -> None:
     jobs = listed(machine)
     assert {name: job["state"] for name, job in jobs.items()} == {"train": "lost", "fail": "failed"}
     assert "its launchers were killed" in machine.do("digest", "--job", "train")
+    assert "its launchers were killed" in machine.gridctl("fix", "train").stdout
     assert "ValueError: the rate 0.2 is too high" in jobs["fail"]["why"]
     assert jobs["fail"]["continue_line"].startswith("RATE=0.2 gridctl launch ")
     assert "RATE=0.2" in jobs["fail"]["differs"]
@@ -138,7 +165,7 @@ def test_every_job_of_a_folder_says_how_it_ended(machine) -> None:
     check_console(top)
 
     refused = machine.gridctl("jobs", "remove", "fail", "train", *AGREED)
-    assert "may only have lost its folder" in refused.stderr
+    assert "may still be training" in refused.stderr
     assert set(listed(machine)) == {"train", "fail"}, "one refusal removes nothing"
     machine.do("jobs", "remove", "--older-than", "1d", *AGREED)
     machine.do("jobs", "remove", "fail", *AGREED)

@@ -98,6 +98,9 @@ def test_a_range_makes_one_job_which_ends_with_75_when_its_host_is_lost(machine)
     host = job.node(0, "--nnodes=1:2")
     job.training.advances()
     host.says("got in, unchecked")
+    late = job.node(1, "--nnodes=1:2", disk="late")
+    late.says("A node can join late only if GRIDCTL_JOB_SECRET is set")
+    late.lose()
     host.lose()
     assert guest.status() == 75
     assert "which kept its folder" in guest.log

@@ -497,10 +497,18 @@ class Runner:
         may_park = self._parking.is_useful and self._may_be_live()
         if state in ("idle", "failed") and may_park and not self._child:
             self._park()
-        elif state == "idle" and self._child and self._child.was_warm and self._status.parking:
+        elif state == "idle" and self._has_unused_warm_spare():
             self._kill()  # its imports have seen the rank that it was meant for, which is elsewhere now
         elif self._options.keeps_warm and self._expects_rank() and self._has_started_up():
             self._children.keep_warm(self._command.argv, needs_room=self._options.warms_if_free)
+
+    def _has_unused_warm_spare(self) -> bool:
+        """The peers may tell of a handover before the spare that has taken the rank does."""
+        child = self._child
+        if child is None or not (child.was_warm and self._status.parking):
+            return False
+        child.poll()
+        return not child.report.session
 
     def _has_started_up(self) -> bool:
         """Return whether a warm Python would no longer compete with the rank's own start."""
