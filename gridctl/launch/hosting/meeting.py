@@ -1,6 +1,7 @@
 """Look for the job's other nodes at the master's address, while the launcher looks for them in its folder."""
 
 import contextlib
+import socket
 import threading
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,10 +19,9 @@ if TYPE_CHECKING:  # most launches need no TLS here
 #: Nodes that share a folder and were started together have found each other by then.
 _FOLDER_FIRST_S = 2.0
 _RETRY_S = 0.5
-#: Once the job has started, torch's store answers on the master's port.
-_HAS_STARTED = (
-    f"admits no node: its job has started, or another program has the port. A node can join late only if"
-    f" {SECRET} is set on all nodes; without it, stop the other nodes and start all again"
+_TOO_LATE = (
+    f". Has its job started already? A node can join late only if {SECRET} is set on all nodes;"
+    " without it, stop the other nodes and start all again"
 )
 _REFUSALS = {
     OTHER_JOB: "waits for another job: compare the script's name, --nnodes, --spares and --rdzv-id",
@@ -97,19 +97,17 @@ class Meeting:
 
     def _knock(self) -> bool:
         """Return whether the master has answered for good."""
-        import ssl
-
         from gridctl.launch.hosting.guest import Guest
 
         master = self._master
         where = f"the master at {address.with_port(master.host, master.port)}"
         try:
             guest = Guest(master.host, master.port, master.job, self._secret)
-        except (ssl.SSLError, ConnectionResetError):
-            self.problem = f"{where} {_HAS_STARTED}"
-            return False
         except OSError as error:
-            self.problem = f"{where} does not answer ({error.strerror or error})"
+            # Once the job has started, torch's store has the master's port.
+            is_open = not isinstance(error, ConnectionRefusedError | socket.gaierror)
+            hint = _TOO_LATE if is_open else ""
+            self.problem = f"{where} does not answer ({error.strerror or error}){hint}"
             return False
         welcome = guest.welcome
         if welcome.refusal:
