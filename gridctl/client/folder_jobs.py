@@ -78,6 +78,15 @@ def summary_of(job: JobFolder, now_unix_s: float) -> JobSummary:
     return msgspec.structs.replace(summary, continue_line=_continue_line(job.name, progress.line))
 
 
+def _outcome_of_end(ending: Ending) -> tuple[str, str]:
+    if not ending.status:
+        return FINISHED, ""
+    why = "; ".join(filter(None, (ending.cause or ending.why, ending.unsaved)))
+    if ending.status in _STOPS:
+        return STOPPED, why or f"it has ended with status {ending.status}"
+    return FAILED, f"status {ending.status}" + (f": {why}" if why else "")
+
+
 def _outcome(job: JobFolder, progress: Progress, now_unix_s: float) -> tuple[str, str]:
     start = shared_files.newest(job.starts)
     term = job.newest_term()[1]
@@ -85,13 +94,8 @@ def _outcome(job: JobFolder, progress: Progress, now_unix_s: float) -> tuple[str
     ending = job.ending(start)
     if ending is None and term and term.status is not None:  # the disk had no room for more
         ending = Ending(status=term.status)
-    if ending and not ending.status:
-        return FINISHED, ""
     if ending:
-        why = "; ".join(filter(None, (ending.cause or ending.why, ending.unsaved)))
-        if ending.status in _STOPS:
-            return STOPPED, why or f"it has ended with status {ending.status}"
-        return FAILED, f"status {ending.status}" + (f": {why}" if why else "")
+        return _outcome_of_end(ending)
     silent_s = now_unix_s - max(job_losses.last_beat_unix_s(job, start), job.started_unix_s())
     if silent_s > job_losses.SILENT_S:
         return LOST, job_losses.ALL_LOST

@@ -119,9 +119,7 @@ class Leader:
         lost = sorted(member.name for member in self._beats.gone)
         unprotected = self._tend_controller()
         self._reporter.tend(has_failure=any(member.failure for member in live))
-        if all(member.busy or member.idle for member in live) and not any(
-            m.is_blocked for m in live if m.busy
-        ):
+        if all(_is_at_work(member) for member in live):
             self._recovered = set(lost)
         if not unprotected:
             self._replaced = set(lost)
@@ -298,15 +296,16 @@ class Leader:
                 ending = replace(ending, speaker="")
             if status == 0:
                 self._write(ending)
-            bad = (
-                m for m in self._members.values() if m not in live or states.get(m.name, "ready") != "ready"
-            )
-            was_terminated = any(member.signal == signal.SIGTERM for member in live)
-            bad_nodes = {member.slurm_node for member in bad} - {""}
-            self._launch.place.started_by.requeue(bad_nodes, was_terminated=was_terminated)
+            self._requeue(live, states)
         self._write(ending)
         self.record = replace(self.record, url="", status=status, news=self._reporter.news)
         self.ending = ending
+
+    def _requeue(self, live: list[Member], states: dict[str, str]) -> None:
+        bad = (m for m in self._members.values() if m not in live or states.get(m.name, "ready") != "ready")
+        was_terminated = any(member.signal == signal.SIGTERM for member in live)
+        bad_nodes = {member.slurm_node for member in bad} - {""}
+        self._launch.place.started_by.requeue(bad_nodes, was_terminated=was_terminated)
 
     def _record_loss(self) -> str:
         """The controller may have been on the lost node, and its journal then says nothing of that."""
@@ -326,3 +325,8 @@ class Leader:
 def _signal_of(live: list[Member]) -> str:
     number = next((member.signal for member in live if member.signal), 0)
     return f"it has received {signal.Signals(number).name}" if number else ""
+
+
+def _is_at_work(member: Member) -> bool:
+    """Return whether its ranks get on, or it waits as a spare."""
+    return not member.is_blocked if member.busy else bool(member.idle)

@@ -342,8 +342,7 @@ def _unlikely(entries: list[MaintenanceEntry]) -> Iterator[str]:
         yield f"{len(late)} of {plural(len(entries), 'node')} unlikely to be serviced: {join_names(late)}"
 
 
-def _notes(maintenance: Maintenance, fleet: FleetView) -> Iterator[str]:
-    yield from _unlikely(maintenance.entries)
+def _notes_on_moves(maintenance: Maintenance, fleet: FleetView) -> Iterator[str]:
     if shrinking := {job for v in maintenance.entries if v.at_unix_s and v.shrinks for job in v.jobs}:
         yield f"too few spares: {join_names(shrinking)} restarts on fewer nodes, which is not bit-identical"
     if any(v.jobs and v.at_unix_s and not v.shrinks for v in maintenance.entries):
@@ -353,6 +352,11 @@ def _notes(maintenance: Maintenance, fleet: FleetView) -> Iterator[str]:
         )
         if not all(rank.protection.is_live for rank in ranks):
             yield "a job that cannot move live is restarted without the node, after its next checkpoint"
+
+
+def _notes(maintenance: Maintenance, fleet: FleetView) -> Iterator[str]:
+    yield from _unlikely(maintenance.entries)
+    yield from _notes_on_moves(maintenance, fleet)
     powered_off = (v.node for v in maintenance.entries if v.work in POWERS_OFF)
     if any(job.scheduler == SLURM for name in powered_off for job in fleet.jobs_on[name]):
         yield "once its ranks have moved, a node is permanently removed from their Slurm job"

@@ -33,7 +33,7 @@ def parse_gridctl(words, command=TREE, parent=None):
 def parse(line):
     """Parse each call of the two programs in a line of shell. Choices of values are checked too."""
     for words in simple_commands(line.replace("$?", "0")):
-        words = [re.sub(r"^\$[A-Z_]+$", "1", word) for word in words]
+        words = [re.sub(r"(^|(?<==))\$[A-Z_]+$", "1", word) for word in words]
         for at, word in enumerate(words[:-1]):
             if word == "gridagent" and "systemctl" not in words:
                 agent._parser().parse_args(words[at + 1 :])

@@ -61,6 +61,8 @@ def problem(hint: str) -> str:
     end = next(
         (i for i, word in enumerate(words) if word in ("--", "|", "||", "&", "&&", ">", ">>", "<")), None
     )
+    if words[:1] == ["launch"]:  # it also takes torchrun's spelling
+        words = [re.sub(r"^--\w+", lambda name: name[0].replace("_", "-"), word) for word in words]
     return check(TREE, [word.strip("[];") for word in words[:end] if word not in ANYWHERE])
 
 
@@ -77,7 +79,7 @@ def check(command: Any, words: list[str]) -> str:
                 value, *words = words
             if why := bad_choice(option, value):
                 return why
-        elif hasattr(command, "commands"):
+        elif hasattr(command, "commands") and (word in command.commands or not places):
             if all(name in command.commands for name in word.split("|")):
                 return "".join(check(command.commands[name], words) for name in word.split("|"))
             if command.name == "swap" and re.search(r"NODE|\d|\{", word):
