@@ -321,7 +321,7 @@ def test_a_run_that_its_adapter_cannot_serve_gets_the_level_checkpoint(machine, 
         source = TRAINER.read_text().replace("use_cpu=True,", "use_cpu=True, auto_find_batch_size=True,")
         (machine.folder / "train.py").write_text(source)
     save_every(machine, 17)
-    launcher = machine.launch("--nproc-per-node=2")
+    launcher = machine.launch("--nproc-per-node=2", "--keep-warm")  # which may still choose `live`
     launcher.says("its ranks report the level checkpoint")
     wait_for("a save", lambda: training.step() > 20)
     why = "ZeroDivisionError" if fault else "auto_find_batch_size"

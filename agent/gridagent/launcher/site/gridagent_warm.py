@@ -283,7 +283,8 @@ def _main() -> None:
     orders = int(sys.argv[1])
     sys.argv[:] = sys.argv[2:]
     order, read = _warm_up(orders)
-    if read.intersection(order["place"]):
+    choosing = sys.modules.get("gridagent_levels.choosing")
+    if read.intersection(order["place"]) or (choosing and choosing.is_outdated()):
         _start_cold(order["command"], order["variables"])
     os.environ.update(order["variables"])
     if continuing := sys.modules.get("gridagent_levels.continuing"):

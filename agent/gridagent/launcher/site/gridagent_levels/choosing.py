@@ -6,7 +6,7 @@ import contextlib
 import json
 import os
 
-from . import CHECKPOINT, LEVELS, LIGHTNING, LIVE, RESTART, SESSION, START_FOLDER, TRAINER, self_test
+from . import CHECKPOINT, LEVEL, LEVELS, LIGHTNING, LIVE, RESTART, SESSION, START_FOLDER, TRAINER, self_test
 from .stack import Stack, describe, highest_level, needs_self_test
 
 _NOT_LIVE = "level-lowered.json"
@@ -34,6 +34,11 @@ def choose(allowed: str, framework: str) -> tuple[str, str]:
 def rule_out_live(why: str) -> None:
     """Have this start's later processes choose the level `checkpoint`."""
     _offer(os.environ.get(START_FOLDER, ""), _NOT_LIVE, (CHECKPOINT, why))
+
+
+def is_outdated() -> bool:
+    """Return whether this process has chosen `live`, and a rank has ruled that out since."""
+    return os.environ.get(LEVEL) == LIVE and bool(_read(os.environ.get(START_FOLDER, ""), _NOT_LIVE))
 
 
 def _best_on(stack: Stack, allowed: str) -> tuple[str, str]:
