@@ -140,7 +140,8 @@ else:
 
 @pytest.mark.parametrize("host", first_in_ci("127.0.0.1", "[::1]"))
 def test_the_store_outlives_rank_0_and_a_detached_child_the_job(machine, host) -> None:
-    launcher = launch(machine, OUTLIVES, TWO, f"--rdzv-endpoint={host}:{machine.port}", "train.py")
+    flags = (TWO, "--keep-warm", f"--rdzv-endpoint={host}:{machine.port}")
+    launcher = launch(machine, OUTLIVES, *flags, "train.py")
     assert launcher.process.wait(300) == 0
     assert f"the store still has True {machine.port}" in launcher.log
     child = int((machine.folder / "child").read_text())

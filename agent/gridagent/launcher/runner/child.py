@@ -74,7 +74,8 @@ class Child:
     ) -> None:
         self.was_warm = is_warm
         self.pid = pid
-        self.tree = Tree(pid, others)
+        self._others = others
+        self.tree = Tree(pid, others, takes_orphans=not is_warm)  # they are those of the running rank
         self._inbox = inbox
         self.relay = Relay(pid, None, to_group=True)
         self.report = RankReport()  #: from its `Session`, if it has one
@@ -183,6 +184,7 @@ class Child:
         }
         orders = self._orders
         self._orders = None
+        self.tree = Tree(self.pid, self._others)
         self._oom_kills = oom_kills()
         self.output.release()
         with contextlib.suppress(OSError), open(orders, "wb") as pipe:

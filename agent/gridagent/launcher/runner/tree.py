@@ -44,9 +44,11 @@ class Tree:
     Args:
         root: The pid of the topmost member.
         others: Further children of this process, which are not members.
+        takes_orphans: False while the orphans belong to another tree.
     """
 
-    def __init__(self, root: int, others: Collection[int] = ()) -> None:
+    def __init__(self, root: int, others: Collection[int] = (), *, takes_orphans: bool = True) -> None:
+        self._takes_orphans = takes_orphans
         self._root = root
         self._others = others
         self._members = [root]  #: parents first
@@ -59,7 +61,8 @@ class Tree:
         members = [pid for pid in self._members if pid == self._root or pid not in self._others]
         new = list(filter(None, map(read_process, pids.difference(self._outsiders, members))))
         new = [process for process in new if process.pid not in self._others]
-        while born := [p for p in new if p.parent == os.getpid() or p.parent in members]:
+        reaper = os.getpid() if self._takes_orphans else -1
+        while born := [p for p in new if p.parent == reaper or p.parent in members]:
             members += [process.pid for process in born]
             new = [process for process in new if process not in born]
         found = list(filter(None, map(read_process, members)))
