@@ -35,11 +35,11 @@ def test_from_a_node_to_a_verified_swap_with_keys_alone() -> None:
         assert "gridctl swap plan " in person.foot()
         await person.presses("a", "a")
         await person.question()  # to arm
-        await person.presses("enter")
+        await person.presses("escape")
         await person.sees("no", lambda: "nothing was done" in person.foot())
         await person.presses("a", "a")
         await person.question()
-        await person.presses("tab", "enter")
+        await person.presses("enter")
         asked = await person.question()
         assert "ARMED" in person.top()
         assert "leaves n2 for n4" in asked.question.title
@@ -97,11 +97,11 @@ def test_the_terminal_dies_in_the_middle_and_the_run_goes_on() -> None:
         first.presses("a")
         first.sees(r"choose an action")
         first.presses("a")
-        first.sees(r"Tab to the button")
-        first.presses("\t\r")
+        first.sees(r"Enter confirms")
+        first.presses("\r")
         first.sees(r": required")
         # The hint changes with each field that is filled; a move of the focus need not redraw any text.
-        for keys, seen in (("\tn2", "reason: required"), ("\rwhy", "last field confirms")):
+        for keys, seen in (("\tn2", "reason: required"), ("\rwhy", "Esc cancels")):
             first.screen = ""
             first.presses(keys)
             first.sees(seen)
