@@ -20,7 +20,7 @@ _BLOCK = re.compile(r"^(?: *<!-- (run[^\n]*) -->\n+)? *```([^\n]*)\n(.*?)^ *```$
 _OMITTED = "..."
 #: The id of an incident, a plan, a run or a maintenance.
 ID = re.compile(r"\b([a-z])-[0-9a-f]{8}\b")
-_TIME = re.compile(r"\b(\d{4}-)?\d\d-\d\d \d\d:\d\d(:\d\d)?( [+-]\d{4})?")
+_TIME = re.compile(r"\b(\d{4}-)?\d\d-\d\d \d\d:\d\d(:\d\d)?( [+-]\d{4})?|(?<=\b(at|of) )\d\d:\d\d:\d\d")
 #: Digits in a name do not vary, nor does the number of an Xid, a GPU or a rank.
 _NUMBER = re.compile(r"(?<![\w.:-])(?<!Xid )(?<!GPU )(?<!rank )\d+([.,]\d+)*(e[+-]\d+)?\b")
 _DURATION = re.compile(r"<number> (ms|s|m|min|h|d)\b( <number> (s|m|h)\b)?")

@@ -153,6 +153,7 @@ OTHERWISE = {
     "backup verify": "reads only the file that it is given",
     "demo": "runs a fleet of its own, whatever the context",
     "launch": "starts a job on this machine, whatever the context",
+    **dict.fromkeys(("jobs stop", "jobs remove"), "acts on the jobs of a folder: see tests/real/launch"),
     **dict.fromkeys(("context add", "context use", "context remove"), "manages the laptop's own files"),
     **dict.fromkeys(("team invite", "approve", "controller stop", "enroll", "revoke"), _TEAM),
 }

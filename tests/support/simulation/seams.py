@@ -495,7 +495,7 @@ class ControllerProcess:
         if self.controller is None or self.process.status is not None:
             raise NoResponse("no controller is running")
         answer = Future()
-        self.loop.call_soon(lambda: answer.set_result(question(self.controller.fleet)))
+        self.loop.call_soon(lambda: answer.set_result(question(self.controller)))
         try:
             return answer.result(timeout_s)
         except TimeoutError:
@@ -506,25 +506,35 @@ class ControllerProcess:
 def _client(world: World, home: Home):
     """Yield what a launcher uses of the controller's API."""
 
-    def health(fleet) -> dict:
+    def health(controller) -> dict:
         return {
             "url": "https://controller",
-            "nodes_reachable": sum(n.reachable for n in fleet.nodes.values()),
+            "nodes_reachable": sum(n.reachable for n in controller.fleet.nodes.values()),
         }
 
-    def request(route, last_s: float = 0.0, **_):
+    def request(route, last_s: float = 0.0, name: str = "", **_):
         questions = {
             id(routes.NODES): lambda fleet: list(fleet.nodes.values()),
             id(routes.JOBS): lambda fleet: jobs(fleet.nodes.values()),
+            id(routes.STEPS): lambda fleet: fleet.steps.newest(name),
             id(routes.DIGEST): lambda fleet: digests.gather(
                 fleet, time.time() - last_s, time.time(), time.time()
             ),
         }
-        return process.ask(questions[id(route)], READ_S)
+        return process.ask(lambda controller: questions[id(route)](controller.fleet), READ_S)
+
+    def view(what: str, _kind):
+        assert what == "stalls"
+        return process.ask(lambda controller: list(controller.scenes.now().stalls.values()), READ_S)
+
+    def call(_method: str, target: str, *_, **options):
+        if target == routes.CHECKPOINTS.target():
+            raise NoResponse("simulated checkpoints are no files, and have no catalog")
+        return process.ask(health, options["read_s"])
 
     process = world.controllers[home.socket]
     with contextlib.suppress(GridctlError):
-        yield SimpleNamespace(request=request, call=lambda *_, read_s: process.ask(health, read_s))
+        yield SimpleNamespace(request=request, view=view, call=call)
 
 
 def _replace_in_controller(world: World) -> None:
