@@ -50,7 +50,7 @@ _FIGURES = (
     _of_summary("size_bytes", size_text, label="size"),
     _of_summary("started_unix_s", lambda t_unix_s: time.strftime("%m-%d %H:%M", time.localtime(t_unix_s))),
 )
-_DIFFERS = _of_summary("differs", label="its line has")
+_DIFFERS = _of_summary("differs", label="differs in")
 COLUMNS = (
     _of_job(JOBS[0]),
     _STATE,
@@ -74,7 +74,7 @@ def folder_page(rows: Sequence[Row], where: str) -> Page:
     shown = [COLUMNS[0], _STATE, _of_summary("step"), *_FIGURES, *differs]
     below = []
     for summary in (row.summary for row in page.items):
-        facts = [(summary.name, f"{summary.state}: {summary.why}")] if summary.why else []
+        facts = [(summary.name, summary.outcome_text)] if summary.why else []
         facts += [("  continue", summary.continue_line)] if summary.continue_line else []
         below.append(Page(data=None, columns=(), items=(), facts=facts))
     return dataclasses.replace(page, shown=shown, below=below)

@@ -73,9 +73,13 @@ def summary_of(job: JobFolder, now_unix_s: float) -> JobSummary:
         started_unix_s=job.started_unix_s(),
         words=[*line.variables, *line.options, *line.command],
     )
-    if summary.is_running or state == FINISHED:
+    if summary.is_running:
         return summary
-    return msgspec.structs.replace(summary, continue_line=_continue_line(job.name, progress.line))
+    return msgspec.structs.replace(
+        summary,
+        ended_unix_s=job_losses.last_beat_unix_s(job, shared_files.newest(job.starts)) or None,
+        continue_line="" if state == FINISHED else _continue_line(job.name, progress.line),
+    )
 
 
 def _outcome_of_end(ending: Ending) -> tuple[str, str]:

@@ -14,6 +14,7 @@ from gridctl.common import shared_files
 from gridctl.common.job_folder import JobFolder, Term
 from gridctl.control.controller import Controller
 from gridctl.control.fleet.role import FENCES_PER_TERM, Role
+from gridctl.control.ladder import records
 from gridctl.control.process import prepare_process, run_until
 from gridctl.control.runs.unasked import journal_ruling
 from gridctl.errors import GridctlError, Refused
@@ -91,6 +92,7 @@ class JobController(Controller):
             if record and (request := self._job.stop_request(record.start)):
                 note = Note(job=self._job.name, text=request.text, key=["stop", str(record.start)])
                 self.fleet.state.write_once(note)
+                records.end_by_stop(self.fleet.state, self._job.name)
         with suppress(GridctlError):
             await self.notifier.tick()
         await super().close()

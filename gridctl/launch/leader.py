@@ -271,6 +271,9 @@ class Leader:
         request = self._stop_request() if status else None
         if request:  # also if a preemption came first, whose requeue would undo the person's stop
             status, why = EXIT_STOPPED, request.text
+        elif status == 128 + signal.SIGINT:
+            with contextlib.suppress(OSError):  # the controller journals it as it does `gridctl jobs stop`
+                shared_files.claim(self._job.stop_file(self._seat.start), StopRequest("a person", "Ctrl-C"))
         digest: list[str] = []
         states: dict[str, str] = {}
         unsaved = ""

@@ -126,7 +126,7 @@ def sections(digest: Digest) -> Iterator[tuple[str, list[str]]]:
     for heading, titles, rows in (
         ("Needs a person now", "SINCE,INCIDENT,SEVERITY,WHAT", waiting),
         (AWAITING_REPAIR, "SINCE,NODE,INCIDENT,WHAT FAILED", repairs),
-        (_faults_heading(digest.faults), "TIME,JOB,RUNG,TIME LOST,STEPS LOST,OUTCOME,WHAT FAILED", faults),
+        (_faults_heading(digest.faults), "TIME,JOB,HOW,TIME LOST,STEPS LOST,OUTCOME,WHAT FAILED", faults),
         ("Node faults that stopped no job", "TIME,NODE,INCIDENT,WHAT FAILED", others),
         ("Slowdowns that are over", "TIME,JOB,TIME LOST,WHAT WAS SLOW", slowdowns),
         ("Automatic swaps", "TIME,JOB,RUNBOOK,PAUSE,STEPS LOST,OUTCOME,WHY", swaps),

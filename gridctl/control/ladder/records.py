@@ -8,7 +8,8 @@ import msgspec
 
 from gridctl.detect.fleet.grouping import SILENT_HANG
 from gridctl.detect.job.dead_ranks import KINDS as STALLS
-from gridctl.journal.state import JournalState, open_incident
+from gridctl.journal.state import JournalState, close_incident, open_incident
+from gridctl.model import topics
 from gridctl.model.health.actions import RECOVER
 from gridctl.model.health.findings import Decision, Finding
 from gridctl.model.records import DecisionRecord, FindingRecord, Note
@@ -47,6 +48,19 @@ def note(state: JournalState, job: str, event: str, text: str, **more: Any) -> N
     """Journal an event of the job's open recovery. `more` holds further fields of the `LadderEvent`."""
     recovery = state.recoveries.open[job]
     _note(state, recovery.incident, job, recovery.trouble.node, text, LadderEvent(event=event, **more))
+
+
+def end_by_stop(state: JournalState, job: str) -> None:
+    """End the recovery and the stalls of a job that a person has stopped: nothing waits for them any more."""
+    recovery = state.recoveries.open.get(job)
+    if recovery and recovery.gave_up:
+        return  # its cause still needs a person
+    why = f"{job}: the job has ended"
+    if recovery:
+        note(state, job, "ended", why)
+    for incident in list(state.incidents.open()):
+        if incident.job == job and incident.kind in (*STALLS, *ladder.KINDS):
+            close_incident(state, incident.id, why, topics.JOB_ENDED)
 
 
 def is_left_to_detection(incident: Incident) -> bool:

@@ -162,6 +162,9 @@ class _Story:
         return f"stalled for {duration(stalled_s)}" + (", plus its script's start" if lacks_startup else "")
 
     def _losses(self) -> str:
+        ends = [event.event for event in self._events if event.event in ("recovered", ladder.FAILED_AGAIN)]
+        if ends[-1:] == [ladder.FAILED_AGAIN]:
+            return ", and failed again before it had made progress; the steps lost are unknown"
         if not self._moved:
             return ""
         plans = [self._plans[run.plan] for run in self._moved]

@@ -1,5 +1,7 @@
 """A job of a folder of `gridctl launch`, as `gridctl jobs` and the console list it."""
 
+import time
+
 import msgspec
 from msgspec.structs import replace
 
@@ -27,6 +29,7 @@ class JobSummary(msgspec.Struct, frozen=True, kw_only=True):
     level: str = ""
     size_bytes: int | None = None  #: of its part of the folder
     started_unix_s: float = 0.0  #: its last start
+    ended_unix_s: float | None = None  #: its last sign of life, if it has ended
     words: list[str] = []  #: the variables, options and command of its line
     differs: str = ""  #: those of them that some other job of the folder lacks
     continue_line: str = ""
@@ -39,6 +42,16 @@ class JobSummary(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def loss_text(self) -> str:
         return self.no_loss if self.no_loss in NOT_FINITE else loss_text(self.loss, "", ".4f")
+
+    @property
+    def outcome_text(self) -> str:
+        """The state with its time and cause, such as "failed at 01-02 03:14:15: status 1"."""
+        when = f" at {self._ended_text}" if self._ended_text else ""
+        return f"{self.state}{when}: {self.why}"
+
+    @property
+    def _ended_text(self) -> str:
+        return time.strftime("%m-%d %H:%M:%S", time.localtime(self.ended_unix_s)) if self.ended_unix_s else ""
 
     def with_live_state(self, state: str, step: int, cause: str = "") -> "JobSummary":
         """Return the summary with the state that the job's controller gives now, while the job goes on."""
@@ -53,6 +66,7 @@ class JobSummary(msgspec.Struct, frozen=True, kw_only=True):
             ("job", self.name),
             ("state", self.state),
             ("why", self.why),
+            ("ended", self._ended_text),
             ("step", "" if self.step is None else str(self.step)),
             ("loss", self.loss_text),
             ("trained for", time_text(self.trained_s)),

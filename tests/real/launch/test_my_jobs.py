@@ -105,6 +105,9 @@ def test_a_warm_replacement_that_reports_late_lives_and_a_stop_that_cannot_save_
     is_behind = saved + 1 < listed(machine)["train"]["step"]
     assert ("COULD NOT SAVE" in launcher.log) == is_behind
     assert ("COULD NOT SAVE" in listed(machine)["train"]["why"]) == is_behind
+    digest = machine.data("digest")
+    assert not digest["waiting"], "a job that a person has stopped waits for nobody"
+    assert "running" not in {fault["outcome"] for fault in digest["faults"]}
 
 
 def check_bundle(machine: Workstation, incident: str) -> None:
@@ -150,6 +153,7 @@ def test_every_job_of_a_folder_says_how_it_ended(machine) -> None:
 
     jobs = listed(machine)
     assert {name: job["state"] for name, job in jobs.items()} == {"train": "lost", "fail": "failed"}
+    assert re.search(r"lost at [\d :-]+: its launchers were killed", machine.do("jobs"))
     assert "its launchers were killed" in machine.do("digest", "--job", "train")
     assert "its launchers were killed" in machine.gridctl("fix", "train").stdout
     assert "ValueError: the rate 0.2 is too high" in jobs["fail"]["why"]

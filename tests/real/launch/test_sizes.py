@@ -213,7 +213,7 @@ def test_a_maintenance_that_has_lost_its_spare_does_not_shrink_the_job_unannounc
     assert "fewer nodes" not in str(plan)
     nodes[2].process.terminate()
     nodes[2].status()
-    machine.do("maintain", "apply", plan["id"], *AGREED)
+    machine.do("maintain", "apply", plan["id"], "--detach", *AGREED)
     wait_for("it says why", lambda: machine.data("maintain", "show", plan["id"])["visits"][0]["why"])
     training.trains_on(2, 60)
     assert {row["attempt"] for row in training.rows()} == {0}

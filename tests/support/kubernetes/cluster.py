@@ -151,6 +151,8 @@ def with_this_python(pod: dict[str, Any]) -> dict[str, Any]:
     """A pod's spec in which `python`, `gridagent` and torch are the tests' own, mounted from the machine."""
     pod = json.loads(json.dumps(pod))
     wanted = {Path(p) for p in ("/lib", "/lib64", "/usr", sys.base_prefix, sys.prefix, *sys.path) if p}
+    # Debian links a file of the standard library to there, and the demo trains on the library's text.
+    wanted.add(Path("/etc/python{}.{}".format(*sys.version_info)))
     folders = sorted(p for p in wanted if p.is_absolute() and p.is_dir() and not wanted & set(p.parents))
     named = {f"machine-{number}": str(folder) for number, folder in enumerate(folders)}
     pod.setdefault("volumes", []).extend({"name": n, "hostPath": {"path": p}} for n, p in named.items())

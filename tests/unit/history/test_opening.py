@@ -58,6 +58,7 @@ DIED = "job lm died after step 9: no rank is left. Rank 1 on n2 ended first, at 
         ([opened("job_failed"), RAISED, ladder("gave-up")], ["a title", "does not show", "gave up"]),
         ([*DEAD, RAISED, ladder("recovered", stalled_s=41.0)], ["KeyError", "for 41 s", "", "at least 41 s"]),
         ([*DEAD, RAISED, ladder("recovered", stalled_s=4.0), RAISED], ["", "does not show", "", "unknown"]),
+        ([*DEAD, RAISED, ladder("failed-again", stalled_s=4.0)], ["", "failed again before it had made"]),
         ([opened("job_died"), found("job_died", DIED, "", "no checkpoint")], ["OSError", "died; no check"]),
         ([opened("rank_silent"), found("rank_silent", "silent")], ["n2 stopped answering", "stalled"]),
         ([opened("ecc_dbe"), found("ecc_dbe", "Xid 48")], ["Xid 48", "unknown", "no run", "unknown", "open"]),

@@ -42,7 +42,7 @@ _SHOWN: tuple[Column[JobSummary], ...] = (
     Column("level", "LEVEL", attrgetter("level"), _or_dash, column_width=10),
     Column("size_bytes", "SIZE", attrgetter("size_bytes"), size_text, column_width=7, right=True),
     Column("started_unix_s", "STARTED", attrgetter("started_unix_s"), _day_and_time, column_width=11),
-    Column("differs", "ITS LINE HAS", attrgetter("differs"), _or_dash, column_width=12, share=2),
+    Column("differs", "DIFFERS IN", attrgetter("differs"), _or_dash, column_width=12, share=2),
     Column("why", "WHY", attrgetter("why"), _or_dash, column_width=12, share=3),
 )
 
@@ -65,7 +65,7 @@ class FolderView(FetchedView):
     needs_controller = False
     refresh_s = 2.0
     hints = {**FetchedView.hints, "console.acts": "stop, remove", "folder.logs": "logs"}
-    DEFAULT_CSS = "FolderView .about { height: auto; max-height: 40%; padding: 0 1; }"
+    DEFAULT_CSS = "FolderView .about { height: auto; max-height: 60%; padding: 0 1; }"
     BINDINGS: ClassVar[list[BindingType]] = [Binding("L", "logs", "The job's output", id="folder.logs")]
 
     def __init__(self) -> None:
@@ -107,7 +107,7 @@ class FolderView(FetchedView):
         if job := self.row():
             differs = f" with {job.differs}" if job.differs else ""
             lines.append(f"{job.name}, started {_day_and_time(job.started_unix_s)}{differs}")
-            lines += [f"{job.state}: {job.why}"] if job.why else []
+            lines += [job.outcome_text] if job.why else []
             lines += [f"to continue (y copies it): {job.continue_line}"] if job.continue_line else []
         if (text := "\n".join(map(visible, lines))) != self._about.content:
             self._about.update(text)

@@ -158,7 +158,11 @@ class LaunchedView(PageView):
         summary = summary if self.console.lost else with_live_state(summary, self.picture)
         lines = [visible(f"{label + ':':<13}{text}") for label, text in summary.facts()]
         lines += ["", Heading("What has happened, the newest first")]
-        lines += [_event(mark) for mark in reversed(progress.marks)] or ["  no fault is on record"]
+        events = [_event(mark) for mark in reversed(progress.marks)]
+        if summary.ended_unix_s:
+            ended = ": ".join(filter(None, (summary.state, summary.why)))
+            events.insert(0, visible(f"  {moment(summary.ended_unix_s)}  {ended}"))
+        lines += events or ["  no fault is on record"]
         lines += ["", Heading("The end of rank 0's log")]
         return [*lines, *(visible(f"  {line}") for line in self._log or ["nothing yet"])]
 
