@@ -12,7 +12,7 @@ import statistics
 import sys
 import tempfile
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
 from obstore.store import S3Store, from_url
@@ -67,7 +67,14 @@ def bare_s(store: S3Store, sizes: list[int]) -> float:
     names = [f"bare/{index}" for index in range(len(sizes))]
     began_s = time.monotonic()
     with ThreadPoolExecutor(8) as pool:
-        list(pool.map(lambda name, size: store.put(name, data[:size], use_multipart=False), names, sizes))
+        puts = [
+            pool.submit(store.put, name, data[:size], use_multipart=False)
+            for name, size in zip(names, sizes, strict=True)
+        ]
+        while wait(puts, POLL_S).not_done:
+            sizes_in(store)  # the server answers as many listings as during gridctl's upload
+        for put in puts:
+            put.result()
     took_s = time.monotonic() - began_s
     store.delete(names)
     return took_s

@@ -335,7 +335,7 @@ class Bucket:
         # A manifest is never replaced. An existing one is from an attempt whose response was lost.
         once = path.endswith(".manifest")
         with _translate_errors(), contextlib.suppress(AlreadyExistsError):
-            self._store.put(path, bytes(content), mode="create" if once else "overwrite", use_multipart=False)
+            self._store.put(path, content, mode="create" if once else "overwrite", use_multipart=False)
 
     def get(self, path: str) -> bytes:
         with _translate_errors():

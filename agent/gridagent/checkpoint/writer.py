@@ -54,6 +54,18 @@ class GuestMemory:
         return content
 
 
+class _Scratch(threading.local):
+    """A buffer for each thread: touching fresh memory takes longer than encrypting into it."""
+
+    _buffer = memoryview(b"")
+
+    def encrypt(self, key: bytes, plain: keys.Bytes, path: str) -> memoryview:
+        """Return the ciphertext, which this thread's next call overwrites."""
+        if len(self._buffer) < (size_bytes := len(plain) + keys.OVERHEAD_BYTES):
+            self._buffer = memoryview(mmap.mmap(-1, size_bytes, mmap.MAP_PRIVATE))
+        return keys.encrypt(key, plain, path, self._buffer)
+
+
 class Writer:
     """Per checkpoint: `begin`, `put` as chunks are hashed, `commit`. Raises `CheckpointError`, `OSError`."""
 
@@ -71,7 +83,7 @@ class Writer:
         self._began_s, self._gap_s = -math.inf, math.inf
         self._copy_errors: dict[str, str] = {}  #: by tier
         self._late: dict[str, tuple[Manifest, bytes]] = {}  #: by tier: the last one, if it was left out
-        self._scratch = threading.local()
+        self._scratch = _Scratch()
 
     def begin(self, shard: Shard, memory: memoryview | GuestMemory) -> None:
         """Start a checkpoint. `memory` must not change until `commit` has returned."""
@@ -172,11 +184,7 @@ class Writer:
             if chunk.digest in self._born and keys.decrypt(self._key, self._disk.get(path), path):
                 return False
         plain = self._memory[chunk.at : chunk.at + chunk.bytes]
-        if len(getattr(self._scratch, "buffer", b"")) < chunk.bytes + keys.OVERHEAD_BYTES:
-            self._scratch.buffer = memoryview(
-                mmap.mmap(-1, chunk.bytes + keys.OVERHEAD_BYTES, mmap.MAP_PRIVATE)
-            )
-        self._disk.put(path, keys.encrypt(self._key, plain, path, self._scratch.buffer))
+        self._disk.put(path, self._scratch.encrypt(self._key, plain, path))
         return True
 
     def _start_copy(self, tier: str, shard_manifest: Manifest, signed: bytes) -> bool:
@@ -238,6 +246,7 @@ class _TierCopy:
         }
         self._missing: dict[str, set[str]] = {}
         self._failed: dict[str, str] = {}
+        self._scratch = _Scratch()
 
     def run(self, signed: bytes) -> str:
         shard, chunks = self._manifest.shard, {chunk.name: chunk for chunk in self._manifest.chunks}
@@ -273,7 +282,7 @@ class _TierCopy:
         ):
             if node in lacking:
                 path = chunk_path(shard, chunk, self._tier, node)
-                self._put(node, path, keys.encrypt(self._key, piece, path))
+                self._put(node, path, self._scratch.encrypt(self._key, piece, path))
 
     def _put(self, node: str, path: str, content: keys.Bytes) -> None:
         if self._tier == "object":  # its library keeps the sockets to itself

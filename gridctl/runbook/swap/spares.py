@@ -7,6 +7,8 @@ from msgspec.structs import replace
 
 from gridagent.common.plural import plural
 from gridagent.wire import Blocker
+from gridagent.wire.maintenance import Seat
+from gridagent.wire.runner import OWN_LAUNCHER
 from gridctl.assess.spares import Candidate, rank
 from gridctl.model.cluster.topology import Place, Ranked
 from gridctl.model.fleet import WAITING, Node, Rank, Spare, join_names, spares
@@ -140,7 +142,7 @@ def _parked(
     """Choose parked spares, ranked by `gridctl.assess.spares`."""
     parked = [s for s in spares(nodes.values()) if s.state in WAITING and to in ("", s.node)]
     if not parked:
-        return Chosen([], [_no_spare_blocker(nodes, to, tenant, in_pod=bool(ranks[0].seat.pod))])
+        return Chosen([], [_no_spare_blocker(nodes, to, tenant, ranks[0].seat)])
     objections = {spare.session: blockers_for(spare) for spare in parked}
     free = [spare for spare in parked if not objections[spare.session]]
     if not free:
@@ -216,11 +218,13 @@ def _spare_blockers(
     return [blocker for blocker in found if blocker.fatal]
 
 
-def _no_spare_blocker(nodes: Mapping[str, Node], to: str, tenant: str, *, in_pod: bool) -> Blocker:
+def _no_spare_blocker(nodes: Mapping[str, Node], to: str, tenant: str, seat: Seat) -> Blocker:
     silent = [node.name for node in nodes.values() if not node.reachable]
     where = f"on {to}" if to else "in the fleet"
     text = f"no spare is parked {where}: run `gridagent park` on a free node"
-    if in_pod:
+    if seat.launcher and seat.launcher.name == OWN_LAUNCHER:
+        text = f"no spare is parked {where}: `gridctl launch --spares 1` keeps one on a further node"
+    elif seat.pod:
         text = (
             f"no spare is parked {where}: the Job needs a spare pod (`gridagent pod --spares`) that runs on"
             " an uncordoned node"
