@@ -33,7 +33,7 @@ from gridctl.control.incidents.risk import Assessor
 from gridctl.control.kubernetes.reporter import NodeReporter
 from gridctl.control.ladder.growth import Growth
 from gridctl.control.ladder.manager import Ladder
-from gridctl.control.ladder.observer import Scenes
+from gridctl.control.ladder.observer import FixInputsCache
 from gridctl.control.maintenance.manager import MaintenanceManager
 from gridctl.control.maintenance.node import NodeMaintenance
 from gridctl.control.maintenance.node_tests import NodeTests
@@ -92,9 +92,9 @@ class Controller:
         )
         self.monitor.switches = partial(leaf_switches, fleet)
         self.assessor = Assessor(fleet, self.monitor)
-        self.scenes = Scenes(fleet, self.monitor)
+        self.fix_inputs = FixInputsCache(fleet, self.monitor)
         self.notifier = Notifier(fleet, fleet.tenancy)
-        self.notifier.scene = self.scenes.now
+        self.notifier.fix_inputs = self.fix_inputs.now
         self.signer = JournalSigner(home, fleet.state)
         self.poll_timer = PollTimer(fleet.poll, self._nodes_changed)
         self.peer_probes = PeerProbes(fleet.agents, self.monitor.silence_s)

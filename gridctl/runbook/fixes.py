@@ -51,7 +51,7 @@ _OF_STALLS = (*dead_ranks.KINDS, ladder.JOB_FAILED, ladder.JOB_HUNG, ladder.NODE
 
 
 @dataclass
-class Scene:
+class FixInputs:
     """The fleet at one moment."""
 
     nodes: Mapping[str, Node]
@@ -115,22 +115,22 @@ class Scene:
 # ------------------------------------------------------------------------------------------ stalled jobs
 
 
-def _stall(scene: Scene, name: str, observed: JobObservation) -> Stall | None:
-    trouble = troubles.find(observed, scene.policy.hangs, early=name in scene.reported)
+def _stall(inputs: FixInputs, name: str, observed: JobObservation) -> Stall | None:
+    trouble = troubles.find(observed, inputs.policy.hangs, early=name in inputs.reported)
     is_stalled = observed.is_stalled and not troubles.is_ending(observed)
-    own = [i for i in scene.incidents if i.job == name and i.kind in _OF_STALLS]
+    own = [i for i in inputs.incidents if i.job == name and i.kind in _OF_STALLS]
     stepped_unix_s = observed.stepped_unix_s
     if not (trouble or is_stalled):
         trouble = _busy_hang(own, stepped_unix_s)
     if not (trouble or is_stalled) or troubles.is_cancelled(observed):
         return None
     node = trouble.node if trouble else ""
-    fix = _obstacle(scene, name) or _of_stall(scene, name, observed, trouble)
+    fix = _obstacle(inputs, name) or _of_stall(inputs, name, observed, trouble)
     if fix.plans:
-        fix = replace(fix, text=_unless_a_person_acts(scene, name, trouble, observed.now_unix_s) + fix.text)
+        fix = replace(fix, text=_unless_a_person_acts(inputs, name, trouble, observed.now_unix_s) + fix.text)
     if trouble and trouble.kind == "stopped" and fix.action != FOLLOW:
         fix = replace(fix, hint=_to_continue(node, _stopped_pid(observed, trouble.rank)))
-    exit_unix_s, estimated = _exit_of(observed, stepped_unix_s, scene.deadlines.get(name, 0.0))
+    exit_unix_s, estimated = _exit_of(observed, stepped_unix_s, inputs.deadlines.get(name, 0.0))
     unknown = (
         "too few replicas are left" if observed.job and observed.job.quorum else "the cause is not known yet"
     )
@@ -142,15 +142,15 @@ def _stall(scene: Scene, name: str, observed: JobObservation) -> Stall | None:
         since_unix_s=round(stepped_unix_s or (trouble.since_unix_s if trouble else observed.now_unix_s)),
         exit_unix_s=round(exit_unix_s),
         exit_estimated=estimated,
-        auto_off=not scene.policy.auto and fix.action != FOLLOW,
+        auto_off=not inputs.policy.auto and fix.action != FOLLOW,
     )
 
 
-def _unless_a_person_acts(scene: Scene, job: str, trouble: Trouble | None, now_unix_s: float) -> str:
+def _unless_a_person_acts(inputs: FixInputs, job: str, trouble: Trouble | None, now_unix_s: float) -> str:
     """Return what gridctl does by itself, as the words before those of the fix."""
-    if trouble and job in scene.reported:
-        return f"{countdown(trouble, now_unix_s, is_armed=bool(scene.policy.auto))}; to act now, "
-    return "gridctl is recovering it; to step in, " if job in scene.recovering else ""
+    if trouble and job in inputs.reported:
+        return f"{countdown(trouble, now_unix_s, is_armed=bool(inputs.policy.auto))}; to act now, "
+    return "gridctl is recovering it; to step in, " if job in inputs.recovering else ""
 
 
 def _stopped_pid(observed: JobObservation, number: int) -> int:
@@ -187,11 +187,11 @@ def _exit_of(observed: JobObservation, stepped_unix_s: float, deadline_unix_s: f
     return (0.0, False) if observed.now_unix_s > first[0] + OVERDUE_S else first
 
 
-def _obstacle(scene: Scene, job: str) -> Fix | None:
+def _obstacle(inputs: FixInputs, job: str) -> Fix | None:
     """Return what comes before any new plan for a job: its run, or a freeze."""
-    if run := next((run for run in scene.runs if run.job == job), None):
+    if run := next((run for run in inputs.runs if run.job == job), None):
         return fix_of_run(run)
-    if scopes := sorted(scene.frozen(job)):
+    if scopes := sorted(inputs.frozen(job)):
         text = f"{scopes[0]} is frozen; ask whoever froze it, then thaw it"
         return Fix(
             action=PERSON, text=text, command="gridctl thaw" + (f" {quote(job)}" if scopes[0] == job else "")
@@ -208,17 +208,17 @@ def fix_of_run(run: Run) -> Fix:
     return Fix(action=FOLLOW, text=text, command=f"gridctl run attach {run.id}", run=run.id)
 
 
-def _of_stall(scene: Scene, name: str, observed: JobObservation, trouble: Trouble | None) -> Fix:
+def _of_stall(inputs: FixInputs, name: str, observed: JobObservation, trouble: Trouble | None) -> Fix:
     if observed.job and observed.job.quorum:
-        return _of_replicas(scene, observed.job)
+        return _of_replicas(inputs, observed.job)
     if trouble is None:
         return Fix(action=WAIT, text="wait a few seconds: the cause is not known yet")
-    if doubts := scene.doubts(name):
+    if doubts := inputs.doubts(name):
         return Fix(
             action=PERSON, text=f"{doubts[0]}; to go on anyway", command=f"gridctl recover rank {quote(name)}"
         )
-    rungs = list(_rungs(scene, name, observed, trouble))
-    if sum(scene.failures(i) for i in scene.incidents if i.job == name and i.kind in _OF_STALLS) > 1:
+    rungs = list(_rungs(inputs, name, observed, trouble))
+    if sum(inputs.failures(i) for i in inputs.incidents if i.job == name and i.kind in _OF_STALLS) > 1:
         rungs.sort(key=lambda fix: fix.action != RESTART)  # once it may have been the spare
     if possible := [fix for fix in rungs if fix.plans]:
         then = next((fix for fix in possible[1:] if fix.action == RESTART), None)
@@ -229,53 +229,53 @@ def _of_stall(scene: Scene, name: str, observed: JobObservation, trouble: Troubl
     return rungs[0] if rungs else Fix(action=PERSON, text=text)
 
 
-def _rungs(scene: Scene, name: str, observed: JobObservation, trouble: Trouble) -> Iterator[Fix]:
+def _rungs(inputs: FixInputs, name: str, observed: JobObservation, trouble: Trouble) -> Iterator[Fix]:
     """Yield for each of the ladder's ways its plan, or what a person must do to open it."""
     job, node = observed.job, trouble.node
     is_lost = trouble.kind == "lost" and not observed.nodes[node].reachable
-    leaves = node if is_lost or (node and scene.is_faulty(node)) else ""
+    leaves = node if is_lost or (node and inputs.is_faulty(node)) else ""
     dead = [r for r in observed.ranks if r.state in GIVEN_UP or (r.node == node and trouble.kind == "lost")]
     for way in troubles.ways(trouble, observed):
         if way is Way.FENCE:
             how = f"stop waiting for {node}" if is_lost else f"kill the frozen rank {trouble.rank} on {node}"
             yield Fix(action=FENCE, text=f"{how}, then replace it", job=name, node=node, rank=trouble.rank)
         elif way is Way.RESTART:
-            yield from _restart(scene, name, observed, leaves)
+            yield from _restart(inputs, name, observed, leaves)
         elif way is Way.SMALLER and is_lost:
             yield from _smaller(name, observed)
         elif way is Way.SHRINK and is_lost and job:  # on a node that answers, a spare can be parked
             staying = [rank for rank in job.ranks if rank not in dead]
-            if not any(blocker.fatal for blocker in shrinking.blockers(job, staying, scene.policy)):
+            if not any(blocker.fatal for blocker in shrinking.blockers(job, staying, inputs.policy)):
                 text = f"no spare is usable; treat {node} as dead, and go on without {_named(dead)}"
                 yield Fix(action=RECOVER_NODE, text=text, job=name, node=node, assume_dead=True, shrink=True)
         elif way is Way.LIVE and job:
-            yield _live(scene, job, dead, leaves, is_lost=is_lost)
+            yield _live(inputs, job, dead, leaves, is_lost=is_lost)
 
 
-def _live(scene: Scene, job: Job, dead: list[Rank], leaves: str, *, is_lost: bool) -> Fix:
+def _live(inputs: FixInputs, job: Job, dead: list[Rank], leaves: str, *, is_lost: bool) -> Fix:
     if not dead:
         return Fix(action=RECOVER_RANK, text="connect its ranks again", job=job.name)
-    if leaves and _has_spares(scene, job, dead, same_node=False):
+    if leaves and _has_spares(inputs, job, dead, same_node=False):
         text = f"treat {leaves} as dead, and move {_named(dead)} to a spare"
         text = text if is_lost else f"move {_named(dead)} off the faulty {leaves}, to a spare"
         return Fix(action=RECOVER_NODE, text=text, job=job.name, node=leaves, assume_dead=is_lost)
-    if not is_lost and _has_spares(scene, job, dead, same_node=True):
+    if not is_lost and _has_spares(inputs, job, dead, same_node=True):
         return Fix(action=RECOVER_RANK, text=f"replace {_named(dead)} with a spare", job=job.name)
-    return _park(scene, job, [len(r.gpus) for r in dead], also_on="" if leaves else dead[0].node)
+    return _park(inputs, job, [len(r.gpus) for r in dead], also_on="" if leaves else dead[0].node)
 
 
-def _restart(scene: Scene, name: str, observed: JobObservation, leaves: str) -> Iterator[Fix]:
+def _restart(inputs: FixInputs, name: str, observed: JobObservation, leaves: str) -> Iterator[Fix]:
     if (launch := observed.launch) is None:
         return
     here = [runner for runner in launch.holders.values() if runner.node.name == leaves]
     parked = [
         s
-        for n in scene.nodes.values()
+        for n in inputs.nodes.values()
         if n.reachable and n.status and n.name != leaves
         for s in n.status.spares
     ]
     if len(parked) < len(here) and not observed.nodes[leaves].reachable:
-        yield _park(scene, observed.job, [len(runner.gpus) for runner in here])
+        yield _park(inputs, observed.job, [len(runner.gpus) for runner in here])
         return
     if not 0 < len(here) <= len(parked):  # a doubtful node is better than none
         leaves = ""
@@ -292,7 +292,7 @@ def _smaller(name: str, observed: JobObservation) -> Iterator[Fix]:
         yield Fix(action=RESTART, text=text, job=name, at_once=True, shrink=True)
 
 
-def _of_replicas(scene: Scene, job: Job) -> Fix:
+def _of_replicas(inputs: FixInputs, job: Job) -> Fix:
     out = [rank for rank in job.ranks if job.quorum and job.quorum.leaves_out(rank.rank)]
     if not out:
         return Fix(action=WAIT, text=f"wait a few seconds: no replica of {job.name} is known to be left out")
@@ -301,25 +301,25 @@ def _of_replicas(scene: Scene, job: Job) -> Fix:
         r for r in out if job.quorum and job.quorum.replica_of(r.rank) == job.quorum.replica_of(out[0].rank)
     ]
     hint = next((_to_continue(r.node, r.pid) for r in first if r.stopped_unix_s and not silent), "")
-    if not _has_spares(scene, job, first, same_node=not silent):
-        return replace(_park(scene, job, [len(r.gpus) for r in first]), hint=hint)
+    if not _has_spares(inputs, job, first, same_node=not silent):
+        return replace(_park(inputs, job, [len(r.gpus) for r in first]), hint=hint)
     return Fix(action=RECOVER_RANK, text=f"replace {_named(first)} with a spare", job=job.name, hint=hint)
 
 
-def _has_spares(scene: Scene, job: Job, ranks: list[Rank], *, same_node: bool) -> bool:
-    source, nodes = scene.nodes[ranks[0].node], scene.nodes
-    chosen = choose(ranks, source, nodes, scene.policy, allow_same_node=same_node, tenant=job.tenant)
+def _has_spares(inputs: FixInputs, job: Job, ranks: list[Rank], *, same_node: bool) -> bool:
+    source, nodes = inputs.nodes[ranks[0].node], inputs.nodes
+    chosen = choose(ranks, source, nodes, inputs.policy, allow_same_node=same_node, tenant=job.tenant)
     return len(chosen.spares) >= len(ranks)
 
 
-def _park(scene: Scene, job: Job | None, gpus: list[int], also_on: str = "") -> Fix:
+def _park(inputs: FixInputs, job: Job | None, gpus: list[int], also_on: str = "") -> Fix:
     """`gpus`: how many each missing spare needs. A tenant is told only of its own nodes."""
     tenant = job.tenant if job else ""
-    tenants = {tenant} - {""} if scene.owns else {tenant, ""}
+    tenants = {tenant} - {""} if inputs.owns else {tenant, ""}
     taken = {rank.node for rank in job.ranks} if job else set()
     fitting = (
         f"the idle node {node.name}"
-        for node in scene.idle
+        for node in inputs.idle
         if node.tenant in tenants and node.name not in taken and node.status and node.status.gpus >= sum(gpus)
     )
     where = " or ".join(filter(None, (also_on, next(fitting, "a free node"))))
@@ -341,27 +341,27 @@ def _about(fix: Fix, incident: str, name: str) -> Fix:
 # --------------------------------------------------------------------------------------------- incidents
 
 
-def _of_incident(scene: Scene, incident: Incident) -> Fix:
-    if incident.state != "open" and incident.id in scene.repairs:
-        return _of_broken_node(scene, incident)
+def _of_incident(inputs: FixInputs, incident: Incident) -> Fix:
+    if incident.state != "open" and incident.id in inputs.repairs:
+        return _of_broken_node(inputs, incident)
     if incident.state != "open":
         return Fix(action=NOTHING, text="nothing to do: it is closed", incident=incident.id)
-    for stall in scene.stalls.values():
+    for stall in inputs.stalls.values():
         is_there = incident.node and stall.node == incident.node and incident.kind not in TICKETS
         if is_there or (incident.job == stall.job and incident.kind != ladder.SCRIPT_FAILED):
             return stall.fix
-    run = next((run for run in scene.runs if run.id in incident.runs), None)
-    fix = fix_of_run(run) if run else _by_kind(scene, incident) or _of_node(scene, incident)
-    if fix.job in scene.stalls:  # its ranks cannot move before it trains again
-        return scene.stalls[fix.job].fix
-    return _about((fix.plans and fix.job and _obstacle(scene, fix.job)) or fix, incident.id, incident.id)
+    run = next((run for run in inputs.runs if run.id in incident.runs), None)
+    fix = fix_of_run(run) if run else _by_kind(inputs, incident) or _of_node(inputs, incident)
+    if fix.job in inputs.stalls:  # its ranks cannot move before it trains again
+        return inputs.stalls[fix.job].fix
+    return _about((fix.plans and fix.job and _obstacle(inputs, fix.job)) or fix, incident.id, incident.id)
 
 
-def _of_broken_node(scene: Scene, incident: Incident) -> Fix:
+def _of_broken_node(inputs: FixInputs, incident: Incident) -> Fix:
     """Return the way back for a node that its jobs have left. Only a person can repair it."""
     node = quote(incident.node)
     test = f"`gridctl quarantine add {node}`, then `gridctl quarantine return {node}`"
-    if not scene.is_faulty(incident.node):
+    if not inputs.is_faulty(incident.node):
         return Fix(
             action=PERSON,
             text=f"{incident.node} shows no fault now, but is still cordoned; return it to service",
@@ -380,7 +380,7 @@ def _of_broken_node(scene: Scene, incident: Incident) -> Fix:
     )
 
 
-def _by_kind(scene: Scene, incident: Incident) -> Fix | None:
+def _by_kind(inputs: FixInputs, incident: Incident) -> Fix | None:
     kind = incident.kind
     if kind in advice.BY_KIND and not incident.decision.get("preempt_job"):
         return _advised(advice.BY_KIND[kind], incident)
@@ -390,14 +390,14 @@ def _by_kind(scene: Scene, incident: Incident) -> Fix | None:
     if kind == "manual":
         return Fix(action=NOTHING, text="nothing to do: it closes when its plan is applied, or expires")
     if kind == NODE_DRAINED:
-        return _move(scene, incident) or Fix(action=NOTHING, text=f"nothing to do: {incident.node} is empty")
+        return _move(inputs, incident) or Fix(action=NOTHING, text=f"nothing to do: {incident.node} is empty")
     if kind in (*_OF_STALLS, LEFT_OUT):
-        job = scene.jobs.get(incident.job)
+        job = inputs.jobs.get(incident.job)
         if kind == LEFT_OUT and job and job.quorum and job.quorum.left_out:
-            return _of_replicas(scene, job)
-        if incident.job not in scene.observations:
+            return _of_replicas(inputs, job)
+        if incident.job not in inputs.observations:
             return _advised(advice.REPLACE_NODE if kind == ladder.NODE_LOST else READ_LOG, incident)
-        if incident.job in scene.recovering:  # its incident still says that it is stalled
+        if incident.job in inputs.recovering:  # its incident still says that it is stalled
             text = f"wait: {incident.job} has its ranks again, and gridctl watches whether it makes progress"
             return Fix(action=WAIT, text=text)
         if not incident.decision.get("preempt_job"):
@@ -405,28 +405,28 @@ def _by_kind(scene: Scene, incident: Incident) -> Fix | None:
     return None
 
 
-def _of_node(scene: Scene, incident: Incident) -> Fix:
-    node, choice = scene.nodes.get(incident.node), incident.choice
+def _of_node(inputs: FixInputs, incident: Incident) -> Fix:
+    node, choice = inputs.nodes.get(incident.node), incident.choice
     if node and not node.reachable:
         return _advised(CHECK_NODE, incident)
     wanted = choice.get("wanted") or incident.decision.get("decision")
     if wanted in LEAVING and choice.get("action") == "watch":  # somebody holds the node
         return Fix(action=PERSON, text=str(next(iter(choice.get("why", ())), "ask whoever holds the node")))
-    if wanted in LEAVING and (fix := _move(scene, incident)):
+    if wanted in LEAVING and (fix := _move(inputs, incident)):
         return fix
     if incident.kind in DIVERGED:
-        return _of_divergence(scene, incident)
-    return _repair(scene, incident, node)
+        return _of_divergence(inputs, incident)
+    return _repair(inputs, incident, node)
 
 
-def _move(scene: Scene, incident: Incident) -> Fix | None:
+def _move(inputs: FixInputs, incident: Incident) -> Fix | None:
     """Return the swap of the first job on the node; None if no rank is there."""
-    node = scene.nodes.get(incident.node)
+    node = inputs.nodes.get(incident.node)
     names = sorted({rank.job for rank in active_ranks(node)}) if node else []
     if not names:
         return None
-    own = sorted(filter(scene.may_see, names), key=lambda name: name != incident.job)
-    if not own or (job := scene.jobs.get(own[0])) is None:
+    own = sorted(filter(inputs.may_see, names), key=lambda name: name != incident.job)
+    if not own or (job := inputs.jobs.get(own[0])) is None:
         return Fix(action=NOTHING, text=f"nothing to do: no job of yours runs on {incident.node}")
     ranks = [rank for rank in job.ranks if rank.node == incident.node]
     fix = Fix(action=HOT_SWAP, text=f"move {job.name} off {incident.node}", job=job.name, node=incident.node)
@@ -438,24 +438,24 @@ def _move(scene: Scene, incident: Incident) -> Fix | None:
         incident.choice.get("action") in LEAVING
         or not ranks
         or job.sizes
-        or _has_spares(scene, job, ranks, same_node=False)
+        or _has_spares(inputs, job, ranks, same_node=False)
     ):
         return fix
-    return replace(_park(scene, job, [len(r.gpus) for r in ranks]), job=job.name)
+    return replace(_park(inputs, job, [len(r.gpus) for r in ranks]), job=job.name)
 
 
-def _of_divergence(scene: Scene, incident: Incident) -> Fix:
+def _of_divergence(inputs: FixInputs, incident: Incident) -> Fix:
     """Unless the ranks have told the last good step, only a person can."""
-    node = scene.nodes.get(incident.node)
+    node = inputs.nodes.get(incident.node)
     names = [incident.job] if incident.job else [rank.job for rank in active_ranks(node)] if node else []
-    if (job := next(filter(None, map(scene.jobs.get, filter(scene.may_see, names))), None)) is None:
+    if (job := next(filter(None, map(inputs.jobs.get, filter(inputs.may_see, names))), None)) is None:
         return Fix(
             action=PERSON,
             text="start the job again from before its loss went wrong; if it never was finite,"
             " fix the script or its data",
         )
-    if case := scene.divergences.get(job.name):
-        observed = scene.observations.get(job.name)
+    if case := inputs.divergences.get(job.name):
+        observed = inputs.observations.get(job.name)
         return divergence.fix_of(case, job, can_restart=bool(observed and observed.launch))
     text = f"unless the loss of {job.name} comes back, return to a"
     if job.replication:
@@ -476,7 +476,7 @@ def _strongest(incident: Incident) -> dict[str, Any]:
     return max(found, key=lambda f: strength(str(f["action"])), default={"action": "manual_review"})
 
 
-def _repair(scene: Scene, incident: Incident, node: Node | None) -> Fix:
+def _repair(inputs: FixInputs, incident: Incident, node: Node | None) -> Fix:
     """Return what the strongest finding asks for. gridctl itself can only reset an idle node."""
     worst = _strongest(incident)
     action, device = str(worst["action"]), str(worst.get("device", ""))
@@ -495,7 +495,7 @@ def _repair(scene: Scene, incident: Incident, node: Node | None) -> Fix:
             text=f"{fix.text}, then have it tested",
         )
     devices = [] if action == reset.REBOOT else [device]
-    if not command or scene.owns or ("gpu" if devices else "reboot") not in node.status.resets:
+    if not command or inputs.owns or ("gpu" if devices else "reboot") not in node.status.resets:
         return fix
     if blocker := next(reset.process_blockers(node), None):
         return replace(fix, text=f"{blocker.text}; then {fix.text}", command=command)

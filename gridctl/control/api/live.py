@@ -70,7 +70,7 @@ class PictureBuilder:
         recent_incidents = state.incidents.recent(now_unix_s)
         listed = {incident.id for incident in recent_incidents}
         recent_incidents += [i for i in awaiting_repair(controller.fleet).values() if i.id not in listed]
-        scene = controller.scenes.now()
+        inputs = controller.fix_inputs.now()
         unended = set(state.unfinished_runs())
         hidden = set([run for run in state.runs if run not in unended][:-RECENT_RUNS])
         replaced = replaced_nodes(controller.fleet)
@@ -79,9 +79,9 @@ class PictureBuilder:
             health=self._health(),
             nodes=self._rows([node for node in nodes if node.name not in replaced], parked, now_unix_s),
             jobs=self._jobs(nodes),
-            stalls=list(scene.stalls.values()),
+            stalls=list(inputs.stalls.values()),
             spares=parked,
-            incidents=[incident_row(scene.with_fix(incident)) for incident in recent_incidents],
+            incidents=[incident_row(inputs.with_fix(incident)) for incident in recent_incidents],
             runs=[state.run(run) for run in state.runs if run not in hidden],
             maintenances=maintenance_rows(state.maintenance.maintenances.values()),
         )

@@ -63,13 +63,13 @@ def _nodes(call: Call[None]) -> list[Node]:
 
 
 def _with_fixes(call: Call[None], incidents: list[Incident]) -> list[Incident]:
-    return list(map(call.controller.scenes.now().with_fix, incidents))
+    return list(map(call.controller.fix_inputs.now().with_fix, incidents))
 
 
 _list(routes.NODES, _nodes)
 _list(routes.JUDGED_NODES, lambda call: call.controller.assessor.with_verdicts(_nodes(call)))
 _list(routes.JOBS, lambda call: listed_jobs(_nodes(call)))
-_list(routes.STALLS, lambda call: list(call.controller.scenes.now().stalls.values()))
+_list(routes.STALLS, lambda call: list(call.controller.fix_inputs.now().stalls.values()))
 _list(routes.REPAIRS, lambda call: list_repairs(call.fleet))
 _list(routes.SPARES, lambda call: placement.judged_spares(call.fleet, _nodes(call)))
 _list(routes.SLOTS, lambda call: call.controller.spare_pool.rows())

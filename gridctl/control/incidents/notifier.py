@@ -52,7 +52,7 @@ from gridctl.notify import digest, messages
 from gridctl.notify.config import HANDLED, LABELS, NOTICES, Config, Labels, load
 from gridctl.notify.schedule import DIGEST, Notice, NoticeHistory, Subject, due
 from gridctl.notify.send import DeliveryError, send
-from gridctl.runbook.fixes import Scene
+from gridctl.runbook.fixes import FixInputs
 
 #: Alertmanager loses its alerts on restart, so they are resent this often.
 REFRESH_S = 60.0
@@ -116,7 +116,7 @@ class Notifier:
         self._config = Config()
         self._stamp = -1
         #: Returns what recommendations are chosen from; for a tenant, it is given a test for its jobs.
-        self.scene: Callable[[Callable[[str], bool] | None], Scene] | None = None
+        self.fix_inputs: Callable[[Callable[[str], bool] | None], FixInputs] | None = None
         self._was_read_only = ""
         self._refreshed_s = float("-inf")
         self._sending: dict[tuple[str, ...], asyncio.Task[None]] = {}
@@ -466,11 +466,11 @@ class Notifier:
         return self._limited(subject, tenant) if tenant else subject
 
     def _with_fix(self, subject: Subject, incident: Incident, tenant: str) -> Subject:
-        if self.scene is None:
+        if self.fix_inputs is None:
             return subject
-        scene = self.scene((lambda job: self._tenancy.of_job(job) == tenant) if tenant else None)
-        fix = scene.fix_of(incident)
-        stall = next((stall for stall in scene.stalls.values() if stall.fix is fix), None)
+        inputs = self.fix_inputs((lambda job: self._tenancy.of_job(job) == tenant) if tenant else None)
+        fix = inputs.fix_of(incident)
+        stall = next((stall for stall in inputs.stalls.values() if stall.fix is fix), None)
         news = subject.news
         if HANDLED not in subject.labels:
             is_paged = incident.id in self.history.paged

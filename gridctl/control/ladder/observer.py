@@ -15,7 +15,7 @@ from gridctl.model.fleet import Job, JobIndex, jobs_on
 from gridctl.model.recovery.launches import Launch, Runner, launches
 from gridctl.model.recovery.rehearsals import without_rehearsals
 from gridctl.model.runs import Incident
-from gridctl.runbook.fixes import Scene
+from gridctl.runbook.fixes import FixInputs
 
 #: Largest share of time spent on gathering for consoles and notifications, which ask every second.
 _SHARE = 0.05
@@ -119,32 +119,32 @@ class JobObserver:
         return max(states, default="")
 
 
-class Scenes:
-    """Provides the fleet's current `Scene` to consoles and notifications.
+class FixInputsCache:
+    """Provides the fleet's current `FixInputs` to consoles and notifications.
 
-    There is one per controller. It caches the scene, so that gathering takes at most `_SHARE` of the time.
+    There is one per controller. It caches the inputs, so that gathering takes at most `_SHARE` of the time.
     """
 
     def __init__(self, fleet: KnownFleet, monitor: IncidentMonitor) -> None:
         self._fleet = fleet
         self._monitor = monitor
         self._observer = JobObserver(fleet, monitor)
-        self._last: Scene | None = None
+        self._last: FixInputs | None = None
         self._due_s = 0.0
 
-    def now(self, owns: Callable[[str], bool] | None = None) -> Scene:
-        """Return the fleet's scene, or a tenant's: `owns` then says whether a job is that tenant's."""
+    def now(self, owns: Callable[[str], bool] | None = None) -> FixInputs:
+        """Return those of the fleet, or of a tenant: `owns` then says whether a job is that tenant's."""
         if self._last is None or time.monotonic() >= self._due_s:
             began_s = time.monotonic()
             self._last = self._gather()
             self._due_s = began_s + (time.monotonic() - began_s) / _SHARE
         return replace(self._last, owns=owns) if owns else self._last
 
-    def _gather(self) -> Scene:
+    def _gather(self) -> FixInputs:
         fleet = self._fleet
         state = self._fleet.state
         monitor = self._monitor
-        return Scene(
+        return FixInputs(
             nodes=dict(fleet.nodes),
             policy=fleet.policy,
             observations={

@@ -38,8 +38,8 @@ Rechecked = dict[str, MaintenanceEntry]
 class Blockers:
     """Keeps the latest check of each maintenance that somebody looks at."""
 
-    def __init__(self, scene: Callable[[], Awaitable[FleetView]]) -> None:
-        self._scene = scene
+    def __init__(self, fleet_view: Callable[[], Awaitable[FleetView]]) -> None:
+        self._fleet_view = fleet_view
         self._checks: dict[str, tuple[float, asyncio.Task[Rechecked]]] = {}  #: with when each began
 
     async def recheck(self, current: Maintenance) -> Rechecked:
@@ -63,7 +63,7 @@ class Blockers:
 
     async def _check(self, current: Maintenance) -> Rechecked:
         try:
-            return reassessed(current, await self._scene())
+            return reassessed(current, await self._fleet_view())
         except GridctlError:  # a scheduler does not answer
             return {}
 
@@ -91,7 +91,7 @@ class MaintenanceManager:
         self._plans, self._quarantine, self._new_worker = plans, quarantine, new_worker
         self._workers: dict[tuple[str, str], NodeMaintenance] = {}  #: by maintenance and node
         self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}
-        self._blockers = Blockers(plans.scene)
+        self._blockers = Blockers(plans.fleet_view)
 
     async def handle(self, verb: str, request: MaintenanceRequest) -> Any:
         """Handle a verb of /v1/maintain and return the updated maintenance, or all of them for `list`."""
@@ -112,7 +112,7 @@ class MaintenanceManager:
                 if verb == "replan"
                 else request.terms
             )
-            planned = self._plans.plan(terms, await self._plans.scene(), request.id)
+            planned = self._plans.plan(terms, await self._plans.fleet_view(), request.id)
             return planned if preview else self._plans.write(planned, gate.who)
         current = self._all[request.id]
         if verb != "show":
@@ -185,9 +185,9 @@ class MaintenanceManager:
             if now_unix_s > current.end_unix_s or not any(entry.phase in OUT for entry in current.entries):
                 self._plans.record_change(current, "ending", "not enough time left in the window")
         elif current.state == "scheduled" and now_unix_s >= current.start_unix_s:
-            scene = FleetView(now_unix_s, fleet.nodes, fleet.policy, incidents=fleet.state.incidents.open())
+            view = FleetView(now_unix_s, fleet.nodes, fleet.policy, incidents=fleet.state.incidents.open())
             known = maintenance.pending(self._all.values()) | {entry.node for entry in current.entries}
-            deferred = sorted(maintenance.deferred(scene, current.terms).values(), key=lambda pair: pair[0])
+            deferred = sorted(maintenance.deferred(view, current.terms).values(), key=lambda pair: pair[0])
             self._plans.record_change(
                 current,
                 "running",

@@ -163,15 +163,15 @@ class NodeMaintenance:
     # ------------------------------------------------------------------------------------------ phases
 
     async def _wait(self) -> Next:
-        scene = await self._scene()
-        if why := skip_reason(scene, self._entry):
+        view = await self._fleet_view()
+        if why := skip_reason(view, self._entry):
             return "left", why
-        self._check_may_continue(scene, self._maintenance.terms.per_node_s)
-        fleet, status = self._fleet, status_of(scene.nodes[self._name])
+        self._check_may_continue(view, self._maintenance.terms.per_node_s)
+        fleet, status = self._fleet, status_of(view.nodes[self._name])
         gates.check_no_other_run(self._name, "", map(fleet.state.run, fleet.state.unfinished_runs()))
         if is_automatic(self._maintenance):  # a stalled job may be waiting for this very node
             return ("leaving", "it has come back") if status.cordoned else ("left", "its cordon was lifted")
-        if stalled := [job.name for job in jobs(scene.nodes.values()) if job.state == "standing"]:
+        if stalled := [job.name for job in jobs(view.nodes.values()) if job.state == "standing"]:
             raise _not_yet(f"{stalled[0]} is stalled and has priority for spares")
         if any(spare.state not in ("parked", "spent") for spare in status.spares):
             raise _not_yet("it hosts a standby, or a spare that is being claimed")
@@ -180,15 +180,15 @@ class NodeMaintenance:
             if self._entry.shrinks:
                 await self._manager.preview(replace(request, who=self._gate.who))
             else:
-                select(request, scene.nodes, fleet.policy, fleet.state.claims(time.time()))
+                select(request, view.nodes, fleet.policy, fleet.state.claims(time.time()))
         return "leaving", "next in the queue"
 
     async def _leave(self) -> Next:
         while not (failure := await self._follow(self._runs(reset=False))):
-            scene = await self._scene()
-            if why := skip_reason(scene, self._entry):
+            view = await self._fleet_view()
+            if why := skip_reason(view, self._entry):
                 return "reopening", why
-            self._check_may_continue(scene, self._maintenance.terms.soak_s)
+            self._check_may_continue(view, self._maintenance.terms.soak_s)
             if not self._jobs():
                 if not (await self._status()).cordoned:
                     await self._operate("node.cordon", {"reason": f"{self._gate.reason} ({self._gate.who})"})
@@ -199,8 +199,8 @@ class NodeMaintenance:
         return "reopening", failure
 
     async def _drain(self) -> Next:
-        fleet, scene, entry = self._fleet, await self._scene(), self._entry
-        if why := skip_reason(scene, entry):
+        fleet, view, entry = self._fleet, await self._fleet_view(), self._entry
+        if why := skip_reason(view, entry):
             return "reopening", why
         status = await self._status()
         if not status.cordoned:
@@ -209,23 +209,23 @@ class NodeMaintenance:
             return "leaving", "a new rank appeared on it"
         if entry.work == "evict":
             return "quarantined", f"{fleet.state.incident(entry.incident).title} ({entry.incident})"
-        self._check_may_continue(scene, self._maintenance.terms.soak_s)
-        for where in (seen.scheduler for seen in scene.scheduling.of(self._name) if not seen.closed):
+        self._check_may_continue(view, self._maintenance.terms.soak_s)
+        for where in (seen.scheduler for seen in view.scheduling.of(self._name) if not seen.closed):
             why = self._schedulers.problem(where) or f"a manual resume in {where} is not overridden"
             raise _not_yet(f"{where} does not show it as drained; {why}")
-        for job, why in blocking_jobs(scene, entry):
+        for job, why in blocking_jobs(view, entry):
             raise _not_yet(f"it drains at job end: {job.title}, {why}")
-        if pods := [job for job in scene.jobs_on[self._name] if job.scheduler == KUBERNETES]:
+        if pods := [job for job in view.jobs_on[self._name] if job.scheduler == KUBERNETES]:
             await self._schedulers.evict_idle(
                 self._name, [pod.id for pod in pods], self._gate, entry.incident
             )
             raise _not_yet(f"{pods[0].title} has not ended yet")
         for spare in status.spares:
             await self._operate("spare.end", {"session": spare.session})
-        if any(job.pool for job in scene.jobs_on[self._name]):
+        if any(job.pool for job in view.jobs_on[self._name]):
             await self._slurm("release")
         if entry.work in POWERS_OFF and any(
-            job.scheduler == SLURM and not job.pool for job in scene.jobs_on[self._name]
+            job.scheduler == SLURM and not job.pool for job in view.jobs_on[self._name]
         ):
             await self._slurm("shrink")
         await self._operate("node.clear", {})
@@ -338,16 +338,16 @@ class NodeMaintenance:
             await self._manager.uncordon(
                 self._name, self._gate, repaired=entry.cordoned or bool(entry.incident)
             )
-        scene, status = await self._scene(), await self._status()
-        for seen in scene.scheduling.of(self._name):
+        view, status = await self._fleet_view(), await self._status()
+        for seen in view.scheduling.of(self._name):
             if fleet.state.drains.get(seen.scheduler, self._name):
                 raise _not_yet(f"{seen.scheduler} has not been updated yet")
-        if why := scene.scheduling.taken(self._name) or status.cordon_reason:
+        if why := view.scheduling.taken(self._name) or status.cordon_reason:
             return "" if why == entry.why else f"; {why}"
         if is_automatic(self._maintenance) and not entry.allocations:
             return ""  # the pool parks them, once it has checked that their GPUs are free
         had = [process.gpus for process in status.spares] + [
-            process.gpus for process in active_ranks(scene.nodes[self._name])
+            process.gpus for process in active_ranks(view.nodes[self._name])
         ]
         try:
             for number, (gpus, owner) in enumerate(zip_longest(entry.parks, entry.park_owners)):
@@ -355,7 +355,7 @@ class NodeMaintenance:
                     had.remove(gpus)
                 else:
                     await self._operate("spare.park", park_args(gpus, owner), f"park-{number}", 300.0)
-            if rejoins_pool(scene, entry):
+            if rejoins_pool(view, entry):
                 await self._slurm("hold")
         except Refused as error:
             if error.code != "step-failed" and self.tries < 8:  # Slurm takes a moment to show it idle
@@ -363,15 +363,15 @@ class NodeMaintenance:
             return f"; no spare is parked on it: {error}"
         return ""
 
-    def _check_may_continue(self, scene: FleetView, needs_s: float) -> None:
+    def _check_may_continue(self, view: FleetView, needs_s: float) -> None:
         maintenance = self._maintenance
         self._fleet.checks.may_start("fleet")
         if maintenance.state != "running" or time.time() + needs_s > maintenance.end_unix_s:
             raise _not_yet(
                 "not enough time left in the window" if maintenance.state == "running" else maintenance.why
             )
-        refuse_if_fatal(list(preflight.node_blockers(scene.nodes[self._name], "", scene.policy)))
-        for why in delays(scene, self._entry, maintenance.terms, time.time(), maintenance.end_unix_s):
+        refuse_if_fatal(list(preflight.node_blockers(view.nodes[self._name], "", view.policy)))
+        for why in delays(view, self._entry, maintenance.terms, time.time(), maintenance.end_unix_s):
             raise Refused("not-owner", why)  # a node that is already out is returned to service
 
     async def _run(self, request: Request) -> None:
@@ -462,9 +462,9 @@ class NodeMaintenance:
         request = SlurmRequest(target=self._name, count=1, incident=self._entry.incident, gate=self._gate)
         await self._slurm_manager.handle(verb, request)
 
-    async def _scene(self) -> FleetView:
+    async def _fleet_view(self) -> FleetView:
         await self._fleet.poll.poll_now({self._name})
-        return await self._plans.scene(self._name)
+        return await self._plans.fleet_view(self._name)
 
     async def _status(self) -> NodeStatus:
         node = (await self._fleet.poll.poll_now({self._name})).get(self._name)

@@ -277,7 +277,7 @@ class SparePool:
         """Count the attempt first, so that a restart of the controller grants no extra one."""
         fleet, slots = self._fleet, list(self._records.pool_slots[name])
         if fleet.config.slurm or fleet.config.kubernetes:
-            for seen in (await self._plans.scene(name)).scheduling.of(name):
+            for seen in (await self._plans.fleet_view(name)).scheduling.of(name):
                 raise Refused("not-owner", f"{seen.scheduler} hands out its GPUs")
         status = (await fleet.poll.poll_now({name}))[name].status
         if status is None or status.cordoned or pool.assign(slots, pool.occupants_of(status))[0][at]:

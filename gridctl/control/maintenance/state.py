@@ -34,7 +34,7 @@ class MaintenancePlans:
     def __init__(self, fleet: KnownFleet, schedulers: Schedulers) -> None:
         self._fleet, self._schedulers, self._all = fleet, schedulers, fleet.state.maintenance.maintenances
 
-    async def scene(self, about: str = "") -> FleetView:
+    async def fleet_view(self, about: str = "") -> FleetView:
         """Return the fleet with the schedulers' state. Without it, other users of a node are unknown."""
         fleet, access = self._fleet, self._fleet.config.slurm
         seen, jobs = await self._schedulers.survey(about)
@@ -52,11 +52,11 @@ class MaintenancePlans:
 
     async def plan_test(self, name: str, soak_s: float) -> Maintenance:
         """Plan a maintenance with only the acceptance test, for a node that can run it now."""
-        scene, hours = await self.scene(name), int(soak_s / 3600) + 2
+        view, hours = await self.fleet_view(name), int(soak_s / 3600) + 2
         terms = Terms(nodes=name, window=f"now+{hours}h", work="none", soak_s=soak_s, deferred=False)
-        test = self.plan(terms, scene)
+        test = self.plan(terms, view)
         blocker = test.entries[0].why if test.entries[0].blocked else ""
-        if why := "ranks are training on it" if active_ranks(scene.nodes[name]) else blocker:
+        if why := "ranks are training on it" if active_ranks(view.nodes[name]) else blocker:
             raise Refused("not-idle", f"{name} cannot be tested: {why}")
         return test
 
@@ -97,9 +97,9 @@ class MaintenancePlans:
         audit = MaintenanceAudit(what="maintenance", id=current.id, state=state, who=who, why=why)
         self._fleet.state.write(replace(audit, text=f"{current.id}: {why}", **msgspec.to_builtins(more)))
 
-    def plan(self, terms: Terms, scene: FleetView, replaces: str = "") -> Maintenance:
+    def plan(self, terms: Terms, view: FleetView, replaces: str = "") -> Maintenance:
         others = [m for m in self._all.values() if m.id != replaces]
-        return maintenance.plan(f"m-{secrets.token_hex(4)}", terms, scene, others, replaces)
+        return maintenance.plan(f"m-{secrets.token_hex(4)}", terms, view, others, replaces)
 
 
 class QuarantineRecords:

@@ -38,7 +38,7 @@ def test_a_page_is_sent_even_if_no_action_can_be_recommended(tmp_path: Path) -> 
     async def play() -> None:
         async with served() as server:
             harness = NotifierHarness(tmp_path, config(f'kind = "webhook"\nurl = "{server.url}/hook"'))
-            harness.notifier.scene = lambda _owns: {}["a defect"]
+            harness.notifier.fix_inputs = lambda _owns: {}["a defect"]
             harness.incident()
             harness.finding("critical")
             await harness.until(lambda: len(server.received) == 1)

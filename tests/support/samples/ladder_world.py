@@ -19,7 +19,7 @@ from gridagent.wire import NodeStatus
 from gridagent.wire.runner import Activity, Failure, RunnerStatus
 from gridagent.wire.sizes import Sizes
 from gridctl.control.ladder.manager import Ladder
-from gridctl.control.ladder.observer import Scenes
+from gridctl.control.ladder.observer import FixInputsCache
 from gridctl.control.runs.restart_plans import plan_restart
 from gridctl.errors import Refused
 from gridctl.journal.state import POLICY, JournalState
@@ -133,7 +133,7 @@ class World:
     def shown_exits(self) -> dict[str, float]:
         """Return when each stalled job exits, as every screen says."""
         return {
-            job: stall.exit_unix_s for job, stall in Scenes(self.fleet, self.monitor).now().stalls.items()
+            job: stall.exit_unix_s for job, stall in FixInputsCache(self.fleet, self.monitor).now().stalls.items()
         }
 
     # What happens.

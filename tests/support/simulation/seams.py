@@ -32,7 +32,7 @@ from gridctl.control.fleet.polling import lag
 from gridctl.control.incidents import digests
 from gridctl.errors import GridctlError, NoResponse
 from gridctl.home import Home
-from gridctl.launch import gathering, leader, membership, node, own_controller, parts, runners, space
+from gridctl.launch import gathering, leader, membership, node, own_controller, parts, reporter, runners, space
 from gridctl.launch import main as launch
 from gridctl.model.fleet import jobs
 from gridctl.ports.agents import READ_S, Agents
@@ -108,7 +108,7 @@ def _replace_system() -> None:
     signal.set_wakeup_fd = _nothing
     for module in (membership, leader, activity, peers):
         module.threading = THREADING
-    for module in (membership, leader, node, runners, gathering, launch):
+    for module in (membership, leader, node, reporter, runners, gathering, launch):
         module.say = lambda *lines: [LOG.note(f"says: {line}") for line in lines]
     runner.print_notice = lambda line: LOG.note(f"says: {line}")
     logging.basicConfig(handlers=[_ToLog()], level=logging.WARNING, force=True)
@@ -525,7 +525,7 @@ def _client(world: World, home: Home):
 
     def view(what: str, _kind):
         assert what == "stalls"
-        return process.ask(lambda controller: list(controller.scenes.now().stalls.values()), READ_S)
+        return process.ask(lambda controller: list(controller.fix_inputs.now().stalls.values()), READ_S)
 
     def call(_method: str, target: str, *_, **options):
         if target == routes.CHECKPOINTS.target():

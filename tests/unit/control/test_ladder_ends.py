@@ -9,10 +9,10 @@ from functools import partial
 import pytest
 
 from gridagent.wire.sizes import Sizes
-from gridctl.control.ladder.observer import Scenes
+from gridctl.control.ladder.observer import FixInputsCache
 from gridctl.home import Home
 from gridctl.journal.state import JournalState
-from gridctl.runbook.fixes import Scene
+from gridctl.runbook.fixes import FixInputs
 from support.marks import in_full
 from support.samples.ladder_world import World, virtual_loop
 
@@ -72,7 +72,7 @@ def test_a_job_is_given_up_at_the_deadline_that_is_shown_also_by_a_new_controlle
     }
     assert list(last_minute) == [pytest.approx(ended_unix_s, abs=1.5)]
     (incident,) = day.world.state.incidents.open()
-    fix = Scene(nodes=day.world.nodes, policy=day.world.fleet.policy, observations={}).fix_of(incident)
+    fix = FixInputs(nodes=day.world.nodes, policy=day.world.fleet.policy, observations={}).fix_of(incident)
     assert fix.text == "have n1 checked, which was lost, and start lm again without it"
 
 
@@ -138,7 +138,7 @@ def test_every_stalled_job_ends_up_training_or_ended(make_world, seed) -> None:
 
 def test_the_advice_says_that_gridctl_is_recovering_the_job_until_it_has_no_rung(make_world) -> None:
     def note_advice():
-        advice.extend(stall.fix.text for stall in Scenes(world.fleet, world.monitor).now().stalls.values())
+        advice.extend(stall.fix.text for stall in FixInputsCache(world.fleet, world.monitor).now().stalls.values())
 
     day = make_world(3, {"lm": Sizes(2, 3)})
     world = day.world

@@ -129,8 +129,8 @@ def test_a_more_urgent_recommendation_is_told_once(tmp_path, recovery, updates):
         harness.incident(t_unix_s=time.time() - 100)
         for fix, for_s in recovery:
             stalls = {"llm": Stall(job="llm", cause="", fix=fix, since_unix_s=time.time() - (for_s or 0))}
-            scene = SimpleNamespace(fix_of=lambda _, fix=fix: fix, stalls=stalls if for_s else {})
-            harness.notifier.scene = lambda _, scene=scene: scene
+            inputs = SimpleNamespace(fix_of=lambda _, fix=fix: fix, stalls=stalls if for_s else {})
+            harness.notifier.fix_inputs = lambda _, inputs=inputs: inputs
             yield
 
     first, *later = pages(tmp_path, script)

@@ -32,7 +32,7 @@ from gridctl.model.security.masking import CONFIG_HIDDEN, GROUNDS_HIDDEN
 from gridctl.model.security.team import APPROVAL_HEADER, Caller, Member
 from gridctl.model.security.tenants import Tenant, Tenants
 from gridctl.notify.config import Config, Receiver, Route
-from gridctl.runbook.fixes import Scene
+from gridctl.runbook.fixes import FixInputs
 from support.samples.runbook_world import node, rank, spare, status
 from support.services.nights import Night
 
@@ -70,7 +70,7 @@ class Site:
         self.tenancy.define(TENANTS, Policy())
         self.home, self.read_only, self.fleet = home, "", self
         self.monitor = SimpleNamespace(findings=lambda _: self.findings)
-        self.scenes = SimpleNamespace(now=lambda owns: Scene(self.nodes, Policy(), {}, owns=owns))
+        self.fix_inputs = SimpleNamespace(now=lambda owns: FixInputs(self.nodes, Policy(), {}, owns=owns))
         self.poll, self.checks, self.guard = self, self, TenantGuard(self)
         for name, jobs in JOBS.items():
             self.put(name, jobs)

@@ -22,7 +22,7 @@ from gridctl.model.runs import Incident, Run
 from gridctl.notify import messages
 from gridctl.notify.schedule import Subject
 from gridctl.runbook import advice, fence, reset
-from gridctl.runbook.fixes import Scene
+from gridctl.runbook.fixes import FixInputs
 from gridctl.runbook.swap.selection import select
 from gridctl.tui.frame.header import fleet_summary, stall_line
 from support.samples.incident_kinds import incident_kinds
@@ -31,12 +31,12 @@ from support.samples.runbook_world import JOB, NOW, fleet, node, plan_for, rank,
 CLI = typer.main.get_command(root)
 
 
-def scene_of(nodes, *incidents, down=(), **more):
+def fix_inputs_of(nodes, *incidents, down=(), **more):
     observations = {
         job.name: JobObservation(job=job, launch=None, nodes=nodes, now_unix_s=NOW, down=down)
         for job in jobs(nodes.values())
     }
-    return Scene(nodes=nodes, policy=Policy(), observations=observations, incidents=incidents, **more)
+    return FixInputs(nodes=nodes, policy=Policy(), observations=observations, incidents=incidents, **more)
 
 
 def world(others="training", second=None, protection=None, **changes):
@@ -80,7 +80,7 @@ def opened(kind, action="", wanted="", name="i-1", **more):
 
 
 def fix_of(nodes, incident, **more):
-    return scene_of(nodes, incident, **more).fix_of(incident)
+    return fix_inputs_of(nodes, incident, **more).fix_of(incident)
 
 
 def check_accepted(fix, nodes):
@@ -162,7 +162,7 @@ def test_what_stands_in_the_way_of_a_recovery_is_the_recommendation():
     lacking = {"n4": {"spares": []}, "protection": {"shrinks": True}}
     assert fix_of(dead(**lacking), incident).command == "gridagent park"
     assert fix_of(silent(**lacking), incident).shrink
-    assert not scene_of(dead(), incident, owns=lambda _: False).stalls
+    assert not fix_inputs_of(dead(), incident, owns=lambda _: False).stalls
 
 
 def test_a_missing_spare_is_to_be_parked_on_an_idle_node_that_may_take_it():
@@ -195,16 +195,16 @@ def test_names():
     with pytest.raises(Refused, match="no node is named"):
         _resolve("node/b", known)
     both = [opened("gpu_lost", "", "swap_now"), opened("gpu_lost", "", "swap_now", "i-2", node="n3")]
-    rows = [incident_row(scene_of(fleet(), *both).with_fix(incident)) for incident in both]
+    rows = [incident_row(fix_inputs_of(fleet(), *both).with_fix(incident)) for incident in both]
     assert the_one("n3", fixes_for("node", "n3", [], [], rows)).incident == "i-2"
     with pytest.raises(Refused, match=r"gridctl fix i-1; .*gridctl fix i-2"):
         the_one(JOB, fixes_for("job", JOB, ["n2", "n3"], [], rows))
 
 
 def test_the_header_and_a_notification_count_down():
-    (old,) = scene_of(dead()).stalls.values()
+    (old,) = fix_inputs_of(dead()).stalls.values()
     assert old.countdown(NOW) == "exits in about 9:30"
-    (stall,) = scene_of(dead(protection={"waits_until_unix_s": NOW + 61})).stalls.values()
+    (stall,) = fix_inputs_of(dead(protection={"waits_until_unix_s": NOW + 61})).stalls.values()
     picture = FleetPicture(stalls=[stall], nodes={"n1": NodeRow(name="n1", verdict="healthy")})
     assert stall_line(picture, NOW, 80).plain.startswith(" STALLED  lm exits in 1:01")
     assert ":fix lm (auto is off)" in stall_line(picture, NOW, 80).plain
@@ -225,7 +225,7 @@ def test_the_header_and_a_notification_count_down():
 
 def test_lists_lead_with_a_job_at_risk_and_do_not_say_that_a_hung_job_trains():
     incidents = [opened("gpu_lost", "", "swap_now"), opened("temp_high", "observe", name="i-2", job=JOB)]
-    incidents = list(map(scene_of(fleet(), *incidents).with_fix, incidents))
+    incidents = list(map(fix_inputs_of(fleet(), *incidents).with_fix, incidents))
     found = jobs(fleet().values())
     assert risk_facts(found, incidents, ()) == [
         ("AT RISK", "lm: gpu_lost"),
@@ -233,14 +233,14 @@ def test_lists_lead_with_a_job_at_risk_and_do_not_say_that_a_hung_job_trains():
     ]
     assert risk_facts(found, incidents, {JOB}) == []
     assert risk_facts([replace(found[0], ended="died")], incidents, ())[0][0] == "STOPPED"
-    assert shown_state(jobs(frozen().values())[0], set(scene_of(frozen()).stalls)) == "stalled"
+    assert shown_state(jobs(frozen().values())[0], set(fix_inputs_of(frozen()).stalls)) == "stalled"
 
 
 def test_a_wait_that_outlasts_its_deadline_has_no_countdown():
-    (due,) = scene_of(dead(protection={"waits_until_unix_s": NOW - 1})).stalls.values()
+    (due,) = fix_inputs_of(dead(protection={"waits_until_unix_s": NOW - 1})).stalls.values()
     assert due.countdown(NOW) == "exits any moment"
     assert due.countdown(NOW + 30) == "no step for 1:00"
-    (extended,) = scene_of(dead(protection={"waits_until_unix_s": NOW - 20})).stalls.values()
+    (extended,) = fix_inputs_of(dead(protection={"waits_until_unix_s": NOW - 20})).stalls.values()
     assert (extended.exit_unix_s, extended.countdown(NOW)) == (0, "no step for 0:30")
 
 
@@ -267,8 +267,8 @@ def test_a_verdict_says_to_make_sure_that_a_node_assumed_dead_is_off():
 )
 def test_a_closed_incident_is_still_work_while_its_node_awaits_repair(is_faulty, command):
     closed = Incident(id="i-1", kind="gpu_lost", state="closed", title="lost", node="n2")
-    assert scene_of(world()).with_fix(closed).fix is None
-    shown = scene_of(world(), repairs={"i-1"}, is_faulty=lambda _: is_faulty).with_fix(closed)
+    assert fix_inputs_of(world()).with_fix(closed).fix is None
+    shown = fix_inputs_of(world(), repairs={"i-1"}, is_faulty=lambda _: is_faulty).with_fix(closed)
     assert (shown.fix.action, shown.fix.command) == ("person", command)
     header = fleet_summary(FleetPicture(incidents=[incident_row(shown)]))
     assert [item.text for item in header][-2:] == ["0 open incidents", "1 to repair"]

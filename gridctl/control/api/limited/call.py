@@ -11,7 +11,7 @@ from aiohttp.typedefs import Handler
 from gridctl.control.api.access import Denied
 from gridctl.control.api.call import Call
 from gridctl.control.api.limited.tenant_view import TenantView
-from gridctl.runbook.fixes import Scene
+from gridctl.runbook.fixes import FixInputs
 
 T = TypeVar("T")
 
@@ -24,9 +24,9 @@ class TenantCall(Call[Any]):
     view: TenantView
 
     @property
-    def scene(self) -> Scene:
+    def fix_inputs(self) -> FixInputs:
         """What the tenant's recommended actions are chosen from."""
-        return self.controller.scenes.now(self.view.owns_job)
+        return self.controller.fix_inputs.now(self.view.owns_job)
 
     async def answer(self, kind: type[T]) -> T:
         """Carry the request out, and return the answer that anybody else would get."""

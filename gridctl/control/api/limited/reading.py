@@ -76,13 +76,13 @@ async def _list(call: TenantCall) -> object:
         case "spares":
             return judged_spares(call.fleet, view.nodes())
         case "incidents":
-            return list(map(call.scene.with_fix, view.incidents.all(call.limit)))
+            return list(map(call.fix_inputs.with_fix, view.incidents.all(call.limit)))
         case "open-incidents":
-            return list(map(call.scene.with_fix, view.incidents.open()))
+            return list(map(call.fix_inputs.with_fix, view.incidents.open()))
         case "repairs":
             return list_repairs(call.fleet, tenant=view.tenant)
         case "stalls":
-            return list(call.scene.stalls.values())
+            return list(call.fix_inputs.stalls.values())
         case "plans":
             return [state.plans[plan] for plan in state.plans if plan in view.share.plans]
     return [state.run(run) for run in state.runs if run in view.share.runs]
@@ -98,7 +98,7 @@ async def _tenants(call: TenantCall) -> list[_Data]:
 
 
 async def _incident(call: TenantCall) -> Incident:
-    return call.scene.with_fix(call.view.incident(call.name))
+    return call.fix_inputs.with_fix(call.view.incident(call.name))
 
 
 async def _plan(call: TenantCall) -> Plan:

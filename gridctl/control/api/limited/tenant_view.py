@@ -25,7 +25,7 @@ from gridctl.model.health.findings import Finding
 from gridctl.model.recovery.rollout import RolloutStatus
 from gridctl.model.runs import Incident
 from gridctl.model.security.masking import foreign_names, masked, sees_node, tenant_of_spare
-from gridctl.runbook.fixes import Scene
+from gridctl.runbook.fixes import FixInputs
 
 #: Records that are read between two turns of the event loop.
 BATCH = 100
@@ -141,7 +141,7 @@ def limited_picture(
     whole: FleetPicture,
     view: TenantView,
     findings: Callable[[str], list[Finding]],
-    scene: Scene,
+    inputs: FixInputs,
     spares: Callable[[list[Node]], list[Spare]],
 ) -> FleetPicture:
     """Return the console's picture for one tenant. Only the machines' readings are taken from `whole`."""
@@ -158,10 +158,10 @@ def limited_picture(
         health=health
         and replace(health, journal_seq=view.seq, rollout=health.rollout and view.rollout(health.rollout)),
         jobs=[job_row(job, saved.get(job.name), proved.get(job.name)) for job in listed_jobs(nodes)],
-        stalls=list(scene.stalls.values()),
+        stalls=list(inputs.stalls.values()),
         spares=spares(nodes),
         incidents=[
-            incident_row(scene.with_fix(incident)) for incident in view.incidents.recent(whole.t_unix_s)
+            incident_row(inputs.with_fix(incident)) for incident in view.incidents.recent(whole.t_unix_s)
         ],
         runs=[run for run in whole.runs if run.id in share.runs],
     )
