@@ -133,7 +133,8 @@ class World:
     def shown_exits(self) -> dict[str, float]:
         """Return when each stalled job exits, as every screen says."""
         return {
-            job: stall.exit_unix_s for job, stall in FixInputsCache(self.fleet, self.monitor).now().stalls.items()
+            job: stall.exit_unix_s
+            for job, stall in FixInputsCache(self.fleet, self.monitor).now().stalls.items()
         }
 
     # What happens.

@@ -32,7 +32,17 @@ from gridctl.control.fleet.polling import lag
 from gridctl.control.incidents import digests
 from gridctl.errors import GridctlError, NoResponse
 from gridctl.home import Home
-from gridctl.launch import gathering, leader, membership, node, own_controller, parts, reporter, runners, space
+from gridctl.launch import (
+    gathering,
+    leader,
+    membership,
+    node,
+    own_controller,
+    parts,
+    reporter,
+    runners,
+    space,
+)
 from gridctl.launch import main as launch
 from gridctl.model.fleet import jobs
 from gridctl.ports.agents import READ_S, Agents

@@ -138,7 +138,9 @@ def test_every_stalled_job_ends_up_training_or_ended(make_world, seed) -> None:
 
 def test_the_advice_says_that_gridctl_is_recovering_the_job_until_it_has_no_rung(make_world) -> None:
     def note_advice():
-        advice.extend(stall.fix.text for stall in FixInputsCache(world.fleet, world.monitor).now().stalls.values())
+        advice.extend(
+            stall.fix.text for stall in FixInputsCache(world.fleet, world.monitor).now().stalls.values()
+        )
 
     day = make_world(3, {"lm": Sizes(2, 3)})
     world = day.world

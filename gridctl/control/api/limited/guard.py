@@ -75,7 +75,8 @@ class TenantGuard:
             return whole
         try:
             view, controller = await self._view(tenant), self._controller
-            inputs, spares = controller.fix_inputs.now(view.owns_job), partial(judged_spares, controller.fleet)
+            inputs = controller.fix_inputs.now(view.owns_job)
+            spares = partial(judged_spares, controller.fleet)
             return limited_picture(whole, view, controller.monitor.findings, inputs, spares)
         except Refused:
             raise ConnectionAbortedError from None  # the console connects again, and is told why
