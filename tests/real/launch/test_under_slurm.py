@@ -1,6 +1,7 @@
 """`gridctl launch` in an ordinary user's batch script, on a real Slurm with nothing installed by root."""
 
 import os
+import re
 import signal
 
 import pytest
@@ -79,7 +80,8 @@ def test_without_cgroups_a_preemption_loses_no_step_and_the_batch_node_changes_n
         job.is_protected()
         cluster.preempt("n1")
         job.is_requeued(1)
-        assert "is written; exiting so that the scheduler can requeue" in job.log
+        assert re.search(r"it has received SIGTERM; checkpoint \S+ is written", job.log)
+        assert "has stopped with status 75" in job.log
         steps = [row[0] for row in job.training.rows(1)]
         assert steps == sorted(set(steps))
         cluster.lose(job.field("BatchHost"))
