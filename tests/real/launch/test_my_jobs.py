@@ -10,6 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from gridagent.launcher.runner.main import _UNTOLD_S
 from gridctl.cli.exits import Exit
 from support.fleets.agents import wait_for
 from support.fleets.command_line import OnTerminal
@@ -50,7 +51,10 @@ def test_a_job_is_killed_stopped_twice_and_continued_by_its_line(machine, tmp_pa
     machine.do("jobs", "stop", "train", *AGREED)
     assert launcher.status() == 143
     assert len(re.findall("FAULT at .*killed by SIGKILL", launcher.log)) == 1
-    assert len(re.findall("SIGKILL", launcher.log.partition("digest:")[0])) == 1
+    told = launcher.log.partition("digest:")[0]
+    if listed(machine)["train"]["lost_s"] > _UNTOLD_S:  # on busy cores; the runner then speaks up too
+        told = told.replace("has failed (killed by SIGKILL); waiting for gridctl", "")
+    assert told.count("SIGKILL") == 1
     assert "gridctl fix" not in launcher.log
     assert "COULD NOT SAVE" not in launcher.log
 
