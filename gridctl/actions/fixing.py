@@ -60,8 +60,7 @@ def find_fixes(client: "Client", subject: str) -> list[Fix]:
         "job": {*jobs, *(stall.job for stall in stalls), *(incident.job for incident in incidents)} - {""},
         "node": set(by_name),
     }
-    is_known = any(subject in names for names in known.values())
-    if not is_known and (folder := client.home.job) and subject == folder.name:
+    if (folder := client.home.job) and subject == folder.name and subject not in known["job"]:
         return [_of_launched_job(folder)]
     kind, name = _resolve(subject, known)
     if name not in known[kind]:

@@ -56,6 +56,7 @@ class Term(msgspec.Struct, frozen=True, kw_only=True):
     ruling: Ruling | None = None  #: on which `stop` rests, if nobody has asked for it
     status: int | None = None  #: the job has ended with this
     news: list[str] = []  #: the leader's last lines about faults, for the nodes with a log of their own
+    has_told_fault: bool = False  #: the job's log names a fault that is not over
 
 
 class StopRequest(msgspec.Struct, frozen=True):

@@ -135,6 +135,7 @@ class Leader:
             url=self._controller.url if self._controller else "",
             lost=lost,
             news=self._reporter.news,
+            has_told_fault=self._reporter.has_open_fault,
             is_ending=is_ending,
             told_alone=[] if is_ending else self._beats.told_alone,
             stop=(self.stop.status, self.stop.why) if self.stop else None,
@@ -271,7 +272,7 @@ class Leader:
         request = self._stop_request() if status else None
         if request:  # also if a preemption came first, whose requeue would undo the person's stop
             status, why = EXIT_STOPPED, request.text
-        elif status == 128 + signal.SIGINT:
+        elif status == 128 + signal.SIGINT and any(member.signal == signal.SIGINT for member in live):
             with contextlib.suppress(OSError):  # the controller journals it as it does `gridctl jobs stop`
                 shared_files.claim(self._job.stop_file(self._seat.start), StopRequest("a person", "Ctrl-C"))
         digest: list[str] = []

@@ -59,6 +59,7 @@ class Membership:
         self.ending: Ending | None = None
         self.is_job_ending = False
         self.is_told_alone = False  #: this node has got a signal, and the job goes on without it
+        self.has_told_fault = False  #: as in `Term`
         self.heard_s = time.monotonic()  #: when a leader was last heard
         self._job = job
         self._seat = seat
@@ -154,6 +155,7 @@ class Membership:
         self._follow_election(is_last=is_last)
         if record := election.leader:
             self._repeat(record.news)
+            self.has_told_fault = record.has_told_fault
             self.is_job_ending = record.is_ending
             self.is_told_alone = seat.node in record.told_alone
             self.stop = self.stop or self._order_in(record)

@@ -161,6 +161,9 @@ class Node:
             self._runners.poll()
             self._wait_for_save(membership)
             self._announce_levels()
+            notices = self._runners.take_notices()
+            if notices and not membership.has_told_fault:
+                say(*notices)
             self._tend_agent()
             own = self._report(membership)
             membership.report(own)

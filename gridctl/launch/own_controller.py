@@ -141,9 +141,9 @@ class OwnController:
         return None
 
     def digest(self, since_unix_s: float) -> list[str]:
-        """Return the lines of the digest; none if the controller does not answer."""
+        """Return the lines of the ended job's digest; none if the controller does not answer."""
         from gridctl.client.queries import fetch_digest
-        from gridctl.notify.digest import lines
+        from gridctl.notify.digest import after_end, lines
 
         until_s = time.monotonic() + _DIGEST_WAIT_S
         while not self.url and self._part.is_running and time.monotonic() < until_s:  # after a short job
@@ -151,7 +151,7 @@ class OwnController:
             self._ask_health()
         with self._client() as client:
             digest = fetch_digest(client, time.time() - since_unix_s + 1.0)
-            summary, _period, *rest = lines(digest, _DIGEST_ROWS_MAX)
+            summary, _period, *rest = lines(after_end(digest), _DIGEST_ROWS_MAX)
             return [summary, *filter(None, rest)]
         return []
 

@@ -1,7 +1,6 @@
 """Advance a job's `Progress` by what its controller says, and word the news for the job's log. Pure."""
 
 import math
-import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -195,7 +194,7 @@ def _mark_of(fault: FaultRecord, key: str, progress: Progress) -> Mark:
 
 
 def _clock(fault: FaultRecord) -> str:
-    return time.strftime("%H:%M:%S", time.localtime(fault.t_unix_s))
+    return units.local_time(fault.t_unix_s, "%H:%M:%S")
 
 
 def _seen_line(fault: FaultRecord) -> str:

@@ -41,6 +41,11 @@ class Reporter:
                 return mark.text
         return ""
 
+    @property
+    def has_open_fault(self) -> bool:
+        """Whether the job's log names a fault, and not yet its end."""
+        return any(mark.key and not mark.result for mark in self._progress.marks[-3:])
+
     def unsaved(self) -> str:
         """Say how far the checkpoints of a job that has stopped are behind it; "" if they are not."""
         step = self._progress.step
@@ -54,8 +59,8 @@ class Reporter:
 
     def tend(self, *, has_failure: bool) -> None:
         """Report, if that is due. Raises nothing."""
-        is_troubled = has_failure or self._progress.state not in ("training", "finished")
-        is_troubled = is_troubled or any(mark.key and not mark.result for mark in self._progress.marks[-3:])
+        is_calm = self._progress.state in ("training", "finished")
+        is_troubled = has_failure or self.has_open_fault or not is_calm
         if time.monotonic() - self._looked_s >= (_TROUBLED_S if is_troubled else _CALM_S):
             self.report(is_last=False)
 

@@ -12,6 +12,7 @@ from gridagent.launcher.relay import NOTICES
 from gridagent.wire.levels import LevelStatus
 from gridagent.wire.runner import (
     CONTINUED,
+    HAS_FAILED,
     HAS_LEVEL,
     HAS_ROSTER,
     LAUNCHED,
@@ -83,6 +84,7 @@ class _Runner:
         self.is_suspended = False
         self.is_saving = False
         self.levels: list[LevelStatus] = []  #: that it has reported as rank 0, and nobody has taken yet
+        self.notices: list[str] = []  #: of its rank's failures, likewise
         self._unread = b""
         self.pipe, writer = os.pipe()
         os.set_blocking(self.pipe, False)
@@ -111,6 +113,9 @@ class _Runner:
                     continue
                 if line in (SUSPENDED, CONTINUED):
                     self.is_suspended = line == SUSPENDED
+                    continue
+                if line.startswith(HAS_FAILED):
+                    self.notices.append(msgspec.json.decode(line.removeprefix(HAS_FAILED), type=str))
                     continue
                 if line.startswith(HAS_LEVEL):
                     self.levels.append(msgspec.json.decode(line.removeprefix(HAS_LEVEL), type=LevelStatus))
@@ -149,6 +154,7 @@ class Runners:
         self.exits: list[RunnerExit] = []
         self.has_roster = False  #: one of them has had one
         self._levels: list[LevelStatus] = []
+        self._notices: list[str] = []
 
     @property
     def pipes(self) -> list[int]:
@@ -191,6 +197,8 @@ class Runners:
             self.has_roster = self.has_roster or runner.has_roster
             self._levels += runner.levels
             runner.levels = []
+            self._notices += runner.notices
+            runner.notices = []
             if status is None:
                 continue
             os.close(runner.pipe)
@@ -206,6 +214,12 @@ class Runners:
         levels = self._levels
         self._levels = []
         return levels
+
+    def take_notices(self) -> list[str]:
+        """Return what runners have said since the last call about failures that nobody has recovered."""
+        notices = self._notices
+        self._notices = []
+        return notices
 
     def send_signal(self, number: int) -> None:
         """Pass a signal on. USR1 and USR2 would kill a runner that is still starting, so it gets neither."""

@@ -3,6 +3,8 @@
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 
+from msgspec.structs import replace
+
 from gridagent.common.plural import plural
 from gridagent.wire.proof import DIFFERS, IDENTICAL, NOISE, NOT_CHECKED
 from gridctl.model.display import units
@@ -19,6 +21,7 @@ from gridctl.model.display.digest import (
     Repair,
     Waiting,
 )
+from gridctl.model.display.units import local_time
 from gridctl.model.recovery.divergence import steps_text
 from gridctl.model.recovery.sizes import SmallerSpan
 from gridctl.notify.config import Config
@@ -76,6 +79,22 @@ def summary(
     return "; ".join(parts)
 
 
+def after_end(digest: Digest) -> Digest:
+    """Return the digest of a job whose ranks have all exited, so that no recovery is under way any more."""
+    faults = [replace(fault, outcome=ENDED) if fault.outcome == RUNNING else fault for fault in digest.faults]
+    text = summary(
+        faults,
+        digest.swaps,
+        digest.waiting,
+        digest.skipped_steps,
+        digest.smaller,
+        digest.other_faults,
+        digest.repairs,
+        digest.slowdowns,
+    )
+    return replace(digest, faults=faults, summary=text)
+
+
 def outcome_text(fault: FaultRecord) -> str:
     """Return what has become of a fault."""
     if fault.outcome == RECOVERED:
@@ -107,20 +126,13 @@ def _losses(faults: Sequence[FaultRecord]) -> str:
     return f"{time_text if times_s else 'an unknown time'} and {steps_text} lost"
 
 
-def _time(t_unix_s: float, form: str = "%m-%d %H:%M:%S") -> str:
-    try:
-        return datetime.fromtimestamp(t_unix_s).astimezone().strftime(form)
-    except (ValueError, OverflowError, OSError):  # a node's clock
-        return "?"
-
-
 def sections(digest: Digest) -> Iterator[tuple[str, list[str]]]:
     """Yield the heading and the lines of each part that is not empty. Untrusted text is sanitised."""
-    waiting = [[_time(w.t_unix_s), w.incident, w.severity, _waiting_text(w)] for w in digest.waiting]
+    waiting = [[local_time(w.t_unix_s), w.incident, w.severity, _waiting_text(w)] for w in digest.waiting]
     faults = [_row(fault, outcome_text(fault).removesuffix(" without a person")) for fault in digest.faults]
-    others = [[_time(f.t_unix_s), f.node, f.incident, f.what] for f in digest.other_faults]
-    repairs = [[_time(r.t_unix_s), r.node, r.incident, r.title] for r in digest.repairs]
-    slowdowns = [[_time(s.t_unix_s), s.job, units.duration(s.lost_s), s.what] for s in digest.slowdowns]
+    others = [[local_time(f.t_unix_s), f.node, f.incident, f.what] for f in digest.other_faults]
+    repairs = [[local_time(r.t_unix_s), r.node, r.incident, r.title] for r in digest.repairs]
+    slowdowns = [[local_time(s.t_unix_s), s.job, units.duration(s.lost_s), s.what] for s in digest.slowdowns]
     words = {RECOVERED: "done", GAVE_UP: "not done"}
     swaps = [_row(swap, words.get(swap.outcome, swap.outcome)) for swap in digest.swaps]
     for heading, titles, rows in (
@@ -146,7 +158,7 @@ def _faults_heading(faults: Sequence[FaultRecord]) -> str:
 
 def _size_row(span: SmallerSpan) -> list[str]:
     times = [units.elapsed(time_s) for time_s in (span.until_unix_s - span.from_unix_s, span.lost_s)]
-    return [_time(span.from_unix_s), span.job, f"{span.ranks} of {span.full_ranks}", *times]
+    return [local_time(span.from_unix_s), span.job, f"{span.ranks} of {span.full_ranks}", *times]
 
 
 def _waiting_text(waiting: Waiting) -> str:
@@ -166,7 +178,7 @@ def _row(entry: FaultRecord, outcome: str) -> list[str]:
     if repeats := repeats_text(entry):
         outcome += f", {repeats}"
     return [
-        _time(entry.t_unix_s),
+        local_time(entry.t_unix_s),
         entry.job,
         entry.rung,
         units.duration(entry.least_lost_s)
@@ -180,7 +192,7 @@ def _row(entry: FaultRecord, outcome: str) -> list[str]:
 def period(digest: Digest) -> str:
     """Return the line that names the digest's period."""
     form = "%Y-%m-%d %H:%M"
-    return f"from {_time(digest.since_unix_s, form)} to {_time(digest.until_unix_s, f'{form} %z')}"
+    return f"from {local_time(digest.since_unix_s, form)} to {local_time(digest.until_unix_s, f'{form} %z')}"
 
 
 def lines(digest: Digest, rows_max: int | None = None) -> list[str]:

@@ -10,12 +10,9 @@ import pytest
 from compatibility.cli_site import Site, lost, unpack
 from compatibility.releases import having
 from gridagent.train.quorum import record
-from gridctl.model.incident_kinds import CHECK_NODE
 
 #: An open incident's choice is made again, and the home has moved.
 NOT_STORED = re.compile(r"^incidents.*\.choice\b|^notify status\.file$")
-#: No agent runs here, so this is the advice for a node that reported when the release was recorded.
-NO_AGENT = [part.format(node="n1") for part in CHECK_NODE]
 
 
 @pytest.fixture(scope="module", params=having("runbooks.tar.gz"), ids=lambda path: path.name)
@@ -34,7 +31,7 @@ def test_every_plan_and_run_is_as_it_was(root):
         for name, stored in facts["views"].items():
             assert list(lost(stored, site.view(name), name)) == []
         for query, stored in facts["answers"].items():
-            changes = [c for c in lost(stored, site.data(*query.split()), query) if c[2] not in NO_AGENT]
+            changes = lost(stored, site.data(*query.split()), query)
             assert [c for c in changes if not NOT_STORED.search(c[0]) and c[1:] not in completed] == []
         site.run("gridctl", "history", "compact")
         archived = site.data("sql", "SELECT DISTINCT runbook FROM plans")

@@ -5,6 +5,7 @@ from msgspec.structs import replace
 from textual import events
 from textual.pilot import Pilot
 
+from gridctl.home import Home
 from gridctl.model.display.live import Live
 from gridctl.model.plans import Gate, Plan, Request
 from gridctl.model.recovery.fixes import Fix, Stall
@@ -28,6 +29,7 @@ class Planner(FakeClient):
         self.known |= {"jobs": [], "judged-nodes": [], "stalls": []}
         self.known["open-incidents"] = [replace(INCIDENT, fix=FIX)]
         self.gates: list[Gate] = []
+        self.home = Home.at("/no/such/home")
 
     def plan(self, request: Request) -> Plan:
         return PLAN

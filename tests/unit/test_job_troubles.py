@@ -352,6 +352,14 @@ def test_a_hang_is_located_and_restarted_by_the_jobs_rhythm(rhythm_s, paused_s, 
         assert (is_hung(limit_s - 1, early), is_hung(limit_s + 1, early)) == (False, True)
 
 
+@pytest.mark.parametrize(("resumed_ago_s", "is_hung"), [(1, False), (19, False), (21, True)])
+def test_the_wait_for_a_replacement_is_no_silence(resumed_ago_s, is_hung):
+    activity = Activity(NOW - 90, NOW - 90, rhythm_s=1.0)
+    seen = observation(*(runner(rank, activity=activity) for rank in range(3)))
+    found = troubles.find(replace(seen, resumed_unix_s=NOW - resumed_ago_s), Hangs(), early=True)
+    assert (found is not None) == is_hung
+
+
 def test_equal_stacks_are_grouped_and_the_odd_one_comes_first():
     waits = [
         "/v/site-packages/torch/distributed/distributed_c10d.py:9 in all_reduce",

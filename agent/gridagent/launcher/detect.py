@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from gridagent.wire import Launcher
-from gridagent.wire.runner import LAUNCHED, OWN_LAUNCHER
+from gridagent.wire.maintenance import OWN_LAUNCHER
+from gridagent.wire.runner import LAUNCHED
 
 #: Names the launcher that a supervisor shields this process from. A spare inherits it from its rank.
 SUPERVISED = "GRIDAGENT_LAUNCHER"

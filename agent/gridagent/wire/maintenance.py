@@ -37,6 +37,10 @@ class PodRef(Message):
     uid: str
 
 
+#: The `Launcher.name` of gridctl's own.
+OWN_LAUNCHER = "gridctl launch"
+
+
 class Seat(Message):
     """The allocation, launcher and GPU with which a process was started."""
 
@@ -64,6 +68,10 @@ class Seat(Message):
     def managed(self) -> bool:
         """Whether Slurm or a launcher owns the process, so that the agent must not park a replacement."""
         return bool(self.allocation or self.slot_of or self.pool or self.lent_by)
+
+    @property
+    def is_of_gridctl_launch(self) -> bool:
+        return self.launcher is not None and self.launcher.name == OWN_LAUNCHER
 
 
 class SupervisorStatus(Message):

@@ -32,6 +32,8 @@ SUSPENDED, CONTINUED = "suspended", "continued"
 SAVES = "saves"
 #: Set to 1 if the launcher tells each fault once, so that the ranks need not all tell it.
 TELLS_FAULTS = "GRIDAGENT_LAUNCHER_TELLS_FAULTS"
+#: The first word of a line in that pipe. A notice follows, as JSON, for a log that has no word of the fault.
+HAS_FAILED = "failure"
 #: The first word of a line in that pipe from rank 0's runner. A `LevelStatus` follows, as JSON.
 HAS_LEVEL = "level"
 #: `gridctl launch` sets these too: a `Routes` as JSON, and 1 if the user has given --max-restarts.
@@ -41,8 +43,6 @@ ERROR_FILE, SHUTDOWN_TIMEOUT = "TORCHELASTIC_ERROR_FILE", "TORCH_ELASTIC_SHUTDOW
 ENDING_SIGNALS = "TORCHELASTIC_SIGNALS_TO_HANDLE"
 #: The steps that a restarted rank skips, separated by commas.
 SKIP_STEPS = "GRIDAGENT_SKIP_STEPS"
-#: Its `Launcher.name`.
-OWN_LAUNCHER = "gridctl launch"
 _Port = Annotated[int, msgspec.Meta(ge=0, le=65535)]
 
 

@@ -240,6 +240,7 @@ class Climb:
             self._evicted = set()
             self._has_told_some = False
             self._is_located = False
+            observed = self._observer.of(self._job)  # its silence now counts from that run
         recovery = self._state.recoveries.open.get(self._job)
         if recovery is None or recovery.resumed is None:
             return False

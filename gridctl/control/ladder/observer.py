@@ -81,6 +81,7 @@ class JobObserver:
             # Where a person confirms the plans, the ranks wait for that person's choice.
             failed_restores=fleet.state.marks.failed_restores if fleet.policy.unattended else {},
             is_restoring=name in fleet.state.restoring,
+            resumed_unix_s=recovery.resumed_unix_s if recovery and recovery.resumed else 0.0,
             hang_repeats=repeats.hang_repeats(recovery.trouble, recovery.earlier) if recovery else 0,
         )
 

@@ -24,6 +24,7 @@ class JobObservation(msgspec.Struct, frozen=True, kw_only=True):
     gpu_state: Callable[[Runner], str] = lambda _: ""
     failed_restores: Mapping[str, str] = {}  #: by session: why no checkpoint could be loaded
     is_restoring: bool = False  #: this controller is restoring the job
+    resumed_unix_s: float = 0.0  #: when its open recovery gave the job its ranks; 0 if none has
     hang_repeats: int = 0  #: how often the job was restarted from the stacks of its present silence
 
     @property

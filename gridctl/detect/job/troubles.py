@@ -318,7 +318,8 @@ def _hung(observed: JobObservation, hangs: Hangs, *, early: bool) -> Iterator[Tr
     silence = Silence(
         runners={rank: r for rank, r in observed.holders.items() if r.of.state == "running"},
         ranks=observed.ranks,
-        stepped_unix_s=observed.stepped_unix_s,
+        # The time that survivors have waited for a replacement is no silence of theirs.
+        stepped_unix_s=max(observed.stepped_unix_s, observed.resumed_unix_s),
         now_unix_s=observed.now_unix_s,
         gpu_state=observed.gpu_state,
         is_finishing=any(runner.of.state == "finished" for runner in observed.holders.values()),

@@ -1,7 +1,5 @@
 """A job of a folder of `gridctl launch`, as `gridctl jobs` and the console list it."""
 
-import time
-
 import msgspec
 from msgspec.structs import replace
 
@@ -51,7 +49,7 @@ class JobSummary(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def _ended_text(self) -> str:
-        return time.strftime("%m-%d %H:%M:%S", time.localtime(self.ended_unix_s)) if self.ended_unix_s else ""
+        return units.local_time(self.ended_unix_s) if self.ended_unix_s else ""
 
     def with_live_state(self, state: str, step: int, cause: str = "") -> "JobSummary":
         """Return the summary with the state that the job's controller gives now, while the job goes on."""

@@ -5,6 +5,7 @@ None and values that are not finite give "unknown". No result has an exponent or
 
 import math
 from collections.abc import Callable
+from datetime import datetime
 from decimal import Decimal
 from functools import wraps
 
@@ -74,6 +75,14 @@ def elapsed(time_s: float) -> str:
 
 
 @_or_unknown
+def local_time(t_unix_s: float, form: str = "%m-%d %H:%M:%S") -> str:
+    """Format a moment in this machine's time zone."""
+    try:
+        return datetime.fromtimestamp(t_unix_s).astimezone().strftime(form)
+    except (ValueError, OverflowError, OSError):  # a node's clock
+        return "?"
+
+
 def gpu_time(gpu_h: float) -> str:
     """Format GPU-hours in the unit that suits them: "0.2 GPU-s", "12 GPU-min", "1,230 GPU-h"."""
     if not gpu_h or abs(gpu_h) >= 1:

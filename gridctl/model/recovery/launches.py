@@ -6,7 +6,7 @@ from collections.abc import Iterable
 import msgspec
 
 from gridagent.wire.levels import CHECKPOINT, RESTART, SESSION, LevelStatus, Lowering, lowest
-from gridagent.wire.runner import OWN_LAUNCHER, RunnerStatus
+from gridagent.wire.runner import RunnerStatus
 from gridagent.wire.sizes import Sizes
 from gridctl.model.fleet import Node
 
@@ -26,8 +26,7 @@ class Runner(msgspec.Struct, frozen=True):
     @property
     def is_of_gridctl_launch(self) -> bool:
         """Whether `gridctl launch` has started it, and so starts another if it is killed."""
-        launcher = self.of.seat.launcher
-        return launcher is not None and launcher.name == OWN_LAUNCHER
+        return self.of.seat.is_of_gridctl_launch
 
     @property
     def may_be_ended_alone(self) -> bool:

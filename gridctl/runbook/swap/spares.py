@@ -8,7 +8,6 @@ from msgspec.structs import replace
 from gridagent.common.plural import plural
 from gridagent.wire import Blocker
 from gridagent.wire.maintenance import Seat
-from gridagent.wire.runner import OWN_LAUNCHER
 from gridctl.assess.spares import Candidate, rank
 from gridctl.model.cluster.topology import Place, Ranked
 from gridctl.model.fleet import WAITING, Node, Rank, Spare, join_names, spares
@@ -222,7 +221,7 @@ def _no_spare_blocker(nodes: Mapping[str, Node], to: str, tenant: str, seat: Sea
     silent = [node.name for node in nodes.values() if not node.reachable]
     where = f"on {to}" if to else "in the fleet"
     text = f"no spare is parked {where}: run `gridagent park` on a free node"
-    if seat.launcher and seat.launcher.name == OWN_LAUNCHER:
+    if seat.is_of_gridctl_launch:
         text = f"no spare is parked {where}: `gridctl launch --spares 1` keeps one on a further node"
     elif seat.pod:
         text = (

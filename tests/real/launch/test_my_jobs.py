@@ -10,7 +10,6 @@ from collections.abc import Iterator
 
 import pytest
 
-from gridagent.launcher.runner.main import _UNTOLD_S
 from gridctl.cli.exits import Exit
 from support.fleets.agents import wait_for
 from support.fleets.command_line import OnTerminal
@@ -51,10 +50,7 @@ def test_a_job_is_killed_stopped_twice_and_continued_by_its_line(machine, tmp_pa
     machine.do("jobs", "stop", "train", *AGREED)
     assert launcher.status() == 143
     assert len(re.findall("FAULT at .*killed by SIGKILL", launcher.log)) == 1
-    told = launcher.log.partition("digest:")[0]
-    if listed(machine)["train"]["lost_s"] > _UNTOLD_S:  # on busy cores; the runner then speaks up too
-        told = told.replace("has failed (killed by SIGKILL); waiting for gridctl", "")
-    assert told.count("SIGKILL") == 1
+    assert len(re.findall("SIGKILL", launcher.log.partition("digest:")[0])) == 1
     assert "gridctl fix" not in launcher.log
     assert "COULD NOT SAVE" not in launcher.log
 
@@ -109,6 +105,7 @@ def test_a_warm_replacement_that_reports_late_lives_and_a_stop_that_cannot_save_
     is_behind = saved + 1 < listed(machine)["train"]["step"]
     assert ("COULD NOT SAVE" in launcher.log) == is_behind
     assert ("COULD NOT SAVE" in listed(machine)["train"]["why"]) == is_behind
+    assert "being recovered" not in launcher.log
     digest = machine.data("digest")
     assert not digest["waiting"], "a job that a person has stopped waits for nobody"
     assert "running" not in {fault["outcome"] for fault in digest["faults"]}

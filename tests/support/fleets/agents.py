@@ -30,17 +30,28 @@ from gridagent.wire import NodeStatus, OpRequest, OpStatus, Refusal
 from gridctl.trust.authority import Authority
 from support.fleets.forkserver import DEADLINE_S, PROGRAMS, Process, shared
 
+#: The usual deadline only ends a test that is stuck. It is stretched at most so much for other tests' load.
+_STRETCH_MAX = 3.0
 
-def wait_for(what: str, poll: Callable[[], Any], deadline_s: float = DEADLINE_S) -> Any:
-    """Poll until the result is true, and return it."""
+
+def _stretch() -> float:
+    """Return how much longer than usual work takes now. A test alone keeps two processes a core busy."""
+    return min(_STRETCH_MAX, max(1.0, os.getloadavg()[0] / (2 * len(os.sched_getaffinity(0)))))
+
+
+def wait_for(what: str, poll: Callable[[], Any], deadline_s: float | None = None) -> Any:
+    """Poll until the result is true, and return it. A deadline that is given holds under any load."""
     first_s = time.monotonic()
-    while (began_s := time.monotonic()) < first_s + deadline_s:
+    limit_s = DEADLINE_S if deadline_s is None else deadline_s
+    while (began_s := time.monotonic()) < first_s + limit_s:
+        if deadline_s is None:
+            limit_s = max(limit_s, DEADLINE_S * _stretch())
         with contextlib.suppress(OSError, http.client.HTTPException):
             if found := poll():
                 return found
         # What has taken seconds need not be asked about fifty times a second.
         time.sleep(max(pause_s(began_s), min(0.1, (began_s - first_s) / 20)))
-    raise AssertionError(f"not within {deadline_s:.0f} s: {what}")
+    raise AssertionError(f"not within {limit_s:.0f} s: {what}")
 
 
 def pause_s(began_s: float) -> float:

@@ -477,10 +477,15 @@ class Runner:
             self._tell_failure()
 
     def _tell_failure(self) -> None:
-        if self._untold:
-            waits = "waiting for gridctl" if self._has_agent() else "no agent runs on this node"
-            self._log(f"has failed ({self._untold}); {waits}")
+        if not self._untold:
+            return
+        waits = "waiting for gridctl" if self._has_agent() else "no agent runs on this node"
+        notice = f"{self._who} has failed ({self._untold}); {waits}"
         self._untold = ""
+        if TELLS_FAULTS in os.environ:
+            self._state_pipe.tell_failure(notice)
+        else:
+            print_notice(notice)
 
     def _has_agent(self) -> bool:
         """Return whether an agent is connected, or is expected to be.
@@ -763,7 +768,8 @@ class Runner:
             self._log(f"starts again, as attempt {order.roster.attempt}")
 
     def _finish(self, order: End) -> None:
-        if order.status:
+        speaks_for_node = TELLS_FAULTS not in os.environ or not self._status.local_rank
+        if order.status and speaks_for_node:
             self._log(f"exits with status {shell_status(order.status)}: {order.why}")
         self._end = order
         self._terminate(GRACE_S if self._status.grace_s is None else self._status.grace_s)
@@ -831,9 +837,13 @@ class Runner:
             self._published_s = time.monotonic()
             self._link.send(self._hello())
 
+    @property
+    def _who(self) -> str:
+        holder = f"rank {self._status.rank}" if self._status.rank >= 0 else "a spare"
+        return f"{holder} of {self._status.job}"
+
     def _log(self, text: str) -> None:
-        who = f"rank {self._status.rank}" if self._status.rank >= 0 else "a spare"
-        print_notice(f"{who} of {self._status.job} {text}")
+        print_notice(f"{self._who} {text}")
 
 
 def _first_status(status: RunnerStatus, options: Options, host: str, *, has_store: bool) -> RunnerStatus:

@@ -8,9 +8,12 @@ import signal
 import msgspec
 
 from gridagent.wire.levels import LevelStatus
-from gridagent.wire.runner import CONTINUED, HAS_LEVEL, HAS_ROSTER, SAVES, STATE_PIPE, SUSPENDED
+from gridagent.wire.runner import CONTINUED, HAS_FAILED, HAS_LEVEL, HAS_ROSTER, SAVES, STATE_PIPE, SUSPENDED
 
 _PR_SET_PDEATHSIG = 1
+
+#: A pipe takes 4,096 bytes whole, and JSON needs up to six for a character.
+_NOTICE_CHARS_MAX = 600
 
 
 class StatePipe:
@@ -40,6 +43,10 @@ class StatePipe:
 
     def tell_saving(self) -> None:
         self._write(SAVES)
+
+    def tell_failure(self, notice: str) -> None:
+        """Leave a notice to the launcher, which knows whether the job's log has the fault already."""
+        self._write(f"{HAS_FAILED} {msgspec.json.encode(notice[:_NOTICE_CHARS_MAX]).decode()}")
 
     def tell_level(self, level: LevelStatus) -> None:
         """Report the level of rank 0, and whether it has had to step down."""
