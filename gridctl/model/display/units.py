@@ -74,7 +74,6 @@ def elapsed(time_s: float) -> str:
     return f"{whole // 86400} d {whole % 86400 // 3600:02d} h"
 
 
-@_or_unknown
 def local_time(t_unix_s: float, form: str = "%m-%d %H:%M:%S") -> str:
     """Format a moment in this machine's time zone."""
     try:
@@ -83,6 +82,7 @@ def local_time(t_unix_s: float, form: str = "%m-%d %H:%M:%S") -> str:
         return "?"
 
 
+@_or_unknown
 def gpu_time(gpu_h: float) -> str:
     """Format GPU-hours in the unit that suits them: "0.2 GPU-s", "12 GPU-min", "1,230 GPU-h"."""
     if not gpu_h or abs(gpu_h) >= 1:
