@@ -1,7 +1,10 @@
-"""The checkpoints that the script has reported, so that a rollback can put the newer ones aside.
+"""The checkpoints that the script has reported, so that going back behind them does no harm.
 
-Left in place, they would be overwritten, or be taken for the newest: Trainer's rotation would then delete
-the checkpoints that the job writes after the rollback.
+A rollback puts the newer ones aside. Left in place, they would be overwritten, or be taken for the newest:
+Trainer's rotation would then delete the checkpoints that the job writes after the rollback.
+
+A recovery goes back behind a save only if no snapshot has followed that yet. The save is then repeated, but
+its rotation must neither fail over what is gone, nor take the later saves.
 """
 
 import contextlib
@@ -12,6 +15,7 @@ from pathlib import Path
 
 from gridagent.common.notice import print_notice
 from gridagent.launcher.site.gridagent_levels import SAVES_FOLDER
+from gridagent.launcher.site.gridagent_levels.output_guard import OUTPUTS
 
 _KEPT_MAX = 200
 
@@ -27,7 +31,9 @@ class SavedFiles:
     def __init__(self, run: int, rank: int) -> None:
         folder = os.environ.get(SAVES_FOLDER)
         self._file = Path(folder, f"saved-{run}-{rank}.json") if folder else None
+        self._of_all_ranks = f"saved-{run}-*.json"
         self._steps: dict[str, tuple[int, int]] = {}  #: path -> the steps of its first and of its last save
+        self._ahead: dict[str, tuple[int, int]] = {}  #: likewise, of all ranks: those that will be repeated
 
     def note(self, step: int, path: str | os.PathLike[str]) -> None:
         self._read()
@@ -36,9 +42,36 @@ class SavedFiles:
         self._steps[whole_path] = (min(first, step), step)
         self._write()
 
+    def go_back(self, step: int) -> None:
+        """Note which saves the script will make again, now that its state is that of this step."""
+        known = dict(self._steps)
+        for file in self._file.parent.glob(self._of_all_ranks) if self._file else ():
+            with contextlib.suppress(OSError, ValueError):
+                known |= json.loads(file.read_bytes())
+        self._ahead = {path: (first, last) for path, (first, last) in known.items() if last >= step}
+
+    def repeated_at(self, step: int) -> list[str]:
+        """Return what the job had saved after this step, before it went back."""
+        return [path for path, steps in self._ahead.items() if step in steps]
+
+    def at_boundary(self, step: int) -> None:
+        """Guard what the script does before its next step, if the job has saved there before."""
+        if not self._ahead:
+            return
+        self._ahead = {path: steps for path, steps in self._ahead.items() if steps[1] >= step}
+        if self.repeated_at(step):
+            OUTPUTS.repeat_save([path for path, (first, _) in self._ahead.items() if first > step])
+        else:
+            OUTPUTS.end_repeated_save()
+
+    def close(self) -> None:
+        self._ahead = {}
+        OUTPUTS.end_repeated_save()
+
     def put_aside_after(self, step: int) -> None:
         """Keep what was saved after this step in a folder beside it."""
         self._read()
+        self._ahead = {}
         kept = []
         for name, (first, last) in list(self._steps.items()):
             if last > step:

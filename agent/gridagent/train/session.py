@@ -535,6 +535,11 @@ class Session:
                 self._preemptions.watch()
             self._skips.prepare()
             self.attempts.between_steps()
+            self._guard_repeated_save()
+
+    def _guard_repeated_save(self) -> None:
+        if self.runtime.is_owner and self.resuming is None:
+            self.runtime.saved_files.at_boundary(self.runtime.step)
 
     def _has_bad_weights(self) -> bool:
         try:
@@ -656,6 +661,7 @@ class Session:
         for part in (self._preemptions, self._skips, self.standbys, self.proofs, self.snapshots, self.saver):
             with closing:
                 part.close()
+        self.runtime.saved_files.close()
         if self.runtime.link is not None:
             self.runtime.link.wait_for_commands(_SETTLE_S)
 
@@ -729,6 +735,8 @@ class Session:
 
     def _on_restore(self) -> None:
         self._losses.go_back(self.runtime.step)
+        self.runtime.saved_files.go_back(self.runtime.step)
+        self._guard_repeated_save()
         OUTPUTS.follow(self.state.variables.renamed)
         for engine in self.state.engines:
             engine.restored()
@@ -759,6 +767,7 @@ class Session:
         elif not self.attempts.is_aborted:  # otherwise the hello is sent on leaving the aborted step
             self.runtime.send_hello()
         self._skips.prepare()
+        self._guard_repeated_save()
 
     def _run_callback(self, callback: Callable[[], None]) -> None:
         """Run a script's callback. This process owns the rank by now, so an error must not end the job."""

@@ -162,6 +162,22 @@ def test_a_kill_goes_back_no_further_than_the_last_save_and_costs_the_time_until
     assert fault["lost_s"] >= fault["stalled_s"] + 0.2 * (fault["steps_lost"] - 1)
 
 
+@pytest.mark.parametrize("victim", first_in_ci("first", "second"))
+def test_a_kill_before_a_snapshot_has_followed_a_save_loses_no_file(machine, victim) -> None:
+    training = Training(machine.folder, CARELESS, 2)
+    launcher = machine.launch(TWO, command=(*COMMAND, "refuses", "lucky", victim))
+    launcher.says("all ranks go back to a snapshot")
+    saved = (training.step() + 50) // 20 * 20
+    (machine.folder / "at").write_text(str(saved))
+    (machine.folder / "at").rename(machine.folder / "kill")
+    training.stop_at(saved + 40)
+    assert launcher.status() == 0
+    assert "digest: 1 fault in 1 job, recovered" in launcher.log
+    assert [file.name for file in machine.folder.glob("average-*")] == [f"average-{saved + 40}"]
+    kept = {folder.name for folder in (machine.folder / "model").iterdir()}
+    assert kept == {f"checkpoint-{saved}", f"checkpoint-{saved + 40}"}
+
+
 @pytest.mark.parametrize("level", in_full("live", "checkpoint"))
 def test_lightning_below_a_wrapper_needs_no_checkpoint_that_has_gone(machine, level) -> None:
     training = Training(machine.folder, PLAIN, 2)

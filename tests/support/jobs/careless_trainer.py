@@ -2,6 +2,8 @@
 
 With `refuses`, it wants a new output folder; otherwise it clears that. Rank 1 kills itself once at the step
 in the file `kill`. Both ranks pass a number through a file, which must be of this start.
+With `lucky`, the evaluation just before that kill is the best, but only the first time; rank 0 dies instead
+with `first`. Each save then also removes a file of the save before.
 """
 
 import json
@@ -17,6 +19,7 @@ import torch.distributed as dist
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 RANK = int(os.environ["RANK"])
+VICTIM = 0 if "first" in sys.argv else 1
 
 
 class Model(torch.nn.Module):
@@ -29,9 +32,19 @@ class Model(torch.nn.Module):
         return {"loss": (self.weight - labels).square().mean()}
 
 
+def is_killed_after(step):
+    return Path("kill").exists() and step == int(Path("kill").read_text())
+
+
 class Script(TrainerCallback):
+    average = None
+
+    def on_evaluate(self, args, state, control, metrics, **_):
+        if "lucky" in sys.argv and is_killed_after(state.global_step):
+            metrics["eval_loss"] = -1.0
+
     def on_step_begin(self, args, state, control, **_):
-        if RANK == 1 and Path("kill").exists() and state.global_step == int(Path("kill").read_text()):
+        if RANK == VICTIM and is_killed_after(state.global_step):
             Path("kill").unlink()
             os.kill(os.getpid(), signal.SIGKILL)
 
@@ -44,6 +57,11 @@ class Script(TrainerCallback):
 
     def on_save(self, args, state, control, **_):
         print(state.global_step, file=log, flush=True)
+        if "lucky" in sys.argv and RANK == 0:
+            Path(f"average-{state.global_step}").touch()
+            if self.average:
+                os.remove(self.average)
+            self.average = f"average-{state.global_step}"
 
 
 if "refuses" in sys.argv:

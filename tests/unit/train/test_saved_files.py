@@ -1,6 +1,10 @@
 """A rollback keeps the script's later saves, and a dated output folder stays the job's."""
 
 import os
+import shutil
+import types
+
+import pytest
 
 from gridagent.launcher.site.gridagent_levels import SAVES_FOLDER
 from gridagent.launcher.site.gridagent_levels.saves import RunSaves
@@ -24,6 +28,34 @@ def test_later_saves_are_put_aside_also_by_the_next_process(tmp_path, monkeypatc
     SavedFiles(0, 0).note(20, out / "checkpoint-20")
     SavedFiles(0, 0).put_aside_after(15)
     assert (out / "rolled-back-to-15/again/checkpoint-20").is_dir()
+
+
+def test_a_repeated_save_removes_no_later_one_and_does_not_miss_what_is_gone(tmp_path, monkeypatch):
+    monkeypatch.setenv(SAVES_FOLDER, str(tmp_path))
+    saves = {step: tmp_path / "out" / f"checkpoint-{step}" for step in (10, 20, 30)}
+    for step, folder in saves.items():
+        (folder / "weights").mkdir(parents=True)
+        SavedFiles(0, 0).note(step, folder)
+    shutil.rmtree(saves[10])
+    of_other_rank = SavedFiles(0, 1)
+    of_other_rank.go_back(15)
+    try:
+        of_other_rank.at_boundary(20)
+        os.remove(tmp_path / "gone")
+        for folder in saves.values():
+            shutil.rmtree(folder)
+        assert [folder.exists() for folder in saves.values()] == [False, False, True]
+        assert (saves[30] / "weights").is_dir()
+        of_other_rank.at_boundary(21)
+        with pytest.raises(FileNotFoundError):
+            os.remove(tmp_path / "gone")
+        of_other_rank.at_boundary(30)
+        shutil.rmtree(saves[30])
+        assert not saves[30].exists()
+        of_other_rank.at_boundary(31)
+        assert type(os.remove) is types.BuiltinFunctionType
+    finally:
+        of_other_rank.close()
 
 
 def test_a_dated_folder_leads_to_the_jobs_unless_it_has_files_of_its_own(tmp_path):

@@ -37,6 +37,7 @@ from gridagent.train.frameworks.run import (
 )
 from gridagent.train.frameworks.set_up import SetUp, Unsupported, require
 from gridagent.train.frameworks.start_hooks import observing
+from gridagent.train.frameworks.trainer_best import keep_best, read_best
 from gridagent.train.resizing import Resizing
 from gridagent.train.state import earlier
 from gridagent.train.support import NOTICES
@@ -316,6 +317,7 @@ class _TrainerRun(Run):
         self._attempt = contextlib.ExitStack()
         self._loss: Tensor | None = None  #: the sum over the step's batches so far
         self._in_step = self._reentered = self._has_epoch_begun = self._has_epoch_ended = False
+        self._saved_best: dict[str, Any] = {}  #: of the save that is being repeated
         self._starting: list[Any] | None = None
         counters = {"state": trainer.state, "position": self._position}
         objects = {
@@ -514,12 +516,17 @@ class _TrainerRun(Run):
             self.session.proofs.interrupt("the trainer evaluates")
         if is_warming():
             control.should_evaluate = control.should_save = False
+        # Before the evaluation, since rank 0 writes that checkpoint again after it.
+        repeated = self.session.runtime.saved_files.repeated_at(self.session.step)
+        self._saved_best = read_best(repeated[0]) if repeated else {}
         call(loss, self._step.grad_norm if grad_norm is None else grad_norm, *args, **kwargs)
         is_last = self.session.is_owner and self._position.epoch + 1 >= self._trainer.state.num_train_epochs
         if self._has_epoch_ended and (is_last or self._trainer.control.should_training_stop):
             self.finish()
 
     def _save(self, save: Callable[..., None], model: Any, trial: Any, *args: Any, **kwargs: Any) -> None:
+        if self._saved_best:
+            keep_best(self._trainer.state, self._saved_best)
         with self.session.proofs.unrecorded():
             save(model, trial, *args, **kwargs)
         self.session.follow_save()

@@ -23,7 +23,7 @@ import shutil
 import sys
 import time
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Protocol
@@ -64,6 +64,7 @@ _REAL = {
     for module, names in (
         (builtins, "open"),
         (io, "open"),
+        (shutil, "rmtree"),
         (os, "open replace rename remove unlink rmdir truncate mkdir symlink link"),
     )
     for name in names.split()
@@ -117,6 +118,7 @@ class Outputs:
         self._untrained: set[str] = set()  #: made while `FROM_LIBRARIES`
         self._began_unix_s = time.time()
         self._real_save: Callable[..., None] | None = None
+        self._later_saves: Sequence[str] | None = None  #: None unless a save is being repeated
 
     def hold(self, protected: Protected, may_change: Callable[[str], bool] | None = None) -> None:
         """Guard the job's files from now on, but for the paths that `may_change`."""
@@ -131,6 +133,7 @@ class Outputs:
             "remove": self._remove,
             "unlink": self._remove,
             "rmdir": self._remove,
+            "rmtree": self._remove_tree,
             "truncate": self._truncate,
             "mkdir": self._mkdir,
             "symlink": self._link,
@@ -154,6 +157,21 @@ class Outputs:
         self.hold(Protected.NONE)
         self._watcher = watcher
         self.guard_libraries()
+
+    def repeat_save(self, later_saves: Sequence[str]) -> None:
+        """Until `release`, let the script repeat a save whose rotation the job has been through.
+
+        What that has removed may be removed again, and the job's `later_saves` stay.
+        """
+        if not self.held:
+            self.hold(Protected.NONE)
+        self._later_saves = later_saves
+
+    def end_repeated_save(self) -> None:
+        """Undo `repeat_save`, but no other guard."""
+        if self._later_saves is not None and self._protected is Protected.NONE:
+            self.release()
+        self._later_saves = None
 
     def adopt_open_files(self) -> None:
         """Note the files that the script has opened for writing before it imported torch, and so us."""
@@ -209,6 +227,7 @@ class Outputs:
             return
         self.held = False
         self._watcher = None
+        self._later_saves = None
         for (module, name), real in _REAL.items():
             setattr(module, name, real)
         if self._real_save:
@@ -377,7 +396,7 @@ class Outputs:
             real(path, dir_fd=dir_fd)
             return
         whole_path = path_of(path, dir_fd)
-        if self._is_protected(whole_path):
+        if self._is_protected(whole_path) or self._is_of_later_save(whole_path):
             self._own.spared.add(whole_path)
             return
         try:
@@ -387,8 +406,23 @@ class Outputs:
                 raise
         self._own.discard(whole_path)
 
+    def _remove_tree(self, real: Callable[..., Any], path: Any, *args: Any, **kwargs: Any) -> None:
+        is_repeat = self._later_saves is not None and self._guards(path)
+        if not is_repeat or os.path.lexists(path_of(path, kwargs.get("dir_fd"))):
+            real(path, *args, **kwargs)
+
+    def _is_of_later_save(self, path: str) -> bool:
+        if not self._later_saves:
+            return False
+        # `rmtree` works relative to open folders, whose names have no symbolic links.
+        folder, name = os.path.split(path)
+        inside = os.path.join(os.path.realpath(folder), name, "")
+        return any(inside.startswith(os.path.join(os.path.realpath(save), "")) for save in self._later_saves)
+
     def _explains(self, error: OSError, path: str) -> bool:
-        """Return whether a removal has failed only because of this guard."""
+        """Return whether a removal has failed only because of this guard, or because it is repeated."""
+        if error.errno == errno.ENOENT and self._later_saves is not None:
+            return True
         if error.errno == errno.ENOTEMPTY:
             return any(os.path.dirname(spared) == path for spared in tuple(self._own.spared))
         return error.errno == errno.ENOENT and any(path == diverted for _, diverted in self._files)
