@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from gridagent.common.plural import plural
-from gridagent.launcher.site.gridagent_levels.saves import has_saves
+from gridagent.launcher.site.gridagent_levels.saves import can_resume, has_saves
 from gridagent.launcher.site.gridagent_levels.stack import visible_gpu
 from gridagent.wire.levels import CHECKPOINT, LEVELS, LIVE, RESTART
 from gridctl.common import shared_files
@@ -372,11 +372,12 @@ def _with_level(start: Start, launch: Launch, job: JobFolder, table: Protect, *,
     notes = list(start.notes)
     is_loadable = levels.loads_our_checkpoints(level, facts.framework)
     is_lowered = facts.lowering is not None and facts.lowering.level == level
+    has_any_save = can_resume(str(job.saves), from_own=level != RESTART and start.shares_folder)
     if facts.framework and facts.has_checkpoint and not (is_loadable or facts.has_saves or is_lowered):
         notes.append(_cannot_load(level, LIVE))
     elif facts.has_saves and level != CHECKPOINT and not facts.has_checkpoint:
         notes.append(_cannot_load(level, CHECKPOINT))
-    elif facts.framework and is_continued and not (facts.has_checkpoint or facts.has_saves):
+    elif facts.framework and is_continued and not (facts.has_checkpoint or has_any_save):
         notes.append("gridctl has no checkpoint of it, so it begins again unless the script loads its own")
     if facts.lowering and LEVELS.index(level) > LEVELS.index(facts.lowering.level):
         job.lowering_file.unlink(missing_ok=True)  # the user tries the higher level again

@@ -1,5 +1,6 @@
 """A job's files belong to its state: a recovery, and the same line a week later, keep them."""
 
+import os
 import signal
 from collections.abc import Iterator
 
@@ -213,3 +214,28 @@ def test_checkpoints_that_do_not_fit_are_left_out_and_the_job_is_told(machine, l
     assert not [*training.job().checkpoints.rglob("*.manifest"), *training.job().saves.rglob("*.safetensors")]
     training.stop_soon()
     assert launcher.status() == 0
+
+
+@pytest.mark.parametrize("framework", first_in_ci("Trainer", "Lightning"))
+def test_without_a_checkpoint_of_gridctls_a_live_job_continues_from_the_scripts(machine, framework) -> None:
+    training = Training(machine.folder, CARELESS, 2)
+    if framework == "Lightning":
+        (machine.folder / "train.py").write_text(LIGHTNING)
+    training.stop_at(4000)
+    (machine.folder / ".gridctl").mkdir(mode=0o700)
+    (machine.folder / ".gridctl" / "policy.toml").write_text("[[protect]]\ncheckpoint_space_gb = 1e-8\n")
+    first = machine.launch(TWO)
+    training.advances(45)
+    first.process.send_signal(signal.SIGTERM)
+    assert first.status() == 75
+    logged = len(training.rows(0))
+    again = machine.launch(TWO)
+    again.says(f"{framework} resumes from step")
+    training.advances(10)
+    os.kill(training.pid(1), signal.SIGKILL)
+    again.says("is over: recovered without a person; the rank was replaced")
+    training.stop_soon()
+    assert again.status() == 0
+    assert "begins again" not in again.log
+    assert min(steps_of(training)[logged:]) >= 40
+    assert framework == "Lightning" or (machine.folder / "model" / "checkpoint-20").is_dir()

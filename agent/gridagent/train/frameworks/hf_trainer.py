@@ -534,7 +534,8 @@ class _TrainerRun(Run):
         if trainer.is_world_process_zero() and not self.muted:
             path = f"{trainer._get_output_dir(trial)}/checkpoint-{trainer.state.global_step}"
             self.session.saved(path)
-            note_own_save(trainer.args.output_dir, trainer.state.global_step, path)
+            if not trainer.args.save_only_model:
+                note_own_save(trainer.args.output_dir, trainer.state.global_step, path)
 
     # Callbacks.
 

@@ -15,12 +15,12 @@ import zlib
 from collections.abc import Sequence
 
 from . import (
-    CHECKPOINT,
     FRAMEWORK,
     LEVEL,
     LIVE,
     RESTART,
     RESUME_ARGS,
+    SAVES_ARE_LOCAL,
     SAVES_FOLDER,
     SESSION,
     have_one_copy,
@@ -53,6 +53,7 @@ class StartUp:
         self._words: Sequence[str] = ()
         self._is_rank = False
         self._is_guarded = False
+        self._continues = False  #: the job has a later step for this process's first run
         self._began_ns = 0  #: only rank 0 knows, and only until training begins
         self._first_start: FirstStart | None = None
         self._plain_loop: PlainLoop | None = None
@@ -68,6 +69,7 @@ class StartUp:
         """
         self._words = words
         self._is_rank = is_rank
+        self._continues = False
         folder = os.environ.get(SAVES_FOLDER, "")
         with contextlib.suppress(Exception):
             if os.environ.get(LEVEL) == RESTART:
@@ -78,6 +80,7 @@ class StartUp:
                 self.reads.begin()
             if (is_rank or (folder and os.path.exists(self._mark(folder)))) and _has_state(folder):
                 self._guard(folder)
+                self._continues = bool(folder)
             else:
                 if os.environ.get(FRAMEWORK) != SESSION and os.environ.get(RESUME) != "1":
                     self._watch(folder)
@@ -105,6 +108,7 @@ class StartUp:
         """Call before a spare runs the script."""
         self.reads.begin()
         self._began_ns = 0
+        self._continues = False
         self._plain_loop = None
         if folder := os.environ.get(SAVES_FOLDER):
             self._start_up_in(folder).replay()
@@ -148,6 +152,12 @@ class StartUp:
             with contextlib.suppress(OSError), open(self._mark(folder), "a", encoding="utf-8"):
                 note_start_up(folder, self._began_ns)
         self._began_ns = 0
+
+    def take_continuation(self) -> bool:
+        """Return, once, whether the job has a later step for this process to continue from."""
+        continues = self._continues
+        self._continues = False
+        return continues
 
     def hand_over(self) -> None:
         """Leave the guard to a `Session`, which ends it once the process holds its rank."""
@@ -229,7 +239,7 @@ def _has_state(folder: str) -> bool:
         return False
     from .saves import can_resume
 
-    return can_resume(folder, from_own=os.environ.get(LEVEL) == CHECKPOINT)
+    return can_resume(folder, from_own=not os.environ.get(SAVES_ARE_LOCAL))
 
 
 START_UP = StartUp()

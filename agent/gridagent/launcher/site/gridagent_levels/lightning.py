@@ -43,13 +43,19 @@ def install(module: ModuleType) -> None:
 
     @functools.wraps(fit)
     def fit_with_callback(trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        def attach(may_resume: bool) -> bool:
+        def resume(saves: RunSaves, is_first_run: bool = True) -> dict[str, Any] | None:
             nonlocal args, kwargs
+            call = signature.bind(trainer, *args, **kwargs)
+            position = _resume(call, saves, is_first_run=is_first_run)
+            args = call.args[1:]
+            kwargs = call.kwargs
+            return position
+
+        def attach(may_resume: bool) -> bool:
             try:
-                call = signature.bind(trainer, *args, **kwargs)
                 _check(trainer)
                 saves, is_first_run = begin_run(trainer.default_root_dir)
-                position = _resume(call, saves, is_first_run=is_first_run) if may_resume else None
+                position = resume(saves, is_first_run) if may_resume else None
                 callback = callback_class(trainer, saves, position)
                 workers.install()
             except Exception as error:
@@ -57,11 +63,10 @@ def install(module: ModuleType) -> None:
                 return False
             trainer.callbacks.append(callback)
             ends.callback(callback.close)
-            args = call.args[1:]
-            kwargs = call.kwargs
             return True
 
-        with contextlib.ExitStack() as ends, stepping_down.with_callback(trainer.default_root_dir, attach):
+        output = trainer.default_root_dir
+        with contextlib.ExitStack() as ends, stepping_down.with_callback(output, attach, resume):
             return fit(trainer, *args, **kwargs)
 
     module.Trainer.fit = fit_with_callback

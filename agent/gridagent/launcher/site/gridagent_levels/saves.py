@@ -137,7 +137,7 @@ def _intact(fields: list[Any] | None) -> Save | None:
 
 
 def note_own_save(output: str, step: int, path: str) -> None:
-    """Record a script's save at the level `live`, in case that the job has to go on at a lower one."""
+    """Record a script's save at the level `live`, in case that the job's next process has nothing newer."""
     if folder := os.environ.get(SAVES_FOLDER):
         with contextlib.suppress(OSError):
             RunSaves(folder, output).add_own(step, path)

@@ -33,25 +33,27 @@ def install(module: ModuleType) -> None:
     def train_with_callback(
         trainer: Any, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any
     ) -> Any:
-        def attach(may_resume: bool) -> bool:
+        def resume(saves: RunSaves, is_first_run: bool = True) -> Save | None:
             nonlocal resume_from_checkpoint
-            newer = None
+            newer = _newer_than_scripts(trainer, saves, resume_from_checkpoint, is_first_run)
+            resume_from_checkpoint = newer.path if newer else resume_from_checkpoint
+            return newer
+
+        def attach(may_resume: bool) -> bool:
             try:
                 _check(trainer, module)
                 saves, is_first_run = begin_run(trainer.args.output_dir)
-                if may_resume:
-                    newer = _newer_than_scripts(trainer, saves, resume_from_checkpoint, is_first_run)
-                callback = callback_class(trainer, saves, newer)
+                callback = callback_class(trainer, saves, resume(saves, is_first_run) if may_resume else None)
                 workers.install()
                 trainer.add_callback(callback)
             except Exception as error:
                 give_up(error)
                 return False
             ends.callback(callback.close)
-            resume_from_checkpoint = newer.path if newer else resume_from_checkpoint
             return True
 
-        with contextlib.ExitStack() as ends, stepping_down.with_callback(trainer.args.output_dir, attach):
+        output = trainer.args.output_dir
+        with contextlib.ExitStack() as ends, stepping_down.with_callback(output, attach, resume):
             return train(trainer, resume_from_checkpoint, *args, **kwargs)
 
     module.Trainer.train = train_with_callback
