@@ -18,7 +18,7 @@ from gridctl.launch.contact import Contact
 from gridctl.launch.election import Election, Silence, turn_of
 from gridctl.launch.heartbeats import LOST_S
 from gridctl.launch.leader import Leader
-from gridctl.launch.notices import any_problem, say
+from gridctl.launch.notices import HostHasProblem, any_problem, say
 from gridctl.launch.records import Member, Seat, Start, Stop
 
 _EAGER_PAUSE_S = 0.1
@@ -71,6 +71,7 @@ class Membership:
         turn = turn_of(seat.position, len(start.nodes)) if start.shares_folder else 0
         self._election = Election(job, seat.start, seat.node, turn)
         self._unreached = Silence()
+        self._host_answers = 0  #: how often it has shown that it lives, without news of a leader
         self.has_lost_host = False
         self._leader: Leader | None = None
         self._has_own_log = has_own_log
@@ -112,6 +113,7 @@ class Membership:
             except Exception as error:  # the training must go on whatever happens here
                 log.debug("the heartbeat's traceback", exc_info=True)
                 self._note_problem(any_problem(self._job.top, error))
+                self._host_answers += isinstance(error, HostHasProblem)
             self._check_host()
             if not is_last:
                 self._wake.wait(_EAGER_PAUSE_S if self._own.is_done and self.is_job_ending else BEAT_S)
@@ -124,7 +126,7 @@ class Membership:
             self._leader.close()
             self._leader = None
             self._election.term = 0
-        silent_s = self._unreached.observe(self.heard_s)
+        silent_s = self._unreached.observe((self.heard_s, self._host_answers))
         patience_s = LOST_S if self._own.busy else _HOST_LOST_FOR_SPARE_S
         if self._start.bucket:
             patience_s = _NO_HOST_S

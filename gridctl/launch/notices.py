@@ -20,6 +20,10 @@ class LaunchFailed(GridctlError):
     """The job could not be started. No rank has run."""
 
 
+class HostHasProblem(OSError):
+    """The node that keeps the job's folder answers, but cannot use it."""
+
+
 class HostUnreachable(OSError):
     """The node that keeps the job's folder does not answer."""
 
@@ -41,7 +45,7 @@ def _write(data: bytes) -> None:
 
 def folder_problem(folder: Path, error: OSError) -> str:
     """Return what is wrong with the job's folder, and what to do about it."""
-    if isinstance(error, HostUnreachable | BucketError):
+    if isinstance(error, HostHasProblem | HostUnreachable | BucketError):
         return str(error)
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
         return f"there is no space left in {folder}: free some, or name another place with --folder"

@@ -12,7 +12,7 @@ from gridctl.common.job_folder import Ending, JobFolder, Term
 from gridctl.launch.address import LOOPBACK
 from gridctl.launch.hosting.channel import Channel
 from gridctl.launch.hosting.messages import WRONG_SECRET, Admission, Knock, News, Report, Welcome, proof_of
-from gridctl.launch.notices import HostUnreachable, LaunchFailed
+from gridctl.launch.notices import HostHasProblem, HostUnreachable, LaunchFailed
 from gridctl.launch.records import Applicant, Member, Seat, Start, start_file
 
 #: Beside `jobs`: what this node keeps of jobs whose folder is elsewhere.
@@ -67,8 +67,11 @@ class Guest:
         return None
 
     def write_heartbeat(self, member: Member) -> None:
-        """Raises `HostUnreachable`."""
-        self._news = self._ask(Report(key=self.welcome.key, member=member))
+        """Raises `HostUnreachable` or `HostHasProblem`."""
+        news = self._ask(Report(key=self.welcome.key, member=member))
+        if news.problem:
+            raise HostHasProblem(f"on {self.name}, {news.problem}")
+        self._news = news
 
     def newest_term(self) -> tuple[int, Term | None]:
         return self._news.term_number, self._news.term

@@ -28,6 +28,7 @@ from gridctl.launch.hosting.messages import (
     proof_of,
 )
 from gridctl.launch.jobs import node_trust
+from gridctl.launch.notices import folder_problem
 from gridctl.launch.records import Applicant, JobRecord, Member, Seat, Start, members_folder, start_file
 from gridctl.launch.waiting_room import WaitingRoom
 
@@ -143,7 +144,7 @@ class Host:
         return key
 
     def _serve_guest(self, channel: Channel) -> None:
-        """If the folder fails, the connection ends, and the guest tries again."""
+        """If the folder fails for an applicant, the connection ends, and it tries again."""
         while True:
             report = channel.receive(Report)
             if (guest := self._guests.get(report.key)) is None:
@@ -192,9 +193,13 @@ class Host:
         """A guest can write no heartbeat but its own."""
         job = JobFolder(self._top / JOBS / seat.job)
         own = replace(member, name=seat.node, position=seat.position)
-        shared_files.overwrite(members_folder(job, seat.start) / seat.node, own)
-        number, term = job.newest_term()
-        return News(term_number=number, term=term, ending=job.ending(seat.start) if member.is_done else None)
+        try:
+            shared_files.overwrite(members_folder(job, seat.start) / seat.node, own)
+            number, term = job.newest_term()
+            ending = job.ending(seat.start) if member.is_done else None
+        except OSError as error:  # without an answer, the guest would take this node for lost
+            return News(problem=folder_problem(self._top, error))
+        return News(term_number=number, term=term, ending=ending)
 
 
 def _awaits_news(guest: _Guest) -> bool:

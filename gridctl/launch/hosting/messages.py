@@ -58,6 +58,7 @@ class News(msgspec.Struct, frozen=True, kw_only=True):
     term_number: int = 0
     term: Term | None = None
     ending: Ending | None = None
+    problem: str = ""  #: why the host could not store the heartbeat
 
 
 def proof_of(secret: str, role: str, certificate: bytes) -> bytes:

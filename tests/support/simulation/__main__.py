@@ -1,6 +1,6 @@
 """Simulate jobs under `gridctl launch`, and print those for which a promise does not hold.
 
-usage: PYTHONPATH=tests python -m support.simulation [-n PROCESSES] [--minutes 60] [--log] STORY...
+usage: PYTHONPATH=tests python -m support.simulation [-n PROCESSES] [--minutes 60] [--keeper K] [--log] STORY...
 
 A story is a seed, a range of seeds such as 0-99, or the name of a known case. `--log` prints all that
 happens. Each line of results ends with a digest of that log, which is the same in every run of the story.
@@ -21,13 +21,15 @@ if os.environ.get("PYTHONHASHSEED") != "0":  # or sets of names would have anoth
 
 def main() -> int:
     CLOCK.install()
-    from support.simulation import stories
+    from support.simulation import keeping, stories
     from support.simulation.play import play_and_exit
 
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("stories", nargs="+", metavar="STORY", help=f"known: {', '.join(stories.KNOWN)}")
     parser.add_argument("-n", type=int, default=1, metavar="PROCESSES")
     parser.add_argument("--minutes", type=float, default=60, help="of the story of a seed")
+    keepers = keeping.FOLDER, keeping.NODE, keeping.BUCKET
+    parser.add_argument("--keeper", choices=keepers, default=keeping.FOLDER, help="of the job's folder")
     parser.add_argument("--log", action="store_true")
     options = parser.parse_args()
     names = []
@@ -48,7 +50,7 @@ def main() -> int:
                 # On one core, a thread hands over to the next in a fifth of the time.
                 os.sched_setaffinity(0, [core])
                 os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
-                play_and_exit(name, folder, 60 * options.minutes, prints_log=options.log)
+                play_and_exit(name, folder, 60 * options.minutes, options.keeper, prints_log=options.log)
             running[pid] = folder, core
         else:
             pid, status = os.wait()

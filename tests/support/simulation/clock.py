@@ -10,7 +10,6 @@ import itertools
 import os
 import random
 import signal
-import threading
 import time
 import traceback
 from _thread import allocate_lock, start_new_thread
@@ -153,8 +152,24 @@ class Thread:
         CLOCK.pass_on()
 
 
+class Lock:
+    """As `threading.Lock`, in a `with` statement."""
+
+    def __init__(self) -> None:
+        self._is_free = Event()
+        self._is_free.set()
+
+    def __enter__(self) -> None:
+        while not self._is_free.is_set():
+            self._is_free.wait()
+        self._is_free.clear()
+
+    def __exit__(self, *_) -> None:
+        self._is_free.set()
+
+
 #: Takes the place of the module.
-THREADING = SimpleNamespace(Thread=Thread, Event=Event, Lock=threading.Lock)
+THREADING = SimpleNamespace(Thread=Thread, Event=Event, Lock=Lock)
 
 
 class Future:

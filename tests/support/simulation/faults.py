@@ -123,6 +123,12 @@ class Faults:
         return True
 
     def stall_mounts(self, episode, length_s=None):
+        if bucket := self._job.bucket:
+            with self._noted(episode):
+                bucket.stalls += 1
+                time.sleep(self._length_s(length_s))
+                bucket.stalls -= 1
+            return
         machines = self._job.members()
         with self._noted(episode):
             for machine in machines:

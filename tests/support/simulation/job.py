@@ -1,20 +1,23 @@
 """One simulated job: its machines, each with a launcher that runs the same line."""
 
+import contextlib
 import secrets
 import time
 from pathlib import Path
 
 from gridagent.wire.levels import CHECKPOINT, RESTART
 from gridagent.wire.levels import SESSION as SESSION_FRAMEWORK
+from gridctl.common.folder_log import FolderLog
 from gridctl.common.job_folder import JOBS, JobFolder
 from gridctl.launch import jobs, main
 from gridctl.launch.arrival import Arrival
 from gridctl.launch.gathering import Launch
 from gridctl.launch.notices import LaunchFailed
 from gridctl.launch.records import Applicant
-from gridctl.launch.request import Place
+from gridctl.launch.request import Master, Place
 from gridctl.launch.script import Script as Command
-from support.simulation import seams
+from support.simulation import keeping, seams
+from support.simulation.keeping import BUCKET, FOLDER, NODE
 from support.simulation.clock import Process
 from support.simulation.machine import LOG, Machine, Volume
 from support.simulation.script import SESSION, Script, Training
@@ -24,13 +27,16 @@ _RESTARTS_MAX = "100"
 
 
 class Job:
-    """Installs the seams. `nodes` train, each with `ranks_per_node` ranks."""
+    """Installs the seams. `nodes` train, and the `keeper` of the job's folder is as in `keeping`."""
 
-    def __init__(self, folder: Path, seed: int, script: Script, *, nodes: int, spares: int) -> None:
+    def __init__(
+        self, folder: Path, seed: int, script: Script, *, nodes: int, spares: int, keeper: str = FOLDER
+    ) -> None:
         (folder / "out").mkdir()
         self.world = seams.World(folder, Training(script, folder / "out"))
         self.volume = Volume()
-        self.folder = JobFolder(folder / ".gridctl" / JOBS / "train")
+        self.keeper = keeper
+        self.folder = JobFolder(self._top_of("n0") / JOBS / "train")  #: see `read_bucket`
         self.nodes = nodes
         self.spares = spares
         self.has_been_harmed = False
@@ -38,12 +44,26 @@ class Job:
         self.seated: set[str] = set()
         self.last_lines: list[str] = []  #: the summaries that the launchers have printed
         seams.install(self.world, seed)
+        self.bucket = None if keeper == FOLDER else keeping.install(self.world.machines, keeper)
+
+    def _top_of(self, machine: str) -> Path:
+        return self.world.folder / (".gridctl" if self.keeper == FOLDER else f".gridctl-{machine}")
+
+    def read_bucket(self) -> None:
+        """Make `folder` what a laptop would find in the job's bucket now."""
+        log = FolderLog(keeping.URL)
+        top = self._top_of("laptop")
+        top.mkdir()
+        log.download(top, *log.newest())
+        self.folder = JobFolder(top / JOBS / self.folder.name)
 
     def start(self) -> None:
         for index in range(self.nodes + self.spares):
             self.add_machine(index)
 
     def add_machine(self, index: int) -> None:
+        if self.keeper == NODE and self.world.machines and not index:
+            return  # a new master begins another job
         machine = Machine(f"n{len(self.world.machines)}", self.volume, index)
         self.world.machines[machine.name] = machine
         machine.launcher = Process("launcher", machine, lambda: self._launch(machine))
@@ -82,7 +102,8 @@ class Job:
         words = ["python", "train.py"]
         group = "group" if self.nodes + self.spares > 1 else ""
         launch = Launch(
-            top=self.folder.top,
+            top=self._top_of(machine.name),
+            bucket=keeping.URL if self.keeper == BUCKET else "",
             place=Place(nodes=self.nodes, spares=self.spares, index=machine.index, group=group, join_s=600.0),
             script=Command(
                 command=words, name="train", files={}, variables={}, framework=framework, python="python"
@@ -99,16 +120,22 @@ class Job:
         own = Applicant(token=secrets.token_hex(8), index=machine.index, shape=shape, **address)
         options = main.Options(command=words, folder=launch.top, restarts={"--max-restarts": _RESTARTS_MAX})
         signals = seams.Signals()
+        master = Master("n0", 29500, True, "job") if group and self.keeper == NODE else None
+        secret = "known to all nodes" if master else ""
+        arrival = Arrival(launch, own, master, secret, lambda: bool(signals.ending) or self.has_ended)
+        with contextlib.closing(arrival):
+            return self._run(machine, options, arrival, signals)
+
+    def _run(self, machine: Machine, options: main.Options, arrival: Arrival, signals: seams.Signals) -> int:
         try:
-            jobs.prepare_folder(launch.top)
-            arrival = Arrival(launch, own, None, "", lambda: bool(signals.ending) or self.has_ended)
+            jobs.prepare_folder(arrival.launch.top)
             seated = arrival.wait()
             seat = getattr(seated, "seat", seated)
             if seat is None or not seat.job or seat.start > 1 or seat.job != self.folder.name:
                 LOG.note(f"has no seat in this start: {seat}")
                 self.has_ended |= bool(seat and seat.job)  # the next start is another simulation's
                 return 1
-            node = main._prepare(options, launch, seated, signals)
+            node = main._prepare(options, arrival.launch, seated, signals, has_secret=self.keeper == NODE)
         except (OSError, LaunchFailed) as error:
             LOG.note(f"cannot join: {error}")
             return 1

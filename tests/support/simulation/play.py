@@ -19,10 +19,10 @@ _STEADY_S = 60.0
 _EXIT_S = 900.0
 
 
-def play(story: stories.Story, seed: int, folder: Path) -> list[str]:
+def play(story: stories.Story, seed: int, folder: Path, keeper: str) -> list[str]:
     """Run a story to its end, and return the promises that it has broken."""
     CLOCK.adopt_main_thread(Process("story", Machine("-", Volume())))
-    job = Job(folder, seed, story.script, nodes=story.nodes, spares=story.spares)
+    job = Job(folder, seed, story.script, nodes=story.nodes, spares=story.spares, keeper=keeper)
     LOG.note(f"{story.nodes} nodes, {story.spares} spares, {story.script}")
     training = job.world.training
     faults = Faults(job, random.Random(seed))
@@ -47,18 +47,19 @@ def play(story: stories.Story, seed: int, folder: Path) -> list[str]:
         due_s = time.monotonic() + _EXIT_S + sum(length_s for length_s, _ in story.script.pauses.values())
     while job.members() and time.monotonic() < due_s:
         time.sleep(5.0)
+    if job.bucket:
+        job.read_bucket()
     broken = [text for check in checks.ALL for text in check(job, faults.episodes)]
     return list(dict.fromkeys([*broken, *(f"a crash in {error}" for error in CLOCK.errors)]))
 
 
-def play_and_exit(name: str, folder: Path, length_s: float, *, prints_log: bool) -> None:
+def play_and_exit(name: str, folder: Path, length_s: float, keeper: str, *, prints_log: bool) -> None:
     """The threads of simulated processes never end, so each story has a process of its own."""
     seed = int(name) if name.isdecimal() else 0
     os.chdir(folder)
     try:
-        broken = play(
-            stories.of_seed(seed, length_s) if name.isdecimal() else stories.KNOWN[name], seed, folder
-        )
+        story = stories.of_seed(seed, length_s) if name.isdecimal() else stories.KNOWN[name]
+        broken = play(story, seed, folder, keeper)
     except Exception:
         broken = CLOCK.errors or [traceback.format_exc()]
     log = "\n".join(LOG.lines).replace(str(folder), "")

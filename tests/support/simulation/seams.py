@@ -224,6 +224,10 @@ def _replace_in_launcher(world: World) -> None:
         CLOCK.process.wait_for_news(timeout_s)
         return [], [], []
 
+    def write_trust(_authority, folder: Path, *_) -> None:
+        folder.mkdir(exist_ok=True)
+        (folder / "node.crt").touch()
+
     node.Scratch = make_scratch
     node.OutputCopy = _stub(close=_nothing)
     node.Witness = runner.Witness = _stub(close=_nothing, pids=[], has_seen_notice=lambda: False)
@@ -232,7 +236,7 @@ def _replace_in_launcher(world: World) -> None:
     node.select = SimpleNamespace(select=select)
     runners.subprocess = SimpleNamespace(Popen=start_runner)
     parts.Daemon = lambda *args: _Daemon(world, *args)
-    Authority.write_own_node = _nothing
+    Authority.write_own_node = write_trust
     own_controller.OwnController._client = lambda self: _client(world, self._part.home)
 
 
