@@ -134,8 +134,8 @@ class Membership:
             return
         why = f"it has lost {self._start.host or 'the node'}, which kept its folder"
         if stop := verdicts.stop_for(EXIT_REQUEUE, Ground.UNHEARD, why, is_blocked=self._own.is_blocked):
-            self.stop = self.stop or stop
             self.has_lost_host = True
+            self.stop = self.stop or stop
             self._on_news()
 
     def _note_problem(self, problem: str) -> None:

@@ -212,7 +212,8 @@ class Node:
                 self._end_within(_TERMINATED_S if number == signal.SIGTERM else _INTERRUPTED_S)
         if (stop := membership.stop) and self._kill_s is None:
             self._runners.send_signal(signal.SIGTERM)
-            self._end_within(_TERMINATED_S if stop.status in (EXIT_REQUEUE, EXIT_STOPPED) else _INTERRUPTED_S)
+            may_save = stop.status in (EXIT_REQUEUE, EXIT_STOPPED) and not membership.has_lost_host
+            self._end_within(_TERMINATED_S if may_save else _INTERRUPTED_S)
         if membership.is_superseded or (self._kill_s is not None and time.monotonic() > self._kill_s):
             self._runners.send_signal(signal.SIGKILL)
 
@@ -249,7 +250,8 @@ class Node:
             failure=runners.failure,
             is_suspended=runners.is_suspended,
             signal=self._signals.ending,
-            stop=membership.stop if membership else None,
+            # That this node has lost the host says nothing about the others, which may train on.
+            stop=membership.stop if membership and not membership.has_lost_host else None,
         )
 
     def _ending(self, membership: Membership, own: Member) -> Ending | None:

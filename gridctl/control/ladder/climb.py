@@ -44,6 +44,8 @@ _RETRY_S = 2.0
 _EAGER_S = 10.0
 #: Once every rung is refused, they are tried for this long: a spare may be starting, or a node coming back.
 _LAST_CHANCE_S = 60.0
+#: A launched job has no operator, so it waits no longer for its network than torch's collectives would.
+_HELD_S_MAX = 1800.0
 #: A script is blamed only once a checkpoint from just before its failure has had time to be reported.
 _LAST_CHECKPOINT_S = 4.0
 #: After a temporary refusal, the same rung is retried for this long before the next one is tried.
@@ -363,6 +365,8 @@ class Climb:
             return  # the frozen rank was killed or continued, and the others have yet to notice
         if not (is_new or observed.is_in_sight):
             return
+        if not is_new and _still_lacks_node(recovery, observed):
+            return
         is_open = self._state.incident(recovery.incident).state == "open"
         if recovery.gave_up and is_open and not (runs_now or is_new):
             return
@@ -451,8 +455,14 @@ class Climb:
         self._state.write(note)
 
     def _holds_node(self, trouble: Trouble) -> str:
-        """Return why the breaker forbids giving up the trouble's lost node, or ""."""
+        """Return why the breaker forbids giving up the trouble's lost node, or "".
+
+        It guards a fleet against a blind controller. But the launchers of a job see for themselves, and the
+        nodes that their job has replaced stay silent for good.
+        """
         if trouble.kind != "lost" or trouble.node in self._evicted:
+            return ""
+        if trouble.node in self._fleet.role.lost_nodes():
             return ""
         if not (why := self._monitor.why_not_evict(trouble.node)):
             self._evicted.add(trouble.node)
@@ -461,7 +471,10 @@ class Climb:
     async def _next_rung(self, recovery: LadderRecovery, trouble: Trouble, observed: JobObservation) -> bool:
         self._fleet.checks.may_start(self._job)
         if why := self._holds_node(trouble):  # the ranks may well go on once the network is back
-            if not recovery.gave_up and time.time() - recovery.began_unix_s > _LAST_CHANCE_S:
+            held_s = time.time() - recovery.began_unix_s
+            if self._fleet.home.job and held_s > _HELD_S_MAX:
+                self._requeue(recovery, f"{trouble.node} is not replaced ({why})", NO_RUNG)
+            elif not recovery.gave_up and held_s > _LAST_CHANCE_S:
                 lines = [trouble.text, f"it is not replaced: {why}"]
                 records.give_up(self._state, self._job, lines, code=NO_RUNG)
             await asyncio.sleep(_RETRY_S)
@@ -598,6 +611,16 @@ class Climb:
             self._note_refusal(recovery, None, refusals[0])
         await asyncio.sleep(_RETRY_S)
         return True
+
+
+def _still_lacks_node(recovery: LadderRecovery, observed: JobObservation) -> bool:
+    """Return whether a lost node is still silent, and no rank has got on. A new roster hides that briefly."""
+    holders = observed.holders.values()
+    is_silent = any(r.node.name == recovery.trouble.node and not r.node.reachable for r in holders)
+    running = [r for r in holders if r.answers and r.of.state == "running"]
+    got_on_unix_s = max([observed.stepped_unix_s, *(runner.together_unix_s for runner in running)])
+    is_blocked = bool(running) and got_on_unix_s < recovery.began_unix_s
+    return recovery.trouble.kind == "lost" and is_silent and is_blocked
 
 
 def _is_same_silence(reported: Trouble, now: Trouble) -> bool:

@@ -14,6 +14,8 @@ from gridctl.model.display.digest import RECOVERED, RUNNING
 from support.simulation.clock import EPOCH_UNIX_S
 from support.simulation.faults import PREEMPT, Episode
 from support.simulation.job import Job
+from support.simulation.keeping import FOLDER
+from support.simulation.machine import Machine
 
 #: After its last fault, a job trains or has ended within this time, besides its script's start and pauses.
 SETTLE_S = 300.0
@@ -30,10 +32,22 @@ _DISABLING = (
     "cut_control",
     "kill_agent",
 )
-_OF_NODES = ("lose_node", "lose_leader", "cut_node", "evict_node", "kill_runner", "lose_spare")
+_OF_NODES = (
+    "lose_node",
+    "lose_leader",
+    "lose_follower",
+    "cut_node",
+    "evict_node",
+    "kill_runner",
+    "lose_spare",
+)
 _OF_RANKS = ("kill_rank", "raise_error", "hang_rank", "deadlock", "kill_runner", "stop_rank")
 #: Runners that cannot hear each other take a job that is quiet for this long for blocked.
 _BLOCKED_S = 8.0
+_SILENCING = ("cut_control", "cut_node", "stall_mount", "stall_mounts")
+_HOST_PATIENCE_S = 40.0
+#: A bucket gets the journal within this time.
+_MIRROR_S = 2.0
 #: A bug is tried this often: three times, once more on another node, and one level lower.
 _TRIES_OF_BUG = 5
 
@@ -79,6 +93,7 @@ def job_ends_rightly(job: Job, episodes: list[Episode]) -> Iterator[str]:
         return
     struck = {one.machine for one in episodes if one.name.startswith(("lose_", "evict_"))}
     machines = [one for one in job.world.machines.values() if one.name in job.seated - struck]
+    machines = [one for one in machines if not _has_given_host_up(job, one, episodes)]
     statuses = {machine.launcher.status for machine in machines}
     if shared_files.newest(job.folder.starts) > 1:  # a node that has missed the next start leaves
         statuses -= {EXIT_LEFT}
@@ -89,6 +104,16 @@ def job_ends_rightly(job: Job, episodes: list[Episode]) -> Iterator[str]:
         yield "a node that nobody has told to leave has left"
     if training.script.last_status and len(training.groups) > _TRIES_OF_BUG:
         yield f"a script that always fails was run {len(training.groups)} times"
+
+
+def _has_given_host_up(job: Job, machine: Machine, episodes: list[Episode]) -> bool:
+    """A node that is idle or blocked cannot tell a host that is silent for long from a lost one, and leaves."""
+    was_cut_off = any(
+        one.name in _SILENCING and one.began_s + _HOST_PATIENCE_S < min(machine.left_s, one.ended_s)
+        for one in episodes
+        if machine.left_s < one.ended_s + 120
+    )
+    return job.keeper != FOLDER and machine.launcher.status == EXIT_REQUEUE and was_cut_off
 
 
 def _right_statuses(job: Job, episodes: list[Episode], ended_s: float) -> set[int]:
@@ -120,7 +145,8 @@ def one_acts_and_one_owns(job: Job, episodes: list[Episode]) -> Iterator[str]:
     for machine in job.world.machines.values():
         for record in machine.agent.spool.records if machine.agent else ():
             if record.kind == "op" and record.v["kind"] == "runner.stop" and record.v["run"] not in runs:
-                yield f"{machine.name} was stopped by a run that is not in the journal"
+                if not (job.bucket and _may_miss_bucket(record.t_unix_s - EPOCH_UNIX_S, episodes)):
+                    yield f"{machine.name} was stopped by a run that is not in the journal"
     for t_s, attempt in training.writes:
         if any(rank.attempt > attempt and rank.began_s < t_s for rank in training.ranks):
             yield f"attempt {attempt} wrote a checkpoint after its successor had started"
@@ -132,6 +158,14 @@ def one_acts_and_one_owns(job: Job, episodes: list[Episode]) -> Iterator[str]:
             yield f"attempt {attempt} trained beside attempt {before}"
     if (terms := shared_files.newest(job.folder.terms)) > 1 + _provocations(job, episodes):
         yield f"the leader changed unprovoked: there were {terms} terms"
+
+
+def _may_miss_bucket(t_s: float, episodes: list[Episode]) -> bool:
+    """A recovery does not wait for the bucket. So a host that is lost just then takes its records along."""
+    return any(
+        one.name in (*_OF_NODES, "stall_mounts") and one.began_s - _MIRROR_S < t_s < one.ended_s
+        for one in episodes
+    )
 
 
 def _count(values) -> dict:

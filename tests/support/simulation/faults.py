@@ -232,6 +232,11 @@ class Faults:
     def lose_leader(self, episode, **options):
         return self._lose(episode, [process.machine for process in self._job.controllers()], **options)
 
+    def lose_follower(self, episode, **options):
+        leading = [process.machine for process in self._job.controllers()]
+        with_ranks = [rank.machine for rank in self._training.living() if rank.machine not in leading]
+        return self._lose(episode, with_ranks, **options)
+
     def cut_node(self, episode):
         return self._cut(episode, (AGENT, RUNNERS, RANKS), None)
 

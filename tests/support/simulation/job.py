@@ -17,8 +17,8 @@ from gridctl.launch.records import Applicant
 from gridctl.launch.request import Master, Place
 from gridctl.launch.script import Script as Command
 from support.simulation import keeping, seams
-from support.simulation.keeping import BUCKET, FOLDER, NODE
 from support.simulation.clock import Process
+from support.simulation.keeping import BUCKET, FOLDER, NODE
 from support.simulation.machine import LOG, Machine, Volume
 from support.simulation.script import SESSION, Script, Training
 

@@ -116,6 +116,12 @@ def _lose_spares_and_a_leader(_job: Job, faults: Faults) -> None:
         faults.begin(name).join()
 
 
+def _lose_others_than_the_leader(job: Job, faults: Faults) -> None:
+    for _ in range(5):
+        time.sleep(200)
+        faults.begin("lose_follower", delay_s=30).join()
+
+
 def _preempt_after_losing_the_controller(_job: Job, faults: Faults) -> None:
     time.sleep(40)
     faults.begin("lose_leader", is_silent=True)
@@ -140,5 +146,6 @@ KNOWN = {
     "saves-and-fails": Story(
         _script(steps=60, keeps_one_file=True, resumes=False, last_status=1), 1, 0, _nothing, 1500
     ),
+    "followers-lost-in-turn": Story(_script(SESSION), 2, 1, _lose_others_than_the_leader, 1300),
     "nodes-lost-in-turn": Story(_script(SESSION), 2, 1, _lose_nodes_during_restores, 1500),
 }
