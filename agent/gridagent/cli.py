@@ -23,7 +23,7 @@ from gridagent.launcher.runner import options as restart_options
 from gridagent.wire.exits import EXIT_REQUEUE
 from gridagent.wire.levels import LIVE, level_of
 from gridagent.wire.preemption import AUTO_RESUME, POOL_JOB
-from gridagent.wire.runner import LAUNCHED
+from gridagent.wire.runner import LAUNCHED, TELLS_FAULTS
 
 EXIT_FAILED = 1
 EXIT_INTERRUPTED = 130
@@ -374,7 +374,8 @@ def _park(arguments: argparse.Namespace) -> int:
         else f"waiting for `gridagent serve --home {home.root}`"
     )
     place = "in pod" if REPORT_TO in os.environ else "on node"
-    print_notice(f"spare {place} {config.node}, {activity}")
+    if TELLS_FAULTS not in os.environ:  # the launcher names its spares, and has one line for a fault
+        print_notice(f"spare {place} {config.node}, {activity}")
     os.environ["GRIDAGENT_ROLE"] = "spare"
     gc.disable()  # until `park.main` has imported all: collections would take a fifth of that time
     importlib.import_module("gridagent.train")  # the start-up hook chooses the level now

@@ -14,6 +14,7 @@ TESTS = Path(__file__).parents[1]
 KNOWN = (
     *("outside-evaluation", "agent-cut", "agent-cut-with-spare", "quota", "thaw", "preempted-after-loss"),
     *("saves-and-fails", "nodes-lost-in-turn", "spares-replaced", "preempted-before-loss-is-seen"),
+    "followers-lost-in-turn",
 )
 
 
@@ -52,3 +53,14 @@ def test_seeds_that_have_found_a_fault() -> None:
 @pytest.mark.parametrize("first", in_full(*range(0, 100, 10)))
 def test_seeds_of_an_hour(first) -> None:
     assert "10 of 10 stories pass" in play(f"{first}-{first + 9}")
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize(("keeper", "seeds"), [("node", "3 31 55 93"), ("bucket", "5 61 76")])
+def test_seeds_without_a_shared_folder(keeper, seeds) -> None:
+    assert "FAILS" not in play("--minutes=10", f"--keeper={keeper}", *seeds.split())
+
+
+@pytest.mark.parametrize("keeper", in_full("folder", "node", "bucket"))
+def test_seeds_that_repeat_their_faults(keeper) -> None:
+    assert "10 of 10 stories pass" in play("--minutes=25", f"--keeper={keeper}", "1000000-1000009")

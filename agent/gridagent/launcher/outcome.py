@@ -75,7 +75,9 @@ class Outcome:
             until_s = max(since_s, self._peers_alive_s) + self._hold_s + GRACE_S
         else:
             until_s = since_s + GRACE_S
-        return None if now_s < until_s else EXIT_REQUEUE if status == EXIT_LEFT else status
+        if now_s < until_s:
+            return None
+        return EXIT_REQUEUE if status == EXIT_LEFT else status
 
     def _status_when_left_out(self, status: int, since_s: float, now_s: float) -> int | None:
         """Return the status for a failed rank of a job with quorum steps; None while the others may train.

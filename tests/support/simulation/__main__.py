@@ -1,6 +1,6 @@
 """Simulate jobs under `gridctl launch`, and print those for which a promise does not hold.
 
-usage: PYTHONPATH=tests python -m support.simulation [-n PROCESSES] [--minutes 60] [--keeper K] [--log] STORY...
+usage: PYTHONPATH=tests python -m support.simulation [-n N] [--minutes 60] [--keeper node] [--log] STORY...
 
 A story is a seed, a range of seeds such as 0-99, or the name of a known case. `--log` prints all that
 happens. Each line of results ends with a digest of that log, which is the same in every run of the story.

@@ -16,6 +16,7 @@ from support.simulation.faults import PREEMPT, Episode
 from support.simulation.job import Job
 from support.simulation.keeping import FOLDER
 from support.simulation.machine import Machine
+from support.simulation.script import SESSION
 
 #: After its last fault, a job trains or has ended within this time, besides its script's start and pauses.
 SETTLE_S = 300.0
@@ -107,7 +108,7 @@ def job_ends_rightly(job: Job, episodes: list[Episode]) -> Iterator[str]:
 
 
 def _has_given_host_up(job: Job, machine: Machine, episodes: list[Episode]) -> bool:
-    """A node that is idle or blocked cannot tell a host that is silent for long from a lost one, and leaves."""
+    """An idle or blocked node cannot tell a host that is long silent from a lost one, and leaves."""
     was_cut_off = any(
         one.name in _SILENCING and one.began_s + _HOST_PATIENCE_S < min(machine.left_s, one.ended_s)
         for one in episodes
@@ -128,6 +129,8 @@ def _right_statuses(job: Job, episodes: list[Episode], ended_s: float) -> set[in
     is_preempted = any(one.name == PREEMPT for one in episodes)  # a job in a pause saves only after that
     allowed = {EXIT_REQUEUE} if lacks_node or is_preempted or recent & {*_DISABLING} else set()
     saved_s = max((t_s for t_s, _ in training.writes if t_s < stepped_s - 10), default=0.0)
+    if training.script.keeps_one_file and training.script.kind != SESSION:
+        saved_s = 0.0  # a rewritten file is no progress
     failures = [rank for rank in training.ranks if rank.ended_s > saved_s and (rank.fate or rank.was_struck)]
     has_timed_out = any("Timed out" in rank.output for rank in training.ranks if rank.ended_s > stepped_s)
     # As under torchrun, a rank's failure ends a job that gridctl cannot recover, or that keeps failing.
@@ -142,11 +145,11 @@ def one_acts_and_one_owns(job: Job, episodes: list[Episode]) -> Iterator[str]:
         yield f"the journal is damaged: {found.what}"
     records = list(journal.read(job.folder.home / "journal"))
     runs = {record.data["run"] for record in records if record.kind == "run"}
+    runs |= _runs_that_miss_bucket(job, episodes)
     for machine in job.world.machines.values():
         for record in machine.agent.spool.records if machine.agent else ():
             if record.kind == "op" and record.v["kind"] == "runner.stop" and record.v["run"] not in runs:
-                if not (job.bucket and _may_miss_bucket(record.t_unix_s - EPOCH_UNIX_S, episodes)):
-                    yield f"{machine.name} was stopped by a run that is not in the journal"
+                yield f"{machine.name} was stopped by a run that is not in the journal"
     for t_s, attempt in training.writes:
         if any(rank.attempt > attempt and rank.began_s < t_s for rank in training.ranks):
             yield f"attempt {attempt} wrote a checkpoint after its successor had started"
@@ -160,12 +163,16 @@ def one_acts_and_one_owns(job: Job, episodes: list[Episode]) -> Iterator[str]:
         yield f"the leader changed unprovoked: there were {terms} terms"
 
 
-def _may_miss_bucket(t_s: float, episodes: list[Episode]) -> bool:
+def _runs_that_miss_bucket(job: Job, episodes: list[Episode]) -> set[str]:
     """A recovery does not wait for the bucket. So a host that is lost just then takes its records along."""
-    return any(
-        one.name in (*_OF_NODES, "stall_mounts") and one.began_s - _MIRROR_S < t_s < one.ended_s
-        for one in episodes
-    )
+    agents = [machine.agent for machine in job.world.machines.values() if machine.agent and job.bucket]
+    operations = [record for agent in agents for record in agent.spool.records if record.kind == "op"]
+    gaps = [one for one in episodes if one.name in (*_OF_NODES, "stall_mounts")]
+    return {
+        record.v["run"]
+        for record in operations
+        if any(one.began_s - _MIRROR_S < record.t_unix_s - EPOCH_UNIX_S < one.ended_s for one in gaps)
+    }
 
 
 def _count(values) -> dict:

@@ -330,7 +330,10 @@ class Session:
 
     def probe(self, _args):
         self._check_waits()
-        self._rank.meet(self._training.script.timeout_s)
+        try:
+            self._rank.meet(self._training.script.timeout_s)
+        except Failed as error:
+            raise LinkError(str(error)) from error
         return "1.0"
 
     def resume(self, args):

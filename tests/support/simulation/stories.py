@@ -13,6 +13,8 @@ HOUR_S = 3600.0
 #: Faults begin within this share of a story, so that most jobs have settled at its end.
 _FAULTS_SHARE = 0.75
 _ENDLESS = 10**9
+#: From this seed on, a story repeats a few faults.
+_FIRST_REPEATING = 1_000_000
 #: A healthy pause stays this far below the job's timeout, or the half hour of a job without one.
 _PAUSE_SHARE_MAX = 0.55
 
@@ -69,7 +71,31 @@ def of_seed(seed: int, length_s: float = HOUR_S) -> Story:
                 else:
                     time.sleep(chance.uniform(0, 25))
 
-    return Story(script, nodes, chance.choice((0, 1, 1)), strike, length_s)
+    spares = chance.choice((0, 1, 1))
+    if seed >= _FIRST_REPEATING:
+        return Story(script, nodes, 1, _repeating(chance, length_s), length_s)
+    return Story(script, nodes, spares, strike, length_s)
+
+
+def _repeating(chance: random.Random, length_s: float) -> Callable[[Job, Faults], None]:
+    """Strike with the same few faults again and again, each once the job is over the last.
+
+    What builds up shows only so: in a mix, some fault soon replaces the controller, or ends the job.
+    """
+    names = [chance.choice((*HARMFUL, "lose_follower")), *chance.sample(HARMLESS, chance.randint(0, 1))]
+
+    def strike(job: Job, faults: Faults) -> None:
+        until_s = time.monotonic() + _FAULTS_SHARE * length_s
+        training = job.world.training
+        job.has_been_harmed = True
+        while not job.has_ended and time.monotonic() < until_s:
+            faults.begin(chance.choice(names)).join()
+            time.sleep(5.0)
+            writes = len(training.writes)
+            while not job.has_ended and len(training.writes) < writes + 4 and time.monotonic() < until_s:
+                job.wait(5.0)
+
+    return strike
 
 
 def _script(kind: str = PLAIN, **options) -> Script:

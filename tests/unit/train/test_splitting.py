@@ -13,7 +13,7 @@ import torch.distributed as dist
 from gridagent import wire
 from gridagent.train.collectives.inner import inner_group
 from gridagent.train.replication import snapshots, splitting
-from gridagent.train.replication.host_copy import HostCopy, TornError
+from gridagent.train.state.host_copy import HostCopy, TornError, on_host
 from gridagent.train.state.inventory import StateEntry, StateError, digests
 
 SECRET = b"s" * 32
@@ -95,10 +95,10 @@ def test_a_missing_part_is_an_error():
 
 def test_a_host_copy_has_the_values_of_its_boundary_or_fails():
     entries = state(0)
-    copy, before = HostCopy(entries, overlaps=True), digests(entries)
+    copy, before = HostCopy(entries, on_host, "snapshots", overlaps=True), digests(entries)
     entries[0].data.add_(1)
     assert digests(copy.finish()) == before
-    copy = HostCopy(entries, overlaps=True)
+    copy = HostCopy(entries, on_host, "snapshots", overlaps=True)
     entries[8].data.add_(1)
     with pytest.raises(TornError, match="adam/1/m"):
         copy.finish()
@@ -108,7 +108,7 @@ def test_a_host_copy_has_the_values_of_its_boundary_or_fails():
 @pytest.mark.parametrize("view", [lambda tensor: tensor.data, torch.Tensor.numpy], ids=["data", "numpy"])
 def test_a_host_copy_notices_a_write_that_leaves_the_version(view):
     entries = state(0)
-    copy = HostCopy(entries, overlaps=True)
+    copy = HostCopy(entries, on_host, "snapshots", overlaps=True)
     view(entries[12].data)[4321] = 0
     with pytest.raises(TornError):
         copy.finish()

@@ -21,13 +21,12 @@ from gridagent.checkpoint.rpc import CheckpointError
 from gridagent.host import memory
 from gridagent.host.memory import STEP_BYTES, MemoryClaim
 from gridagent.launcher.site.gridagent_levels.memfd import memfd_create
-from gridagent.train import device
 from gridagent.train.checkpoint.shards import CHUNK_BYTES, Piece, Placement, dtype_of
 from gridagent.train.state.fingerprint import checksum
+from gridagent.train.state.host_copy import HostCopy, TornError
 from gridagent.train.state.inventory import StateEntry, flat_bytes
 from gridagent.train.state.packing import memory_of
-from gridagent.train.state.write_check import WriteCheck
-from gridagent.train.transport import frames, partial
+from gridagent.train.transport import frames
 from gridagent.train.transport.pieces import chunks
 from gridagent.wire import PARTS, Item
 
@@ -143,18 +142,11 @@ class Stager:
 
     def stage(self, state_dict: dict[str, Any]) -> Future[dict[str, Any]]:
         """Start the copy. Return a future of this rank's pieces, which may fail with `TornCopyError`."""
-        entries, self._entries, deferred = self._entries, [], []
-        for entry in entries:
-            if self._overlap and entry.category == "optimizer" and partial.is_trained(entry):
-                deferred.append(entry)
-            else:
-                self._copy(entry)
+        entries = self._entries
+        self._entries = []
+        copy = HostCopy(entries, self._copy, "checkpoints", overlaps=self._overlap)
         staged: Future[dict[str, Any]] = Future()
-        threading.Thread(
-            target=self._copy_deferred,
-            args=(deferred, WriteCheck(deferred), staged, device.record_event()),
-            name="gridagent-staging",
-        ).start()
+        threading.Thread(target=self._finish, args=(copy, staged), name="gridagent-staging").start()
         return staged
 
     def synchronize_staging(self) -> None:
@@ -163,22 +155,12 @@ class Stager:
     def close(self) -> None:
         """Do nothing: the shared memory outlives the stager."""
 
-    def _copy_deferred(
-        self,
-        deferred: list[StateEntry],
-        check: WriteCheck,
-        staged: Future[dict[str, Any]],
-        boundary: torch.Event | None,
-    ) -> None:
+    def _finish(self, copy: HostCopy[None], staged: Future[dict[str, Any]]) -> None:
         try:
-            with device.after(boundary, "checkpoints"):  # the last optimizer step may only be queued
-                for entry in deferred:
-                    self._copy(entry)
-                if written := check.written():
-                    raise TornCopyError(
-                        f"{written} was written outside the optimizer's step while it was copied"
-                    )
+            copy.finish()
             staged.set_result(self._pieces)
+        except TornError as error:
+            staged.set_exception(TornCopyError(str(error)))
         except Exception as error:
             staged.set_exception(error)
         finally:

@@ -1,6 +1,6 @@
 """Write a rank's state every K steps to a file in its node's memory; the agent copies it to the buddy.
 
-Training pauses only for a copy in host memory (`host_copy.py`). Hashing, encrypting and sending run beside
+Training pauses only for a copy in host memory (`HostCopy`). Hashing, encrypting and sending run beside
 the next step. Unless the cadence `overlaps`, that step's update waits for them, so that a job is never more
 than K steps past a snapshot that survives the loss of a node.
 """
@@ -32,9 +32,9 @@ from gridagent.train.guard import Guard
 from gridagent.train.own_saves import OwnSaves
 from gridagent.train.replication import splitting
 from gridagent.train.replication.agreement import Agreement, Proposal
-from gridagent.train.replication.host_copy import HostCopy, TornError
 from gridagent.train.replication.splitting import Split
 from gridagent.train.runtime import Runtime
+from gridagent.train.state.host_copy import HostCopy, TornError, on_host
 from gridagent.train.state.inventory import StateEntry, StateError, digests
 from gridagent.train.state.shares import SHARES, unpack_shares
 from gridagent.train.state.tensors import computable
@@ -88,7 +88,7 @@ class Snapshots:
         self._facts: RankFacts | None = None  #: as of the last step
         self._hooks = contextlib.ExitStack()
         self._may_overlap: bool | None = None  #: None until the optimizers have our hooks
-        self._host_copy: HostCopy | None = None
+        self._host_copy: HostCopy[StateEntry] | None = None
         self._storing: threading.Thread | None = None
         self._pause = Stopwatch()  #: what the last snapshot has cost the training thread
         self._tried_epoch = self._stored_epoch = -1  #: the generations of the last try and the last success
@@ -226,7 +226,7 @@ class Snapshots:
         if entries is None:
             return
 
-        def store(copy: HostCopy, split: Split) -> None:
+        def store(copy: HostCopy[StateEntry], split: Split) -> None:
             with self.guard:
                 making_room.join()
                 self._store(replication, taken, copy, split, began_s)
@@ -255,13 +255,13 @@ class Snapshots:
 
     def _copy_own_part(
         self, entries: list[StateEntry], checksums_by_rank: list[list[int]]
-    ) -> tuple[HostCopy, Split]:
+    ) -> tuple[HostCopy[StateEntry], Split]:
         """Begin to copy the entries that no other rank stores."""
         split = splitting.split(entries, self._runtime.rank, checksums_by_rank)
         elsewhere = set(split.elsewhere)
         own = [entry for entry in entries if entry.name not in elsewhere]
         check_snapshot_fits(sum(entry.nbytes for entry in own), self._folder)
-        return HostCopy(own, overlaps=self._can_overlap()), split
+        return HostCopy(own, on_host, "snapshots", overlaps=self._can_overlap()), split
 
     def _can_overlap(self) -> bool:
         """An engine, or a wrapper around the optimizer, may write its state before any hook is called."""
@@ -302,7 +302,12 @@ class Snapshots:
             self._runtime.agent.request("room", wire.plain(taken), _TIMEOUT_S)
 
     def _store(
-        self, order: wire.Replication, taken: wire.Snapshot, copy: HostCopy, split: Split, began_s: float
+        self,
+        order: wire.Replication,
+        taken: wire.Snapshot,
+        copy: HostCopy[StateEntry],
+        split: Split,
+        began_s: float,
     ) -> None:
         """Write the snapshot, and have the agent send it to the buddy. Runs beside training."""
         try:

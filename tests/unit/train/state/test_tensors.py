@@ -9,7 +9,7 @@ from torch import nn
 
 from gridagent.train.checkpoint.shards import Placement
 from gridagent.train.checkpoint.staging import Stager, StagingBuffer
-from gridagent.train.replication.host_copy import HostCopy
+from gridagent.train.state.host_copy import HostCopy, on_host
 from gridagent.train.state.inventory import RankState, StateError, digests, local
 from gridagent.train.state.packing import PackError, memory_of, pack, put_back, unpack
 from gridagent.train.state.tensors import parts
@@ -41,7 +41,10 @@ def rank(seed, steps, **options):
 
 
 def copy_of(state):
-    return {e.name: e for e in HostCopy(partial.live_inventory(state), overlaps=True).finish()}
+    return {
+        e.name: e
+        for e in HostCopy(partial.live_inventory(state), on_host, "snapshots", overlaps=True).finish()
+    }
 
 
 def install(state, entries):
