@@ -163,12 +163,17 @@ class ImportWatch:
             self.after[name] = then
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        if name in self.before:
-            self.before.pop(name)()
-        if name not in self.after or name in self._finding:
+        if name not in self.before and (name not in self.after or name in self._finding):
             return None
         from importlib.util import find_spec  # which asks all finders, also that of an editable install
 
+        if name in self.before:
+            first = sys.meta_path[0]
+            self.before.pop(name)()
+            if sys.meta_path[0] is not first:  # this search has passed the place of a new finder
+                return find_spec(name)
+            if name not in self.after:
+                return None
         self._finding.add(name)
         try:
             spec = find_spec(name)

@@ -46,8 +46,15 @@ class Loader:
 
     def adapt_after_torch(self) -> None:
         """Adapt a process that is known to be the rank. It may join its group before it imports a trainer."""
+
+        def adapt(_module: object = None) -> None:
+            self._adapt(os.environ.get(FRAMEWORK, ""))
+
         for module in ("torch", _LIBRARY):
-            self._imports.after[module] = lambda _: self._adapt(os.environ.get(FRAMEWORK, ""))
+            self._imports.after[module] = adapt
+        # If one of these is the first to import torch, it is only half loaded at that moment.
+        for module in BY_MODULE:
+            self._imports.before[module] = adapt
 
     def adapt_before_framework(self) -> None:
         """Adapt a process below a wrapper, where most Pythons with torch do not train."""
