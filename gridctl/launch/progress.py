@@ -21,6 +21,7 @@ from gridctl.model.display.digest import (
     Waiting,
 )
 from gridctl.model.display.live import shown_state
+from gridctl.model.display.moments import local_time
 from gridctl.model.fleet import NOT_FINITE, Job
 from gridctl.model.runbooks import RESTART
 from gridctl.notify.digest import outcome_text, repeats_text
@@ -194,7 +195,7 @@ def _mark_of(fault: FaultRecord, key: str, progress: Progress) -> Mark:
 
 
 def _clock(fault: FaultRecord) -> str:
-    return units.local_time(fault.t_unix_s, "%H:%M:%S")
+    return local_time(fault.t_unix_s, "%H:%M:%S")
 
 
 def _seen_line(fault: FaultRecord) -> str:

@@ -21,7 +21,7 @@ from gridctl.model.display.digest import (
     Repair,
     Waiting,
 )
-from gridctl.model.display.units import local_time
+from gridctl.model.display.moments import local_time
 from gridctl.model.recovery.divergence import steps_text
 from gridctl.model.recovery.sizes import SmallerSpan
 from gridctl.notify.config import Config

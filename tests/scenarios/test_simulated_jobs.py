@@ -56,7 +56,7 @@ def test_seeds_of_an_hour(first) -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize(("keeper", "seeds"), [("node", "3 31 55 93"), ("bucket", "5 61 76")])
+@pytest.mark.parametrize(("keeper", "seeds"), [("node", "3 31 55 93"), ("bucket", "61 76 1000002")])
 def test_seeds_without_a_shared_folder(keeper, seeds) -> None:
     assert "FAILS" not in play("--minutes=10", f"--keeper={keeper}", *seeds.split())
 

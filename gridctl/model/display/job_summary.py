@@ -4,6 +4,7 @@ import msgspec
 from msgspec.structs import replace
 
 from gridctl.model.display import units
+from gridctl.model.display.moments import local_time
 from gridctl.model.fleet import NOT_FINITE, loss_text
 
 #: The states of a job that does not run. A lost one has fallen silent without an end on record.
@@ -49,7 +50,7 @@ class JobSummary(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def _ended_text(self) -> str:
-        return units.local_time(self.ended_unix_s) if self.ended_unix_s else ""
+        return local_time(self.ended_unix_s) if self.ended_unix_s else ""
 
     def with_live_state(self, state: str, step: int, cause: str = "") -> "JobSummary":
         """Return the summary with the state that the job's controller gives now, while the job goes on."""

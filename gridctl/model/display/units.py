@@ -5,7 +5,6 @@ None and values that are not finite give "unknown". No result has an exponent or
 
 import math
 from collections.abc import Callable
-from datetime import datetime
 from decimal import Decimal
 from functools import wraps
 
@@ -72,14 +71,6 @@ def elapsed(time_s: float) -> str:
     if whole < 172800:
         return f"{whole // 3600} h {whole % 3600 // 60:02d} m"
     return f"{whole // 86400} d {whole % 86400 // 3600:02d} h"
-
-
-def local_time(t_unix_s: float, form: str = "%m-%d %H:%M:%S") -> str:
-    """Format a moment in this machine's time zone."""
-    try:
-        return datetime.fromtimestamp(t_unix_s).astimezone().strftime(form)
-    except (ValueError, OverflowError, OSError):  # a node's clock
-        return "?"
 
 
 @_or_unknown

@@ -53,6 +53,8 @@ def updates(
     for runner in launch.answering:
         status = runner.of
         if status.state != "idle" and status.attempt != launch.attempt:
+            if is_whole and (roster := _for_replaced(runner, launch, ring)):
+                yield runner, roster
             continue
         peers = ring.peers_of(runner.node.name, status.id) if is_whole or not status.peers else status.peers
         excused = status.missing if _stays_leader(runner, electors) else {}
@@ -62,6 +64,21 @@ def updates(
         has = Roster(status.launch, wanted.node, status.attempt, status.restarts, status.peers, world_size)
         if wanted != has or world_size not in (0, status.world_size):
             yield runner, wanted
+
+
+def _for_replaced(runner: Runner, launch: Launch, ring: Ring) -> Roster | None:
+    """Return the roster from which a runner learns that the job has gone on without it, if it needs one.
+
+    A node that had all ranks asks only its own runners, so it trains on after it was cut off and replaced.
+    """
+    status = runner.of
+    holder = launch.holders.get(status.rank)
+    is_replaced = status.state == "running" and holder is not None and holder.of.attempt > status.attempt
+    if not is_replaced or any(peer.node != runner.node.name for peer in status.peers):
+        return None
+    peers = ring.peers_of(runner.node.name, status.id)
+    roster = Roster(launch.id, runner.node.name, status.attempt, status.restarts, peers)
+    return roster if peers != status.peers else None
 
 
 def _stays_leader(runner: Runner, electors: Collection[Node]) -> bool:

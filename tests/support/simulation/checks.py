@@ -49,6 +49,8 @@ _SILENCING = ("cut_control", "cut_node", "stall_mount", "stall_mounts")
 _HOST_PATIENCE_S = 40.0
 #: A bucket gets the journal within this time.
 _MIRROR_S = 2.0
+#: A node that is back has learnt of its successor within this time.
+_LEARN_S = 45.0
 #: A bug is tried this often: three times, once more on another node, and one level lower.
 _TRIES_OF_BUG = 5
 
@@ -150,17 +152,25 @@ def one_acts_and_one_owns(job: Job, episodes: list[Episode]) -> Iterator[str]:
         for record in machine.agent.spool.records if machine.agent else ():
             if record.kind == "op" and record.v["kind"] == "runner.stop" and record.v["run"] not in runs:
                 yield f"{machine.name} was stopped by a run that is not in the journal"
-    for t_s, attempt in training.writes:
+    writes = [one for one in training.writes if not _cannot_know_successor(job, one[0], episodes)]
+    stepped = [one for one in training.stepped if not _cannot_know_successor(job, one[0], episodes)]
+    for t_s, attempt in writes:
         if any(rank.attempt > attempt and rank.began_s < t_s for rank in training.ranks):
             yield f"attempt {attempt} wrote a checkpoint after its successor had started"
     for (rank, attempt), count in _count((one.rank, one.attempt) for one in training.ranks).items():
         if count > 1:
             yield f"rank {rank} was started twice in attempt {attempt}"
-    for (_, before, _), (_, attempt, _) in itertools.pairwise(training.stepped):
+    for (_, before, _), (_, attempt, _) in itertools.pairwise(stepped):
         if attempt < before:
             yield f"attempt {attempt} trained beside attempt {before}"
     if (terms := shared_files.newest(job.folder.terms)) > 1 + _provocations(job, episodes):
         yield f"the leader changed unprovoked: there were {terms} terms"
+
+
+def _cannot_know_successor(job: Job, t_s: float, episodes: list[Episode]) -> bool:
+    """A job of one node trains on while that is cut off, also from its bucket. It stops soon after."""
+    cuts = [one for one in episodes if one.name == "cut_node" and job.bucket and job.nodes == 1]
+    return any(one.began_s < t_s < one.ended_s + _LEARN_S for one in cuts)
 
 
 def _runs_that_miss_bucket(job: Job, episodes: list[Episode]) -> set[str]:
