@@ -148,7 +148,7 @@ def runbooks(site, out):
     assert done >= set(known), f"add to record_runbooks.py: {set(known) - done}"
     site.end(site.processes[1:], signal.SIGTERM)
     # No agent runs when the answers are compared, and the advice for a node depends on whether it reports.
-    site.until(lambda: all(node["state"] == "unreachable" for node in site.data("nodes")))
+    site.until(lambda: not any(node["reachable"] for node in site.data("nodes")))
     answers = {query: site.data(*query.split()) for query in record_runbooks.QUERIES}
     views = {name: site.view(name) for name in ("plans", "runs")}
     site.end(site.processes[:], signal.SIGTERM)

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-RELEASES = ("9a4530d", "dbd376b4", "20c8c06a", "dc8c3c4d", "8c504e0a")
+RELEASES = ("9a4530d", "dbd376b4", "20c8c06a", "dc8c3c4d", "505c53dd")
 HERE = Path(__file__).parent
 
 
