@@ -59,6 +59,7 @@ def stored_step(machine: Workstation) -> int:
     return max((one["step"] for one in found if "object" in one["tiers"]), default=0)
 
 
+@pytest.mark.timeout(1500)  # it starts the script five times, which takes ten minutes beside other tests
 @pytest.mark.parametrize("script", [TRAINER, *in_full(SESSION)], ids=["trainer", "session"])
 def test_a_job_loses_a_rank_its_leader_and_all_nodes_and_has_torchruns_losses(
     machine, tmp_path, script
