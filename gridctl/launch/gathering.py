@@ -372,12 +372,11 @@ def _with_level(start: Start, launch: Launch, job: JobFolder, table: Protect, *,
     notes = list(start.notes)
     is_loadable = levels.loads_our_checkpoints(level, facts.framework)
     is_lowered = facts.lowering is not None and facts.lowering.level == level
-    has_any_save = can_resume(str(job.saves), from_own=level != RESTART and start.shares_folder)
     if facts.framework and facts.has_checkpoint and not (is_loadable or facts.has_saves or is_lowered):
         notes.append(_cannot_load(level, LIVE))
     elif facts.has_saves and level != CHECKPOINT and not facts.has_checkpoint:
         notes.append(_cannot_load(level, CHECKPOINT))
-    elif facts.framework and is_continued and not (facts.has_checkpoint or has_any_save):
+    elif facts.framework and is_continued and not _has_state(job, start, level):
         notes.append("gridctl has no checkpoint of it, so it begins again unless the script loads its own")
     if facts.lowering and LEVELS.index(level) > LEVELS.index(facts.lowering.level):
         job.lowering_file.unlink(missing_ok=True)  # the user tries the higher level again
@@ -398,6 +397,12 @@ def _unprotected(start: Start, why: str) -> Start:
     if start.may_have_checkpoint:
         raise LaunchFailed(f"{why}, and it holds the job's checkpoints: mount it as before")
     return replace(start, folder_lack=why, level=RESTART, level_why="the job has no controller")
+
+
+def _has_state(job: JobFolder, start: Start, level: str) -> bool:
+    """Return whether the job may continue from a checkpoint of gridctl's, or of its framework's."""
+    from_own = level != RESTART and start.shares_folder
+    return start.may_have_checkpoint or can_resume(str(job.saves), from_own=from_own)
 
 
 def _cannot_load(level: str, saved_at: str) -> str:
