@@ -102,6 +102,8 @@ class Node:
             program, launch.script.command, line.environ, seat.position, first_rank, self._own
         )
         self._kill_s: float | None = None  #: when runners that were told to end are killed
+        self._told_to_end_s = 0.0
+        self._has_announced_grace = False
         self._is_saving = False
         self._done_s: float | None = None  #: since when all runners have exited
         self._url = ""
@@ -160,6 +162,7 @@ class Node:
             self._pass_signals_on(membership)
             self._runners.poll()
             self._wait_for_save(membership)
+            self._announce_long_grace()
             self._announce_levels()
             notices = self._runners.take_notices()
             if notices and not membership.has_told_fault:
@@ -217,6 +220,18 @@ class Node:
         if membership.is_superseded or (self._kill_s is not None and time.monotonic() > self._kill_s):
             self._runners.send_signal(signal.SIGKILL)
 
+    def _announce_long_grace(self) -> None:
+        """Say once why ranks that torchrun would have killed by now are still there."""
+        now_s = time.monotonic()
+        if self._kill_s is None or self._has_announced_grace or not self._runners.busy:
+            return
+        if self._told_to_end_s + _INTERRUPTED_S < now_s < self._kill_s - _TICK_S:
+            self._has_announced_grace = True
+            say(
+                f"the ranks on {self._seat.node} have not ended yet, and may be saving. They are killed in"
+                f" {self._kill_s - now_s:.0f} s, or at Ctrl-C; --shutdown-timeout sets that time"
+            )
+
     def _wait_for_save(self, membership: Membership) -> None:
         """Give ranks that save after a Ctrl-C, on this node or on another, the time that SIGTERM gives."""
         is_here = self._signals.ending == signal.SIGINT
@@ -232,6 +247,7 @@ class Node:
     def _end_within(self, grace_s: float) -> None:
         given_s = self._own.extras.shutdown_s
         grace_s = grace_s if given_s is None else given_s
+        self._told_to_end_s = self._told_to_end_s or time.monotonic()
         self._kill_s = min(self._kill_s or float("inf"), time.monotonic() + grace_s)
 
     def _report(self, membership: Membership | None) -> Member:

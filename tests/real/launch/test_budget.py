@@ -2,8 +2,10 @@
 
 import json
 import os
+import re
 import signal
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -33,6 +35,20 @@ def protections(machine: Workstation) -> list[dict]:
 
 def wait_until_it_goes_back(machine: Workstation) -> None:
     wait_for("no rank votes", lambda: all(one.get("goes_back") for one in protections(machine)))
+
+
+def wait_for_steps_after_a_snapshot(machine: Workstation, training: Training) -> None:
+    """A kill just after a snapshot repeats no step that both ranks have reported, and so proves nothing."""
+    lines = " ".join(machine.launchers[0].processes().values())
+    folders = {Path(name) for name in re.findall(r"/\S*/gridctl-node-[^/\s]+", lines)}
+
+    def newest_step() -> int:
+        files = (file for folder in folders for file in folder.glob("gridagent-*/*/*.snapshot"))
+        return max((int(file.stem.rpartition("-")[2]) for file in files), default=0)
+
+    begun_step = training.step()
+    wait_for("a new snapshot", lambda: newest_step() > begun_step)
+    wait_for("steps after it", lambda: training.step() >= newest_step() + 6)
 
 
 def recoveries(machine: Workstation) -> list[dict]:
@@ -69,7 +85,7 @@ def test_by_default_short_steps_have_no_vote_and_each_kill_is_proved(machine, sc
     training.advances()
     for count, victim in enumerate((1, 0), 1):
         wait_until_it_goes_back(machine)
-        training.advances(8)
+        wait_for_steps_after_a_snapshot(machine, training)
         os.kill(training.pid(victim), signal.SIGKILL)
         wait_for("the recovery", lambda count=count: len(recoveries(machine)) == count)
     assert {(run["identity"], run["repeats"]) for run in recoveries(machine)} == {("yes", "identical")}

@@ -47,6 +47,14 @@ start = "model/step=10.ckpt" if "resumes" in sys.argv else None
 trainer.fit(Model(), torch.utils.data.DataLoader(torch.ones(20, 1)), ckpt_path=start)
 torch.distributed.destroy_process_group()
 """
+#: Two folds that share an output folder. The second is stopped.
+FOLDS = LIGHTNING.replace(
+    "saver = ",
+    """lightning.Trainer(accelerator="cpu", devices=2, strategy="ddp", max_steps=3, logger=False).fit(
+    Model(), torch.utils.data.DataLoader(torch.ones(20, 1))
+)
+saver = """,
+)
 
 
 @pytest.fixture
@@ -239,3 +247,20 @@ def test_without_a_checkpoint_of_gridctls_a_live_job_continues_from_the_scripts(
     assert "begins again" not in again.log
     assert min(steps_of(training)[logged:]) >= 40
     assert framework == "Lightning" or (machine.folder / "model" / "checkpoint-20").is_dir()
+
+
+@pytest.mark.matrix
+def test_a_live_job_never_resumes_one_run_from_the_checkpoint_of_another(machine) -> None:
+    training = Training(machine.folder, CARELESS, 2)
+    (machine.folder / "train.py").write_text(FOLDS)
+    training.stop_at(4000)
+    (machine.folder / ".gridctl").mkdir(mode=0o700)
+    (machine.folder / ".gridctl" / "policy.toml").write_text("[[protect]]\ncheckpoint_space_gb = 1e-8\n")
+    first = machine.launch(TWO)
+    training.advances(25)
+    first.process.send_signal(signal.SIGTERM)
+    assert first.status() == 75
+    logged = len(training.rows(0))
+    again = machine.launch(TWO)
+    wait_for("both runs have begun", lambda: len(training.rows(0)) > logged + 5)
+    assert steps_of(training)[logged : logged + 3] == [1, 2, 3], again.log

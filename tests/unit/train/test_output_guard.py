@@ -134,6 +134,12 @@ def test_a_folder_in_a_cache_is_protected_unless_it_is_a_known_tools(monkeypatch
     assert (os.listdir(".cache/nanochat"), os.listdir(".triton")) == (["model.pt"], [])
 
 
+def test_a_guarded_function_keeps_its_attributes():
+    is_safe = shutil.rmtree.avoids_symlink_attacks
+    with held(Protected.EXISTING):
+        assert shutil.rmtree.avoids_symlink_attacks is is_safe
+
+
 def test_a_build_of_an_extension_releases_its_lock_in_shadow_steps():
     baton = FileBaton("out/empty/lock")
     with held(Protected.ALL) as outputs:

@@ -37,6 +37,7 @@ class CommonCheckpoint:
         prefix = f"gridagent/preempt/{restarts}/{self._epoch}/{name}"
         self._agreement = Agreement(job_store(), prefix, runtime.rank, ranks)
         self._is_deciding, self._step = False, -1
+        self._saves = True
         self._decided, self._taken = threading.Event(), threading.Event()
         self.may_go_on = threading.Event()  #: the training thread waits for it at the boundary
         self.may_go_on.set()
@@ -58,8 +59,9 @@ class CommonCheckpoint:
         """Wait, while the job trains, until all ranks have called this. Return their greatest value."""
         return self._agreement.greatest("ready", value, lambda: self._is_possible() and keeps_waiting())
 
-    def write(self, keeps_waiting: Callable[[], bool]) -> Saved:
-        """Return once all ranks have written their parts. Raises `CheckpointError`."""
+    def reach(self, keeps_waiting: Callable[[], bool], *, saves: bool) -> None:
+        """Return once this rank is at the boundary, where it `saves`. Raises `CheckpointError`."""
+        self._saves = saves
         self._is_deciding = True  # before the step is read: the training thread now passes no boundary
         until_s = time.monotonic() + self._decision_s
         step = self._agreement.greatest("step", self._runtime.step + 1, lambda: time.monotonic() < until_s)
@@ -69,6 +71,10 @@ class CommonCheckpoint:
             if not (self._runtime.step <= self._step and self._is_possible() and keeps_waiting()):
                 self._step = -1
                 raise CheckpointError("the ranks have not reached a common step boundary")
+
+    def write(self, keeps_waiting: Callable[[], bool]) -> Saved:
+        """Return once all ranks have written their parts. Raises `CheckpointError`."""
+        self.reach(keeps_waiting, saves=True)
         began_s = time.monotonic()
         name, trouble = self._saver.wait_until_stored()
         until_s = time.monotonic() + _OTHERS_S + _OTHERS_FACTOR * (time.monotonic() - began_s)
@@ -91,7 +97,8 @@ class CommonCheckpoint:
         self._decided.wait(self._decision_s)
         if self._step != self._runtime.step or self.is_reached:
             return False
-        self._saver.save_now(loss, step_s)
+        if self._saves:
+            self._saver.save_now(loss, step_s)
         self._taken.set()
         return True
 

@@ -190,8 +190,12 @@ class Preemptions:
                     self._verdict += f", but {saved.trouble}"
             elif resumes_by_itself():
                 self._verdict = "no checkpoint is written, since the controller has not set them up yet"
+                # Lightning's handler has a collective, and would block if a peer were in another one.
+                until_s = time.monotonic() + PATIENCE_S
+                checkpoint.reach(lambda: not self._is_closed and time.monotonic() < until_s, saves=False)
         except CheckpointError as error:
-            self._verdict = f"no checkpoint could be written: {error}"
+            if self._takes_checkpoints():
+                self._verdict = f"no checkpoint could be written: {error}"
             if checkpoint.is_outdated or runtime.frozen:
                 self._patient_until_s = time.monotonic() + PATIENCE_S
                 return False

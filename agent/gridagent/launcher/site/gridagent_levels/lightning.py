@@ -25,7 +25,7 @@ from torch.utils.data import DataLoader
 from . import LIGHTNING, stepping_down, workers
 from .report import say, tell
 from .saves import RunSaves, Save
-from .saving import Saver, Unprotected, begin_run, give_up
+from .saving import Saver, Unprotected
 from .shield import Shield, changed
 
 _CHECKPOINT_FILE = "state.ckpt"
@@ -43,7 +43,7 @@ def install(module: ModuleType) -> None:
 
     @functools.wraps(fit)
     def fit_with_callback(trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        def resume(saves: RunSaves, is_first_run: bool = True) -> dict[str, Any] | None:
+        def resume(saves: RunSaves, is_first_run: bool) -> dict[str, Any] | None:
             nonlocal args, kwargs
             call = signature.bind(trainer, *args, **kwargs)
             position = _resume(call, saves, is_first_run=is_first_run)
@@ -51,22 +51,14 @@ def install(module: ModuleType) -> None:
             kwargs = call.kwargs
             return position
 
-        def attach(may_resume: bool) -> bool:
-            try:
-                _check(trainer)
-                saves, is_first_run = begin_run(trainer.default_root_dir)
-                position = resume(saves, is_first_run) if may_resume else None
-                callback = callback_class(trainer, saves, position)
-                workers.install()
-            except Exception as error:
-                give_up(error)
-                return False
+        def attach(saves: RunSaves, position: dict[str, Any] | None) -> None:
+            callback = callback_class(trainer, saves, position)
+            workers.install()
             trainer.callbacks.append(callback)
             ends.callback(callback.close)
-            return True
 
-        output = trainer.default_root_dir
-        with contextlib.ExitStack() as ends, stepping_down.with_callback(output, attach, resume):
+        run = stepping_down.with_callback(trainer.default_root_dir, lambda: _check(trainer), resume, attach)
+        with contextlib.ExitStack() as ends, run:
             return fit(trainer, *args, **kwargs)
 
     module.Trainer.fit = fit_with_callback

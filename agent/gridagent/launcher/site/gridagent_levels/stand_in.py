@@ -29,6 +29,10 @@ class StandIn:
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         return self._wrapper(self._real, *args, **kwargs)
 
+    def __getattr__(self, name: str) -> Any:
+        """Have the real function's attributes, such as `shutil.rmtree.avoids_symlink_attacks`."""
+        return getattr(self._real, name)
+
     def __get__(self, instance: object, _kind: object = None) -> Any:
         return types.MethodType(self, instance) if self._is_method and instance is not None else self
 

@@ -6,15 +6,19 @@ That shows only once the run has begun. So at `live`, each run has its callback 
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 from collections.abc import Callable, Iterator
+from typing import TypeVar
 
-from . import CHECKPOINT, LEVEL, LIVE, SAVES_ARE_LOCAL, SAVES_FOLDER, choosing
+from . import CHECKPOINT, LEVEL, LIVE, SAVES_FOLDER, choosing
 from .continuing import RESUME, START_UP
 from .report import one_line, say, tell
 from .saves import RunSaves, has_saves
+from .saving import Unprotected, begin_run, give_up
 
-_attachers: list[Callable[[bool], bool]] = []  #: of the runs that are under way, the innermost last
+_Resumed = TypeVar("_Resumed")
+_attachers: list[Callable[[], bool]] = []  #: of the runs that are under way, the innermost last
 
 
 def _is_live() -> bool:
@@ -24,41 +28,57 @@ def _is_live() -> bool:
 
 @contextlib.contextmanager
 def with_callback(
-    output: str, attach: Callable[[bool], bool], resume: Callable[[RunSaves], object]
+    output: str,
+    check: Callable[[], None],
+    resume: Callable[[RunSaves, bool], _Resumed],
+    attach: Callable[[RunSaves, _Resumed | None], None],
 ) -> Iterator[None]:
     """Enclose a run, and attach its callback: at once, or at `live` only if the run steps down.
 
     Args:
         output: The run's folder.
-        attach: Is told whether the run may still resume, and returns whether the callback can serve it.
-        resume: Has the run resume from the newest of these saves, without the callback.
+        check: Raises `Unprotected` if gridctl must neither save nor resume this run.
+        resume: Has the run resume from the newest of these saves. Is told whether it is the process's first.
+        attach: Attaches the callback, which gets what `resume` has returned.
     """
+
+    @functools.cache
+    def begin() -> tuple[RunSaves, bool]:
+        check()
+        return begin_run(output)
+
+    def try_to_attach(*, may_resume: bool = False) -> bool:
+        try:
+            saves, is_first_run = begin()
+            attach(saves, resume(saves, is_first_run) if may_resume else None)
+        except Exception as error:
+            give_up(error)
+            return False
+        return True
+
     START_UP.reaches_training(output)
     waits_for_checkpoint = _is_live() and os.environ.get(RESUME) == "1"
     if not waits_for_checkpoint:
         START_UP.end()
     if not _is_live():
-        attach(True)
+        try_to_attach(may_resume=True)
         yield
         return
-    if START_UP.take_continuation() and not waits_for_checkpoint:
-        _resume_from_scripts_save(output, resume)
-    _attachers.append(attach)
+    try:
+        saves, is_first_run = begin()
+        # gridctl may have no checkpoint yet, or no room for one. The script's own is then the newest state.
+        continues = START_UP.take_continuation() and not waits_for_checkpoint
+        if continues and not has_saves(os.environ[SAVES_FOLDER]):
+            resume(saves, is_first_run)
+    except Unprotected:
+        pass  # the adapter may serve the run all the same
+    except Exception as error:  # the script then begins as it would without gridctl
+        say(f"cannot resume from the script's checkpoint: {one_line(error)}")
+    _attachers.append(try_to_attach)
     try:
         yield
     finally:
         _attachers.pop()
-
-
-def _resume_from_scripts_save(output: str, resume: Callable[[RunSaves], object]) -> None:
-    """gridctl may have no checkpoint yet, or no room for one. The script's own is then the newest state."""
-    folder = os.environ[SAVES_FOLDER]
-    if os.environ.get(SAVES_ARE_LOCAL) or has_saves(folder):
-        return
-    try:
-        resume(RunSaves(folder, output))
-    except Exception as error:  # the script then begins as it would without gridctl
-        say(f"cannot resume from the script's checkpoint: {one_line(error)}")
 
 
 def step_down(why: str) -> None:
@@ -66,7 +86,7 @@ def step_down(why: str) -> None:
 
     The process stays at that level, and the job's later processes begin at it: they must load these saves.
     """
-    if not (_attachers and _is_live() and _attachers[-1](False)):
+    if not (_attachers and _is_live() and _attachers[-1]()):
         return
     os.environ[LEVEL] = CHECKPOINT
     choosing.rule_out_live(why)

@@ -18,7 +18,7 @@ from typing import Any
 from . import TRAINER, stepping_down, workers
 from .report import say, tell
 from .saves import RunSaves, Save
-from .saving import Saver, Unprotected, begin_run, give_up
+from .saving import Saver, Unprotected, give_up
 from .shield import Shield, changed
 
 _STATE_FILE = "trainer_state.json"
@@ -33,27 +33,22 @@ def install(module: ModuleType) -> None:
     def train_with_callback(
         trainer: Any, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any
     ) -> Any:
-        def resume(saves: RunSaves, is_first_run: bool = True) -> Save | None:
+        def resume(saves: RunSaves, is_first_run: bool) -> Save | None:
             nonlocal resume_from_checkpoint
             newer = _newer_than_scripts(trainer, saves, resume_from_checkpoint, is_first_run)
             resume_from_checkpoint = newer.path if newer else resume_from_checkpoint
             return newer
 
-        def attach(may_resume: bool) -> bool:
-            try:
-                _check(trainer, module)
-                saves, is_first_run = begin_run(trainer.args.output_dir)
-                callback = callback_class(trainer, saves, resume(saves, is_first_run) if may_resume else None)
-                workers.install()
-                trainer.add_callback(callback)
-            except Exception as error:
-                give_up(error)
-                return False
+        def attach(saves: RunSaves, resumed: Save | None) -> None:
+            callback = callback_class(trainer, saves, resumed)
+            workers.install()
+            trainer.add_callback(callback)
             ends.callback(callback.close)
-            return True
 
-        output = trainer.args.output_dir
-        with contextlib.ExitStack() as ends, stepping_down.with_callback(output, attach, resume):
+        run = stepping_down.with_callback(
+            trainer.args.output_dir, lambda: _check(trainer, module), resume, attach
+        )
+        with contextlib.ExitStack() as ends, run:
             return train(trainer, resume_from_checkpoint, *args, **kwargs)
 
     module.Trainer.train = train_with_callback
