@@ -14,7 +14,7 @@ TESTS = Path(__file__).parents[1]
 KNOWN = (
     *("outside-evaluation", "agent-cut", "agent-cut-with-spare", "quota", "thaw", "preempted-after-loss"),
     *("saves-and-fails", "nodes-lost-in-turn", "spares-replaced", "preempted-before-loss-is-seen"),
-    "followers-lost-in-turn",
+    *("followers-lost-in-turn", "blocked-behind-silent-agents", "killed-behind-silent-agents"),
 )
 
 
@@ -56,7 +56,7 @@ def test_seeds_of_an_hour(first) -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize(("keeper", "seeds"), [("node", "3 31 55 93"), ("bucket", "61 76 1000002")])
+@pytest.mark.parametrize(("keeper", "seeds"), [("node", "3 31 55 93"), ("bucket", "57 61 76 1000002")])
 def test_seeds_without_a_shared_folder(keeper, seeds) -> None:
     assert "FAILS" not in play("--minutes=10", f"--keeper={keeper}", *seeds.split())
 

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from gridagent.wire import LaunchSpec, Protection
 from gridagent.wire.levels import lowest
 from gridagent.wire.rulings import PASSING_GROUNDS, Evidence
+from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.fleet.polling.inventory import awaits_test
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
@@ -76,7 +77,7 @@ async def plan_restart(inputs: Inputs, request: Request) -> Plan:
     counts = stalled and not (recovery and (recovery.trouble.is_outage or recovery.lowering))
     restart = Restart(
         request,
-        launch,
+        _with_unseen_attempts(fleet, launch),
         job,
         placement,
         resume,
@@ -89,6 +90,15 @@ async def plan_restart(inputs: Inputs, request: Request) -> Plan:
     )
     plan = restart.plan(spec, fleet.policy, (new_id("p"), incident), now_unix_s)
     return gates.with_digest(adapt_to_drain(plan, fleet.state.incidents.get(incident)))
+
+
+def _with_unseen_attempts(fleet: KnownFleet, launch: Launch) -> Launch:
+    """Count the restarts that only lost nodes know of. Their ranks give way to a later attempt alone."""
+    if launch.holders:
+        return launch
+    runs = (run for run in fleet.state.runs_of(launch.job) if run.started_unix_s > launch.launched_unix_s)
+    restarts = sum(run.plan.runbook == RESTART and run.state == "done" for run in runs)
+    return replace(launch, attempt=max(launch.attempt, restarts))
 
 
 def _passing_evidence(recovery: LadderRecovery | None, launch: Launch, job: Job | None) -> Evidence | None:

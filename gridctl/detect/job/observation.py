@@ -62,8 +62,11 @@ class JobObservation(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_in_sight(self) -> bool:
         """Whether the agent of some rank answers, or no rank is left."""
-        nodes = [runner.node for runner in self.holders.values()]
-        return not nodes or any(node.reachable for node in nodes)
+        if self.holders or self.launch is None:
+            return not self.holders or any(runner.node.reachable for runner in self.holders.values())
+        # A controller on a spare may never have heard the nodes with ranks, which the spare's roster names.
+        named = {peer.node for runner in self.launch.answering for peer in runner.of.peers}
+        return all(self.nodes[name].reachable for name in named & self.nodes.keys())
 
     @property
     def is_half_restored(self) -> bool:

@@ -110,8 +110,8 @@ class Faults:
     def cut_agent(self, episode, length_s=None, machine=None):
         return self._cut(episode, (AGENT,), length_s, machine)
 
-    def cut_control(self, episode, length_s=None):
-        return self._cut(episode, (AGENT, RUNNERS), length_s)
+    def cut_control(self, episode, length_s=None, machine=None):
+        return self._cut(episode, (AGENT, RUNNERS), length_s, machine)
 
     def stall_mount(self, episode, length_s=None, machine=None):
         if (machine := self._choose(episode, [machine] if machine else self._job.members())) is None:

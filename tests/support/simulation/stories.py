@@ -155,11 +155,27 @@ def _preempt_after_losing_the_controller(_job: Job, faults: Faults) -> None:
     faults.begin(PREEMPT)
 
 
+def _behind_silent_agents(cut: str, fault: str) -> Callable[[Job, Faults], None]:
+    """So many silent nodes look like a blind controller, which must not give them up, nor wait for ever."""
+
+    def strike(job: Job, faults: Faults) -> None:
+        time.sleep(40)
+        leading = [process.machine for process in job.controllers()]
+        followers = [machine for machine in job.members() if machine not in leading]
+        cuts = [faults.begin(cut, length_s=800, machine=machine) for machine in followers]
+        time.sleep(30)
+        faults.begin(fault)
+        for one in cuts:
+            one.join()
+
+    return strike
+
+
 def _nothing(_job: Job, _faults: Faults) -> None:
     """The script is the story."""
 
 
-#: Each of these has once harmed a real job.
+#: Each of these has once harmed a job, or falsified its history.
 KNOWN = {
     "outside-evaluation": Story(_script(pauses={100: (130.0, False)}), 1, 0, _nothing, 900),
     "agent-cut": Story(_script(SOCKETS), 2, 0, _cut_rank_0, 400),
@@ -173,5 +189,11 @@ KNOWN = {
         _script(steps=60, keeps_one_file=True, resumes=False, last_status=1), 1, 0, _nothing, 1500
     ),
     "followers-lost-in-turn": Story(_script(SESSION), 2, 1, _lose_others_than_the_leader, 1300),
+    "blocked-behind-silent-agents": Story(
+        _script(world_size=4), 4, 1, _behind_silent_agents("cut_control", "hang_rank"), 900
+    ),
+    "killed-behind-silent-agents": Story(
+        _script(SESSION, world_size=4), 4, 1, _behind_silent_agents("cut_agent", "kill_rank"), 900
+    ),
     "nodes-lost-in-turn": Story(_script(SESSION), 2, 1, _lose_nodes_during_restores, 1500),
 }
