@@ -371,6 +371,8 @@ class Climb:
         if recovery.gave_up and is_open and not (runs_now or is_new):
             return
         has_resumed = runs_now or is_new
+        if observed.is_stalled and troubles.is_ending(observed) and not has_resumed:
+            return  # a node is leaving, and the job may go on without it
         why = RESUMED if has_resumed else "the job has ended"
         records.note(self._state, self._job, "ended", f"{self._job}: {why}")
         if has_resumed or not records.is_left_to_detection(self._state.incident(recovery.incident)):

@@ -62,11 +62,12 @@ class JobObservation(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_in_sight(self) -> bool:
         """Whether the agent of some rank answers, or no rank is left."""
-        if self.holders or self.launch is None:
-            return not self.holders or any(runner.node.reachable for runner in self.holders.values())
-        # A controller on a spare may never have heard the nodes with ranks, which the spare's roster names.
-        named = {peer.node for runner in self.launch.answering for peer in runner.of.peers}
-        return all(self.nodes[name].reachable for name in named & self.nodes.keys())
+        if self.holders:
+            return any(runner.node.reachable for runner in self.holders.values())
+        # Ranks may be on any node that a spare's roster names, or whose launcher lives.
+        runners = self.launch.answering if self.launch else []
+        possible = {*self.beating, *(peer.node for runner in runners for peer in runner.of.peers)}
+        return all(self.nodes[name].reachable for name in possible & self.nodes.keys())
 
     @property
     def is_half_restored(self) -> bool:

@@ -95,7 +95,9 @@ def job_ends_rightly(job: Job, episodes: list[Episode]) -> Iterator[str]:
     if job.members():
         yield "the job neither trains nor has ended"
         return
-    machines = [one for one in _stayed(job, episodes) if not _has_given_host_up(job, one, episodes)]
+    struck = {one.machine for one in episodes if one.name.startswith(("lose_", "evict_"))}
+    machines = [one for one in job.world.machines.values() if one.name in job.seated - struck]
+    machines = [one for one in machines if not _has_given_host_up(job, one, episodes)]
     statuses = {machine.launcher.status for machine in machines}
     if shared_files.newest(job.folder.starts) > 1:  # a node that has missed the next start leaves
         statuses -= {EXIT_LEFT}
@@ -227,8 +229,9 @@ def digest_is_true(job: Job, episodes: list[Episode]) -> Iterator[str]:
     for record in journal.read(job.folder.home / "journal"):
         says_ended = record.kind == "incident" and record.data.get("topic") == topics.JOB_ENDED
         t_s = record.t_unix_s - EPOCH_UNIX_S
-        if says_ended and all(machine.left_s > t_s + _LEARN_S for machine in _stayed(job, episodes)):
-            yield f"the journal says at {t_s:.0f} s that the job has ended, but its launchers stayed"
+        runners = [rank.process.parent for rank in training.ranks if rank.began_s < t_s]
+        if says_ended and any(runner.ended_s > t_s + _LEARN_S for runner in runners):
+            yield f"the journal says at {t_s:.0f} s that the job has ended, but a rank's runner waited on"
     lost = {one.machine for one in episodes if one.name.startswith("lose_")}
     has_lost_rank = not training.has_finished and any(
         rank.machine.name == one.machine and rank.began_s < one.began_s <= rank.ended_s
@@ -241,11 +244,6 @@ def digest_is_true(job: Job, episodes: list[Episode]) -> Iterator[str]:
     for waiting in digest.waiting if training.has_finished and is_journaled else ():
         if reader.fleet.state.incident(waiting.incident).node in lost:
             yield f"the job has finished without a node, but the digest asks for a person: {waiting.title}"
-
-
-def _stayed(job: Job, episodes: list[Episode]) -> list[Machine]:
-    struck = {one.machine for one in episodes if one.name.startswith(("lose_", "evict_"))}
-    return [one for one in job.world.machines.values() if one.name in job.seated - struck]
 
 
 ALL = (healthy_job_is_left_alone, job_ends_rightly, one_acts_and_one_owns, digest_is_true)

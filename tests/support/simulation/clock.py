@@ -211,6 +211,7 @@ class Process:
         self.pid = next(CLOCK.pids)
         self.environ = dict(environ or {})
         self.status: int | None = None
+        self.ended_s = float("inf")
         self.is_stopped = False
         self.held: list[Thread] = []  #: threads that are due, while it is stopped
         self.handlers = {}  #: by signal
@@ -240,6 +241,7 @@ class Process:
         if self.status is not None:
             return
         self.status = status
+        self.ended_s = time.monotonic()
         for work in self.on_exit:
             work()
         for child in self.children:
