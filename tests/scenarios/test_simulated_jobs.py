@@ -46,7 +46,7 @@ def test_seeds_of_five_minutes() -> None:
 @pytest.mark.costly
 def test_seeds_that_have_found_a_fault() -> None:
     seeds = ("127", "187", "190", "193", "217", "240", "314", "392", "472", "583", "594", "597", "620", "750")
-    seeds += ("905", "1148", "1158")
+    seeds += ("905", "1148", "1158", "1223")
     assert f"{len(seeds)} of {len(seeds)} stories pass" in play("--minutes=10", *seeds)
 
 
