@@ -3,6 +3,9 @@
 import contextlib
 import time
 
+from msgspec.structs import replace
+
+from gridagent.launcher.site.gridagent_levels import saves
 from gridagent.wire.levels import LIVE
 from gridctl.common import job_progress, shared_files
 from gridctl.common.job_folder import JobFolder
@@ -71,6 +74,8 @@ class Reporter:
             news = self._news or self._begin()
             if self._controller and (look := self._controller.look(self._job.name, self._created_unix_s)):
                 advanced = progress.advanced(self._progress, look)
+                if is_last and (step := saves.last_step(str(self._job.saves))):  # no runner is left to say so
+                    advanced = replace(advanced, step=step)
                 self._progress, lines = news.take(advanced, look, is_last=is_last)
                 if lines:
                     say(*lines)

@@ -10,6 +10,7 @@ import typer
 from msgspec.structs import replace
 
 from gridagent.wire import COMMON_TIERS
+from gridagent.wire.levels import LIVE
 from gridctl.actions import checkpoints
 from gridctl.cli.commands import checkpoint_schedule
 from gridctl.cli.commands.backup import PassphraseFile, read_passphrase
@@ -21,6 +22,7 @@ from gridctl.cli.output import Column, Format, attribute_columns, print_notice
 from gridctl.cli.page import Output, Page, age, listing, local_time, present, to_full_builtins, where_option
 from gridctl.cli.runner import Change, changes
 from gridctl.client import launched, routes
+from gridctl.common import job_progress
 from gridctl.common.job_folder import JobFolder
 from gridctl.errors import Refused, UsageError
 from gridctl.home import Home
@@ -88,12 +90,25 @@ class ExportFormat(enum.StrEnum):
 
 
 def _framework_save(job: JobFolder | None) -> str:
-    """Return where a job at the level `checkpoint` has its state; "" for any other."""
+    """Return where a job below the level `live` has its state; "" if that is not known."""
     saves = list(job.saves.glob("*/checkpoint-*")) if job else []
+    if job and not saves and (level := job_progress.read(job).level) not in ("", LIVE):
+        return f"{job.name} ran at the level {level}, so its weights are in the script's own output"
     if not (job and saves):
         return ""
     newest = max(saves, key=lambda path: path.stat().st_mtime)
     return f"{job.name} is saved in its framework's own format, which needs no export: copy {newest}"
+
+
+def _later_steps(job: JobFolder | None, step: int) -> str:
+    """Return a warning if the job has trained beyond a checkpoint's step; else ""."""
+    progress = job_progress.read(job) if job else None
+    if not (job and progress and progress.step and progress.step > step):
+        return ""
+    return (
+        f"these are NOT the last weights of {job.name}, which has trained on after step {step}."
+        " Later ones are in the script's own output, if it saves any"
+    )
 
 
 def _ended_job(home: Home) -> JobFolder | None:
@@ -284,6 +299,8 @@ def export(
         if change.dry_run:
             return change.show(page)
         print_notice(f"{folder} will hold {found.id} unencrypted" + (f"; {found.why}" if found.why else ""))
+        if warning := _later_steps(ended, found.step):
+            print_notice(warning)
         gate = change.confirm(found.job, page)
         request = replace(request, name=found.id, other=f"{form} in {folder}", gate=gate)
         wanted = Exported(

@@ -35,8 +35,7 @@ def note_step(fleet: KnownFleet, record: StreamRecord) -> None:
 
 def note_report(fleet: KnownFleet, launch: Launch) -> None:
     """Follow a job's way back after a restart, by what its ranks have told their runners."""
-    runners = (runner.of for runner in launch.holders.values() if runner.of.attempt == launch.attempt)
-    reports = [runner.level.report for runner in runners if runner.level]
+    reports = launch.reports
     if stepped := next((report for report in reports if report.has_stepped), None):
         _note_first_step(fleet, launch.job, stepped.first_step, time.time(), attempt=launch.attempt)
         _note_regained(fleet, launch.job, stepped.step, time.time(), 0.0, attempt=launch.attempt)

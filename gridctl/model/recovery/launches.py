@@ -5,7 +5,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from gridagent.wire.levels import CHECKPOINT, RESTART, SESSION, LevelStatus, Lowering, lowest
+from gridagent.wire.levels import CHECKPOINT, RESTART, SESSION, LevelReport, LevelStatus, Lowering, lowest
 from gridagent.wire.runner import RunnerStatus
 from gridagent.wire.sizes import Sizes
 from gridctl.model.fleet import Node
@@ -132,10 +132,15 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     @property
+    def reports(self) -> list[LevelReport]:
+        """Those of this attempt's processes. A runner that is stopped for it still has the last one's."""
+        runners = (runner.of for runner in self.holders.values() if runner.of.attempt == self.attempt)
+        return [runner.level.report for runner in runners if runner.level and runner.state != "stopped"]
+
+    @property
     def framework_step(self) -> int:
         """The step that a framework's callback has last reported in this attempt; 0: none."""
-        levels = (runner.of.level for runner in self.holders.values() if runner.of.attempt == self.attempt)
-        return max((level.report.step for level in levels if level), default=0)
+        return max((report.step for report in self.reports), default=0)
 
     @property
     def launched_unix_s(self) -> float:

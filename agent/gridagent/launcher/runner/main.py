@@ -316,8 +316,8 @@ class Runner:
         self._grace_until_s = 0.0
         self._asked_to_save = False
         self._parking.on_rank_running()
+        self._follow_level(())  # first, or the last process's steps would count as this one's
         self._enter("running", rank=rank, failure=None, process="", parking=False, started_unix_s=time.time())
-        self._follow_level(())
 
     def _terminate(self, grace_s: float) -> None:
         """Give the rank SIGTERM and a grace. One that is suspended or stopped might write too late."""

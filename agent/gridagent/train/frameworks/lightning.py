@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from types import ModuleType, SimpleNamespace
 from typing import Any
 
-from gridagent.launcher.site.gridagent_levels.saves import note_own_save
+from gridagent.launcher.site.gridagent_levels.saves import checkpoint_folders, note_own_save
 from gridagent.train import runs
 from gridagent.train.collectives.failures import StepAborted
 from gridagent.train.context import CONTEXT
@@ -450,7 +450,9 @@ class _FitRun(Run):
         if self._trainer.is_global_zero and not self.muted:
             self.session.saved(filepath)
             if not (args[0] if args else kwargs.get("weights_only")):
-                note_own_save(self._trainer.default_root_dir, self._trainer.global_step, str(filepath))
+                trainer = self._trainer
+                folders = checkpoint_folders(trainer)
+                note_own_save(trainer.default_root_dir, trainer.global_step, str(filepath), folders)
 
     def _file_exists(self, exists: Callable[..., bool], callback: Any, filepath: Any, trainer: Any) -> bool:
         """Check for a checkpoint file, such that one that is saved again keeps its name, without "-v1"."""

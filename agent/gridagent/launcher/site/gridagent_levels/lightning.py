@@ -24,7 +24,7 @@ from torch.utils.data import DataLoader
 
 from . import LIGHTNING, stepping_down, workers
 from .report import say, tell
-from .saves import RunSaves, Save
+from .saves import RunSaves, checkpoint_folders, lead_to
 from .saving import Saver, Unprotected
 from .shield import Shield, changed
 
@@ -61,7 +61,19 @@ def install(module: ModuleType) -> None:
         with contextlib.ExitStack() as ends, run:
             return fit(trainer, *args, **kwargs)
 
+    save = module.Trainer.save_checkpoint
+
+    @functools.wraps(save)
+    def save_and_note(trainer: Any, filepath: Any, *args: Any, **kwargs: Any) -> Any:
+        result = save(trainer, filepath, *args, **kwargs)
+        is_whole = not (args[0] if args else kwargs.get("weights_only"))
+        for callback in trainer.callbacks:
+            if is_whole and isinstance(callback, _Checkpoints):
+                callback.after_save(str(filepath))
+        return result
+
     module.Trainer.fit = fit_with_callback
+    module.Trainer.save_checkpoint = save_and_note
 
 
 def _check(trainer: Any) -> None:
@@ -80,12 +92,17 @@ def _check(trainer: Any) -> None:
 def _resume(call: inspect.BoundArguments, saves: RunSaves, *, is_first_run: bool) -> dict[str, Any] | None:
     """Point the call at the job's newest checkpoint. Return this rank's position, if that one has it."""
     ours, own = saves.newest(is_first_run=is_first_run)
-    if own and call.arguments.get("ckpt_path") and own.step > (ours.step if ours else 0):
-        return None  # the script resumes by itself, from a later step
-    newest: Save | None = ours or (own if own and own.path else None)
+    newest = ours
+    if own and own.step > (ours.step if ours else 0):
+        if call.arguments.get("ckpt_path") and not own.path:
+            return None  # the script resumes by itself, from a later step
+        # Lightning would train on from its last checkpoint, also if the run had stopped early there.
+        if own.path and not (ours and saves.has_finished()):
+            newest = own
     if newest is None:
         return None
-    path = os.path.join(newest.path, _CHECKPOINT_FILE) if ours else newest.path
+    _keep_folders(call.args[0], saves.folders())
+    path = os.path.join(newest.path, _CHECKPOINT_FILE) if newest is ours else newest.path
     position = None
     with contextlib.suppress(OSError), open(_position_file(newest.path), encoding="utf-8") as file:
         position = dict(json.load(file))
@@ -98,6 +115,30 @@ def _resume(call: inspect.BoundArguments, saves: RunSaves, *, is_first_run: bool
     say(f"Lightning resumes from step {newest.step}, in {path}")
     tell(is_busy=True)
     return position
+
+
+def _keep_folders(trainer: Any, folders: list[str]) -> None:
+    """Have the checkpoint callbacks save where they did: in another folder, they forget their best model.
+
+    By default each process has another one, below its logger's next version.
+    """
+    own_folders = checkpoint_folders(trainer)
+    if len(folders) != len(own_folders):
+        return
+    for callback, earlier, own in zip(trainer.checkpoint_callbacks, folders, own_folders):  # noqa: B905
+        if earlier and earlier != own and os.path.isdir(earlier):
+            callback.dirpath = earlier
+            if own:  # the script may look there
+                with contextlib.suppress(OSError):
+                    os.makedirs(os.path.dirname(own), exist_ok=True)
+                lead_to(earlier, own)
+
+
+def _numbers_of(metrics: dict[str, Any]) -> dict[str, float]:
+    scalars = {
+        name: value for name, value in metrics.items() if torch.is_tensor(value) and value.numel() == 1
+    }
+    return {name: float(value) for name, value in scalars.items()}
 
 
 def _position_file(folder: str) -> str:
@@ -198,6 +239,7 @@ class _Checkpoints:
         if self._position is not None:
             self._changes.close()
             _set_random_state(trainer, self._position["batch_state"])
+            self._continue_epoch(self._position.get("metrics"))
             self._position = None
         if self._saver and self._saver.is_due:
             self._save(batch_idx)
@@ -216,12 +258,10 @@ class _Checkpoints:
 
     def on_train_end(self, trainer: Any, model: Any) -> None:
         if self._saver:
-            self._saver.close(has_finished=True)
+            self._saver.finish(trainer.global_step)
 
     def on_save_checkpoint(self, trainer: Any, model: Any, checkpoint: dict[str, Any]) -> None:
         if not self._is_saving:
-            if self._saver and self._saver.is_on:
-                self._saver.script_has_saved(trainer.global_step, "")
             return
         # The batch that has just been fetched is yet to be trained on.
         loop = checkpoint["loops"]["fit_loop"]
@@ -231,6 +271,30 @@ class _Checkpoints:
             counts["ready"] = counts["completed"]
         if self._loader_states is not None:
             loop["state_dict"] = self._loader_states
+
+    def after_save(self, path: str) -> None:
+        """Follow a save of the script's, which lacks the random state and the position in the epoch.
+
+        Lightning's saves end with a barrier, so all ranks are here.
+        """
+        if self._saver and self._saver.is_on and not self._is_saving:
+            trainer = self._trainer
+            with self._saver.guard():
+                local = "" if "://" in path else path
+                self._saver.script_has_saved(trainer.global_step, local, checkpoint_folders(trainer))
+            self._saver.follow_scripts_save()
+            self._note_state_before_fetch()
+
+    def _continue_epoch(self, metrics: dict[str, float] | None) -> None:
+        """Lightning leaves out a resumed epoch's step of `ReduceLROnPlateau`, for lack of the metrics."""
+        if metrics is None:
+            return
+        trainer = self._trainer
+        for name, value in metrics.items():
+            trainer.callback_metrics.setdefault(
+                name, torch.tensor(value, device=trainer.strategy.root_device)
+            )
+        trainer.fit_loop._restarting = False
 
     def _note_state_before_fetch(self) -> None:
         if self._saver and self._saver.is_due:
@@ -255,6 +319,7 @@ class _Checkpoints:
             position = {
                 "batches": 0 if is_stateful else batch_index,
                 "epoch_state": None if is_stateful else self._epoch_state,
+                "metrics": _numbers_of(trainer.callback_metrics),
                 "fetch_state": self._fetch_state if batch_index else None,
                 "batch_state": _read_random_state(trainer),
             }

@@ -36,6 +36,11 @@ def is_due(setting: str, steps: int, passed_s: float, save_s: float) -> bool:
     return passed_s >= (float(setting[:-1]) if setting else interval_s(save_s))
 
 
+def may_follow(setting: str, passed_s: float, save_s: float) -> bool:
+    """Return whether a save may follow the script's own, so many seconds after the last of gridctl's."""
+    return setting != "off" and save_s <= _SHARE_MAX * passed_s
+
+
 def steps_to_meeting(setting: str, steps: int, step_s: float, last_gap: int) -> int:
     """Return after how many steps the ranks meet again, so many steps after the last save.
 

@@ -12,6 +12,7 @@ import json
 import os
 import re
 import shutil
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from . import SAVES_FOLDER
@@ -58,7 +59,7 @@ class RunSaves:
             earlier, only = next(iter(runs.items()))
             run = {} if only.get("has_finished") else only
             if run and _DIGITS.sub("0", earlier) == _DIGITS.sub("0", self._key):
-                _lead_to(earlier, self._key)
+                lead_to(earlier, self._key)
         return _intact(run.get("ours")), _intact(run.get("own"))
 
     def add_ours(self, step: int, path: str) -> None:
@@ -67,13 +68,22 @@ class RunSaves:
         if before and before[1] != path and before[1].startswith(self._folder + os.sep):
             shutil.rmtree(before[1], ignore_errors=True)
 
-    def add_own(self, step: int, path: str) -> None:
-        """Record a save that the script has made by itself."""
+    def add_own(self, step: int, path: str, folders: Sequence[str] = ()) -> None:
+        """Record a save that the script has made by itself, and the `folders` of its checkpoint callbacks."""
         path = path and os.path.abspath(path)
-        self._change(own=Save(step, path, os.stat(path).st_mtime_ns if path else 0))
+        self._change(own=Save(step, path, os.stat(path).st_mtime_ns if path else 0), folders=list(folders))
 
-    def note_finished(self) -> None:
-        self._change(has_finished=True)
+    def folders(self) -> list[str]:
+        """Return those of the script's last save."""
+        runs = self._read()
+        run = runs.get(self._key) or next(iter(runs.values()), {})  # see `newest`
+        return list(run.get("folders", ()))
+
+    def has_finished(self) -> bool:
+        return bool(self._read().get(self._key, {}).get("has_finished"))
+
+    def note_finished(self, step: int = 0) -> None:
+        self._change(has_finished=True, last_step=step)
 
     def forget(self) -> None:
         """Drop the run's saves, since another run has the same output folder and could be taken for it."""
@@ -110,7 +120,7 @@ class RunSaves:
         return before
 
 
-def _lead_to(earlier: str, dated: str) -> None:
+def lead_to(earlier: str, dated: str) -> None:
     """Make this process's dated output folder a link to the job's, so that all of its files stay together."""
     target = os.path.realpath(earlier)
     if not os.path.isdir(target):
@@ -136,16 +146,28 @@ def _intact(fields: list[Any] | None) -> Save | None:
     return None
 
 
-def note_own_save(output: str, step: int, path: str) -> None:
+def note_own_save(output: str, step: int, path: str, folders: Sequence[str] = ()) -> None:
     """Record a script's save at the level `live`, in case that the job's next process has nothing newer."""
     if folder := os.environ.get(SAVES_FOLDER):
         with contextlib.suppress(OSError):
-            RunSaves(folder, output).add_own(step, path)
+            RunSaves(folder, output).add_own(step, path, folders)
+
+
+def checkpoint_folders(trainer: Any) -> list[str]:
+    """Return where each checkpoint callback of a Lightning trainer saves; "" unless that is local."""
+    folders = (str(getattr(callback, "dirpath", None) or "") for callback in trainer.checkpoint_callbacks)
+    return ["" if "://" in folder else folder for folder in folders]
 
 
 def has_saves(folder: str) -> bool:
     """Return whether a framework has saved there for gridctl."""
     return any(run.get("ours") for run in _runs_in(folder))
+
+
+def last_step(folder: str) -> int:
+    """Return the step at which the last run has finished; 0 if it has not."""
+    runs = _runs_in(folder)
+    return int(runs[-1].get("last_step", 0)) if runs else 0
 
 
 def can_resume(folder: str, *, from_own: bool) -> bool:

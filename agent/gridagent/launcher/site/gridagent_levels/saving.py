@@ -15,7 +15,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from . import CHECKPOINT, RESTART, SAVE_EVERY, SAVE_SIGNAL, SAVE_SPACE, SAVES_ARE_LOCAL, SAVES_FOLDER, pace
@@ -97,6 +97,8 @@ class Saver:
         self._size_bytes = parameters * pace.BYTES_PER_PARAMETER
         self._save_s = pace.expected_save_s(self._size_bytes)
         self._saved_s = self._met_s = time.monotonic()
+        self._ours_s = self._saved_s  #: as `_saved_s`, without the script's saves
+        self._is_behind_script = False  #: the script's last save has yet to be followed
         self._saved_step = self._met_step = step
         self._began_s = 0.0  #: of the save that is under way
         self._gap = 1  #: steps from the last meeting to the next
@@ -136,6 +138,7 @@ class Saver:
             steps = step - self._saved_step
             gap = pace.steps_to_meeting(self._setting, steps, self._step_s, self._gap)
             wants_save = pace.is_due(self._setting, steps, now_s - self._saved_s, self._save_s)
+            wants_save = wants_save or self._may_follow()
             self._hold_signals()
             is_finite = loss is not None and math.isfinite(loss)
             tell(step=step, has_stepped=True, loss=loss if is_finite else None, is_busy=False)
@@ -198,22 +201,42 @@ class Saver:
         self._save_s = time.monotonic() - self._began_s
         self._after_save(step, trouble)
 
-    def script_has_saved(self, step: int, path: str) -> None:
-        """Note a complete save of the script's own. It has no collective, since not all ranks may save."""
+    def script_has_saved(self, step: int, path: str, folders: Sequence[str] = ()) -> None:
+        """Note a complete save of the script's own. It has no collective, since not all ranks may save.
+
+        `path` is "" if gridctl cannot resume from it. It then replaces none of gridctl's saves.
+        """
         with self.guard():
-            self._saved_s = time.monotonic()
+            if path:
+                self._saved_s = time.monotonic()
             if self._rank == 0:
                 with contextlib.suppress(OSError):
-                    self.saves.add_own(step, path)
+                    self.saves.add_own(step, path, folders)
 
-    def close(self, *, has_finished: bool = False) -> None:
+    def follow_scripts_save(self) -> None:
+        """Have a save follow the script's, as soon as the ranks can afford it. All call this together."""
+        self._is_behind_script = True
+        if self.is_on and not self.is_due:
+            self.is_due = not any(self._meet(not self._may_follow() or bool(self._error)))
+
+    def _may_follow(self) -> bool:
+        passed_s = time.monotonic() - self._ours_s
+        return self._is_behind_script and pace.may_follow(self._setting, passed_s, self._save_s)
+
+    def finish(self, step: int) -> None:
+        """Close, at the end of the run."""
+        with self.guard():
+            tell(step=step)
+            if self._rank == 0:
+                self.saves.note_finished(step)
+        self.close()
+
+    def close(self) -> None:
         """Stop saving, and let a signal that was held back take its course."""
         self.is_on = False
         self.is_due = False
         with self.guard():
             tell(saves_when_asked=False, is_busy=False)
-            if has_finished and self._rank == 0:
-                self.saves.note_finished()
         with self.guard():
             if self._signals:
                 self._signals.let_through()
@@ -232,7 +255,8 @@ class Saver:
 
     def _after_save(self, step: int, trouble: str) -> None:
         with self.guard():
-            self._saved_s = self._met_s = time.monotonic()
+            self._saved_s = self._ours_s = self._met_s = time.monotonic()
+            self._is_behind_script = False
             self._saved_step = step
             tell(
                 step=step,

@@ -156,7 +156,7 @@ class _Checkpoints:
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         if self._saver:
-            self._saver.close(has_finished=True)
+            self._saver.finish(state.global_step)
 
     def _restore_callbacks(self, states: dict[str, Any]) -> None:
         """Give callbacks such as early stopping their counters back, which Trainer does only on request."""
