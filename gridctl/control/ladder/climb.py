@@ -363,16 +363,12 @@ class Climb:
         is_new = observed.launch is not None and observed.launch.id not in ("", recovery.trouble.launch)
         if recovery.trouble.kind == "stopped" and stepped and not (any(stepped) or is_new):
             return  # the frozen rank was killed or continued, and the others have yet to notice
-        if not (is_new or observed.is_in_sight):
-            return
-        if not is_new and _still_lacks_node(recovery, observed):
+        if not is_new and _is_undecided(recovery, observed, runs_now=runs_now):
             return
         is_open = self._state.incident(recovery.incident).state == "open"
         if recovery.gave_up and is_open and not (runs_now or is_new):
             return
         has_resumed = runs_now or is_new
-        if observed.is_stalled and troubles.is_ending(observed) and not has_resumed:
-            return  # a node is leaving, and the job may go on without it
         why = RESUMED if has_resumed else "the job has ended"
         records.note(self._state, self._job, "ended", f"{self._job}: {why}")
         if has_resumed or not records.is_left_to_detection(self._state.incident(recovery.incident)):
@@ -613,6 +609,12 @@ class Climb:
             self._note_refusal(recovery, None, refusals[0])
         await asyncio.sleep(_RETRY_S)
         return True
+
+
+def _is_undecided(recovery: LadderRecovery, observed: JobObservation, *, runs_now: bool) -> bool:
+    """Return whether a job that shows no trouble just now is not known to have got on, or ended."""
+    may_go_on_without_node = observed.is_stalled and troubles.is_ending(observed) and not runs_now
+    return not observed.is_in_sight or may_go_on_without_node or _still_lacks_node(recovery, observed)
 
 
 def _still_lacks_node(recovery: LadderRecovery, observed: JobObservation) -> bool:
