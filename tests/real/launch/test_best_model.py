@@ -17,13 +17,14 @@ from support.marks import first_in_ci
 #: Its validation loss is best early on, and then has the scheduler lower the rate in every epoch.
 SCRIPT = """\
 import json, os, pathlib, time
-import lightning, torch
+import lightning, torch, torchmetrics
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
 
 class Model(lightning.LightningModule):
     def __init__(self):
         super().__init__()
+        self.mean = torchmetrics.MeanMetric()
         self.layers = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.Dropout(), torch.nn.Linear(8, 1))
     def configure_optimizers(self):
         optimizer = torch.optim.Adam(self.parameters(), 0.01)
@@ -36,7 +37,14 @@ class Model(lightning.LightningModule):
         if self.global_step >= 45 and os.path.exists("slow"):
             pathlib.Path("is-slow").touch()
             time.sleep(0.3)
-        return self.layers(batch).square().mean()
+        loss = self.layers(batch).square().mean()
+        self.mean(loss.detach())
+        self.log_dict({"loss": loss, "mean": self.mean}, on_step=False, on_epoch=True)
+        self.log("most", loss, on_step=False, on_epoch=True, reduce_fx="max")
+        return loss
+    def on_train_epoch_end(self):
+        averages = [self.trainer.callback_metrics[name].item() for name in ("loss", "mean", "most")]
+        pathlib.Path(f"averages-{self.global_rank}-{self.current_epoch}").write_text(str(averages))
     def validation_step(self, batch):
         self.log("val", float(abs(self.current_epoch - 1)), sync_dist=True)
 
@@ -69,7 +77,8 @@ def machine(tmp_path) -> Iterator[Workstation]:
 
 
 def result_in(folder: Path) -> dict:
-    return json.loads((folder / "result.json").read_text())
+    averages = {file.name: file.read_text() for file in folder.glob("averages-*")}
+    return json.loads((folder / "result.json").read_text()) | averages
 
 
 def undisturbed(folder: Path, ranks: int) -> dict:

@@ -22,13 +22,15 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
-from . import LIGHTNING, stepping_down, workers
+from . import LIGHTNING, epoch_averages, stepping_down, workers
 from .report import say, tell
 from .saves import RunSaves, checkpoint_folders, lead_to
 from .saving import Saver, Unprotected
 from .shield import Shield, changed
 
 _CHECKPOINT_FILE = "state.ckpt"
+#: Without it, a resumed `ModelCheckpoint` saves its last step again, as "-v1", while gradients accumulate.
+_SAVED_STEP = "_last_global_step_saved"
 #: These start the training several times, and restore it by themselves.
 _TUNERS = ("LearningRateFinder", "BatchSizeFinder")
 #: These have collectives within a save.
@@ -105,7 +107,7 @@ def _resume(call: inspect.BoundArguments, saves: RunSaves, *, is_first_run: bool
     path = os.path.join(newest.path, _CHECKPOINT_FILE) if newest is ours else newest.path
     position = None
     with contextlib.suppress(OSError), open(_position_file(newest.path), encoding="utf-8") as file:
-        position = dict(json.load(file))
+        position = {**json.load(file), "folder": newest.path}
     call.arguments["ckpt_path"] = path
     if "weights_only" in call.signature.parameters:  # the job has written it itself
         call.arguments["weights_only"] = False
@@ -113,6 +115,8 @@ def _resume(call: inspect.BoundArguments, saves: RunSaves, *, is_first_run: bool
         if type(callback).__name__ == "SaveConfigCallback":  # it refuses the file that the job has written
             callback.overwrite = True
     say(f"Lightning resumes from step {newest.step}, in {path}")
+    if position is None:
+        say("that checkpoint has no random state and no place in the epoch, so later losses may differ")
     tell(is_busy=True)
     return position
 
@@ -128,7 +132,7 @@ def _keep_folders(trainer: Any, folders: list[str]) -> None:
     for callback, earlier, own in zip(trainer.checkpoint_callbacks, folders, own_folders):  # noqa: B905
         if earlier and earlier != own and os.path.isdir(earlier):
             callback.dirpath = earlier
-            if own:  # the script may look there
+            if own and os.path.realpath(own) != os.path.realpath(earlier):  # the script may look there
                 with contextlib.suppress(OSError):
                     os.makedirs(os.path.dirname(own), exist_ok=True)
                 lead_to(earlier, own)
@@ -207,6 +211,7 @@ class _Checkpoints:
         self._has_stepped = True  #: the last batch has ended with an update
         self._step = 0
         self._is_saving = False
+        self._averages = epoch_averages.Averages(trainer, position["folder"] if position else "")
         self._changes = contextlib.ExitStack()
         if position:
             self._pass_over_batches()
@@ -239,7 +244,9 @@ class _Checkpoints:
         if self._position is not None:
             self._changes.close()
             _set_random_state(trainer, self._position["batch_state"])
-            self._continue_epoch(self._position.get("metrics"))
+            with self._guard():
+                self._continue_epoch(self._position)
+                self._averages.load()
             self._position = None
         if self._saver and self._saver.is_due:
             self._save(batch_idx)
@@ -247,11 +254,17 @@ class _Checkpoints:
                 raise importlib.import_module(f"{self.package}.utilities.exceptions").SIGTERMException
 
     def on_train_batch_end(self, trainer: Any, model: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
+        with self._guard():
+            self._averages.add_to_logged()
         self._has_stepped = trainer.global_step != self._step
         self._step = trainer.global_step
         if self._saver and self._has_stepped:
             self._saver.step_ended(trainer.global_step)
         self._note_state_before_fetch()
+
+    def on_train_epoch_end(self, trainer: Any, model: Any) -> None:
+        with self._guard():
+            self._averages.end_epoch()
 
     def on_validation_end(self, trainer: Any, model: Any) -> None:
         self._note_state_before_fetch()
@@ -285,15 +298,22 @@ class _Checkpoints:
             self._saver.follow_scripts_save()
             self._note_state_before_fetch()
 
-    def _continue_epoch(self, metrics: dict[str, float] | None) -> None:
-        """Lightning leaves out a resumed epoch's step of `ReduceLROnPlateau`, for lack of the metrics."""
-        if metrics is None:
+    def _guard(self) -> contextlib.AbstractContextManager[None]:
+        assert self._saver is not None
+        return self._saver.guard()
+
+    def _continue_epoch(self, position: dict[str, Any]) -> None:
+        """Restore what Lightning's checkpoint lacks, besides the random state and the averages."""
+        if "metrics" not in position:  # an earlier release has saved it
             return
         trainer = self._trainer
-        for name, value in metrics.items():
+        for callback, step in zip(trainer.checkpoint_callbacks, position["saved_steps"]):  # noqa: B905
+            setattr(callback, _SAVED_STEP, step)
+        for name, value in position["metrics"].items():
             trainer.callback_metrics.setdefault(
                 name, torch.tensor(value, device=trainer.strategy.root_device)
             )
+        # Lightning leaves out a resumed epoch's step of `ReduceLROnPlateau`, for lack of the metrics.
         trainer.fit_loop._restarting = False
 
     def _note_state_before_fetch(self) -> None:
@@ -320,11 +340,14 @@ class _Checkpoints:
                 "batches": 0 if is_stateful else batch_index,
                 "epoch_state": None if is_stateful else self._epoch_state,
                 "metrics": _numbers_of(trainer.callback_metrics),
+                "saved_steps": [getattr(one, _SAVED_STEP, 0) for one in trainer.checkpoint_callbacks],
                 "fetch_state": self._fetch_state if batch_index else None,
                 "batch_state": _read_random_state(trainer),
             }
             with open(_position_file(folder), "w", encoding="utf-8") as file:
                 json.dump(position, file, default=lambda array: array.tolist())
+            if batch_index:
+                epoch_averages.save(trainer, folder)
         self._is_saving = True
         try:
             _save_within(shield, trainer, os.path.join(folder, _CHECKPOINT_FILE))

@@ -7,6 +7,8 @@ _USUAL_SHARE = 0.002
 _USUAL_S_MAX = 1800.0
 #: No save is worth more than this share.
 _SHARE_MAX = 0.01
+#: But a script that saves every second spends as much on that itself, and a resume is exact only from ours.
+_BRIEF_S, _BRIEF_SHARE_MAX = 0.1, 0.05
 _INTERVAL_S_MIN = 10.0
 #: What is assumed until a save has been timed: a slow disk, and two moments for each parameter.
 _BYTES_PER_S = 200e6
@@ -38,7 +40,8 @@ def is_due(setting: str, steps: int, passed_s: float, save_s: float) -> bool:
 
 def may_follow(setting: str, passed_s: float, save_s: float) -> bool:
     """Return whether a save may follow the script's own, so many seconds after the last of gridctl's."""
-    return setting != "off" and save_s <= _SHARE_MAX * passed_s
+    share = _BRIEF_SHARE_MAX if save_s < _BRIEF_S else _SHARE_MAX
+    return setting != "off" and save_s <= share * passed_s
 
 
 def steps_to_meeting(setting: str, steps: int, step_s: float, last_gap: int) -> int:

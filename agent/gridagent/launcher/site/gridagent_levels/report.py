@@ -14,11 +14,20 @@ from .start_up_times import is_later_start
 
 def tell(**fields: object) -> None:
     """Send some fields of a `wire.levels.LevelReport`. The runner keeps the others. Never raises."""
+    _send(fields, timeout_s=0.1)
+
+
+def tell_step(step: int) -> None:
+    """Send the step alone, unless that would make the training wait."""
+    _send({"step": step}, timeout_s=0.0)
+
+
+def _send(fields: dict[str, object], timeout_s: float) -> None:
     if not (name := os.environ.get("GRIDAGENT_RUNNER_SOCKET")):
         return
     message = json.dumps({"level_report": fields}).encode()
     with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as runner:
-        runner.settimeout(0.1)
+        runner.settimeout(timeout_s)
         runner.sendto(message, f"\0{name}")
 
 

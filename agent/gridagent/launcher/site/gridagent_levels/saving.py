@@ -19,7 +19,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from . import CHECKPOINT, RESTART, SAVE_EVERY, SAVE_SIGNAL, SAVE_SPACE, SAVES_ARE_LOCAL, SAVES_FOLDER, pace
-from .report import one_line, say, say_size, size_text, tell
+from .report import one_line, say, say_size, size_text, tell, tell_step
 from .saves import RunSaves
 from .signals import HeldSignals, flush_files
 
@@ -27,6 +27,8 @@ from .signals import HeldSignals, flush_files
 _PAUSE_S = 30.0
 #: A signal takes its course if no step ends within this time, or within a few steps' time.
 _PATIENCE_S, _PATIENCE_STEPS = 30.0, 3
+#: Between two meetings, the runner hears of the step this often.
+_TELL_S = 0.5
 #: A save is made only if this many of its size fit, so that the script's own next one does too.
 _ROOM_FOR_SAVES = 3
 _POLL_S = 0.02
@@ -93,6 +95,8 @@ class Saver:
         self.is_due = False  #: all ranks have agreed to save as soon as they can
         self._device = device
         self._rank = int(os.environ.get("RANK", "0"))
+        self._is_alone = os.environ.get("WORLD_SIZE", "1") == "1"  #: it may meet out of turn
+        self._told_s = 0.0
         self._setting = os.environ.get(SAVE_EVERY, "")
         self._size_bytes = parameters * pace.BYTES_PER_PARAMETER
         self._save_s = pace.expected_save_s(self._size_bytes)
@@ -127,7 +131,13 @@ class Saver:
 
     def step_ended(self, step: int, loss: float | None = None) -> None:
         """Meet the other ranks if that is due, and set `is_due`."""
-        if not self.is_on or self.is_due or step < self._met_step + self._gap:
+        if not self.is_on or self.is_due:
+            return
+        is_urgent = self._is_asked or bool(self._notice)
+        if step < self._met_step + self._gap and not (is_urgent and self._is_alone):
+            if time.monotonic() - self._told_s > _TELL_S:  # a fault's cost is counted from this step
+                self._told_s = time.monotonic()
+                tell_step(step)
             return
         wants_save = False
         gap = 1
@@ -142,7 +152,6 @@ class Saver:
             self._hold_signals()
             is_finite = loss is not None and math.isfinite(loss)
             tell(step=step, has_stepped=True, loss=loss if is_finite else None, is_busy=False)
-        is_urgent = self._is_asked or bool(self._notice)
         has_failed, pauses, saves, least_gap = self._meet(bool(self._error), is_urgent, wants_save, -gap)
         self._met_step = step
         self._gap = -least_gap
