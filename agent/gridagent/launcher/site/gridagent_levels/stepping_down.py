@@ -42,7 +42,7 @@ def with_callback(
         attach: Attaches the callback, which gets what `resume` has returned.
     """
 
-    @functools.cache
+    @functools.lru_cache(maxsize=None)  # noqa: UP033 - Python 3.8 lacks functools.cache
     def begin() -> tuple[RunSaves, bool]:
         check()
         return begin_run(output)
