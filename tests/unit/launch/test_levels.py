@@ -213,6 +213,19 @@ def test_a_script_that_skips_a_finished_run_does_not_get_that_runs_save(tmp_path
     assert first.newest(is_first_run=True)[0].step == 5
 
 
+def test_a_checkpoint_to_which_a_slower_rank_adds_its_file_is_resumed(tmp_path) -> None:
+    (own := tmp_path / "checkpoint-5").mkdir()
+    (own / "trainer_state.json").touch()
+    os.utime(own, ns=(1, 1))
+    run = saves.RunSaves(str(tmp_path), "out")
+    run.add_own(5, str(own))
+    (own / "rng_state_1.pth").touch()
+    assert run.newest(is_first_run=True)[1].step == 5
+    os.utime(own / "trainer_state.json", ns=(2, 2))
+    os.utime(own, ns=(2, 2))
+    assert run.newest(is_first_run=True) == (None, None)
+
+
 def test_a_checkpoint_that_another_job_has_written_over_is_not_resumed(tmp_path) -> None:
     (own := tmp_path / "checkpoint-5").mkdir()
     run = saves.RunSaves(str(tmp_path), "out")

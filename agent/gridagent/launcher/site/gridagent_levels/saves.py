@@ -19,6 +19,7 @@ from . import SAVES_FOLDER
 from .report import say
 
 INDEX = "index.json"
+TRAINER_STATE = "trainer_state.json"
 _DIGITS = re.compile("[0-9]+")
 _LINK_TRIES = 3
 
@@ -71,7 +72,7 @@ class RunSaves:
     def add_own(self, step: int, path: str, folders: Sequence[str] = ()) -> None:
         """Record a save that the script has made by itself, and the `folders` of its checkpoint callbacks."""
         path = path and os.path.abspath(path)
-        self._change(own=Save(step, path, os.stat(path).st_mtime_ns if path else 0), folders=list(folders))
+        self._change(own=Save(step, path, _written_ns(path) if path else 0), folders=list(folders))
 
     def folders(self) -> list[str]:
         """Return those of the script's last save."""
@@ -136,12 +137,18 @@ def lead_to(earlier: str, dated: str) -> None:
     say(f"the script has begun another output folder, {dated}. The job's earlier files are in {target}")
 
 
+def _written_ns(path: str) -> int:
+    """Return when rank 0 finished a save. Other ranks may add their files to Trainer's folder after that."""
+    state = os.path.join(path, TRAINER_STATE)
+    return os.stat(state if os.path.exists(state) else path).st_mtime_ns
+
+
 def _intact(fields: list[Any] | None) -> Save | None:
     if not fields:
         return None
     save = Save(*fields)
     with contextlib.suppress(OSError):
-        if not save.path or os.stat(save.path).st_mtime_ns == save.modified_ns:
+        if not save.path or save.modified_ns in (os.stat(save.path).st_mtime_ns, _written_ns(save.path)):
             return save
     return None
 

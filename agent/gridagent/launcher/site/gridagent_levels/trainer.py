@@ -17,11 +17,9 @@ from typing import Any
 
 from . import TRAINER, stepping_down, workers
 from .report import say, tell
-from .saves import RunSaves, Save
+from .saves import TRAINER_STATE, RunSaves, Save
 from .saving import Saver, Unprotected, give_up
 from .shield import Shield, changed
-
-_STATE_FILE = "trainer_state.json"
 
 
 def install(module: ModuleType) -> None:
@@ -90,7 +88,7 @@ def _can_resume_from(path: str, args: Any) -> bool:
     A rank writes its random state last. With `save_only_model` there is none, and no optimizer either.
     """
     names = [f"rng_state_{rank}.pth" for rank in range(args.world_size)]
-    wanted = {_STATE_FILE, *(names if args.world_size > 1 else ["rng_state.pth"])}
+    wanted = {TRAINER_STATE, *(names if args.world_size > 1 else ["rng_state.pth"])}
     if not wanted <= set(os.listdir(path)):
         return False
     state = _read_state(path)
@@ -99,7 +97,7 @@ def _can_resume_from(path: str, args: Any) -> bool:
 
 
 def _read_state(path: str) -> dict[str, Any]:
-    with open(os.path.join(path, _STATE_FILE), encoding="utf-8") as file:
+    with open(os.path.join(path, TRAINER_STATE), encoding="utf-8") as file:
         return dict(json.load(file))
 
 
