@@ -586,7 +586,7 @@ class Session:
         if self._is_unsaved_run:  # a script that skips finished runs could not load an earlier one's
             self._is_unsaved_run = False
             self.saver.save_now(loss, step_s)
-        elif self.saver.status is not None and not self._preemptions.step_ended(loss, step_s):
+        elif not self._preemptions.step_ended(loss, step_s) and self.saver.status is not None:
             self.saver.step_ended(loss, step_s)
 
     def _measure_and_take_snapshot(self) -> None:

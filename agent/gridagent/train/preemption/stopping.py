@@ -221,12 +221,19 @@ class Preemptions:
         if runtime.leaving:  # a further step would be repeated
             for optimizer in runtime.state.optimizers.values():
                 optimizer.register_step_pre_hook(lambda *_: self._exit_if_leaving())
+            threading.Thread(target=self._exit_once_stalled, name="gridagent-leaving", daemon=True).start()
         else:
             with self._lock:
                 runtime.preemption, self._number, self._is_ordered = None, 0, False
                 self._verdict, self._is_saved, self._stop = "", False, None
             runtime.send_hello()
         self._signals.pass_on(number)
+
+    def _exit_once_stalled(self) -> None:
+        """A peer may exit before this rank does, and nobody will replace it."""
+        while not self._runtime.aborted:
+            time.sleep(_POLL_S)
+        self._exit_if_leaving()
 
     def _exit_if_leaving(self) -> None:
         if self._runtime.leaving and os.getpid() == self._pid:
