@@ -24,18 +24,16 @@ from typing import Any
 from gridagent.common.notice import print_notice
 from gridagent.common.plural import plural
 from gridagent.errors import AgentError
-from gridagent.exits import notes
 from gridagent.exits.process import shell_status
 from gridagent.home import AgentConfig, Home
 from gridagent.launcher import exit_barrier, hook
 from gridagent.launcher.containers import watch_for_container
 from gridagent.launcher.registry import announce_parking
-from gridagent.launcher.relay import NOTICES, Relay, Witness
 from gridagent.launcher.requeue import is_preempted, requeue_if_due, status_after
-from gridagent.launcher.runner.tree import Tree
+from gridagent.launcher.runner.parking import FAILURES_MAX
 from gridagent.launcher.spec import LaunchError, check_job, place_in_job
-from gridagent.local.environment import EXIT_LEFT, EXIT_REQUEUE, TASK
-from gridagent.local.program import status_of_task
+from gridagent.launcher.task import Started, Task
+from gridagent.local.environment import EXIT_LEFT, EXIT_REQUEUE
 from gridagent.users.untrusted import read_start
 
 POLL_S = 1.0
@@ -45,8 +43,6 @@ SILENT_S = 120.0
 #: A rank that exits with status 75 has ended the job, unless a task that still has a rank writes a heartbeat
 #: within this time.
 LEFT_S = 4.0
-#: No more spares are parked after this many consecutive failures.
-FAILURES_MAX = 3
 
 
 def leave_out_spares(spares: int) -> bool:
@@ -157,22 +153,18 @@ class Slot:
         self._job = job
         self._argv = argv
         self._wrapper = hook.wrapper_of(argv, config.env_allow)
-        self._witness = Witness(own_session=False)
-        self._own_pids = set(self._witness.pids)  #: children that do not belong to the command
-        self._relay: Relay | None = None  #: set while a child runs
-        self._has_rank = self._has_seen_end = False
-        self._signal = self._signals = 0
-        self._stop: notes.Note | None = None
+        self._task = Task(home.socket)
+        self._cancellation = self._task.cancellation
+        self._has_seen_end = False
         self._failed = 1  #: the exit status of this task's last failed rank
         os.environ["GRIDAGENT_SLOT"] = job
 
     def run(self) -> int:
         """Run the task and return the training's exit status."""
-        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, *NOTICES):
-            signal.signal(number, self._forward_signal)
+        self._task.take_signals((signal.SIGTERM, signal.SIGINT, signal.SIGHUP))
         status = self._run()
         self._follow_end()
-        requeue_if_due(status, lambda: self._signals)
+        requeue_if_due(status, lambda: self._cancellation.signal_count)
         return status
 
     def _run(self) -> int:
@@ -182,9 +174,9 @@ class Slot:
             status = self._run_child(rank, os.environ, is_rank=True)
         while True:
             # In the grace time, ranks on other nodes still write their checkpoint.
-            if self._signals != signals and (status or not is_preempted()):
+            if self._cancellation.signal_count != signals and (status or not is_preempted()):
                 return shell_status(status)
-            signals = self._signals
+            signals = self._cancellation.signal_count
             if self._heartbeat.has_ended():
                 if self._heartbeat.status is not None:
                     return self._heartbeat.status
@@ -192,7 +184,11 @@ class Slot:
                 return self._failed
             program = self._heartbeat.program
             node = self._status() if program or self._wrapper is None else {}
-            if node and not (node.get("cordoned") or self._signals) and failures < FAILURES_MAX:
+            if (
+                node
+                and not (node.get("cordoned") or self._cancellation.signal_count)
+                and failures < FAILURES_MAX
+            ):
                 park = ["park", f"--home={self._home.root.absolute()}"]
                 line = hook.spare_line(self._argv, os.environ, self._wrapper, program, park)
                 status = self._run_child(*line, is_rank=False)
@@ -201,27 +197,21 @@ class Slot:
 
     def _run_child(self, command: list[str], environ: Mapping[str, str], *, is_rank: bool) -> int:
         """Run one process until it exits. `is_rank`: whether it starts as a rank."""
-        task = secrets.token_hex(8)
+        self._task.has_rank = is_rank
         try:
-            child = subprocess.Popen(command, env={**environ, TASK: task}, close_fds=False)
+            child = self._task.start(command, environ, is_wrapper=bool(self._wrapper))
         except OSError as error:
             print_notice(f"cannot run {command[0]}: {error.strerror}")
             return 1
-        tree = Tree(child.pid, self._own_pids)
-        self._has_rank = is_rank
-        self._relay = relay = Relay(child.pid, tree if self._wrapper else None, to_group=False)
         if self._wrapper and is_rank:
-            watch_for_container(tree, self._home.root)
-        has_died_early = not self._watch(child, task, tree)
-        while relay.has_survivors():
+            watch_for_container(child.tree, self._home.root)
+        has_died_early = not self._watch(child)
+        while (exited := self._task.poll(child)) is None:
             time.sleep(POLL_S / 10)
-        self._relay = None
-        exited = status_of_task(self._home.socket, task, child.returncode)
-        notes.write_child(notes.folder_of(self._home.socket), child.pid, exited, self._stop)
         # srun may kill the ranks for a task that fails, though it only had a spare.
-        if exited == EXIT_LEFT or not self._has_rank:
-            return 0 if exited == EXIT_LEFT or self._signal else exited
-        if (status := status_after(self._stop, exited)) == 0:
+        if exited == EXIT_LEFT or not self._task.has_rank:
+            return 0 if exited == EXIT_LEFT or self._cancellation.is_requested else exited
+        if (status := status_after(self._cancellation.note, exited)) == 0:
             self._heartbeat.end(0)
             return 0
         self._failed = shell_status(status)
@@ -231,49 +221,38 @@ class Slot:
             self._heartbeat.leave()
         return status
 
-    def _watch(self, child: "subprocess.Popen[bytes]", task: str, tree: Tree) -> bool:
+    def _watch(self, started: Started) -> bool:
         """Wait for the child's exit, and return whether it may have had a rank's session."""
+        child = started.process
         rank: dict[str, Any] = {}
         agent_silent = False
         with contextlib.ExitStack() as parking:
-            if not self._has_rank:
+            if not self._task.has_rank:
                 parking.enter_context(announce_parking(self._home.launch, self._job))
             while child.poll() is None:
                 with contextlib.suppress(subprocess.TimeoutExpired):
                     child.wait(POLL_S)
                 node = {} if rank else self._status()
-                rank = rank or _session(node, "ranks", child.pid, task)
-                spare = _session(node, "spares", child.pid, task)
+                rank = rank or _session(node, "ranks", child.pid, started.name)
+                spare = _session(node, "spares", child.pid, started.name)
                 agent_silent = agent_silent or not (rank or node)
-                self._has_rank = self._has_rank or bool(rank)
+                self._task.has_rank = self._task.has_rank or bool(rank)
                 if rank or spare:
                     parking.close()
-                if self._has_rank and child.returncode is None:
+                if self._task.has_rank and child.returncode is None:
                     self._heartbeat.beat(rank.get("seat", {}).get("program", ""))
-                elif not self._has_rank and self._heartbeat.has_ended() and spare:
-                    tree.kill(POLL_S)
+                elif not self._task.has_rank and self._heartbeat.has_ended() and spare:
+                    started.tree.kill(POLL_S)
                 self._follow_end()
         return bool(rank) or agent_silent
 
     def _follow_end(self) -> None:
         if self._heartbeat.status == 0 and not self._has_seen_end:
             self._has_seen_end = True
-            self._own_pids.update(exit_barrier.release_if_stuck())
-
-    def _forward_signal(self, number: int, _frame: object) -> None:
-        if number not in NOTICES:
-            self._stop = self._stop or notes.stop_note(number)
-            self._signal = number
-            self._signals += 1
-        elif self._witness.has_seen_notice() or not self._has_rank:
-            return
-        if self._relay:
-            self._relay.send(number)
+            self._task.own_pids.update(exit_barrier.release_if_stuck())
 
     def _status(self) -> dict[str, Any]:
-        from gridagent.launcher.agent_client import (
-            query_agent,  # a runner imports this file, and needs no TLS
-        )
+        from gridagent.launcher.agent_client import query_agent  # a runner's start needs no TLS
 
         try:
             return query_agent(self._home)

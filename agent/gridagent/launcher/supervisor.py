@@ -6,14 +6,12 @@ rank reports to it from wherever it runs (`train/supervisors.py`).
 """
 
 import contextlib
-import ctypes
 import hmac
 import os
 import resource
 import secrets
 import signal
 import socket
-import subprocess
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -23,19 +21,17 @@ import msgspec
 
 from gridagent.common.notice import print_notice
 from gridagent.common.script import is_direct
-from gridagent.exits import notes
 from gridagent.exits.starts import announce_start
+from gridagent.launcher.cancellation import TERMINATING_SIGNALS
 from gridagent.launcher.containers import watch_for_container
 from gridagent.launcher.detect import SUPERVISED, find_store
 from gridagent.launcher.notices import CONTACT, TIMEOUT_S, Contact, Ended, Holding, Notice, Probe, send
 from gridagent.launcher.outcome import Outcome
 from gridagent.launcher.registry import announce
-from gridagent.launcher.relay import NOTICES, Relay, Witness
 from gridagent.launcher.requeue import is_preempted, requeue_if_due, status_after
-from gridagent.launcher.runner.tree import Tree
 from gridagent.launcher.spec import LaunchError
-from gridagent.local.environment import EXIT_LEFT, TASK, hold_s, seat_from_environment
-from gridagent.local.program import status_of_task
+from gridagent.launcher.task import Started, Task
+from gridagent.local.environment import EXIT_LEFT, hold_s, seat_from_environment
 from gridagent.output.capture import drain
 
 _POLL_S = 0.05
@@ -43,8 +39,6 @@ _PROBE_S = 1.0
 #: How many of the following ranks are notified of this one's end; each then passes its own end on.
 _NOTIFIED_MAX = 32
 _NOTICE_BYTES_MAX = 16 << 20
-_PR_SET_PDEATHSIG = 1
-_TERMINATING_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 
 
 class Supervisor:
@@ -78,73 +72,54 @@ class Supervisor:
             node_rank=int(node_rank) if node_rank.isdecimal() else 0,
         )
         self._environment = {**environment, CONTACT: msgspec.json.encode(self._contact).decode()}
-        self._environment[TASK] = secrets.token_hex(8)
         self._entry = announce(folder, environment["GRIDAGENT_JOB"], seat_from_environment(environment))
         self._outcome = Outcome(hold_s())
         self._lock = threading.Lock()
         self._peers: list[Contact] = []
-        self._relay: Relay | None = None  #: set while its child runs
         # torchrun signals a worker's process group: within it the rank would get each signal twice.
-        self._has_own_group = self._launcher == "torchrun"
-        self._witness = Witness(own_session=self._has_own_group)
-        self._signal = self._signals = 0
-        self._stop: notes.Note | None = None
+        has_own_group = self._launcher == "torchrun"
+        self._task = Task(Path(environment["GRIDAGENT_SOCKET"]), has_own_group=has_own_group, is_bound=True)
 
     def run(self, command: list[str], agent_folder: Path) -> int:
         """Run the rank and return its final status, wherever it ends. Raises `OSError` if it cannot start."""
-        for number in (*_TERMINATING_SIGNALS, *NOTICES):
-            signal.signal(number, self._forward_signal)
-        parent = os.getpid()
-        child = subprocess.Popen(
-            command,
-            env=self._environment,
-            close_fds=False,  # as after an exec: a launcher may pass descriptors, as srun does for PMI
-            process_group=0 if self._has_own_group else None,
-            preexec_fn=lambda: die_with(parent),
-        )
-        tree = None if is_direct(command) else Tree(child.pid, self._witness.pids)
-        self._relay = relay = Relay(child.pid, tree, to_group=self._has_own_group)
-        if tree:
-            watch_for_container(tree, agent_folder)
-        announce_start(self._environment, child.pid)
-        if self._signal:
-            child.send_signal(self._signal)
+        self._task.take_signals(TERMINATING_SIGNALS)
+        is_wrapper = not is_direct(command)
+        child = self._task.start(command, self._environment, is_wrapper=is_wrapper)
+        if is_wrapper:
+            watch_for_container(child.tree, agent_folder)
+        announce_start(self._environment, child.process.pid)
         threading.Thread(target=self._accept, daemon=True).start()
-        status = self._wait(child, relay)
+        status = self._wait(child)
         drain()
-        requeue_if_due(status, lambda: self._signals)
+        requeue_if_due(status, lambda: self._task.cancellation.signal_count)
         Path(self._entry.name).unlink(missing_ok=True)
         if status < 0:  # launchers report the signal by its name; the core dump is the rank's
             resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
             with contextlib.suppress(OSError):
                 signal.signal(-status, signal.SIG_DFL)
-            os.kill(parent, -status)
+            os.kill(os.getpid(), -status)
         return status
 
-    def _wait(self, child: "subprocess.Popen[bytes]", relay: Relay) -> int:
+    def _wait(self, child: Started) -> int:
+        cancellation = self._task.cancellation
         probed_s = 0.0
         announced = None
         signals = 0
-        exited = None
         while True:
             time.sleep(_POLL_S)
-            if exited is None and child.poll() is not None and not relay.has_survivors():
-                self._relay = None
-                agent_socket = Path(self._environment["GRIDAGENT_SOCKET"])
-                exited = status_of_task(agent_socket, self._environment[TASK], child.returncode)
-                notes.write_child(notes.folder_of(agent_socket), child.pid, exited, self._stop)
+            exited = self._task.poll(child)
             with self._lock:
                 now_s = time.monotonic()
                 if exited is not None:
                     self._outcome.child_ended(exited, now_s)
                 status = self._outcome.status(now_s)
                 last = self._outcome.last_exit(now_s)
-            if self._signals != signals and exited is not None:
-                signals = self._signals
+            if cancellation.signal_count != signals and exited is not None:
+                signals = cancellation.signal_count
                 has_moved = last is None or last[0] == EXIT_LEFT
                 if not (has_moved and is_preempted()):  # else the moved rank is about to write a checkpoint
                     # Perhaps only this node is shutting down and the job continues, so notify nobody.
-                    return 0 if last is None or has_moved else status_after(self._stop, last[0])
+                    return 0 if last is None or has_moved else status_after(cancellation.note, last[0])
             if status is not None:
                 with ThreadPoolExecutor(_NOTIFIED_MAX) as pool:
                     pool.map(send, self._peers[:_NOTIFIED_MAX], [Ended(status)] * _NOTIFIED_MAX)
@@ -188,22 +163,5 @@ class Supervisor:
                 alive = self._outcome.last_exit(time.monotonic()) is None
             connection.sendall(b"%d" % alive)
 
-    def _forward_signal(self, number: int, _frame: object) -> None:
-        if number in _TERMINATING_SIGNALS:
-            self._stop = self._stop or notes.stop_note(number)
-            self._signal = number
-            self._signals += 1
-        elif self._witness.has_seen_notice():
-            return
-        if self._relay:
-            self._relay.send(number)
-
     def _log(self, text: str) -> None:
         print_notice(f"rank {self._rank} {text}")
-
-
-def die_with(parent: int) -> None:
-    """Have the kernel kill this new child when its parent ends."""
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-    if os.getppid() != parent:
-        os._exit(1)

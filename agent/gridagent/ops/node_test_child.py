@@ -16,7 +16,7 @@ import msgspec
 import torch
 import torch.distributed as dist
 
-from gridagent.launcher.supervisor import die_with
+from gridagent.launcher.task import die_with
 from gridagent.ops.burn_in import is_product
 from gridagent.wire.node_test import ERROR, PASSED, SKIPPED, WRONG, Part, Run
 from gridagent.wire.runner import Rendezvous

@@ -24,7 +24,7 @@ from gridagent.launcher.pod.ledger import GRACE_S, Ledger, RankRecord, Verdict, 
 from gridagent.launcher.pod.peers import Peers
 from gridagent.launcher.pod.reports import REPORT_TO, Inbox, RankReport
 from gridagent.launcher.registry import announce
-from gridagent.launcher.slot import FAILURES_MAX
+from gridagent.launcher.runner.parking import FAILURES_MAX
 from gridagent.launcher.spec import LaunchError, session_environment
 from gridagent.local.environment import EXIT_LEFT, hold_s, seat_from_environment
 from gridagent.users.guest_home import guest_of

@@ -21,7 +21,7 @@ from gridagent.launcher.runner.place import is_place, is_read_late
 from gridagent.launcher.runner.tree import Process, Tree, oom_kills, read_process
 from gridagent.launcher.site.gridagent_hook import HOOK
 from gridagent.launcher.site.gridagent_levels import END_SIGNAL
-from gridagent.launcher.supervisor import die_with
+from gridagent.launcher.task import die_with
 from gridagent.local.environment import TASK
 from gridagent.output.capture import open_channels
 from gridagent.wire.levels import LevelReport

@@ -9,10 +9,10 @@ from gridagent.host.memory import limit_and_free_bytes
 from gridagent.launcher.hook import for_rank
 from gridagent.launcher.runner.child import Child
 from gridagent.launcher.runner.output import Writer
+from gridagent.launcher.runner.parking import FAILURES_MAX
 from gridagent.launcher.runner.place import local_world_size
 from gridagent.launcher.runner.tree import Tree, descendants
 from gridagent.launcher.site.gridagent_warm import EXIT_NOT_WARM
-from gridagent.launcher.slot import FAILURES_MAX
 from gridagent.launcher.spec import LaunchError
 
 #: A process that has a large GPU mapped takes this long to die. One that takes longer is stuck in its driver.

@@ -24,6 +24,7 @@ from gridagent.exits import notes
 from gridagent.exits.process import shell_status
 from gridagent.exits.starts import announce_start
 from gridagent.home import AgentConfig, Home
+from gridagent.launcher.cancellation import Cancellation, ending_signals
 from gridagent.launcher.containers import watch_for_container
 from gridagent.launcher.detect import find_store
 from gridagent.launcher.exit_barrier import check_in
@@ -34,7 +35,6 @@ from gridagent.launcher.requeue import requeue_if_due, status_after
 from gridagent.launcher.runner import failure, levels, place
 from gridagent.launcher.runner.activity import Monitor
 from gridagent.launcher.runner.calls import Calls
-from gridagent.launcher.runner.cancellation import Cancellation, ending_signals
 from gridagent.launcher.runner.checkpoints import CheckpointWatch
 from gridagent.launcher.runner.child import Child
 from gridagent.launcher.runner.children import KILL_S, Children

@@ -4,9 +4,10 @@ import signal
 import time
 
 from gridagent.exits.process import shell_status
-from gridagent.launcher.slot import FAILURES_MAX
 from gridagent.local.environment import EXIT_LEFT
 
+#: No more spares are parked after this many consecutive failures.
+FAILURES_MAX = 3
 _PAUSE_S = 1.0
 #: A spare uses up the warm process, so a failed runner first waits this long for a restart.
 _AFTER_FAILURE_S = 5.0
