@@ -18,8 +18,9 @@ from gridagent.wire import StreamRecord
 from gridctl.detect.fleet.causes import Causes
 from gridctl.detect.fleet.correlation import SharedFateTracker
 from gridctl.detect.hardware.gpu import Cleared
-from gridctl.detect.job.hangs import Jobs
+from gridctl.detect.job.hangs import IsAlive, Jobs
 from gridctl.detect.job.loss_spikes import LossSpikes
+from gridctl.detect.job.nan_losses import NanLosses
 from gridctl.detect.job.numerics import Numerics
 from gridctl.detect.node import NodeWatch
 from gridctl.model.health.findings import Finding, Output, Suppressed, WatchedNode
@@ -55,6 +56,8 @@ class Watch:
         self._fate = SharedFateTracker(policy.thresholds.shared_fate, self._jobs)
         self._breaker = Breaker(policy.thresholds.breaker)
         self._progress = Jobs(policy.thresholds.progress)
+        self.is_alive: IsAlive = lambda _: False
+        self._nans = NanLosses(policy.thresholds.progress.nan_steps)
         self._spikes = LossSpikes(policy.thresholds.loss_spike)
         progress, window_s = policy.thresholds.progress, policy.thresholds.two_layers.window_s
         self._numerics = Numerics(progress.nan_steps, progress.gone_min_s, window_s)
@@ -86,7 +89,8 @@ class Watch:
             outputs += self._correlate(node, list(node.feed(record, now_unix_s)))
         if record.kind == "progress":
             self._numerics.feed(record.t_unix_s, now_unix_s, record.node, record.v)
-            if of_job := list(self._progress.feed(now_unix_s, record.node, record.v)):
+            self._progress.feed(now_unix_s, record.node, record.v)
+            if of_job := list(self._nans.feed(now_unix_s, record.node, record.v)):
                 outputs += [*self._check_numerics(now_unix_s), *of_job]  # the cause first
             for spike in list(self._spikes.feed(record.t_unix_s, record.v)):
                 outputs += self.apply_finding("", spike, record.t_unix_s)
@@ -110,7 +114,12 @@ class Watch:
         outputs += self._check_numerics(now_unix_s)
         for name, found in list(self._causes.tick(now_unix_s)):
             outputs += self.apply_finding(name, found, now_unix_s)
-        return outputs + list(self._progress.tick(now_unix_s, self._runs, self._reason, self._busy))
+        outputs += self._progress.tick(now_unix_s, self._runs, self._reason, self._busy, self.is_alive)
+        return outputs
+
+    def is_hung(self, job: str) -> bool:
+        """Return whether the job was found to hang, and has made no step since."""
+        return self._progress.is_hung(job)
 
     def resume(self, names: Iterable[str], from_unix_s: float, now_unix_s: float) -> None:
         """Handle a jump of the reader's clock: these nodes' last records were dated `from_unix_s`."""

@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from gridagent.wire.losses import SpikeLimits
 from gridctl.common.package_data import package_text, package_toml
 from gridctl.errors import ConfigError
 from gridctl.model.health.findings import SEVERITIES
@@ -237,17 +238,6 @@ class Straggler(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     special_step: float
 
 
-class LossSpike(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """When a loss has left its band."""
-
-    z: float
-    share: float
-    samples: int
-    of: int
-    band: int
-    band_min: int
-
-
 class SharedCause(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """When findings of several devices or nodes have a common external cause."""
 
@@ -300,7 +290,7 @@ class Thresholds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     breaker: BreakerLimits
     progress: Progress
     straggler: Straggler
-    loss_spike: LossSpike
+    loss_spike: SpikeLimits
     shared_cause: SharedCause
     grouping: Grouping
     pcie_stream: PcieStreamLimits

@@ -135,6 +135,23 @@ def test_a_hang_needs_silence_and_no_work(quiet_s, busy, gpu, waits, hangs):
     assert found == (("hang", "") if hangs else None)
 
 
+@pytest.mark.parametrize(
+    ("quiet_s", "gpu", "waits", "is_alive"),
+    [
+        (5, "used", False, True),
+        (999, "working", False, True),
+        (999, "used", False, False),
+        (999, "working", True, False),
+    ],
+)
+def test_runners_tell_the_watchdog_an_evaluation_from_gpus_that_spin(quiet_s, gpu, waits, is_alive):
+    activity = Activity(NOW - quiet_s, NOW, in_collective=waits)
+    runners = [runner(rank, activity=activity, gpus=[0]) for rank in range(3)]
+    assert troubles.is_alive(observation(*runners, gpu=gpu), Hangs()) is is_alive
+    assert not troubles.is_alive(observation(*runners, gpu=gpu, silent=[1]), Hangs())
+    assert not troubles.is_alive(replace(observation(*runners, gpu=gpu), launch=None), Hangs())
+
+
 def test_without_visible_devices_the_local_rank_selects_the_gpu():
     node = observation(runner(0)).nodes["n0"]
     eight = replace(node, status=replace(node.status, gpus=8))

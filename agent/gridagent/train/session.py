@@ -58,7 +58,6 @@ from gridagent.train.handover import startup_transfer
 from gridagent.train.handover.parts import Parts
 from gridagent.train.handover.requests import Handovers
 from gridagent.train.handover.standby import Standbys
-from gridagent.train.losses import LossWatch
 from gridagent.train.preemption.stopping import Preemptions
 from gridagent.train.proof.proving import Proofs
 from gridagent.train.quorum.eligibility import refuse
@@ -79,6 +78,7 @@ from gridagent.train.supervisors import REPORTER
 from gridagent.train.support import NOTICES, untested
 from gridagent.train.warm_up import WarmUp
 from gridagent.wire import levels
+from gridagent.wire.losses import LossWatch
 from gridagent.wire.protection import RecoveryMode
 from gridagent.wire.sizes import SizeLimits
 

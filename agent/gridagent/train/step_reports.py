@@ -10,11 +10,11 @@ from gridagent import wire
 from gridagent.train import device
 from gridagent.train.checkpoint.saving import Saver
 from gridagent.train.guard import Guard
-from gridagent.train.losses import LossWatch
 from gridagent.train.process import Context
 from gridagent.train.resizing import Resizing
 from gridagent.train.runtime import Runtime
 from gridagent.train.step.process_age import process_age_s
+from gridagent.wire.losses import LossWatch
 
 #: Every spare warms up for at least so many steps.
 _LAYOUT_STEPS = 2

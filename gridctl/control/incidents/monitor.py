@@ -19,6 +19,7 @@ from gridctl.detect.hardware.gpu import Cleared
 from gridctl.detect.ingest import Ingest
 from gridctl.detect.job.dead_ranks import EXIT, KINDS, OUTCOME_TOPICS, RANK_DIED, RANK_SILENT, StalledJobs
 from gridctl.detect.job.death_report import describe
+from gridctl.detect.job.hangs import HANG_RULE
 from gridctl.detect.job.rank_spikes import RankSpikes
 from gridctl.detect.liveness.conditions import DISK_RULE, DRIVER_RULE, FORMS_OF_HEALTHY, Conditions
 from gridctl.detect.standing import Standing
@@ -170,6 +171,10 @@ class IncidentMonitor:
         self.may_refusal_pass: Callable[[str], bool] = lambda _: False
         #: Opens the incident of a job that hangs, if that is due and no tick has done it yet.
         self.report_hang: Callable[[str], None] = lambda _: None
+        #: Whether a job's runners see it get on without steps, as in an evaluation.
+        self.is_alive: Callable[[str], bool] = lambda _: False
+        self._watch.is_alive = lambda job: self.is_alive(job)
+        self._hung: set[str] = set()  #: the jobs for which the watchdog has reported a hang
         #: Returns node -> its leaf switches.
         self.switches: Callable[[], Mapping[str, tuple[str, ...]]] = dict
         #: Returns for how many seconds records may be waiting unread. That time is nobody's silence.
@@ -299,8 +304,11 @@ class IncidentMonitor:
     def tick(self) -> None:
         """Advance time, marking silent nodes unmonitored. Raises `Refused` on a journal error."""
         self._ticked_unix_s = max(self._ticked_unix_s, self._now_unix_s() - self.unread_s())
+        self._close_ended_hangs()
         for output in self._watch.tick(self._ticked_unix_s):
             self._handle_output(output)
+            if output.rule == HANG_RULE:
+                self._hung.add(output.job)
         for cause in self._grouper.finished(time.time()):
             close_incident(self._state, cause.id, "all its members are closed")
         self._journal_phases()
@@ -335,6 +343,13 @@ class IncidentMonitor:
         await cancel_all(*self._proposals)
         with skip_if_refused("journaling the last phases"):
             self._journal_phases()
+
+    def _close_ended_hangs(self) -> None:
+        """An incident that stayed open would swallow the page for the job's next hang."""
+        for job in [job for job in self._hung if not self._watch.is_hung(job)]:
+            if job not in self._state.recoveries.open:  # which closes its incident itself
+                self.close_condition("", HANG_RULE, f"{job} makes steps again", job)
+            self._hung.remove(job)
 
     def _close_resolved(self) -> None:
         """Close dead-rank incidents whose job resumed or ended, unless an unfinished run will close them."""

@@ -68,6 +68,7 @@ class Ladder:
         self._errors: dict[tuple[str, str], str] = {}
         self._sending = asyncio.Semaphore(_ROSTERS_AT_ONCE)
         monitor.report_hang = self._report_hang
+        monitor.is_alive = lambda job: troubles.is_alive(self._observer.of(job), fleet.policy.hangs)
 
     async def tick(self) -> None:
         """Start what is due, without waiting for it."""

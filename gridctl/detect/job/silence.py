@@ -58,24 +58,19 @@ class Silence(msgspec.Struct, frozen=True, kw_only=True):
 
         Any sign of life of any rank keeps the job alive: one evaluates or saves while the others wait.
         """
-        runners = self.runners.values()
         if not self._can_judge():
             return None
-        marks = (r.local(max(r.of.activity.progress_unix_s, r.of.started_unix_s)) for r in runners)
-        since_unix_s = max(self.stepped_unix_s, *marks)
-        # By the oldest report, so that a controller that lags does not take that for the job's silence.
-        quiet_s = min(runner.node.seen_unix_s for runner in runners) - since_unix_s
+        since_unix_s = self._since_unix_s
+        quiet_s = self._quiet_s
         report_s = self._report_s(hangs)
         if self._is_deadlock() and quiet_s > min(report_s, _REPORT_S_MIN):
             text = f"all ranks wait in collectives that do not match: {self._awaited_text()}"
             return Trouble(
                 kind="hang", text=text, since_unix_s=since_unix_s, evidence=Evidence(Ground.DEADLOCK, text)
             )
-        # A rank that waits for NCCL keeps a CPU and its GPU busy.
-        awake = [r for r in runners if not (r.of.activity.in_collective and r.gpus)]
-        if quiet_s <= report_s or any(self.gpu_state(runner) == "working" for runner in awake):
+        if self.is_alive(hangs):
             return None
-        busy = [r for r in awake if self.gpu_state(r) or self._idle_s(r) < report_s]
+        busy = [r for r in self._awake if self.gpu_state(r) or self._idle_s(r) < report_s]
         if busy and quiet_s <= hangs.busy_s:
             return None
         hang = self._describe(busy, since_unix_s, quiet_s)
@@ -85,6 +80,29 @@ class Silence(msgspec.Struct, frozen=True, kw_only=True):
             return None
         due_unix_s = 0.0 if ruling.due_in_s is None else self.now_unix_s + ruling.due_in_s
         return replace(hang, evidence=evidence, due_unix_s=due_unix_s)
+
+    def is_alive(self, hangs: Hangs) -> bool:
+        """Return whether some rank has made progress lately, or works on its GPU."""
+        if not self._can_judge():
+            return False
+        is_working = any(self.gpu_state(runner) == "working" for runner in self._awake)
+        return is_working or self._quiet_s <= self._report_s(hangs)
+
+    @property
+    def _since_unix_s(self) -> float:
+        runners = self.runners.values()
+        marks = (r.local(max(r.of.activity.progress_unix_s, r.of.started_unix_s)) for r in runners)
+        return max(self.stepped_unix_s, *marks)
+
+    @property
+    def _quiet_s(self) -> float:
+        """By the oldest report, so that a controller that lags does not take that for the job's silence."""
+        return min(runner.node.seen_unix_s for runner in self.runners.values()) - self._since_unix_s
+
+    @property
+    def _awake(self) -> list[Runner]:
+        """A rank that waits for NCCL keeps a CPU and its GPU busy."""
+        return [r for r in self.runners.values() if not (r.of.activity.in_collective and r.gpus)]
 
     def _idle_s(self, runner: Runner) -> float:
         return self.now_unix_s - runner.local(runner.of.activity.busy_unix_s)

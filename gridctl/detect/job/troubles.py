@@ -314,8 +314,18 @@ def _hung(observed: JobObservation, hangs: Hangs, *, early: bool) -> Iterator[Tr
     # A job that resumes waits for gridctl, and gives up by itself.
     if observed.job and observed.job.state == "resuming":
         return
+    if hang := _silence(observed).hang(hangs, early=early):
+        yield hang
+
+
+def is_alive(observed: JobObservation, hangs: Hangs) -> bool:
+    """Return whether the job's runners see signs of life; False if it has none, or they cannot tell."""
+    return _silence(observed).is_alive(hangs)
+
+
+def _silence(observed: JobObservation) -> Silence:
     launch = observed.launch
-    silence = Silence(
+    return Silence(
         runners={rank: r for rank, r in observed.holders.items() if r.of.state == "running"},
         ranks=observed.ranks,
         # The time that survivors have waited for a replacement is no silence of theirs.
@@ -327,5 +337,3 @@ def _hung(observed: JobObservation, hangs: Hangs, *, early: bool) -> Iterator[Tr
         repeats=observed.hang_repeats,
         can_restart=launch is not None and launch.restarts < launch.restarts_max,
     )
-    if hang := silence.hang(hangs, early=early):
-        yield hang

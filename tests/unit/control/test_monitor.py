@@ -101,14 +101,18 @@ def test_a_refused_swap_is_tried_again_a_few_times(tmp_path, clock, monkeypatch,
     assert proposals == ["n2"] * tries
 
 
-@pytest.mark.parametrize(("state", "hangs"), [("training", True), ("finished", False)])
-def test_busy_gpus_without_steps_are_a_hang_only_while_the_job_runs(
-    tmp_path: Path, clock: Clock, state: str, hangs: bool
+@pytest.mark.parametrize(
+    ("state", "is_alive", "hangs"),
+    [("training", False, True), ("finished", False, False), ("training", True, False)],
+)
+def test_busy_gpus_without_steps_are_a_hang_only_while_the_job_runs_and_shows_no_life(
+    tmp_path: Path, clock: Clock, state: str, is_alive: bool, hangs: bool
 ) -> None:
     async def propose(*_: object) -> None: ...
 
     ledger = JournalState(Home.at(tmp_path), "ann-1")
     watching = monitor.IncidentMonitor(ledger, StepLog(), propose)
+    watching.is_alive = lambda _: is_alive
     seen = 0
 
     def second(step: int) -> None:
@@ -149,6 +153,9 @@ def test_busy_gpus_without_steps_are_a_hang_only_while_the_job_runs(
         second(0)
     kinds = [str(record.data["kind"]) for record in read(tmp_path / "journal") if record.kind == "finding"]
     assert ("silent_hang" in kinds) is hangs
+    assert [incident.kind for incident in ledger.incidents.open()] == ["silent_hang"] * hangs
+    second(40)
+    assert ledger.incidents.open() == [], "it has gone on by itself"
     ledger.close()
 
 

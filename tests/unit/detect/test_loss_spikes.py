@@ -3,10 +3,12 @@
 import random
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gridagent.wire import StreamRecord
+from gridagent.wire.losses import LossWatch, SpikeLimits
 from gridctl.detect.watchdog import Watch
 from gridctl.model.health.findings import Decision, Finding, Output, WatchedNode
 from gridctl.rules.tables import builtin
@@ -85,3 +87,14 @@ def test_the_order_in_which_ranks_report_changes_nothing(order: list[int], seed:
     for job in (usual, other):
         job.run(20).run(10, loss=5.0)
     assert usual.reported() == other.reported() == [("", "loss_spike")]
+
+
+@pytest.mark.parametrize(("factor", "is_spike"), [(1.1, False), (1.2, False), (1.35, True), (3.0, True)])
+def test_the_controller_warns_of_just_those_rises_that_a_rank_finds_lasting(factor, is_spike) -> None:
+    assert POLICY.thresholds.loss_spike == SpikeLimits()
+    rank = LossWatch()
+    rng = random.Random(0)
+    for step in range(90):
+        rank.take(step, 2.0 * (factor if step >= 60 else 1.0) + rng.gauss(0.0, 0.02), 10.0 * step)
+    assert bool(rank.bad_loss and rank.bad_loss.is_lasting) is is_spike
+    assert Job().run(60).run(30, loss=2.0 * factor).reported() == [("", "loss_spike")] * is_spike

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gridctl.detect.job.hangs import Jobs
+from gridctl.detect.job.nan_losses import NanLosses
 from gridctl.rules.tables import builtin
 
 #: By letter: as an agent reports a finite loss, none, NaN and infinity; as a recording may hold NaN.
@@ -34,7 +34,7 @@ REPORTS = {
     ],
 )
 def test_findings(losses, findings):
-    jobs = Jobs(builtin().thresholds.progress)
+    jobs = NanLosses(builtin().thresholds.progress.nan_steps)
     found = [
         finding.kind
         for run in losses.split()

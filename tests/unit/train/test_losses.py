@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from gridagent.train.losses import LossWatch
+from gridagent.wire.losses import LossWatch
 
 
 def watched(losses, *, has_bad_weights=True, watch=None, first=0):

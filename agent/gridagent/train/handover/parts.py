@@ -6,12 +6,12 @@ from gridagent.train.checkpoint.saving import Saver
 from gridagent.train.costs import CostMeter
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.handover.standby import Standbys
-from gridagent.train.losses import LossWatch
 from gridagent.train.proof.proving import Proofs
 from gridagent.train.replication.snapshots import Snapshots
 from gridagent.train.runtime import Runtime
 from gridagent.train.step.attempt import Attempts
 from gridagent.train.step.shrink import Shares
+from gridagent.wire.losses import LossWatch
 
 
 @dataclass(frozen=True, slots=True)
