@@ -206,7 +206,7 @@ class Leader:
 
     def _why_stop(self, live: list[Member], unprotected: str) -> Stop | None:
         # In a site's fleet, borrowed spares may have the ranks.
-        has_ranks = self._start.in_site_fleet or any(member.busy for member in live)
+        has_ranks = self._start.in_site_fleet or any(m.busy for m in live) or self._has_unheard_ranks()
         stop = verdicts.why_stop(
             live,
             [member for member in self._beats.gone if member.name not in self._replaced],
@@ -220,6 +220,12 @@ class Leader:
         if any(member.signal and member.name == self._start.host for member in live):
             stop = stop or self._why_host_stops(live)
         return stop or self._why_never_protected(live) or self._why_batch_node_stops(live)
+
+    def _has_unheard_ranks(self) -> bool:
+        """Return whether a node with ranks has only lost the folder, and still answers the controller."""
+        silent = [member.name for member in self._beats.gone if member.busy and not member.has_left]
+        states = self._controller.node_states() if silent and self._controller else {}
+        return any(states.get(name, "unreachable") != "unreachable" for name in silent)
 
     def _stop_request(self) -> StopRequest | None:
         with contextlib.suppress(OSError):

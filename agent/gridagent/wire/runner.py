@@ -141,6 +141,13 @@ class Activity(Message):
     awaited: list[Awaited] = []  #: likewise, if its main thread waits there and torch tells which they are
 
 
+class Origin(Message):
+    """How a launch began. Every runner keeps it, since all those that began it may be replaced."""
+
+    launched_unix_s: float
+    resumes: bool = False  #: from a checkpoint of an earlier launch
+
+
 class RunnerStatus(Message):
     """A runner and its rank."""
 
@@ -156,6 +163,7 @@ class RunnerStatus(Message):
     restarts: int = 0  #: after failures; planned ones do not count
     restarts_max: int = 0
     launched_unix_s: float = 0.0
+    origin: Origin | None = None  #: as far as it knows; None: it is too old to say
     started_unix_s: float = 0.0  #: of this attempt
     changed_unix_s: float = 0.0  #: when it entered `state`
     host: str = ""
@@ -201,6 +209,7 @@ class Roster(Message):
     restarts: Count = 0
     peers: list[Peer] = []
     world_size: Count = 0  #: in this attempt; 0: the job's size never changes
+    origin: Origin | None = None  #: on the runner's clock; None: it knows that already
 
 
 class Begin(Message):

@@ -586,6 +586,8 @@ class Climb:
             return False
         runners = observed.launch.runners if observed.launch else []
         is_ending = self._has_told_some or any(runner.of.state == "ended" for runner in runners)
+        if trouble.kind == "hang" and not is_ending and self._only_reports(recovery, armed=armed):
+            return False  # what it was given up for has passed, and it may yet go on
         if recovery.lacks_rung and armed and not is_ending:
             if not recovery.exit_status:
                 return await self._next_rung(recovery, trouble, observed)

@@ -124,7 +124,7 @@ async def _loadable(
     saved = fleet.state.saved.get(launch.job)
     if not launch.loads_our_checkpoints(level):
         return saved if saved and saved.state == "told" else None, Catalog([])
-    may_have_ours = saved or (job and not job.sessionless) or any(r.of.resumes for r in launch.runners)
+    may_have_ours = saved or (job and not job.sessionless) or launch.resumes
     return saved, await fleet.catalogs.of(launch.job) if may_have_ours else Catalog([])
 
 

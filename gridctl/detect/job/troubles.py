@@ -140,9 +140,10 @@ def lost_nodes(observed: JobObservation) -> list[str]:
 
 
 def _waits_for_node(observed: JobObservation) -> bool:
-    return any(r.of.missing or not r.node.reachable for r in observed.holders.values()) or any(
-        rank.state == "unknown" for rank in observed.ranks
-    )
+    holders = observed.holders.values()
+    # A runner that has exited misses its peer for ever.
+    is_missing = any((r.of.missing and not r.of.gone) or not r.node.reachable for r in holders)
+    return is_missing or any(rank.state == "unknown" for rank in observed.ranks)
 
 
 def _failures(observed: JobObservation) -> list[Trouble]:

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 import msgspec
 
 from gridagent.wire.levels import CHECKPOINT, RESTART, SESSION, LevelReport, LevelStatus, Lowering, lowest
-from gridagent.wire.runner import RunnerStatus
+from gridagent.wire.runner import Origin, RunnerStatus
 from gridagent.wire.sizes import Sizes
 from gridctl.model.fleet import Node
 
@@ -40,6 +40,11 @@ class Runner(msgspec.Struct, frozen=True):
     def is_ending(self) -> bool:
         """Whether it has received a terminating signal, and has yet to exit."""
         return self.of.state == "cancelled" and not self.of.gone
+
+    @property
+    def origin(self) -> Origin:
+        """What it knows of its launch's beginning."""
+        return self.of.origin or Origin(self.of.launched_unix_s, self.of.resumes)
 
     @property
     def gpus(self) -> list[int]:
@@ -144,7 +149,13 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def launched_unix_s(self) -> float:
-        return min(runner.local(runner.of.launched_unix_s) for runner in self.runners)
+        """When its first runner started, which may have gone since."""
+        return min(runner.local(runner.origin.launched_unix_s) for runner in self.runners)
+
+    @property
+    def resumes(self) -> bool:
+        """Whether it began from a checkpoint of an earlier launch."""
+        return any(runner.origin.resumes for runner in self.runners)
 
     @property
     def started_unix_s(self) -> float:

@@ -89,7 +89,7 @@ def _can_save_now(job: Job) -> bool:
 
 def _lineage_unix_s(launch: Launch) -> float:
     """A checkpoint of an earlier submission counts only if this one was started from it."""
-    return 0.0 if any(r.of.resumes for r in launch.runners) else launch.launched_unix_s
+    return 0.0 if launch.resumes else launch.launched_unix_s
 
 
 def _after_waiting(launch: Launch, since: str, *, never_saved: bool) -> Resume:

@@ -9,12 +9,14 @@ from collections.abc import Collection, Iterable, Iterator
 
 from msgspec.structs import replace
 
-from gridagent.wire.runner import Peer, Roster
+from gridagent.wire.runner import Origin, Peer, Roster
 from gridctl.model.fleet import Node
 from gridctl.model.recovery.launches import Launch, Runner
 
 #: An answer that came so soon after a cut may have been sent before it.
 _IN_FLIGHT_S = 1.0
+#: The skew of a node's clock is known better than this.
+_SKEW_S = 2.0
 
 
 class Ring:
@@ -50,6 +52,7 @@ def updates(
     holders = [runner for rank, runner in sorted(launch.holders.items()) if rank not in absent]
     is_whole = len(holders) + len(absent) == launch.world_size
     ring = Ring(as_peer(runner) for runner in holders if not runner.of.gone)
+    origin = Origin(launch.launched_unix_s, launch.resumes)
     for runner in launch.answering:
         status = runner.of
         if status.state != "idle" and status.attempt != launch.attempt:
@@ -61,9 +64,20 @@ def updates(
         peers = [replace(peer, excused=peer.node in excused) for peer in peers]
         world_size = launch.world_size if status.sizes else 0
         wanted = Roster(launch.id, runner.node.name, launch.attempt, launch.restarts, peers, world_size)
+        wanted = replace(wanted, origin=_news_of(origin, runner))
         has = Roster(status.launch, wanted.node, status.attempt, status.restarts, status.peers, world_size)
         if wanted != has or world_size not in (0, status.world_size):
             yield runner, wanted
+
+
+def _news_of(origin: Origin, runner: Runner) -> Origin | None:
+    """Return the launch's origin for a runner that has joined later, or else None."""
+    if (known := runner.of.origin) is None:
+        return None
+    is_later = runner.local(known.launched_unix_s) > origin.launched_unix_s + _SKEW_S
+    if not is_later and known.resumes == origin.resumes:
+        return None
+    return replace(origin, launched_unix_s=origin.launched_unix_s + runner.node.skew_s)
 
 
 def _for_replaced(runner: Runner, launch: Launch, ring: Ring) -> Roster | None:

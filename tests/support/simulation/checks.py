@@ -52,6 +52,8 @@ _HOST_PATIENCE_S = 40.0
 _MIRROR_S = 2.0
 #: A node that is back has learnt of its successor within this time.
 _LEARN_S = 45.0
+#: A checkpoint that was written this long before a restart is known to its plan.
+_REPORT_S = 5.0
 #: A bug is tried this often: three times, once more on another node, and one level lower.
 _TRIES_OF_BUG = 5
 
@@ -206,6 +208,19 @@ def _provocations(job: Job, episodes: list[Episode]) -> int:
     )
 
 
+def saved_work_is_kept(job: Job, _episodes: list[Episode]) -> Iterator[str]:
+    training = job.world.training
+    first_steps = {attempt: step for _, attempt, step in reversed(training.stepped)}
+    for attempt, first_step in first_steps.items():
+        began_s = min(rank.began_s for rank in training.ranks if rank.attempt == attempt)
+        saves = [
+            (shard.order.series, shard.step) for t_s, shard in training.written if t_s < began_s - _REPORT_S
+        ]
+        whole = [step for (_, step), count in _count(saves).items() if count >= training.script.world_size]
+        if first_step <= max(whole, default=0):
+            yield f"attempt {attempt} began at step {first_step}, although step {max(whole)} was saved"
+
+
 def digest_is_true(job: Job, episodes: list[Episode]) -> Iterator[str]:
     training = job.world.training
     reader = HistoryReader(Home(job.folder.home, job.folder.home))
@@ -246,4 +261,4 @@ def digest_is_true(job: Job, episodes: list[Episode]) -> Iterator[str]:
             yield f"the job has finished without a node, but the digest asks for a person: {waiting.title}"
 
 
-ALL = (healthy_job_is_left_alone, job_ends_rightly, one_acts_and_one_owns, digest_is_true)
+ALL = (healthy_job_is_left_alone, job_ends_rightly, one_acts_and_one_owns, saved_work_is_kept, digest_is_true)

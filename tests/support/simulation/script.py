@@ -72,6 +72,7 @@ class Training:
         self.groups: dict[tuple[str, str], Group] = {}
         self.saved_step = 0
         self.shards: list[wire.Shard] = []
+        self.written: list[tuple[float, wire.Shard]] = []  #: also those that were removed since
         self.stepped: list[tuple[float, int, int]] = []  #: time, attempt and step, of rank 0
         self.writes: list[tuple[float, int]] = []  #: time and attempt of each write to a checkpoint
         self.has_finished = False
@@ -302,6 +303,7 @@ class Session:
             shard = wire.Shard("train", saving.order, *place, time.time(), node=rank.machine.name)
             wrapped_key = keys.wrap(saving.order.escrow, bytes(32), keys.key_purpose(shard))
             self._training.shards.append(replace(shard, wrapped_key=wrapped_key))
+            self._training.written.append((time.monotonic(), shard))
             self._tell(saving=replace(saving, step=rank.step))
 
     def end(self) -> None:

@@ -71,6 +71,7 @@ from gridagent.wire.runner import (
     Begin,
     End,
     Failure,
+    Origin,
     Park,
     Roster,
     RunnerStatus,
@@ -669,6 +670,7 @@ class Runner:
             raise LinkError(f"this runner is in attempt {self._status.attempt}, not {roster.attempt}")
         self._peers.set(roster.node, roster.peers, afresh=afresh)
         self._change(launch=roster.launch, attempt=roster.attempt, restarts=roster.restarts)
+        self._change(origin=roster.origin or self._status.origin)
         self._state_pipe.tell_roster()
         if roster.world_size and (sizes := self._status.sizes):
             os.environ.update(place.size_variables(os.environ, roster.world_size, sizes.ranks_per_node))
@@ -858,6 +860,7 @@ def _first_status(status: RunnerStatus, options: Options, host: str, *, has_stor
         uses_all_restarts=USES_ALL_RESTARTS in os.environ,
         grace_s=float(os.environ[SHUTDOWN_TIMEOUT]) if has_grace else None,
         launched_unix_s=time.time(),
+        origin=Origin(time.time(), status.resumes),
         node_rank=int(node_rank) if node_rank.isdecimal() else -1,
         host=host,
         hang_s=options.hang_s,
