@@ -287,7 +287,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
             without = f", without {self.node}" if self.request and self.request.node else ""
             change = f"on {plural(self.resize.ranks_to, 'rank')} instead of {self.resize.ranks_from}"
             return f"{self._format(self.traits.purpose)}, {change}{without}"
-        if self.traits.restarts and self.node in {move.origin for move in self.moves}:
+        left = {move.origin for move in self.moves if self.devices or move.origin != move.target.node}
+        if self.traits.restarts and self.node in left:
             return f"{self._format(self.traits.purpose)}, without {', '.join(self.devices) or self.node}"
         if self.standing and self.uses_snapshot:
             return f"{self.job} resumes from a snapshot"

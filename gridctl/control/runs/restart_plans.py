@@ -97,7 +97,9 @@ def _with_unseen_attempts(fleet: KnownFleet, launch: Launch) -> Launch:
     if launch.holders:
         return launch
     runs = (run for run in fleet.state.runs_of(launch.job) if run.started_unix_s > launch.launched_unix_s)
-    restarts = sum(run.plan.runbook == RESTART and run.state == "done" for run in runs)
+    # A restart that has stopped the ranks has used its number, even if it did not finish.
+    begun = (fleet.state.runs[run.id][1].started for run in runs if run.plan.runbook == RESTART)
+    restarts = sum("stop" in steps for steps in begun)
     return replace(launch, attempt=max(launch.attempt, restarts))
 
 
