@@ -101,7 +101,9 @@ def job_ends_rightly(job: Job, episodes: list[Episode]) -> Iterator[str]:
     machines = [one for one in job.world.machines.values() if one.name in job.seated - struck]
     machines = [one for one in machines if not _has_given_host_up(job, one, episodes)]
     statuses = {machine.launcher.status for machine in machines}
-    if shared_files.newest(job.folder.starts) > 1:  # a node that has missed the next start leaves
+    if (
+        shared_files.newest(job.folder.starts) > job.start_number
+    ):  # a node that has missed the next start leaves
         statuses -= {EXIT_LEFT}
     ended_s = max((machine.left_s for machine in machines), default=0.0)
     if not statuses <= (allowed := _right_statuses(job, episodes, ended_s)):
@@ -166,7 +168,9 @@ def one_acts_and_one_owns(job: Job, episodes: list[Episode]) -> Iterator[str]:
     for (_, before, _), (_, attempt, _) in itertools.pairwise(stepped):
         if attempt < before:
             yield f"attempt {attempt} trained beside attempt {before}"
-    if (terms := shared_files.newest(job.folder.terms)) > 1 + _provocations(job, episodes):
+    if (terms := shared_files.newest(job.folder.terms) - job.earlier_terms) > 1 + _provocations(
+        job, episodes
+    ):
         yield f"the leader changed unprovoked: there were {terms} terms"
 
 

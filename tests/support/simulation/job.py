@@ -7,6 +7,7 @@ from pathlib import Path
 
 from gridagent.wire.levels import CHECKPOINT, RESTART
 from gridagent.wire.levels import SESSION as SESSION_FRAMEWORK
+from gridctl.common import shared_files
 from gridctl.common.folder_log import FolderLog
 from gridctl.common.job_folder import JOBS, JobFolder
 from gridctl.launch import jobs, main
@@ -39,6 +40,8 @@ class Job:
         self.folder = JobFolder(self._top_of("n0") / JOBS / "train")  #: see `read_bucket`
         self.nodes = nodes
         self.spares = spares
+        self.start_number = 1
+        self.earlier_terms = 0
         self.has_been_harmed = False
         self.has_ended = False  #: so that no node is replaced any more
         self.seated: set[str] = set()
@@ -60,6 +63,15 @@ class Job:
     def start(self) -> None:
         for index in range(self.nodes + self.spares):
             self.add_machine(index)
+
+    def forget_start(self) -> None:
+        """Prepare for the job's next start, on new machines."""
+        training = self.world.training
+        for record in (training.ranks, training.stepped, training.writes, self.seated, self.last_lines):
+            record.clear()
+        self.start_number += 1
+        self.earlier_terms = shared_files.newest(self.folder.terms)
+        self.has_ended = False
 
     def add_machine(self, index: int) -> None:
         if self.keeper == NODE and self.world.machines and not index:
@@ -131,7 +143,7 @@ class Job:
             jobs.prepare_folder(arrival.launch.top)
             seated = arrival.wait()
             seat = getattr(seated, "seat", seated)
-            if seat is None or not seat.job or seat.start > 1 or seat.job != self.folder.name:
+            if seat is None or not seat.job or seat.start > self.start_number or seat.job != self.folder.name:
                 LOG.note(f"has no seat in this start: {seat}")
                 self.has_ended |= bool(seat and seat.job)  # the next start is another simulation's
                 return 1

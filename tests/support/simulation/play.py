@@ -10,7 +10,7 @@ from pathlib import Path
 from gridctl.diagnose.job.live import cause_of
 from support.simulation import checks, stories
 from support.simulation.clock import BEGIN_S, CLOCK, Process
-from support.simulation.faults import Faults
+from support.simulation.faults import PREEMPT, Faults
 from support.simulation.job import Job
 from support.simulation.machine import LOG, Machine, Volume
 
@@ -25,6 +25,8 @@ def play(story: stories.Story, seed: int, folder: Path, keeper: str) -> list[str
     job = Job(folder, seed, story.script, nodes=story.nodes, spares=story.spares, keeper=keeper)
     LOG.note(f"{story.nodes} nodes, {story.spares} spares, {story.script}")
     training = job.world.training
+    if story.is_continued:
+        _play_first_start(job)
     faults = Faults(job, random.Random(seed))
     job.start()
     while not (training.stepped or job.has_ended):
@@ -51,6 +53,19 @@ def play(story: stories.Story, seed: int, folder: Path, keeper: str) -> list[str
         job.read_bucket()
     broken = [text for check in checks.ALL for text in check(job, faults.episodes)]
     return list(dict.fromkeys([*broken, *(f"a crash in {error}" for error in CLOCK.errors)]))
+
+
+def _play_first_start(job: Job) -> None:
+    """Let the job save, and preempt it. Only its files are left."""
+    training = job.world.training
+    job.start()
+    while len(training.writes) < 2 * training.script.world_size:
+        time.sleep(5.0)
+    Faults(job, random.Random(0)).begin(PREEMPT).join()
+    while job.members():
+        time.sleep(5.0)
+    job.forget_start()
+    time.sleep(60.0)
 
 
 def play_and_exit(name: str, folder: Path, length_s: float, keeper: str, *, prints_log: bool) -> None:

@@ -216,7 +216,9 @@ def _replace_in_launcher(world: World) -> None:
     def start_runner(command, *, env, pass_fds, **_) -> Process:
         pipe = os.dup(pass_fds[0])
         environ = {**env, STATE_PIPE: str(pipe)}
-        process = Process("runner", CLOCK.process.machine, lambda: _run_runner(command), environ)
+        process = Process(
+            "runner", CLOCK.process.machine, lambda: _run_runner(command, world.training), environ
+        )
         process.on_exit.append(lambda: os.close(pipe))
         return process
 
@@ -243,13 +245,14 @@ def _replace_in_launcher(world: World) -> None:
 # ------------------------------------------------------------------------------------------------- the runner
 
 
-def _run_runner(command: list[str]) -> int:
+def _run_runner(command: list[str], training: Training) -> int:
     """Do what `gridagent exec` does under `gridctl launch`."""
     words = dict(word.partition("=")[::2] for word in command[: command.index("--")])
     os.environ.update({"GRIDAGENT_MAX_RESTARTS": words["--max-restarts"], "GRIDAGENT_AUTO_RESUME": "1"})
     config = AgentConfig(node=socket.gethostname(), listen=f"{socket.gethostname()}:0")
     place = int(os.environ["WORLD_SIZE"]), "idle"
-    status = RunnerStatus(words["--job"], *place, local_rank=int(os.environ["LOCAL_RANK"]))
+    resumes = bool(training.shards) and "--as-spare" not in words
+    status = RunnerStatus(words["--job"], *place, local_rank=int(os.environ["LOCAL_RANK"]), resumes=resumes)
     options = runner_options.read_options(os.environ)
     argv = command[command.index("--") + 1 :]
     own = runner.Runner(AgentHome(Path(words["--home"])), config, argv, options, status)

@@ -15,6 +15,8 @@ _FAULTS_SHARE = 0.75
 _ENDLESS = 10**9
 #: From this seed on, a story repeats a few faults.
 _FIRST_REPEATING = 1_000_000
+#: From this seed on, the job has been preempted before, and the story is that of its second start.
+_FIRST_CONTINUED = 2_000_000
 #: A healthy pause stays this far below the job's timeout, or the half hour of a job without one.
 _PAUSE_SHARE_MAX = 0.55
 
@@ -28,6 +30,7 @@ class Story:
     spares: int
     strike: Callable[[Job, Faults], None]
     length_s: float = HOUR_S
+    is_continued: bool = False
 
 
 def of_seed(seed: int, length_s: float = HOUR_S) -> Story:
@@ -72,6 +75,8 @@ def of_seed(seed: int, length_s: float = HOUR_S) -> Story:
                     time.sleep(chance.uniform(0, 25))
 
     spares = chance.choice((0, 1, 1))
+    if seed >= _FIRST_CONTINUED:
+        return Story(script, nodes, spares, strike, length_s, is_continued=True)
     if seed >= _FIRST_REPEATING:
         return Story(script, nodes, 1, _repeating(chance, length_s), length_s)
     return Story(script, nodes, spares, strike, length_s)
@@ -171,6 +176,15 @@ def _behind_silent_agents(cut: str, fault: str) -> Callable[[Job, Faults], None]
     return strike
 
 
+def _replace_all_between_saves(job: Job, faults: Faults) -> None:
+    """In the end no runner is left that was there when the newest checkpoint was written."""
+    while not (job.world.training.writes or job.start_number > 1):
+        time.sleep(5)
+    for _ in range(4):
+        time.sleep(40)
+        faults.begin("lose_leader", is_silent=False, delay_s=30).join()
+
+
 def _nothing(_job: Job, _faults: Faults) -> None:
     """The script is the story."""
 
@@ -194,6 +208,10 @@ KNOWN = {
     ),
     "killed-behind-silent-agents": Story(
         _script(SESSION, world_size=4), 4, 1, _behind_silent_agents("cut_agent", "kill_rank"), 900
+    ),
+    "replaced-between-saves": Story(_script(SESSION, save_every=600), 1, 1, _replace_all_between_saves, 700),
+    "replaced-after-continuing": Story(
+        _script(SESSION, save_every=600), 1, 1, _replace_all_between_saves, 700, is_continued=True
     ),
     "nodes-lost-in-turn": Story(_script(SESSION), 2, 1, _lose_nodes_during_restores, 1500),
 }
