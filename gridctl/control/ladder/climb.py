@@ -615,7 +615,7 @@ class Climb:
 
 def _is_undecided(recovery: LadderRecovery, observed: JobObservation, *, runs_now: bool) -> bool:
     """Return whether a job that shows no trouble just now is not known to have got on, or ended."""
-    may_go_on_without_node = observed.is_stalled and troubles.is_ending(observed) and not runs_now
+    may_go_on_without_node = troubles.is_ending(observed) and not runs_now
     return not observed.is_in_sight or may_go_on_without_node or _still_lacks_node(recovery, observed)
 
 
