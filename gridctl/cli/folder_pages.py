@@ -45,7 +45,7 @@ _STATE = dataclasses.replace(_of_job(JOBS[1]), cell=lambda row: row.summary.stat
 _FIGURES = (
     _of_summary("loss", cell=lambda row: row.summary.loss_text),
     _of_summary("trained_s", time_text),
-    _of_summary("lost_s", time_text),
+    _of_summary("lost_s", cell=lambda row: row.summary.lost_text, label="lost"),
     _of_summary("level"),
     _of_summary("size_bytes", size_text, label="size"),
     _of_summary("started_unix_s", lambda t_unix_s: time.strftime("%m-%d %H:%M", time.localtime(t_unix_s))),

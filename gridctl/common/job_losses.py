@@ -1,30 +1,46 @@
-"""The faults of a launched job that no controller could journal, since it was lost in them too."""
+"""The faults of a launched job that lie between two of its starts, and so are in no controller's journal."""
 
 import contextlib
 from collections.abc import Iterator
 
 import msgspec
 
-from gridctl.common import shared_files
+from gridctl.common import job_progress, shared_files
 from gridctl.common.job_folder import LEADER_SILENT_S, JobFolder
 
 #: A start without an end is taken for lost once no launcher has written for this long.
 SILENT_S = 2 * LEADER_SILENT_S
 ALL_LOST = "its launchers were killed, or their machines were lost"
+_FRESH_START_FILE = "began-again.json"
 
 
 class Loss(msgspec.Struct, frozen=True, kw_only=True):
-    """starts/N/loss.json: the start has ended over nodes that nothing has replaced."""
+    """starts/N/loss.json: the start has ended over nodes that nothing has replaced.
+
+    starts/N/began-again.json: the script has not read its checkpoint, which has cost `repeated_s`.
+    """
 
     t_unix_s: float
     what: str
     nodes: list[str] = []
+    repeated_s: float | None = None
 
 
 def record(job: JobFolder, start: int, loss: Loss) -> None:
     """Raises nothing: on a full disk the job's last line still names the loss."""
     with contextlib.suppress(OSError):
         shared_files.overwrite(job.start(start) / "loss.json", loss)
+
+
+def record_fresh_start(job: JobFolder, now_unix_s: float) -> None:
+    """Note, once, that the newest start has lost all the work of the earlier ones. Raises nothing."""
+    with contextlib.suppress(OSError):
+        path = job.start(shared_files.newest(job.starts)) / _FRESH_START_FILE
+        if not path.exists():
+            progress = job_progress.read(job)
+            what = "it was continued, but its script has not read its checkpoint"
+            repeated_s = round(max(0.0, progress.ran_s - progress.lost_s), 2)
+            shared_files.claim(path, Loss(t_unix_s=now_unix_s, what=what, repeated_s=repeated_s))
 
 
 def since(job: JobFolder, since_unix_s: float, now_unix_s: float, *, is_running: bool) -> Iterator[Loss]:
@@ -41,6 +57,8 @@ def since(job: JobFolder, since_unix_s: float, now_unix_s: float, *, is_running:
             beat_unix_s := vanished_unix_s(job, start, now_unix_s)
         ):
             yield Loss(t_unix_s=beat_unix_s, what=ALL_LOST)
+        if fresh_start := shared_files.read(job.start(start) / _FRESH_START_FILE, Loss):
+            yield fresh_start
         with contextlib.suppress(FileNotFoundError):
             if (job.start(start) / "start.json").stat().st_mtime < since_unix_s:
                 return

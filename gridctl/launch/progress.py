@@ -12,6 +12,7 @@ from gridagent.wire import StepEntry
 from gridctl.common.job_progress import CONTINUED, FAULT, WENT_BACK, Line, Mark, Point, Progress
 from gridctl.model.display import units
 from gridctl.model.display.digest import (
+    BEGAN_AGAIN,
     FAILED_AGAIN,
     GAVE_UP,
     RECOVERED,
@@ -74,6 +75,7 @@ def advanced(progress: Progress, look: Look) -> Progress:
         t_unix_s=look.t_unix_s,
         ran_s=progress.ran_s + (gap_s if 0 < gap_s < _GAP_S_MAX else 0.0),
         lost_s=sum(one.least_lost_s or 0.0 for one in losses),
+        may_have_lost_more=any(fault.may_have_lost_more for fault in look.digest.faults),
     )
     if (job := look.job) is None:
         return progress
@@ -199,7 +201,7 @@ def _clock(fault: FaultRecord) -> str:
 
 
 def _seen_line(fault: FaultRecord) -> str:
-    doing = "" if fault.outcome == GAVE_UP else _REMEDIES.get(fault.rung, _REMEDIES[""])[0]
+    doing = "" if fault.outcome in (GAVE_UP, BEGAN_AGAIN) else _REMEDIES.get(fault.rung, _REMEDIES[""])[0]
     return "; ".join(filter(None, (f"FAULT at {_clock(fault)}: {fault.what}", fault.extent, doing)))
 
 

@@ -11,6 +11,7 @@ from gridctl.common import job_progress, shared_files
 from gridctl.common.job_folder import JobFolder
 from gridctl.common.job_progress import FAULT, Line, Progress
 from gridctl.launch import progress
+from gridctl.launch.jobs import has_checkpoint
 from gridctl.launch.notices import say
 from gridctl.launch.own_controller import OwnController
 from gridctl.launch.records import JobRecord, start_file
@@ -56,6 +57,8 @@ class Reporter:
             return ""
         saved = self._controller.saved_step(self._job.name)
         if saved is None or saved + 1 >= step:
+            return ""
+        if not saved and has_checkpoint(self._job):  # no agent was up yet to list it
             return ""
         newest = f"gridctl's newest checkpoint is of step {saved}" if saved else "gridctl has no checkpoint"
         return f"it COULD NOT SAVE step {step}: {newest}"

@@ -109,16 +109,12 @@ def _outcomes(faults: Sequence[FaultRecord]) -> str:
     return ", ".join(f"{texts.count(text)} {text}" for text in sorted(set(texts), reverse=True))
 
 
-def _may_have_lost_more(fault: FaultRecord) -> bool:
-    return fault.lost_s is None and (fault.lacks_startup or bool(fault.steps_lost))
-
-
 def _losses(faults: Sequence[FaultRecord]) -> str:
     times_s = [fault.least_lost_s for fault in faults if fault.least_lost_s is not None]
     steps = [fault.steps_lost for fault in faults if fault.steps_lost is not None]
     if not (times_s or steps):
         return "the time and steps lost are unknown"
-    is_more = len(times_s) < len(faults) or any(_may_have_lost_more(fault) for fault in faults)
+    is_more = len(times_s) < len(faults) or any(fault.may_have_lost_more for fault in faults)
     time_text = ("at least " if is_more else "") + units.duration(sum(times_s))
     steps_text = ("at least " if len(steps) < len(faults) else "") + plural(sum(steps), "step")
     if len(steps) < len(faults) and not sum(steps):

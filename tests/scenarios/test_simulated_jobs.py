@@ -15,7 +15,7 @@ KNOWN = (
     *("outside-evaluation", "agent-cut", "agent-cut-with-spare", "quota", "thaw", "preempted-after-loss"),
     *("saves-and-fails", "nodes-lost-in-turn", "spares-replaced", "preempted-before-loss-is-seen"),
     *("followers-lost-in-turn", "blocked-behind-silent-agents", "killed-behind-silent-agents"),
-    *("replaced-between-saves", "replaced-after-continuing"),
+    *("replaced-between-saves", "replaced-after-continuing", "only-node-lost"),
 )
 
 

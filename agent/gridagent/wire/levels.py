@@ -41,6 +41,7 @@ class LevelReport(Message):
     level: str = ""  #: the level that protects it; "": it has not begun to train
     why: str = ""  #: why that is not `LIVE`
     framework: str = ""  #: what takes its steps: `SESSION`, or a framework's name; "": unknown
+    has_trained: bool = False  #: a later start of a script without an adapter has finished a step
     has_begun_again: bool = False  #: it trains without having read a checkpoint that the script had saved
     #: The rest is from the callback of the level `checkpoint`.
     step: int = 0

@@ -16,6 +16,7 @@ from gridctl.detect.job.silence import countdown
 from gridctl.journal.handling import Recovery
 from gridctl.journal.incidents import Incidents
 from gridctl.model.display.digest import (
+    BEGAN_AGAIN,
     ENDED,
     GAVE_UP,
     RECOVERED,
@@ -175,7 +176,8 @@ def _unjournaled(
             job=job.name,
             node="".join(loss.nodes[:1]),
             what=loss.what,
-            outcome=ENDED,
+            outcome=ENDED if loss.repeated_s is None else BEGAN_AGAIN,
+            lost_s=loss.repeated_s,
             lost_nodes=loss.nodes,
         )
         for loss in losses

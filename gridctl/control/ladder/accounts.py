@@ -5,6 +5,7 @@ import time
 import msgspec
 
 from gridagent.wire import StreamRecord
+from gridctl.common import job_losses
 from gridctl.common.skipping import skip_if_refused
 from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.runs.unasked import journal_ruling
@@ -39,6 +40,8 @@ def note_report(fleet: KnownFleet, launch: Launch) -> None:
     if stepped := next((report for report in reports if report.has_stepped), None):
         _note_first_step(fleet, launch.job, stepped.first_step, time.time(), attempt=launch.attempt)
         _note_regained(fleet, launch.job, stepped.step, time.time(), 0.0, attempt=launch.attempt)
+    elif any(report.has_trained and not report.framework for report in reports):
+        _note_first_step(fleet, launch.job, None, time.time(), attempt=launch.attempt)
     if any(report.has_begun_again for report in reports):
         _note_begun_again(fleet, launch)
 
@@ -50,7 +53,7 @@ def _has_resumed(recovery: Recovery, stepped_unix_s: float, attempt: int | None)
 
 
 def _note_first_step(
-    fleet: KnownFleet, job: str, kept_step: int, stepped_unix_s: float, attempt: int | None = None
+    fleet: KnownFleet, job: str, kept_step: int | None, stepped_unix_s: float, attempt: int | None = None
 ) -> None:
     """Journal the end of a restarted job's stall, if this is its first step since."""
     starting = fleet.state.incidents.handling.starting
@@ -97,6 +100,8 @@ def _note_regained(
 
 
 def _note_begun_again(fleet: KnownFleet, launch: Launch) -> None:
+    if fleet.home.job and not launch.attempt:
+        job_losses.record_fresh_start(fleet.home.job, time.time())
     key = ("began-again", launch.id, str(launch.attempt))
     last = next(reversed(fleet.state.incidents.handling.by_job.get(launch.job, ())), None)
     if key in fleet.state.journaled_keys or not (last and last.trouble and last.trouble.launch == launch.id):

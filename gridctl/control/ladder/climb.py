@@ -12,7 +12,7 @@ from gridagent.wire.rulings import Action, Evidence, Ground, rule
 from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.fleet.operations import Operations
 from gridctl.control.incidents.monitor import IncidentMonitor
-from gridctl.control.ladder import records, resuming
+from gridctl.control.ladder import accounts, records, resuming
 from gridctl.control.ladder.blame import Blame
 from gridctl.control.ladder.endings import end_job
 from gridctl.control.ladder.failed_growth import ranks_to_return_to
@@ -252,6 +252,8 @@ class Climb:
         if launch_id and recovery.trouble.launch not in ("", launch_id):
             self._close(recovery, observed)
         elif resuming.has_progressed(recovery, plan, observed):
+            if observed.launch:  # first, or the log would call a script recovered that has begun again
+                accounts.note_report(self._fleet, observed.launch)
             resuming.note_recovered(self._state, self._job)
         elif trouble and resuming.is_new(trouble, recovery, plan, observed):
             resuming.note_failed_again(self._state, self._job, trouble)
@@ -582,7 +584,8 @@ class Climb:
 
         Returns whether there may be more to do.
         """
-        if not observed.is_alive:
+        has_spares = observed.launch is not None and bool(observed.launch.answering)
+        if not (observed.is_alive or (has_spares and recovery.lacks_rung)):
             return False
         runners = observed.launch.runners if observed.launch else []
         is_ending = self._has_told_some or any(runner.of.state == "ended" for runner in runners)

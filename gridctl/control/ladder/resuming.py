@@ -75,7 +75,13 @@ def has_progressed(recovery: LadderRecovery, plan: Plan, observed: JobObservatio
     if any(map(_reports_steps, started)) and observed.now_unix_s < recovery.progress_due_unix_s:
         return any(_steps_of_framework(runner) for runner in started)
     is_waiting = any(rank.protection.resuming for rank in observed.ranks)
-    return not is_waiting and any(r.of.activity.trained_unix_s > r.of.started_unix_s for r in started)
+    return not is_waiting and any(map(_has_trained, started))
+
+
+def _has_trained(runner: Runner) -> bool:
+    status = runner.of
+    has_said_so = status.level is not None and status.level.report.has_trained
+    return has_said_so or status.activity.trained_unix_s > status.started_unix_s
 
 
 def _reports_steps(runner: Runner) -> bool:

@@ -87,6 +87,7 @@ async def plan_restart(inputs: Inputs, request: Request) -> Plan:
         counts=counts,
         lowering=lowering,
         evidence=_passing_evidence(recovery, launch, job) if request.who == PROPOSER else None,
+        gone=fleet.role.lost_nodes(),
     )
     plan = restart.plan(spec, fleet.policy, (new_id("p"), incident), now_unix_s)
     return gates.with_digest(adapt_to_drain(plan, fleet.state.incidents.get(incident)))

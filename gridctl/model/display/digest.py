@@ -69,6 +69,12 @@ class FaultRecord(msgspec.Struct, kw_only=True):
         return self.stalled_s if self.lost_s is None else self.lost_s
 
     @property
+    def may_have_lost_more(self) -> bool:
+        """Whether `least_lost_s` lacks a start-up, or steps that were repeated."""
+        has_unknown_steps = self.rung == RESTART and self.stalled_s is not None and self.steps_lost is None
+        return self.lost_s is None and (self.lacks_startup or has_unknown_steps or bool(self.steps_lost))
+
+    @property
     def lacks_startup(self) -> bool:
         """Whether `stalled_s` ends when the restarted processes began, because no step was seen."""
         return self.rung == RESTART and self.stalled_s is not None and not self.has_first_step

@@ -25,6 +25,7 @@ class JobSummary(msgspec.Struct, frozen=True, kw_only=True):
     world_size: int = 0
     trained_s: float | None = None
     lost_s: float | None = None
+    may_have_lost_more: bool = False  #: since its script does not say how many steps it has repeated
     level: str = ""
     size_bytes: int | None = None  #: of its part of the folder
     started_unix_s: float = 0.0  #: its last start
@@ -41,6 +42,10 @@ class JobSummary(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def loss_text(self) -> str:
         return self.no_loss if self.no_loss in NOT_FINITE else loss_text(self.loss, "", ".4f")
+
+    @property
+    def lost_text(self) -> str:
+        return (">" if self.may_have_lost_more else "") + time_text(self.lost_s)
 
     @property
     def outcome_text(self) -> str:
@@ -69,7 +74,7 @@ class JobSummary(msgspec.Struct, frozen=True, kw_only=True):
             ("step", "" if self.step is None else str(self.step)),
             ("loss", self.loss_text),
             ("trained for", time_text(self.trained_s)),
-            ("time lost", time_text(self.lost_s)),
+            ("time lost", self.lost_text),
             ("level", self.level),
             ("on disk", size_text(self.size_bytes)),
             ("to continue", self.continue_line),

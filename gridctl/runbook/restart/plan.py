@@ -1,6 +1,6 @@
 """The steps and checks of a restart. Pure."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 from msgspec.structs import replace
@@ -47,6 +47,7 @@ class Restart:
 
     `skips` are the steps that the job skips so far, and `lowering` its last step down to a lower level.
     `evidence` is given if the job's progress would still call the restart off.
+    `gone` are the nodes whose launchers have exited, or no longer write to the job's folder.
     """
 
     def __init__(
@@ -63,12 +64,14 @@ class Restart:
         counts: bool,
         lowering: Lowering | None = None,
         evidence: Evidence | None = None,
+        gone: Collection[str] = (),
     ) -> None:
         self._request, self._launch, self._placement, self._resume = request, launch, placement, resume
         self._nodes, self._stalled, self._counts = nodes, stalled, counts
         self._job, self._skips = job, skips
         self._lowering = lowering
         self._evidence = evidence
+        self._gone = gone
         self._resize = None
         if placement.world_size != launch.world_size:
             self._resize = Resize(ranks_from=launch.world_size, ranks_to=placement.world_size)
@@ -309,7 +312,8 @@ class Restart:
         yield from skipping.blockers(self._request, self._job, self._resume.step)
         if doubt := self._resume.doubt:
             yield Blocker("no-checkpoint", doubt, fatal=False)
-        if unfenced := {r.node.name for r in self._silent if r.of.peers and not is_fenced(r, self._runners)}:
+        may_write = (r for r in self._silent if r.of.peers and r.node.name not in self._gone)
+        if unfenced := {r.node.name for r in may_write if not is_fenced(r, self._runners)}:
             text = (
                 f"ranks on {join_names(unfenced)} may not notice that they are replaced, and may still write"
             )

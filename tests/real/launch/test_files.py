@@ -115,6 +115,22 @@ def test_a_script_that_begins_again_keeps_its_checkpoints_and_is_not_called_reco
     assert all(file.stat().st_mtime < began_unix_s for file in kept)
 
 
+def test_a_continued_script_that_begins_again_has_lost_its_earlier_start(machine) -> None:
+    training = Training(machine.folder, PLAIN, 2)
+    training.stop_at(4000)
+    first = machine.launch(TWO)
+    training.advances(25)
+    first.process.send_signal(signal.SIGTERM)
+    assert first.status() == 75
+    second = machine.launch(TWO)
+    second.says("it was continued, but its script has not read its checkpoint")
+    training.stop_soon()
+    assert second.status() == 0
+    (fault,) = machine.data("digest")["faults"]
+    assert fault["outcome"] == "began-again"
+    assert fault["lost_s"] > 0
+
+
 def test_a_variable_that_the_script_reads_makes_another_job_and_no_other_does(machine) -> None:
     training = Training(machine.folder, PLAIN, 2)
     training.stop_at(4000)

@@ -18,7 +18,7 @@ from support.fleets.one_line import (
     Workstation,
     workstation,
 )
-from support.marks import in_full
+from support.marks import first_in_ci, in_full
 
 
 @pytest.fixture
@@ -76,10 +76,10 @@ def test_a_controller_that_was_frozen_writes_nothing_after_its_successor_has_beg
     assert machine.data("audit", "verify")["ok"]
 
 
-@pytest.mark.matrix
-def test_the_only_spare_recovers_the_only_node(machine) -> None:
-    training = Training(machine.folder, COUNTER, 1)
-    first, spare = machine.nodes(1, 1)
+@pytest.mark.parametrize("ranks", first_in_ci(2, 1))
+def test_the_only_spare_recovers_the_only_node(machine, ranks) -> None:
+    training = Training(machine.folder, COUNTER, ranks)
+    first, spare = machine.nodes(1, 1, f"--nproc-per-node={ranks}")
     training.advances()
     node_names(machine, 2)
     first.lose()

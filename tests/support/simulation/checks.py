@@ -54,6 +54,8 @@ _MIRROR_S = 2.0
 _LEARN_S = 45.0
 #: A checkpoint that was written this long before a restart is known to its plan.
 _REPORT_S = 5.0
+#: A node that has joined can take ranks after this time.
+_JOIN_S = 20.0
 #: A bug is tried this often: three times, once more on another node, and one level lower.
 _TRIES_OF_BUG = 5
 
@@ -112,6 +114,25 @@ def job_ends_rightly(job: Job, episodes: list[Episode]) -> Iterator[str]:
         yield "a node that nobody has told to leave has left"
     if training.script.last_status and len(training.groups) > _TRIES_OF_BUG:
         yield f"a script that always fails was run {len(training.groups)} times"
+
+
+def spares_are_used(job: Job, episodes: list[Episode]) -> Iterator[str]:
+    """A job that is left with enough nodes and a working folder goes on."""
+    training = job.world.training
+    seated = [one for one in job.world.machines.values() if one.name in job.seated]
+    requeued = [one for one in seated if one.launcher.status == EXIT_REQUEUE]
+    if not requeued or training.has_finished or job.keeper != FOLDER or not training.stepped:
+        return
+    ended_s = min(machine.left_s for machine in requeued)
+    recent = [one for one in episodes if one.began_s < ended_s and one.ended_s > training.stepped[-1][0] - 90]
+    if any(
+        one.name in (PREEMPT, *_DISABLING, *_SILENCING, "suspend_job", "kill_controller") for one in recent
+    ):
+        return
+    struck = {one.machine for one in episodes if one.name.startswith(("lose_", "evict_"))}
+    sound = [one for one in requeued if one.name not in struck and one.seated_s < ended_s - _JOIN_S]
+    if len(sound) >= job.nodes and sum(one.is_harmful for one in recent) <= 2:
+        yield f"the job was given up although it had {', '.join(one.name for one in sound)}"
 
 
 def _has_given_host_up(job: Job, machine: Machine, episodes: list[Episode]) -> bool:
@@ -265,4 +286,11 @@ def digest_is_true(job: Job, episodes: list[Episode]) -> Iterator[str]:
             yield f"the job has finished without a node, but the digest asks for a person: {waiting.title}"
 
 
-ALL = (healthy_job_is_left_alone, job_ends_rightly, one_acts_and_one_owns, saved_work_is_kept, digest_is_true)
+ALL = (
+    healthy_job_is_left_alone,
+    job_ends_rightly,
+    spares_are_used,
+    one_acts_and_one_owns,
+    saved_work_is_kept,
+    digest_is_true,
+)

@@ -152,6 +152,7 @@ class Job:
             LOG.note(f"cannot join: {error}")
             return 1
         self.seated.add(machine.name)
+        machine.seated_s = time.monotonic()
         ending = node.run()
         LOG.note(f"ends: {ending.verdict}: {ending.why}")
         self.last_lines += ending.digest[:1]

@@ -17,6 +17,7 @@ class Machine:
     def __init__(self, name: str, volume: "Volume", index: int = 0) -> None:
         self.name = name
         self.index = index  #: its --node-rank
+        self.seated_s = float("inf")  #: when it joined the job
         self.left_s = float("inf")  #: when its launcher exited
         self.is_on = True
         self.is_silent = False  #: it has lost its power, so that its peers' connections are not even closed

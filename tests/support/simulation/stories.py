@@ -213,5 +213,6 @@ KNOWN = {
     "replaced-after-continuing": Story(
         _script(SESSION, save_every=600), 1, 1, _replace_all_between_saves, 700, is_continued=True
     ),
+    "only-node-lost": Story(_script(SESSION), 1, 1, _one("lose_follower"), 400),
     "nodes-lost-in-turn": Story(_script(SESSION), 2, 1, _lose_nodes_during_restores, 1500),
 }

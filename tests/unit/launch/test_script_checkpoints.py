@@ -10,6 +10,7 @@ from safetensors.torch import save_file
 
 from gridagent.errors import AgentError
 from gridagent.launcher.runner.options import resume_words
+from gridagent.launcher.site.gridagent_levels import START_FOLDER, resume_choice
 from gridagent.launcher.site.gridagent_levels.script_checkpoints import newest_complete, written_since
 
 STATE = {"weight": torch.ones(500)}
@@ -73,6 +74,59 @@ def test_weights_alone_data_drafts_and_what_was_there_before_are_not_chosen(tmp_
     save("train_data.pt")
     save("last.pt.tmp")
     assert chosen(tmp_path, since_s=1001) == "last.pt"
+
+
+@pytest.mark.parametrize("name", ["checkpoint-last", "last"])
+def test_accelerates_folder_counts_as_a_whole_under_any_name(tmp_path, save, name) -> None:
+    for file in ("model.safetensors", "optimizer.bin", "random_states_0.pkl", "custom_checkpoint_0.pkl"):
+        save(f"out/{name}/{file}")
+    assert chosen(tmp_path) == f"out/{name}"
+    (exact,) = written_since([str(tmp_path / "out" / name)], 0, are_exact=True)
+    assert len(exact.files) == 4
+    save(f"out/{name}/model.safetensors")
+    assert chosen(tmp_path) is None, "it has the weights of one save, and the optimizer of another"
+
+
+def test_a_file_of_torchs_is_known_by_its_content(tmp_path, save) -> None:
+    save("out/latest.tar")
+    (tmp_path / "out" / "shard.tar").write_bytes(bytes(9000))
+    assert chosen(tmp_path) == "out/latest.tar"
+
+
+def test_only_a_save_that_no_step_has_followed_is_blamed_for_an_error(tmp_path, save) -> None:
+    folder = str(tmp_path)
+    save("out/step-10.pt")
+    save("out/step-20.pt")
+    found = written_since([folder], 0)
+    resume_choice.note_step(folder)
+    resume_choice.note_error(folder, found[0])
+    assert resume_choice.choose(found, folder) == (found[0], "")
+    os.utime(tmp_path / "script-stepped", (1000.5, 1000.5))
+    for checkpoint in found:
+        resume_choice.note_error(folder, checkpoint)
+    choice = resume_choice.choose(found, folder)
+    assert choice.checkpoint == found[1]
+    assert choice.passed_over.endswith(
+        "step-20.pt is passed over, since it was cut short, and has not loaded"
+    )
+    save("out/step-20.pt")
+    assert resume_choice.choose(written_since([folder], 0), folder).checkpoint.path.endswith("step-20.pt")
+
+
+@pytest.mark.parametrize("last_sign", ["end.json", "nodes/n1"])
+def test_what_another_job_has_saved_meanwhile_is_passed_over(tmp_path, save, monkeypatch, last_sign) -> None:
+    def run(start: str, *names: str) -> None:
+        for name in (f".gridctl/jobs/{start}/start.json", *names, f".gridctl/jobs/{start}/{last_sign}"):
+            save(name)
+        for _ in range(3):
+            save("pause.log")
+
+    run("own/starts/1", "out/model_1.pth", "out/model_2.pth", "out/checkpoint.pth")
+    run("other/starts/1", "out/model_1.pth", "out/checkpoint.pth")
+    monkeypatch.setenv(START_FOLDER, str(tmp_path / ".gridctl/jobs/own/starts/2"))
+    choice = resume_choice.choose(written_since([str(tmp_path / "out")], 0), str(tmp_path))
+    assert choice.checkpoint.path == str(tmp_path / "out/model_2.pth")
+    assert choice.passed_over.endswith("checkpoint.pth is passed over, since the job other has written it")
 
 
 def test_the_words_are_split_as_by_a_shell_and_a_mistake_is_named() -> None:

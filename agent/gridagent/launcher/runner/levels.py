@@ -35,6 +35,7 @@ def with_report(status: LevelStatus, reports: Iterable[LevelReport]) -> LevelSta
     reports = list(reports)
     report = max(reports, key=progress, default=LevelReport())
     report = replace(report, has_begun_again=any(one.has_begun_again for one in reports))
+    report = replace(report, has_trained=any(one.has_trained for one in reports))
     if status.allowed == RESTART:  # nothing in the process need report that
         report = replace(report, level=RESTART)
     return replace(status, report=replace(report, framework=report.framework or status.report.framework))

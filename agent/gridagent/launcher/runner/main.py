@@ -471,6 +471,7 @@ class Runner:
 
     def _fail(self, how: Failure) -> None:
         self._parking.on_rank_failure()
+        self._resume_args.note_failure(how)
         self._enter("failed", failure=how)
         self._publish()
         self._untold = how.text

@@ -6,8 +6,9 @@ from collections.abc import Sequence
 
 from gridagent.common.notice import print_notice
 from gridagent.launcher.runner.options import PLACEHOLDER
-from gridagent.launcher.site.gridagent_levels import SAVES_FOLDER, script_checkpoints
+from gridagent.launcher.site.gridagent_levels import SAVES_FOLDER, resume_choice, script_checkpoints
 from gridagent.launcher.site.gridagent_levels.start_up_times import is_later_start
+from gridagent.wire.runner import Failure
 
 
 class ResumeArgs:
@@ -22,6 +23,8 @@ class ResumeArgs:
         self._words = words
         self._folder = folder
         self._began_ns = time.time_ns()
+        self._saves_folder = os.environ.get(SAVES_FOLDER, "")
+        self._given: script_checkpoints.Checkpoint | None = None  #: to the last process
 
     def for_start(self, argv: Sequence[str]) -> list[str]:
         """Return the words for the process that starts now; none while the job has no complete checkpoint."""
@@ -31,19 +34,21 @@ class ResumeArgs:
         if self._folder:
             found = script_checkpoints.written_since([os.path.abspath(self._folder)], since_ns)
         else:
-            found = script_checkpoints.of_job(os.environ.get(SAVES_FOLDER, ""), argv, since_ns)
-        chosen = script_checkpoints.newest_complete(found)
+            found = script_checkpoints.of_job(self._saves_folder, argv, since_ns)
+        choice = resume_choice.choose(found, self._saves_folder)
         if os.environ.get("RANK", "0") == "0":
-            print_notice(_choice_text(found, chosen))
+            print_notice(_choice_text(choice))
+        chosen = self._given = choice.checkpoint
         return [word.replace(PLACEHOLDER, chosen.path) for word in self._words] if chosen else []
 
+    def note_failure(self, how: Failure) -> None:
+        """Note how the process has failed, so that a checkpoint which does not load is not given again."""
+        if self._given and self._saves_folder and how.kind == "exception" and not how.storage:
+            resume_choice.note_error(self._saves_folder, self._given)
 
-def _choice_text(
-    found: Sequence[script_checkpoints.Checkpoint], chosen: script_checkpoints.Checkpoint | None
-) -> str:
+
+def _choice_text(choice: resume_choice.Choice) -> str:
     text = "the script has no complete checkpoint, so it starts without --resume-args"
-    if chosen:
-        text = f"the script is told to resume from {os.path.relpath(chosen.path)}"
-    if found and found[0] != chosen:
-        text += f"; {os.path.relpath(found[0].path)} is passed over, since it is not complete"
-    return text
+    if choice.checkpoint:
+        text = f"the script is told to resume from {os.path.relpath(choice.checkpoint.path)}"
+    return "; ".join(filter(None, (text, choice.passed_over)))

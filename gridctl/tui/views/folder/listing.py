@@ -28,6 +28,11 @@ def _day_and_time(t_unix_s: float) -> str:
     return time.strftime("%m-%d %H:%M", time.localtime(t_unix_s))
 
 
+def _lost(job: JobSummary) -> tuple[float, str] | None:
+    """Return the time, by which the column is sorted, and its text."""
+    return None if job.lost_s is None else (job.lost_s, job.lost_text)
+
+
 def _or_dash(value: object) -> str:
     return "-" if value in ("", None) else str(value)
 
@@ -38,7 +43,7 @@ _SHOWN: tuple[Column[JobSummary], ...] = (
     Column("step", "STEP", attrgetter("step"), _or_dash, column_width=6, right=True),
     Column("loss", "LOSS", attrgetter("loss"), lambda v: loss_text(v, "", ".4g"), column_width=7, right=True),
     Column("trained_s", "TRAINED", attrgetter("trained_s"), time_text, column_width=9, right=True),
-    Column("lost_s", "LOST", attrgetter("lost_s"), time_text, column_width=8, right=True),
+    Column("lost_s", "LOST", _lost, lambda lost: lost[1] if lost else "-", column_width=9, right=True),
     Column("level", "LEVEL", attrgetter("level"), _or_dash, column_width=10),
     Column("size_bytes", "SIZE", attrgetter("size_bytes"), size_text, column_width=7, right=True),
     Column("started_unix_s", "STARTED", attrgetter("started_unix_s"), _day_and_time, column_width=11),

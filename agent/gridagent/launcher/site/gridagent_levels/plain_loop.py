@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import shutil
 import sys
 import time
 
-from . import script_checkpoints
+from . import resume_choice, script_checkpoints
 from .report import say, tell
-from .script_checkpoints import FOLDERS_FILE, is_state
+from .script_checkpoints import FOLDERS_FILE, holds_state, is_state
 from .start_up_times import is_later_start, now_ns
 
 #: Beside the job's folder for saves.
@@ -45,6 +46,7 @@ class PlainLoop:
         self._is_rank_0 = os.environ.get("RANK", "0") == "0"
         self._may_begin_again = is_later_start()
         self._has_stepped = False
+        self._has_saved = False  #: since its last step
         self._noted: set[str] = set()
         self._kept: dict[str, int] = {}  #: path -> when the script had written it
 
@@ -60,34 +62,46 @@ class PlainLoop:
         with contextlib.suppress(OSError):
             if self._notes_folders and is_state(path):
                 self._note_folder(script_checkpoints.folder_of_series(path))
+                self._has_saved = True
             if self._may_begin_again:
                 is_folder = os.path.isdir(path) and not os.path.islink(path)
-                inside = script_checkpoints.scan([path], is_state) if is_folder else ()
+                inside = script_checkpoints.scan([path], holds_state) if is_folder else ()
                 for one in filter(self._is_earlier, [path, *(name for name, _ in inside)]):
                     self._keep(one)
 
     def step_ended(self) -> None:
-        """After the first, say so if the script has begun again although it had saved."""
         is_first = not self._has_stepped
+        if self._notes_folders and self._is_rank_0 and (is_first or self._has_saved):
+            resume_choice.note_step(self._folder)
         self._has_stepped = True
-        if not (is_first and self._may_begin_again and self._is_rank_0):
-            return
+        self._has_saved = False
+        if is_first and self._is_rank_0:
+            has_begun_again = self._may_begin_again and self._says_loss()
+            tell(has_trained=True, has_begun_again=has_begun_again)
+
+    def _says_loss(self) -> bool:
+        """Say so, and return True, if the script has begun again although it had saved."""
         with contextlib.suppress(OSError):
             self._append(_STARTS_FILE, str(self._began_ns))
         found = script_checkpoints.of_job(self._folder, sys.argv, self._job_began_ns)
         earlier = [(one.modified_ns, one.path) for one in found if one.modified_ns < self._began_ns]
         earlier += [(modified_ns, path) for path, modified_ns in self._kept.items()]
-        if earlier and not max(earlier)[1].endswith(_READ_UNSEEN):
-            tell(has_begun_again=True)
-            say(self._loss_text(*max(earlier)))
+        if not earlier or max(earlier)[1].endswith(_READ_UNSEEN):
+            return False
+        say(self._loss_text(*max(earlier), self._advice(found)))
+        return True
 
-    def _loss_text(self, modified_ns: int, path: str) -> str:
+    def _advice(self, found: list[script_checkpoints.Checkpoint]) -> str:
+        if not self._notes_folders:
+            words = f"{_resume_option()} {{checkpoint}}"
+            return f"If it has an option for that, launch it with `--resume-args '{words}'`"
+        choice = resume_choice.choose(found, self._folder)
+        if choice.checkpoint or not choice.passed_over:
+            return "Check the words of --resume-args"
+        return f"{choice.passed_over}. A script that saves each time under a new name keeps an earlier one"
+
+    def _loss_text(self, modified_ns: int, path: str, advice: str) -> str:
         saved_at = time.strftime("%H:%M:%S", time.localtime(modified_ns / 1e9))
-        advice = (
-            "Check the words of --resume-args"
-            if self._notes_folders
-            else "If it has an option for that, launch it with `--resume-args '--resume {checkpoint}'`"
-        )
         return (
             f"THE SCRIPT HAS BEGUN AGAIN FROM NOTHING: it has not read {os.path.relpath(path)}, which it"
             f" saved at {saved_at}, so all its steps are repeated. Checkpoints that it replaces are kept in"
@@ -97,8 +111,8 @@ class PlainLoop:
     def _is_earlier(self, path: str) -> bool:
         """Return whether this is a file of a checkpoint that an earlier process of the job has written."""
         with contextlib.suppress(OSError):
-            if (is_state(path) or is_state(os.path.realpath(path))) and os.path.isfile(path):
-                return self._job_began_ns <= os.stat(path).st_mtime_ns < self._began_ns
+            if self._job_began_ns <= os.stat(path).st_mtime_ns < self._began_ns and os.path.isfile(path):
+                return holds_state(path) or is_state(os.path.realpath(path))
         return False
 
     def _note_folder(self, folder: str) -> None:
@@ -139,3 +153,11 @@ class PlainLoop:
         ):
             starts_ns += map(int, file)
         return saved.st_mtime_ns - max(began_ns for began_ns in starts_ns if began_ns <= saved.st_mtime_ns)
+
+
+def _resume_option() -> str:
+    """Return the option that the script's text suggests."""
+    with contextlib.suppress(OSError, IndexError), open(sys.argv[0], "rb") as script:
+        if found := re.search(rb"[\"'](--resume[\w-]*)[\"']", script.read()):
+            return found[1].decode()
+    return "--resume"

@@ -23,12 +23,17 @@ _DATA = re.compile(r"data|cache|token|vocab|index|stats|embed|feature|sample|pre
 _DRAFT = re.compile(r"(^|[._-])(te?mp|part|partial|incomplete)([._-]|$)")
 #: All files in such a folder make one checkpoint.
 _OF_ONE_STEP = re.compile(r"(ckpt|checkpoint|snapshot|step|iter|epoch)[a-z]?[-_=]?[0-9]+$", re.IGNORECASE)
+#: So do the files beside one of these, which Accelerate, Trainer and torch's sharded format write.
+_PART = re.compile(r"/(random_states_[0-9]+\.pkl|rng_state(_[0-9]+)?\.pth|[^/]*\.distcp)$")
+_FIRST_OF_ACCELERATE = re.compile(r"/(model\.safetensors|pytorch_model\.bin|optimizer\.bin)$")
 _SKIPPED = ("__pycache__", "site-packages", "node_modules", "wandb")
 #: Limits of one scan, so that it costs a shared file system few lookups.
 _ENTRIES_MAX, _DEPTH_MAX = 2000, 5
 #: One that is smaller than this share of the largest is torn, or has only the weights.
 _SIZE_SHARE_MIN = 0.6
 _ZIP_START, _ZIP_END, _ZIP_END_BYTES_MAX = b"PK\x03\x04", b"PK\x05\x06", 1 << 16
+#: The first name in an archive from `torch.save` ends so, within this many bytes.
+_TORCH_NAME, _TORCH_NAME_BYTES = b"/data.pkl", 320
 #: In the job's folder for saves: the folders into which the script was seen to save, one on each line.
 FOLDERS_FILE = "script-folders"
 
@@ -52,6 +57,18 @@ def is_state(path: str) -> bool:
     if _OF_ONE_STEP.search(os.path.dirname(path)):
         return not NOT_STATE.search(path)
     return is_checkpoint(path) and not _DATA.search(os.path.basename(path))
+
+
+def holds_state(path: str) -> bool:
+    """Like `is_state`, but it also knows an existing file from `torch.save` that has an unusual name."""
+    if is_state(path):
+        return True
+    if NOT_STATE.search(path) or _DATA.search(os.path.basename(path)) or not os.path.isfile(path):
+        return False
+    with contextlib.suppress(OSError), open(path, "rb") as file:
+        start = file.read(_TORCH_NAME_BYTES)
+        return start.startswith(_ZIP_START) and _TORCH_NAME in start
+    return False
 
 
 def folders_named_by(argv: Sequence[str]) -> list[str]:
@@ -114,9 +131,16 @@ def written_since(folders: Sequence[str], since_ns: int, *, are_exact: bool = Fa
     If the folders `are_exact`, one in a folder further below is taken for another job's.
     """
     parts: dict[str, list[tuple[str, os.stat_result]]] = {}
-    for path, found in scan(folders, is_state):
-        whole = _folder_of_step(path, folders) or path
-        is_foreign = are_exact and os.path.dirname(whole) not in folders
+    files_found = list(scan(folders, lambda path: not NOT_STATE.search(path)))
+    of_parts = {os.path.dirname(path) for path, _ in files_found if _PART.search(path)} - {os.getcwd()}
+    for path, found in files_found:
+        folder = os.path.dirname(path)
+        if not (
+            is_state(path) or folder in of_parts or (found.st_mtime_ns >= since_ns and holds_state(path))
+        ):
+            continue
+        whole = _folder_of_step(path, folders) or (folder if folder in of_parts else path)
+        is_foreign = are_exact and whole not in folders and os.path.dirname(whole) not in folders
         if not (is_foreign or _DRAFT.search(os.path.basename(whole)) or os.path.islink(whole)):
             parts.setdefault(whole, []).append((path, found))
     checkpoints = (
@@ -151,7 +175,7 @@ def newest_complete(checkpoints: Sequence[Checkpoint]) -> Checkpoint | None:
     for at, checkpoint in enumerate(checkpoints):
         before = [one for one in checkpoints[at + 1 :] if _series(one.path) == _series(checkpoint.path)]
         lacks_files = bool(before) and len(checkpoint.files) < len(before[0].files)
-        if checkpoint.size_bytes >= least_bytes and not lacks_files and _is_whole(checkpoint, before[:1]):
+        if checkpoint.size_bytes >= least_bytes and not lacks_files and is_whole(checkpoint, before[:1]):
             return checkpoint
     return None
 
@@ -160,15 +184,25 @@ def _series(path: str) -> str:
     return re.sub("[0-9]+", "", path)
 
 
-def _is_whole(checkpoint: Checkpoint, before: Sequence[Checkpoint]) -> bool:
+def is_whole(checkpoint: Checkpoint, before: Sequence[Checkpoint] = ()) -> bool:
+    """Return whether nothing shows that its save was cut short. `before` has the last one of its series."""
     try:
         endings = [_has_its_end(path) for path in checkpoint.files]
+        if _mixes_two_saves(checkpoint):
+            return False
     except OSError:
         return False
     if any(path.endswith(".distcp") for path in checkpoint.files):  # its index is written last
         return any(path.endswith("/.metadata") for path in checkpoint.files) and False not in endings
     has_shrunk = any(checkpoint.size_bytes < 0.95 * one.size_bytes for one in before)
     return False not in endings and not (None in endings and has_shrunk)
+
+
+def _mixes_two_saves(checkpoint: Checkpoint) -> bool:
+    """Return whether Accelerate was overwriting the folder. It saves the generators after the weights."""
+    generators = [path for path in checkpoint.files if path.endswith("/random_states_0.pkl")]
+    weights = [path for path in checkpoint.files if _FIRST_OF_ACCELERATE.search(path)]
+    return any(os.stat(one).st_mtime_ns > os.stat(last).st_mtime_ns for one in weights for last in generators)
 
 
 def _has_its_end(path: str) -> bool | None:
