@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from gridagent.wire.rulings import Action, Evidence, Ground, blocked_after_s, rule
 from gridagent.wire.runner import FENCE_S
 from gridctl.detect.job.observation import JobObservation
+from gridctl.model.fleet import GIVEN_UP
 from gridctl.model.recovery.ladder import Trouble
 
 #: A stalled job waits this long for a silent node, whose agent may be restarting.
@@ -86,7 +87,9 @@ def _is_heard_by_runner(observed: JobObservation, name: str) -> bool:
 
 def _has_unknown_rank(observed: JobObservation) -> bool:
     absent = observed.job.absent if observed.job else ()
-    known = {*observed.holders, *(rank.rank for rank in observed.ranks), *absent}
+    # A dead session may be that of an earlier attempt, whose rank has since run elsewhere.
+    alive = (rank.rank for rank in observed.ranks if rank.state not in GIVEN_UP)
+    known = {*observed.holders, *alive, *absent}
     return observed.launch is not None and len(known) < observed.launch.world_size
 
 

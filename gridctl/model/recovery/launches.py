@@ -39,7 +39,8 @@ class Runner(msgspec.Struct, frozen=True):
     @property
     def is_ending(self) -> bool:
         """Whether it has received a terminating signal, and has yet to exit."""
-        return self.of.state == "cancelled" and not self.of.gone
+        has_left = self.may_be_ended_alone and not self.node.reachable  # its agent went with it
+        return self.of.state == "cancelled" and not (self.of.gone or has_left)
 
     @property
     def origin(self) -> Origin:

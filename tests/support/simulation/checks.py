@@ -196,9 +196,16 @@ def one_acts_and_one_owns(job: Job, episodes: list[Episode]) -> Iterator[str]:
 
 
 def _cannot_know_successor(job: Job, t_s: float, episodes: list[Episode]) -> bool:
-    """A job of one node trains on while that is cut off, also from its bucket. It stops soon after."""
-    cuts = [one for one in episodes if one.name == "cut_node" and job.bucket and job.nodes == 1]
-    return any(one.began_s < t_s < one.ended_s + _LEARN_S for one in cuts)
+    """A job of one node trains on while that is cut off, also from its folder. It stops soon after."""
+    cuts = [one for one in episodes if one.name in ("cut_node", "cut_control", "cut_agent")]
+    stalls = [one for one in episodes if one.name == "stall_mount"]
+    ends_s = [(one.began_s, one.ended_s) for one in cuts if one.name == "cut_node" and job.bucket]
+    ends_s += [
+        (max(cut.began_s, stall.began_s), max(cut.ended_s, stall.ended_s))
+        for cut, stall in itertools.product(cuts, stalls)
+        if cut.began_s < stall.ended_s and stall.began_s < cut.ended_s
+    ]
+    return job.nodes == 1 and any(began_s < t_s < ended_s + _LEARN_S for began_s, ended_s in ends_s)
 
 
 def _runs_that_miss_bucket(job: Job, episodes: list[Episode]) -> set[str]:

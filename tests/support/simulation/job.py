@@ -9,7 +9,7 @@ from gridagent.wire.levels import CHECKPOINT, RESTART
 from gridagent.wire.levels import SESSION as SESSION_FRAMEWORK
 from gridctl.common import shared_files
 from gridctl.common.folder_log import FolderLog
-from gridctl.common.job_folder import JOBS, JobFolder
+from gridctl.common.job_folder import JOBS, JobFolder, Term
 from gridctl.launch import jobs, main
 from gridctl.launch.arrival import Arrival
 from gridctl.launch.gathering import Launch
@@ -146,6 +146,9 @@ class Job:
             if seat is None or not seat.job or seat.start > self.start_number or seat.job != self.folder.name:
                 LOG.note(f"has no seat in this start: {seat}")
                 self.has_ended |= bool(seat and seat.job)  # the next start is another simulation's
+                if seat and seat.job == self.folder.name:  # its leader, by whom this start learns of it
+                    term = self.folder.term_file(shared_files.newest(self.folder.terms) + 1)
+                    shared_files.claim(term, Term(start=seat.start, node=seat.node))
                 return 1
             node = main._prepare(options, arrival.launch, seated, signals, has_secret=self.keeper == NODE)
         except (OSError, LaunchFailed) as error:

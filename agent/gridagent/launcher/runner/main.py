@@ -269,7 +269,8 @@ class Runner:
             if self._status.state == "failed" and (self.was_cancelled or self._timers.in_state_s > _UNTOLD_S):
                 self._tell_failure()
             if self.was_cancelled and self._status.state in ("running", "failed", "stopped", "idle"):
-                self._suspend(False)
+                if self._status.suspended:  # it may have a successor, whose checkpoint it would overwrite
+                    self._kill()
                 if self._saves_when_told:
                     self._state_pipe.tell_saving()
                 self._enter("cancelled")
