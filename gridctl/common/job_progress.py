@@ -56,6 +56,7 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
     no_loss: str = ""
     ran_s: float = 0.0  #: over all starts
     lost_s: float = 0.0  #: the part of that which faults and slowdowns are known to have cost
+    stood_s: float = 0.0  #: the part for which it was seen to wait for a recovery
     may_have_lost_more: bool = False
     stepped_unix_s: float = 0.0  #: the time of the newest point, by its node's clock
     curve: list[Point] = []

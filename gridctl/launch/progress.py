@@ -69,12 +69,15 @@ def begun(progress: Progress, start: int, line: Line, now_unix_s: float) -> Prog
 def advanced(progress: Progress, look: Look) -> Progress:
     """Return the progress with the look's time, state and steps."""
     gap_s = look.t_unix_s - progress.t_unix_s
+    gap_s = gap_s if 0 < gap_s < _GAP_S_MAX else 0.0
     losses = [*look.digest.faults, *look.digest.slowdowns]
+    stood_s = progress.stood_s + (gap_s if _awaits_recovery(progress, look) else 0.0)
     progress = replace(
         progress,
         t_unix_s=look.t_unix_s,
-        ran_s=progress.ran_s + (gap_s if 0 < gap_s < _GAP_S_MAX else 0.0),
-        lost_s=sum(one.least_lost_s or 0.0 for one in losses),
+        ran_s=progress.ran_s + gap_s,
+        stood_s=stood_s,
+        lost_s=max(stood_s, sum(one.least_lost_s or 0.0 for one in losses)),
         may_have_lost_more=any(fault.may_have_lost_more for fault in look.digest.faults),
     )
     if (job := look.job) is None:
@@ -85,10 +88,18 @@ def advanced(progress: Progress, look: Look) -> Progress:
     points = [_point(progress, entry) for entry in look.steps if entry.t_unix_s > progress.stepped_unix_s]
     if points:
         progress = replace(progress, stepped_unix_s=look.steps[-1].t_unix_s)
-    elif not look.steps and job.state == "training" and job.step > 0 and job.step != progress.step:
+    elif job.sessionless and job.state == "training" and job.step > 0 and job.step != progress.step:
         loss = next((rank.loss for rank in job.ranks if rank.loss is not None), None)
         points = [Point(round(progress.ran_s, 2), job.step, loss)]  # its runners only report the last step
     return replace(_with_points(progress, points), no_loss=no_loss) if points else progress
+
+
+def _awaits_recovery(progress: Progress, look: Look) -> bool:
+    """Return whether a fault of this start stalls the job. One that is never recovered gets no cost."""
+    began_unix_s = max((mark.t_unix_s for mark in progress.marks if mark.kind == CONTINUED), default=0.0)
+    return look.is_stalled and any(
+        fault.outcome in (RUNNING, GAVE_UP) and fault.t_unix_s >= began_unix_s for fault in look.digest.faults
+    )
 
 
 def _point(progress: Progress, entry: StepEntry) -> Point:

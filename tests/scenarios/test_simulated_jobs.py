@@ -51,6 +51,16 @@ def test_seeds_that_have_found_a_fault() -> None:
     assert f"{len(seeds)} of {len(seeds)} stories pass" in play("--minutes=10", *seeds)
 
 
+@pytest.mark.costly
+def test_seeds_of_a_quarter_hour_that_have_found_a_fault() -> None:
+    assert "5 of 5 stories pass" in play("--minutes=15", "3188", "3334", "3416", "3566", "2000299")
+
+
+@pytest.mark.matrix
+def test_seeds_of_an_hour_that_have_found_a_fault() -> None:
+    assert "6 of 6 stories pass" in play("2027", "2037", "2043", "2112", "2139", "2159")
+
+
 @pytest.mark.parametrize("first", in_full(*range(0, 100, 10)))
 def test_seeds_of_an_hour(first) -> None:
     assert "10 of 10 stories pass" in play(f"{first}-{first + 9}")

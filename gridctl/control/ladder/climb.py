@@ -257,7 +257,7 @@ class Climb:
             resuming.note_recovered(self._state, self._job)
         elif trouble and resuming.is_new(trouble, recovery, plan, observed):
             resuming.note_failed_again(self._state, self._job, trouble)
-        elif observed.is_alive or not observed.is_in_sight:
+        elif observed.is_alive or observed.has_idle_runner or not observed.is_in_sight:
             resuming.page_if_overdue(self._state, self._job)
             return True
         else:
@@ -584,8 +584,7 @@ class Climb:
 
         Returns whether there may be more to do.
         """
-        has_spares = observed.launch is not None and bool(observed.launch.answering)
-        if not (observed.is_alive or (has_spares and recovery.lacks_rung)):
+        if not (observed.is_alive or (observed.has_idle_runner and recovery.lacks_rung)):
             return False
         runners = observed.launch.runners if observed.launch else []
         is_ending = self._has_told_some or any(runner.of.state == "ended" for runner in runners)
@@ -618,8 +617,8 @@ class Climb:
 
 def _is_undecided(recovery: LadderRecovery, observed: JobObservation, *, runs_now: bool) -> bool:
     """Return whether a job that shows no trouble just now is not known to have got on, or ended."""
-    may_go_on_without_node = troubles.is_ending(observed) and not runs_now
-    return not observed.is_in_sight or may_go_on_without_node or _still_lacks_node(recovery, observed)
+    may_go_on_elsewhere = (troubles.is_ending(observed) or observed.has_idle_runner) and not runs_now
+    return not observed.is_in_sight or may_go_on_elsewhere or _still_lacks_node(recovery, observed)
 
 
 def _still_lacks_node(recovery: LadderRecovery, observed: JobObservation) -> bool:

@@ -70,6 +70,11 @@ class JobObservation(msgspec.Struct, frozen=True, kw_only=True):
         return all(self.nodes[name].reachable for name in possible & self.nodes.keys())
 
     @property
+    def has_idle_runner(self) -> bool:
+        """Whether a runner is left that a restart could give a rank."""
+        return any(runner.of.state == "idle" for runner in (self.launch.answering if self.launch else ()))
+
+    @property
     def is_half_restored(self) -> bool:
         """Whether a restore has let some of the running ranks go on, and nobody will tell the others."""
         running = {runner.of.process for runner in self.holders.values() if runner.answers}

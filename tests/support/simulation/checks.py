@@ -131,7 +131,8 @@ def spares_are_used(job: Job, episodes: list[Episode]) -> Iterator[str]:
         return
     struck = {one.machine for one in episodes if one.name.startswith(("lose_", "evict_"))}
     sound = [one for one in requeued if one.name not in struck and one.seated_s < ended_s - _JOIN_S]
-    if len(sound) >= job.nodes and sum(one.is_harmful for one in recent) <= 2:
+    knows_job = any(one.seated_s < training.stepped[-1][0] - _JOIN_S for one in sound)
+    if knows_job and len(sound) >= job.nodes and sum(one.is_harmful for one in recent) <= 2:
         yield f"the job was given up although it had {', '.join(one.name for one in sound)}"
 
 
