@@ -70,6 +70,7 @@ class Membership:
         self._start = start
         turn = turn_of(seat.position, len(start.nodes)) if start.shares_folder else 0
         self._election = Election(job, seat.start, seat.node, turn)
+        self._blocked = Silence()
         self._unreached = Silence()
         self._host_answers = 0  #: how often it has shown that it lives, without news of a leader
         self.has_lost_host = False
@@ -127,13 +128,16 @@ class Membership:
             self._leader = None
             self._election.term = 0
         silent_s = self._unreached.observe((self.heard_s, self._host_answers))
+        # After a suspension the ranks look blocked for a moment, and the host may have come back meanwhile.
+        is_steady = self._blocked.observe(self._own.is_blocked) > 2 * BEAT_S
         patience_s = LOST_S if self._own.busy else _HOST_LOST_FOR_SPARE_S
         if self._start.bucket:
             patience_s = _NO_HOST_S
         if self._start.shares_folder or self._contact.may_lead or silent_s < patience_s or self.has_lost_host:
             return
         why = f"it has lost {self._start.host or 'the node'}, which kept its folder"
-        if stop := verdicts.stop_for(EXIT_REQUEUE, Ground.UNHEARD, why, is_blocked=self._own.is_blocked):
+        is_blocked = self._own.is_blocked and is_steady
+        if stop := verdicts.stop_for(EXIT_REQUEUE, Ground.UNHEARD, why, is_blocked=is_blocked):
             self.has_lost_host = True
             self.stop = self.stop or stop
             self._on_news()

@@ -265,6 +265,24 @@ def test_without_a_checkpoint_of_gridctls_a_live_job_continues_from_the_scripts(
     assert framework == "Lightning" or (machine.folder / "model" / "checkpoint-20").is_dir()
 
 
+@pytest.mark.parametrize("level", in_full("live", "checkpoint"))
+def test_lightning_trains_all_its_epochs_after_resuming_from_an_epochs_end(machine, level) -> None:
+    training = Training(machine.folder, CARELESS, 2)
+    script = LIGHTNING.replace("max_epochs=999", "max_epochs=6, max_steps=999")
+    (machine.folder / "train.py").write_text(script.replace(", every_n_train_steps=10", ""))
+    training.stop_at(4000)
+    (machine.folder / ".gridctl").mkdir(mode=0o700)
+    (machine.folder / ".gridctl" / "policy.toml").write_text("[[protect]]\ncheckpoint_space_gb = 1e-8\n")
+    first = machine.launch(TWO, f"--protect={level}")
+    training.advances(22)
+    first.process.send_signal(signal.SIGTERM)
+    assert first.status() == 75
+    again = machine.launch(TWO, f"--protect={level}")
+    assert again.status() == 0
+    assert "that checkpoint has no random state" in again.log
+    assert steps_of(training)[-1] == 60
+
+
 @pytest.mark.matrix
 def test_a_live_job_never_resumes_one_run_from_the_checkpoint_of_another(machine) -> None:
     training = Training(machine.folder, CARELESS, 2)

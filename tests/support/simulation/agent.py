@@ -29,6 +29,8 @@ from support.simulation.machine import AGENT, Machine
 
 _START_S = 1.0
 _ROUND_TRIP_S = 0.001
+#: TCP sends an answer again until its link is back, at ever longer intervals.
+_RETRANSMIT_S = 10.0
 _OFFER = keys.public_key_hex(X25519PrivateKey.from_private_bytes(bytes(32)))
 _NOTHING = SimpleNamespace(see=lambda _: None, note=lambda *_: None)
 
@@ -229,8 +231,9 @@ class Network:
                 outcome = AgentRefused(error.code, str(error), 409, held_by=error.held_by)
             except OpFailed as error:
                 outcome = AgentRefused("failed", str(error), 500)
-            if caller.reaches(agent.machine, AGENT):
-                _finish(call, outcome)
+            while not (caller.reaches(agent.machine, AGENT) or call.done()):
+                await asyncio.sleep(_RETRANSMIT_S)
+            _finish(call, outcome)
 
         agent.calls.add(call)
         agent.loop.call_soon(lambda: agent.loop.create_task(serve()))

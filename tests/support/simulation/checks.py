@@ -15,7 +15,7 @@ from gridctl.model.display.digest import RECOVERED, RUNNING
 from support.simulation.clock import EPOCH_UNIX_S
 from support.simulation.faults import PREEMPT, Episode
 from support.simulation.job import Job
-from support.simulation.keeping import FOLDER
+from support.simulation.keeping import FOLDER, NODE
 from support.simulation.machine import Machine
 from support.simulation.script import SESSION
 
@@ -278,7 +278,10 @@ def digest_is_true(job: Job, episodes: list[Episode]) -> Iterator[str]:
         says_ended = record.kind == "incident" and record.data.get("topic") == topics.JOB_ENDED
         t_s = record.t_unix_s - EPOCH_UNIX_S
         runners = [rank.process.parent for rank in training.ranks if rank.began_s < t_s]
-        if says_ended and any(runner.ended_s > t_s + _LEARN_S for runner in runners):
+        is_told = job.keeper == NODE and any(
+            one.name == "evict_node" and one.began_s < t_s for one in episodes
+        )
+        if says_ended and not is_told and any(runner.ended_s > t_s + _LEARN_S for runner in runners):
             yield f"the journal says at {t_s:.0f} s that the job has ended, but a rank's runner waited on"
     lost = {one.machine for one in episodes if one.name.startswith("lose_")}
     has_lost_rank = not training.has_finished and any(

@@ -38,6 +38,7 @@ from gridagent.train.frameworks.run import (
 from gridagent.train.frameworks.set_up import SetUp, Unsupported, require
 from gridagent.train.frameworks.start_hooks import observing
 from gridagent.train.frameworks.trainer_best import keep_best, read_best
+from gridagent.train.frameworks.trainer_eval_workers import EvalWorkers
 from gridagent.train.resizing import Resizing
 from gridagent.train.state import earlier
 from gridagent.train.support import NOTICES
@@ -308,6 +309,7 @@ class _TrainerRun(Run):
     def __init__(self, trainer: Any, module: ModuleType, resizing: Resizing) -> None:
         self._trainer, self._position, model = trainer, _Position(), trainer.model_wrapped
         self._step = SimpleNamespace(grad_norm=None)  #: what the last step has measured
+        self._eval_workers = EvalWorkers(trainer, self._step)
         resumer = (trainer, "get_resumed_dataloader")
         resumer = resumer if hasattr(*resumer) else (module, "skip_first_batches")
         self._loader = _Loader(trainer.callback_handler.train_dataloader, getattr(*resumer))
@@ -372,7 +374,8 @@ class _TrainerRun(Run):
             (trainer, "get_batch_samples", self._begin_step),
             (trainer, "training_step", self._training_step),
             (trainer, "_maybe_log_save_evaluate", self._log_save_evaluate),
-            (trainer, "_evaluate", lambda call, *a, **k: {} if is_warming() else call(*a, **k)),
+            (trainer, "_evaluate", self._evaluate),
+            (trainer, "get_eval_dataloader", self._eval_workers.get_loader),
             (trainer, "_load_rng_state", lambda call, path: None if self._reentered else call(path)),
             (trainer, "_save_checkpoint", self._save),
             (trainer.callback_handler, "on_epoch_begin", self._on_epoch_begin),
@@ -503,7 +506,17 @@ class _TrainerRun(Run):
             self._keep(_variables_beside("grad_norm"))
             self.end_step(self._loss)
             self._attempt.close()
+            # Not earlier: a checkpoint restores only what has changed since the first step.
+            self._eval_workers.note()
         return call(*args, **kwargs)
+
+    def _evaluate(self, evaluate: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if is_warming():
+            return {}
+        try:
+            return evaluate(*args, **kwargs)
+        finally:
+            self._eval_workers.note()
 
     def _log_save_evaluate(
         self, call: Callable[..., None], loss: Tensor, grad_norm: Any, *args: Any, **kwargs: Any

@@ -117,8 +117,24 @@ def _resume(call: inspect.BoundArguments, saves: RunSaves, *, is_first_run: bool
     say(f"Lightning resumes from step {newest.step}, in {path}")
     if position is None:
         say("that checkpoint has no random state and no place in the epoch, so later losses may differ")
+        _count_last_epoch_once(call.args[0].fit_loop)
     tell(is_busy=True)
     return position
+
+
+def _count_last_epoch_once(loop: Any) -> None:
+    """With `max_steps`, Lightning ends a saved epoch again, counts it twice, and so trains one epoch less."""
+
+    def reset() -> None:
+        del loop.reset
+        if hasattr(loop, "update_restart_stage"):
+            loop.update_restart_stage()
+            if loop.restarted_on_epoch_end:
+                loop._restarting = False  # as without `max_steps`, with which the setter refuses that
+                loop.epoch_loop.restarting = False
+        loop.reset()
+
+    loop.reset = reset
 
 
 def _keep_folders(trainer: Any, folders: list[str]) -> None:
