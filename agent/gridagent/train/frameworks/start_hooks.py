@@ -42,7 +42,9 @@ def undone(state: RankState) -> Iterator[None]:
             parameter.copy_(copy)
         # Loading again also fills what the hooks have made, and what could not be made without them.
         variables = state.variables
-        is_changed = bool(variables.missed) or not is_same(window.variables, variables.capture())
+        after = variables.capture()
+        is_changed = bool(variables.missed) or not is_same(window.variables, after)
+        variables.note_overwritten(window.variables, after)
         if not window.save_error:
             window.restore(variables=is_changed and not variables.load_again)
         if is_changed and variables.load_again:

@@ -7,7 +7,7 @@ import collections
 import functools
 import os
 import types
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from pathlib import PurePath
 from typing import Any
@@ -44,6 +44,9 @@ class Wanted:
     origin: Process | None = None  #: None: this process
     changes_only: bool = False  #: the process keeps its own start-up values
     all_arrays: bool = False  #: despite `changes_only`
+    overwritten: Collection[
+        tuple[int, str]
+    ] = ()  #: likewise: whole numbers, by their owner's id and their key
 
 
 class Restoring:
@@ -101,7 +104,8 @@ class Restoring:
         present, wanted = kind.attributes(own, self._around), {}
         for key, encoded in attributes.items():
             ours = present.get(key, ABSENT)
-            value = self._slot(encoded, ours, (name, key), is_new=key in change[2])
+            is_overwritten = isinstance(encoded, int) and (id(own), key) in self._wanted.overwritten
+            value = self._slot(encoded, ours, (name, key), is_new=key in change[2] or is_overwritten)
             if value is _KEEP or value is ours:
                 continue
             if not kinds.is_fixed(key):

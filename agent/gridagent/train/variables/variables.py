@@ -84,6 +84,7 @@ class Variables:
         self.roots: dict[str, Any] = {}  #: by names that are equal in all processes
         self.missed: list[Stuck] = []  #: what the last `load` could not set
         self.load_again: Callable[[], None] | None = None  #: repeats the last `load`
+        self._overwritten: set[tuple[int, str]] = set()
         self.stuck: list[Stuck] = []  #: what cannot move, as of the last close look
         self.renamed: dict[str, str] = {}  #: paths that loads have replaced by the rank's
         self.effort = 1.0  #: scales the shares of the time that looking for changes may take
@@ -282,6 +283,7 @@ class Variables:
         is_partial = changes_only or sent.changes_only
         all_arrays = self._has_trained_before and not sent.changes_only
         wanted = Wanted(start, sent.records(), large, blobs | sent.blobs, {}, origin, is_partial, all_arrays)
+        wanted.overwritten = self._overwritten
         with self._entered() as baseline:
             self._around.registered = self._registered()
             known = matching.by_start(start, baseline, baseline.capture(encoding.EACH_STEP).changes)
@@ -290,9 +292,22 @@ class Variables:
         self.renamed |= done.renamed
         self.load_again = lambda: self.load(sent, large, changes_only=changes_only)
 
+    def note_overwritten(self, before: Snapshot, after: Snapshot) -> None:
+        """Have `load_again` also restore the start-up values of whole numbers that differ between these.
+
+        A start hook that runs twice may count twice, as Lightning's weight averaging does with the epochs.
+        """
+        nodes = self._baseline.nodes if self._baseline else {}
+        for name in after.changes.keys() & nodes.keys():
+            earlier = before.changes[name][2] if name in before.changes else {}
+            for key, value in after.changes[name][2].items():
+                if isinstance(value, int) and earlier.get(key) != value:
+                    self._overwritten.add((id(nodes[name].value), key))
+
     def forget_loaded(self) -> None:
         """Free what `load_again` holds."""
         self.load_again = None
+        self._overwritten = set()
 
 
 def _hook_identities(hooks: list[Any]) -> Iterator[object]:
