@@ -40,8 +40,9 @@ def test_a_seed_replays_exactly() -> None:
 
 
 @pytest.mark.costly
-def test_seeds_of_five_minutes() -> None:
-    assert "20 of 20 stories pass" in play("--minutes=5", "0-19")
+@pytest.mark.parametrize("first", range(0, 100, 20))
+def test_seeds_of_five_minutes(first) -> None:
+    assert "20 of 20 stories pass" in play("--minutes=5", f"{first}-{first + 19}")
 
 
 @pytest.mark.costly
