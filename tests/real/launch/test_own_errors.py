@@ -14,7 +14,7 @@ SNAPSHOT = "replication.splitting:checksums"  # between two collectives of the r
 CHECKPOINT = "checkpoint.saving:Saver._stager"
 DIGEST = "session:digests"
 OTHERS = (
-    "losses:LossWatch.take",
+    "step_reports:LossWatch.take",
     "costs:CostMeter.step_ended",
     "report:StructureWatch.step_ended",
     "proof.proving:Proofs.step_ended",
