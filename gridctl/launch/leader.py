@@ -134,6 +134,7 @@ class Leader:
             self.record,
             url=self._controller.url if self._controller else "",
             lost=lost,
+            attempt=max(member.attempt for member in self._members.values()),
             news=self._reporter.news,
             has_told_fault=self._reporter.has_open_fault,
             is_ending=is_ending,

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from gridagent.wire.exits import EXIT_REQUEUE
 from gridagent.wire.rulings import Ground
+from gridagent.wire.runner import FolderNews
 from gridctl.common.job_folder import BEAT_S, Ending, JobFolder, Term
 from gridctl.launch import verdicts
 from gridctl.launch.contact import Contact
@@ -61,6 +62,7 @@ class Membership:
         self.is_told_alone = False  #: this node has got a signal, and the job goes on without it
         self.has_told_fault = False  #: as in `Term`
         self.heard_s = time.monotonic()  #: when a leader was last heard
+        self.folder_news = FolderNews(time.monotonic(), 0)
         self._job = job
         self._seat = seat
         self._own = own
@@ -154,6 +156,7 @@ class Membership:
         if self.ending:
             return
         self._beat += 1
+        began_s = time.monotonic()
         contact.write_heartbeat(replace(self._own, beat=self._beat))
         before = election.leader
         ending = contact.ending() if self._own.is_done and not self._leader else None
@@ -167,11 +170,20 @@ class Membership:
             self.stop = self.stop or self._order_in(record)
             if record != before:
                 self.heard_s = time.monotonic()
+            self._note_folder_news(record, began_s)
             if ending is None and record.status is not None and self._accepts(record.status):
                 # The disk may have had no room for more than the status.
                 ending = contact.ending() or Ending(status=record.status)
         self.ending = (self._leader.ending if self._leader else None) or ending
         if self.stop or self.ending or self.is_superseded:
+            self._on_news()
+
+    def _note_folder_news(self, record: Term, asked_s: float) -> None:
+        """While the leader takes this node for lost, a spare may be given its ranks."""
+        before = self.folder_news
+        heard_s = before.heard_s if self._seat.node in record.lost else asked_s
+        self.folder_news = FolderNews(heard_s, max(before.attempt, record.attempt))
+        if record.attempt > before.attempt:
             self._on_news()
 
     def _repeat(self, news: list[str]) -> None:

@@ -161,6 +161,8 @@ class Node:
         while True:
             self._pass_signals_on(membership)
             self._runners.poll()
+            if self._start.shares_folder and self._launch.place.total > 1:
+                self._runners.tell(membership.folder_news)
             self._wait_for_save(membership)
             self._announce_long_grace()
             self._announce_levels()
@@ -261,6 +263,7 @@ class Node:
             agent_problem=self._agent.problem if self._agent else "",
             busy=runners.busy,
             has_roster=runners.has_roster,
+            attempt=runners.attempt,
             idle=runners.idle,
             exits=list(runners.exits),
             failure=runners.failure,

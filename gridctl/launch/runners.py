@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import socket
 import subprocess
 import time
 from collections.abc import Mapping, Sequence
@@ -15,11 +16,13 @@ from gridagent.wire.runner import (
     HAS_FAILED,
     HAS_LEVEL,
     HAS_ROSTER,
+    HAS_STARTED,
     LAUNCHED,
     SAVES,
     STATE_PIPE,
     SUSPENDED,
     TELLS_FAULTS,
+    FolderNews,
 )
 from gridctl.launch.notices import say
 from gridctl.launch.own_ranks import OwnRanks
@@ -83,10 +86,11 @@ class _Runner:
         self.has_roster = False
         self.is_suspended = False
         self.is_saving = False
+        self.attempt = 0  #: in which it has last started a rank
         self.levels: list[LevelStatus] = []  #: that it has reported as rank 0, and nobody has taken yet
         self.notices: list[str] = []  #: of its rank's failures, likewise
         self._unread = b""
-        self.pipe, writer = os.pipe()
+        self.pipe, writer = (end.detach() for end in socket.socketpair())
         os.set_blocking(self.pipe, False)
         try:
             self.process = subprocess.Popen(
@@ -102,7 +106,7 @@ class _Runner:
             os.close(writer)
 
     def read(self) -> None:
-        with contextlib.suppress(BlockingIOError):
+        with contextlib.suppress(BlockingIOError, ConnectionResetError):  # it has exited with news unread
             *lines, self._unread = (self._unread + os.read(self.pipe, 1 << 16)).split(b"\n")
             for line in map(bytes.decode, lines):
                 if line == HAS_ROSTER:
@@ -113,6 +117,9 @@ class _Runner:
                     continue
                 if line in (SUSPENDED, CONTINUED):
                     self.is_suspended = line == SUSPENDED
+                    continue
+                if line.startswith(HAS_STARTED):
+                    self.attempt = int(line.removeprefix(HAS_STARTED))
                     continue
                 if line.startswith(HAS_FAILED):
                     self.notices.append(msgspec.json.decode(line.removeprefix(HAS_FAILED), type=str))
@@ -153,6 +160,7 @@ class Runners:
         self._replacements = [0] * self._count
         self.exits: list[RunnerExit] = []
         self.has_roster = False  #: one of them has had one
+        self.attempt = 0  #: the newest in which one of them has started a rank
         self._levels: list[LevelStatus] = []
         self._notices: list[str] = []
 
@@ -195,6 +203,7 @@ class Runners:
             status = runner.process.poll()
             runner.read()
             self.has_roster = self.has_roster or runner.has_roster
+            self.attempt = max(self.attempt, runner.attempt)
             self._levels += runner.levels
             runner.levels = []
             self._notices += runner.notices
@@ -220,6 +229,11 @@ class Runners:
         notices = self._notices
         self._notices = []
         return notices
+
+    def tell(self, news: FolderNews) -> None:
+        for runner in self._running.values():
+            with contextlib.suppress(OSError):  # it is stopped, or has exited
+                os.write(runner.pipe, msgspec.json.encode(news) + b"\n")
 
     def send_signal(self, number: int) -> None:
         """Pass a signal on. USR1 and USR2 would kill a runner that is still starting, so it gets neither."""

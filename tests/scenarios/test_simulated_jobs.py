@@ -16,6 +16,7 @@ KNOWN = (
     *("saves-and-fails", "nodes-lost-in-turn", "spares-replaced", "preempted-before-loss-is-seen"),
     *("followers-lost-in-turn", "blocked-behind-silent-agents", "killed-behind-silent-agents"),
     *("replaced-between-saves", "replaced-after-continuing", "only-node-lost"),
+    *("only-node-cut-off", "only-node-gets-folder-back", "only-node-waits-for-storage"),
 )
 
 

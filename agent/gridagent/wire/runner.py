@@ -28,6 +28,8 @@ LAUNCHED, STATE_PIPE = "GRIDAGENT_LAUNCHED", "GRIDAGENT_STATE_PIPE"
 HAS_ROSTER = "roster"
 #: Lines in that pipe: the runner has suspended its rank, or has let it go on.
 SUSPENDED, CONTINUED = "suspended", "continued"
+#: Begins a line in that pipe: the runner has started a rank, in the attempt that follows.
+HAS_STARTED = "started"
 #: A line in that pipe: the rank was told to end, and saves first.
 SAVES = "saves"
 #: Set to 1 if the launcher tells each fault once, so that the ranks need not all tell it.
@@ -56,6 +58,13 @@ class Routes(Message):
     is_shown: bool = True
     prefix: str = ""  #: may name ${role_name} and ${rank}
     filters: dict[int, list[str]] = {}  #: by stream: printed lines with one of these go to a further file
+
+
+class FolderNews(Message):
+    """What `gridctl launch` answers in that pipe, if its nodes share a folder: a line of JSON each second."""
+
+    heard_s: float  #: when the folder last showed that the node counts as alive, by its monotonic clock
+    attempt: int  #: the newest in which any node has started a rank
 
 
 class Peer(Message):

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from gridagent import journal
 from gridagent.wire.exits import EXIT_LEFT, EXIT_REQUEUE
+from gridagent.wire.rulings import blocked_after_s
 from gridctl.common import shared_files
 from gridctl.control.in_folder import HistoryReader
 from gridctl.control.incidents import digests
@@ -52,6 +53,8 @@ _HOST_PATIENCE_S = 40.0
 _MIRROR_S = 2.0
 #: A node that is back has learnt of its successor within this time.
 _LEARN_S = 45.0
+#: A runner knows what the folder says within this time.
+_READ_S = 3.0
 #: A checkpoint that was written this long before a restart is known to its plan.
 _REPORT_S = 5.0
 #: A node that has joined can take ranks after this time.
@@ -179,8 +182,8 @@ def one_acts_and_one_owns(job: Job, episodes: list[Episode]) -> Iterator[str]:
         for record in machine.agent.spool.records if machine.agent else ():
             if record.kind == "op" and record.v["kind"] == "runner.stop" and record.v["run"] not in runs:
                 yield f"{machine.name} was stopped by a run that is not in the journal"
-    writes = [one for one in training.writes if not _cannot_know_successor(job, one[0], episodes)]
-    stepped = [one for one in training.stepped if not _cannot_know_successor(job, one[0], episodes)]
+    writes = [one for one in training.writes if not _cannot_know_successor(job, *one, episodes)]
+    stepped = [one for one in training.stepped if not _cannot_know_successor(job, *one[:2], episodes)]
     for t_s, attempt in writes:
         if any(rank.attempt > attempt and rank.began_s < t_s for rank in training.ranks):
             yield f"attempt {attempt} wrote a checkpoint after its successor had started"
@@ -196,17 +199,20 @@ def one_acts_and_one_owns(job: Job, episodes: list[Episode]) -> Iterator[str]:
         yield f"the leader changed unprovoked: there were {terms} terms"
 
 
-def _cannot_know_successor(job: Job, t_s: float, episodes: list[Episode]) -> bool:
-    """A job of one node trains on while that is cut off, also from its folder. It stops soon after."""
-    cuts = [one for one in episodes if one.name in ("cut_node", "cut_control", "cut_agent")]
-    stalls = [one for one in episodes if one.name == "stall_mount"]
-    ends_s = [(one.began_s, one.ended_s) for one in cuts if one.name == "cut_node" and job.bucket]
-    ends_s += [
-        (max(cut.began_s, stall.began_s), max(cut.ended_s, stall.ended_s))
-        for cut, stall in itertools.product(cuts, stalls)
-        if cut.began_s < stall.ended_s and stall.began_s < cut.ended_s
-    ]
-    return job.nodes == 1 and any(began_s < t_s < ended_s + _LEARN_S for began_s, ended_s in ends_s)
+def _cannot_know_successor(job: Job, t_s: float, attempt: int, episodes: list[Episode]) -> bool:
+    """A job of one node is not stopped while it makes progress, although that node is cut off.
+
+    With a bucket, its files are on its own disk. With a folder, it learns the truth once that answers.
+    """
+    if job.nodes > 1:
+        return False
+    if job.bucket:
+        return any(one.name == "cut_node" and one.began_s < t_s < one.ended_s + _LEARN_S for one in episodes)
+    training = job.world.training
+    stepped_s = max((at_s for at_s, of, _ in training.stepped if of == attempt and at_s < t_s), default=0.0)
+    was_blocked = t_s - stepped_s > blocked_after_s(training.script.step_s) + _READ_S
+    stalls = [one for one in episodes if one.name in ("stall_mount", "stall_mounts")]
+    return not was_blocked and any(one.began_s < t_s < one.ended_s + _READ_S for one in stalls)
 
 
 def _runs_that_miss_bucket(job: Job, episodes: list[Episode]) -> set[str]:

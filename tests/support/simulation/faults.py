@@ -177,11 +177,11 @@ class Faults:
             for process in processes:
                 process.send_signal(signal.SIGCONT)
 
-    def lose_spare(self, episode):
+    def lose_spare(self, episode, **options):
         used = {rank.machine for rank in self._training.living()}
         is_whole = len(self._training.living()) == self._training.script.world_size
         spares = [machine for machine in self._job.members() if machine not in used]
-        return is_whole and not self._job.has_been_harmed and self._lose(episode, spares)
+        return is_whole and not self._job.has_been_harmed and self._lose(episode, spares, **options)
 
     # Harmful ones.
 
@@ -237,8 +237,8 @@ class Faults:
         with_ranks = [rank.machine for rank in self._training.living() if rank.machine not in leading]
         return self._lose(episode, with_ranks, **options)
 
-    def cut_node(self, episode):
-        return self._cut(episode, (AGENT, RUNNERS, RANKS), None)
+    def cut_node(self, episode, length_s=None, machine=None):
+        return self._cut(episode, (AGENT, RUNNERS, RANKS), length_s, machine)
 
     def evict_node(self, episode):
         """SIGTERM for one node alone, and SIGKILL after a grace."""

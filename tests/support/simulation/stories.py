@@ -185,6 +185,25 @@ def _replace_all_between_saves(job: Job, faults: Faults) -> None:
         faults.begin("lose_leader", is_silent=False, delay_s=30).join()
 
 
+def _cut_only_node(network_s: float) -> Callable[[Job, Faults], None]:
+    """Its folder is away for 100 s, and so its next save waits."""
+
+    def strike(job: Job, faults: Faults) -> None:
+        time.sleep(40)
+        machine = job.world.training.living()[0].machine
+        cut = faults.begin("cut_node", length_s=network_s, machine=machine)
+        faults.begin("stall_mount", length_s=100, machine=machine).join()
+        cut.join()
+
+    return strike
+
+
+def _stall_after_losing_spare(job: Job, faults: Faults) -> None:
+    time.sleep(40)
+    faults.begin("lose_spare", delay_s=2000)
+    faults.begin("stall_mounts", length_s=1200).join()
+
+
 def _nothing(_job: Job, _faults: Faults) -> None:
     """The script is the story."""
 
@@ -214,5 +233,8 @@ KNOWN = {
         _script(SESSION, save_every=600), 1, 1, _replace_all_between_saves, 700, is_continued=True
     ),
     "only-node-lost": Story(_script(SESSION), 1, 1, _one("lose_follower"), 400),
+    "only-node-cut-off": Story(_script(), 1, 1, _cut_only_node(100), 400),
+    "only-node-gets-folder-back": Story(_script(), 1, 1, _cut_only_node(250), 500),
+    "only-node-waits-for-storage": Story(_script(), 1, 1, _stall_after_losing_spare, 1400),
     "nodes-lost-in-turn": Story(_script(SESSION), 2, 1, _lose_nodes_during_restores, 1500),
 }

@@ -95,8 +95,8 @@ def test_a_file_of_torchs_is_known_by_its_content(tmp_path, save) -> None:
 
 def test_only_a_save_that_no_step_has_followed_is_blamed_for_an_error(tmp_path, save) -> None:
     folder = str(tmp_path)
-    save("out/step-10.pt")
-    save("out/step-20.pt")
+    save("out/step-10.pth")
+    save("out/step-20.pth")
     found = written_since([folder], 0)
     resume_choice.note_step(folder)
     resume_choice.note_error(folder, found[0])
@@ -107,10 +107,20 @@ def test_only_a_save_that_no_step_has_followed_is_blamed_for_an_error(tmp_path, 
     choice = resume_choice.choose(found, folder)
     assert choice.checkpoint == found[1]
     assert choice.passed_over.endswith(
-        "step-20.pt is passed over, since it was cut short, and has not loaded"
+        "step-20.pth is passed over, since it was cut short, and has not loaded"
     )
-    save("out/step-20.pt")
-    assert resume_choice.choose(written_since([folder], 0), folder).checkpoint.path.endswith("step-20.pt")
+    save("out/step-20.pth")
+    assert resume_choice.choose(written_since([folder], 0), folder).checkpoint.path.endswith("step-20.pth")
+
+
+def test_a_file_that_shows_its_end_is_never_blamed(tmp_path, save) -> None:
+    folder = str(tmp_path)
+    save("out/latest.tar")
+    (found,) = written_since([folder], 0)
+    (tmp_path / "script-stepped").touch()
+    os.utime(tmp_path / "script-stepped", (1, 1))
+    resume_choice.note_error(folder, found)
+    assert resume_choice.choose([found], folder) == (found, "")
 
 
 @pytest.mark.parametrize("last_sign", ["end.json", "nodes/n1"])

@@ -32,7 +32,7 @@ from gridagent.launcher.pod.reports import REPORT_TO, RankReport
 from gridagent.launcher.registry import announce
 from gridagent.launcher.relay import NOTICES, Witness
 from gridagent.launcher.requeue import requeue_if_due, status_after
-from gridagent.launcher.runner import failure, levels, place
+from gridagent.launcher.runner import failure, fence, levels, place
 from gridagent.launcher.runner.activity import Monitor
 from gridagent.launcher.runner.calls import Calls
 from gridagent.launcher.runner.checkpoints import CheckpointWatch
@@ -59,7 +59,6 @@ from gridagent.users.names import own_uid, session_of
 from gridagent.wire.levels import CHECKPOINT, LIVE, LevelReport, Lowering, level_of
 from gridagent.wire.rulings import Action, Evidence, Ground, blocked_after_s, rule
 from gridagent.wire.runner import (
-    FENCE_S,
     GRACE_S,
     LAUNCHED,
     SHORT_GRACE_S,
@@ -318,6 +317,7 @@ class Runner:
         self._grace_until_s = 0.0
         self._asked_to_save = False
         self._parking.on_rank_running()
+        self._state_pipe.tell_started(self._status.attempt)
         self._follow_level(())  # first, or the last process's steps would count as this one's
         self._enter("running", rank=rank, failure=None, process="", parking=False, started_unix_s=time.time())
 
@@ -547,9 +547,8 @@ class Runner:
     # -------------------------------------------------------------------------------------- its peers
 
     def _view(self) -> View:
-        return View(
-            self._id, self._status.state, self._status.attempt, self._epoch, self._end, self._command.program
-        )
+        view = View(self._id, self._status.state, self._status.attempt, self._epoch, self._end)
+        return replace(view, program=self._command.program, has_lost_spares=self._peers.has_lost_spares)
 
     def _check_peers(self) -> None:
         own = self._view()
@@ -560,17 +559,26 @@ class Runner:
         if not self._command.program and (program := max((view.program for view in views), default="")):
             self._command.program = program
             self._parking.is_useful = self._parking.is_useful or not self._status.borrowed
-        ahead = [contact for contact in contacts if contact.is_ahead(own)]
-        lapsed = [contact for contact in contacts if contact.has_lapsed(time.monotonic())]
-        if own.state == "failed" and ahead:
+        news = self._state_pipe.folder_news()
+        news = news if self._status.launch else None  # without a roster, a spare does not know the attempt
+        if own.state == "failed" and any(contact.is_ahead(own) for contact in contacts):
             self._enter("idle", rank=-1, process="", failure=None)  # its rank was recovered elsewhere
-        elif own.state == "running" and any(time.monotonic() - c.vouched_s > FENCE_S for c in ahead):
+        elif own.state == "running":
+            self._fence(
+                fence.standing(own, contacts, news, time.monotonic(), is_at_home=self._peers.is_at_home)
+            )
+
+    def _fence(self, standing: fence.Standing) -> None:
+        if standing.is_replaced:
             if self._may(Action.END, Evidence(Ground.REPLACED, "the job has gone on without this process")):
                 self._kill()
                 self._enter("idle", rank=-1, process="")
-        elif own.state == "running":
-            self._suspend(bool(lapsed) and (self._status.suspended or self._may_suspend(lapsed[0].peer.node)))
-            self._timers.count_suspended(self._status.suspended)
+            return
+        if self._status.suspended:
+            self._suspend(not standing.is_vouched_for)
+        else:
+            self._suspend(bool(standing.unheard) and self._may_suspend(standing.unheard))
+        self._timers.count_suspended(self._status.suspended and not standing.waits_for_folder)
 
     def _may_suspend(self, unheard: str) -> bool:
         text = f"blocked and cut off from {unheard}, it may have been replaced"

@@ -18,7 +18,7 @@ from gridagent.wire.runner import FENCE_S, End, Peer
 
 _ROUND_S = 1.0
 _TIMEOUT_S = 2.0
-#: In a job of one node nobody can be cut off, so a runner that has a rank asks less often.
+#: The runners of one node cannot be cut off from each other, so one that has a rank asks less often.
 _HOME_ROUND_S = 2.0
 _LINE_BYTES_MAX = 4096
 _ASKERS_MAX = 1024
@@ -34,6 +34,7 @@ class View(msgspec.Struct, frozen=True):
     epoch: int  #: the generation of its rank's `Session`; 0 without one
     end: End | None = None
     program: str = ""  #: `Seat.program` of the job's ranks; "": none is known to have a `Session`
+    has_lost_spares: bool = False  #: see `Peers.has_lost_spares`
 
 
 @dataclass
@@ -100,6 +101,17 @@ class Peers:
         for contact in self.contacts:
             contact.vouched_s = time.monotonic()
 
+    @property
+    def is_at_home(self) -> bool:
+        """Whether this node has all ranks of the job."""
+        return all(contact.peer.node == self._node for contact in self.contacts)
+
+    @property
+    def has_lost_spares(self) -> bool:
+        """Whether other nodes have asked this runner, and no longer do. Spares ask a node's first runner."""
+        asked_s = [t_s for node, t_s in self._asked_s.copy().items() if node != self._node]
+        return bool(asked_s) and time.monotonic() - max(asked_s) > FENCE_S
+
     def fenced_at_s(self, nodes: Iterable[str]) -> float:
         """Return when the runners on `nodes` will know that they are cut off, if this one vouches no more."""
         return max((self._asked_s.get(node, 0.0) + FENCE_S + _ROUND_S for node in nodes), default=0.0)
@@ -112,8 +124,8 @@ class Peers:
                 for contact in contacts[:1]:
                     self._ask(contact)
                 wait(asked)
-                is_at_home = bool(contacts) and all(c.peer.node == self._node for c in contacts)
-                time.sleep(_HOME_ROUND_S if is_at_home and self._view().state == "running" else _ROUND_S)
+                is_calm = bool(contacts) and self.is_at_home and self._view().state == "running"
+                time.sleep(_HOME_ROUND_S if is_calm else _ROUND_S)
 
     def _ask(self, contact: Contact) -> None:
         sent_s = time.monotonic()

@@ -8,7 +8,17 @@ import signal
 import msgspec
 
 from gridagent.wire.levels import LevelStatus
-from gridagent.wire.runner import CONTINUED, HAS_FAILED, HAS_LEVEL, HAS_ROSTER, SAVES, STATE_PIPE, SUSPENDED
+from gridagent.wire.runner import (
+    CONTINUED,
+    HAS_FAILED,
+    HAS_LEVEL,
+    HAS_ROSTER,
+    HAS_STARTED,
+    SAVES,
+    STATE_PIPE,
+    SUSPENDED,
+    FolderNews,
+)
 
 _PR_SET_PDEATHSIG = 1
 
@@ -24,6 +34,7 @@ class StatePipe:
 
     def __init__(self) -> None:
         self._descriptor = int(os.environ.pop(STATE_PIPE, "-1"))
+        self._news: FolderNews | None = None
         if self._descriptor >= 0:
             os.set_inheritable(self._descriptor, False)
             os.set_blocking(self._descriptor, False)
@@ -38,6 +49,9 @@ class StatePipe:
         """Report that a controller has seen all ranks of the job, and so can restart it."""
         self._write(HAS_ROSTER)
 
+    def tell_started(self, attempt: int) -> None:
+        self._write(f"{HAS_STARTED} {attempt}")
+
     def tell_suspended(self, is_suspended: bool) -> None:
         self._write(SUSPENDED if is_suspended else CONTINUED)
 
@@ -51,6 +65,13 @@ class StatePipe:
     def tell_level(self, level: LevelStatus) -> None:
         """Report the level of rank 0, and whether it has had to step down."""
         self._write(f"{HAS_LEVEL} {msgspec.json.encode(level).decode()}")
+
+    def folder_news(self) -> FolderNews | None:
+        """Return the launcher's last; None if it sends none."""
+        with contextlib.suppress(OSError, msgspec.MsgspecError):
+            while self._descriptor >= 0 and (lines := os.read(self._descriptor, 1 << 16).splitlines()):
+                self._news = msgspec.json.decode(lines[-1], type=FolderNews)
+        return self._news
 
     def _write(self, line: str) -> None:
         if self._descriptor >= 0:

@@ -15,7 +15,7 @@ import time
 
 from . import resume_choice, script_checkpoints
 from .report import say, tell
-from .script_checkpoints import FOLDERS_FILE, holds_state, is_state
+from .script_checkpoints import FOLDERS_FILE, NOT_STATE, holds_state, is_state
 from .start_up_times import is_later_start, now_ns
 
 #: Beside the job's folder for saves.
@@ -24,6 +24,8 @@ KEPT_FOLDER = "earlier-checkpoints"
 _STARTS_FILE = "later-starts"
 #: A copy is made only if this many of its size fit, so that the script's own next save does too.
 _ROOM_FOR_COPIES = 3
+#: A script may write some file in each step, and a note costs a shared file system a write.
+_NOTE_STEP_S = 0.2
 #: These are read by native code, which is not seen.
 _READ_UNSEEN = (".h5", ".keras", ".nemo", ".pdparams")
 
@@ -46,7 +48,8 @@ class PlainLoop:
         self._is_rank_0 = os.environ.get("RANK", "0") == "0"
         self._may_begin_again = is_later_start()
         self._has_stepped = False
-        self._has_saved = False  #: since its last step
+        self._has_saved = False  #: since the last step that was noted
+        self._noted_step_s = 0.0
         self._noted: set[str] = set()
         self._kept: dict[str, int] = {}  #: path -> when the script had written it
 
@@ -62,7 +65,7 @@ class PlainLoop:
         with contextlib.suppress(OSError):
             if self._notes_folders and is_state(path):
                 self._note_folder(script_checkpoints.folder_of_series(path))
-                self._has_saved = True
+            self._has_saved = self._has_saved or not NOT_STATE.search(path)  # its name may be unusual
             if self._may_begin_again:
                 is_folder = os.path.isdir(path) and not os.path.islink(path)
                 inside = script_checkpoints.scan([path], holds_state) if is_folder else ()
@@ -71,10 +74,12 @@ class PlainLoop:
 
     def step_ended(self) -> None:
         is_first = not self._has_stepped
-        if self._notes_folders and self._is_rank_0 and (is_first or self._has_saved):
+        is_due = is_first or (self._has_saved and time.monotonic() > self._noted_step_s + _NOTE_STEP_S)
+        if self._notes_folders and self._is_rank_0 and is_due:
             resume_choice.note_step(self._folder)
+            self._noted_step_s = time.monotonic()
+            self._has_saved = False
         self._has_stepped = True
-        self._has_saved = False
         if is_first and self._is_rank_0:
             has_begun_again = self._may_begin_again and self._says_loss()
             tell(has_trained=True, has_begun_again=has_begun_again)

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from . import START_FOLDER
-from .script_checkpoints import Checkpoint, is_whole, newest_complete
+from .script_checkpoints import Checkpoint, has_its_end, is_whole, newest_complete
 
 #: In the job's folder for saves. Its time is that of the last step which has followed a save, or a start.
 _STEPPED_FILE = "script-stepped"
@@ -55,10 +55,12 @@ def note_step(saves_folder: str) -> None:
 def note_error(saves_folder: str, given: Checkpoint) -> None:
     """Note that the script has raised an error after it was given this checkpoint.
 
-    The checkpoint is blamed only if no step has ever followed its save, which may then have been cut short.
+    The checkpoint is blamed only if its save may have been cut short: no step has ever followed it, and its
+    format does not show that it is whole.
     """
     with contextlib.suppress(OSError):
-        if os.stat(os.path.join(saves_folder, _STEPPED_FILE)).st_mtime_ns <= given.modified_ns:
+        has_stepped = os.stat(os.path.join(saves_folder, _STEPPED_FILE)).st_mtime_ns > given.modified_ns
+        if not (has_stepped or (os.path.isfile(given.path) and has_its_end(given.path))):
             with open(os.path.join(saves_folder, _UNLOADABLE_FILE), "ab") as file:
                 file.write(_line_of(given) + b"\n")
 

@@ -187,7 +187,7 @@ def _series(path: str) -> str:
 def is_whole(checkpoint: Checkpoint, before: Sequence[Checkpoint] = ()) -> bool:
     """Return whether nothing shows that its save was cut short. `before` has the last one of its series."""
     try:
-        endings = [_has_its_end(path) for path in checkpoint.files]
+        endings = [has_its_end(path) for path in checkpoint.files]
         if _mixes_two_saves(checkpoint):
             return False
     except OSError:
@@ -205,7 +205,7 @@ def _mixes_two_saves(checkpoint: Checkpoint) -> bool:
     return any(os.stat(one).st_mtime_ns > os.stat(last).st_mtime_ns for one in weights for last in generators)
 
 
-def _has_its_end(path: str) -> bool | None:
+def has_its_end(path: str) -> bool | None:
     """Return whether a file is whole; None if its format does not show that. Raises `OSError`."""
     with open(path, "rb") as file:
         size_bytes = os.fstat(file.fileno()).st_size
