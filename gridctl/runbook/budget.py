@@ -4,6 +4,7 @@ import math
 
 from gridagent.wire import Cadence, Costs
 from gridagent.wire.protection import RecoveryMode, mode_of
+from gridctl.model.display import units
 from gridctl.model.fleet import ACTIVE_STATES, Job
 from gridctl.model.recovery.budget import KillLoss, Overhead
 from gridctl.model.recovery.protection import Interval, Wanted
@@ -11,10 +12,10 @@ from gridctl.model.recovery.protection import Interval, Wanted
 #: Steps stay repeatable while that takes at most the first share of the budget. Once they are not, it takes
 #: the second to make them so again, so that noise does not switch a job back and forth.
 _KEEP_UNDO_SHARE, _RESUME_UNDO_SHARE = 0.5, 0.35
-#: The rest is for what a rank cannot measure: its agent, its stack sampler, the guards of its collectives.
-_MEASURED_SHARE = 0.8
+#: The rest is for what a rank cannot measure: its agent, and the caches that our code has displaced.
+_MEASURED_SHARE = 0.9
 #: Snapshots and checkpoints get at least this share of the budget, however much the steps take.
-_SAVING_SHARE_MIN = 0.2
+_SAVING_SHARE_MIN = 0.4
 #: Ranks differ only while a report is on its way, or a new rank has not begun a step. The first here counts.
 _PRECEDENCE = (
     RecoveryMode.QUORUM,
@@ -75,7 +76,7 @@ def should_go_back(job: Job, budget: float, *, replica_is_disproved: bool) -> bo
 def saving_share(job: Job, budget: float, *, goes_back: bool) -> float:
     """Return the share of the training time that snapshots may take, and checkpoints again."""
     undo_s = 0.0 if goes_back else _least([costs.undo_s for costs in _costs(job)])
-    left = _MEASURED_SHARE * budget - undo_s / step_s(job)
+    left = _MEASURED_SHARE * budget - (undo_s + _guards_s(job)) / step_s(job)
     return max(left, _SAVING_SHARE_MIN * budget) / 2
 
 
@@ -96,7 +97,7 @@ def _checkpoint_share(job: Job) -> float:
 def overhead(job: Job, budget: float, snapshots_wanted: Wanted | None) -> Overhead | None:
     """Return what the job's protection costs now; None until its ranks have measured that."""
     costs, each_s = _costs(job), step_s(job)
-    in_step_s = _least([one.step_s for one in costs])
+    in_step_s = _least([one.step_s for one in costs]) + _guards_s(job)
     if not each_s or not (in_step_s or is_measured(job)):
         return None
     snapshots = 0.0
@@ -110,7 +111,7 @@ def overhead(job: Job, budget: float, snapshots_wanted: Wanted | None) -> Overhe
         snapshots=snapshots,
         checkpoints=_checkpoint_share(job),
         budget=budget,
-        obstacle=obstacle if has_votes else "",
+        obstacle=obstacle if has_votes else f"its steps take only {units.duration(each_s)}",
         is_settling=has_votes and is_leaving and not obstacle,
     )
 
@@ -142,6 +143,10 @@ def kill_loss(job: Job) -> KillLoss | None:
 
 def _costs(job: Job) -> list[Costs]:
     return [costs for rank in job.ranks if rank.state in ACTIVE_STATES and (costs := rank.protection.costs)]
+
+
+def _guards_s(job: Job) -> float:
+    return _least([costs.guards_s for costs in _costs(job)])
 
 
 def _least(times_s: list[float]) -> float:

@@ -2,6 +2,7 @@
 
 import math
 import statistics
+import sys
 import time
 from collections import deque
 from collections.abc import Callable
@@ -43,6 +44,35 @@ class Stopwatch:
         finally:
             if self._depth:
                 self.total_s -= time.perf_counter() - began_s
+
+
+class GuardTime:
+    """Adds up what this process spends in any mode: around collectives and batches, and on its reports.
+
+    Unlike a `Stopwatch`, it may be used in several threads, since autograd calls collectives in its own.
+    """
+
+    def __init__(self) -> None:
+        self._total_s = 0.0
+        self._sampled_s = 0.0
+
+    def count_since(self, began_s: float) -> None:
+        self._total_s += time.perf_counter() - began_s
+
+    def leave_out_since(self, began_s: float) -> None:
+        """Take back a time that is being counted, but that the script would have spent without us."""
+        self._total_s -= time.perf_counter() - began_s
+
+    def take_s(self) -> float:
+        """Return the time since the last call, with that of the thread which samples the stack."""
+        sampled_s = getattr(sys.modules.get("gridagent_phases"), "sampled_s", 0.0)
+        total_s = self._total_s + sampled_s - self._sampled_s
+        self._total_s = 0.0
+        self._sampled_s = sampled_s
+        return max(0.0, total_s)
+
+
+GUARD_TIME = GuardTime()
 
 
 class Stored(NamedTuple):
@@ -99,6 +129,7 @@ class CostMeter:
         self._on_change = on_change
         self._undone_steps_s: deque[float] = deque(maxlen=_STEPS_KEPT)
         self._plain_steps_s: deque[float] = deque(maxlen=_STEPS_KEPT)
+        self._guards_s: deque[float] = deque(maxlen=_STEPS_KEPT)
         self._snapshots_s: deque[tuple[float, float]] = deque(maxlen=_SNAPSHOTS_KEPT)
         self._is_cold = True
         self._whole_steps = WholeSteps()
@@ -110,6 +141,7 @@ class CostMeter:
         steps_s = self._undone_steps_s if can_be_undone else self._plain_steps_s
         steps_s.append(max(0.0, self.in_step.total_s))
         self.in_step.total_s = 0.0
+        self._guards_s.append(GUARD_TIME.take_s())
         self._count_snapshot()
         if len(steps_s) < _STEPS_MIN or time.monotonic() < self._report_s:
             return
@@ -121,6 +153,7 @@ class CostMeter:
             snapshot_s=statistics.median_low(cost_s for cost_s, _ in snapshots_s) if snapshots_s else 0.0,
             copy_s=max((copy_s for _, copy_s in snapshots_s), default=0.0),
             obstacle=obstacle,
+            guards_s=_median(self._guards_s),
         )
         if _differ(self.costs, now):
             self.costs = now
@@ -160,6 +193,7 @@ def _differ(before: Costs, now: Costs) -> bool:
         (before.step_s, now.step_s),
         (before.snapshot_s, now.snapshot_s),
         (before.copy_s, now.copy_s),
+        (before.guards_s, now.guards_s),
     )
     is_near = all(math.isclose(old, new, rel_tol=_CHANGE_SHARE) for old, new in pairs)
     return not is_near or before.obstacle != now.obstacle

@@ -46,7 +46,7 @@ from gridagent.train.collectives.group import ForwardingGroup
 from gridagent.train.collectives.mismatch import MismatchWatch
 from gridagent.train.collectives.startup import Phase
 from gridagent.train.context import CONTEXT
-from gridagent.train.costs import CostMeter
+from gridagent.train.costs import GUARD_TIME, CostMeter
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.data.loaders import unwrapped
 from gridagent.train.data.loops import Loops
@@ -567,8 +567,10 @@ class Session:
                 variables.step_ended(looks=False)
                 return
             variables.effort = _EFFORT_WITH_BUDGET if self.snapshots.is_budgeted else 1.0
+            began_s = time.perf_counter()
             has_looked = variables.step_ended(looks=self.attempts.mode is not RecoveryMode.SNAPSHOT)
             self._structure.step_ended(has_looked=has_looked)
+            GUARD_TIME.count_since(began_s)
 
     def _protect(self, loss: float | None, step_s: float) -> None:
         """Pass the state at this boundary on to a standby, a snapshot and a checkpoint, where one is due."""
@@ -590,6 +592,7 @@ class Session:
             self.saver.step_ended(loss, step_s)
 
     def _measure_and_take_snapshot(self) -> None:
+        began_s = time.perf_counter()
         attempts = self.attempts
         facts = RankFacts(
             why_no_attempts=attempts.why_not_enabled,
@@ -599,6 +602,7 @@ class Session:
         )
         with self._reporting:
             self._meter.step_ended(can_be_undone=attempts.mode.has_votes, obstacle=facts.why_votes)
+        GUARD_TIME.count_since(began_s)
         with self.snapshots.guard:
             self.snapshots.step_ended(facts, is_healthy=self._losses.bad_loss is None)
         with self._reporting:

@@ -150,6 +150,7 @@ class Costs(Message):
     snapshot_s: float = 0.0  #: of a snapshot
     copy_s: float = 0.0  #: from a snapshot's boundary until the buddy has it
     obstacle: str = ""  #: why it cannot follow `Cadence.goes_back`
+    guards_s: float = 0.0  #: of a step in any mode, besides `step_s`
 
 
 class AbortedStep(Message):

@@ -102,6 +102,21 @@ def test_the_interval_is_the_shortest_that_the_budget_pays_for():
     assert 0.5 / steps <= share < 0.5 / (steps - 1)
 
 
+def test_the_guards_count_and_leave_less_for_snapshots():
+    cadence = Cadence(50, goes_back=True)
+    jobs_by_guards = {
+        guards_s: job_with(
+            Costs(step_s=1e-4, snapshot_s=0.02, guards_s=guards_s), 0.1, cadence, goes_back=True
+        )
+        for guards_s in (0.0, 4e-4, 4e-3)
+    }
+    shares = [2 * budget.saving_share(job, 0.01, goes_back=True) for job in jobs_by_guards.values()]
+    assert shares == pytest.approx([0.009, 0.005, 0.004])
+    found = budget.overhead(jobs_by_guards[4e-3], 0.01, Wanted(ADVISED, "", 0.01))
+    assert found.steps == pytest.approx(0.041)
+    assert found.text.endswith("OVER the budget of 1 %, since its steps take only 100 ms")
+
+
 def test_a_job_over_its_budget_says_why():
     assert budget.overhead(job_with(Costs()), 0.01, None) is None
     job = job_with(Costs(undo_s=0.05, step_s=0.05))

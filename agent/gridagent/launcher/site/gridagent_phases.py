@@ -175,17 +175,20 @@ def _phase_at(file: str, line: int) -> int:
 
 
 sampler: Sampler | None = None  #: once this process has joined a job of several ranks
+sampled_s = 0.0  #: for how long the samples have held Python's lock in all
 
 
 def sample() -> float:
     """Take a sample if this process is a rank among others, and return the time until the next."""
-    global sampler
+    global sampler, sampled_s
     if sampler is None:
         world = getattr(sys.modules.get("torch.distributed.distributed_c10d"), "_world", None)
         if getattr(world, "default_pg", None) is None or os.environ.get("WORLD_SIZE") == "1":
             return 1.0
         sampler = Sampler()
+    began_s = time.thread_time()
     sampler.sample()
+    sampled_s += time.thread_time() - began_s
     # At a fixed rate, the samples could keep meeting the same part of each step.
     return SAMPLE_S * (0.75 + time.monotonic_ns() // 1000 % 97 / 194)
 

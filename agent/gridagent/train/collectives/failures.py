@@ -40,6 +40,7 @@ from gridagent.train.collectives.device_work import DeviceWork, InFlight
 from gridagent.train.collectives.fake_group import work_of
 from gridagent.train.collectives.no_compile import untraced
 from gridagent.train.collectives.waits import EndCallback, Waits
+from gridagent.train.costs import GUARD_TIME
 
 #: Polling interval for waits that have not ended.
 _POLL_S = 0.05
@@ -374,7 +375,11 @@ class TolerantWork(dist.Work):
             return _future(self._args)
         if isinstance(work, DeviceWork):  # complete since it was queued
             return work.get_future()
-        return self._failures.future(work.get_future(), self._method, self._args, self._thread)
+        inner = work.get_future()
+        began_s = time.perf_counter()
+        future = self._failures.future(inner, self._method, self._args, self._thread)
+        GUARD_TIME.count_since(began_s)
+        return future
 
 
 def _destroy_groups(dropped: list[Any], aborted: threading.Event, notice_s: float) -> None:

@@ -46,6 +46,7 @@ from gridagent.train.collectives.inner import (
 )
 from gridagent.train.collectives.no_compile import untraced
 from gridagent.train.collectives.startup import Phase, Recording
+from gridagent.train.costs import GUARD_TIME
 
 #: Every collective of `ProcessGroup` in torch 2.9 to 2.16, forwarded one by one.
 COLLECTIVES = (
@@ -250,7 +251,7 @@ class ForwardingGroup(ProcessGroup):
         if log and log.recording and (done := log.forward(self, method, args, kwargs)) is not None:
             return done
         if failures is None or not (failures.armed or failures.failure):
-            work = self.start(method, args, kwargs)
+            work = self._start_for_script(method, args, kwargs)
             if failures and isinstance(work, DeviceWork):
                 failures.unguarded.add(work)
             return self._remember(method, work)
@@ -260,7 +261,7 @@ class ForwardingGroup(ProcessGroup):
                     self.start(method, args, kwargs)
             return failures.finished(method, args)
         try:
-            work = self.start(method, args, kwargs)
+            work = self._start_for_script(method, args, kwargs)
         except Exception as error:
             if not failures.is_failure(method, error):
                 raise
@@ -269,6 +270,13 @@ class ForwardingGroup(ProcessGroup):
         guarded = work if work is None else failures.guard(work, method, args)
         self._remember(method, work if isinstance(work, DeviceWork) else guarded)
         return guarded
+
+    def _start_for_script(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        began_s = time.perf_counter()
+        work = self.start(method, args, kwargs)
+        if method != "barrier":
+            GUARD_TIME.leave_out_since(began_s)
+        return work
 
     def start(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Start a collective on the inner group and return its work. Neither guards nor records it."""
@@ -504,8 +512,16 @@ def _forwarder(method: str) -> Callable[..., Any]:
     def call(self: ForwardingGroup, *args: Any, **kwargs: Any) -> Any:
         return self.forward(method, args, kwargs)
 
-    call.__name__ = method
-    return call
+    def timed_call(self: ForwardingGroup, *args: Any, **kwargs: Any) -> Any:
+        began_s = time.perf_counter()
+        try:
+            return self.forward(method, args, kwargs)
+        finally:
+            GUARD_TIME.count_since(began_s)
+
+    chosen = call if method == "barrier" else timed_call  # a barrier waits for the device in `forward`
+    chosen.__name__ = method
+    return chosen
 
 
 def _passer(method: str) -> Callable[..., Any]:

@@ -17,6 +17,7 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from gridagent.launcher.runner.options import read_sizes
+from gridagent.train.costs import GUARD_TIME
 from gridagent.train.data import sampler_state
 from gridagent.train.data.batch import Sample
 from gridagent.train.data.full_size import sharding_of
@@ -227,7 +228,9 @@ class ReplayedLoader:
     def _fetch(self) -> Any:
         if self._iterator is None:
             return _END
+        began_s = time.perf_counter()
         position, before = self._position, Rng.read({})
+        GUARD_TIME.count_since(began_s)
         count = position["batches"]
         if first := position.get("first"):
             batch = next(self._iterator, _END)
@@ -240,6 +243,7 @@ class ReplayedLoader:
             self.close()
             self._position = {"batches": -1, "exhausted": True}
             return batch
+        began_s = time.perf_counter()
         # The first fetch may draw the order. The last two decide a batch that a loader has read ahead.
         draws = {index: rng for index, rng in position["draws"].items() if index in (0, count - 1)}
         if not before.same(Rng.read({})):
@@ -247,6 +251,7 @@ class ReplayedLoader:
         updates = {"batches": count + 1, "first": first, "draws": draws, "digest": Sample(batch)}
         self._position = {**position, **updates}
         self.last = batch
+        GUARD_TIME.count_since(began_s)
         return batch
 
     # State.
