@@ -61,7 +61,7 @@ system-packages:
 test-tools: .venv/ready .venv/duckdb-1 .venv/deepspeed .venv/companions .venv/seaweedfs $(if $(filter kubernetes,$(LEAVE_OUT)),,.venv/kubernetes)
 
 matrix-tools: .venv/with-torchtitan test-tools .venv/apptainer .venv/conda .venv/public .venv/launchers .venv/torchao .venv/python-3.10 \
-	$(RELEASES:%=.venv/releases/%)
+	.venv/azurite $(RELEASES:%=.venv/releases/%)
 	@bash .ci/system-packages --check || true
 
 # A sample, by the marks `quick` and `costly`; `make test WHOLE=1`, as in CI, runs all but those marked `matrix`.
@@ -207,6 +207,9 @@ $(FRAMEWORKS:%=.venv/with-%): .venv/with-%: .venv/with-demo
 	elif command -v micromamba >/dev/null \
 		&& micromamba create -q -y -p "$(CURDIR)/$@" --override-channels -c conda-forge $* >/dev/null; then :; \
 	else rm -rf $@; echo "skipping the tests with $*. To run them: install micromamba, or put $* on the PATH" >&2; fi
+
+.venv/azurite: | .venv/pyvenv.cfg
+	@npm install --silent --prefix $@ azurite@3.35.0 || { rm -rf $@; echo "skipping the test with Azure's emulator. To run it: install npm" >&2; }
 
 .venv/releases/%: | .venv/ready
 	$(BIN)/python -m pip install -q --disable-pip-version-check --no-deps --target $@ $($*)

@@ -82,7 +82,8 @@ class FolderLog:
         except ImportError as error:
             raise UsageError("a folder in a bucket needs obstore: run `pip install obstore`") from error
         # Passed explicitly, because `client_options` overrides the environment.
-        allows_http = os.environ.get("AWS_ALLOW_HTTP", "").lower() in ("1", "true")
+        variable = "AZURE_ALLOW_HTTP" if url.startswith(("az", "abfs")) else "AWS_ALLOW_HTTP"
+        allows_http = os.environ.get(variable, "").lower() in ("1", "true")
         try:
             with self._errors():
                 self._store = from_url(

@@ -318,7 +318,8 @@ class Bucket:
             raise OSError("object storage needs `pip install './agent[checkpoints]'` in a clone") from error
         timeout = timedelta(seconds=timeout_s)
         # Passed explicitly, because `client_options` overrides the environment.
-        allow_http = os.environ.get("AWS_ALLOW_HTTP", "").lower() in ("1", "true")
+        variable = "AZURE_ALLOW_HTTP" if url.startswith(("az", "abfs")) else "AWS_ALLOW_HTTP"
+        allow_http = os.environ.get(variable, "").lower() in ("1", "true")
         with _translate_errors():
             self._store = from_url(
                 url,

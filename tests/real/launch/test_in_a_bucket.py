@@ -21,16 +21,30 @@ from support.fleets.one_line import (
     workstation,
 )
 from support.marks import in_full
+from support.services.azurite import AZURITE, azurite
 from support.services.seaweedfs import BUCKET, WEED, Server, seaweedfs
 
 pytestmark = pytest.mark.skipif(not WEED and not os.environ.get("CI"), reason="make .venv/seaweedfs")
-#: $TMPDIR and /dev/shm are the node's disks. Its working directory, for the test's sake, is common.
-OWN_DISKS = 'mount -t tmpfs none /dev/shm && mount -t tmpfs none /var/tmp && TMPDIR=/var/tmp exec "$@"'
+#: A node has its own working directory, $TMPDIR and /dev/shm. Links lead to the files that the test uses.
+OWN_DISKS = """set -e
+mount -t tmpfs none /dev/shm
+mount -t tmpfs none /var/tmp
+mkdir /var/tmp/test
+mount --bind . /var/tmp/test
+mount -t tmpfs none "$PWD"
+cd "$PWD"
+cp /var/tmp/test/train.py .
+ln -s /var/tmp/test/out /var/tmp/test/stop .
+TMPDIR=/var/tmp exec "$@"
+"""
 
 
 @pytest.fixture(scope="module")
-def server(tmp_path_factory) -> Iterator[Server]:
-    with seaweedfs(tmp_path_factory.mktemp("s3") / "data") as made:
+def server(request, tmp_path_factory) -> Iterator[Server]:
+    start = getattr(request, "param", seaweedfs)
+    if start is azurite and not AZURITE:
+        pytest.skip("make .venv/azurite")
+    with start(tmp_path_factory.mktemp("store") / "data") as made:
         yield made
 
 
@@ -40,7 +54,8 @@ def machine(tmp_path, server, monkeypatch) -> Iterator[Workstation]:
         monkeypatch.setenv(name, value)
     with workstation(tmp_path / "project") as made:
         made.within = ["unshare", "--map-root-user", "--mount", "sh", "-c", OWN_DISKS, "sh"]
-        made.environ["GRIDCTL_HOME"] = f"s3://{BUCKET}/{tmp_path.name}"
+        scheme = "s3" if "AWS_ENDPOINT_URL" in server.environ else "az"
+        made.environ["GRIDCTL_HOME"] = f"{scheme}://{BUCKET}/{tmp_path.name}"
         yield made
 
 
@@ -60,7 +75,12 @@ def stored_step(machine: Workstation) -> int:
 
 
 @pytest.mark.timeout(1500)  # it starts the script five times, which takes ten minutes beside other tests
-@pytest.mark.parametrize("script", [TRAINER, *in_full(SESSION)], ids=["trainer", "session"])
+@pytest.mark.parametrize(
+    ("script", "server"),
+    [(TRAINER, seaweedfs), *in_full((SESSION, seaweedfs), (SESSION, azurite))],
+    ids=["trainer", "session", "session-azure"],
+    indirect=["server"],
+)
 def test_a_job_loses_a_rank_its_leader_and_all_nodes_and_has_torchruns_losses(
     machine, tmp_path, script
 ) -> None:

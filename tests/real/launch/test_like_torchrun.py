@@ -116,6 +116,7 @@ def test_a_typo_ends_the_job_at_its_first_attempt(machine, line, status) -> None
     assert launcher.status() == status
     assert "restarts all ranks" not in launcher.log
     assert "before their first step" in launcher.log
+    assert status == 2 or launcher.log.count('train.py", line 2') == 1
 
 
 OUTLIVES = """\

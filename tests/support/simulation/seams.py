@@ -352,7 +352,7 @@ class _Child:
         folder = "/site-packages/torch/distributed" if self.rank.in_collective else ""
         return [Stack(self.pid, [f"{folder}/train.py:1 in {self.rank.place}"], "S", is_rank=True)]
 
-    let_survivors_go = _nothing
+    let_survivors_go = divert = _nothing
 
     def close(self) -> str:
         return self.rank.output

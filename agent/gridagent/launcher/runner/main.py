@@ -38,8 +38,10 @@ from gridagent.launcher.runner.calls import Calls
 from gridagent.launcher.runner.checkpoints import CheckpointWatch
 from gridagent.launcher.runner.child import Child
 from gridagent.launcher.runner.children import KILL_S, Children
+from gridagent.launcher.runner.first_error import FirstError
 from gridagent.launcher.runner.lockstep import Lockstep
 from gridagent.launcher.runner.options import Options, read_sizes
+from gridagent.launcher.runner.output import write_whole
 from gridagent.launcher.runner.parking import Parking
 from gridagent.launcher.runner.peers import Peers, View
 from gridagent.launcher.runner.rendezvous import RendezvousPort
@@ -167,6 +169,8 @@ class Runner:
         self._witness = Witness(own_session=True)
         self._router = router_from(os.environ)
         write = self._router.write if self._router and self._router.is_needed else None
+        self._is_routed = write is not None
+        self._first_error: FirstError | None = None  #: of the first process, while it has not trained
         self._children = Children(self._command.folder, self._witness.pids, write)
         self._ending_signals = ending_signals(os.environ)
         self._calls = Calls()
@@ -311,6 +315,11 @@ class Runner:
         drain(1.0)
         label(self._status.job, rank, "restart" if self._status.state == "stopped" else "start")
         self._child = self._children.start(argv, environment)
+        if TELLS_FAULTS in os.environ and not (
+            self._status.started_unix_s or self._status.attempt or self._is_routed
+        ):
+            self._first_error = FirstError(self._home.launch, write_whole)
+            self._child.output.divert(self._first_error.write)
         if self._command.wrapper and not self._status.started_unix_s:
             watch_for_container(self._child.tree, self._home.root)
         self._epoch = 0
@@ -356,13 +365,20 @@ class Runner:
             self._publish()
         return is_gone
 
-    def _forget(self, child: Child) -> str:
+    def _forget(self, child: Child, *, has_failed: bool = False) -> str:
         self._child = None
         self._monitor.forget_child()
         self._grace_until_s = 0.0
         self._note_suspended(False)
         self._change(parking=False)
-        return self._children.forget(child)
+        output = self._children.forget(child)
+        self._close_first_error(has_failed=has_failed)
+        return output
+
+    def _close_first_error(self, *, has_failed: bool = False) -> None:
+        if self._first_error and (line := self._first_error.close(has_failed=has_failed)):
+            self._log(f"has the same traceback as another rank: {line}")
+        self._first_error = None
 
     def _check_child(self) -> None:
         self._children.reap_orphans()
@@ -385,6 +401,8 @@ class Runner:
         if has_rank:
             counts = child.collectives[0], child.step, child.output.size_bytes
             self._lockstep.observe(*counts, time.monotonic(), time.time())
+            if child.step or self._monitor.activity.trained_unix_s:
+                self._close_first_error()
             self._follow_level(
                 child.level_reports.values(), has_finished=status == 0 and not self.was_cancelled
             )
@@ -446,7 +464,7 @@ class Runner:
             self._kill_tree(child)  # its children may hold the GPU
         elif has_rank:
             child.let_survivors_go(os.environ.get(START_FOLDER, ""))
-        output = self._forget(child)
+        output = self._forget(child, has_failed=bool(status))
         if has_rank and report.session:
             notes.write_child(
                 notes.folder_of(self._home.socket), report.session, status, self._cancellation.note

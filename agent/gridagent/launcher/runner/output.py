@@ -60,6 +60,10 @@ class Output:
         self._iteration = last_iteration(self._tail) or self._iteration
         return self._iteration
 
+    def divert(self, write: Writer) -> None:
+        """Give all further output to `write`."""
+        self._write = write
+
     def release(self) -> None:
         """Pass on what was held back, and all that follows."""
         with self._lock:
