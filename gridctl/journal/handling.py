@@ -221,7 +221,8 @@ class Handling:
             if before.rung == RESTART and not before.has_first_step:  # no step of that attempt was kept
                 recovery.trouble_step = before.trouble_step
                 before.kept_step = before.trouble_step
-            self._stop_regaining(recovery.job, trouble.since_unix_s)
+            if trouble.steps_done <= before.reached_step:  # else it was back at a time that nobody has noted
+                self._stop_regaining(recovery.job, trouble.since_unix_s)
         self.regaining.pop(recovery.job, None)
         if recovery.reached_step:
             self.regaining[recovery.job] = recovery
@@ -391,7 +392,7 @@ class Handling:
             recovery.t_unix_s = event.trouble.since_unix_s
             recovery.what = event.trouble.text
             recovery.trouble = event.trouble
-            recovery.stood_unix_s = event.trouble.since_unix_s
+            recovery.stood_unix_s = max(event.trouble.since_unix_s, self._counted_until_unix_s(job))
             self.starting.pop(job, None)  # its next step follows this stall, and not the last
             self._judge_last_restart(job, event.trouble)
             self._begin_regaining(recovery, event.trouble)
@@ -407,7 +408,8 @@ class Handling:
             recovery.is_cut_short = True
             self._end(recovery, RECOVERED, t_unix_s)
         elif event.event in (RECOVERED, GAVE_UP, ENDED):
-            recovery.stalled_s = event.stalled_s or None
+            counted_s = (recovery.stood_unix_s or 0.0) - recovery.t_unix_s if recovery.trouble else 0.0
+            recovery.stalled_s = max(0.0, event.stalled_s - counted_s) if event.stalled_s else None
             if event.event == RECOVERED:
                 recovery.run = event.run or recovery.run
                 self._count_progress(job)
@@ -420,6 +422,11 @@ class Handling:
             recovery.tried_unix_s = t_unix_s
             self._recovering[job] = recovery
             recovery.advance(t_unix_s, event.event, event.rung)
+
+    def _counted_until_unix_s(self, job: str) -> float:
+        """Return the end of the last fault's cost. A new controller may date a node's loss before that."""
+        earlier = (one for one in self.by_job[job][-2:-1] if one.outcome == RECOVERED and not one.is_swap)
+        return max((max(one.resumed_unix_s, one.regained_unix_s) for one in earlier), default=0.0)
 
     def _count_progress(self, job: str) -> None:
         """A job that makes progress has also got over the faults whose recoveries were cut short."""

@@ -57,6 +57,8 @@ _LEARN_S = 45.0
 _READ_S = 3.0
 #: A checkpoint that was written this long before a restart is known to its plan.
 _REPORT_S = 5.0
+#: A fault is dated to within this time.
+_DATING_S = 10.0
 #: A node that has joined can take ranks after this time.
 _JOIN_S = 20.0
 #: A bug is tried this often: three times, once more on another node, and one level lower.
@@ -303,6 +305,21 @@ def digest_is_true(job: Job, episodes: list[Episode]) -> Iterator[str]:
             yield f"the job has finished without a node, but the digest asks for a person: {waiting.title}"
 
 
+def time_lost_was_lost(job: Job, _episodes: list[Episode]) -> Iterator[str]:
+    """Within the time that a fault is said to have cost, the job has got no further than before."""
+    training = job.world.training
+    reader = HistoryReader(Home(job.folder.home, job.folder.home))
+    furthest = itertools.accumulate((step for _, _, step in training.stepped), max, initial=0)
+    gains_s = [
+        t_s for (t_s, _, step), before in zip(training.stepped, furthest, strict=False) if step > before
+    ]
+    for fault in digests.gather(reader.fleet, 0.0, time.time(), time.time()).faults:
+        began_s = fault.t_unix_s - EPOCH_UNIX_S
+        gains = sum(began_s < t_s < began_s + (fault.lost_s or 0.0) for t_s in gains_s)
+        if (gained_s := (gains - 2) * training.script.step_s) > _DATING_S:
+            yield f"{fault.incident} has cost {fault.lost_s:.0f} s, in which the job trained {gained_s:.0f} s"
+
+
 ALL = (
     healthy_job_is_left_alone,
     job_ends_rightly,
@@ -310,4 +327,5 @@ ALL = (
     one_acts_and_one_owns,
     saved_work_is_kept,
     digest_is_true,
+    time_lost_was_lost,
 )

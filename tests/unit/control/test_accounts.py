@@ -222,3 +222,30 @@ def test_time_is_lost_until_the_job_is_back_and_a_failed_restart_counts_no_step_
     assert [(one.lost_s, one.steps_lost) for one in site.digest().faults] == [(10, 0), (52, 40)]
     assert site.digest().summary.endswith("; 62 s and 40 steps lost")
     assert site.sql("SELECT lost_s FROM recoveries ORDER BY t_unix_s") == [(10,), (52,)]
+
+
+def restart_after(site, incident: str, since_unix_s: float, steps_done: int) -> None:
+    """The ranks have been started again 4 s from now."""
+    site.open(incident, "job_failed")
+    trouble = Trouble(kind="lost", text="n2 is lost", since_unix_s=since_unix_s, steps_done=steps_done)
+    site.ladder(incident, "trouble", trouble=trouble)
+    run = site.run(incident, "restart")
+    site.now_unix_s += 4
+    site.step(incident, run, "start")
+    site.end(incident, run)
+    site.ladder(incident, "recovered", rung="restart", run=run, stalled_s=site.now_unix_s - since_unix_s)
+
+
+def test_a_loss_that_is_dated_before_the_last_recovery_does_not_count_that_again(site):
+    began_unix_s = site.now_unix_s
+    restart_after(site, "i-1", began_unix_s, 50)
+    site.now_unix_s += 10
+    restart_after(site, "i-2", began_unix_s + 1, 50)
+    assert [fault.stalled_s for fault in site.digest().faults] == [4, 14]
+
+
+def test_training_after_a_return_that_nobody_has_noted_is_not_lost(site):
+    restart_after(site, "i-1", site.now_unix_s, 50)
+    site.now_unix_s += 100
+    restart_after(site, "i-2", site.now_unix_s, 900)
+    assert site.digest().faults[0].least_lost_s == 4

@@ -1,5 +1,6 @@
 """What a leader keeps of its job's progress, and what it says in the job's log."""
 
+import dataclasses
 import random
 from itertools import pairwise
 
@@ -77,3 +78,11 @@ def test_a_long_curve_stays_small_and_even(seed):
         assert curve[-1] == points[-1]
     assert curve[0].step == 0
     assert max(b.ran_s - a.ran_s for a, b in pairwise(curve)) < ran_s / 70
+
+
+def test_a_stall_that_nothing_recovers_is_lost_time_and_only_a_lower_bound():
+    stalled = dataclasses.replace(look(60, replace(KILL, outcome=GAVE_UP)), is_stalled=True)
+    state = progress.advanced(progress.advanced(BEGUN, look(5)), stalled)
+    assert (state.ran_s, state.lost_s) == (60, 55)
+    unsettled = replace(KILL, outcome=RECOVERED, rung="restart", stalled_s=8.0, steps_lost=900)
+    assert progress.advanced(BEGUN, look(20, unsettled)).may_have_lost_more
