@@ -10,9 +10,10 @@ host that was replaced finds its next number taken.
 
 import contextlib
 import os
+import re
 import secrets
 import zlib
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
@@ -27,6 +28,8 @@ _SCHEMES = ("s3", "s3a", "gs", "az", "azure", "abfs", "abfss")
 _SETTINGS = ("policy.toml", "notify.toml")
 _TIMEOUT_S, _CONNECT_S = 30.0, 3.0
 _READERS = 16
+#: A heartbeat is stored only when it has news, but each entry shows that it goes on.
+_BEATING = re.compile(r"/terms/|(?P<starts>.*/starts/)(?P<start>[0-9]+)/nodes/")
 
 
 class BucketError(OSError):
@@ -48,6 +51,7 @@ class Piece(msgspec.Struct, frozen=True, array_like=True):
     path: str
     offset: int
     data: bytes
+    modified_unix_s: float = 0.0  #: 0: that of its entry
 
 
 class Entry(msgspec.Struct, frozen=True, kw_only=True):
@@ -128,15 +132,18 @@ class FolderLog:
             settings = pool.map(self._read_if_there, _SETTINGS)
             entries = [*pool.map(self._entry, range(entry.base, number)), entry] if entry else []
         files: dict[str, bytearray] = {}
+        times_unix_s: dict[str, float] = {}
         for one in entries:
             for piece in one.pieces:
                 files.setdefault(piece.path, bytearray())[piece.offset :] = piece.data
+                times_unix_s[piece.path] = piece.modified_unix_s or one.t_unix_s
             for name in one.removed:
                 files.pop(name, None)
         files |= {name: bytearray(text) for name, text in zip(_SETTINGS, settings, strict=True) if text}
         files[ORIGIN] = bytearray(self.url.encode())
         for name, content in files.items():
-            _write(top, name, content, entry.t_unix_s if entry else None)
+            t_unix_s = entry.t_unix_s if entry and _still_beats(name, files) else times_unix_s.get(name)
+            _write(top, name, content, t_unix_s)
 
     def _numbers(self) -> list[int]:
         with self._errors():
@@ -190,6 +197,13 @@ def _why(error: Exception) -> str:
         return "there is no such bucket. Create it, or correct its name"
     said = str(error).partition("\n")[0][:300]
     return f"{said}. Check its address, such as AWS_ENDPOINT_URL and AWS_REGION"
+
+
+def _still_beats(name: str, names: Container[str]) -> bool:
+    """Return whether a file is a heartbeat of a job's newest start."""
+    if (found := _BEATING.search(name)) is None:
+        return False
+    return not found["start"] or f"{found['starts']}{int(found['start']) + 1}/start.json" not in names
 
 
 def _name(number: int) -> str:

@@ -30,6 +30,8 @@ from gridctl.common import shared_files
 
 DEFAULT_FOLDER = ".gridctl"
 JOBS, RECORD, HOME = "jobs", "job.json", "controller"
+#: Beside `jobs`: what this node keeps of jobs whose folder is elsewhere.
+PARTS = "parts"
 #: A launcher writes its heartbeat this often, and a leader counts as lost after the longer time without one.
 BEAT_S, LEADER_SILENT_S = 1.0, 6.0
 #: A heartbeat of this age is over, even by a clock that is set badly.

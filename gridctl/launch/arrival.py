@@ -63,7 +63,11 @@ class Arrival:
             return self._follow(meeting.found, keeps_address=keeps_address)
         seated = self._in_folder(seat)
         if meeting and meeting.host and isinstance(seated, Seated):
-            meeting.host.job_has_started(has_guests=bool(seated.start.host))
+            start = seated.start
+            keeps_port = (
+                len(start.nodes) < self.launch.place.expected and start.master_port != meeting.host.port
+            )
+            meeting.host.job_has_started(has_guests=bool(start.host), keeps_port=keeps_port)
         return seated
 
     def close(self) -> None:

@@ -54,7 +54,7 @@ def first_lines(
         heading,
         *(f"  {line}" for line in _protections(launch, restarts_max, spares)),
         _expected_level(start, launch.script.framework),
-        *(f"for more: {line}" for line in _advice(launch, start, notifies=notifies)),
+        *(f"for more: {line}" for line in _advice(launch, start, notifies=notifies, has_secret=has_secret)),
         where,
     ]
 
@@ -115,7 +115,7 @@ def _protections(launch: Launch, restarts_max: int, spares: int) -> Iterator[str
         yield "a node that is lost: the job is requeued on other nodes"
 
 
-def _advice(launch: Launch, start: Start, *, notifies: bool) -> Iterator[str]:
+def _advice(launch: Launch, start: Start, *, notifies: bool, has_secret: bool) -> Iterator[str]:
     if not launch.script.framework:
         hint = "" if launch.has_resume_args else ", for which --resume-args can add an option"
         yield (
@@ -130,7 +130,9 @@ def _advice(launch: Launch, start: Start, *, notifies: bool) -> Iterator[str]:
         )
     if missing := launch.place.expected - len(start.nodes):
         kind = "node" if launch.place.sizes else "spare node"
-        yield f"still missing: {plural(missing, kind)}. Run the same line there, and it joins"
+        gets_in = has_secret or start.bucket
+        condition = "" if gets_in else f", if it mounts this folder or all nodes have {SECRET}"
+        yield f"still missing: {plural(missing, kind)}. Run the same line there, and it joins{condition}"
     if not (launch.place.spares or launch.place.sizes) and (launch.place.nodes > 1 or launch.place.scheduler):
         yield "with one more node and --spares 1, or with --nnodes MIN:MAX, the job outlives a node"
     if not (notifies or start.in_site_fleet):

@@ -78,7 +78,7 @@ def advanced(progress: Progress, look: Look) -> Progress:
         ran_s=progress.ran_s + gap_s,
         stood_s=stood_s,
         lost_s=max(stood_s, sum(one.least_lost_s or 0.0 for one in losses)),
-        may_have_lost_more=any(fault.may_have_lost_more for fault in look.digest.faults),
+        may_have_lost_more=any(_has_unknown_cost(fault, progress) for fault in look.digest.faults),
     )
     if (job := look.job) is None:
         return progress
@@ -94,9 +94,19 @@ def advanced(progress: Progress, look: Look) -> Progress:
     return replace(_with_points(progress, points), no_loss=no_loss) if points else progress
 
 
+def _continued_unix_s(progress: Progress) -> float:
+    return max((mark.t_unix_s for mark in progress.marks if mark.kind == CONTINUED), default=0.0)
+
+
+def _has_unknown_cost(fault: FaultRecord, progress: Progress) -> bool:
+    """Nobody counts the steps that are repeated after a fault which has ended an earlier start."""
+    has_ended_start = fault.least_lost_s is None and fault.t_unix_s < _continued_unix_s(progress)
+    return fault.may_have_lost_more or has_ended_start
+
+
 def _awaits_recovery(progress: Progress, look: Look) -> bool:
     """Return whether a fault of this start stalls the job. One that is never recovered gets no cost."""
-    began_unix_s = max((mark.t_unix_s for mark in progress.marks if mark.kind == CONTINUED), default=0.0)
+    began_unix_s = _continued_unix_s(progress)
     return look.is_stalled and any(
         fault.outcome in (RUNNING, GAVE_UP) and fault.t_unix_s >= began_unix_s for fault in look.digest.faults
     )

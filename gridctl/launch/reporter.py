@@ -6,7 +6,7 @@ import time
 from msgspec.structs import replace
 
 from gridagent.launcher.site.gridagent_levels import saves
-from gridagent.wire.levels import LIVE
+from gridagent.wire.levels import LIVE, RESTART
 from gridctl.common import job_progress, shared_files
 from gridctl.common.job_folder import JobFolder
 from gridctl.common.job_progress import FAULT, Line, Progress
@@ -17,6 +17,8 @@ from gridctl.launch.own_controller import OwnController
 from gridctl.launch.records import JobRecord, start_file
 
 _CALM_S, _TROUBLED_S = 5.0, 1.0
+#: By this step all ranks have reported their level, on which `gridctl jobs stop` relies.
+_FIRST_STEPS = 50
 #: Nodes with a log of their own repeat the leader's lines, and find so many of them in its heartbeat.
 _NEWS_MAX = 4
 
@@ -65,7 +67,8 @@ class Reporter:
 
     def tend(self, *, has_failure: bool) -> None:
         """Report, if that is due. Raises nothing."""
-        is_calm = self._progress.state in ("training", "finished")
+        may_rise = self._progress.level == RESTART and 0 < (self._progress.step or 0) < _FIRST_STEPS
+        is_calm = self._progress.state in ("training", "finished") and not may_rise
         is_troubled = has_failure or self.has_open_fault or not is_calm
         if time.monotonic() - self._looked_s >= (_TROUBLED_S if is_troubled else _CALM_S):
             self.report(is_last=False)

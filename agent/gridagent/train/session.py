@@ -170,6 +170,8 @@ class Session:
         if self.runtime.is_owner:
             START_UP.end()
         else:
+            if runtime.resuming and self.rank == 0:
+                print_notice("until its checkpoint is loaded, ignore the steps that the script prints")
             START_UP.hand_over()
             OUTPUTS.hold(Protected.ALL)
 

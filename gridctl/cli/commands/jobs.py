@@ -137,9 +137,9 @@ def _folder_page(
     rows = []
     for summary in folder_jobs.summaries(chosen.top):
         if one := live.get(summary.name):
-            rows.append(
-                folder_pages.Row(summary.with_live_state(shown_state(one, seen.stalled), one.step), one)
-            )
+            loss = next((rank.loss for rank in one.ranks if rank.loss is not None), None)
+            live_summary = summary.with_live_state(shown_state(one, seen.stalled), one.step, loss)
+            rows.append(folder_pages.Row(live_summary, one))
         elif only in ("", summary.name):
             rows.append(folder_pages.Row(summary))
     return seen.headed(folder_pages.folder_page(rows, where), "")

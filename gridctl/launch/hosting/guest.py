@@ -8,15 +8,13 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from gridctl.common import shared_files
-from gridctl.common.job_folder import Ending, JobFolder, Term
+from gridctl.common.job_folder import PARTS, Ending, JobFolder, Term
 from gridctl.launch.address import LOOPBACK
 from gridctl.launch.hosting.channel import Channel
 from gridctl.launch.hosting.messages import WRONG_SECRET, Admission, Knock, News, Report, Welcome, proof_of
 from gridctl.launch.notices import HostHasProblem, HostUnreachable, LaunchFailed
 from gridctl.launch.records import Applicant, Member, Seat, Start, start_file
 
-#: Beside `jobs`: what this node keeps of jobs whose folder is elsewhere.
-PARTS = "parts"
 _APPLY_S = 0.1
 #: A master that no longer answers has given up, or was ended.
 _SILENT_S = 15.0

@@ -19,6 +19,7 @@ from gridctl.launch.hosting.messages import (
     FULL,
     OTHER_JOB,
     SECRET,
+    STARTED,
     WRONG_SECRET,
     Admission,
     Knock,
@@ -64,7 +65,7 @@ class Host:
         self._guests_max = guests_max
         self._guests: dict[str, _Guest] = {}  #: by key
         self._lock = threading.Lock()
-        self._has_started = False
+        self._is_too_late = False  #: the job has started, and admits no further guest
         self._mark = f"{secrets.token_hex(8)}.host"
         with contextlib.ExitStack() as opened:
             door = opened.enter_context(address.bound_everywhere(port, may_share=True))
@@ -89,10 +90,13 @@ class Host:
         heard = sum(guest.heard_s > since_s for guest in guests)
         return heard < min(len(guests), self._guests_max)
 
-    def job_has_started(self, *, has_guests: bool) -> None:
-        """Without a secret, admit nobody else, and free the master's port for the ranks."""
-        self._has_started = True
-        if not (self._secret and has_guests):
+    def job_has_started(self, *, has_guests: bool, keeps_port: bool = False) -> None:
+        """Without a secret, admit nobody else, and free the master's port for the ranks.
+
+        If it `keeps_port`, a node that comes late is told so, and cannot begin a second job there.
+        """
+        self._is_too_late = not (self._secret and has_guests)
+        if self._is_too_late and not keeps_port:
             self._close_door()
 
     def close(self) -> None:
@@ -124,6 +128,8 @@ class Host:
             channel.send(Welcome(refusal=OTHER_JOB))
         elif not hmac.compare_digest(knock.proof, self._proofs["guest"]):
             channel.send(Welcome(refusal=WRONG_SECRET))
+        elif self._is_too_late:
+            channel.send(Welcome(refusal=STARTED, group=self._group, mark=self._mark))
         elif key := self._new_key(knock.seat if self._secret else None):
             place = {"group": self._group, "mark": self._mark}
             channel.send(Welcome(proof=self._proofs["host"], port=self._service.port, key=key, **place))
@@ -164,9 +170,9 @@ class Host:
     def _admit(self, guest: _Guest, applicant: Applicant) -> Admission | None:
         if guest.admission:
             return guest.admission
-        had_started = self._has_started  # the seats are written before that is set
+        was_too_late = self._is_too_late  # the seats are written before that is set
         seat = self._room.seat_of(guest.token)
-        if seat is None and had_started and self._door is None:
+        if seat is None and was_too_late:
             seat = Seat(status=1, why=_TOO_LATE)
         if seat is None:
             self._room.apply(replace(applicant, token=guest.token, is_guest=True, has_site_agent=False))

@@ -1,15 +1,18 @@
 """Look for the job's other nodes at the master's address, while the launcher looks for them in its folder."""
 
 import contextlib
+import os
 import socket
 import threading
+import time
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from gridctl.common import shared_files
+from gridctl.common.job_folder import PARTS
 from gridctl.launch import address
-from gridctl.launch.hosting.messages import FULL, OTHER_JOB, SECRET, WRONG_SECRET
+from gridctl.launch.hosting.messages import FULL, OTHER_JOB, SECRET, STARTED, WRONG_SECRET
 from gridctl.launch.request import Master, Place
 
 if TYPE_CHECKING:  # most launches need no TLS here
@@ -19,6 +22,8 @@ if TYPE_CHECKING:  # most launches need no TLS here
 #: Nodes that share a folder and were started together have found each other by then.
 _FOLDER_FIRST_S = 2.0
 _RETRY_S = 0.5
+#: If several nodes can take the endpoint, a former guest leaves it for this long to the one with the job.
+_FORMER_HOST_FIRST_S = 10.0
 _TOO_LATE = (
     f". Has its job started already? A node can join late only if {SECRET} is set on all nodes;"
     " without it, stop the other nodes and start all again"
@@ -26,6 +31,7 @@ _TOO_LATE = (
 _REFUSALS = {
     OTHER_JOB: "waits for another job: compare the script's name, --nnodes, --spares and --rdzv-id",
     FULL: "has all the nodes that it expects",
+    STARTED: f"has started its job without this node. To let nodes join late, set {SECRET} on all of them",
     WRONG_SECRET: f"has another {SECRET} than this node: set the same on all nodes, or on none",
 }
 
@@ -88,9 +94,12 @@ class Meeting:
 
     def _run(self) -> None:
         pause_s = _FOLDER_FIRST_S
+        was_guest = not self._master.is_node_0 and os.path.isdir(self._top / PARTS)
+        opens_at_s = time.monotonic() + (_FORMER_HOST_FIRST_S if was_guest else 0.0)
         while not (self._is_over.wait(pause_s) or self.host or self.found):
             pause_s = _RETRY_S
-            self.open_if_master()
+            if time.monotonic() >= opens_at_s:
+                self.open_if_master()
             is_node_0 = self._master.is_node_0 and self._place.index == 0
             if not (self.host or is_node_0) and self._knock():
                 return
@@ -110,9 +119,11 @@ class Meeting:
             self.problem = f"{where} does not answer ({error.strerror or error}){hint}"
             return False
         welcome = guest.welcome
+        if welcome.refusal == STARTED and self._sees(welcome.group, welcome.mark):
+            return True  # it joins through the folder
         if welcome.refusal:
             self.problem = f"{where} {_REFUSALS.get(welcome.refusal, 'refuses this node')}"
-            found = Found(guest, error=self.problem) if welcome.refusal == WRONG_SECRET else None
+            found = Found(guest, error=self.problem) if welcome.refusal in (WRONG_SECRET, STARTED) else None
         elif not self._sees(welcome.group, welcome.mark):
             found = Found(guest)
         elif welcome.group == self._place.group:

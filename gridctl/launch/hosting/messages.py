@@ -12,7 +12,7 @@ from gridctl.launch.records import Applicant, Member, Seat, Start
 SECRET = "GRIDCTL_JOB_SECRET"
 SECRET_CHARS_MIN = 16
 #: Why a host does not admit a node. Only the first means that it belongs to another job.
-OTHER_JOB, WRONG_SECRET, FULL = "other-job", "wrong-secret", "full"
+OTHER_JOB, WRONG_SECRET, FULL, STARTED = "other-job", "wrong-secret", "full", "started"
 
 
 class Knock(msgspec.Struct, frozen=True, kw_only=True):

@@ -58,7 +58,7 @@ class Changes:
     def _rewritten(self, path: Path, name: str, before: object) -> list[Piece]:
         content = path.read_bytes()
         self._found[name] = hashlib.sha256(_BEAT.sub(b"", content).rstrip()).digest()
-        return [] if self._found[name] == before else [Piece(name, 0, content)]
+        return [] if self._found[name] == before else [Piece(name, 0, content, path.stat().st_mtime)]
 
     def _appended(self, path: Path, name: str, before: bytes | tuple[int, int] | None) -> list[Piece]:
         found = path.stat()

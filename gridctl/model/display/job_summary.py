@@ -57,12 +57,13 @@ class JobSummary(msgspec.Struct, frozen=True, kw_only=True):
     def _ended_text(self) -> str:
         return local_time(self.ended_unix_s) if self.ended_unix_s else ""
 
-    def with_live_state(self, state: str, step: int, cause: str = "") -> "JobSummary":
+    def with_live_state(self, state: str, step: int, loss: float | None, cause: str = "") -> "JobSummary":
         """Return the summary with the state that the job's controller gives now, while the job goes on."""
         if not self.is_running or self.state == "stopping" or state in (FINISHED, STOPPED):
             return self
         why = cause or (self.why if state == self.state else "")
-        return replace(self, state=state, why=why, step=step if step > 0 else self.step)
+        summary = replace(self, state=state, why=why)
+        return replace(summary, step=step, loss=self.loss if loss is None else loss) if step > 0 else summary
 
     def facts(self) -> list[tuple[str, str]]:
         """Return labels and texts. One that is unknown is left out."""

@@ -298,3 +298,86 @@ def test_a_live_job_never_resumes_one_run_from_the_checkpoint_of_another(machine
     again = machine.launch(TWO)
     wait_for("both runs have begun", lambda: len(training.rows(0)) > logged + 5)
     assert steps_of(training)[logged : logged + 3] == [1, 2, 3], again.log
+
+
+#: By framework: the script, a line of it, and a start hook to put before that line.
+START_HOOKS = {
+    "Trainer": (CARELESS.read_text(), "    def on_evaluate(", "on_train_begin(self, *_, **__)"),
+    "Lightning": (LIGHTNING, "    def configure_optimizers(", "on_train_start(self)"),
+}
+
+
+@pytest.mark.parametrize("framework", first_in_ci("Trainer", "Lightning"))
+def test_a_log_that_a_start_hook_opens_continues_at_its_end(machine, framework) -> None:
+    text, line, hook = START_HOOKS[framework]
+    body = "self.file = open('hook' + os.environ['RANK'], 'w'); print('head', file=self.file, flush=True)"
+    training = Training(machine.folder, CARELESS, 2)
+    (machine.folder / "train.py").write_text(text.replace(line, f"    def {hook}:\n        {body}\n{line}"))
+    training.stop_at(4000)
+    first = machine.launch(TWO, "--protect=checkpoint")
+    training.advances(10)
+    with (machine.folder / "hook0").open("a") as log:
+        print("of training", file=log)
+    first.process.send_signal(signal.SIGTERM)
+    assert first.status() == 75
+    again = machine.launch(TWO, "--protect=checkpoint")
+    again.says(f"{framework} resumes from step")
+    training.advances()
+    training.stop_soon()
+    assert again.status() == 0
+    assert (machine.folder / "hook0").read_text() == "head\nof training\n"
+
+
+DATED_LOOP = """\
+import json, os, time, torch, torch.distributed as dist
+from gridagent.train import Session
+dist.init_process_group("gloo")
+rank = dist.get_rank()
+names = [time.strftime("runs/%Y%m%d-%H%M%S")]
+dist.broadcast_object_list(names)
+if rank == 0:
+    os.makedirs(names[0] + "/saved")
+    log = open(names[0] + "/log", "w")
+dist.barrier()
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+loader = torch.utils.data.DataLoader(torch.ones(5000, 1))
+session = Session(model=model, optimizer=optimizer, loader=loader)
+for batch in session.batches(loader):
+    with session.attempt():
+        time.sleep(0.1)
+        model(batch).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        session.end_step()
+    if session.is_owner:
+        if rank == 0:
+            print(session.step, file=log, flush=True)
+        with open(f"out/rank-{rank}.jsonl", "a") as file:
+            print(json.dumps([session.step, "", time.time(), os.getpid()]), file=file)
+    if session.step >= int(open("stop").read()):
+        break
+if rank == 0:
+    open(names[0] + "/saved/last", "w").close()
+dist.destroy_process_group()
+"""
+
+
+def test_a_loop_keeps_its_dated_folder_through_a_kill_and_a_stop(machine) -> None:
+    training = Training(machine.folder, PLAIN, 2)
+    (machine.folder / "train.py").write_text(DATED_LOOP)
+    training.stop_at(4000)
+    first = machine.launch(TWO)
+    training.advances(20)
+    wait_for("a checkpoint", lambda: machine.data("checkpoint", "list"))
+    os.kill(training.pid(0), signal.SIGKILL)
+    first.says("is over: recovered without a person; the rank was replaced")
+    first.process.send_signal(signal.SIGTERM)
+    assert first.status() == 75
+    again = machine.launch(TWO)
+    training.advances()
+    training.stop_soon()
+    assert again.status() == 0
+    (folder,) = (path for path in (machine.folder / "runs").iterdir() if not path.is_symlink())
+    assert (folder / "saved" / "last").exists()
+    assert {*map(int, (folder / "log").read_text().split())} >= {1, training.step()}

@@ -128,6 +128,19 @@ def test_with_a_rendezvous_endpoint_one_node_hosts_and_a_stranger_at_the_port_ha
     assert "1 fault in 1 job, recovered" in second.log
 
 
+def test_a_node_that_comes_late_without_a_secret_is_refused_and_begins_no_second_job(machine) -> None:
+    training = Training(machine.folder, COUNTER, 1)
+    flags = ("--nnodes=1:2", "--rdzv-backend=c10d", f"--rdzv-endpoint=localhost:{free_port()}")
+    flags += ("--rdzv-conf=last_call_timeout=2",)
+    first = machine.launch(*flags, "--folder=disk-0")
+    training.advances()
+    late = machine.launch(*flags, "--folder=disk-1")
+    assert late.status() == 2
+    assert "has started its job without this node" in late.log
+    assert "GRIDCTL_JOB_SECRET" in first.log
+    machine.launch(*flags, "--folder=disk-0").says("joins the running job")
+
+
 def platform_variables(name: str, node: int, port: int) -> dict[str, object]:
     return {
         "skypilot": {

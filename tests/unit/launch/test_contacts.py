@@ -159,6 +159,16 @@ def test_a_log_cannot_write_outside_of_its_folder(log, tmp_path) -> None:
         log.download(tmp_path, *log.newest())
 
 
+def test_files_keep_their_times_and_only_the_newest_start_still_beats(log, tmp_path) -> None:
+    times_unix_s = {"1/start.json": 10.0, "1/nodes/a": 20.0, "2/start.json": 30.0, "2/nodes/a": 40.0}
+    pieces = [Piece(f"jobs/train/starts/{name}", 0, b"{}", t_s) for name, t_s in times_unix_s.items()]
+    assert log.append(1, Entry(host=HOST, t_unix_s=50.0, base=1, pieces=pieces))
+    assert log.append(2, Entry(host=HOST, t_unix_s=90.0, base=1))
+    log.download(tmp_path, *log.newest())
+    found = [(tmp_path / "jobs/train/starts" / name).stat().st_mtime for name in times_unix_s]
+    assert found == [10, 20, 30, 90]
+
+
 def test_a_store_without_conditional_puts_is_refused(log, monkeypatch) -> None:
     log.check()
     monkeypatch.setattr(log, "_create", lambda *_: True)  # as stores that ignore the condition

@@ -58,3 +58,26 @@ def test_a_start_up_can_send_these_functions_to_other_processes(tmp_path) -> Non
     finally:
         first_start.stop()
     assert pickle.loads(sent) == real
+
+
+def test_a_loop_gets_its_small_dated_folder_back_and_finds_its_cache(tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    os.mkdir("saves")
+    prepared = []
+    for day, at in (("2027-01-03", "23-59-58"), ("2027-01-03", "23-59-59"), ("2027-01-04", "00-00-09")):
+        first_start = FirstStart("saves")
+        first_start.replay(links_dated=True) if prepared else first_start.record()
+        try:
+            os.makedirs(f"runs/{day}/{at}/saved")
+            assert not os.path.exists("logs")
+            os.mkdir("logs")
+            if not os.path.exists("tokens"):
+                prepared.append(day)
+                os.mkdir("tokens")
+                Path("tokens/all.bin").write_bytes(bytes(2 << 20))
+        finally:
+            first_start.stop(finds_output=True)
+        Path(f"runs/{day}/{at}/saved/{at}.pt").touch()
+    assert len(os.listdir("runs/2027-01-03/23-59-58/saved")) == 3
+    assert not os.path.islink("runs/2027-01-04"), "other jobs use that folder too"
+    assert len(prepared) == 1

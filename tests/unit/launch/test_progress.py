@@ -86,3 +86,5 @@ def test_a_stall_that_nothing_recovers_is_lost_time_and_only_a_lower_bound():
     assert (state.ran_s, state.lost_s) == (60, 55)
     unsettled = replace(KILL, outcome=RECOVERED, rung="restart", stalled_s=8.0, steps_lost=900)
     assert progress.advanced(BEGUN, look(20, unsettled)).may_have_lost_more
+    continued = progress.begun(state, 2, Line(), T0 + 100)
+    assert progress.advanced(continued, look(110, replace(KILL, outcome="ended"))).may_have_lost_more

@@ -57,7 +57,7 @@ def with_live_state(summary: JobSummary, picture: FleetPicture) -> JobSummary:
     for job in picture.jobs:
         if job.name == summary.name:
             cause = next((stall.cause for stall in picture.stalls if stall.job == job.name), "")
-            return summary.with_live_state(picture.state_of(job), job.step, cause)
+            return summary.with_live_state(picture.state_of(job), job.step, job.loss, cause)
     return summary
 
 
@@ -76,6 +76,8 @@ class FolderView(FetchedView):
     def __init__(self) -> None:
         super().__init__()
         self._about = Static("", markup=False, classes="about")
+        self._running_job: tuple[str, float] | None = None  #: the newest such job, and when it has started
+        self._followed: tuple[str, float] | None = None
 
     def compose(self) -> ComposeResult:
         yield from (self.table, self._about)
@@ -86,11 +88,21 @@ class FolderView(FetchedView):
     def _reload_if_shown(self) -> None:
         if self.is_current and not self._fetching:
             self.reload()
+            self._follow_running_job()
+
+    def _follow_running_job(self) -> None:
+        """The header is about one job, and above this list that should be one that runs."""
+        running = self._running_job
+        if running and self.console.ended and running != self._followed:
+            self._followed = running
+            self.console.attach(running[0], self.reload)
 
     def fetch(self, client: "Client") -> list[JobSummary]:
         return folder_jobs.summaries(client.home.job.top) if client.home.job else []
 
     def rows_of(self, answer: list[JobSummary]) -> Sequence[JobSummary]:
+        training = (one for one in answer if one.is_running and one.state in ("training", "stalled"))
+        self._running_job = next(((one.name, one.started_unix_s) for one in training), None)
         if self.console.lost:
             return answer
         return [with_live_state(summary, self.picture) for summary in answer]

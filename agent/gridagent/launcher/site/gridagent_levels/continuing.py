@@ -50,6 +50,7 @@ class StartUp:
         self.reads = EnvironReads()
         self.warm_until_s = 0.0  #: when this process, as a warm Python, got its command
         self.kept_variables: dict[str, str] = {}  #: what libraries may have kept by then
+        self.is_resuming = False  #: from a checkpoint of the framework's, whose start hooks have yet to run
         self._words: Sequence[str] = ()
         self._is_rank = False
         self._is_guarded = False
@@ -84,7 +85,7 @@ class StartUp:
             else:
                 if os.environ.get(FRAMEWORK) != SESSION and os.environ.get(RESUME) != "1":
                     self._watch(folder)
-                if may_train and folder:
+                if has_session and folder:
                     self._start_up_in(folder).record()
             if folder and os.environ.get("RANK", "0") == "0":
                 self._began_ns = now_ns(folder)
@@ -147,7 +148,7 @@ class StartUp:
         """Note that this command trains, and where its output goes. The guard stays."""
         self.reads.stop()
         if self._first_start:
-            self._first_start.stop(output)
+            self._first_start.stop(output, finds_output=not output)
         if self._began_ns and (folder := os.environ.get(SAVES_FOLDER)):
             with contextlib.suppress(OSError), open(self._mark(folder), "a", encoding="utf-8"):
                 note_start_up(folder, self._began_ns)
@@ -166,10 +167,15 @@ class StartUp:
         self._remove_hook()
 
     def end(self) -> None:
-        """Let the script's writes through."""
+        """Let the script's writes through, unless that is left to `end_resuming`."""
         self.reads.stop()
-        self._let_through()
-        self._remove_hook()
+        if not self.is_resuming:
+            self._let_through()
+            self._remove_hook()
+
+    def end_resuming(self) -> None:
+        self.is_resuming = False
+        self.end()
 
     def _let_through(self) -> None:
         self._began_ns = 0
@@ -190,7 +196,7 @@ class StartUp:
         self._is_guarded = True
         OUTPUTS.hold(Protected.EXISTING, StartUpTimes(folder).has_written if folder else None)
         if folder:
-            self._start_up_in(folder).replay()
+            self._start_up_in(folder).replay(links_dated=True)
         self.library_is_loaded()
         atexit.register(self._say_what_was_spared)
 

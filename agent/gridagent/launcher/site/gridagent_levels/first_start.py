@@ -3,22 +3,33 @@
 Many scripts refuse a folder that exists or is not empty, or count up to a free name. So the first process of
 each rank notes how often it was told that the folder is missing, and what it held. A process that gets its
 state from gridctl is given the same answers, in the same order, and then the true ones.
+
+A loop of the script's own names no output folder. Any small folder that its start-up has made counts as one,
+and if its name has a date, a later start-up gets a link to it.
 """
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import os
 import pathlib
+import re
 from collections.abc import Callable
 from typing import Any
 
+from .own_files import is_shared
+from .report import say
 from .stand_in import StandIn
 
 #: A script that waits for another rank's folder asks many times, which need not be repeated.
 _MISSES_MAX = 8
 _PATHS_MAX, _NAMES_MAX = 2000, 1000
+#: A folder with more is a cache, which a later start-up must find.
+_OUTPUT_FILES_MAX, _OUTPUT_BYTES_MAX = 50, 1 << 20
+#: A date or a time has at least so many digits.
+_DATE_DIGITS = 6
 _TESTS = ((os.path, "exists"), (os.path, "isdir"), (pathlib.Path, "exists"), (pathlib.Path, "is_dir"))
 
 
@@ -34,6 +45,8 @@ class FirstStart:
         self._misses: dict[str, int] = {}  #: path -> how often it was found missing
         self._listings: dict[str, list[str]] = {}  #: folder -> its first listing
         self._made: set[str] = set()
+        self._wanted: set[str] = set()  #: those, and the folders that another rank has made first
+        self._dated: list[str] = []
         self._changes = contextlib.ExitStack()
         self._is_on = self._is_replay = False
         self._is_nested = False  #: one of these functions may call another
@@ -43,29 +56,33 @@ class FirstStart:
         if not os.path.exists(self._file):
             self._install()
 
-    def replay(self) -> None:
-        """Repeat the answers, if there are any."""
+    def replay(self, *, links_dated: bool = False) -> None:
+        """Repeat the answers, if there are any. A spare needs no links: it gets its rank's variables."""
         self.stop()
         with contextlib.suppress(OSError, ValueError, KeyError):
             with open(self._file, encoding="utf-8") as file:
                 found = json.load(file)
             self._misses, self._listings, self._made = found["misses"], found["listings"], {*found["made"]}
+            self._dated = found.get("dated", []) if links_dated else []
             self._is_replay = True
             self._install()
 
-    def stop(self, output: str = "") -> None:
+    def stop(self, output: str = "", *, finds_output: bool = False) -> None:
         """Give true answers from now on. Keep the recorded ones about `output` and the folders above it."""
         is_recording = self._is_on and not self._is_replay
         self._is_on = False
         self._changes.close()
-        if not (is_recording and output):
+        if not (is_recording and (output or finds_output)):
             return
-        path = pathlib.Path(os.path.abspath(output))
-        paths = {str(one) for one in (path, *path.parents)}
+        outputs = (
+            [os.path.abspath(output)] if output else [*filter(_is_small, {*self._misses, *self._wanted})]
+        )
+        paths = {str(one) for path in map(pathlib.Path, outputs) for one in (path, *path.parents)}
         found = {
             "misses": {one: min(count, _MISSES_MAX) for one, count in self._misses.items() if one in paths},
-            "listings": {one: names for one, names in self._listings.items() if one == str(path)},
+            "listings": {one: names for one, names in self._listings.items() if one in outputs},
             "made": sorted(self._made & paths),
+            "dated": [] if output else _innermost_dated(paths),
         }
         with contextlib.suppress(OSError), open(self._file, "x", encoding="utf-8") as file:
             json.dump(found, file)
@@ -116,15 +133,49 @@ class FirstStart:
         return names
 
     def _make(self, make: Callable[[], None], path: str) -> None:
+        if not self._is_replay and len(self._wanted) < _PATHS_MAX:
+            self._wanted.add(path)
+        if self._link_to_earlier(path):
+            return
         try:
             make()
         except FileExistsError:
-            if not (self._is_replay and path in self._made):
+            is_same = (one for one in self._made if os.path.realpath(one) == os.path.realpath(path))
+            if not (self._is_replay and (made := next(is_same, ""))):
                 raise
-            self._made.remove(path)
-            self._misses.pop(path, None)
+            self._made.remove(made)
+            self._misses.pop(made, None)
         if not self._is_replay and len(self._made) < _PATHS_MAX:
             self._made.add(path)
+
+    def _link_to_earlier(self, path: str) -> bool:
+        """If the first start-up had this folder under another date, make it a link to that one."""
+        earlier = [one for one in self._dated if _undated(one) == _undated(path) and os.path.isdir(one)]
+        if len(earlier) != 1 or earlier[0] == path or not os.path.isdir(parent := os.path.dirname(path)):
+            return False
+        with contextlib.suppress(OSError):  # another rank has been faster
+            os.symlink(os.path.relpath(os.path.realpath(earlier[0]), os.path.realpath(parent)), path)
+            say(f"the output folder {path} is a link to the job's, {earlier[0]}")
+        return os.path.realpath(path) == os.path.realpath(earlier[0])
+
+
+def _is_small(folder: str) -> bool:
+    walk = (os.path.join(parent, name) for parent, _, names in os.walk(folder) for name in names)
+    with contextlib.suppress(OSError):
+        sizes_bytes = [os.lstat(file).st_size for file in itertools.islice(walk, _OUTPUT_FILES_MAX + 1)]
+        is_small = len(sizes_bytes) <= _OUTPUT_FILES_MAX and sum(sizes_bytes) <= _OUTPUT_BYTES_MAX
+        return is_small and os.path.isdir(folder) and not is_shared(folder + os.sep)
+    return False
+
+
+def _undated(path: str) -> str:
+    return re.sub("[0-9]", "0", path)
+
+
+def _innermost_dated(paths: set[str]) -> list[str]:
+    """A folder of the day, with one for each run's time inside, is shared with other jobs."""
+    dated = [path for path in paths if sum(map(str.isdigit, os.path.basename(path))) >= _DATE_DIGITS]
+    return sorted(path for path in dated if not any(other.startswith(path + os.sep) for other in dated))
 
 
 def _whole(path: Any) -> str:

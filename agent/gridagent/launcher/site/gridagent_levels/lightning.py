@@ -23,6 +23,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from . import LIGHTNING, epoch_averages, stepping_down, workers
+from .continuing import START_UP
 from .report import say, tell
 from .saves import RunSaves, checkpoint_folders, lead_to
 from .saving import Saver, Unprotected
@@ -59,7 +60,13 @@ def install(module: ModuleType) -> None:
             trainer.callbacks.append(callback)
             ends.callback(callback.close)
 
-        run = stepping_down.with_callback(trainer.default_root_dir, lambda: _check(trainer), resume, attach)
+        run = stepping_down.with_callback(
+            trainer.default_root_dir,
+            lambda: _check(trainer),
+            resume,
+            attach,
+            (trainer.fit_loop, "on_run_start"),
+        )
         with contextlib.ExitStack() as ends, run:
             return fit(trainer, *args, **kwargs)
 
@@ -119,6 +126,7 @@ def _resume(call: inspect.BoundArguments, saves: RunSaves, *, is_first_run: bool
         say("that checkpoint has no random state and no place in the epoch, so later losses may differ")
         _count_last_epoch_once(call.args[0].fit_loop)
     tell(is_busy=True)
+    START_UP.is_resuming = True
     return position
 
 

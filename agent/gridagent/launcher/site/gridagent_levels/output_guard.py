@@ -253,13 +253,14 @@ class Outputs:
             old = next((old for old in names if old in path), "")
             if old and os.path.isdir(os.path.dirname(new := path.replace(old, renamed[old]))):
                 self._files[index] = reference, new
-                if path in self._created:
+                if path in self._created and os.path.realpath(path) != os.path.realpath(new):
                     self._created.remove(path)
                     with contextlib.suppress(OSError):
                         _REAL[os, "remove"](path)
         for old in names if self.held else ():
             with contextlib.suppress(OSError):
-                if os.stat(old).st_ctime >= self._began_unix_s and os.path.isdir(renamed[old]):
+                is_new = os.stat(old).st_ctime >= self._began_unix_s and not os.path.islink(old)
+                if is_new and os.path.isdir(renamed[old]):
                     for folder, _, _ in os.walk(old, topdown=False):
                         _REAL[os, "rmdir"](folder)
 

@@ -17,9 +17,9 @@ def tell(**fields: object) -> None:
     _send(fields, timeout_s=0.1)
 
 
-def tell_step(step: int) -> None:
-    """Send the step alone, unless that would make the training wait."""
-    _send({"step": step}, timeout_s=0.0)
+def tell_step(step: int, loss: float | None) -> None:
+    """Send the step and its loss alone, unless that would make the training wait."""
+    _send({"step": step, "loss": loss}, timeout_s=0.0)
 
 
 def _send(fields: dict[str, object], timeout_s: float) -> None:

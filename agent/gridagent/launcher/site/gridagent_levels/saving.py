@@ -137,7 +137,7 @@ class Saver:
         if step < self._met_step + self._gap and not (is_urgent and self._is_alone):
             if time.monotonic() - self._told_s > _TELL_S:  # a fault's cost is counted from this step
                 self._told_s = time.monotonic()
-                tell_step(step)
+                tell_step(step, loss if loss is not None and math.isfinite(loss) else None)
             return
         wants_save = False
         gap = 1

@@ -16,6 +16,7 @@ from .continuing import RESUME, START_UP
 from .report import one_line, say, tell
 from .saves import RunSaves, has_saves
 from .saving import Unprotected, begin_run, give_up
+from .shield import changed
 
 _Resumed = TypeVar("_Resumed")
 _attachers: list[Callable[[], bool]] = []  #: of the runs that are under way, the innermost last
@@ -32,6 +33,7 @@ def with_callback(
     check: Callable[[], None],
     resume: Callable[[RunSaves, bool], _Resumed],
     attach: Callable[[RunSaves, _Resumed | None], None],
+    start_hooks: tuple[object, str],
 ) -> Iterator[None]:
     """Enclose a run, and attach its callback: at once, or at `live` only if the run steps down.
 
@@ -40,6 +42,7 @@ def with_callback(
         check: Raises `Unprotected` if gridctl must neither save nor resume this run.
         resume: Has the run resume from the newest of these saves. Is told whether it is the process's first.
         attach: Attaches the callback, which gets what `resume` has returned.
+        start_hooks: The object and its method that call the last hooks before the first step.
     """
 
     @functools.lru_cache(maxsize=None)  # noqa: UP033 - Python 3.8 lacks functools.cache
@@ -58,11 +61,10 @@ def with_callback(
 
     START_UP.reaches_training(output)
     waits_for_checkpoint = _is_live() and os.environ.get(RESUME) == "1"
-    if not waits_for_checkpoint:
-        START_UP.end()
     if not _is_live():
         try_to_attach(may_resume=True)
-        yield
+        with _guarding_start_hooks(*start_hooks):
+            yield
         return
     try:
         saves, is_first_run = begin()
@@ -76,9 +78,33 @@ def with_callback(
         say(f"cannot resume from the script's checkpoint: {one_line(error)}")
     _attachers.append(try_to_attach)
     try:
-        yield
+        with contextlib.nullcontext() if waits_for_checkpoint else _guarding_start_hooks(*start_hooks):
+            yield
     finally:
         _attachers.pop()
+
+
+@contextlib.contextmanager
+def _guarding_start_hooks(owner: object, name: str) -> Iterator[None]:
+    """End the guard of the start-up. In a run that resumes, it also covers the hooks that open logs."""
+    call_hooks = getattr(owner, name, None)
+    if not (START_UP.is_resuming and call_hooks):
+        START_UP.end_resuming()
+        yield
+        return
+
+    def call_and_end_guard(*args: object, **kwargs: object) -> object:
+        result = call_hooks(*args, **kwargs)
+        if START_UP.is_resuming:
+            START_UP.end_resuming()
+        return result
+
+    try:
+        with changed(owner, **{name: call_and_end_guard}):
+            yield
+    finally:
+        if START_UP.is_resuming:
+            START_UP.end_resuming()
 
 
 def step_down(why: str) -> None:

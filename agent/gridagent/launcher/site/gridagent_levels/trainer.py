@@ -16,6 +16,7 @@ from types import ModuleType
 from typing import Any
 
 from . import TRAINER, stepping_down, workers
+from .continuing import START_UP
 from .report import say, tell
 from .saves import TRAINER_STATE, RunSaves, Save
 from .saving import Saver, Unprotected, give_up
@@ -44,7 +45,11 @@ def install(module: ModuleType) -> None:
             ends.callback(callback.close)
 
         run = stepping_down.with_callback(
-            trainer.args.output_dir, lambda: _check(trainer, module), resume, attach
+            trainer.args.output_dir,
+            lambda: _check(trainer, module),
+            resume,
+            attach,
+            (trainer.callback_handler, "on_train_begin"),
         )
         with contextlib.ExitStack() as ends, run:
             return train(trainer, resume_from_checkpoint, *args, **kwargs)
@@ -79,6 +84,7 @@ def _newer_than_scripts(trainer: Any, saves: RunSaves, wanted: Any, is_first_run
             return None
     say(f"Trainer resumes from step {newest.step}, in {newest.path}")
     tell(is_busy=True)
+    START_UP.is_resuming = True
     return newest
 
 
