@@ -119,7 +119,8 @@ class Leader:
         lost = sorted(member.name for member in self._beats.gone)
         unprotected = self._tend_controller()
         self._reporter.tend(has_failure=any(member.failure for member in live))
-        if any(member.busy for member in live) and all(_is_at_work(member) for member in live):
+        # A spare that has just joined counts as busy until its runners have reported.
+        if any(m.busy and m.has_roster for m in live) and all(_is_at_work(member) for member in live):
             self._recovered = set(lost)
         if not unprotected:
             self._replaced = set(lost)

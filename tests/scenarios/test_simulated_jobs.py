@@ -60,7 +60,7 @@ def test_seeds_of_a_quarter_hour_that_have_found_a_fault() -> None:
 
 @pytest.mark.matrix
 def test_seeds_of_an_hour_that_have_found_a_fault() -> None:
-    assert "6 of 6 stories pass" in play("2027", "2037", "2043", "2112", "2139", "2159")
+    assert "8 of 8 stories pass" in play("2027", "2037", "2043", "2112", "2139", "2159", "2544", "2579")
 
 
 @pytest.mark.parametrize("first", in_full(*range(0, 100, 10)))

@@ -4,6 +4,9 @@ One that does cannot have been replaced, whatever its runner hears of them. Writ
 that is just what a replaced rank must not do.
 """
 
+#: In a longer gap between two looks, the runner was suspended together with its rank, as by Slurm.
+_GAP_S_MAX = 5.0
+
 
 class Lockstep:
     """Follows one runner's rank. It reads no file, so a file system that hangs cannot deceive it."""
@@ -11,12 +14,16 @@ class Lockstep:
     def __init__(self) -> None:
         self.together_unix_s = 0.0  #: when the rank last got on; 0: it has never run
         self._together_s = float("-inf")
+        self._observed_s = float("inf")
         self._mark: object = None
 
     def observe(
         self, collectives: int, step: int, output_bytes: int, now_s: float, now_unix_s: float
     ) -> None:
         """Take the rank's counts. Its output counts only if neither collectives nor steps are known."""
+        if (gap_s := now_s - self._observed_s) > _GAP_S_MAX:
+            self._together_s += gap_s
+        self._observed_s = now_s
         mark = (collectives, step) if collectives > 0 or step else output_bytes
         if mark != self._mark:
             self._mark = mark
