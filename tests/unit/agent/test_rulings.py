@@ -69,9 +69,16 @@ def test_a_timeout_that_the_user_gives_is_kept(wait, given_s, is_finishing) -> N
 def test_output_shows_that_a_rank_gets_on_only_where_nothing_better_is_known() -> None:
     for collectives, apart_s in ((7, 20.0), (-1, 0.0)):
         lockstep = Lockstep()
-        lockstep.observe(collectives, 0, 100, 0.0, 1.0)
-        lockstep.observe(collectives, 0, 200, 20.0, 21.0)
+        for now_s in range(21):
+            lockstep.observe(collectives, 0, 100 + now_s, now_s, now_s + 1.0)
         assert lockstep.apart_s(20.0) == apart_s
+
+
+def test_the_time_for_which_a_runner_was_suspended_does_not_count() -> None:
+    lockstep = Lockstep()
+    for now_s in (0.0, 1.0, 2.0, 300.0, 301.0):
+        lockstep.observe(7, 0, 0, now_s, now_s)
+    assert lockstep.apart_s(301.0) == 3.0
 
 
 @pytest.mark.parametrize(
