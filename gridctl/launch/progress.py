@@ -169,6 +169,8 @@ class News:
             if key in places and not marks[places[key]].result and self._is_over(key, fault, look, is_last):
                 marks[places[key]] = replace(marks[places[key]], result=_result(fault))
                 lines += [_over_line(fault)] if is_news and fault.outcome != GAVE_UP else []
+            elif key in places and marks[places[key]].result and fault.outcome == RECOVERED:
+                marks[places[key]] = replace(marks[places[key]], result=_result(fault))  # a proof may be late
         marks.sort(key=lambda mark: mark.t_unix_s)
         return replace(progress, marks=marks[-MARKS_MAX:]), [*lines, *self._pages(look.digest.waiting)]
 

@@ -169,6 +169,20 @@ def test_files_keep_their_times_and_only_the_newest_start_still_beats(log, tmp_p
     assert found == [10, 20, 30, 90]
 
 
+def test_the_heartbeats_of_128_nodes_are_not_sent_to_the_store(tmp_path) -> None:
+    job = new_job(tmp_path)
+    changes = Changes(job.top)
+    found = []
+    for beat in (8, 9, 10):
+        for position in range(128):
+            member = Member(name=f"n{position}", position=position, beat=beat, busy=1)
+            shared_files.overwrite(members_folder(job, 1) / member.name, member)
+        found.append(len(changes.find(is_whole=False)[0]))
+        changes.commit()
+    assert found[0] >= 128
+    assert found[1:] == [0, 0]
+
+
 def test_a_store_without_conditional_puts_is_refused(log, monkeypatch) -> None:
     log.check()
     monkeypatch.setattr(log, "_create", lambda *_: True)  # as stores that ignore the condition

@@ -46,7 +46,10 @@ def test_a_fault_is_told_when_it_is_seen_and_when_its_cost_is_known_also_by_a_ne
 def test_a_long_way_back_is_told_as_at_least_the_stall():
     news, going = News(T0), replace(KILL, outcome=RECOVERED, rung="restart", stalled_s=8.0, steps_lost=900)
     state, _ = told(news, BEGUN, look(10, going))
-    assert "at least 8.0 s and 900 steps" in told(news, state, look(40, going))[1][0]
+    state, (line,) = told(news, state, look(40, going))
+    assert "at least 8.0 s and 900 steps" in line
+    state, lines = told(news, state, look(99, replace(going, lost_s=95.0)))
+    assert (lines, "at least" in state.marks[-1].result) == ([], False), "the job's page has the last word"
 
 
 def test_neither_a_fault_that_is_given_up_nor_one_of_an_earlier_start_is_called_over():

@@ -45,7 +45,7 @@ _SHOWN: tuple[Column[JobSummary], ...] = (
     Column("trained_s", "TRAINED", attrgetter("trained_s"), time_text, column_width=9, right=True),
     Column("lost_s", "LOST", _lost, lambda lost: lost[1] if lost else "-", column_width=9, right=True),
     Column("level", "LEVEL", attrgetter("level"), _or_dash, column_width=10),
-    Column("size_bytes", "SIZE", attrgetter("size_bytes"), size_text, column_width=7, right=True),
+    Column("size_bytes", "SIZE", attrgetter("size_bytes"), size_text, column_width=8, right=True),
     Column("started_unix_s", "STARTED", attrgetter("started_unix_s"), _day_and_time, column_width=11),
     Column("differs", "DIFFERS IN", attrgetter("differs"), _or_dash, column_width=12, share=2),
     Column("why", "WHY", attrgetter("why"), _or_dash, column_width=12, share=3),
