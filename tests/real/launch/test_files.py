@@ -381,3 +381,19 @@ def test_a_loop_keeps_its_dated_folder_through_a_kill_and_a_stop(machine) -> Non
     (folder,) = (path for path in (machine.folder / "runs").iterdir() if not path.is_symlink())
     assert (folder / "saved" / "last").exists()
     assert {*map(int, (folder / "log").read_text().split())} >= {1, training.step()}
+
+
+@pytest.mark.parametrize("makes_folder", first_in_ci(False, True))
+def test_a_script_that_begins_again_is_noticed_wherever_it_saves(machine, makes_folder) -> None:
+    training = Training(machine.folder, PLAIN, 2)
+    (machine.folder.parent / "far").mkdir()
+    text = PLAIN.read_text().replace('out / "saves"', 'Path("../far")')
+    (machine.folder / "train.py").write_text(
+        text if makes_folder else text.replace(".mkdir(", ".exists() or dict(")
+    )
+    training.stop_at(4000)
+    launcher = machine.launch(TWO, command=(*COMMAND, "--kills", "25"))
+    launcher.says(f"FROM NOTHING: it has not read ../far/step-{20 if makes_folder else 10}.pt")
+    wait_for(
+        "its outcome", lambda: [f["outcome"] for f in machine.data("digest")["faults"]] == ["began-again"]
+    )

@@ -490,7 +490,9 @@ class Runner:
 
     def _fail(self, how: Failure) -> None:
         self._parking.on_rank_failure()
-        self._resume_args.note_failure(how)
+        self._resume_args.note_failure(
+            how, has_trained=self._level_report.has_trained or self._level_report.has_stepped
+        )
         self._enter("failed", failure=how)
         self._publish()
         self._untold = how.text

@@ -41,8 +41,12 @@ class ResumeArgs:
         chosen = self._given = choice.checkpoint
         return [word.replace(PLACEHOLDER, chosen.path) for word in self._words] if chosen else []
 
-    def note_failure(self, how: Failure) -> None:
+    def note_failure(self, how: Failure, *, has_trained: bool) -> None:
         """Note how the process has failed, so that a checkpoint which does not load is not given again."""
+        is_own_error = how.kind in ("exception", "status") and not (how.storage or has_trained)
+        if self._given and is_own_error and os.environ.get("RANK", "0") == "0":
+            words = " ".join(self._words)
+            print_notice(f"the script has failed before a step. Does it take `{words}`, from --resume-args?")
         if self._given and self._saves_folder and how.kind == "exception" and not how.storage:
             resume_choice.note_error(self._saves_folder, self._given)
 

@@ -4,7 +4,7 @@ import contextlib
 import sys
 import types
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from gridagent.train.variables import arrays, encoding, kinds, values
@@ -78,12 +78,19 @@ class Matching:
     """Which records get an object that exists. The others get a new one, unless they are `unmakeable`.
 
     A new object is safer, since an existing one may be part of something that the walk does not follow.
+    `stays` tells, by a record's name and the object in its place, whether that object must be used anyway.
     """
 
     def __init__(
-        self, records: Records, known: Mapping[str, Any], large: Mapping[str, Any], around: Surroundings
+        self,
+        records: Records,
+        known: Mapping[str, Any],
+        large: Mapping[str, Any],
+        around: Surroundings,
+        stays: Callable[[str, Any], bool] = lambda _name, _candidate: False,
     ) -> None:
         self._records, self._around = records, around
+        self._stays = stays
         self.objects = {
             name: known[name] for name in records if name in known and self._fits(name, known[name])
         }
@@ -138,7 +145,8 @@ class Matching:
         if name not in self._records:
             return
         own = self.objects.get(name, ABSENT)
-        is_wanted = is_fixed or (own is ABSENT and (name in self.unmakeable or name in self._tied))
+        is_needed = name in self.unmakeable or name in self._tied or self._stays(name, candidate)
+        is_wanted = is_fixed or (own is ABSENT and is_needed)
         is_free = id(candidate) not in self._used and id(candidate) not in self._around.registered.names
         if is_wanted and is_free and candidate is not ABSENT and self._fits(name, candidate):
             self._used.discard(id(own))

@@ -47,6 +47,7 @@ class Wanted:
     overwritten: Collection[
         tuple[int, str]
     ] = ()  #: likewise: whole numbers, by their owner's id and their key
+    is_after_hooks: bool = False  #: the state is loaded again, after the hooks with which a run starts
 
 
 class Restoring:
@@ -59,7 +60,7 @@ class Restoring:
         self.renamed: dict[str, str] = {}  #: paths of this process's start-up -> the rank's
         self._wanted, self._baseline, self._around, self._here = wanted, baseline, around, Process.this()
         self._records = reachable(wanted.start, wanted.changes)
-        self._matching = Matching(self._records, known, wanted.large, around)
+        self._matching = Matching(self._records, known, wanted.large, around, self._is_from_start_hook)
         self._objects, self._made = self._matching.objects, set[str]()
         self._views: dict[str, Any] = {}
         self._todo = collections.deque(name for name in self._records if name in self._objects)
@@ -69,6 +70,12 @@ class Restoring:
                 self._fill(name, self._objects[name], self._records[name])
             except _ERRORS as error:
                 self.missed.append(Stuck(name, str(error)))
+
+    def _is_from_start_hook(self, name: str, candidate: Any) -> bool:
+        """The rank's hook has made such an object before its first step, and so its place is not written."""
+        wanted = self._wanted
+        is_kept = wanted.is_after_hooks and wanted.changes_only and name in wanted.start
+        return is_kept and id(candidate) not in self._baseline.index.names
 
     def _fill(self, name: str, own: Any, record: Record) -> None:
         tag, _, attributes, items, content = record

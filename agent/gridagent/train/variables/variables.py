@@ -274,7 +274,14 @@ class Variables:
         """Go back to the first step."""
         self.restore(Snapshot())
 
-    def load(self, sent: Sent, large: Mapping[str, Tensor], *, changes_only: bool = False) -> None:
+    def load(
+        self,
+        sent: Sent,
+        large: Mapping[str, Tensor],
+        *,
+        changes_only: bool = False,
+        is_after_hooks: bool = False,
+    ) -> None:
         """Take another process's. Raises `msgspec.MsgspecError` and `KeyError` for damaged ones."""
         if not sent.start:
             self.missed = [_UNREAD]
@@ -284,13 +291,14 @@ class Variables:
         all_arrays = self._has_trained_before and not sent.changes_only
         wanted = Wanted(start, sent.records(), large, blobs | sent.blobs, {}, origin, is_partial, all_arrays)
         wanted.overwritten = self._overwritten
+        wanted.is_after_hooks = is_after_hooks
         with self._entered() as baseline:
             self._around.registered = self._registered()
             known = matching.by_start(start, baseline, baseline.capture(encoding.EACH_STEP).changes)
             done = Restoring(wanted, known | {ROOT: self._root}, baseline, self._around)
         self.missed = list(dict.fromkeys(done.missed))
         self.renamed |= done.renamed
-        self.load_again = lambda: self.load(sent, large, changes_only=changes_only)
+        self.load_again = lambda: self.load(sent, large, changes_only=changes_only, is_after_hooks=True)
 
     def note_overwritten(self, before: Snapshot, after: Snapshot) -> None:
         """Have `load_again` also restore the start-up values of whole numbers that differ between these.

@@ -44,6 +44,8 @@ if TYPE_CHECKING:
 
         def will_change(self, path: str) -> None: ...
 
+        def will_make_folder(self, path: str) -> None: ...
+
 
 #: These write on behalf of their caller.
 _PASSTHROUGH_MODULES = {
@@ -438,6 +440,8 @@ class Outputs:
         if not self._guards(path):
             real(path, mode, dir_fd=dir_fd)
         elif (whole_path := path_of(path, dir_fd)) not in self._own.spared:
+            if watcher := self._watcher:
+                watcher.will_make_folder(whole_path)
             real(path, mode, dir_fd=dir_fd)
             if not self._watcher:
                 self._own.add_folder(whole_path, mode)

@@ -14,6 +14,7 @@ import sys
 import time
 
 from . import resume_choice, script_checkpoints
+from .own_files import is_shared
 from .report import say, tell
 from .script_checkpoints import FOLDERS_FILE, NOT_STATE, holds_state, is_state
 from .start_up_times import is_later_start, now_ns
@@ -26,6 +27,7 @@ _STARTS_FILE = "later-starts"
 _ROOM_FOR_COPIES = 3
 #: A script may write some file in each step, and a note costs a shared file system a write.
 _NOTE_STEP_S = 0.2
+_FOLDERS_MAX = 16
 #: These are read by native code, which is not seen.
 _READ_UNSEEN = (".h5", ".keras", ".nemo", ".pdparams")
 
@@ -50,6 +52,9 @@ class PlainLoop:
         self._has_stepped = False
         self._has_saved = False  #: since the last step that was noted
         self._noted_step_s = 0.0
+        self._has_said_loss = False
+        self._has_new_copy = False  #: since its last step
+        self._wanted_folders: list[str] = []  #: of its start-up; it may save there, far from its command
         self._noted: set[str] = set()
         self._kept: dict[str, int] = {}  #: path -> when the script had written it
 
@@ -72,6 +77,11 @@ class PlainLoop:
                 for one in filter(self._is_earlier, [path, *(name for name, _ in inside)]):
                     self._keep(one)
 
+    def will_make_folder(self, path: str) -> None:
+        is_wanted = self._may_begin_again and not self._has_stepped and not is_shared(path + os.sep)
+        if is_wanted and len(self._wanted_folders) < _FOLDERS_MAX and os.path.isdir(path):
+            self._wanted_folders.append(path)
+
     def step_ended(self) -> None:
         is_first = not self._has_stepped
         is_due = is_first or (self._has_saved and time.monotonic() > self._noted_step_s + _NOTE_STEP_S)
@@ -81,19 +91,24 @@ class PlainLoop:
             self._has_saved = False
         self._has_stepped = True
         if is_first and self._is_rank_0:
-            has_begun_again = self._may_begin_again and self._says_loss()
-            tell(has_trained=True, has_begun_again=has_begun_again)
+            with contextlib.suppress(OSError):
+                if self._may_begin_again:
+                    self._append(_STARTS_FILE, str(self._began_ns))
+            tell(has_trained=True, has_begun_again=self._may_begin_again and self._says_loss())
+        elif self._is_rank_0 and self._has_new_copy and not self._has_said_loss and self._says_loss():
+            tell(has_begun_again=True)  # only its save has shown where the earlier ones are
+        self._has_new_copy = False
 
     def _says_loss(self) -> bool:
         """Say so, and return True, if the script has begun again although it had saved."""
-        with contextlib.suppress(OSError):
-            self._append(_STARTS_FILE, str(self._began_ns))
-        found = script_checkpoints.of_job(self._folder, sys.argv, self._job_began_ns)
+        words = [*sys.argv, *self._wanted_folders]
+        found = script_checkpoints.of_job(self._folder, words, self._job_began_ns)
         earlier = [(one.modified_ns, one.path) for one in found if one.modified_ns < self._began_ns]
         earlier += [(modified_ns, path) for path, modified_ns in self._kept.items()]
         if not earlier or max(earlier)[1].endswith(_READ_UNSEEN):
             return False
         say(self._loss_text(*max(earlier), self._advice(found)))
+        self._has_said_loss = True
         return True
 
     def _advice(self, found: list[script_checkpoints.Checkpoint]) -> str:
@@ -134,6 +149,7 @@ class PlainLoop:
         """Copy a file aside, unless the copy there is from a start that had trained for longer."""
         found = os.stat(path)
         self._kept[path] = found.st_mtime_ns
+        self._has_new_copy = True
         name = os.path.relpath(path)
         copy = os.path.join(self._kept_folder, path.lstrip(os.sep) if name.startswith("..") else name)
         if os.path.exists(copy) and self._trained_ns(os.stat(copy)) >= self._trained_ns(found):
