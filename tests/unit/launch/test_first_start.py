@@ -3,6 +3,7 @@
 import itertools
 import os
 import pickle
+import time
 from pathlib import Path
 
 import pytest
@@ -65,10 +66,13 @@ def test_a_loop_gets_its_small_dated_folder_back_and_finds_its_cache(tmp_path, m
     os.mkdir("saves")
     prepared = []
     for day, at in (("2027-01-03", "23-59-58"), ("2027-01-03", "23-59-59"), ("2027-01-04", "00-00-09")):
+        now_unix_s = time.mktime(time.strptime(day + at, "%Y-%m-%d%H-%M-%S"))
+        monkeypatch.setattr(time, "time", lambda t_s=now_unix_s: t_s)
         first_start = FirstStart("saves")
         first_start.replay(links_dated=True) if prepared else first_start.record()
         try:
             os.makedirs(f"runs/{day}/{at}/saved")
+            os.mkdir(f"seed-7777{at[-2:]}")
             assert not os.path.exists("logs")
             os.mkdir("logs")
             if not os.path.exists("tokens"):
@@ -80,4 +84,5 @@ def test_a_loop_gets_its_small_dated_folder_back_and_finds_its_cache(tmp_path, m
         Path(f"runs/{day}/{at}/saved/{at}.pt").touch()
     assert len(os.listdir("runs/2027-01-03/23-59-58/saved")) == 3
     assert not os.path.islink("runs/2027-01-04"), "other jobs use that folder too"
+    assert not any(path.is_symlink() for path in tmp_path.glob("seed-*"))
     assert len(prepared) == 1

@@ -1,5 +1,6 @@
 """Keep a restarted fit in its `version_N` folders. Lightning would number new ones."""
 
+import os
 import re
 from typing import Any
 
@@ -13,9 +14,16 @@ def read(trainer: Any) -> dict[str, Any]:
 
 def put_back(trainer: Any, folders: dict[str, Any]) -> None:
     """Set what `read` has returned. A script that now writes elsewhere keeps its new folders."""
+    by_real_place = {_real(place): value for place, value in folders.items()}
     for place, owner, attribute in _numbered(trainer):
-        if folders.get(place) is not None:
-            setattr(owner, attribute, folders[place])
+        if (value := by_real_place.get(_real(place))) is not None:
+            setattr(owner, attribute, value)
+
+
+def _real(place: str) -> tuple[str, str]:
+    """A dated folder may be a link to the job's."""
+    owner, _, folder = place.partition(" ")
+    return owner, os.path.realpath(folder)
 
 
 def _numbered(trainer: Any) -> list[tuple[str, Any, str]]:

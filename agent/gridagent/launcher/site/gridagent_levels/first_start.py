@@ -4,8 +4,9 @@ Many scripts refuse a folder that exists or is not empty, or count up to a free 
 each rank notes how often it was told that the folder is missing, and what it held. A process that gets its
 state from gridctl is given the same answers, in the same order, and then the true ones.
 
-A loop of the script's own names no output folder. Any small folder that its start-up has made counts as one,
-and if its name has a date, a later start-up gets a link to it.
+If the folder's name has a date, a later start-up gets a link to it in place of a new one.
+
+A loop of the script's own names no output folder. Any small folder that its start-up has made counts as one.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import json
 import os
 import pathlib
 import re
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -47,6 +49,7 @@ class FirstStart:
         self._made: set[str] = set()
         self._wanted: set[str] = set()  #: those, and the folders that another rank has made first
         self._dated: list[str] = []
+        self._began_unix_s = time.time()
         self._changes = contextlib.ExitStack()
         self._is_on = self._is_replay = False
         self._is_nested = False  #: one of these functions may call another
@@ -82,7 +85,7 @@ class FirstStart:
             "misses": {one: min(count, _MISSES_MAX) for one, count in self._misses.items() if one in paths},
             "listings": {one: names for one, names in self._listings.items() if one in outputs},
             "made": sorted(self._made & paths),
-            "dated": [] if output else _innermost_dated(paths),
+            "dated": _innermost([path for path in paths if self._is_dated(path)]),
         }
         with contextlib.suppress(OSError), open(self._file, "x", encoding="utf-8") as file:
             json.dump(found, file)
@@ -148,11 +151,21 @@ class FirstStart:
         if not self._is_replay and len(self._made) < _PATHS_MAX:
             self._made.add(path)
 
+    def _is_dated(self, path: str) -> bool:
+        """Return whether a folder is named after a moment of this start-up, and not by a seed or a rate."""
+        digits = re.sub("[^0-9]", "", os.path.basename(path))
+        moments_s = range(int(self._began_unix_s) - 60, int(time.time()) + 60, 30)
+        clocks = (clock(t_s) for t_s in moments_s for clock in (time.localtime, time.gmtime))
+        marks = {time.strftime(form, clock) for clock in clocks for form in ("%H%M", "%m%d")}
+        marks |= {str(t_s // 1000) for t_s in moments_s}
+        return len(digits) >= _DATE_DIGITS and any(mark in digits for mark in marks)
+
     def _link_to_earlier(self, path: str) -> bool:
         """If the first start-up had this folder under another date, make it a link to that one."""
         earlier = [one for one in self._dated if _undated(one) == _undated(path) and os.path.isdir(one)]
-        if len(earlier) != 1 or earlier[0] == path or not os.path.isdir(parent := os.path.dirname(path)):
+        if len(earlier) != 1 or earlier[0] == path or not self._is_dated(path):
             return False
+        parent = os.path.dirname(path)
         with contextlib.suppress(OSError):  # another rank has been faster
             os.symlink(os.path.relpath(os.path.realpath(earlier[0]), os.path.realpath(parent)), path)
             say(f"the output folder {path} is a link to the job's, {earlier[0]}")
@@ -172,9 +185,8 @@ def _undated(path: str) -> str:
     return re.sub("[0-9]", "0", path)
 
 
-def _innermost_dated(paths: set[str]) -> list[str]:
+def _innermost(dated: list[str]) -> list[str]:
     """A folder of the day, with one for each run's time inside, is shared with other jobs."""
-    dated = [path for path in paths if sum(map(str.isdigit, os.path.basename(path))) >= _DATE_DIGITS]
     return sorted(path for path in dated if not any(other.startswith(path + os.sep) for other in dated))
 
 
