@@ -233,3 +233,13 @@ def test_a_checkpoint_that_another_job_has_written_over_is_not_resumed(tmp_path)
     assert run.newest(is_first_run=True)[1].step == 5
     os.utime(own, ns=(1, 1))
     assert run.newest(is_first_run=True) == (None, None)
+
+
+def test_each_of_two_runs_finds_its_saves_through_the_link_of_a_dated_folder(tmp_path) -> None:
+    for step, run in enumerate(("first", "second"), 5):
+        (tmp_path / "monday" / run).mkdir(parents=True)
+        add_save(earlier := saves.RunSaves(str(tmp_path), str(tmp_path / "monday" / run)), step)
+        earlier.note_finished()
+    (tmp_path / "tuesday").symlink_to("monday")
+    later = [saves.RunSaves(str(tmp_path), str(tmp_path / "tuesday" / run)) for run in ("first", "second")]
+    assert [run.newest(is_first_run=False)[0].step for run in later] == [5, 6]

@@ -43,6 +43,9 @@ class RunSaves:
     def __init__(self, folder: str, output: str) -> None:
         self._folder = folder
         self._key = os.path.abspath(output)
+        with contextlib.suppress(OSError):  # a dated folder may be a link to that of an earlier start
+            same = (key for key in self._read() if os.path.realpath(key) == os.path.realpath(output))
+            self._key = next(same, self._key)
 
     def new_path(self) -> str:
         """Return the folder into which the framework saves for gridctl."""
