@@ -128,7 +128,8 @@ def find_class(name: str, classes: Mapping[str, type]) -> type:
 def find_code(name: str, seen: Mapping[str, Any]) -> Any:
     """Return library code that this process's variables have named, or that only computes."""
     if name.startswith(("torch.nn.", "torch.optim.", "collections:")):
-        return find(name)
+        found = find(name)
+        return found.__func__ if isinstance(found, staticmethod) else found  # as the class would give it
     if name.startswith("torch:_VariableFunctionsClass."):
         return getattr(torch._C._VariableFunctions, name.rpartition(".")[2])
     return seen.get(name) or _HARMLESS[name]
