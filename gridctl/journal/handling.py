@@ -73,6 +73,11 @@ class Recovery(FaultRecord, kw_only=True):
             self.reached.add(point)
             self.headway_unix_s = t_unix_s
 
+    def end_stall(self, stalled_s: float) -> None:
+        """Take the ladder's figure, without what the fault before has counted. 0: unknown."""
+        counted_s = (self.stood_unix_s or 0.0) - self.t_unix_s if self.trouble else 0.0
+        self.stalled_s = max(0.0, stalled_s - counted_s) if stalled_s else None
+
     def add_lost_nodes(self, nodes: Iterable[str]) -> None:
         self.lost_nodes = sorted({*self.lost_nodes, *nodes} - {""})
 
@@ -408,8 +413,7 @@ class Handling:
             recovery.is_cut_short = True
             self._end(recovery, RECOVERED, t_unix_s)
         elif event.event in (RECOVERED, GAVE_UP, ENDED):
-            counted_s = (recovery.stood_unix_s or 0.0) - recovery.t_unix_s if recovery.trouble else 0.0
-            recovery.stalled_s = max(0.0, event.stalled_s - counted_s) if event.stalled_s else None
+            recovery.end_stall(event.stalled_s)
             if event.event == RECOVERED:
                 recovery.run = event.run or recovery.run
                 self._count_progress(job)

@@ -119,8 +119,7 @@ class Leader:
         lost = sorted(member.name for member in self._beats.gone)
         unprotected = self._tend_controller()
         self._reporter.tend(has_failure=any(member.failure for member in live))
-        # A spare that has just joined counts as busy until its runners have reported.
-        if any(m.busy and m.has_roster for m in live) and all(_is_at_work(member) for member in live):
+        if _gets_on(live):
             self._recovered = set(lost)
         if not unprotected:
             self._replaced = set(lost)
@@ -337,6 +336,11 @@ class Leader:
 def _signal_of(live: list[Member]) -> str:
     number = next((member.signal for member in live if member.signal), 0)
     return f"it has received {signal.Signals(number).name}" if number else ""
+
+
+def _gets_on(live: list[Member]) -> bool:
+    """A spare that has just joined counts as busy until its runners have reported, but has no roster."""
+    return any(member.busy and member.has_roster for member in live) and all(map(_is_at_work, live))
 
 
 def _is_at_work(member: Member) -> bool:
