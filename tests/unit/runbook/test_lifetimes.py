@@ -79,8 +79,8 @@ def test_a_signal_to_one_rank_is_a_notice_once_the_others_had_time_to_get_it_too
     assert (one.rank, departure.is_signal) == (0, True)
 
 
-def saving(size_bytes):
-    order = Checkpointing("ab" * 4, "t", "0" * 64, Schedule(100))
+def saving(size_bytes, **tiers):
+    order = Checkpointing("ab" * 4, "t", "0" * 64, Schedule(100, **tiers))
     return world(*[{"protection": Protection(stops=True, saving=Saving(order, size_bytes=size_bytes))}] * 3)[
         0
     ]
@@ -91,6 +91,12 @@ def test_a_grace_time_that_is_too_short_is_named_with_its_setting() -> None:
     assert "GraceTime" in lifetimes.grace_warning(saving(40 * 10**9), RUNNING)
     in_pods = replace(RUNNING, name="ml/lm")
     assert "terminationGracePeriodSeconds" in lifetimes.grace_warning(saving(40 * 10**9), in_pods)
+
+
+def test_an_upload_that_a_rented_machine_may_not_finish_is_named_beforehand() -> None:
+    assert "may get only 30 s" in lifetimes.grace_warning(saving(40 * 10**9, object_each=1), None)
+    assert lifetimes.grace_warning(saving(10**8, object_each=1), None) == ""
+    assert lifetimes.grace_warning(saving(40 * 10**9), None) == ""
 
 
 @given(st.integers(60, 10**6), st.integers(0, 10**11))
