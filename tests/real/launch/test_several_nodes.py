@@ -7,6 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from gridctl.common import shared_files
+from gridctl.launch.records import Member
 from support.fleets.agents import wait_for
 from support.fleets.one_line import (
     AGREED,
@@ -28,12 +30,18 @@ def machine(tmp_path) -> Iterator[Workstation]:
 
 
 def node_names(machine: Workstation, count: int) -> list[str]:
-    """Wait until the controller reaches so many nodes, and return their names by node rank."""
+    """Wait until the controller reaches so many nodes and knows the ranks. Return the names by node rank."""
+
+    def has_sent_rosters() -> bool:
+        beats = machine.folder.glob(".gridctl/jobs/train/starts/*/nodes/*")
+        members = [shared_files.read(beat, Member) for beat in beats]
+        return sum(member.has_roster for member in members if member) >= count
 
     def ready() -> list[str]:
         names = sorted(node["name"] for node in machine.data("nodes") or [] if node["reachable"])
         return names if len(names) == count else []
 
+    wait_for("the controller has seen all ranks", has_sent_rosters)
     return wait_for(f"{count} nodes are reachable", ready)
 
 

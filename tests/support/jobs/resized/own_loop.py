@@ -1,5 +1,6 @@
 """A loop with a `Session`. Its arguments: ddp, fsdp or hsdp; and the batches of a step at its full size."""
 
+import os
 import sys
 
 import common
@@ -43,3 +44,6 @@ for epoch in session.epochs(200):
                 session.end_step(loss=loss)
     if common.is_done(session.step):
         break
+if "GRIDAGENT_SOCKET" not in os.environ:
+    # On busy cores, a thread of gloo may free its last tensor while Python ends, and torch then aborts.
+    os._exit(0)
