@@ -13,7 +13,8 @@ from pathlib import Path
 import msgspec
 
 from gridagent.wire.exits import EXIT_REQUEUE
-from gridctl.client import launched
+from gridagent.wire.levels import LIVE
+from gridctl.client import launched, printed_progress
 from gridctl.common import job_losses, job_progress, shared_files
 from gridctl.common.job_folder import JOBS, LEADER_SILENT_S, STALE_S, Ending, JobFolder, StopRequest, jobs_in
 from gridctl.common.job_progress import Line, Progress
@@ -55,16 +56,20 @@ def summaries(top: Path) -> list[JobSummary]:
 def summary_of(job: JobFolder, now_unix_s: float) -> JobSummary:
     """Raises `OSError`."""
     record = shared_files.read(job.record_file, _Record) or _Record()
-    progress = job_progress.read(job)
+    reported = job_progress.read(job)
+    progress = printed_progress.with_printed(
+        reported, job, record.created_unix_s, printed_progress.LAST_LINES
+    )
     state, why = _outcome(job, progress, now_unix_s)
     line = progress.line or Line(command=record.command)
     summary = JobSummary(
         name=job.name,
         state=state,
         why=why,
-        step=progress.step,
+        step=_last_step(reported, state) if progress is reported else progress.step,
         loss=progress.loss,
         no_loss=progress.no_loss,
+        is_printed=progress is not reported,
         world_size=record.world_size,
         trained_s=max(0.0, progress.ran_s - progress.lost_s) if progress.ran_s else None,
         lost_s=progress.lost_s if progress.ran_s else None,
@@ -81,6 +86,20 @@ def summary_of(job: JobFolder, now_unix_s: float) -> JobSummary:
         ended_unix_s=job_losses.last_beat_unix_s(job, shared_files.newest(job.starts)) or None,
         continue_line="" if state == FINISHED else _continue_line(job.name, progress.line),
     )
+
+
+def _last_step(progress: Progress, state: str) -> int | None:
+    """A `Session` numbers its steps from 0. A job that has finished 100 must not seem to lack one."""
+    if progress.step is not None and state == FINISHED and progress.level == LIVE:
+        return progress.step + 1
+    return progress.step
+
+
+def progress_of(job: JobFolder) -> Progress:
+    """Return the job's progress with its loss curve. Raises `OSError`."""
+    record = shared_files.read(job.record_file, _Record) or _Record()
+    lines = printed_progress.CURVE_LINES
+    return printed_progress.with_printed(job_progress.read(job), job, record.created_unix_s, lines)
 
 
 def _outcome_of_end(ending: Ending) -> tuple[str, str]:

@@ -236,7 +236,7 @@ def _lines(found: Evidence | Suppressed) -> Iterator[Block]:
 
 def _decisions(report: IncidentReport, clock: Clock) -> Iterator[Block]:
     if not report.decisions and not report.choices:
-        yield Text("Nothing was decided.")
+        yield Text("No alternatives were weighed." if report.plans else "Nothing was decided.")
     for decision in report.decisions:
         rules = ", ".join(decision.rules)
         yield Text(f"{clock.format(decision.t_unix_s)}: detection decided {decision.decision} by {rules}")

@@ -22,6 +22,7 @@ class JobSummary(msgspec.Struct, frozen=True, kw_only=True):
     step: int | None = None
     loss: float | None = None
     no_loss: str = ""
+    is_printed: bool = False  #: the step and the loss are read from the script's output
     world_size: int = 0
     trained_s: float | None = None
     lost_s: float | None = None
@@ -67,13 +68,14 @@ class JobSummary(msgspec.Struct, frozen=True, kw_only=True):
 
     def facts(self) -> list[tuple[str, str]]:
         """Return labels and texts. One that is unknown is left out."""
+        source = " (as last printed)" if self.is_printed else ""
         facts = (
             ("job", self.name),
             ("state", self.state),
             ("why", self.why),
             ("ended", self._ended_text),
-            ("step", "" if self.step is None else str(self.step)),
-            ("loss", self.loss_text),
+            ("step", "" if self.step is None else f"{self.step}{source}"),
+            ("loss", self.loss_text + source),
             ("trained for", time_text(self.trained_s)),
             ("time lost", self.lost_text),
             ("level", self.level),

@@ -79,7 +79,7 @@ def test_a_job_is_killed_stopped_twice_and_continued_by_its_line(machine, tmp_pa
     assert [steps.count(step) for step in (last, last + 1, interrupted, interrupted + 1)] == [1] * 4
     training.check_against_torchrun(tmp_path / "reference")
     job = machine.data("jobs", "train")
-    assert (job["state"], job["continue_line"]) == ("finished", "")
+    assert (job["state"], job["continue_line"], job["step"]) == ("finished", "", len(set(steps)))
     assert [event["kind"] for event in job["events"] if event["kind"] != "went back"] == [
         *("fault", "continued", "continued")
     ]
@@ -216,7 +216,7 @@ def test_a_hang_has_one_state_on_every_screen(machine) -> None:
         "for step in range(10**6):\n"
         "    time.sleep(3000 if dist.get_rank() and os.path.exists('hang') else 0.1)\n"
         "    dist.barrier()\n"
-        "    print('step', step, flush=True)\n"
+        "    print('step', step, 'loss', 0.5, flush=True)\n"
     )
     launcher = machine.launch(TWO, command=("python", "train.py"))
     launcher.says("step 250")
@@ -227,6 +227,8 @@ def test_a_hang_has_one_state_on_every_screen(machine) -> None:
     assert listed(machine)["train"]["outcome"] == "stalled"
     assert re.search(r"train +stalled", machine.do("jobs"))
     wait_for("other commands learn it", lambda: '"state":"stalled"' in machine_progress(machine))
+    last = max(map(int, re.findall(r"step (\d+) loss", launcher.log)))
+    wait_for("its printed step is shown", lambda: re.search(rf"stalled +{last} +0.5000", machine.do("jobs")))
 
 
 def machine_progress(machine: Workstation) -> str:

@@ -10,10 +10,10 @@ from textual.binding import Binding, BindingType
 from gridctl.actions.launched_jobs import LAUNCHED_JOB, NO_FOLDER
 from gridctl.client import folder_jobs
 from gridctl.client.queries import fetch_logs
-from gridctl.common import job_progress
-from gridctl.common.job_progress import CONTINUED, FAULT, WENT_BACK, Mark, Progress
+from gridctl.common.job_progress import CONTINUED, FAULT, WENT_BACK, Mark, Point, Progress
 from gridctl.common.visible import visible
 from gridctl.errors import GridctlError, Refused
+from gridctl.model.display import units
 from gridctl.model.display.job_summary import JobSummary
 from gridctl.model.display.logs import LogQuery, Logs
 from gridctl.tui.data.series import JobPoint
@@ -59,7 +59,14 @@ def marked_curve(progress: Progress, width: int, height: int, letters: bool) -> 
         if mark.kind in _SIGNS and (place := next(free, None)) is not None:
             cells[place] = _SIGNS[mark.kind]
             taken.add(place)
-    return [*lines[:-2], [(gutter + corner, "dim"), *cells], lines[-1]]
+    first, last = _label(progress.curve[0]), _label(progress.curve[-1])
+    labels = (gutter + first).ljust(width - len(last) - 2) + " " + last
+    return [*lines[:-2], [(gutter + corner, "dim"), *cells], [(labels, "dim")]]
+
+
+def _label(point: Point) -> str:
+    """The axis is one of time, since steps may be repeated."""
+    return units.elapsed(point.ran_s) + (f", step {point.step:,}" if point.step else "")
 
 
 class LaunchedView(PageView):
@@ -191,7 +198,7 @@ def _read(client: "Client", name: str) -> _Record:
         raise Refused("unknown-job", NO_FOLDER)
     try:
         job = folder_jobs.find(client.home.job.top, name)
-        return _Record(folder_jobs.current(job), job_progress.read(job))
+        return _Record(folder_jobs.current(job), folder_jobs.progress_of(job))
     except OSError as error:
         raise GridctlError(f"cannot read {name}: {error.strerror}") from error
 
