@@ -135,6 +135,7 @@ class CostMeter:
         self._whole_steps = WholeSteps()
         self._stored: Stored | None = None
         self._report_s = 0.0
+        self._could_be_undone = False
 
     def step_ended(self, *, can_be_undone: bool, obstacle: str) -> None:
         """Count a step. `obstacle`: see `Costs`."""
@@ -143,6 +144,9 @@ class CostMeter:
         self.in_step.total_s = 0.0
         self._guards_s.append(GUARD_TIME.take_s())
         self._count_snapshot()
+        if can_be_undone != self._could_be_undone:  # the last figures are of another mode
+            self._could_be_undone = can_be_undone
+            self._report_s = 0.0
         if len(steps_s) < _STEPS_MIN or time.monotonic() < self._report_s:
             return
         self._report_s = time.monotonic() + _REPORT_S

@@ -764,6 +764,8 @@ class Session:
                 f"this process has taken over rank {self.rank} of {self.job} at step {self.runtime.step}"
             )
             self.starting()
+            for missed in self.state.variables.missed_lines():  # only now: the start hooks make some
+                print_notice(f"rank {self.rank}: later losses may differ, since {missed}")
             self.state.variables.forget_loaded()
             if not self.runtime.repeats_effects:  # otherwise released when the next step begins
                 OUTPUTS.release()

@@ -65,6 +65,7 @@ def killed(machine: Workstation, kind: str, *, votes: bool = True, **policy: str
 def check_final_state(machine: Workstation, training: Training, kind: str) -> None:
     training.stop_soon()
     assert machine.launchers[0].status() == 0
+    assert "later losses may differ" not in machine.launchers[0].log
     reference = Training(machine.folder / "reference", training.script, 2)
     reference.stop_at(int((machine.folder / "stop").read_text()))
     (reference.folder / "out" / "at").write_text((machine.folder / "out" / "at").read_text())
@@ -187,3 +188,9 @@ def test_state_that_no_snapshot_holds_is_never_called_identical(machine) -> None
     (waiting,) = wait_for("a person is told", lambda: machine.data("digest")["waiting"])
     assert waiting["severity"] == "critical"
     assert "in the repeated step" in " ".join(machine.do("incident", "show", waiting["incident"]).split())
+
+
+def test_the_log_names_a_variable_that_the_replacement_has_built_differently(machine) -> None:
+    _, run = killed(machine, "random")
+    machine.launchers[0].says("rank 1: later losses may differ, since `unseeded` does not move with the rank")
+    assert run["identity"] == "unverified"

@@ -15,6 +15,7 @@ late    there is a collective after the update, and rank 1 dies just before it
 closure LBFGS computes the gradients in a closure, and rank 1 dies in there
 between there is a collective between every two steps
 reshape a buffer is replaced by a longer one
+random  a large tensor is drawn without a seed, and never changed
 """
 
 import contextlib
@@ -77,6 +78,8 @@ torch.manual_seed(7)
 module = nn.Sequential(nn.Linear(8, 16), nn.Tanh(), nn.Linear(16, 8))
 reference = copy.deepcopy(module).requires_grad_(False)
 scale = torch.ones(8)
+if kind == "random":
+    unseeded = torch.frombuffer(bytearray(os.urandom(1 << 24)), dtype=torch.uint8).clone()
 module.register_buffer("table", torch.zeros(4), persistent=False)
 model = nn.parallel.DistributedDataParallel(module)
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
@@ -94,6 +97,8 @@ for _ in session.epochs(10**6):
                 batch["rows"] = batch["rows"].clone()
             elif kind in ("change", "secret"):
                 batch["rows"].mul_(2)
+            elif kind == "random":
+                torch.rand(int(unseeded[0]))
             if kind not in ("counter", "late", "update", "closure"):
                 die_if_due()
             target = (

@@ -23,7 +23,6 @@ from gridagent.train.step.undo import Window
 from gridagent.train.transport import partial
 from gridagent.train.transport.interface import Transport
 from gridagent.train.transport.partial import Head
-from gridagent.train.variables.variables import MISSED_MAX, describe
 from gridagent.wire.proof import DIFFERS, NOT_CHECKED, STEPS_MIN, TRIES_MAX, Proof, Prove
 
 #: Repeats of a recording that differs.
@@ -180,7 +179,7 @@ class Replaying:
             player = self._play(order, case)
         except StateError as error:
             raise StateError(f"the spare cannot take the rank's state: {error}") from error
-        first, repeats, missed = player.result(), list[Pass](), self._runtime.state.variables.missed
+        first, repeats, missed = player.result(), list[Pass](), self._runtime.state.variables.missed_lines()
         case.recording.wait_for(lambda: False, 1 << 62)
         while len(repeats) < _REPEATS_MAX and case.recording.is_whole and not self._runtime.startup.failed:
             if not comparison.may_be_noise(first, repeats):
@@ -201,7 +200,7 @@ class Replaying:
             )
         elif proof.verdict == DIFFERS and first.differing and not repeats:
             proof = comparison.without_repeat(proof, first)
-        unverified = [*proof.unverified, *map(describe, missed[:MISSED_MAX])]
+        unverified = [*proof.unverified, *missed]
         no_recovery = self._no_recovery if order.recovery else ""
         return replace(proof, unverified=unverified, no_recovery=no_recovery), first
 

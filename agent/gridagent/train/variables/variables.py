@@ -17,7 +17,7 @@ from gridagent.train.variables.encoding import Record
 from gridagent.train.variables.kinds import Registered, Surroundings
 from gridagent.train.variables.process import Process
 from gridagent.train.variables.records import ROOT, Stuck
-from gridagent.train.variables.restoring import Restoring, Wanted
+from gridagent.train.variables.restoring import BUILT_DIFFERENTLY, Restoring, Wanted
 from gridagent.train.variables.scopes import Scope, WorkingDirectory
 
 #: A close look may take this share of the time, and comes at least once in so many steps if it does not.
@@ -300,6 +300,10 @@ class Variables:
         self.renamed |= done.renamed
         self.load_again = lambda: self.load(sent, large, changes_only=changes_only, is_after_hooks=True)
 
+    def missed_lines(self) -> list[str]:
+        """Describe the first few of `missed`."""
+        return [describe(one) for one in self.missed[:MISSED_MAX]]
+
     def note_overwritten(self, before: Snapshot, after: Snapshot) -> None:
         """Have `load_again` also restore the start-up values of whole numbers that differ between these.
 
@@ -346,6 +350,8 @@ def describe(stuck: Stuck) -> str:
         remedy = (
             "Register the loader, and read it with `session.batches(loader)`; or index a list by a counter"
         )
+    elif stuck.why == BUILT_DIFFERENTLY:
+        remedy = "If training depends on it, set a seed before it is built"
     else:
         remedy = "If training depends on it, keep it in tensors and plain values, or compute it from the step"
     return f"{what} does not move with the rank: {stuck.why}. {remedy}"
