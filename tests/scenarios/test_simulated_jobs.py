@@ -17,6 +17,7 @@ KNOWN = (
     *("followers-lost-in-turn", "blocked-behind-silent-agents", "killed-behind-silent-agents"),
     *("replaced-between-saves", "replaced-after-continuing", "only-node-lost"),
     *("only-node-cut-off", "only-node-gets-folder-back", "only-node-waits-for-storage"),
+    *("full-before-restart", "full-after-restart"),
 )
 
 
@@ -60,7 +61,8 @@ def test_seeds_of_a_quarter_hour_that_have_found_a_fault() -> None:
 
 @pytest.mark.matrix
 def test_seeds_of_an_hour_that_have_found_a_fault() -> None:
-    assert "8 of 8 stories pass" in play("2027", "2037", "2043", "2112", "2139", "2159", "2544", "2579")
+    seeds = ("2027", "2037", "2043", "2112", "2139", "2159", "2544", "2579", "3100")
+    assert f"{len(seeds)} of {len(seeds)} stories pass" in play(*seeds)
 
 
 @pytest.mark.parametrize("first", in_full(*range(0, 100, 10)))

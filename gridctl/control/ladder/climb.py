@@ -618,7 +618,10 @@ class Climb:
 def _is_undecided(recovery: LadderRecovery, observed: JobObservation, *, runs_now: bool) -> bool:
     """Return whether a job that shows no trouble just now is not known to have got on, or ended."""
     may_go_on_elsewhere = (troubles.is_ending(observed) or observed.has_idle_runner) and not runs_now
-    return not observed.is_in_sight or may_go_on_elsewhere or _still_lacks_node(recovery, observed)
+    is_suspended = any(runner.answers and runner.of.suspended for runner in observed.holders.values())
+    if is_suspended or may_go_on_elsewhere:
+        return True
+    return not observed.is_in_sight or _still_lacks_node(recovery, observed)
 
 
 def _still_lacks_node(recovery: LadderRecovery, observed: JobObservation) -> bool:

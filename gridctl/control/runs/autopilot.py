@@ -35,7 +35,7 @@ from gridctl.runbook.engine.gates import reasons_against_auto
 from gridctl.runbook.standby import covered, nodes_to_poll
 
 #: Transient refusals: nodes answer again, or another action ends.
-_TRANSIENT = ("no-lease", "node-unreachable", "not-now", "frozen")
+_TRANSIENT = ("no-lease", "node-unreachable", "not-now", "frozen", "disk-full")
 #: A new leader leaves an operator's run alone if it has stood still for longer: much may have changed.
 INHERIT_S = 3600.0
 
@@ -50,6 +50,7 @@ class Autopilot:
         #: runs have no driver when a controller starts
         self._interrupted = set(fleet.state.unfinished_runs())
         self._inherited: set[str] = set()
+        self._out_of_space: set[str] = set()
 
     # ----------------------------------------------------------------------------------------------
     # Decisions
@@ -253,6 +254,7 @@ class Autopilot:
         Completed steps are in the journal. Calls in flight are answered from the agents' journals, because
         operation ids are derived from the run and step names.
         """
+        self._take_up_runs_out_of_space()
         for name in sorted(self._interrupted):
             run = self._fleet.state.run(name)
             if run.state not in ("interrupted", "running") or name in self._fleet.state.driven:
@@ -267,10 +269,21 @@ class Autopilot:
             else:
                 await self._resume(run)
 
+    def _take_up_runs_out_of_space(self) -> None:
+        """An operator's run is left to that operator, who has got the error."""
+        self._out_of_space &= self._interrupted
+        while self._runs.out_of_space:
+            run = self._fleet.state.run(self._runs.out_of_space.pop())
+            if self._is_automatic(run):
+                self._out_of_space.add(run.id)
+                self._interrupted.add(run.id)
+
     async def _resume(self, run: Run) -> None:
         reason = f"the controller that was executing run {run.id} exited"
+        if run.id in self._out_of_space:
+            reason = f"a full disk had interrupted run {run.id}"
         try:
-            if not await self._undo_as_requested(run):
+            if not await self._undo_if_due(run, reason):
                 await self._runs.resume(run.id, Gate(who=POLICY, reason=reason, yes=True))
         except Refused as error:
             if run.id not in self._fleet.state.driven:
@@ -279,16 +292,23 @@ class Autopilot:
                 return
         self._interrupted.discard(run.id)
 
-    async def _undo_as_requested(self, run: Run) -> bool:
-        """Carry out an abort or rollback that the last leader acknowledged, unless it came too late."""
-        if (request := self._fleet.state.continuity.undo_requests.get(run.id)) is None:
+    async def _undo_if_due(self, run: Run, reason: str) -> bool:
+        """Undo a run for which the last leader had acknowledged that, unless it is too late.
+
+        Likewise after a full disk, which may have outlasted the run's cause.
+        """
+        request = self._fleet.state.continuity.undo_requests.get(run.id)
+        if request is None and run.id not in self._out_of_space:
             return False
         try:
             self._runs.dry_run_control(run.id, "rollback")
         except Refused:
             return False
-        undo = self._runs.abort if request.what == "aborted" else self._runs.rollback
-        await undo(run.id, Gate(who=given(request.who), reason=given(request.reason), yes=True))
+        gate = Gate(who=POLICY, reason=reason, yes=True)
+        if request:
+            gate = Gate(who=given(request.who), reason=given(request.reason), yes=True)
+        undo = self._runs.abort if request and request.what == "aborted" else self._runs.rollback
+        await undo(run.id, gate)
         return True
 
     def _is_inherited(self, run: Run) -> bool:

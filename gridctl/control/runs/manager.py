@@ -98,6 +98,7 @@ class RunManager:
     def __init__(self, fleet: FleetState, planner: Planner, monitor: IncidentMonitor) -> None:
         self._fleet, self._journal_state = fleet, fleet.state
         self._planner, self._monitor = planner, monitor
+        self.out_of_space: set[str] = set()  #: runs that a full disk has interrupted
         self._drivers: dict[str, Driver] = {}
         self._runs: dict[str, asyncio.Task[None]] = {}
         self._applying = asyncio.Lock()
@@ -309,6 +310,8 @@ class RunManager:
             del self._drivers[run], self._runs[run]
         if problem := driver.halted:
             log.warning("run %s was interrupted: %s", run, problem.text)
+            if problem.code == "disk-full" and run in self._journal_state.runs:
+                self.out_of_space.add(run)
             with skip_if_refused(f"journaling the interruption of run {run}"):
                 text = f"run {run} was interrupted: {problem.text}; continue with `gridctl run resume {run}`"
                 note = Note(incident=plan.incident, run=run, text=text, topic=topics.RUN_INTERRUPTED)

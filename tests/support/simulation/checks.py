@@ -320,6 +320,16 @@ def time_lost_was_lost(job: Job, _episodes: list[Episode]) -> Iterator[str]:
             yield f"{fault.incident} has cost {fault.lost_s:.0f} s, in which the job trained {gained_s:.0f} s"
 
 
+def runs_end(job: Job, episodes: list[Episode]) -> Iterator[str]:
+    """A run that is left unfinished holds its job and its nodes, and keeps its incident open."""
+    last_fault_s = max((one.ended_s for one in episodes), default=0.0)
+    if job.world.training.has_finished and time.monotonic() > last_fault_s + SETTLE_S:
+        state = HistoryReader(Home(job.folder.home, job.folder.home)).fleet.state
+        for name in state.unfinished_runs():
+            if state.run(name).started_unix_s < time.time() - SETTLE_S:
+                yield f"the job has finished, but run {name} has never ended"
+
+
 ALL = (
     healthy_job_is_left_alone,
     job_ends_rightly,
@@ -328,4 +338,5 @@ ALL = (
     saved_work_is_kept,
     digest_is_true,
     time_lost_was_lost,
+    runs_end,
 )

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from support.simulation.faults import HARMFUL, HARMLESS, PREEMPT, Faults
 from support.simulation.job import Job
+from support.simulation.machine import LOG
 from support.simulation.script import PLAIN, SESSION, SOCKETS, Script
 
 HOUR_S = 3600.0
@@ -204,6 +205,17 @@ def _stall_after_losing_spare(job: Job, faults: Faults) -> None:
     faults.begin("stall_mounts", length_s=1200).join()
 
 
+def _fill_folder_in_restart(step: str, length_s: float) -> Callable[[Job, Faults], None]:
+    def strike(job: Job, faults: Faults) -> None:
+        time.sleep(40)
+        faults.begin("kill_rank")
+        while f"journal: step {step} started" not in LOG.lines[-1]:
+            faults.wait_for_records(1, 60.0)
+        faults.begin("fill_folder", length_s=length_s).join()
+
+    return strike
+
+
 def _nothing(_job: Job, _faults: Faults) -> None:
     """The script is the story."""
 
@@ -236,5 +248,7 @@ KNOWN = {
     "only-node-cut-off": Story(_script(), 1, 1, _cut_only_node(100), 400),
     "only-node-gets-folder-back": Story(_script(), 1, 1, _cut_only_node(250), 500),
     "only-node-waits-for-storage": Story(_script(), 1, 1, _stall_after_losing_spare, 1400),
+    "full-before-restart": Story(_script(), 2, 0, _fill_folder_in_restart("engage", 1.5), 600),
+    "full-after-restart": Story(_script(), 2, 0, _fill_folder_in_restart("end", 30), 600),
     "nodes-lost-in-turn": Story(_script(SESSION), 2, 1, _lose_nodes_during_restores, 1500),
 }
