@@ -85,9 +85,8 @@ class FolderLog:
             from obstore.store import from_url
         except ImportError as error:
             raise UsageError("a folder in a bucket needs obstore: run `pip install obstore`") from error
-        # Passed explicitly, because `client_options` overrides the environment.
-        variable = "AZURE_ALLOW_HTTP" if url.startswith(("az", "abfs")) else "AWS_ALLOW_HTTP"
-        allows_http = os.environ.get(variable, "").lower() in ("1", "true")
+        from gridagent.checkpoint.stores import allows_http
+
         try:
             with self._errors():
                 self._store = from_url(
@@ -95,7 +94,7 @@ class FolderLog:
                     client_options={
                         "timeout": timedelta(seconds=_TIMEOUT_S),
                         "connect_timeout": timedelta(seconds=_CONNECT_S),
-                        "allow_http": allows_http,
+                        "allow_http": allows_http(url),
                     },
                     retry_config={"max_retries": 2, "retry_timeout": timedelta(seconds=_CONNECT_S)},
                 )

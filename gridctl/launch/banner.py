@@ -48,6 +48,11 @@ def first_lines(
     if start.host:
         changes += _hosting_lines(start.host, has_secret=has_secret)
         where = f"keys and history are on {start.host}; `gridctl tui` shows the job there"
+    if (start.bucket or start.host) and not launch.script.framework:
+        changes.append(
+            "the script's own checkpoints are NOT COPIED between nodes: a rank that cannot read them on a"
+            " new node begins again from nothing"
+        )
     return [
         f"job {job} has {size}; {note}",
         *changes,

@@ -305,6 +305,12 @@ class PeerStore:
         return self._client.send(Request(method, target, len(body), lambda: [memoryview(body)]))
 
 
+def allows_http(url: str) -> bool:
+    """Return what the environment says of a bucket, since obstore's `client_options` would override that."""
+    variable = "AZURE_ALLOW_HTTP" if url.startswith(("az", "abfs")) else "AWS_ALLOW_HTTP"
+    return os.environ.get(variable, "").lower() in ("1", "true")
+
+
 class Bucket:
     """Object storage at a URL. Credentials and endpoint come from the agent's environment."""
 
@@ -317,13 +323,10 @@ class Bucket:
         except ImportError as error:
             raise OSError("object storage needs `pip install './agent[checkpoints]'` in a clone") from error
         timeout = timedelta(seconds=timeout_s)
-        # Passed explicitly, because `client_options` overrides the environment.
-        variable = "AZURE_ALLOW_HTTP" if url.startswith(("az", "abfs")) else "AWS_ALLOW_HTTP"
-        allow_http = os.environ.get(variable, "").lower() in ("1", "true")
         with _translate_errors():
             self._store = from_url(
                 url,
-                client_options={"timeout": timeout, "allow_http": allow_http},
+                client_options={"timeout": timeout, "allow_http": allows_http(url)},
                 retry_config={"max_retries": 3, "retry_timeout": timeout},
             )
 
