@@ -6,11 +6,14 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from gridctl.cli.job_pages import JOBS
-from gridctl.cli.output import Column, Format, attribute_columns
+from gridctl.cli.output import Column, Format, attribute_columns, terminal_width
 from gridctl.cli.page import Page, listing, local_time, to_full_builtins
 from gridctl.common.job_progress import Mark
 from gridctl.model.display.job_summary import JobSummary, size_text, time_text
 from gridctl.model.fleet import Job
+
+#: A narrower terminal has no room for a column with the differences of the jobs' lines.
+_WIDE_COLUMNS = 120
 
 
 class Row(NamedTuple):
@@ -70,14 +73,26 @@ _MARKS = (
 def folder_page(rows: Sequence[Row], where: str) -> Page:
     """Return a row for each job. Causes and lines are too long for a cell, and follow below."""
     page = listing(rows, COLUMNS, "this folder has no jobs", where, Row.data)
-    differs = [_DIFFERS] if any(row.summary.differs for row in page.items) else []
+    is_narrow = (terminal_width() or _WIDE_COLUMNS) < _WIDE_COLUMNS
+    differs = [_DIFFERS] if not is_narrow and any(row.summary.differs for row in page.items) else []
     shown = [COLUMNS[0], _STATE, _of_summary("step"), *_FIGURES, *differs]
     below = []
     for summary in (row.summary for row in page.items):
         facts = [(summary.name, summary.outcome_text)] if summary.why else []
+        if is_narrow and summary.differs:
+            facts.append(("  differs" if facts else summary.name, summary.differs))
         facts += [("  continue", summary.continue_line)] if summary.continue_line else []
         below.append(Page(data=None, columns=(), items=(), facts=facts))
     return dataclasses.replace(page, shown=shown, below=below)
+
+
+def with_printed(page: Page, summary: JobSummary) -> Page:
+    """Give a running job's page the step and the loss of the list, if its ranks report none."""
+    if not summary.is_printed:
+        return page
+    printed = [fact for fact in summary.facts() if fact[0] in ("step", "loss")]
+    facts = [new for fact in page.facts for new in (printed if fact[0] == "step" else [fact])]
+    return dataclasses.replace(page, facts=facts)
 
 
 def ended_page(summary: JobSummary, marks: Sequence[Mark], output: Format) -> Page:

@@ -29,6 +29,7 @@ _LOSS = re.compile(
     r"([-+]?(?:[0-9]+\.[0-9]+(?:e[-+]?[0-9]+)?|[0-9]+e[-+]?[0-9]+|nan|inf))(?!\w)",
     re.IGNORECASE | re.ASCII,
 )
+_PROGRESS_BAR = re.compile(r"\| ([0-9]{1,12})/[0-9]+ \[")
 #: Before a loss, these make it another than that of the last training step.
 _OTHER = re.compile(
     r"(?<![a-z])(?:val|valid|validation|validating|eval|evaluation|evaluating|test|testing|dev|best)(?![a-z])",
@@ -49,7 +50,7 @@ def read_line(line: str) -> Printed | None:
     loss = _LOSS.search(line)
     if loss is None or _OTHER.search(line, 0, loss.start()):
         return None
-    step = _STEP.search(line)
+    step = _STEP.search(line) or _PROGRESS_BAR.search(line)
     return Printed(int(step[1].replace(",", "")) if step else None, float(loss[1]))
 
 

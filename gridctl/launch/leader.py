@@ -287,11 +287,14 @@ class Leader:
         unsaved = ""
         if controller := self._controller:
             record = shared_files.read(self._job.record_file, JobRecord)
-            digest = controller.digest(record.created_unix_s if record else 0.0)
-            self._reporter.report(is_last=True)
+            digest = controller.digest(
+                record.created_unix_s if record else 0.0, self._job.name if status else ""
+            )
+            self._reporter.report(is_last=True, was_stopped=bool(status))
             states = controller.node_states()
             if status in (EXIT_REQUEUE, EXIT_STOPPED, 128 + signal.SIGINT):
-                unsaved = self._reporter.unsaved()
+                is_by_ctrl_c = status == 128 + signal.SIGINT and not self._launch.script.framework
+                unsaved = self._reporter.unsaved(expected_save=is_by_ctrl_c)
             if status == 0 and jobs.has_checkpoint(self._job):
                 controller.keep_newest_checkpoint(self._job.name)
             controller.close()

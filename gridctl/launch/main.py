@@ -84,6 +84,8 @@ def check(options: Options) -> None:
         raise UsageError(
             f"invalid --protect {options.protect[:40]!a}: give auto, restart, checkpoint or live"
         )
+    if options.wish.continues:
+        own_line.check_is_filled_in([*options.command, options.notify], os.environ)
     if options.notify:
         settings.receiver_for(options.notify)
     parser = argparse.ArgumentParser()

@@ -117,8 +117,9 @@ class Node:
         with contextlib.ExitStack() as stack:
             if self._scratch:
                 stack.callback(self._scratch.remove)
-            if agent := self._agent:
+            if self._scratch and (agent := self._agent):
                 target = self._part.output / self._seat.node
+                self._scratch.keep_if_killed(agent.home / "output", target)
                 stack.callback(OutputCopy(agent.home / "output", agent.log, target, self._seat.start).close)
             janitors = [self._scratch.janitor_pid] if self._scratch else []
             kept = [*self._inherited, *janitors]

@@ -32,6 +32,8 @@ class OutputCopy:
         self._thread.join(_LAST_COPY_S)
 
     def _run(self) -> None:
+        with contextlib.suppress(OSError):  # for `Scratch.keep_if_killed`
+            self._target.mkdir(mode=0o700, exist_ok=True)
         is_last = False
         while not is_last:
             is_last = self._is_closing.wait(_PERIOD_S)

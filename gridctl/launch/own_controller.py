@@ -140,10 +140,14 @@ class OwnController:
             return Look(time.time(), digest, found, is_stalled, client.request(routes.STEPS, name=job))
         return None
 
-    def digest(self, since_unix_s: float) -> list[str]:
-        """Return the lines of the ended job's digest; none if the controller does not answer."""
+    def digest(self, since_unix_s: float, stopped_job: str) -> list[str]:
+        """Return the lines of the ended job's digest; none if the controller does not answer.
+
+        Args:
+            stopped_job: its name, unless it has finished.
+        """
         from gridctl.client.queries import fetch_digest
-        from gridctl.notify.digest import after_end, lines
+        from gridctl.notify.digest import after_end, lines, with_silences_cut_short
 
         until_s = time.monotonic() + _DIGEST_WAIT_S
         while not self.url and self._part.is_running and time.monotonic() < until_s:  # after a short job
@@ -151,6 +155,7 @@ class OwnController:
             self._ask_health()
         with self._client() as client:
             digest = fetch_digest(client, time.time() - since_unix_s + 1.0)
+            digest = with_silences_cut_short(digest, stopped_job) if stopped_job else digest
             summary, _period, *rest = lines(after_end(digest), _DIGEST_ROWS_MAX)
             return [summary, *filter(None, rest)]
         return []

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 
 from gridagent.common.redact import REDACTED, redacted_argv
 from gridctl.common.job_progress import Line
+from gridctl.errors import UsageError
 from gridctl.launch import torchrun_line
 from gridctl.launch.request import Place
 from gridctl.launch.script import Script
@@ -26,6 +27,14 @@ def to_keep(given: torchrun_line.Line, script: Script, place: Place, environ: Ma
         command=_without_secrets(given.command),
         is_for_each_node=place.total > 1 and not place.shares_log,
     )
+
+
+def check_is_filled_in(words: list[str], environ: Mapping[str, str]) -> None:
+    """Raise `UsageError` for a line that still has a gap in place of a secret."""
+    gaps = [word for word in words if REDACTED in word]
+    gaps += [f"{name}={REDACTED}" for name, value in environ.items() if REDACTED in value]
+    if gaps:
+        raise UsageError(f"gridctl keeps no secrets, so this line has {gaps[0][:80]!a}: put the secret there")
 
 
 def _without_webhook(option: str) -> str:

@@ -168,11 +168,12 @@ class News:
                 lines += [_seen_line(fault)] if is_news else []
             if key in places and not marks[places[key]].result and self._is_over(key, fault, look, is_last):
                 marks[places[key]] = replace(marks[places[key]], result=_result(fault))
-                lines += [_over_line(fault)] if is_news and fault.outcome != GAVE_UP else []
+                as_told = replace(fault, t_unix_s=marks[places[key]].t_unix_s)
+                lines += [_over_line(as_told)] if is_news and fault.outcome != GAVE_UP else []
             elif key in places and marks[places[key]].result and fault.outcome == RECOVERED:
                 marks[places[key]] = replace(marks[places[key]], result=_result(fault))  # a proof may be late
         marks.sort(key=lambda mark: mark.t_unix_s)
-        return replace(progress, marks=marks[-MARKS_MAX:]), [*lines, *self._pages(look.digest.waiting)]
+        return replace(progress, marks=marks[-MARKS_MAX:]), [*lines, *self._pages(look.digest)]
 
     def _is_over(self, key: str, fault: FaultRecord, look: Look, is_last: bool) -> bool:
         if fault.outcome == RUNNING or (fault.outcome == GAVE_UP and not is_last):  # a person may yet help
@@ -184,8 +185,9 @@ class News:
             del self._over_unix_s[key]
         return is_over
 
-    def _pages(self, waiting: Sequence[Waiting]) -> list[str]:
+    def _pages(self, digest: Digest) -> list[str]:
         """Return a line for each suspicion, and each critical incident, that is newly left to a person."""
+        waiting = digest.waiting
         pages = {
             (one.incident, one.is_suspicion): _page_line(one)
             for one in waiting
@@ -193,7 +195,7 @@ class News:
         }
         new = [line for key, line in pages.items() if key not in self._paged]
         self._paged.update(pages)
-        over = self._warned - {one.incident for one in waiting}
+        over = self._warned - {one.incident for one in waiting} - {one.incident for one in digest.slowdowns}
         self._warned = {one.incident for one in waiting if one.is_suspicion}
         return [*("the last warning is over, and nobody is needed for it" for _ in over), *new]
 

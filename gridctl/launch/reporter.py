@@ -1,6 +1,7 @@
 """Keep a job's progress in its folder, and tell its faults in its log. Only for the leader's thread."""
 
 import contextlib
+import dataclasses
 import time
 
 from msgspec.structs import replace
@@ -15,9 +16,10 @@ from gridctl.launch.jobs import has_checkpoint
 from gridctl.launch.notices import say
 from gridctl.launch.own_controller import OwnController
 from gridctl.launch.records import JobRecord, start_file
+from gridctl.notify.digest import with_silences_cut_short
 
 _CALM_S, _TROUBLED_S = 5.0, 1.0
-#: By this step all ranks have reported their level, on which `gridctl jobs stop` relies.
+#: Within so many steps of a start, all ranks have reported their level, on which `gridctl jobs stop` relies.
 _FIRST_STEPS = 50
 #: Nodes with a log of their own repeat the leader's lines, and find so many of them in its heartbeat.
 _NEWS_MAX = 4
@@ -35,6 +37,7 @@ class Reporter:
         self._progress = Progress()
         self._news: progress.News | None = None
         self._created_unix_s = 0.0
+        self._first_step = 0
         self._looked_s = float("-inf")
 
     @property
@@ -52,8 +55,14 @@ class Reporter:
         """Whether the job's log names a fault, and not yet its end."""
         return any(mark.key and not mark.result for mark in self._progress.marks[-3:])
 
-    def unsaved(self) -> str:
-        """Say how far the checkpoints of a job that has stopped are behind it; "" if they are not."""
+    def unsaved(self, *, expected_save: bool) -> str:
+        """Say how far the checkpoints of a job that has stopped are behind it; "" if they are not.
+
+        Args:
+            expected_save: a person has stopped it, who was not warned that this saves nothing.
+        """
+        if expected_save and self._progress.level == RESTART:
+            return "it was NOT SAVED: at the level restart, only the script itself saves"
         step = self._progress.step
         if not (self._controller and step and self._progress.level == LIVE):
             return ""
@@ -67,18 +76,22 @@ class Reporter:
 
     def tend(self, *, has_failure: bool) -> None:
         """Report, if that is due. Raises nothing."""
-        may_rise = self._progress.level == RESTART and 0 < (self._progress.step or 0) < _FIRST_STEPS
+        step = self._progress.step or 0
+        may_rise = self._progress.level == RESTART and 0 < step < self._first_step + _FIRST_STEPS
         is_calm = self._progress.state in ("training", "finished") and not may_rise
         is_troubled = has_failure or self.has_open_fault or not is_calm
         if time.monotonic() - self._looked_s >= (_TROUBLED_S if is_troubled else _CALM_S):
             self.report(is_last=False)
 
-    def report(self, *, is_last: bool) -> None:
+    def report(self, *, is_last: bool, was_stopped: bool = False) -> None:
         """Raises nothing: a full disk must not keep a fault from the log."""
         self._looked_s = time.monotonic()
         with contextlib.suppress(OSError):
             news = self._news or self._begin()
             if self._controller and (look := self._controller.look(self._job.name, self._created_unix_s)):
+                if was_stopped:
+                    digest = with_silences_cut_short(look.digest, self._job.name)
+                    look = dataclasses.replace(look, digest=digest)
                 advanced = progress.advanced(self._progress, look)
                 if is_last and (step := saves.last_step(str(self._job.saves))):  # no runner is left to say so
                     advanced = replace(advanced, step=step)
@@ -92,6 +105,7 @@ class Reporter:
         record = shared_files.read(self._job.record_file, JobRecord)
         self._created_unix_s = record.created_unix_s if record else 0.0
         self._progress = progress.begun(job_progress.read(self._job), self._start, self._line, time.time())
+        self._first_step = self._progress.step or 0
         age_s = shared_files.now_unix_s(self._job.terms) - start_file(self._job, self._start).stat().st_mtime
         self._news = progress.News(time.time() - age_s)
         with contextlib.suppress(OSError):

@@ -24,7 +24,11 @@ _NETWORK_TYPES = ("nfs", "lustre", "gpfs", "ceph", "beegfs", "cifs", "smb", "wek
 #: A younger folder may not have been locked yet.
 _ABANDONED_AFTER_S = 10.0
 #: Removes the folders once this process has ended in any way, and its daemons have had time to end too.
-_JANITOR = 'trap "" HUP INT QUIT TERM USR1 USR2; read -r line; rm -rf -- "$@"; sleep 3; exec rm -rf -- "$@"'
+#: First it makes the copy for which `keep_if_killed` has asked. A folder that hangs must not hold it up.
+_JANITOR = """trap "" HUP INT QUIT TERM USR1 USR2; read -r line
+if [ -L "$1/kept-to" ]; then cp -R "$1/kept-from/." "$1/kept-to/" & sleep 1; fi
+rm -rf -- "$@"; sleep 3; exec rm -rf -- "$@"
+"""
 
 
 class Scratch:
@@ -43,6 +47,12 @@ class Scratch:
             start_new_session=True,
         )
         self.janitor_pid = self._janitor.pid
+
+    def keep_if_killed(self, source: Path, target: Path) -> None:
+        """Have the files of a folder copied to another, should this process be killed. Never raises."""
+        with contextlib.suppress(OSError):
+            (self.disk / "kept-from").symlink_to(source)
+            (self.disk / "kept-to").symlink_to(target.absolute())
 
     def remove(self) -> None:
         """Remove both folders."""

@@ -11,6 +11,7 @@ from gridctl.model.display import units
 from gridctl.model.display.digest import (
     AWAITING_REPAIR,
     BEGAN_AGAIN,
+    CUT_SHORT,
     ENDED,
     FAILED_AGAIN,
     GAVE_UP,
@@ -77,6 +78,25 @@ def summary(
     if repairs:
         parts.append(plural(len(repairs), "node awaits", "nodes await") + " repair")
     return "; ".join(parts)
+
+
+def with_silences_cut_short(digest: Digest, job: str) -> Digest:
+    """Return the digest as its controller will journal it, once it knows that the job was stopped."""
+    silences = [
+        FaultRecord(
+            t_unix_s=one.t_unix_s,
+            incident=one.incident,
+            job=job,
+            node="",
+            what=f"{CUT_SHORT}: {one.title}",
+            outcome=ENDED,
+            lost_s=max(0.0, digest.until_unix_s - one.silent_unix_s),
+        )
+        for one in digest.waiting
+        if one.silent_unix_s
+    ]
+    waiting = [one for one in digest.waiting if not one.silent_unix_s]
+    return replace(digest, waiting=waiting, slowdowns=[*digest.slowdowns, *silences])
 
 
 def after_end(digest: Digest) -> Digest:

@@ -128,9 +128,8 @@ def _folder_page(
             print_notice(f"gridctl: warning: the controller of {chosen.name} does not answer: {error}")
     live = {job.name: job for job in seen.jobs}
     if name in live:
-        return seen.headed(
-            job_pages.ranks_page(console.controller, live[name], seen.stalled, where, output), name
-        )
+        page = job_pages.ranks_page(console.controller, live[name], seen.stalled, where, output)
+        return seen.headed(folder_pages.with_printed(page, folder_jobs.current(chosen)), name)
     if name:
         job = folder_jobs.find(chosen.top, name)
         return folder_pages.ended_page(folder_jobs.current(job), job_progress.read(job).marks, output)

@@ -27,7 +27,8 @@ def incident_sources(home: Home, incidents: list[str]) -> list[Source]:
     """Return the input of each incident's report. Raises `Refused` for an unknown one."""
     history = open_history(home)
     price = priced_policy(home).price_usd_per_gpu_h or None
-    return [msgspec.structs.replace(read(history, name), usd_per_gpu_h=price) for name in incidents]
+    sources = (read(history, name) for name in incidents)
+    return [msgspec.structs.replace(one, usd_per_gpu_h=price, is_of_launch=bool(home.job)) for one in sources]
 
 
 @hosted

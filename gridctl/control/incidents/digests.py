@@ -15,6 +15,7 @@ from gridctl.detect.job.dead_ranks import KINDS as STALLS
 from gridctl.detect.job.silence import countdown
 from gridctl.journal.handling import Recovery
 from gridctl.journal.incidents import Incidents
+from gridctl.journal.recoveries import LadderRecovery
 from gridctl.model.display.digest import (
     BEGAN_AGAIN,
     ENDED,
@@ -37,6 +38,7 @@ from gridctl.runbook.fixes import fix_of_run
 _DECIDED_WITHIN_S = 300.0
 #: A stall that began this long before a digest's period explains no fault in it.
 _STALL_MAX_S = 86400.0
+_DUE_S = 5.0
 
 
 def gather(
@@ -268,7 +270,7 @@ def _waiting(
         judged, severity = judge_now(fleet, incident, now_unix_s), severity_of(incident)
         if judged.is_quiet or incident.members or incident.kind == "manual" or routine(incident, now_unix_s):
             continue
-        if _awaits_progress(fleet, incident, now_unix_s):
+        if _awaits_progress(fleet, incident, now_unix_s) or _is_restart_due(fleet, incident, now_unix_s):
             continue
         cause = fleet.state.incidents.get(incident.part_of) if whole else None
         shown = cause if cause and cause.state == "open" and incident.id in cause.members else incident
@@ -280,14 +282,20 @@ def _waiting(
             why=_countdown(fleet, shown, now_unix_s) or judged.why,
             acked_by=shown.acked_by,
             is_suspicion=_is_suspicion(fleet, shown),
+            silent_unix_s=silence.trouble.since_unix_s if (silence := _silence(fleet, shown)) else 0.0,
         )
     return list(found.values())
 
 
+def _silence(fleet: KnownFleet, incident: Incident) -> LadderRecovery | None:
+    """Return the incident's recovery, if that has only reported a silence."""
+    recovery = fleet.state.recoveries.open.get(incident.job)
+    return recovery if recovery and recovery.incident == incident.id and recovery.is_only_reported else None
+
+
 def _countdown(fleet: KnownFleet, incident: Incident, now_unix_s: float) -> str:
     """Return what becomes of a silence that is only reported. The journal has the time that was left then."""
-    recovery = fleet.state.recoveries.open.get(incident.job)
-    if not (recovery and recovery.incident == incident.id and recovery.is_only_reported):
+    if (recovery := _silence(fleet, incident)) is None:
         return ""
     text = countdown(recovery.trouble, now_unix_s, is_armed=bool(fleet.policy.auto))
     return f"{text}; `gridctl fix {incident.job}` restarts it now"
@@ -297,6 +305,14 @@ def _awaits_progress(fleet: KnownFleet, incident: Incident, now_unix_s: float) -
     """Return whether the job has its ranks again, and still has time to show that this has helped."""
     recovery = fleet.state.recoveries.open.get(incident.job)
     return bool(recovery and recovery.incident == incident.id and now_unix_s < recovery.progress_due_unix_s)
+
+
+def _is_restart_due(fleet: KnownFleet, incident: Incident, now_unix_s: float) -> bool:
+    """Return whether a silence is restarted just now, so that a countdown would come too late."""
+    if (recovery := _silence(fleet, incident)) is None:
+        return False
+    is_new = now_unix_s < recovery.began_unix_s + _DUE_S
+    return bool(fleet.policy.auto) and is_new and 0 < recovery.trouble.due_unix_s < now_unix_s + _DUE_S
 
 
 def _is_suspicion(fleet: KnownFleet, incident: Incident) -> bool:

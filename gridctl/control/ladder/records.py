@@ -10,6 +10,7 @@ from gridctl.detect.fleet.grouping import SILENT_HANG
 from gridctl.detect.job.dead_ranks import KINDS as STALLS
 from gridctl.journal.state import JournalState, close_incident, open_incident
 from gridctl.model import topics
+from gridctl.model.display.digest import CUT_SHORT
 from gridctl.model.health.actions import RECOVER
 from gridctl.model.health.findings import Decision, Finding
 from gridctl.model.records import DecisionRecord, FindingRecord, Note
@@ -56,6 +57,8 @@ def end_by_stop(state: JournalState, job: str) -> None:
     if recovery and recovery.gave_up:
         return  # its cause still needs a person
     why = f"{job}: the job has ended"
+    if recovery and recovery.is_only_reported:
+        note_silence_cut_short(state, job)
     if recovery:
         note(state, job, "ended", why)
     for incident in list(state.incidents.open()):
@@ -133,3 +136,11 @@ def _find(
 
 def _note(state: JournalState, incident: str, job: str, node: str, text: str, event: LadderEvent) -> None:
     state.write(Note(incident=incident, job=job, node=node, text=text, ladder=msgspec.to_builtins(event)))
+
+
+def note_silence_cut_short(state: JournalState, job: str) -> None:
+    """Journal the cost of a silence during which the job was stopped. It may have been no hang."""
+    recovery = state.recoveries.open[job]
+    lost_s = round(max(0.0, time.time() - recovery.trouble.since_unix_s), 1)
+    text = f"{CUT_SHORT}: {recovery.trouble.text}"
+    state.write(Note(incident=recovery.incident, job=job, text=text, slowed_lost_s=lost_s))

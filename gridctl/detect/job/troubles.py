@@ -109,6 +109,11 @@ def is_ending(observed: JobObservation) -> bool:
     )
 
 
+def was_told_to_end(observed: JobObservation) -> bool:
+    """Return whether a launcher has told a rank to end, at whatever time."""
+    return any(runner.of.state == "cancelled" for runner in observed.holders.values())
+
+
 def is_cancelled(observed: JobObservation) -> bool:
     """Return whether somebody has ended the job, and not merely a pod of it or a node's operating system."""
     if observed.launch is None or is_ending(observed):

@@ -49,6 +49,7 @@ def report(source: Source) -> facts.IncidentReport:
     times = _times(folded, evidence, cutovers)
     marks = list(_marks(folded, cutovers))
     runs = {run.id: run for run in folded.runs}
+    records = [*source.records, *source.around]
     made = facts.IncidentReport(
         incident=msgspec.structs.replace(
             incident, merged=source.merged, part_of=source.part_of, timeline=[], findings=[], evidence=[]
@@ -70,7 +71,7 @@ def report(source: Source) -> facts.IncidentReport:
         cuts=cutovers,
         losses=[_loss(row, cutovers) for row in source.boundary if cutovers],
         earlier=[msgspec.convert(row, facts.Earlier) for row in source.earlier],
-        follow_ups=list(follow_ups(incident, folded.runs, [*source.records, *source.around])),
+        follow_ups=list(follow_ups(incident, folded.runs, records, is_of_launch=source.is_of_launch)),
         timeline=[m for m in incident.timeline if m.seq not in folded.phases],
         marks=marks,
         plots=plots(source),

@@ -11,16 +11,20 @@ from gridctl.model.runs import ENDS, Incident, Run
 from gridctl.runbook.engine.evidence import DESTROYED_BY, newest
 
 
-def follow_ups(incident: Incident, runs: Sequence[Run], records: Sequence[Record]) -> Iterator[FollowUp]:
+def follow_ups(
+    incident: Incident, runs: Sequence[Run], records: Sequence[Record], *, is_of_launch: bool = False
+) -> Iterator[FollowUp]:
     """Yield follow-ups, most important first. `records` are those of the incident and of its node."""
     yield from _unfinished(incident, runs)
     yield from _cordons(records)
-    yield from _evidence(incident)
+    # A launched job's nodes and controller end with it, and then take neither evidence nor a verdict.
+    is_settled = is_of_launch and incident.state == "closed"
+    yield from () if is_settled else _evidence(incident)
     for run in runs:
         for step in run.steps:
             problems = [str(v["problem"]) for v in step.values if isinstance(v, dict) and v.get("problem")]
             yield from (FollowUp(what=f"after run {run.id}: {problem}") for problem in problems)
-    if not (incident.verdict or incident.merged_into or incident.kind == NODE_DRAINED):
+    if not (is_settled or incident.verdict or incident.merged_into or incident.kind == NODE_DRAINED):
         verdict = f"gridctl incident close {incident.id} --verdict true-fault|false-alarm|unknown"
         yield FollowUp(what="the incident has no verdict yet", command=verdict)
 

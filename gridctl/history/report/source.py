@@ -54,6 +54,7 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
     blind: dict[str, str] = {}
     unread: int = 0  #: malformed records of the incident
     usd_per_gpu_h: float | None = None  #: the site's price; None: that of the incident's decisions, if any
+    is_of_launch: bool = False  #: the history is that of one job of `gridctl launch`
 
 
 def read(history: History, incident: str) -> Source:

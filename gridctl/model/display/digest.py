@@ -29,6 +29,10 @@ class DigestPolicy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
             raise ValueError('digest: at must be a time of day such as "08:00", or "" for no digest')
 
 
+#: Begins the text of a slowdown that was a silence.
+CUT_SHORT = "it was stopped while it stood still"
+
+
 class FaultRecord(msgspec.Struct, kw_only=True):
     """The record of a fault and its recovery, or of an automatic swap. `journal/handling.py` derives it."""
 
@@ -90,6 +94,7 @@ class Waiting(msgspec.Struct, frozen=True, kw_only=True):
     why: str = ""  #: why gridctl has left it to a person, if it tried
     acked_by: str = ""
     is_suspicion: bool = False  #: its job is silent or has a high loss, which may well be meant
+    silent_unix_s: float = 0.0  #: since when its job has been silent, if that is the suspicion
 
 
 class NodeOut(msgspec.Struct, frozen=True, kw_only=True):

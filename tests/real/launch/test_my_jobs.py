@@ -159,6 +159,8 @@ def test_every_job_of_a_folder_says_how_it_ended(machine) -> None:
     assert "its launchers were killed" in machine.gridctl("fix", "train").stdout
     assert "ValueError: the rate 0.2 is too high" in jobs["fail"]["why"]
     assert jobs["fail"]["continue_line"].startswith("RATE=0.2 gridctl launch ")
+    with_gap = machine.gridctl(*shlex.split(jobs["fail"]["continue_line"])[2:])
+    assert (with_gap.returncode, "put the secret there" in with_gap.stderr) == (Exit.USAGE, True)
     assert "RATE=0.2" in jobs["fail"]["differs"]
     assert [job["name"] for job in machine.data("jobs", "--where", "state=failed")] == ["fail"]
 
@@ -229,6 +231,24 @@ def test_a_hang_has_one_state_on_every_screen(machine) -> None:
     wait_for("other commands learn it", lambda: '"state":"stalled"' in machine_progress(machine))
     last = max(map(int, re.findall(r"step (\d+) loss", launcher.log)))
     wait_for("its printed step is shown", lambda: re.search(rf"stalled +{last} +0.5000", machine.do("jobs")))
+    assert f"{last} (as last printed)" in machine.do("jobs", "train")
+
+    launcher.process.send_signal(signal.SIGINT)
+    assert launcher.status() == 130
+    assert "it was NOT SAVED" in launcher.log
+    assert "it was stopped while it stood still" in launcher.log
+    assert "nobody is needed" not in launcher.log
+    assert listed(machine)["train"]["lost_s"] > 20
+    assert "gridctl collect" not in machine.do("incident", "report", incident["id"])
+
+
+def test_the_last_lines_of_a_job_outlive_its_killed_launcher(machine) -> None:
+    (machine.folder / "train.py").write_text("import time\nprint('step 7 loss 0.25')\ntime.sleep(3000)\n")
+    launcher = machine.launch(command=("python", "-u", "train.py"))
+    launcher.says("step 7")
+    wait_for("the node has kept it", lambda: "step 7" in machine.gridctl("logs", "train").stdout)
+    launcher.process.kill()
+    wait_for("it is in the job's folder", lambda: listed(machine)["train"]["step"] == 7)
 
 
 def machine_progress(machine: Workstation) -> str:

@@ -211,7 +211,9 @@ def _replace_in_launcher(world: World) -> None:
     def make_scratch():
         disk = world.folder / "scratch" / str(os.getpid())
         disk.mkdir(parents=True)
-        return SimpleNamespace(disk=disk, memory=disk, janitor_pid=0, remove=_nothing)
+        return SimpleNamespace(
+            disk=disk, memory=disk, janitor_pid=0, remove=_nothing, keep_if_killed=_nothing
+        )
 
     def start_runner(command, *, env, pass_fds, **_) -> Process:
         pipe = os.dup(pass_fds[0])

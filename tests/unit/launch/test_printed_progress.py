@@ -23,6 +23,7 @@ from gridctl.common.job_progress import CONTINUED, Mark, Progress
         ("Train Epoch: 1 [640/60000 (1%)]  Loss: 1.25", (None, 1.25)),
         ("step_time 3 loss 0.5, 0.31 s/step 4", (None, 0.5)),
         ("time per step: 0.31 loss 0.5", (None, 0.5)),
+        ("100%|####| 150/150 [00:15<00:00, 9.8it/s, loss=0.00667]", (150, 0.00667)),
         ("step 100 val loss 0.4", None),
         ("step 100 eval_loss 0.4", None),
         ("Test set: Average loss: 0.0312", None),
