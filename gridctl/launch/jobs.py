@@ -108,6 +108,7 @@ def describe(script: Script, wish: Wish, world_size: int, *, in_site_fleet: bool
         command=["***" if hide else redacted_text(word) for word, hide in zip(words, hidden, strict=False)],
         arguments=hashlib.sha256(ascii(words[1:] or words).encode()).hexdigest()[:16],
         files=script.files,
+        settings=script.settings,
         variables=script.variables,
         read_variables=script.read_variables,
         world_size=world_size,
@@ -122,6 +123,10 @@ def difference(old: JobRecord, new: JobRecord, *, is_same_launch: bool = False) 
     With `is_same_launch`, a variable that differs can only be a node's own.
     """
     changed = sorted({name for name, _ in old.files.items() ^ new.files.items()})
+    if not is_same_launch:  # one that has appeared since may be the job's own output
+        changed += sorted(
+            name for name, digest in old.settings.items() if new.settings.get(name, digest) != digest
+        )
     variables = sorted({name for name, _ in old.variables.items() ^ new.variables.items()})
     if not (is_same_launch or old.read_variables is None or new.read_variables is None):
         variables += sorted({name for name, _ in old.read_variables.items() ^ new.read_variables.items()})

@@ -130,6 +130,7 @@ class Leader:
         is_ending = bool(self.stop) or verdicts.is_ending(self._beats.fresh)
         if not is_ending:
             self._announce_lost_spares()
+            self._announce_edits()
         self.record = replace(
             self.record,
             url=self._controller.url if self._controller else "",
@@ -153,6 +154,13 @@ class Leader:
         for member in self._beats.gone:
             if member.idle and not member.busy and member.name not in self.record.lost:
                 say(f"the spare {member.name} is lost. Run the same line on another node, and it joins")
+
+    def _announce_edits(self) -> None:
+        """A restart runs the files as they are now, which their author may have meant for another job."""
+        attempt = max(member.attempt for member in self._members.values())
+        if attempt > self.record.attempt and (changed := self._launch.script.changed_files()):
+            names = join_names(changed)
+            say(f"WARNING: the ranks have restarted with files that were EDITED since the launch: {names}")
 
     def _seat_late_nodes(self, live: list[Member]) -> None:
         """Take a launcher that comes late, or in place of a lost one, as a spare."""

@@ -19,6 +19,7 @@ class JobRecord(msgspec.Struct, frozen=True, kw_only=True):
     variables: dict[str, str] = {}
     #: Digests of the variables that its own code reads. None: an earlier release has created the job.
     read_variables: dict[str, str] | None = None
+    settings: dict[str, str] = {}  #: as `files`, of those that only its code names
     world_size: int = 0
     in_site_fleet: bool = False
     created_unix_s: float = 0.0

@@ -37,6 +37,9 @@ _OWN_MEETING = re.compile(
 )
 _CONFIG_ENDINGS = (".yaml", ".yml", ".toml", ".gin", ".cfg", ".ini")
 _FILES_MAX, _FILE_BYTES_MAX = 300, 4 << 20
+_OUTPUT = re.compile("out|log|save|result|report")
+_QUOTED_PATH = re.compile(r"""["']([\w./-]{1,200})["']""")
+_WRITES = re.compile(r"""["'][wax][bt+]?["']|dump|save|write|copy""")
 _PROBE_S = 120.0
 
 
@@ -54,6 +57,13 @@ class Script:
     python: str  #: the interpreter for its runners
     read_variables: dict[str, str] = field(default_factory=dict)  #: that its files read -> a digest of each
     can_share_store: bool = False  #: it uses torch, and leaves it to the launcher where its ranks meet
+    settings: dict[str, str] = field(default_factory=dict)  #: files that its code names -> a digest of each
+
+    def changed_files(self) -> list[str]:
+        """Return those of its files that are not as they were at the launch."""
+        then = self.files | self.settings
+        now = _digests({path: content for path in then if (content := _content(Path(path))) is not None})
+        return sorted(path for path, digest in now.items() if digest != then[path])
 
     @property
     def python_with_torch(self) -> str:
@@ -125,7 +135,8 @@ def inspect(command: list[str], environ: Mapping[str, str]) -> Script:
     return Script(
         command=command,
         name=re.sub("[^A-Za-z0-9_.-]+", "_", name)[:36].strip("._-") or "job",
-        files={os.path.relpath(path): hashlib.sha256(data).hexdigest()[:16] for path, data in files.items()},
+        files=_digests(files),
+        settings=_digests(_settings_named_in(sources)),
         variables={key: value for key, value in environ.items() if re.fullmatch(patterns, key)},
         framework=_framework(sources) or ("" if words else UNKNOWN),
         python=_runners_python(command[0], environ) if words else sys.executable,
@@ -195,10 +206,29 @@ def _named_files(command: Sequence[str]) -> Iterator[str]:
     """Yield the arguments that name settings. Others may name what the script itself writes."""
     for before, word in zip(["", *command], command, strict=False):
         option, _, path = word.rpartition("=")
-        is_settings = path.endswith(".json") and re.search("conf|cfg|deepspeed", f"{option or before} {path}")
-        is_output = re.search("out|log|save|result|report", option or (before if before[:1] == "-" else ""))
-        if (path.endswith((*_CONFIG_ENDINGS, ".sh")) or is_settings) and not is_output:
+        is_output = _OUTPUT.search(option or (before if before[:1] == "-" else ""))
+        if (path.endswith(".sh") or _is_settings(path, option or before)) and not is_output:
             yield path
+
+
+def _is_settings(path: str, option: str = "") -> bool:
+    is_named_so = bool(re.search("conf|cfg|deepspeed", f"{option} {path}"))
+    return path.endswith(_CONFIG_ENDINGS) or (path.endswith(".json") and is_named_so)
+
+
+def _settings_named_in(sources: Mapping[Path, tuple[bytes, set[str]]]) -> dict[str, bytes]:
+    """Return the settings files whose paths stand in the code, but none that it may write itself."""
+    read, written = set[str](), set[str]()
+    for content, _ in sources.values():
+        for line in content.decode(errors="replace").splitlines():
+            paths = filter(_is_settings, _QUOTED_PATH.findall(line))
+            (written if _WRITES.search(line) else read).update(paths)
+    own = (path for path in read - written if not _OUTPUT.search(os.path.dirname(path)))
+    return {path: found for path in own if (found := _content(Path(path)))}
+
+
+def _digests(files: Mapping[str, bytes]) -> dict[str, str]:
+    return {os.path.relpath(path): hashlib.sha256(data).hexdigest()[:16] for path, data in files.items()}
 
 
 def _content(path: Path, size_bytes: int = _FILE_BYTES_MAX) -> bytes | None:

@@ -7,10 +7,12 @@ from fnmatch import fnmatchcase
 _ACCESS = r"(?:environ(?:\.\w+\(|\[)|getenv\()\s*"
 _USES_VARIABLES = re.compile(r"environ|getenv|envvar|BaseSettings|expandvars")
 #: A name that is computed, as from a setting's own, or a search through all variables.
-_COMPUTES_NAMES = re.compile(rf"{_ACCESS}[^\"'\s]|in (?:os\.)?environ\b|BaseSettings")
+_COMPUTES_NAMES = re.compile(
+    rf"{_ACCESS}(?:[^\"'\s]|[\"'][\w%{{}}]*[\"']\s*[+%.])|in (?:os\.)?environ\b|BaseSettings"
+)
 _ACCESSED = re.compile(rf"{_ACCESS}[\"'](\w+)[\"']|[\"'](\w+)[\"'] (?:not )?in (?:os\.)?environ")
 _QUOTED = re.compile(r"[\"']([A-Z][A-Z0-9_]*)[\"']")
-_PREFIX = re.compile(r"[\"']([A-Za-z][A-Za-z0-9_]*_)[\"'{]")
+_PREFIX = re.compile(r"[\"']([A-Za-z][A-Za-z0-9_]*_)[\"'{%]")
 #: As in a shell script, or in a settings file of Hydra.
 _EXPANDED = re.compile(r"\$\{?(?:(?:oc\.)?env:)?([A-Za-z_]\w*)")
 _SETTING = re.compile(r"(\w+)[\"']? *[:=]")

@@ -53,7 +53,8 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=True):
     place: dict[str, str] = {}  #: A wrapper's rank variables, until one of its processes has joined the job.
     program: str = ""  #: of a spare: the `program_key` of the job's ranks
     park: list[str] = []  #: Until the spare is parked: the arguments of `gridagent` that park it.
-    adapts: bool = False  #: The first Python is the rank, and gets the adapters or callbacks of its level.
+    is_command: bool = False  #: The first Python is the rank.
+    adapts: bool = False  #: It also gets the adapters or callbacks of its level.
 
     def to_text(self) -> str:
         return json.dumps(msgspec.to_builtins(self))  # msgspec's JSON refuses a path that is not UTF-8
@@ -121,8 +122,10 @@ def with_hook(
 def for_rank(environ: Mapping[str, str], wrapper: Wrapper | None) -> dict[str, str]:
     """Return the environment of a rank's command. Below a wrapper, the hook finds the rank by itself."""
     environ = with_hook(environ, wrapper)
-    if wrapper is None and environ.get("GRIDAGENT_AUTO") == "1":
-        environ[HOOK] = msgspec.structs.replace(read_settings(environ), adapts=True).to_text()
+    if wrapper is None:
+        adapts = environ.get("GRIDAGENT_AUTO") == "1"
+        settings = msgspec.structs.replace(read_settings(environ), is_command=True, adapts=adapts)
+        environ[HOOK] = settings.to_text()
     return environ
 
 

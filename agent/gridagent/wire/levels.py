@@ -43,6 +43,7 @@ class LevelReport(Message):
     framework: str = ""  #: what takes its steps: `SESSION`, or a framework's name; "": unknown
     has_trained: bool = False  #: a later start of a script without an adapter has finished a step
     has_begun_again: bool = False  #: it trains without having read a checkpoint that the script had saved
+    has_skipped_training: bool = False  #: it has ended without that checkpoint, and without a step
     #: The rest is from the callback of the level `checkpoint`.
     step: int = 0
     first_step: int = 0  #: the steps that were done before this process began

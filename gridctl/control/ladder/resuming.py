@@ -57,6 +57,8 @@ def has_progressed(recovery: LadderRecovery, plan: Plan, observed: JobObservatio
     """Return whether the job has trained since the plan's run gave it its ranks. Pure."""
     resumed_unix_s = recovery.resumed_unix_s
     holders = list(observed.holders.values())
+    if _has_skipped_training(observed):
+        return False
     if holders and all(runner.of.state == "finished" for runner in holders):
         return True
     stepped = [
@@ -76,6 +78,11 @@ def has_progressed(recovery: LadderRecovery, plan: Plan, observed: JobObservatio
         return any(_steps_of_framework(runner) for runner in started)
     is_waiting = any(rank.protection.resuming for rank in observed.ranks)
     return not is_waiting and any(map(_has_trained, started))
+
+
+def _has_skipped_training(observed: JobObservation) -> bool:
+    reports = observed.launch.reports if observed.launch else []
+    return any(report.has_skipped_training for report in reports)
 
 
 def _has_trained(runner: Runner) -> bool:
@@ -116,7 +123,11 @@ def note_finished(state: JournalState, job: str, observed: JobObservation) -> No
     """End the recovery of a job whose ranks have all finished, since its controller may end with them."""
     note_committed_run(state, job, observed)
     recovery = state.recoveries.open.get(job)
-    if recovery and recovery.resumed:
+    if recovery and _has_skipped_training(observed):
+        text = f"{job} has ended without training again: its script may have left its run unfinished"
+        records.note(state, job, "ended", text)
+        close_incident(state, recovery.incident, text, topics.JOB_ENDED)
+    elif recovery and recovery.resumed:
         note_recovered(state, job)
     elif recovery and recovery.is_only_reported:
         records.note(state, job, "ended", f"{job} has finished")

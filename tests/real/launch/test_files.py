@@ -15,6 +15,24 @@ from support.marks import first_in_ci, in_full
 
 PLAIN, CARELESS = JOBS / "saves_by_itself.py", JOBS / "careless_trainer.py"
 TWO = "--nproc-per-node=2"
+SKIPPING = """\
+import os, sys, time
+import torch, torch.distributed as dist
+
+is_done = os.path.exists("model.pt")
+log = open(f"rank-{os.environ['RANK']}.log", "w")
+dist.init_process_group("gloo")
+if is_done:
+    sys.exit()
+print("step 1", file=log, flush=True)
+dist.barrier()
+if dist.get_rank() == 0:
+    torch.save(torch.ones(500), "model.pt")
+    print("saved", flush=True)
+while not (dist.get_rank() and os.path.exists("die")):
+    time.sleep(0.05)
+os.kill(os.getpid(), 9)
+"""
 #: It resumes from a checkpoint that is removed later, and clears its logs.
 LIGHTNING = """\
 import json, os, shutil, sys, time
@@ -113,6 +131,23 @@ def test_a_script_that_begins_again_keeps_its_checkpoints_and_is_not_called_reco
     kept = sorted((training.job().path / "earlier-checkpoints" / "out" / "saves").iterdir())
     assert [torch.load(file)["step"] for file in kept] == [10, 20]
     assert all(file.stat().st_mtime < began_unix_s for file in kept)
+
+
+def test_a_restart_that_skips_the_training_is_no_recovery_and_keeps_the_log_and_names_an_edit(
+    machine,
+) -> None:
+    (machine.folder / "train.py").write_text(SKIPPING)
+    launcher = machine.launch(TWO, command=("python", "train.py"))
+    launcher.says("saved")
+    (machine.folder / "train.py").write_text(f"{SKIPPING}# for the next job\n")
+    (machine.folder / "die").touch()
+    assert launcher.status() == 0
+    assert "THE SCRIPT ENDS WITHOUT TRAINING, and has not read model.pt" in launcher.log
+    assert "EDITED since the launch: train.py" in launcher.log
+    assert [fault["outcome"] for fault in machine.data("digest")["faults"]] == ["ended"]
+    assert "recovered" not in launcher.log
+    (kept,) = (machine.folder / ".gridctl/jobs/train/earlier-checkpoints").glob("rank-0.log.*")
+    assert kept.read_text() == "step 1\n"
 
 
 def test_a_continued_script_that_begins_again_has_lost_its_earlier_start(machine) -> None:

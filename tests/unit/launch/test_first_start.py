@@ -29,7 +29,15 @@ def counts_up() -> str:
     return name
 
 
-@pytest.mark.parametrize("start_up", [refuses_folder, refuses_files, counts_up])
+def counts_runs() -> str:
+    os.makedirs("runs", exist_ok=True)
+    name = f"run{len(os.listdir('runs')):03d}"
+    os.makedirs(f"runs/{name}")
+    assert os.listdir("runs") == [name]
+    return f"runs/{name}"
+
+
+@pytest.mark.parametrize("start_up", [refuses_folder, refuses_files, counts_up, counts_runs])
 def test_a_start_up_gets_the_same_answers_and_training_the_true_ones(tmp_path, monkeypatch, start_up) -> None:
     monkeypatch.chdir(tmp_path)
     for folder in ("saves", "given", "run-0"):

@@ -76,6 +76,25 @@ def test_weights_alone_data_drafts_and_what_was_there_before_are_not_chosen(tmp_
     assert chosen(tmp_path, since_s=1001) == "last.pt"
 
 
+@pytest.mark.parametrize(
+    ("names", "wanted"),
+    [
+        (["checkpoint_40.pth", "checkpoint_40_ema.pth"], "checkpoint_40.pth"),
+        (["last.pt", "EMA-40.pt", "swa.pt"], "last.pt"),
+        (["ema-run-20.pt", "ema-run-40.pt"], "ema-run-40.pt"),
+        (["first.pt", "gemma-40.pt"], "gemma-40.pt"),
+        (["first.pt", "step40-avg_loss0.3.pt"], "step40-avg_loss0.3.pt"),
+    ],
+)
+def test_an_average_of_the_weights_is_chosen_only_if_there_is_nothing_else(
+    tmp_path, save, names, wanted
+) -> None:
+    for name in names:
+        save(name)
+    choice = resume_choice.choose(written_since([str(tmp_path)], 0), str(tmp_path))
+    assert choice.checkpoint.path == str(tmp_path / wanted)
+
+
 @pytest.mark.parametrize("name", ["checkpoint-last", "last"])
 def test_accelerates_folder_counts_as_a_whole_under_any_name(tmp_path, save, name) -> None:
     for file in ("model.safetensors", "optimizer.bin", "random_states_0.pkl", "custom_checkpoint_0.pkl"):

@@ -40,6 +40,29 @@ def test_a_change_counts_in_the_script_its_modules_and_its_settings(name) -> Non
     assert jobs.difference(before, record()) == (f"{name} has changed" if is_part else "")
 
 
+@pytest.mark.parametrize(
+    ("source", "path", "counts"),
+    [
+        ("settings = yaml.safe_load(open('{}'))", "own.yaml", True),
+        ('PATH = "{}"', "model/config.json", True),
+        ("load('{0}')\nyaml.dump(settings, open('{0}', 'w'))", "own.yaml", False),
+        ("PATH = '{}'", "logs/config.yaml", False),
+        ("load('{}')", "history.json", False),
+    ],
+)
+def test_settings_that_the_code_names_count_unless_it_may_write_them(source, path, counts) -> None:
+    Path("train.py").write_text(source.format(path))
+    without = record()
+    Path(path).parent.mkdir(exist_ok=True)
+    Path(path).write_text("rate: 1")
+    before = record()
+    launched = script.inspect(COMMAND, {})
+    assert (jobs.difference(without, before), launched.changed_files()) == ("", [])
+    Path(path).write_text("rate: 2")
+    assert jobs.difference(before, record()) == (f"{path} has changed" if counts else "")
+    assert launched.changed_files() == [path] * counts
+
+
 def test_arguments_size_and_a_place_in_an_array_count_too() -> None:
     assert jobs.difference(record(), record([*COMMAND, "--seed=2"])) == "the arguments differ"
     assert jobs.difference(record(), record(world_size=4)) == "the number of ranks was 2"

@@ -27,7 +27,9 @@ if TYPE_CHECKING:
     class Loader(Protocol):
         """Loads the level of a process. See `gridagent_levels/loading.py`."""
 
-        def guard_start_up(self, words: Sequence[str], *, is_rank: bool, may_train: bool) -> None: ...
+        def guard_start_up(
+            self, words: Sequence[str], *, is_rank: bool, may_train: bool, is_command: bool
+        ) -> None: ...
 
         def adapt_after_torch(self) -> None: ...
 
@@ -86,9 +88,10 @@ def start(
     imports.before["torch.distributed"] = on_distributed
     loader = make_loader(imports)
     adapts = bool(_forget("adapts"))  # the processes that the rank starts do not train
+    is_command = bool(_forget("is_command"))
     if settings and not settings.get("park"):
         may_train = adapts or (bool(settings.get("place")) and os.environ.get("GRIDAGENT_AUTO") == "1")
-        loader.guard_start_up(_arguments(), is_rank=adapts, may_train=may_train)
+        loader.guard_start_up(_arguments(), is_rank=adapts, may_train=may_train, is_command=is_command)
     if adapts:
         loader.adapt_after_torch()
     if place := settings.get("place"):

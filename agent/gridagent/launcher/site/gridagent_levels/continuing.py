@@ -51,6 +51,7 @@ class StartUp:
         self.warm_until_s = 0.0  #: when this process, as a warm Python, got its command
         self.kept_variables: dict[str, str] = {}  #: what libraries may have kept by then
         self.is_resuming = False  #: from a checkpoint of the framework's, whose start hooks have yet to run
+        self.is_command = False  #: this process is a rank's whole command, with or without a framework
         self._words: Sequence[str] = ()
         self._is_rank = False
         self._is_guarded = False
@@ -212,6 +213,14 @@ class StartUp:
             self._plain_loop = PlainLoop(folder, began_ns, notes_folders=notes_folders)
             OUTPUTS.watch(self._plain_loop)
             self.library_is_loaded()
+            if self.is_command:  # below a wrapper, other programs may run before the training
+                import atexit
+
+                atexit.register(self._process_ends, os.getpid())
+
+    def _process_ends(self, pid: int) -> None:
+        if self._plain_loop and pid == os.getpid():
+            self._plain_loop.process_ends()
 
     def _say_what_was_spared(self) -> None:
         from .output_guard import OUTPUTS

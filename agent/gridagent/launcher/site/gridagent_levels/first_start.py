@@ -46,6 +46,8 @@ class FirstStart:
         self._file = os.path.join(folder, f"start-up-{os.environ.get('RANK', '0')}.json")
         self._misses: dict[str, int] = {}  #: path -> how often it was found missing
         self._listings: dict[str, list[str]] = {}  #: folder -> its first listing
+        #: The output's parent -> the output's name, and then its first listing, by which a script may count.
+        self._siblings: dict[str, list[str]] = {}
         self._made: set[str] = set()
         self._wanted: set[str] = set()  #: those, and the folders that another rank has made first
         self._dated: list[str] = []
@@ -66,6 +68,7 @@ class FirstStart:
             with open(self._file, encoding="utf-8") as file:
                 found = json.load(file)
             self._misses, self._listings, self._made = found["misses"], found["listings"], {*found["made"]}
+            self._siblings = found.get("siblings", {})
             self._dated = found.get("dated", []) if links_dated else []
             self._is_replay = True
             self._install()
@@ -84,6 +87,11 @@ class FirstStart:
         found = {
             "misses": {one: min(count, _MISSES_MAX) for one, count in self._misses.items() if one in paths},
             "listings": {one: names for one, names in self._listings.items() if one in outputs},
+            "siblings": {
+                parent: [name, *self._listings[parent]]
+                for parent, name in map(os.path.split, outputs)
+                if parent in self._listings
+            },
             "made": sorted(self._made & paths),
             "dated": _innermost([path for path in paths if self._is_dated(path)]),
         }
@@ -131,6 +139,9 @@ class FirstStart:
         names = ask()
         if self._is_replay and path in self._listings:
             return [name for name in names if name in self._listings[path]]
+        if self._is_replay and path in self._siblings:
+            output, *first = self._siblings.pop(path)
+            return [name for name in names if name in first or _undated(name) != _undated(output)]
         if not self._is_replay and len(names) <= _NAMES_MAX and len(self._listings) < _PATHS_MAX:
             self._listings.setdefault(path, list(names))
         return names

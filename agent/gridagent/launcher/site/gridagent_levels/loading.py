@@ -38,8 +38,11 @@ class Loader:
             sys.meta_path.insert(0, _SessionFinder(self))
             sys.meta_path.append(_EmptyAgent())
 
-    def guard_start_up(self, words: Sequence[str], *, is_rank: bool, may_train: bool) -> None:
-        """See `StartUp.begin`."""
+    def guard_start_up(
+        self, words: Sequence[str], *, is_rank: bool, may_train: bool, is_command: bool
+    ) -> None:
+        """See `StartUp`."""
+        START_UP.is_command = is_command
         START_UP.begin(words, is_rank=is_rank, may_train=may_train)
         for name in LIBRARIES if START_UP.is_active or _is_warm(words) else ():
             self._imports.after[name] = lambda _: START_UP.library_is_loaded()

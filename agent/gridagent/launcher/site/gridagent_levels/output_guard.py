@@ -44,6 +44,8 @@ if TYPE_CHECKING:
 
         def will_change(self, path: str) -> None: ...
 
+        def will_empty(self, path: str) -> None: ...
+
         def will_make_folder(self, path: str) -> None: ...
 
 
@@ -327,6 +329,8 @@ class Outputs:
         path, is_result = path_of(file), _called_by_script()
         if "r" in mode and not os.path.exists(path):
             return real(file, mode, *args, **kwargs)
+        if "w" in mode and (watcher := self._watcher):
+            watcher.will_empty(path)
         if diverted := self._diverts(path, is_result=is_result):
             kwargs["opener"] = lambda *_: _copy_of(path) if "r" in mode else memfd_create("held")
         opened = real(file, mode, *args, **kwargs)

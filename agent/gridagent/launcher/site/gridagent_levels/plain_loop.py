@@ -28,6 +28,8 @@ _ROOM_FOR_COPIES = 3
 #: A script may write some file in each step, and a note costs a shared file system a write.
 _NOTE_STEP_S = 0.2
 _FOLDERS_MAX = 16
+_LOG = re.compile(r"\.(log|out|txt|csv|tsv|jsonl)$")
+_LOG_BYTES_MAX = 100 << 20
 #: These are read by native code, which is not seen.
 _READ_UNSEEN = (".h5", ".keras", ".nemo", ".pdparams")
 
@@ -53,6 +55,7 @@ class PlainLoop:
         self._has_saved = False  #: since the last step that was noted
         self._noted_step_s = 0.0
         self._has_said_loss = False
+        self._has_saved_state = False
         self._has_new_copy = False  #: since its last step
         self._wanted_folders: list[str] = []  #: of its start-up; it may save there, far from its command
         self._noted: set[str] = set()
@@ -68,6 +71,7 @@ class PlainLoop:
 
     def will_change(self, path: str) -> None:
         with contextlib.suppress(OSError):
+            self._has_saved_state = self._has_saved_state or is_state(path)
             if self._notes_folders and is_state(path):
                 self._note_folder(script_checkpoints.folder_of_series(path))
             self._has_saved = self._has_saved or not NOT_STATE.search(path)  # its name may be unusual
@@ -76,6 +80,32 @@ class PlainLoop:
                 inside = script_checkpoints.scan([path], holds_state) if is_folder else ()
                 for one in filter(self._is_earlier, [path, *(name for name, _ in inside)]):
                     self._keep(one)
+
+    def will_empty(self, path: str) -> None:
+        """Keep a log that the script begins anew, if gridctl has restarted it. A failed job would have it."""
+        if self._has_stepped or os.environ.get("GRIDAGENT_ATTEMPT", "0") == "0" or not _LOG.search(path):
+            return
+        with contextlib.suppress(OSError):
+            found = os.stat(path)
+            is_earlier = self._job_began_ns <= found.st_mtime_ns < self._began_ns
+            if is_earlier and 0 < found.st_size <= _LOG_BYTES_MAX and os.path.isfile(path):
+                written = time.strftime("%Y%m%d-%H%M%S", time.localtime(found.st_mtime))
+                copy = f"{self._place_for(path)}.{written}"
+                self._copy(path, copy)
+                say(f"the script empties {os.path.relpath(path)}; its earlier lines are kept in {copy}")
+
+    def process_ends(self) -> None:
+        """Say so if the script has taken what it had saved for its result, as one in a sweep may."""
+        has_worked = self._has_stepped or self._has_saved_state or bool(self._kept)
+        if has_worked or not (self._may_begin_again and self._is_rank_0) or hasattr(sys, "last_value"):
+            return
+        with contextlib.suppress(OSError):
+            if earlier := self._earlier(self._checkpoints()):
+                tell(has_skipped_training=True)
+                say(
+                    f"THE SCRIPT ENDS WITHOUT TRAINING, and has not read {os.path.relpath(earlier[1])}. If it"
+                    " skips a run whose output exists, that output is of an UNFINISHED run"
+                )
 
     def will_make_folder(self, path: str) -> None:
         is_wanted = self._may_begin_again and not self._has_stepped and not is_shared(path + os.sep)
@@ -101,15 +131,21 @@ class PlainLoop:
 
     def _says_loss(self) -> bool:
         """Say so, and return True, if the script has begun again although it had saved."""
-        words = [*sys.argv, *self._wanted_folders]
-        found = script_checkpoints.of_job(self._folder, words, self._job_began_ns)
-        earlier = [(one.modified_ns, one.path) for one in found if one.modified_ns < self._began_ns]
-        earlier += [(modified_ns, path) for path, modified_ns in self._kept.items()]
-        if not earlier or max(earlier)[1].endswith(_READ_UNSEEN):
+        found = self._checkpoints()
+        if (earlier := self._earlier(found)) is None:
             return False
-        say(self._loss_text(*max(earlier), self._advice(found)))
+        say(self._loss_text(*earlier, self._advice(found)))
         self._has_said_loss = True
         return True
+
+    def _checkpoints(self) -> list[script_checkpoints.Checkpoint]:
+        return script_checkpoints.of_job(self._folder, [*sys.argv, *self._wanted_folders], self._job_began_ns)
+
+    def _earlier(self, found: list[script_checkpoints.Checkpoint]) -> tuple[int, str] | None:
+        """Return the time and path of the last save before this process, if reading that would be seen."""
+        earlier = [(one.modified_ns, one.path) for one in found if one.modified_ns < self._began_ns]
+        earlier += [(modified_ns, path) for path, modified_ns in self._kept.items()]
+        return max(earlier) if earlier and not max(earlier)[1].endswith(_READ_UNSEEN) else None
 
     def _advice(self, found: list[script_checkpoints.Checkpoint]) -> str:
         if not self._notes_folders:
@@ -150,20 +186,27 @@ class PlainLoop:
         found = os.stat(path)
         self._kept[path] = found.st_mtime_ns
         self._has_new_copy = True
+        copy = self._place_for(path)
+        if not os.path.exists(copy) or self._trained_ns(os.stat(copy)) < self._trained_ns(found):
+            self._copy(path, copy)
+
+    def _place_for(self, path: str) -> str:
         name = os.path.relpath(path)
-        copy = os.path.join(self._kept_folder, path.lstrip(os.sep) if name.startswith("..") else name)
-        if os.path.exists(copy) and self._trained_ns(os.stat(copy)) >= self._trained_ns(found):
-            return
+        return os.path.join(self._kept_folder, path.lstrip(os.sep) if name.startswith("..") else name)
+
+    def _copy(self, path: str, copy: str) -> None:
+        """Raises `OSError` once it has said that there is no copy."""
         draft = f"{copy}.{os.getpid()}"
         try:
             os.makedirs(os.path.dirname(copy), exist_ok=True)
-            if shutil.disk_usage(self._kept_folder).free < _ROOM_FOR_COPIES * found.st_size:
+            if shutil.disk_usage(self._kept_folder).free < _ROOM_FOR_COPIES * os.path.getsize(path):
                 raise OSError("too little room")
             shutil.copy2(path, draft)
             os.replace(draft, copy)
         except OSError as error:
-            say(f"{name} is replaced, and no copy of it could be kept ({error})")
+            say(f"{os.path.relpath(path)} is replaced, and no copy of it could be kept ({error})")
             os.remove(draft)
+            raise
 
     def _trained_ns(self, saved: os.stat_result) -> int:
         """Return for how long the start that has saved a file had run by then."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import glob
 import os
+import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -17,6 +18,7 @@ _STEPPED_FILE = "script-stepped"
 _UNLOADABLE_FILE = "unloadable-checkpoints"
 #: A job that was killed may have written for this long after its last heartbeat.
 _BEAT_NS = 2 * 10**9
+_AVERAGE = re.compile(r"(?<![a-z])(ema|swa|avg|averaged?)(?![a-z])(?![-_=]?(loss|acc|val))", re.IGNORECASE)
 
 
 class Choice(NamedTuple):
@@ -34,6 +36,8 @@ def choose(found: Sequence[Checkpoint], saves_folder: str) -> Choice:
     def objection(checkpoint: Checkpoint) -> str:
         if _line_of(checkpoint) in unloadable:
             return "it was cut short, and has not loaded"
+        if _is_average(checkpoint) and not all(map(_is_average, found)):
+            return "it is named as an average of the weights"
         other = _other_writer(checkpoint, spans)
         return other and f"the job {other} has written it"
 
@@ -44,6 +48,10 @@ def choose(found: Sequence[Checkpoint], saves_folder: str) -> Choice:
         "it has less than the other checkpoints" if is_whole(found[0]) else "it is not complete"
     )
     return Choice(chosen, f"{os.path.relpath(found[0].path)} is passed over, since {why}")
+
+
+def _is_average(checkpoint: Checkpoint) -> bool:
+    return bool(_AVERAGE.search(os.path.basename(checkpoint.path)))
 
 
 def note_step(saves_folder: str) -> None:
