@@ -290,22 +290,7 @@ class Leader:
         elif status == 128 + signal.SIGINT and any(member.signal == signal.SIGINT for member in live):
             with contextlib.suppress(OSError):  # the controller journals it as it does `gridctl jobs stop`
                 shared_files.claim(self._job.stop_file(self._seat.start), StopRequest("a person", "Ctrl-C"))
-        digest: list[str] = []
-        states: dict[str, str] = {}
-        unsaved = ""
-        if controller := self._controller:
-            record = shared_files.read(self._job.record_file, JobRecord)
-            digest = controller.digest(
-                record.created_unix_s if record else 0.0, self._job.name if status else ""
-            )
-            self._reporter.report(is_last=True, was_stopped=bool(status))
-            states = controller.node_states()
-            if status in (EXIT_REQUEUE, EXIT_STOPPED, 128 + signal.SIGINT):
-                is_by_ctrl_c = status == 128 + signal.SIGINT and not self._launch.script.framework
-                unsaved = self._reporter.unsaved(expected_save=is_by_ctrl_c)
-            if status == 0 and jobs.has_checkpoint(self._job):
-                controller.keep_newest_checkpoint(self._job.name)
-            controller.close()
+        digest, states, unsaved = self._close_controller(status)
         cause = why or _signal_of(live) or self._reporter.last_fault
         ending = Ending(
             status=status, why=why, digest=digest, speaker=live[0].name, cause=cause, unsaved=unsaved
@@ -322,6 +307,23 @@ class Leader:
         self._write(ending)
         self.record = replace(self.record, url="", status=status, news=self._reporter.news)
         self.ending = ending
+
+    def _close_controller(self, status: int) -> tuple[list[str], dict[str, str], str]:
+        """Return its last answers: the digest, the nodes' states, and what was not saved."""
+        if (controller := self._controller) is None:
+            return [], {}, ""
+        record = shared_files.read(self._job.record_file, JobRecord)
+        digest = controller.digest(record.created_unix_s if record else 0.0, self._job.name if status else "")
+        self._reporter.report(is_last=True, was_stopped=bool(status))
+        states = controller.node_states()
+        unsaved = ""
+        if status in (EXIT_REQUEUE, EXIT_STOPPED, 128 + signal.SIGINT):
+            is_by_ctrl_c = status == 128 + signal.SIGINT and not self._launch.script.framework
+            unsaved = self._reporter.unsaved(expected_save=is_by_ctrl_c)
+        if status == 0 and jobs.has_checkpoint(self._job):
+            controller.keep_newest_checkpoint(self._job.name)
+        controller.close()
+        return digest, states, unsaved
 
     def _requeue(self, live: list[Member], states: dict[str, str]) -> None:
         bad = (m for m in self._members.values() if m not in live or states.get(m.name, "ready") != "ready")
