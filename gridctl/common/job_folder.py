@@ -53,6 +53,7 @@ class Term(msgspec.Struct, frozen=True, kw_only=True):
     unprotected: str = ""  #: why nothing would recover the job now
     lost: list[str] = []  #: the nodes whose launchers have left, or no longer write to the folder
     attempt: int = 0  #: the newest in which any node has started a rank
+    finished: dict[str, int] = {}  #: node -> its number of ranks, once they have all finished that attempt
     is_ending: bool = False  #: the whole job ends, and not only some of its nodes
     told_alone: list[str] = []  #: the nodes that were told to end, while others go on
     stop: tuple[int, str] | None = None  #: all ranks must stop now: the job's status, and why

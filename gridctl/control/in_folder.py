@@ -45,6 +45,13 @@ class FolderRole(Role):
                 return set(record.lost)
         return set()
 
+    def finished_ranks(self, attempt: int) -> dict[str, int]:
+        with suppress(OSError):
+            record = shared_files.read(self._job.term_file(self._term), Term)
+            if record and record.attempt == attempt:
+                return record.finished
+        return {}
+
     def check_leads(self) -> None:
         check_term(self._job, self._term)
 

@@ -131,11 +131,13 @@ class Leader:
         if not is_ending:
             self._announce_lost_spares()
             self._announce_edits()
+        attempt = max(member.attempt for member in self._members.values())
         self.record = replace(
             self.record,
             url=self._controller.url if self._controller else "",
             lost=lost,
-            attempt=max(member.attempt for member in self._members.values()),
+            attempt=attempt,
+            finished={n: m.finished for n, m in self._members.items() if m.finished and m.attempt == attempt},
             news=self._reporter.news,
             has_told_fault=self._reporter.has_open_fault,
             is_ending=is_ending,
@@ -264,6 +266,8 @@ class Leader:
     def _why_batch_node_stops(self, live: list[Member]) -> Stop | None:
         member = self._lost_batch_node()
         if member is None or (silent_s := self._beats.silent_s(member.name)) < _BATCH_LOST_S:
+            return None
+        if member.name in self.record.finished:
             return None
         is_blocked = verdicts.is_blocked(live)
         if (controller := self._controller) and controller.url:

@@ -266,6 +266,7 @@ class Node:
             has_roster=runners.has_roster,
             attempt=runners.attempt,
             idle=runners.idle,
+            finished=runners.finished,
             exits=list(runners.exits),
             failure=runners.failure,
             is_suspended=runners.is_suspended,

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from gridagent.output.recorder import open_folder, prune
 
-_PERIOD_S = 10.0
+_PERIOD_S = 5.0
 _LAST_COPY_S = 10.0
 _AGENT_LOG_BYTES_MAX = 4 << 20
 

@@ -13,6 +13,7 @@ from gridctl.common.job_progress import CONTINUED, FAULT, WENT_BACK, Line, Mark,
 from gridctl.model.display import units
 from gridctl.model.display.digest import (
     BEGAN_AGAIN,
+    ENDED,
     FAILED_AGAIN,
     GAVE_UP,
     RECOVERED,
@@ -99,9 +100,9 @@ def _continued_unix_s(progress: Progress) -> float:
 
 
 def _has_unknown_cost(fault: FaultRecord, progress: Progress) -> bool:
-    """Nobody counts the steps that are repeated after a fault which has ended an earlier start."""
-    has_ended_start = fault.least_lost_s is None and fault.t_unix_s < _continued_unix_s(progress)
-    return fault.may_have_lost_more or has_ended_start
+    """Nobody counts the steps that are repeated after a fault which has ended a start."""
+    has_ended_start = fault.outcome == ENDED or fault.t_unix_s < _continued_unix_s(progress)
+    return fault.may_have_lost_more or (has_ended_start and fault.least_lost_s is None)
 
 
 def _awaits_recovery(progress: Progress, look: Look) -> bool:
@@ -232,6 +233,8 @@ def _seen_line(fault: FaultRecord) -> str:
 
 def _over_line(fault: FaultRecord) -> str:
     report = f" (`gridctl incident report {fault.incident}`)" if fault.incident else ""
+    if fault.outcome == ENDED:
+        return f"the fault of {_clock(fault)} is {_result(fault)}{report}"
     verb = "has come back" if fault.outcome == FAILED_AGAIN else "is over"
     return f"the fault of {_clock(fault)} {verb}: {_result(fault)}{report}"
 

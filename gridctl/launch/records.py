@@ -134,6 +134,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     agent_problem: str = ""  #: why its agent does not stay up
     busy: int = 0  #: runners that have a rank, or are starting
     idle: int = 0
+    finished: int = 0  #: the number of its ranks, once they have all exited with status 0
     has_roster: bool = False  #: a controller has told its runners that it has seen all ranks
     attempt: int = 0  #: the newest in which it has started a rank
     exits: list[RunnerExit] = []

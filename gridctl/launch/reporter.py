@@ -16,7 +16,7 @@ from gridctl.launch.jobs import has_checkpoint
 from gridctl.launch.notices import say
 from gridctl.launch.own_controller import OwnController
 from gridctl.launch.records import JobRecord, start_file
-from gridctl.notify.digest import with_silences_cut_short
+from gridctl.notify.digest import after_end, with_silences_cut_short
 
 _CALM_S, _TROUBLED_S = 5.0, 1.0
 #: Within so many steps of a start, all ranks have reported their level, on which `gridctl jobs stop` relies.
@@ -90,7 +90,7 @@ class Reporter:
             news = self._news or self._begin()
             if self._controller and (look := self._controller.look(self._job.name, self._created_unix_s)):
                 if was_stopped:
-                    digest = with_silences_cut_short(look.digest, self._job.name)
+                    digest = after_end(with_silences_cut_short(look.digest, self._job.name))
                     look = dataclasses.replace(look, digest=digest)
                 advanced = progress.advanced(self._progress, look)
                 if is_last and (step := saves.last_step(str(self._job.saves))):  # no runner is left to say so

@@ -178,6 +178,14 @@ class Runners:
         return len(self._running) - self.idle
 
     @property
+    def finished(self) -> int:
+        """How many ranks have finished here, if all have; else 0."""
+        waiting = sum(runner.state == "finished" for runner in self._running.values())
+        if waiting < self.busy or any(one.status and not one.has_finished for one in self.exits):
+            return 0
+        return waiting + sum(one.has_finished for one in self.exits)
+
+    @property
     def is_suspended(self) -> bool:
         return any(runner.is_suspended for runner in self._running.values())
 

@@ -42,6 +42,10 @@ class Role:
         """A fence above those of all earlier leaders."""
         return 0
 
+    def finished_ranks(self, attempt: int) -> dict[str, int]:
+        """Return the nodes whose launchers say that all their ranks have finished, with their number."""
+        return {}
+
     def lost_nodes(self) -> set[str]:
         """Return the nodes that have dropped out of the election, so that no controller runs there."""
         return set()

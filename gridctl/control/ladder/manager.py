@@ -152,9 +152,8 @@ class Ladder:
         accounts.note_report(self._fleet, launch)
         accounts.note_rulings(self._fleet, launch)
         absent = observed.job.absent if observed.job and observed.ranks else []
-        states = [runner.of.state for runner in observed.holders.values()]
         is_saving = (job, "cancel") in self._tasks or _may_yet_save(observed, launch)
-        if states.count("finished") + len(absent) == launch.world_size:
+        if observed.finished_ranks + len(absent) == launch.world_size:
             resuming.note_finished(self._fleet.state, job, observed)
             self._spawn(job, "end", lambda: end_job(self._ops, job, observed, 0, "all ranks have finished"))
         elif troubles.is_cancelled(observed) and not is_saving:

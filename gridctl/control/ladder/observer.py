@@ -76,6 +76,7 @@ class JobObserver:
             down=down,
             lost_unseen=self._lost_unseen(launch.job, down) if launch else (),
             beating=fleet.nodes.keys() - fleet.role.lost_nodes() if is_blind else (),
+            finished_nodes=fleet.role.finished_ranks(launch.attempt) if is_blind and launch else {},
             watched_unix_s=self._began_unix_s,
             gpu_state=self._gpu_state,
             # Where a person confirms the plans, the ranks wait for that person's choice.

@@ -23,7 +23,14 @@ from gridctl.journal.state import close_incident, open_incident
 from gridctl.model.fleet import Job, JobIndex
 from gridctl.model.plans import PROPOSER, Plan
 from gridctl.model.records import Note
-from gridctl.model.recovery.divergence import SKIPS_STEPS, Case, Divergence, DivergenceEvent, steps_text
+from gridctl.model.recovery.divergence import (
+    NAN_LOSS,
+    SKIPS_STEPS,
+    Case,
+    Divergence,
+    DivergenceEvent,
+    steps_text,
+)
 from gridctl.model.recovery.fixes import Fix
 from gridctl.model.recovery.launches import launches
 from gridctl.model.refusals import PASSING
@@ -68,6 +75,7 @@ class DivergedJobs:
             if not is_watched or job.name in self._tasks or self._state.run_holding(job.name):
                 continue
             is_concerned = job.name in self._state.divergences.open or job.name in self._limits
+            is_concerned = is_concerned or self._is_finite_again(job)
             has_news = job.skips != self._state.divergences.skips(job.name)
             if is_concerned or has_news or any(rank.protection.bad_loss for rank in job.ranks):
                 self._tasks[job.name] = asyncio.create_task(self._look_at(job))
@@ -176,6 +184,18 @@ class DivergedJobs:
             is_usual = detection.is_usual(job, self._limits.pop(job.name))
             if is_usual and self._is_armed(job) and self._incidents(job):
                 self._end(job, f"the loss of {job.name} is as usual again")
+        elif self._is_finite_again(job) and self._is_armed(job):
+            self._end(job, f"the loss of {job.name} is as usual again")
+
+    def _is_finite_again(self, job: Job) -> bool:
+        """Return whether detection has seen a few steps of NaN, which were over between two polls."""
+        own = [one for one in self._state.incidents.index.open_on("", job.name) if one.kind == NAN_LOSS]
+        if not own or any(rank.protection.bad_loss for rank in job.ranks):
+            return False
+        nodes = self._fleet.nodes
+        stepped_unix_s = min(rank.t_step_unix_s - nodes[rank.node].skew_s for rank in job.ranks)
+        is_later = all(one.opened_unix_s < stepped_unix_s for one in own)
+        return is_later and detection.is_usual(job, None) and bool(self._incidents(job))
 
     def _incidents(self, job: Job) -> list[Incident]:
         """Return the job's own incident about its loss, and those of the nodes on which that began."""

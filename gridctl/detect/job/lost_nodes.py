@@ -24,7 +24,7 @@ def lost(observed: JobObservation) -> Iterator[Trouble]:
     silent |= {rank.node for rank in observed.ranks if rank.state == "unknown"}
     if _has_unknown_rank(observed):  # its node has never answered this controller, or has rebooted
         silent |= missed.keys()
-    silent &= observed.nodes.keys()
+    silent = set(filter(observed.needs, silent & observed.nodes.keys()))
     for name in sorted(silent):
         node = observed.nodes[name]
         since_unix_s = missed.get(name) or node.seen_unix_s
@@ -47,11 +47,12 @@ def lost_without_trace(observed: JobObservation) -> Iterator[Trouble]:
     That happens when the node that runs the controller is shut down.
     """
     launch = observed.launch
-    if not (launch and observed.lost_unseen and _has_unknown_rank(observed)):
+    unseen = sorted(filter(observed.needs, observed.lost_unseen))
+    if not (launch and unseen and _has_unknown_rank(observed)):
         return
     known = {runner.of.id for runner in launch.runners}
     if all(peer.runner in known for runner in launch.answering for peer in runner.of.peers):
-        name, *others = sorted(observed.lost_unseen)
+        name, *others = unseen
         since_unix_s = min(observed.stepped_unix_s or observed.now_unix_s, observed.watched_unix_s)
         is_blocked = observed.is_stalled or _is_blocked(observed, name)
         evidence = Evidence(Ground.UNHEARD, f"{name} does not answer", is_blocked=is_blocked)
@@ -90,7 +91,10 @@ def _has_unknown_rank(observed: JobObservation) -> bool:
     # A dead session may be that of an earlier attempt, whose rank has since run elsewhere.
     alive = (rank.rank for rank in observed.ranks if rank.state not in GIVEN_UP)
     known = {*observed.holders, *alive, *absent}
-    return observed.launch is not None and len(known) < observed.launch.world_size
+    seen = {runner.node.name for runner in observed.holders.values()}
+    finished = (ranks for node, ranks in observed.finished_nodes.items() if node not in seen)
+    count = len(known) + (0 if observed.is_stalled else sum(finished))
+    return observed.launch is not None and count < observed.launch.world_size
 
 
 def _is_blocked(observed: JobObservation, silent: str) -> bool:

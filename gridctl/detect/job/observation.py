@@ -19,6 +19,8 @@ class JobObservation(msgspec.Struct, frozen=True, kw_only=True):
     #: Nodes of the job's own fleet that were lost before this controller could ask them.
     lost_unseen: Collection[str] = ()
     beating: Collection[str] = ()  #: nodes of the job's own fleet whose launchers still write to its folder
+    #: While a node of the job's own fleet is silent: those whose ranks have all finished -> how many.
+    finished_nodes: Mapping[str, int] = {}
     watched_unix_s: float = 0.0  #: since when this controller has been asking
     #: Of a runner's GPUs: "working", "used" (a kernel runs, or spins), or "" (idle or unknown).
     gpu_state: Callable[[Runner], str] = lambda _: ""
@@ -50,6 +52,17 @@ class JobObservation(msgspec.Struct, frozen=True, kw_only=True):
             if rank not in absent
             if rank not in live or (runner.answers and runner.of.state != "failed")
         }
+
+    @property
+    def finished_ranks(self) -> int:
+        """How many ranks have exited with status 0, also on nodes that this controller has never heard."""
+        holders = [r for r in self.holders.values() if r.node.name not in self.finished_nodes]
+        return sum(r.of.state == "finished" for r in holders) + sum(self.finished_nodes.values())
+
+    def needs(self, node: str) -> bool:
+        """Return False if all ranks of the node have finished, and no restart has to replace them."""
+        states = {runner.of.state for runner in self.holders.values() if runner.node.name == node}
+        return self.is_stalled or not (states == {"finished"} or node in self.finished_nodes)
 
     @property
     def is_alive(self) -> bool:

@@ -338,7 +338,7 @@ def _silence(observed: JobObservation) -> Silence:
         stepped_unix_s=max(observed.stepped_unix_s, observed.resumed_unix_s),
         now_unix_s=observed.now_unix_s,
         gpu_state=observed.gpu_state,
-        is_finishing=any(runner.of.state == "finished" for runner in observed.holders.values()),
+        is_finishing=observed.finished_ranks > 0,
         world_size=launch.world_size if launch else 0,
         repeats=observed.hang_repeats,
         can_restart=launch is not None and launch.restarts < launch.restarts_max,

@@ -86,11 +86,14 @@ def _problems(after: Entries, band: list[StepEntry]) -> Iterator[str]:
     has_losses = bool(band) and all(_finite(entry.loss) for entry in band)
     has_norms = bool(band) and len(norms) == len(band)
     limit = GRAD_NORM_FACTOR * max((norm for norm in norms if norm is not None), default=math.inf)
+    reached = max((entry.step for entry in band), default=-1)
     for rank, entry in ((number, step) for number in sorted(after) for step in after[number]):
         where = f"rank {rank}, step {entry.step}"
         if not _finite(entry.loss) and (has_losses or entry.loss is not None):
             yield f"{where}: the loss is not a finite number"
-        if has_norms and (entry.grad_norm is None or not entry.grad_norm <= limit):
+        # A job may have gone back to where its norms were larger. `repeats` judges those steps.
+        is_too_large = entry.step > reached and (entry.grad_norm or 0.0) > limit
+        if has_norms and (is_too_large or not _finite(entry.grad_norm)):
             norm = "not a finite number" if entry.grad_norm is None else f"{entry.grad_norm:.4g}"
             yield f"{where}: the gradient norm is {norm}, the limit is {limit:.4g}"
 

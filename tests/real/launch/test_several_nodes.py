@@ -3,6 +3,7 @@
 import json
 import os
 import signal
+import time
 from collections.abc import Iterator
 
 import pytest
@@ -22,6 +23,23 @@ from support.fleets.one_line import (
 )
 from support.marks import first_in_ci, in_full
 
+#: Rank 0 works on alone after the training.
+EXPORTS = """\
+import os, time
+import torch.distributed as dist
+
+dist.init_process_group("gloo")
+while not os.path.exists("trained"):
+    time.sleep(0.1)
+dist.barrier()
+dist.destroy_process_group()
+if os.environ["RANK"] == "0":
+    with open("starts", "a") as file:
+        print(os.environ["TORCHELASTIC_RESTART_COUNT"], file=file)
+    while not os.path.exists("exported"):
+        time.sleep(0.1)
+"""
+
 
 @pytest.fixture
 def machine(tmp_path) -> Iterator[Workstation]:
@@ -29,13 +47,16 @@ def machine(tmp_path) -> Iterator[Workstation]:
         yield found
 
 
+def members(machine: Workstation) -> list[Member]:
+    beats = machine.folder.glob(".gridctl/jobs/train/starts/*/nodes/*")
+    return [member for beat in beats if (member := shared_files.read(beat, Member))]
+
+
 def node_names(machine: Workstation, count: int) -> list[str]:
     """Wait until the controller reaches so many nodes and knows the ranks. Return the names by node rank."""
 
     def has_sent_rosters() -> bool:
-        beats = machine.folder.glob(".gridctl/jobs/train/starts/*/nodes/*")
-        members = [shared_files.read(beat, Member) for beat in beats]
-        return sum(member.has_roster for member in members if member) >= count
+        return sum(member.has_roster for member in members(machine)) >= count
 
     def ready() -> list[str]:
         names = sorted(node["name"] for node in machine.data("nodes") or [] if node["reachable"])
@@ -158,3 +179,23 @@ def test_a_swap_and_a_lost_node_change_no_loss(machine, tmp_path, script) -> Non
     training.stop_soon()
     assert [launcher.status() for launcher in launchers[:2]] == [0, 0]
     training.check_against_torchrun(tmp_path / "reference")
+
+
+@pytest.mark.parametrize("how", first_in_ci("lost", "told to end"))
+@pytest.mark.parametrize("spares", first_in_ci(1, 0))
+def test_a_rank_goes_on_with_its_last_work_although_a_finished_node_has_gone(machine, how, spares) -> None:
+    (machine.folder / "train.py").write_text(EXPORTS)
+    first, second, *others = machine.nodes(2, spares)
+    node_names(machine, 2 + spares)
+    (machine.folder / "trained").touch()
+    wait_for("rank 1 has finished", lambda: any(member.finished for member in members(machine)))
+    if how == "lost":
+        second.lose()
+    else:
+        second.process.terminate()
+    until_s = time.monotonic() + 30  # a node is given up after 20 s
+    wait_for("the export is long", lambda: time.monotonic() > until_s)
+    (machine.folder / "exported").touch()
+    assert [launcher.status() for launcher in (first, *others)] == [0] * (1 + spares)
+    assert (machine.folder / "starts").read_text() == "0\n"
+    assert "digest: no faults\n" in first.log

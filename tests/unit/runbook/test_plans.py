@@ -107,7 +107,8 @@ def test_the_watch_detects_values_outside_the_band() -> None:
     assert judge(BAND, {0: entries(5)}).problem == ""
     assert "loss is not a finite" in judge(BAND, {0: entries(5, loss=math.nan)}).problem
     assert "loss is not a finite" in judge(BAND, {0: entries(5, loss=None)}).problem
-    assert "gradient norm is 4.1" in judge(BAND, {0: entries(5, grad_norm=4.1)}).problem
+    assert "step 20: the gradient norm is 4.1" in judge(BAND, {0: entries(25, grad_norm=4.1)[20:]}).problem
+    assert judge(BAND, {0: entries(5, grad_norm=4.1)}).problem == "", "it has gone back to larger norms"
     assert judge({0: entries(20, loss=None, grad_norm=None)}, {0: entries(5, None, None)}).problem == ""
     assert judge({}, {0: entries(5)}).problem == ""
     slow = [StepEntry(i, 0.0, 9.0, 2.0, 1.0) for i in range(5)]
@@ -123,7 +124,7 @@ def test_the_gradient_norm_check_matches_a_reference_implementation(
     band: list[float], new: list[float | None]
 ) -> None:
     before = {0: [StepEntry(i, 0.0, 0.1, 1.0, norm) for i, norm in enumerate(band)]}
-    after = {0: [StepEntry(i, 0.0, 0.1, 1.0, norm) for i, norm in enumerate(new)]}
+    after = {0: [StepEntry(i, 0.0, 0.1, 1.0, norm) for i, norm in enumerate(new, len(band))]}
     limit = 4 * sorted(band)[-1]
     bad = any(norm is None or math.isnan(norm) or norm > limit for norm in new)
     assert bool(judge(before, after).problem) == bad
