@@ -835,7 +835,8 @@ def _report_to_launchers(
     def pod_report() -> RankReport:
         has_rank = (runtime.is_owner or CONTEXT.spare is None) and not runtime.frozen
         held = [runtime.rank, *runtime.absent] if has_rank else []
-        about = (held, runtime.epoch, recoverable(), CONTEXT.identity.session_id, runtime.aborted)
+        epoch = max(runtime.epoch, runtime.admitted_epoch)  # a launcher ends a rank that is behind its peers
+        about = (held, epoch, recoverable(), CONTEXT.identity.session_id, runtime.aborted)
         program = CONTEXT.identity.seat.program
         return RankReport(*about, leaving=runtime.leaving, program=program, size_limits=size_limits())
 

@@ -3,6 +3,7 @@
 import time
 
 from gridagent.wire.levels import RESTART
+from gridagent.wire.rulings import Action, rule
 from gridctl.control.ladder import records
 from gridctl.control.ladder.rungs import rung_of
 from gridctl.detect.job.dead_ranks import KINDS as DEAD_RANKS
@@ -137,13 +138,28 @@ def note_finished(state: JournalState, job: str, observed: JobObservation) -> No
 def is_new(trouble: Trouble, recovery: LadderRecovery, plan: Plan, observed: JobObservation) -> bool:
     """Return whether a trouble has come since the plan's run, and is not from statuses before it. Pure."""
     before = recovery.trouble
+    if _is_only_quiet(trouble) and not plan.traits.restarts:  # a survivor may seek its place in the data
+        return False
     is_behind = any(runner.of.attempt < trouble.attempt for runner in observed.holders.values())
-    if is_behind and observed.now_unix_s < recovery.resumed_unix_s + _STATUSES_S:
+    may_be_stale = is_behind or _is_same_exit(trouble, recovery)
+    if may_be_stale and observed.now_unix_s < recovery.resumed_unix_s + _STATUSES_S:
         return False
     is_later = trouble.attempt > before.attempt or trouble.launch != before.launch
     if is_later or plan.traits.restarts:
         return is_later
     return trouble.epoch >= plan.epoch_to or trouble.since_unix_s > recovery.resumed_unix_s
+
+
+def _is_only_quiet(trouble: Trouble) -> bool:
+    evidence = trouble.evidence
+    return trouble.kind == "hang" and evidence is not None and not rule(Action.RESTART, evidence).acts
+
+
+def _is_same_exit(trouble: Trouble, recovery: LadderRecovery) -> bool:
+    """The dead rank's runner still reports its failure when the survivors are in the new generation."""
+    before = recovery.trouble
+    is_alike = (trouble.node, trouble.rank, trouble.attempt) == (before.node, before.rank, before.attempt)
+    return is_alike and trouble.rank >= 0 and trouble.since_unix_s < recovery.resumed_unix_s
 
 
 def note_failed_again(state: JournalState, job: str, trouble: Trouble) -> None:

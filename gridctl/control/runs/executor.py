@@ -30,7 +30,7 @@ from gridctl.ports.agents import AgentError, AgentRefused, AgentUnreachable
 from gridctl.runbook.engine import events
 from gridctl.runbook.engine.machine import Checks, RunState, advance
 from gridctl.runbook.engine.references import launch_digest, launches_in, member_lists, resolve
-from gridctl.runbook.engine.watch import RankReport, describe_pending
+from gridctl.runbook.engine.watch import RankReport, describe_pending, is_pause
 
 MODULES = {
     name: import_module(f"gridctl.runbook.{traits.checks}")
@@ -51,6 +51,8 @@ LATE_S = 1.0
 LAST_STEPS_S = 3.0
 #: Every rank's step wakes the watch, and each look polls all nodes: it pauses for this long per rank.
 WATCH_PAUSE_S = 0.002
+#: For so long, a watch waits for ranks that evaluate, save or go back to a snapshot.
+WATCHED_PAUSE_S_MAX = 600.0
 
 
 class Driver:
@@ -325,6 +327,8 @@ class Driver:
         ranks = sorted({member.rank for member in plan.members})
         over = False
         lost: list[int] = []
+        last_step: int | None = None
+        patient_until_s = time.monotonic() + WATCHED_PAUSE_S_MAX
         while True:  # do not poll nodes until the first step after the cutover, or for a second
             with_steps = asyncio.create_task(log.changed())
             await asyncio.wait([with_steps], timeout=LAST_STEPS_S if over else 1.0)
@@ -337,7 +341,11 @@ class Driver:
             over = {rank.state for rank in reports.values()} == {"finished"}
             lost = sorted(number for number, rank in reports.items() if rank.state == "lost")
             received = {rank: len(after[rank]) for rank in ranks}
-            self.post(events.WatchPending(describe_pending(plan.members, steps, received, reports)))
+            if last_step is None and reports:
+                last_step = max(rank.step for rank in reports.values()) + steps
+            may_wait = time.monotonic() < patient_until_s
+            pauses = may_wait and is_pause(ranks, reports, plan.epoch_to, last_step or 0)
+            self.post(events.WatchPending(describe_pending(plan.members, steps, received, reports), pauses))
             await asyncio.sleep(WATCH_PAUSE_S * len(ranks))
         before = log.before(plan.job, ranks, plan.epoch_to, policy.band_steps)
         job = JobIndex(self._fleet.nodes.values()).get(plan.job)

@@ -67,6 +67,7 @@ class WatchPending:
     """What a watch still waits for, to be reported if it times out."""
 
     text: str
+    is_pause: bool = False  #: all ranks live and have yet to make the steps, so the deadline starts anew
 
 
 @dataclass(frozen=True)

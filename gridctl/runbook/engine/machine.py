@@ -134,7 +134,7 @@ def advance(state: RunState, event: Event) -> Advance:
         case Watched() if state.stage == "calls":
             return _watched(state, event)
         case WatchPending() if state.stage == "calls":
-            return _watch_pending(state, event), []
+            return _watch_pending(state, event)
         case Deadline() if event.token == _token(state):
             return _deadline(state)
     return state, []
@@ -287,9 +287,11 @@ def _watched(state: RunState, event: Watched) -> Advance:
     return _complete(state, [msgspec.to_builtins(value) for value in (verdict, repeats) if value])
 
 
-def _watch_pending(state: RunState, event: WatchPending) -> RunState:
-    text = f"step {state.step}: timed out after {_step(state.plan, state.step).deadline_s:g} s: {event.text}"
-    return _replace(state, problem=Problem("rank-silent", text))
+def _watch_pending(state: RunState, event: WatchPending) -> Advance:
+    deadline_s = _step(state.plan, state.step).deadline_s
+    text = f"step {state.step}: timed out after {deadline_s:g} s: {event.text}"
+    effects: list[Effect] = [Postpone(_token(state), deadline_s)] if event.is_pause else []
+    return _replace(state, problem=Problem("rank-silent", text)), effects
 
 
 def _deadline(state: RunState) -> Advance:

@@ -39,6 +39,22 @@ class RankReport(NamedTuple):
     epoch: int
     step: int  #: the newest finished step
 
+    def is_going_back(self, epoch: int) -> bool:
+        """Whether the rank has yet to leave its aborted step for the generation `epoch`."""
+        return self.state == "standing" and self.epoch < epoch
+
+
+def is_pause(ranks: Iterable[int], reports: Mapping[int, RankReport], epoch: int, last_step: int) -> bool:
+    """Return whether all ranks live, and none has got beyond the watch's `last_step`.
+
+    They may evaluate or save. One that has yet to enter `epoch` is going back to a snapshot.
+    """
+    found = [reports.get(rank) for rank in ranks]
+    return all(
+        one and one.step <= last_step and (one.state == "training" or one.is_going_back(epoch))
+        for one in found
+    )
+
 
 def describe_pending(
     members: Iterable[Member], steps: int, received: Mapping[int, int], reports: Mapping[int, RankReport]

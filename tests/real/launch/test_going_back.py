@@ -114,6 +114,14 @@ def test_a_death_after_the_update_goes_back_to_a_snapshot(machine, votes) -> Non
     check_final_state(machine, training, "late")
 
 
+def test_a_survivor_that_is_slow_to_go_back_keeps_its_rank(machine) -> None:
+    training, _ = killed(machine, "seek", votes=False)
+    check_final_state(machine, training, "seek")
+    assert not (machine.folder / "out" / "died").exists()
+    assert "has come back" not in machine.launchers[0].log
+    assert len({row[3] for row in training.rows(0)}) == 1, "one process has been rank 0"
+
+
 @pytest.mark.parametrize("votes", in_full(True, False))
 def test_a_death_in_an_optimizers_closure_goes_back_to_a_snapshot(machine, votes) -> None:
     training, run = killed(machine, "closure", votes=votes)

@@ -12,6 +12,7 @@ secret  as `change`, and the loss depends on a counter in a file, which no snaps
 counter the loss depends on that counter, and rank 1 dies after its backward pass
 update  rank 1 dies after its update, before it ends the step
 late    there is a collective after the update, and rank 1 dies just before it
+seek    as `update`, and rank 0 then needs long to find its place in the data again
 closure LBFGS computes the gradients in a closure, and rank 1 dies in there
 between there is a collective between every two steps
 reshape a buffer is replaced by a longer one
@@ -36,6 +37,7 @@ from gridagent.train.variables import variables
 from gridctl.demo import record
 
 out, kind = Path(sys.argv[1]), sys.argv[3]
+SEEK_S = 25.0  # longer than a runner's fence, and than a silence that is reported
 LIBRARY = """
 path.unlink(missing_ok=True)
 def log(step):
@@ -52,9 +54,17 @@ def first_step() -> int:
 
 def die_if_due() -> None:
     if session.step == first_step() + 1 and session.rank == 1 and (out / "kill").exists():
-        (out / "kill").unlink()
+        (out / "kill").rename(out / "died")
         time.sleep(0.3)  # the other rank gets as far as it can
         os.kill(os.getpid(), signal.SIGKILL)
+
+
+class SlowToSeek(torch.utils.data.DistributedSampler):
+    def __iter__(self):
+        if kind == "seek" and not self.rank and (out / "died").exists():
+            (out / "died").unlink()
+            time.sleep(SEEK_S)
+        return super().__iter__()
 
 
 def count() -> int:
@@ -86,7 +96,7 @@ optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
 if kind == "closure":
     optimizer = torch.optim.LBFGS(model.parameters(), lr=0.1, max_iter=3, history_size=4)
 data = [{"rows": row} for row in torch.randn(1600, 8)]
-loader = torch.utils.data.DataLoader(data, 32, sampler=torch.utils.data.DistributedSampler(data))
+loader = torch.utils.data.DataLoader(data, 32, sampler=SlowToSeek(data))
 session = Session(model=model, optimizer=optimizer, loader=loader)
 if kind == "slow":  # otherwise the ranks' clocks decide that
     variables._PARAMETERS_SHARE = 1e-9 if session.rank else 1e9
@@ -99,7 +109,7 @@ for _ in session.epochs(10**6):
                 batch["rows"].mul_(2)
             elif kind == "random":
                 torch.rand(int(unseeded[0]))
-            if kind not in ("counter", "late", "update", "closure"):
+            if kind not in ("counter", "late", "update", "seek", "closure"):
                 die_if_due()
             target = (
                 scale * reference(batch["rows"])
@@ -116,7 +126,7 @@ for _ in session.epochs(10**6):
                     die_if_due()
                 optimizer.step()
             optimizer.zero_grad()
-            if kind == "update":
+            if kind in ("update", "seek"):
                 die_if_due()
             if kind == "late":
                 die_if_due()

@@ -118,6 +118,20 @@ def test_a_watch_timeout_names_the_ranks_and_what_their_agents_report() -> None:
     assert records[-1]["state"] == "held"
 
 
+def test_a_watch_waits_past_its_deadline_while_all_ranks_evaluate() -> None:
+    plan, log = watched_for(2.5), Busy()
+    due: list[asyncio.TimerHandle] = []
+
+    def poll() -> Mapping[str, Node]:
+        for number in () if due else range(3):
+            for index in range(60, 60 + STEPS):
+                due.append(asyncio.get_running_loop().call_later(4.0, log.feed, step(number, index)))
+        return fleet(n4={"spares": [], "ranks": [rank(1, session="spare", epoch=1)]})
+
+    states = [data["state"] for data in driven(plan, log, poll) if data.get("step") == "watch"]
+    assert states == ["started", "done"]
+
+
 def test_a_controller_paused_past_the_deadline_first_reads_pending_steps() -> None:
     plan, log = watched_for(0.2), Busy()
     slept: list[bool] = []

@@ -486,6 +486,7 @@ class Driver:
             case ContinueOld():
                 runtime.mailbox.cancel_stop()
             case ContinueNew(epoch):
+                runtime.admitted_epoch = epoch
                 runtime.mailbox.cancel_stop(lambda: self._enter(epoch))
             case ContinueReturned(epoch):
                 runtime.mailbox.cancel_stop(lambda: self._return(epoch))

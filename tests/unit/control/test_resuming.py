@@ -1,0 +1,33 @@
+"""Which troubles mean that a recovery has not helped."""
+
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+
+from gridagent.wire.rulings import Evidence, Ground, Wait
+from gridctl.control.ladder.resuming import is_new
+from gridctl.detect.job.observation import JobObservation
+from gridctl.model.recovery.ladder import Trouble
+
+KILLED = Trouble(kind="signal", text="killed", since_unix_s=100.0, node="n0", rank=0, epoch=1)
+QUIET = Evidence(Ground.SILENCE, "", wait=Wait(seen_s=28.0))
+SILENT = Trouble(kind="hang", text="", since_unix_s=102.0, epoch=1, evidence=QUIET)
+
+
+@pytest.mark.parametrize(
+    ("trouble", "now_unix_s", "expected"),
+    [
+        (KILLED, 102.5, False),  # its runner's report is late
+        (KILLED, 110.0, True),
+        (replace(KILLED, since_unix_s=102.2), 102.5, True),
+        (replace(KILLED, rank=1), 102.5, True),
+        (SILENT, 130.0, False),
+        (replace(SILENT, evidence=Evidence(Ground.DEADLOCK, "")), 130.0, True),
+    ],
+)
+def test_only_a_further_failure_ends_a_live_recovery(trouble, now_unix_s, expected) -> None:
+    recovery = SimpleNamespace(trouble=replace(KILLED, epoch=0), resumed_unix_s=102.0)
+    plan = SimpleNamespace(epoch_to=1, traits=SimpleNamespace(restarts=False))
+    observed = JobObservation(job=None, launch=None, nodes={}, now_unix_s=now_unix_s)
+    assert is_new(trouble, recovery, plan, observed) is expected
