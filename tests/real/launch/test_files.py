@@ -319,6 +319,26 @@ def test_lightning_trains_all_its_epochs_after_resuming_from_an_epochs_end(machi
 
 
 @pytest.mark.matrix
+def test_lightning_continues_a_stream_where_its_own_checkpoint_has_left_it(machine) -> None:
+    training = Training(machine.folder, CARELESS, 2)
+    stream = "class Rows(torch.utils.data.IterableDataset):\n    def __iter__(self):\n"
+    stream += "        return iter(torch.ones(45, 1))\n\nsaver = "
+    script = LIGHTNING.replace("max_epochs=999", "max_epochs=2").replace("saver = ", stream)
+    (machine.folder / "train.py").write_text(script.replace("(torch.ones(20, 1))", "(Rows())"))
+    training.stop_at(4000)
+    (machine.folder / ".gridctl").mkdir(mode=0o700)
+    (machine.folder / ".gridctl" / "policy.toml").write_text("[[protect]]\ncheckpoint_space_gb = 1e-8\n")
+    first = machine.launch(TWO, "--protect=checkpoint")
+    training.advances(22)
+    first.process.send_signal(signal.SIGTERM)
+    assert first.status() == 75
+    again = machine.launch(TWO, "--protect=checkpoint")
+    assert again.status() == 0
+    assert "that checkpoint has no random state" in again.log
+    assert steps_of(training)[-1] == 90
+
+
+@pytest.mark.matrix
 def test_a_live_job_never_resumes_one_run_from_the_checkpoint_of_another(machine) -> None:
     training = Training(machine.folder, CARELESS, 2)
     (machine.folder / "train.py").write_text(FOLDS)

@@ -45,7 +45,7 @@ def test_a_seed_has_an_equal_twin(tmp_path, seed) -> None:
     check_seed(seed, tmp_path)
 
 
-@pytest.mark.parametrize("seed", in_full(300, 301, 302, 603, 631, 701, 788))
+@pytest.mark.parametrize("seed", in_full(300, 301, 302, 603, 631, 701, 788, 804, 851))
 def test_a_twin_that_is_killed_and_preempted_loses_no_file(tmp_path, seed) -> None:
     check_seed(seed, tmp_path, "--faults")
 

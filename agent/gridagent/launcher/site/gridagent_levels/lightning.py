@@ -22,7 +22,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
-from . import LIGHTNING, epoch_averages, stepping_down, workers
+from . import LIGHTNING, epoch_averages, stepping_down, streams, workers
 from .continuing import START_UP
 from .report import say, tell
 from .saves import RunSaves, checkpoint_folders, lead_to
@@ -237,6 +237,7 @@ class _Checkpoints:
         self._is_saving = False
         self._averages = epoch_averages.Averages(trainer, position["folder"] if position else "")
         self._changes = contextlib.ExitStack()
+        self._resumes_scripts_save = START_UP.is_resuming and position is None
         if position:
             self._pass_over_batches()
 
@@ -250,6 +251,12 @@ class _Checkpoints:
             self._saver.close()
         with contextlib.suppress(ValueError):
             self._trainer.callbacks.remove(self)
+
+    def on_load_checkpoint(self, trainer: Any, model: Any, checkpoint: dict[str, Any]) -> None:
+        if self._resumes_scripts_save:
+            with contextlib.suppress(KeyError):  # another layout, so the stream begins anew
+                count = streams.trained_batches(checkpoint, trainer.limit_train_batches)
+                self._changes.enter_context(streams.passing_over(trainer, count))
 
     def on_train_start(self, trainer: Any, model: Any) -> None:
         parameters = sum(parameter.numel() for parameter in model.parameters())
@@ -265,6 +272,9 @@ class _Checkpoints:
             self._note_state_before_fetch()
 
     def on_train_batch_start(self, trainer: Any, model: Any, batch: Any, batch_idx: int) -> None:
+        if self._resumes_scripts_save:
+            self._changes.close()
+            self._resumes_scripts_save = False
         if self._position is not None:
             self._changes.close()
             _set_random_state(trainer, self._position["batch_state"])
@@ -287,6 +297,8 @@ class _Checkpoints:
         self._note_state_before_fetch()
 
     def on_train_epoch_end(self, trainer: Any, model: Any) -> None:
+        if self._resumes_scripts_save:  # the stream had no batch left
+            self._changes.close()
         with self._guard():
             self._averages.end_epoch()
 
