@@ -20,6 +20,7 @@ from pathlib import Path
 
 import msgspec
 
+from gridagent.common.buckets import allows_http
 from gridctl.errors import UsageError
 
 #: In a copy of such a folder: the bucket's URL.
@@ -85,7 +86,6 @@ class FolderLog:
             from obstore.store import from_url
         except ImportError as error:
             raise UsageError("a folder in a bucket needs obstore: run `pip install obstore`") from error
-        from gridagent.checkpoint.stores import allows_http
 
         try:
             with self._errors():

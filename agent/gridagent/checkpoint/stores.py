@@ -21,6 +21,7 @@ import msgspec
 
 from gridagent.checkpoint.keys import Bytes
 from gridagent.checkpoint.shared_parent import is_safe, reclaim
+from gridagent.common.buckets import allows_http
 from gridagent.host.fsync import sync_folder
 from gridagent.host.memory import MemoryClaim
 from gridagent.lanes.client import RESPONSE_BYTES_MAX, PeerClient, Request
@@ -303,12 +304,6 @@ class PeerStore:
     def _request(self, method: str, path: str, body: Bytes = b"") -> bytes:
         target = f"/v1/checkpoint/{self._tier}/{path}"
         return self._client.send(Request(method, target, len(body), lambda: [memoryview(body)]))
-
-
-def allows_http(url: str) -> bool:
-    """Return what the environment says of a bucket, since obstore's `client_options` would override that."""
-    variable = "AZURE_ALLOW_HTTP" if url.startswith(("az", "abfs")) else "AWS_ALLOW_HTTP"
-    return os.environ.get(variable, "").lower() in ("1", "true")
 
 
 class Bucket:
