@@ -267,6 +267,7 @@ class Node:
             attempt=runners.attempt,
             idle=runners.idle,
             finished=runners.finished,
+            cut_short_attempt=runners.cut_short_attempt,
             exits=list(runners.exits),
             failure=runners.failure,
             is_suspended=runners.is_suspended,

@@ -137,6 +137,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     finished: int = 0  #: the number of its ranks, once they have all exited with status 0
     has_roster: bool = False  #: a controller has told its runners that it has seen all ranks
     attempt: int = 0  #: the newest in which it has started a rank
+    cut_short_attempt: int | None = None  #: see `Runners`
     exits: list[RunnerExit] = []
     failure: tuple[float, int] | None = None  #: time and status of the first rank that waits after failing
     is_suspended: bool = False  #: a runner has suspended its rank, which is blocked and cut off

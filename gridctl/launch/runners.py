@@ -161,6 +161,8 @@ class Runners:
         self.exits: list[RunnerExit] = []
         self.has_roster = False  #: one of them has had one
         self.attempt = 0  #: the newest in which one of them has started a rank
+        #: The attempt in which a runner was killed with its rank, after another rank had finished.
+        self.cut_short_attempt: int | None = None
         self._levels: list[LevelStatus] = []
         self._notices: list[str] = []
 
@@ -220,6 +222,8 @@ class Runners:
                 continue
             os.close(runner.pipe)
             del self._running[local_rank]
+            if status < 0 and runner.state == "running" and self._has_any_finished():
+                self.cut_short_attempt = self.attempt
             if status < 0 and not runner.was_signalled and self._replace(local_rank, -status):
                 continue
             shell_status = 128 - status if status < 0 else status
@@ -250,6 +254,10 @@ class Runners:
             if runner.state or not is_notice:
                 runner.was_signalled = runner.was_signalled or not is_notice
                 runner.process.send_signal(number)
+
+    def _has_any_finished(self) -> bool:
+        is_waiting = any(runner.state == "finished" for runner in self._running.values())
+        return is_waiting or any(one.has_finished for one in self.exits)
 
     def _replace(self, local_rank: int, number: int) -> bool:
         if self._replacements[local_rank] >= _REPLACEMENTS_MAX:

@@ -58,9 +58,17 @@ def why_stop(
     if any(member.busy for member in live):
         return None
     if exits:  # only spares are left, which the controller may not know of yet
-        return Stop(status_of([one for member in live for one in member.exits]), "")
+        return _stop_of_spares(live)
     is_overdue = without_ranks_s > WITHOUT_RANKS_S
     return stop_for(EXIT_REQUEUE, Ground.UNHEARD, "no node that is left has a rank", is_blocked=is_overdue)
+
+
+def _stop_of_spares(live: Sequence[Member]) -> Stop:
+    status = status_of([one for member in live for one in member.exits])
+    attempt = max(member.attempt for member in live)
+    if not status and (killed := next((one for one in live if one.cut_short_attempt == attempt), None)):
+        return Stop(EXIT_REQUEUE, f"a rank on {killed.name} was killed while the others were finishing")
+    return Stop(status, "")
 
 
 def _why_unrecovered(

@@ -59,6 +59,11 @@ def test_seeds_of_a_quarter_hour_that_have_found_a_fault() -> None:
     assert "5 of 5 stories pass" in play("--minutes=15", "3188", "3334", "3416", "3566", "2000299")
 
 
+@pytest.mark.costly
+def test_seeds_whose_faults_come_while_rank_0_exports() -> None:
+    assert "FAILS" not in play("--minutes=10", "3000000-3000011", "3000050", "3000070")
+
+
 @pytest.mark.matrix
 def test_seeds_of_an_hour_that_have_found_a_fault() -> None:
     seeds = ("2027", "2037", "2043", "2112", "2139", "2159", "2544", "2579", "3100")

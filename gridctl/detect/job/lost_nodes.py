@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from gridagent.wire.rulings import Action, Evidence, Ground, blocked_after_s, rule
 from gridagent.wire.runner import FENCE_S
 from gridctl.detect.job.observation import JobObservation
-from gridctl.model.fleet import GIVEN_UP
+from gridctl.model.fleet import GIVEN_UP, Rank
 from gridctl.model.recovery.ladder import Trouble
 
 #: A stalled job waits this long for a silent node, whose agent may be restarting.
@@ -21,7 +21,9 @@ def lost(observed: JobObservation) -> Iterator[Trouble]:
     """Yield a trouble for each lost node."""
     missed = _missed(observed)
     silent = {r.node.name for r in observed.holders.values() if not r.node.reachable}
-    silent |= {rank.node for rank in observed.ranks if rank.state == "unknown"}
+    silent |= {
+        rank.node for rank in observed.ranks if rank.state == "unknown" and not _is_replaced(observed, rank)
+    }
     if _has_unknown_rank(observed):  # its node has never answered this controller, or has rebooted
         silent |= missed.keys()
     silent = set(filter(observed.needs, silent & observed.nodes.keys()))
@@ -58,6 +60,14 @@ def lost_without_trace(observed: JobObservation) -> Iterator[Trouble]:
         evidence = Evidence(Ground.UNHEARD, f"{name} does not answer", is_blocked=is_blocked)
         if rule(Action.RESTART, evidence).acts:
             yield _trouble(evidence, since_unix_s, name, others)
+
+
+def _is_replaced(observed: JobObservation, rank: Rank) -> bool:
+    """A successor with no step left to make has ended its session, so the silent one seems the newest."""
+    holder = observed.holders.get(rank.rank)
+    if holder is None or not holder.answers:
+        return False
+    return holder.local(holder.of.started_unix_s) > observed.nodes[rank.node].seen_unix_s > 0
 
 
 def _trouble(evidence: Evidence, since_unix_s: float, node: str, others: list[str]) -> Trouble:

@@ -146,8 +146,9 @@ def lost_nodes(observed: JobObservation) -> list[str]:
 
 def _waits_for_node(observed: JobObservation) -> bool:
     holders = observed.holders.values()
-    # A runner that has exited misses its peer for ever.
-    is_missing = any((r.of.missing and not r.of.gone) or not r.node.reachable for r in holders)
+    # A runner that has exited misses its peer for ever, and one that has finished may ask one that has gone.
+    asking = (r for r in holders if not r.of.gone and r.of.state != "finished")
+    is_missing = any(r.of.missing for r in asking) or not all(r.node.reachable for r in holders)
     return is_missing or any(rank.state == "unknown" for rank in observed.ranks)
 
 

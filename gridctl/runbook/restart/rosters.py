@@ -52,6 +52,7 @@ def updates(
     holders = [runner for rank, runner in sorted(launch.holders.items()) if rank not in absent]
     is_whole = len(holders) + len(absent) == launch.world_size
     ring = Ring(as_peer(runner) for runner in holders if not runner.of.gone)
+    awaited = _awaited(holders)
     origin = Origin(launch.launched_unix_s, launch.resumes)
     for runner in launch.answering:
         status = runner.of
@@ -60,6 +61,8 @@ def updates(
                 yield runner, roster
             continue
         peers = ring.peers_of(runner.node.name, status.id) if is_whole or not status.peers else status.peers
+        if status.state in ("finished", "idle"):
+            peers = awaited or peers
         excused = status.missing if _stays_leader(runner, electors) else {}
         peers = [replace(peer, excused=peer.node in excused) for peer in peers]
         world_size = launch.world_size if status.sizes else 0
@@ -68,6 +71,16 @@ def updates(
         has = Roster(status.launch, wanted.node, status.attempt, status.restarts, status.peers, world_size)
         if wanted != has or world_size not in (0, status.world_size):
             yield runner, wanted
+
+
+def _awaited(holders: list[Runner]) -> list[Peer]:
+    """Return a runner that has gone with its rank while others had finished, if there is one.
+
+    A runner whose peers have all finished exits with 0. One that asks this peer stays for the restart.
+    """
+    if not any(runner.of.state == "finished" for runner in holders):
+        return []
+    return [as_peer(runner) for runner in holders if runner.of.gone and runner.of.state == "running"][:1]
 
 
 def _news_of(origin: Origin, runner: Runner) -> Origin | None:

@@ -69,6 +69,7 @@ def patience_s(job: Job, episodes: list[Episode]) -> float:
     """Return how long the job may take, after its last fault, to train or to end."""
     script = job.world.training.script
     own_s = 2 * (script.start_s + script.step_s) + sum(length_s for length_s, _ in script.pauses.values())
+    own_s += 2 * script.export_s
     return SETTLE_S + own_s + (SILENCE_S if any(one.name in _SILENT for one in episodes) else 0.0)
 
 
@@ -97,6 +98,22 @@ def healthy_job_is_left_alone(job: Job, episodes: list[Episode]) -> Iterator[str
         yield "a healthy job was restarted"
     elif not training.has_finished:
         yield "a healthy job was ended"
+
+
+def last_rank_is_left_alone(job: Job, episodes: list[Episode]) -> Iterator[str]:
+    """Once the other ranks have finished, nothing that happens to their nodes concerns rank 0."""
+    training = job.world.training
+    first = [rank for rank in training.ranks if not rank.attempt]
+    if not training.script.export_s or not episodes or job.keeper != FOLDER:
+        return
+    (last,) = (rank for rank in first if not rank.rank)
+    began_s = min(one.began_s for one in episodes)
+    is_known = all(rank is last or rank.ended_s < began_s - _READ_S for rank in first)
+    spares_it = all(
+        not one.is_harmful or (one.name in _OF_NODES and one.machine != last.machine.name) for one in episodes
+    )
+    if is_known and spares_it and last.process.status != 0:
+        yield "rank 0 was ended in its last work, although nothing had happened to it"
 
 
 def job_ends_rightly(job: Job, episodes: list[Episode]) -> Iterator[str]:
@@ -128,17 +145,28 @@ def spares_are_used(job: Job, episodes: list[Episode]) -> Iterator[str]:
     requeued = [one for one in seated if one.launcher.status == EXIT_REQUEUE]
     if not requeued or training.has_finished or job.keeper != FOLDER or not training.stepped:
         return
+    if _has_let_runners_go(job, episodes):
+        return
     ended_s = min(machine.left_s for machine in requeued)
     recent = [one for one in episodes if one.began_s < ended_s and one.ended_s > training.stepped[-1][0] - 90]
-    if any(
-        one.name in (PREEMPT, *_DISABLING, *_SILENCING, "suspend_job", "kill_controller") for one in recent
-    ):
+    if any(one.name in (*_DISABLING, *_SILENCING, "suspend_job", "kill_controller") for one in recent):
+        return
+    if any(one.name == PREEMPT for one in episodes):  # a job in a pause ends only after that
         return
     struck = {one.machine for one in episodes if one.name.startswith(("lose_", "evict_"))}
     sound = [one for one in requeued if one.name not in struck and one.seated_s < ended_s - _JOIN_S]
     knows_job = any(one.seated_s < training.stepped[-1][0] - _JOIN_S for one in sound)
     if knows_job and len(sound) >= job.nodes and sum(one.is_harmful for one in recent) <= 2:
         yield f"the job was given up although it had {', '.join(one.name for one in sound)}"
+
+
+def _has_let_runners_go(job: Job, episodes: list[Episode]) -> bool:
+    """While rank 0 works alone, finished runners that do not ask it have exited, and spares too."""
+    script = job.world.training.script
+    all_ask_rank_0 = job.nodes == 1 or script.world_size == 2
+    has_lost_node = any(one.name in _OF_NODES for one in episodes)
+    is_harmed = any(one.is_harmful for one in episodes)
+    return bool(script.export_s) and is_harmed and (has_lost_node or not all_ask_rank_0)
 
 
 def _has_given_host_up(job: Job, machine: Machine, episodes: list[Episode]) -> bool:
@@ -162,6 +190,8 @@ def _right_statuses(job: Job, episodes: list[Episode], ended_s: float) -> set[in
     lacks_node = any(one.name in _OF_NODES for one in episodes) or bool(recent & {"cut_control", "cut_agent"})
     is_preempted = any(one.name == PREEMPT for one in episodes)  # a job in a pause saves only after that
     allowed = {EXIT_REQUEUE} if lacks_node or is_preempted or recent & {*_DISABLING} else set()
+    if _has_let_runners_go(job, episodes):
+        allowed.add(EXIT_REQUEUE)
     saved_s = max((t_s for t_s, _ in training.writes if t_s < stepped_s - 10), default=0.0)
     if training.script.keeps_one_file and training.script.kind != SESSION:
         saved_s = 0.0  # a rewritten file is no progress
@@ -269,9 +299,10 @@ def digest_is_true(job: Job, episodes: list[Episode]) -> Iterator[str]:
     stepped = [(t_s + EPOCH_UNIX_S, attempt) for t_s, attempt, _ in training.stepped]
     recovered = [fault for fault in digest.faults if fault.outcome == RECOVERED]
     trained = {attempt for _, attempt in stepped if attempt}
+    exported = {rank.attempt for rank in training.ranks if rank.place == "export"}  # no step was left
     for fault in recovered:
         before = [attempt for t_unix_s, attempt in stepped if t_unix_s <= fault.t_unix_s]
-        if max(trained, default=0) <= max(before, default=0):
+        if max(trained | exported, default=0) <= max(before, default=0):
             yield f"the digest says that {fault.incident} is recovered, but no later attempt has trained"
     if training.script.last_status and recovered:
         yield "the digest says that a script which always fails was recovered"
@@ -332,6 +363,7 @@ def runs_end(job: Job, episodes: list[Episode]) -> Iterator[str]:
 
 ALL = (
     healthy_job_is_left_alone,
+    last_rank_is_left_alone,
     job_ends_rightly,
     spares_are_used,
     one_acts_and_one_owns,

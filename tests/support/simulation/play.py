@@ -47,6 +47,7 @@ def play(story: stories.Story, seed: int, folder: Path, keeper: str) -> list[str
     if not job.has_ended and trains():
         story.script.steps = min(story.script.steps, training.stepped[-1][2] + 3)
         due_s = time.monotonic() + _EXIT_S + sum(length_s for length_s, _ in story.script.pauses.values())
+        due_s += story.script.export_s
     while job.members() and time.monotonic() < due_s:
         time.sleep(5.0)
     if job.bucket:

@@ -45,6 +45,7 @@ class Script:
     handles_sigterm: bool = False  #: it exits only between two steps
     resumes: bool = True
     last_status: int = 0  #: after its last save
+    export_s: float = 0.0  #: for which rank 0 works on alone after the last step
 
 
 class Failed(Exception):
@@ -164,6 +165,11 @@ class Rank:
                 return 0
         if self._session:
             self._session.end()
+        if script.export_s and self.rank:
+            return 0
+        if script.export_s:
+            self.place = "export"
+            self.compute(script.export_s)
         self._training.has_finished |= not script.last_status
         return script.last_status
 

@@ -18,6 +18,8 @@ _ENDLESS = 10**9
 _FIRST_REPEATING = 1_000_000
 #: From this seed on, the job has been preempted before, and the story is that of its second start.
 _FIRST_CONTINUED = 2_000_000
+#: From this seed on, the faults come after the last step, while rank 0 exports the model.
+_FIRST_EXPORTING = 3_000_000
 #: A healthy pause stays this far below the job's timeout, or the half hour of a job without one.
 _PAUSE_SHARE_MAX = 0.55
 
@@ -76,11 +78,31 @@ def of_seed(seed: int, length_s: float = HOUR_S) -> Story:
                     time.sleep(chance.uniform(0, 25))
 
     spares = chance.choice((0, 1, 1))
+    if seed >= _FIRST_EXPORTING:
+        script.steps = max(3, int(60 / step_s))
+        script.export_s = chance.uniform(30, 200)
+        script.pauses = {}
+        return Story(script, nodes, spares, _during_export(chance), length_s)
     if seed >= _FIRST_CONTINUED:
         return Story(script, nodes, spares, strike, length_s, is_continued=True)
     if seed >= _FIRST_REPEATING:
         return Story(script, nodes, 1, _repeating(chance, length_s), length_s)
     return Story(script, nodes, spares, strike, length_s)
+
+
+def _during_export(chance: random.Random) -> Callable[[Job, Faults], None]:
+    def strike(job: Job, faults: Faults) -> None:
+        while not any(rank.place == "export" for rank in job.world.training.ranks):
+            time.sleep(1.0)
+        for _ in range(chance.choice((1, 1, 2))):
+            time.sleep(chance.uniform(0, 20))
+            name = chance.choice((*HARMLESS, *HARMFUL, "lose_node", "lose_leader", "evict_node"))
+            job.has_been_harmed |= name not in HARMLESS
+            if not job.has_ended:
+                faults.begin(name)
+        time.sleep(1.0)  # for the last fault to begin
+
+    return strike
 
 
 def _repeating(chance: random.Random, length_s: float) -> Callable[[Job, Faults], None]:

@@ -38,6 +38,8 @@ def node(**fields) -> Member:
         ([node(busy=1), node(busy=1, signal=signal.SIGTERM)], [], "", None),
         ([node(exits=[FINISHED, FINISHED]), node(idle=1)], [], "", 0),
         ([node(exits=[FINISHED], busy=1)], [], "", None),
+        ([node(exits=[FINISHED], idle=1, cut_short_attempt=0)], [], "", 75),
+        ([node(exits=[FINISHED], idle=1, cut_short_attempt=0, attempt=1)], [], "", 0),
     ],
 )
 def test_the_launchers_end_only_what_no_controller_would_recover(live, gone, unprotected, status) -> None:
