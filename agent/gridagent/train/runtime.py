@@ -64,7 +64,7 @@ class Runtime:
         self.saved_files = SavedFiles(context.registry.recording.run, self.rank)
         self.is_resized = False  #: it has just loaded the checkpoint of another number of ranks
         self.epoch = spare.epoch if spare else self.first_epoch
-        #: The generation that a handover has given it. Going back to a snapshot first can take minutes.
+        #: The generation that it is about to enter. Finding its place in the data first can take minutes.
         self.admitted_epoch = 0
         self.step: int = spare.step if spare else earlier.step if earlier else 0
         self.micro = 0

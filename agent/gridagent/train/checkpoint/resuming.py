@@ -145,6 +145,7 @@ class Resuming:
             loaded, self._loaded = self._loaded, None
             if loaded is None or loaded.shard.checkpoint != request.checkpoint:
                 raise CheckpointError(f"this process has not loaded {request.checkpoint}")
+            runtime.admitted_epoch = request.epoch
             self._install(loaded)
             runtime.resuming, runtime.first_epoch = False, request.epoch
             self._saver.taken = [(loaded.shard.step, request.checkpoint)]
