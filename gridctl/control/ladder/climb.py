@@ -18,7 +18,7 @@ from gridctl.control.ladder.endings import end_job
 from gridctl.control.ladder.failed_growth import ranks_to_return_to
 from gridctl.control.ladder.hung import locate
 from gridctl.control.ladder.observer import JobObserver
-from gridctl.control.ladder.rungs import Rungs, rung_of
+from gridctl.control.ladder.rungs import Rungs, is_used_up, rung_of
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.unasked import apply_by_policy, journal_ruling
 from gridctl.control.scheduler.allocations import Allocations
@@ -511,8 +511,8 @@ class Climb:
         )
         for way in self._ways(recovery, trouble, observed):
             tried = [self._state.run(run) for rung, run in recovery.tried if rung in way.rungs]
-            if len(tried) >= way.tries_max or sum(run.code == "not-possible" for run in tried) > 1:
-                continue  # One "not-possible" may be the spare's fault, but two point to the script.
+            if is_used_up(way, tried, can_restart=observed.launch is not None):
+                continue
             try:
                 await self._apply(await rungs.plan(way, trouble), trouble)
             except Refused as error:

@@ -24,6 +24,7 @@ from gridctl.model.recovery.ladder import Trouble, Way
 from gridctl.model.recovery.launches import Runner
 from gridctl.model.recovery.proofs import STEPS_DIFFER
 from gridctl.model.runbooks import FENCE, RECOVER_NODE, RECOVER_RANK, RESTART
+from gridctl.model.runs import Run
 from gridctl.runbook.engine.calls import to_node
 from gridctl.runbook.swap.owners import park_args
 from gridctl.runbook.swap.spares import standbys_of
@@ -35,6 +36,8 @@ _PARK_S = 120.0
 _PARK_BEGINS_S = 3.0
 #: The other ranks notice a death within a step.
 _STALL_S, _STALL_STEPS = 15.0, 3
+#: A join that fails after so long has run into its deadline.
+_SLOW_JOIN_S = 60.0
 
 
 class Rungs:
@@ -249,6 +252,17 @@ def _parked_for(job: str, observed: JobObservation, names: set[str]) -> list[str
     """Return the node of each parked spare on these nodes that no other job owns."""
     found = spares(observed.nodes[name] for name in names)
     return [spare.node for spare in found if spare.state == "parked" and spare.seat.slot_of in ("", job)]
+
+
+def is_used_up(way: Way, tried: list[Run], *, can_restart: bool) -> bool:
+    """Return whether a recovery goes on to the next way, after these runs of this one. Pure."""
+    # One "not-possible" may be the spare's fault, but two point to the script.
+    if len(tried) >= way.tries_max or sum(run.code == "not-possible" for run in tried) > 1:
+        return True
+    # Every spare would need as long to find its place in a stream of data.
+    joins = (step for run in tried for step in run.steps if step.name == "join" and step.code)
+    is_slow = any(step.ended_unix_s - step.started_unix_s > _SLOW_JOIN_S for step in joins)
+    return is_slow and can_restart and way is Way.LIVE
 
 
 def rung_of(plan: Plan) -> str:

@@ -1,4 +1,4 @@
-"""Which troubles mean that a recovery has not helped."""
+"""Which troubles mean that a recovery has not helped, and which tries are not repeated."""
 
 from types import SimpleNamespace
 
@@ -7,8 +7,10 @@ from msgspec.structs import replace
 
 from gridagent.wire.rulings import Evidence, Ground, Wait
 from gridctl.control.ladder.resuming import is_new
+from gridctl.control.ladder.rungs import is_used_up
 from gridctl.detect.job.observation import JobObservation
-from gridctl.model.recovery.ladder import Trouble
+from gridctl.model.recovery.ladder import Trouble, Way
+from gridctl.model.runs import StepRun
 
 KILLED = Trouble(kind="signal", text="killed", since_unix_s=100.0, node="n0", rank=0, epoch=1)
 QUIET = Evidence(Ground.SILENCE, "", wait=Wait(seen_s=28.0))
@@ -31,3 +33,18 @@ def test_only_a_further_failure_ends_a_live_recovery(trouble, now_unix_s, expect
     plan = SimpleNamespace(epoch_to=1, traits=SimpleNamespace(restarts=False))
     observed = JobObservation(job=None, launch=None, nodes={}, now_unix_s=now_unix_s)
     assert is_new(trouble, recovery, plan, observed) is expected
+
+
+@pytest.mark.parametrize(
+    ("way", "took_s", "can_restart", "expected"),
+    [
+        (Way.LIVE, 63.0, True, True),
+        (Way.LIVE, 2.0, True, False),
+        (Way.LIVE, 63.0, False, False),
+        (Way.DIFFERING, 63.0, True, False),  # for a restart that is refused
+    ],
+)
+def test_a_join_that_has_timed_out_is_not_repeated(way, took_s, can_restart, expected) -> None:
+    join = StepRun(name="join", text="", state="failed", code="op-failed", ended_unix_s=took_s)
+    run = SimpleNamespace(code="op-failed", steps=[join])
+    assert is_used_up(way, [run], can_restart=can_restart) is expected
