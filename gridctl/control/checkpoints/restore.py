@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from gridagent.common.plural import plural
-from gridagent.wire import NEEDS_ALL_SHARDS, Member, Resume, Schedule, Terms, Vitals, plain
+from gridagent.wire import NEEDS_ALL_SHARDS, OPERATION_S_MAX, Member, Resume, Schedule, Terms, Vitals, plain
 from gridctl.assess.checkpoints import (
     magnitude,
     may_retry,
@@ -44,6 +44,8 @@ from gridctl.runbook.swap.selection import members_of, refuse_if_fatal, status_o
 from gridctl.trust.escrow import Escrow
 
 _PROBE_S = 600.0
+#: A rank reads a stream again up to its place, which the checkpoint's size says nothing about.
+_TAKE_UP_S = OPERATION_S_MAX
 _TRIES_MAX = 8
 
 
@@ -309,7 +311,8 @@ class _Restore:
             share = shares.of(self._nodes[terms.node], [m.rank for m in members]) if shares else checkpoint
             call = _release_keys(fleet, share, terms, self._gate, "load", self.name, known)
             sessions = [member.session for member in members]
-            calls.append(replace(call, job=self._job.name, args={**call.args, "sessions": sessions}))
+            args = {**call.args, "sessions": sessions}
+            calls.append(replace(call, job=self._job.name, args=args, deadline_s=_TAKE_UP_S))
             await asyncio.sleep(0)  # the leases must be renewed meanwhile
         return calls
 
@@ -342,7 +345,7 @@ class _Restore:
                 "job.resume",
                 job,
                 plain(Resume(checkpoint.id, self._epoch, orders[m.node], skips)),
-                restoring.read_s(checkpoint),
+                _TAKE_UP_S,
             )
             for m in self._members
         ]
