@@ -30,7 +30,7 @@ from gridctl.ports.agents import AgentError, AgentRefused, AgentUnreachable
 from gridctl.runbook.engine import events
 from gridctl.runbook.engine.machine import Checks, RunState, advance
 from gridctl.runbook.engine.references import launch_digest, launches_in, member_lists, resolve
-from gridctl.runbook.engine.watch import RankReport, describe_pending, is_pause
+from gridctl.runbook.engine.watch import Pause, RankReport, describe_pending
 
 MODULES = {
     name: import_module(f"gridctl.runbook.{traits.checks}")
@@ -327,8 +327,7 @@ class Driver:
         ranks = sorted({member.rank for member in plan.members})
         over = False
         lost: list[int] = []
-        last_step: int | None = None
-        patient_until_s = time.monotonic() + WATCHED_PAUSE_S_MAX
+        pause = Pause(ranks, plan.epoch_to, steps, time.monotonic() + WATCHED_PAUSE_S_MAX)
         while True:  # do not poll nodes until the first step after the cutover, or for a second
             with_steps = asyncio.create_task(log.changed())
             await asyncio.wait([with_steps], timeout=LAST_STEPS_S if over else 1.0)
@@ -341,11 +340,8 @@ class Driver:
             over = {rank.state for rank in reports.values()} == {"finished"}
             lost = sorted(number for number, rank in reports.items() if rank.state == "lost")
             received = {rank: len(after[rank]) for rank in ranks}
-            if last_step is None and reports:
-                last_step = max(rank.step for rank in reports.values()) + steps
-            may_wait = time.monotonic() < patient_until_s
-            pauses = may_wait and is_pause(ranks, reports, plan.epoch_to, last_step or 0)
-            self.post(events.WatchPending(describe_pending(plan.members, steps, received, reports), pauses))
+            text = describe_pending(plan.members, steps, received, reports)
+            self.post(events.WatchPending(text, pause.lasts(reports, time.monotonic())))
             await asyncio.sleep(WATCH_PAUSE_S * len(ranks))
         before = log.before(plan.job, ranks, plan.epoch_to, policy.band_steps)
         job = JobIndex(self._fleet.nodes.values()).get(plan.job)

@@ -44,16 +44,27 @@ class RankReport(NamedTuple):
         return self.state == "standing" and self.epoch < epoch
 
 
-def is_pause(ranks: Iterable[int], reports: Mapping[int, RankReport], epoch: int, last_step: int) -> bool:
-    """Return whether all ranks live, and none has got beyond the watch's `last_step`.
+class Pause:
+    """Tells whether a watch's ranks all live, and have yet to make its steps.
 
-    They may evaluate or save. One that has yet to enter `epoch` is going back to a snapshot.
+    They may evaluate or save, or go back to a snapshot. `until_s` is when they have had time enough.
     """
-    found = [reports.get(rank) for rank in ranks]
-    return all(
-        one and one.step <= last_step and (one.state == "training" or one.is_going_back(epoch))
-        for one in found
-    )
+
+    def __init__(self, ranks: Iterable[int], epoch: int, steps: int, until_s: float) -> None:
+        self._ranks = list(ranks)
+        self._epoch = epoch
+        self._steps = steps
+        self._until_s = until_s
+        self._last_step: int | None = None
+
+    def lasts(self, reports: Mapping[int, RankReport], now_s: float) -> bool:
+        if now_s > self._until_s or not all(rank in reports for rank in self._ranks):
+            return False
+        step = max(one.step for one in reports.values())
+        if self._last_step is None:
+            self._last_step = step + self._steps
+        are_alive = all(one.state == "training" or one.is_going_back(self._epoch) for one in reports.values())
+        return are_alive and step <= self._last_step
 
 
 def describe_pending(
