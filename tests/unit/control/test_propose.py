@@ -42,6 +42,7 @@ class FakeController:
         self.applied: list[str] = []
         self.resumed: list[tuple[str, Gate]] = []
         self.refuse: list[str] = []
+        self.out_of_space: set[str] = set()
         self.automatic, self.blockers = True, list[Blocker]()
         self.stands = True
         self.config_error, self.files, self.checks = "", self, self
