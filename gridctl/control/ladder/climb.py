@@ -372,7 +372,7 @@ class Climb:
             return
         has_resumed = runs_now or is_new
         why = RESUMED if has_resumed else "the job has ended"
-        if recovery.is_only_reported and not has_resumed and troubles.was_told_to_end(observed):
+        if recovery.is_only_reported and not has_resumed and troubles.was_told_to_end(observed, self._job):
             records.note_silence_cut_short(self._state, self._job)
         records.note(self._state, self._job, "ended", f"{self._job}: {why}")
         if has_resumed or not records.is_left_to_detection(self._state.incident(recovery.incident)):

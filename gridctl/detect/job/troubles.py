@@ -109,9 +109,10 @@ def is_ending(observed: JobObservation) -> bool:
     )
 
 
-def was_told_to_end(observed: JobObservation) -> bool:
-    """Return whether a launcher has told a rank to end, at whatever time."""
-    return any(runner.of.state == "cancelled" for runner in observed.holders.values())
+def was_told_to_end(observed: JobObservation, job: str) -> bool:
+    """Return whether a launcher has told a runner to end. Once all have exited, the job has no launch."""
+    statuses = (node.status for node in observed.nodes.values() if node.status)
+    return any(one.job == job and one.state == "cancelled" for status in statuses for one in status.runners)
 
 
 def is_cancelled(observed: JobObservation) -> bool:

@@ -101,7 +101,8 @@ def test_a_warm_replacement_that_reports_late_lives_and_a_stop_that_cannot_save_
     os.kill(training.pid(1), signal.SIGKILL)
     launcher.process.send_signal(signal.SIGINT)
     assert launcher.status() == 130
-    saved = max((one["step"] for one in machine.data("checkpoint", "list", "train")), default=0)
+    found = machine.data("checkpoint", "list", "train")
+    saved = max((one["step"] for one in found if one["state"] != "incomplete"), default=0)
     is_behind = saved + 1 < listed(machine)["train"]["step"]
     assert ("COULD NOT SAVE" in launcher.log) == is_behind
     assert ("COULD NOT SAVE" in listed(machine)["train"]["why"]) == is_behind
