@@ -114,10 +114,11 @@ class Node:
 
     def run(self) -> Ending:
         """Run until the job has ended, or this node leaves it. Nothing of the node is left afterwards."""
+        agent = self._agent
         with contextlib.ExitStack() as stack:
             if self._scratch:
                 stack.callback(self._scratch.remove)
-            if self._scratch and (agent := self._agent):
+            if self._scratch and agent:
                 target = self._part.output / self._seat.node
                 self._scratch.keep_if_killed(agent.home / "output", target)
                 stack.callback(OutputCopy(agent.home / "output", agent.log, target, self._seat.start).close)
