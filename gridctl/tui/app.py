@@ -23,6 +23,7 @@ from gridctl.actions.catalog import HOME, PLACES
 from gridctl.errors import UsageError
 from gridctl.model.display.live import FleetPicture, Live
 from gridctl.tui.actions.commands import Commands
+from gridctl.tui.actions.confirm import Confirm
 from gridctl.tui.actions.flow import ActionFlow
 from gridctl.tui.actions.palette import PaletteProvider
 from gridctl.tui.bindings import ACTIONS, BINDINGS, LOCAL, REPLAY_HINTS, hints, taken_by_view
@@ -447,12 +448,17 @@ def edits_text(widget: Widget | None) -> bool:
 
 
 async def handle_key_now(app: App[None], event: events.Key) -> bool:
-    """Handle a key immediately. Return False if it is unbound or for a dialog, which handles its own.
+    """Handle a key immediately. Return False if it is unbound, or for a menu, which handles its own.
 
     Textual queues a key to the focused widget and back, so later keys can overtake it: Enter would submit
     text typed after it, and an action would apply to the row that the cursor is leaving.
     """
-    if event.is_forwarded or isinstance(app.screen, ModalScreen) or isinstance(app.focused, Chooser):
+    if event.is_forwarded or isinstance(app.focused, Chooser):
+        return False
+    if isinstance(app.screen, Confirm):
+        if app.screen.takes_unfocused_key(event):
+            return True
+    elif isinstance(app.screen, ModalScreen):
         return False
     field = app.focused if edits_text(app.focused) else None
     key = "enter" if event.key == "ctrl+j" else event.key  # Enter, from a terminal not yet in raw mode

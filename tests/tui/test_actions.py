@@ -1,6 +1,9 @@
 """The action menu and the confirmation dialog. There is no controller, so no action runs."""
 
+import asyncio
+
 import pytest
+from textual.events import Key
 from textual.pilot import Pilot
 from textual.widgets import Button, Input
 
@@ -8,7 +11,7 @@ from gridctl.actions.verb import BLAST_FROM, BULK_MAX
 from gridctl.model.display.live import Health, IncidentRow, Live, NodeRow
 from gridctl.model.plans import Call, Plan, Step
 from gridctl.model.runs import Run, StepRun
-from gridctl.tui.actions.confirm import Confirm
+from gridctl.tui.actions.confirm import Confirm, Field, Question
 from gridctl.tui.actions.menu import Menu
 from gridctl.tui.app import ConsoleApp
 from gridctl.tui.views.plan import plan_lines, run_lines
@@ -66,6 +69,29 @@ def test_a_confirmation_works_at_any_terminal_size(size: tuple[int, int]) -> Non
         await world.until(pilot, lambda: "no controller answers" in world.text("foot"))
 
     play(world, test, size)
+
+
+@pytest.mark.parametrize("turns", [0, 1, 2, 3, 5])
+def test_a_dialog_takes_keys_in_their_order_at_any_pace(turns: int) -> None:
+    """`turns` of the event loop pass between two keys, as when a burst reaches a busy console in parts."""
+    world = ConsoleHarness(FULL_UPDATE)
+    fields = (Field("typed", "type train", ("train",)), Field("reason", "reason"))
+    question = Question("stop train", lambda: [], fields, "Stop", lambda _: "", lambda: "")
+    answered: list[dict[str, str] | None] = []
+
+    async def test(pilot: Pilot[None]) -> None:
+        world.app.push_screen(dialog := Confirm(question), answered.append)
+        await world.until(pilot, lambda: dialog.accepts_input)
+        for key in (*"traim", "backspace", "n", "enter", *"done", "enter"):
+            world.app.post_message(Key(key, key if len(key) == 1 else None))
+            for _ in range(turns):
+                await asyncio.sleep(0)
+        await pilot.pause()
+        assert answered or not dialog.is_active, dialog.answers
+        await world.until(pilot, lambda: bool(answered))
+
+    play(world, test)
+    assert answered == [{"typed": "train", "reason": "done"}]
 
 
 def test_an_unavailable_action_shows_the_reason() -> None:

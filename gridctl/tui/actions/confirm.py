@@ -91,7 +91,7 @@ class Confirm(ModalScreen[dict[str, str] | None]):
     Confirm Button { height: 1; min-width: 12; border: none; margin-right: 2; }
     Confirm Button:focus { text-style: bold reverse; }
     """
-    #: Priority bindings, so that later keys of the same burst go to the newly focused widget.
+    #: Priority bindings, or a field or a button would take these keys.
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("tab,down", "go(1)", "Next", priority=True, id="confirm.next"),
         Binding("shift+tab,up", "go(-1)", "Previous", priority=True, id="confirm.before"),
@@ -121,6 +121,7 @@ class Confirm(ModalScreen[dict[str, str] | None]):
                     if not field.required:
                         line.placeholder = ", ".join(("optional", *field.wanted))
                     line.cursor_blink = False
+                    line.select_on_focus = False  # Textual does that later, also over letters typed since
                     yield line
             yield Static("", id="twin", markup=False)
             yield Static("", id="wrong", markup=False)
@@ -181,11 +182,12 @@ class Confirm(ModalScreen[dict[str, str] | None]):
 
     def action_go(self, by: int) -> None:
         """Focus the next field or button, or (-1) the previous one, and select its text."""
-        for line in self.query(Input):
-            line.select_on_focus = True
+        self._refresh_dialog()  # the last letter may have enabled the button
         if self.focused is None and self.accepts_input:
             self.set_focus(self.query_one("#cancel"))
-        (self.focus_next if by > 0 else self.focus_previous)()
+        focused = self.focus_next() if by > 0 else self.focus_previous()
+        if isinstance(focused, Input):
+            focused.select_all()
 
     def action_page(self, by: int) -> None:
         """Scroll a long description."""
@@ -195,14 +197,11 @@ class Confirm(ModalScreen[dict[str, str] | None]):
     def action_enter(self) -> None:
         """Press the focused button, or move to the next field. In the last field, confirm."""
         if isinstance(self.focused, Button):
-            self.focused.press()
-        elif self.focused is None:
+            self._press(self.focused)
+        elif self.focused is None or self.focused is [*self.query(Input)][-1]:
             self._confirm_if_valid()
-        elif self.focused is not [*self.query(Input)][-1]:
-            self.focus_next()
         else:
-            # Queued behind the letters that the field has yet to take, or the reason would be cut short.
-            self.focused.call_later(self._confirm_if_valid)
+            self.action_go(1)
 
     def _confirm_if_valid(self) -> None:
         if self.accepts_input and not self._problems():
@@ -210,11 +209,10 @@ class Confirm(ModalScreen[dict[str, str] | None]):
 
     def on_button_pressed(self, pressed: Button.Pressed) -> None:
         pressed.stop()
-        if self.focused is not pressed.button:
-            if isinstance(self.focused, Input):  # letters typed before this Enter moved the focus there
-                self.action_enter()
-            return
-        confirmed = pressed.button.id == "do" and self.accepts_input and not self._problems()
+        self._press(pressed.button)
+
+    def _press(self, button: Button) -> None:
+        confirmed = button.id == "do" and self.accepts_input and not self._problems()
         self._end(self.answers if confirmed else None)
 
     def _end(self, answers: dict[str, str] | None) -> None:
@@ -222,22 +220,25 @@ class Confirm(ModalScreen[dict[str, str] | None]):
         if self.is_active:
             self.dismiss(answers)
 
-    def on_key(self, event: events.Key) -> None:
-        """Send text typed while a button has the focus to the first invalid field."""
+    def takes_unfocused_key(self, event: events.Key) -> bool:
+        """Handle a key while no field has the focus: text goes to the first invalid field."""
+        if isinstance(self.focused, Input):
+            return False
         if event.key in self.question.yes_keys:
-            event.stop()
             self._end(self.answers)
-            return
-        if event.character == self.question.ignored_letter and not isinstance(self.focused, Input):
-            event.stop()
-            return
-        wrong = [field.name for field in self.question.fields if field.wrong(self.answers[field.name])]
-        line = self.query_one(f"#field-{wrong[0]}") if wrong else self.focused
-        if self.accepts_input and event.is_printable and event.character and isinstance(line, Input):
-            event.stop()
-            line.select_on_focus = False  # otherwise the next letter replaces this one
+            return True
+        if not (event.is_printable and event.character):
+            return False
+        if self.accepts_input and event.character != self.question.ignored_letter:
+            self._type_into_first_invalid(event.character)
+        return True
+
+    def _type_into_first_invalid(self, character: str) -> None:
+        answers = self.answers
+        if field := next((one for one in self.question.fields if one.wrong(answers[one.name])), None):
+            line = self.query_one(f"#field-{field.name}", Input)
             self.set_focus(line)  # immediately: the next key may already be queued
-            line.insert_text_at_cursor(event.character)
+            line.insert_text_at_cursor(character)
 
     def action_cancel(self) -> None:
         """Close the dialog without acting."""
