@@ -49,6 +49,9 @@ BUSY_SHARE = 0.25
 PAUSE_MAX_S = 60.0
 #: A forecast knows only faults of the hardware, so checkpoints are no rarer than this if they are cheap.
 CHECKPOINT_MAX_S = 1800.0
+#: Where each kill goes back to a snapshot, checkpoints that come before Daly's interval take only this part
+#: of their share. Snapshots get the rest, since a whole job is lost far less often than one rank or node.
+_EARLY_CHECKPOINT_SHARE = 0.5
 #: A derived interval is changed only once it is off by more than this factor; under a budget, once it is
 #: too short by the second, or too long by the third.
 DRIFT, BUDGET_DRIFT, BUDGET_SLACK = 2.0, 1.25, 1.5
@@ -239,8 +242,13 @@ def _advised_checkpoints_s(job: Job, measures: Measures, share: float, spends: f
     mtti_s = min(measures.mtti_s, MTTI_MAX_S) if job.sizes else measures.mtti_s
     best_s = min(daly_s(mtti_s, stall_s), CHECKPOINT_MAX_S)
     if spends:
-        best_s = min(best_s, max(CHECKPOINT_S_MIN, busy_s / spends))
+        early_share = share * (_EARLY_CHECKPOINT_SHARE if _goes_back_to_snapshots(job) else 1.0)
+        best_s = min(best_s, max(CHECKPOINT_S_MIN, busy_s / spends, stall_s / early_share))
     return float(math.ceil(max(best_s, stall_s / share, busy_s / BUSY_SHARE)))
+
+
+def _goes_back_to_snapshots(job: Job) -> bool:
+    return bool(job.replication and job.replication.cadence.goes_back and not job.sizes)
 
 
 def host_copy_pause_s(job: Job, size_bytes: float) -> float:

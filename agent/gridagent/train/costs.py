@@ -50,18 +50,22 @@ class GuardTime:
     """Adds up what this process spends in any mode: around collectives and batches, and on its reports.
 
     Unlike a `Stopwatch`, it may be used in several threads, since autograd calls collectives in its own.
+    It counts the thread's own time. On busy cores, a thread that starts a collective loses its core to it,
+    and the script would have waited for that collective anyway.
     """
+
+    now_s = staticmethod(time.thread_time)
 
     def __init__(self) -> None:
         self._total_s = 0.0
         self._sampled_s = 0.0
 
     def count_since(self, began_s: float) -> None:
-        self._total_s += time.perf_counter() - began_s
+        self._total_s += time.thread_time() - began_s
 
     def leave_out_since(self, began_s: float) -> None:
         """Take back a time that is being counted, but that the script would have spent without us."""
-        self._total_s -= time.perf_counter() - began_s
+        self._total_s -= time.thread_time() - began_s
 
     def take_s(self) -> float:
         """Return the time since the last call, with that of the thread which samples the stack."""

@@ -569,7 +569,7 @@ class Session:
                 variables.step_ended(looks=False)
                 return
             variables.effort = _EFFORT_WITH_BUDGET if self.snapshots.is_budgeted else 1.0
-            began_s = time.perf_counter()
+            began_s = GUARD_TIME.now_s()
             has_looked = variables.step_ended(looks=self.attempts.mode is not RecoveryMode.SNAPSHOT)
             self._structure.step_ended(has_looked=has_looked)
             GUARD_TIME.count_since(began_s)
@@ -594,7 +594,7 @@ class Session:
             self.saver.step_ended(loss, step_s)
 
     def _measure_and_take_snapshot(self) -> None:
-        began_s = time.perf_counter()
+        began_s = GUARD_TIME.now_s()
         attempts = self.attempts
         facts = RankFacts(
             why_no_attempts=attempts.why_not_enabled,

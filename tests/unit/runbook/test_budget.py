@@ -1,16 +1,19 @@
 """A budget decides the kind of recovery and the intervals, from what the ranks have measured."""
 
+import time
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from gridagent.wire import Cadence, Costs, Protection, Replication
+from gridagent.train.costs import GuardTime
+from gridagent.wire import Cadence, Checkpointing, Costs, Protection, Replication, Saving, Schedule
 from gridctl.config.files import load_policy
 from gridctl.errors import ConfigError
 from gridctl.home import Home
 from gridctl.model.fleet import jobs
-from gridctl.model.recovery.protection import ADVISED, SNAPSHOTS, Interval, Wanted
+from gridctl.model.recovery.protection import ADVISED, CHECKPOINTS, SNAPSHOTS, Interval, Wanted
 from gridctl.runbook import budget
 from gridctl.runbook.protection import Measures, by_policy, change
 from support.samples.runbook_world import fleet, rank
@@ -115,6 +118,25 @@ def test_the_guards_count_and_leave_less_for_snapshots():
     found = budget.overhead(jobs_by_guards[4e-3], 0.01, Wanted(ADVISED, "", 0.01))
     assert found.steps == pytest.approx(0.041)
     assert found.text.endswith("OVER the budget of 1 %, since its steps take only 100 ms")
+
+
+def test_early_checkpoints_leave_most_of_the_budget_to_the_snapshots_that_a_kill_needs():
+    def checkpoints_s(cadence):
+        order = Checkpointing("ab" * 8, "default", "0" * 64, Schedule(every_s=9999.0))
+        saving = Saving(order, step=5, stall_s=0.2, write_s=0.3, size_bytes=10**6)
+        job = job_with(Costs(snapshot_s=0.2), cadence=cadence, saving=saving)
+        return change(job, CHECKPOINTS, Wanted(ADVISED, "", 0.01), MEASURES).schedule.every_s
+
+    assert checkpoints_s(Cadence(50, goes_back=True)) == pytest.approx(2 * checkpoints_s(None), abs=2)
+
+
+def test_a_guard_that_has_lost_its_core_does_not_count_that_time():
+    guards = GuardTime()
+    guards.take_s()
+    began_s = guards.now_s()
+    time.sleep(0.2)
+    guards.count_since(began_s)
+    assert guards.take_s() < 0.1
 
 
 def test_a_job_over_its_budget_says_why():

@@ -376,7 +376,7 @@ class TolerantWork(dist.Work):
         if isinstance(work, DeviceWork):  # complete since it was queued
             return work.get_future()
         inner = work.get_future()
-        began_s = time.perf_counter()
+        began_s = GUARD_TIME.now_s()
         future = self._failures.future(inner, self._method, self._args, self._thread)
         GUARD_TIME.count_since(began_s)
         return future

@@ -272,7 +272,7 @@ class ForwardingGroup(ProcessGroup):
         return guarded
 
     def _start_for_script(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        began_s = time.perf_counter()
+        began_s = GUARD_TIME.now_s()
         work = self.start(method, args, kwargs)
         if method != "barrier":
             GUARD_TIME.leave_out_since(began_s)
@@ -513,7 +513,7 @@ def _forwarder(method: str) -> Callable[..., Any]:
         return self.forward(method, args, kwargs)
 
     def timed_call(self: ForwardingGroup, *args: Any, **kwargs: Any) -> Any:
-        began_s = time.perf_counter()
+        began_s = GUARD_TIME.now_s()
         try:
             return self.forward(method, args, kwargs)
         finally:

@@ -228,7 +228,7 @@ class ReplayedLoader:
     def _fetch(self) -> Any:
         if self._iterator is None:
             return _END
-        began_s = time.perf_counter()
+        began_s = GUARD_TIME.now_s()
         position, before = self._position, Rng.read({})
         GUARD_TIME.count_since(began_s)
         count = position["batches"]
@@ -243,7 +243,7 @@ class ReplayedLoader:
             self.close()
             self._position = {"batches": -1, "exhausted": True}
             return batch
-        began_s = time.perf_counter()
+        began_s = GUARD_TIME.now_s()
         # The first fetch may draw the order. The last two decide a batch that a loader has read ahead.
         draws = {index: rng for index, rng in position["draws"].items() if index in (0, count - 1)}
         if not before.same(Rng.read({})):
