@@ -90,6 +90,7 @@ A script may read these. Do not set them.
 | `GRIDAGENT_LEVEL_WHY` | Why that is not `live`. |
 | `GRIDAGENT_LOWERED` | The failure after which the job runs at that level. |
 | `GRIDAGENT_FRAMEWORK` | The framework that the script's imports suggest, for the self-test. |
+| `GRIDAGENT_GUARD` | Where a command such as `rm` asks a guarded process which files must stay. |
 | `GRIDAGENT_TRIAL` | `1` in the processes of the self-test. |
 | `GRIDAGENT_START_FOLDER` | Where the ranks of one start agree on their level. |
 | `GRIDAGENT_SAVES_FOLDER` | Where Trainer or Lightning saves for gridctl. |

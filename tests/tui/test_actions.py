@@ -76,7 +76,7 @@ def test_a_dialog_takes_keys_in_their_order_at_any_pace(turns: int) -> None:
     """`turns` of the event loop pass between two keys, as when a burst reaches a busy console in parts."""
     world = ConsoleHarness(FULL_UPDATE)
     fields = (Field("typed", "type train", ("train",)), Field("reason", "reason"))
-    question = Question("stop train", lambda: [], fields, "Stop", lambda _: "", lambda: "")
+    question = Question("stop train", list, fields, "Stop", lambda _: "", lambda: "")
     answered: list[dict[str, str] | None] = []
 
     async def test(pilot: Pilot[None]) -> None:

@@ -113,7 +113,7 @@ def test_a_plain_loop_is_told_its_newest_complete_checkpoint(machine, flags) -> 
     assert {fault["outcome"] for fault in machine.data("digest")["faults"]} == {"recovered"}
 
 
-@pytest.mark.parametrize("words", [(), *in_full((("--clears",),))])
+@pytest.mark.parametrize("words", [(), *in_full((("--clears",),), (("--runs-rm",),))])
 def test_a_script_that_begins_again_keeps_its_checkpoints_and_is_not_called_recovered(machine, words) -> None:
     training = Training(machine.folder, PLAIN, 2)
     training.stop_at(4000)
@@ -185,8 +185,10 @@ def test_a_variable_that_the_script_reads_makes_another_job_and_no_other_does(ma
     ("level", "habit"),
     [
         ("live", "refuses"),
-        ("checkpoint", "clears"),
-        *in_full(("live", "clears"), ("checkpoint", "refuses")),
+        ("checkpoint", "runs-rm"),
+        *in_full(
+            ("live", "clears"), ("live", "runs-rm"), ("checkpoint", "clears"), ("checkpoint", "refuses")
+        ),
     ],
 )
 def test_the_same_line_continues_a_job_whose_start_up_would_harm_it(machine, level, habit) -> None:

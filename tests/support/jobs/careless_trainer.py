@@ -69,6 +69,8 @@ if "refuses" in sys.argv:
         sys.exit("the output folder exists")
     if RANK == 0:
         os.makedirs("model")
+elif RANK == 0 and "runs-rm" in sys.argv:
+    os.system("rm -rf model saves.log")
 elif RANK == 0:
     shutil.rmtree("model", ignore_errors=True)
 log = open("saves.log" if RANK == 0 else os.devnull, "w")  # noqa: SIM115 - as scripts do

@@ -21,6 +21,7 @@ parser.add_argument("--resume")
 parser.add_argument("--kills", type=int, nargs="*", default=[])
 parser.add_argument("--tear", action="store_true")
 parser.add_argument("--clears", action="store_true")
+parser.add_argument("--runs-rm", action="store_true")
 options = parser.parse_args()
 
 dist.init_process_group("gloo")
@@ -28,6 +29,8 @@ rank = dist.get_rank()
 out = options.out
 if rank == 0 and options.clears:
     shutil.rmtree(out / "saves", ignore_errors=True)
+if rank == 0 and options.runs_rm:
+    os.system(f"rm -rf {out}/saves")
 if rank == 0:
     (out / "saves").mkdir(parents=True, exist_ok=True)
 torch.manual_seed(0)

@@ -4,6 +4,7 @@ import contextlib
 import os
 import random
 import shutil
+import subprocess
 import tempfile
 from pathlib import Path
 
@@ -34,6 +35,16 @@ CHANGES = [
     "name = tempfile.mkdtemp(dir='out'); Path(name, 'x').touch(); os.rename(name, 'out/step-1')",
     "os.remove('out/latest'); os.symlink('step-2', 'out/latest')",
     "os.symlink('step-2', 'out/new'); os.rename('out/new', 'out/latest')",
+]
+COMMANDS = [
+    "assert not os.system('rm -rf out'); os.makedirs('out/step-1')",
+    "assert not os.system('cd out && /bin/rm -r -- * && mkdir step-1 && ln -s step-2 latest')",
+    "subprocess.run(['/bin/rm', Path('out/log')], check=True)",
+    "subprocess.run(args='rmdir out/empty; truncate -s 0 out/log', shell=True, check=True, env={})",
+    "subprocess.check_call(['bash', '-ec', 'ls | xargs rm -rf; mkdir -p out; unlink out/log'])",
+    "subprocess.check_call(['find', 'out', '-name', '*.pt', '-delete'], cwd='.')",
+    "with os.popen('mv out/log out/step-1/model.pt && echo moved') as out: assert out.read() == 'moved\\n'",
+    "Path('own').write_text('new'); assert not os.system('rm own out/log')",
 ]
 HELD = [Protected.EXISTING, Protected.FROM_LIBRARIES, Protected.ALL]
 
@@ -67,6 +78,7 @@ def held(protected):
 
 def run(code, file="/venv/site-packages/library.py"):
     names = {"os": os, "shutil": shutil, "tempfile": tempfile, "torch": torch, "Path": Path}
+    names["subprocess"] = subprocess
     exec(compile(code, file, "exec"), names := {**names, "__name__": "library"})
     return names
 
@@ -156,3 +168,47 @@ def test_a_start_up_reads_back_what_it_believes_to_have_written():
         Path("out/log").write_text("new")
         assert Path("out/log").read_text() == "new"
     assert tree() == before
+
+
+@pytest.mark.parametrize("command", COMMANDS)
+def test_a_command_of_the_scripts_changes_no_file_either(command):
+    before = tree()
+    with held(Protected.EXISTING):
+        run(command)
+    assert tree() == before
+    with held(Protected.NONE), contextlib.suppress(subprocess.CalledProcessError):
+        run(command)
+    assert tree() != before
+
+
+def test_a_command_that_moves_the_jobs_folder_aside_only_copies_it():
+    before = tree()
+    with held(Protected.EXISTING):
+        run("assert not os.system('mv out old && mkdir out && echo 1 > new.tmp && mv new.tmp new')")
+    assert tree().items() >= before.items()
+    assert (Path("old/log").read_text(), Path("new").read_text()) == ("old", "1\n")
+
+
+def test_a_command_fails_and_reads_as_it_would_without_the_guard():
+    code = "result = subprocess.run(['rm', 'missing'], capture_output=True, text=True)"
+    with held(Protected.EXISTING):
+        exec(compile(code, "train.py", "exec"), names := {"subprocess": subprocess, "__name__": "__main__"})
+    assert (names["result"].args, names["result"].returncode) == (["rm", "missing"], 1)
+    assert "missing" in names["result"].stderr
+
+
+def test_a_command_that_outlasts_the_guard_is_free_of_it():
+    with held(Protected.EXISTING):
+        process = subprocess.Popen("read line; rm out/log", shell=True, stdin=subprocess.PIPE)
+    process.communicate(b"\n")
+    assert not Path("out/log").exists()
+
+
+def test_a_repeated_save_spares_later_ones_from_its_commands():
+    outputs = Outputs()
+    outputs.repeat_save([os.path.abspath("out/step-1")])
+    try:
+        run("assert not os.system('rm -r out/step-1 && rm -r out/step-0 && rm -r out/empty')")
+    finally:
+        outputs.end_repeated_save()
+    assert sorted(os.listdir("out")) == ["latest", "log", "step-1"]

@@ -5,7 +5,7 @@ truncate the rank's log, and warm-up steps would add lines and checkpoints of th
 that the process has not created goes to memory, and a removal or renaming of one is left out, whichever code
 asks. Files that are still open when the process takes the rank over continue at their real ends.
 
-Child processes and native code are not guarded, apart from `torch.save` and safetensors.
+Of native code, only `torch.save` and safetensors are guarded. For child processes, see `child_commands.py`.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any, Protocol
 
 from . import have_one_copy
+from .child_commands import ChildCommands
 from .memfd import memfd_create
 from .own_files import OwnFiles, is_regular_or_new, path_of
 from .stand_in import StandIn
@@ -58,7 +59,9 @@ _NAME_CHARS_MIN = 4
 #: Each takes a descriptor.
 _REWRITTEN_MAX = 64
 #: The functions of these modules lie between the script and the guard.
-_BETWEEN = ("gridagent_levels.output_guard", "gridagent_levels.stand_in", "gridagent_levels.first_start")
+_BETWEEN = tuple(
+    f"gridagent_levels.{name}" for name in ("output_guard", "stand_in", "first_start", "child_commands")
+)
 _WEIGHTS = (".pt", ".pth", ".bin", ".ckpt", ".safetensors")
 _CACHES = re.compile(r"cache|/torchinductor_|/\.triton/|\.arrow$|\.lock$", re.IGNORECASE)
 _TEMPORARY_NAME = re.compile(r"te?mp|\.part$|\.incomplete$")
@@ -123,6 +126,7 @@ class Outputs:
         self._began_unix_s = time.time()
         self._real_save: Callable[..., None] | None = None
         self._later_saves: Sequence[str] | None = None  #: None unless a save is being repeated
+        self._commands = ChildCommands(self._guards_caller, self._must_stay, self._was_spared)
 
     def hold(self, protected: Protected, may_change: Callable[[str], bool] | None = None) -> None:
         """Guard the job's files from now on, but for the paths that `may_change`."""
@@ -146,6 +150,7 @@ class Outputs:
         for (module, name), real in _REAL.items():
             guard = self._open_descriptor if (module, name) == (os, "open") else guards[name]
             setattr(module, name, StandIn(module, name, real, guard))
+        self._commands.begin()
         self.guard_libraries()
         if protected is Protected.FROM_LIBRARIES:
             atexit.register(self.remove_own)
@@ -234,6 +239,7 @@ class Outputs:
         self._later_saves = None
         for (module, name), real in _REAL.items():
             setattr(module, name, real)
+        self._commands.end()
         if self._real_save:
             vars(sys.modules["torch"])["save"] = self._real_save
             self._real_save = None
@@ -281,8 +287,23 @@ class Outputs:
 
     def _guards(self, file: Any) -> bool:
         """Return whether this is a path, in a call that is not one of gridagent's own."""
-        is_path = isinstance(file, (str, bytes, os.PathLike))
-        return self.held and is_path and not _caller()[0].startswith(("gridagent.", "gridagent_"))
+        return isinstance(file, (str, bytes, os.PathLike)) and self._guards_caller()
+
+    def _guards_caller(self) -> bool:
+        return self.held and not _caller()[0].startswith(("gridagent.", "gridagent_"))
+
+    def _must_stay(self, path: str) -> bool:
+        """Return whether a command must not remove or change a path. If so, the script takes it for gone."""
+        if not os.path.lexists(path):
+            return self._later_saves is not None  # the command would fail over it
+        walk = () if os.path.islink(path) else os.walk(path)
+        tree = [path, *(os.path.join(parent, name) for parent, more, names in walk for name in more + names)]
+        kept = [one for one in tree if self._is_protected(one) or self._is_of_later_save(one)]
+        self._own.spared.update(tree if kept else ())
+        return bool(kept)
+
+    def _was_spared(self, path: str) -> bool:
+        return path in self._own.spared
 
     def _is_protected(self, path: str) -> bool:
         if watcher := self._watcher:
