@@ -69,6 +69,7 @@ if "refuses" in sys.argv:
         sys.exit("the output folder exists")
     if RANK == 0:
         os.makedirs("model")
+    assert not any(Path("model").glob("checkpoint-*"))
 elif RANK == 0 and "runs-rm" in sys.argv:
     os.system("rm -rf model saves.log")
 elif RANK == 0:

@@ -1,8 +1,11 @@
 """A later start-up finds the output folder as the first one did."""
 
+import glob
 import itertools
+import linecache
 import os
 import pickle
+import sys
 import time
 from pathlib import Path
 
@@ -94,3 +97,60 @@ def test_a_loop_gets_its_small_dated_folder_back_and_finds_its_cache(tmp_path, m
     assert not os.path.islink("runs/2027-01-04"), "other jobs use that folder too"
     assert not any(path.is_symlink() for path in tmp_path.glob("seed-*"))
     assert len(prepared) == 1
+
+
+def start_ups(code: str) -> list[dict]:
+    """Run a start-up twice, with a training between. Return the variables of each."""
+    os.makedirs("saves")
+    os.makedirs("out/saved")
+    Path("train.py").write_text(code)
+    linecache.clearcache()
+    found = []
+    for begin in (FirstStart.record, FirstStart.replay):
+        begin(first_start := FirstStart("saves"))
+        found.append({"os": os, "glob": glob, "Path": Path, "sys": sys, "__name__": "__main__"})
+        try:
+            exec(compile(code, os.path.abspath("train.py"), "exec"), found[-1])
+        finally:
+            first_start.stop("out")
+        Path("out/saved/best.pt").touch()
+        Path("STOP").touch()
+    return found
+
+
+@pytest.mark.parametrize(
+    "found",
+    [
+        "os.path.exists('out/saved/best.pt')",
+        "os.path.isfile('out/saved/best.pt')",
+        "Path('out/saved/best.pt').is_file()",
+        "glob.glob('out/*/*.pt')",
+        "list(glob.iglob('out/**/*.pt', recursive=True))",
+        "any(Path('out').rglob('*.pt'))",
+        "[path for path in Path('out/saved').iterdir()]",
+        "len(os.listdir('out/saved')) > 0",
+    ],
+)
+@pytest.mark.parametrize(
+    "refusal",
+    [
+        "assert not ({})",
+        "if (\n    {}\n):\n    print('it exists')\n    sys.exit(1)",
+        "if {}:\n    if '--force' not in sys.argv:\n        raise FileExistsError",
+        "earlier = {}\nif earlier and '--force' not in sys.argv:\n    raise SystemExit",
+    ],
+)
+def test_a_start_up_that_refuses_a_file_of_training_finds_it_only_to_use_it(
+    tmp_path, monkeypatch, found, refusal
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    use = f"resumes = False\nif {found}:\n    resumes = True\n    if not resumes:\n        raise ValueError"
+    first, later = start_ups(f"{refusal.format(found)}\n{use}\n")
+    assert (first["resumes"], later["resumes"]) == (False, True)
+
+
+def test_a_start_up_still_finds_what_it_needs_and_a_persons_mark(tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    needs = "Path('out/shard').touch()\nassert glob.glob('out/sh*') and os.path.isfile('out/shard')\n"
+    with pytest.raises(SystemExit, match="told to stop"):
+        start_ups(needs + "if os.path.exists('STOP'):\n    sys.exit('told to stop')\n")

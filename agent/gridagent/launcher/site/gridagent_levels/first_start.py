@@ -3,6 +3,8 @@
 Many scripts refuse a folder that exists or is not empty, or count up to a free name. So the first process of
 each rank notes how often it was told that the folder is missing, and what it held. A process that gets its
 state from gridctl is given the same answers, in the same order, and then the true ones.
+Within the folder, a script may look for a file to resume from. So it is told that nothing is there only
+where it would otherwise refuse to run.
 
 If the folder's name has a date, a later start-up gets a link to it in place of a new one.
 
@@ -12,13 +14,14 @@ A loop of the script's own names no output folder. Any small folder that its sta
 from __future__ import annotations
 
 import contextlib
+import glob
 import itertools
 import json
 import os
 import pathlib
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from .own_files import is_shared
@@ -32,7 +35,8 @@ _PATHS_MAX, _NAMES_MAX = 2000, 1000
 _OUTPUT_FILES_MAX, _OUTPUT_BYTES_MAX = 50, 1 << 20
 #: A date or a time has at least so many digits.
 _DATE_DIGITS = 6
-_TESTS = ((os.path, "exists"), (os.path, "isdir"), (pathlib.Path, "exists"), (pathlib.Path, "is_dir"))
+#: The start-ups of libraries look for many files too.
+_ABSENT_MAX = 20_000
 
 
 class FirstStart:
@@ -45,6 +49,7 @@ class FirstStart:
     def __init__(self, folder: str) -> None:
         self._file = os.path.join(folder, f"start-up-{os.environ.get('RANK', '0')}.json")
         self._misses: dict[str, int] = {}  #: path -> how often it was found missing
+        self._absent: set[str] = set()  #: paths and patterns for which nothing was found
         self._listings: dict[str, list[str]] = {}  #: folder -> its first listing
         #: The output's parent -> the output's name, and then its first listing, by which a script may count.
         self._siblings: dict[str, list[str]] = {}
@@ -69,6 +74,7 @@ class FirstStart:
                 found = json.load(file)
             self._misses, self._listings, self._made = found["misses"], found["listings"], {*found["made"]}
             self._siblings = found.get("siblings", {})
+            self._absent = {*found.get("absent", ())}
             self._dated = found.get("dated", []) if links_dated else []
             self._is_replay = True
             self._install()
@@ -84,7 +90,9 @@ class FirstStart:
             [os.path.abspath(output)] if output else [*filter(_is_small, {*self._misses, *self._wanted})]
         )
         paths = {str(one) for path in map(pathlib.Path, outputs) for one in (path, *path.parents)}
+        within = tuple(os.path.join(output, "") for output in outputs)
         found = {
+            "absent": sorted(path for path in self._absent if path.startswith(within)),
             "misses": {one: min(count, _MISSES_MAX) for one, count in self._misses.items() if one in paths},
             "listings": {one: names for one, names in self._listings.items() if one in outputs},
             "siblings": {
@@ -100,10 +108,19 @@ class FirstStart:
 
     def _install(self) -> None:
         self._is_on = True
-        for owner, name in _TESTS:
-            self._wrap(owner, name, self._test)
-        self._wrap(os, "listdir", self._list)
-        self._wrap(os, "mkdir", self._make)
+        for owner, names, wrapper in (
+            (os.path, "exists isdir", self._test),
+            (pathlib.Path, "exists is_dir", self._test),
+            (os.path, "isfile", self._search),
+            (pathlib.Path, "is_file", self._search),
+            (glob, "glob", self._search),
+            (glob, "iglob", self._search_lazily),
+            (pathlib.Path, "glob rglob iterdir", self._search_lazily),
+            (os, "listdir", self._list),
+            (os, "mkdir", self._make),
+        ):
+            for name in names.split():
+                self._wrap(owner, name, wrapper)
 
     def _wrap(self, owner: Any, name: str, wrapper: Callable[[Callable[[], Any], str], Any]) -> None:
         before = getattr(owner, name)
@@ -112,6 +129,8 @@ class FirstStart:
             is_path = bool(args) and isinstance(args[0], (str, os.PathLike)) and "dir_fd" not in kwargs
             if not (self._is_on and is_path) or self._is_nested or not (path := _whole(args[0])):
                 return real(*args, **kwargs)
+            if name in ("glob", "rglob", "iterdir") and owner is pathlib.Path:
+                path = os.path.join(path, str(args[1]) if args[1:] else "*")
             self._is_nested = True
             try:
                 return wrapper(lambda: real(*args, **kwargs), path)
@@ -130,13 +149,42 @@ class FirstStart:
         if self._is_replay and self._misses.get(path):
             self._misses[path] -= 1
             return False
-        answer = ask()
+        answer: bool = self._search(ask, path)
         if not (answer or self._is_replay) and (path in self._misses or len(self._misses) < _PATHS_MAX):
             self._misses[path] = self._misses.get(path, 0) + 1
         return answer
 
+    def _would_be_refused(self, path: str) -> bool:
+        if not (self._is_replay and path in self._absent):
+            return False
+        from .refusals import caller_may_refuse
+
+        return caller_may_refuse()
+
+    def _note_absent(self, path: str) -> None:
+        if not self._is_replay and len(self._absent) < _ABSENT_MAX:
+            self._absent.add(path)
+
+    def _search(self, ask: Callable[[], Any], pattern: str) -> Any:
+        """The answer is a bool or a list."""
+        if not (found := ask()):
+            self._note_absent(pattern)
+        return type(found)() if found and self._would_be_refused(pattern) else found
+
+    def _search_lazily(self, ask: Callable[[], Iterator[Any]], pattern: str) -> Iterator[Any]:
+        if self._is_replay:
+            return iter(()) if self._would_be_refused(pattern) else ask()
+        return self._noting_absence(ask(), pattern)
+
+    def _noting_absence(self, found: Iterator[Any], pattern: str) -> Iterator[Any]:
+        for first in found:
+            yield first
+            yield from found
+            return
+        self._note_absent(pattern)
+
     def _list(self, ask: Callable[[], list[str]], path: str) -> list[str]:
-        names = ask()
+        names: list[str] = self._search(ask, os.path.join(path, "*"))
         if self._is_replay and path in self._listings:
             return [name for name in names if name in self._listings[path]]
         if self._is_replay and path in self._siblings:
