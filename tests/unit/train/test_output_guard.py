@@ -212,3 +212,15 @@ def test_a_repeated_save_spares_later_ones_from_its_commands():
     finally:
         outputs.end_repeated_save()
     assert sorted(os.listdir("out")) == ["latest", "log", "step-1"]
+
+
+def test_a_command_may_tidy_what_it_has_unpacked(monkeypatch):
+    os.makedirs("starts/1")
+    Path("starts/1/start.json").touch()
+    monkeypatch.setenv("GRIDAGENT_START_FOLDER", os.path.abspath("starts/2"))
+    os.utime("out/step-1/model.pt", (0, 0))
+    subprocess.check_call(["tar", "cf", "data.tar", "-C", "out", "step-1"])
+    with held(Protected.EXISTING):
+        run("assert not os.system('sleep 0.05; tar xf data.tar && mv step-1 data && rm -r data out/*')")
+    assert sorted(os.listdir()) == ["data.tar", "out", "starts"]
+    assert Path("out/step-1/model.pt").exists()

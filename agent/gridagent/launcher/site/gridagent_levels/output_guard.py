@@ -31,7 +31,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from . import have_one_copy
 from .child_commands import ChildCommands
 from .memfd import memfd_create
-from .own_files import OwnFiles, is_regular_or_new, path_of
+from .own_files import OwnFiles, are_unpacked, is_regular_or_new, path_of
 from .stand_in import StandIn
 
 if TYPE_CHECKING:
@@ -298,6 +298,8 @@ class Outputs:
             return self._later_saves is not None  # the command would fail over it
         walk = () if os.path.islink(path) else os.walk(path)
         tree = [path, *(os.path.join(parent, name) for parent, more, names in walk for name in more + names)]
+        if are_unpacked(tree, self._began_unix_s):
+            return False
         kept = [one for one in tree if self._is_protected(one) or self._is_of_later_save(one)]
         self._own.spared.update(tree if kept else ())
         return bool(kept)

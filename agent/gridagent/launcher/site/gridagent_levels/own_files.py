@@ -5,7 +5,10 @@ from __future__ import annotations
 import os
 import re
 import stat
+from collections.abc import Iterable
 from typing import Any
+
+from .script_checkpoints import job_began_ns
 
 #: Compilers and downloads share these between processes, and guard them by themselves.
 _CACHE_VARIABLES = (
@@ -22,6 +25,8 @@ _LOCK = re.compile(r"[/.]lock$")
 _KERNEL = re.compile(r"/(proc|sys|dev(?!/shm))/")
 #: The mode by which `tempfile` makes a folder that no other process knows of.
 _PRIVATE_MODE = 0o700
+#: The clocks of two file systems differ by less.
+_SKEW_S = 3600.0
 
 
 def path_of(file: Any, dir_fd: int | None = None) -> str:
@@ -51,6 +56,16 @@ def is_regular_or_new(path: str) -> bool:
         return stat.S_ISREG(os.stat(path).st_mode)
     except OSError:
         return True
+
+
+def are_unpacked(paths: Iterable[str], since_unix_s: float) -> bool:
+    """Return whether these files have come here lately with dates from before the job, as from an archive."""
+    try:
+        files = [found for found in map(os.lstat, paths) if not stat.S_ISDIR(found.st_mode)]
+    except OSError:
+        return False
+    before_unix_s = (job_began_ns() or 0) / 1e9 - _SKEW_S
+    return bool(files) and all(one.st_mtime < before_unix_s and one.st_ctime >= since_unix_s for one in files)
 
 
 class OwnFiles:
