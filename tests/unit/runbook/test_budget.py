@@ -1,5 +1,7 @@
 """A budget decides the kind of recovery and the intervals, from what the ranks have measured."""
 
+import subprocess
+import sys
 import time
 
 import pytest
@@ -134,9 +136,10 @@ def test_a_guard_that_has_lost_its_core_does_not_count_that_time():
     guards = GuardTime()
     guards.take_s()
     began_s = guards.now_s()
-    time.sleep(0.2)
+    waits_since_s = time.monotonic()
+    subprocess.run([sys.executable, "-c", "sum(range(10**7))"], check=True)
     guards.count_since(began_s)
-    assert guards.take_s() < 0.1
+    assert guards.take_s() < (time.monotonic() - waits_since_s) / 2
 
 
 def test_a_job_over_its_budget_says_why():
