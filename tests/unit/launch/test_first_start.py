@@ -154,3 +154,18 @@ def test_a_start_up_still_finds_what_it_needs_and_a_persons_mark(tmp_path, monke
     needs = "Path('out/shard').touch()\nassert glob.glob('out/sh*') and os.path.isfile('out/shard')\n"
     with pytest.raises(SystemExit, match="told to stop"):
         start_ups(needs + "if os.path.exists('STOP'):\n    sys.exit('told to stop')\n")
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "if os.path.exists('out/saved/best.pt'):\n    assert os.path.isfile('out/saved/best.pt')",
+        "if not glob.glob('out/vocab'):\n    Path('out/vocab').touch()\nassert glob.glob('out/vocab')",
+        "for must in (False, True):\n    has = os.path.exists('out/vocab')\n    assert has or not must\n"
+        "    Path('out/vocab').touch()",
+    ],
+)
+def test_a_start_up_finds_a_file_that_it_requires_once_it_is_there(tmp_path, monkeypatch, code) -> None:
+    monkeypatch.chdir(tmp_path)
+    *_, later = start_ups(f"{code}\nhas_passed = True\n")
+    assert later["has_passed"]

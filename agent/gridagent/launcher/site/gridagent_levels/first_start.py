@@ -4,7 +4,7 @@ Many scripts refuse a folder that exists or is not empty, or count up to a free 
 each rank notes how often it was told that the folder is missing, and what it held. A process that gets its
 state from gridctl is given the same answers, in the same order, and then the true ones.
 Within the folder, a script may look for a file to resume from. So it is told that nothing is there only
-where it would otherwise refuse to run.
+on a line where the first start-up was told so too, and where it would otherwise refuse to run.
 
 If the folder's name has a date, a later start-up gets a link to it in place of a new one.
 
@@ -25,6 +25,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from .own_files import is_shared
+from .refusals import caller_may_refuse, calling_frame
 from .report import say
 from .stand_in import StandIn
 
@@ -49,7 +50,7 @@ class FirstStart:
     def __init__(self, folder: str) -> None:
         self._file = os.path.join(folder, f"start-up-{os.environ.get('RANK', '0')}.json")
         self._misses: dict[str, int] = {}  #: path -> how often it was found missing
-        self._absent: set[str] = set()  #: paths and patterns for which nothing was found
+        self._absent: set[str] = set()  #: see `_question`
         self._listings: dict[str, list[str]] = {}  #: folder -> its first listing
         #: The output's parent -> the output's name, and then its first listing, by which a script may count.
         self._siblings: dict[str, list[str]] = {}
@@ -155,20 +156,18 @@ class FirstStart:
         return answer
 
     def _would_be_refused(self, path: str) -> bool:
-        if not (self._is_replay and path in self._absent):
-            return False
-        from .refusals import caller_may_refuse
-
-        return caller_may_refuse()
+        return self._is_replay and _question(path) in self._absent and caller_may_refuse()
 
     def _note_absent(self, path: str) -> None:
         if not self._is_replay and len(self._absent) < _ABSENT_MAX:
-            self._absent.add(path)
+            self._absent.add(_question(path))
 
     def _search(self, ask: Callable[[], Any], pattern: str) -> Any:
         """The answer is a bool or a list."""
         if not (found := ask()):
             self._note_absent(pattern)
+        elif not self._is_replay:  # this start-up has made it, and a later one may need it too
+            self._absent.discard(_question(pattern))
         return type(found)() if found and self._would_be_refused(pattern) else found
 
     def _search_lazily(self, ask: Callable[[], Iterator[Any]], pattern: str) -> Iterator[Any]:
@@ -229,6 +228,12 @@ class FirstStart:
             os.symlink(os.path.relpath(os.path.realpath(earlier[0]), os.path.realpath(parent)), path)
             say(f"the output folder {path} is a link to the job's, {earlier[0]}")
         return os.path.realpath(path) == os.path.realpath(earlier[0])
+
+
+def _question(pattern: str) -> str:
+    """Name a path or a pattern, together with the line that asks for it."""
+    frame = calling_frame()
+    return f"{pattern}\n{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
 
 
 def _is_small(folder: str) -> bool:

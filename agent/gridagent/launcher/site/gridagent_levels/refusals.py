@@ -8,16 +8,23 @@ from __future__ import annotations
 import ast
 import linecache
 import sys
+from types import FrameType
 
 _EXITS = ("exit", "_exit", "quit", "error")
 _STANDARD = getattr(sys, "stdlib_module_names", ("os", "genericpath", "pathlib", "glob"))
 
 
-def caller_may_refuse() -> bool:
-    """Return whether the code that has called us, through the standard library, may end over the answer."""
+def calling_frame() -> FrameType:
+    """Return the frame that has called us, perhaps through the standard library."""
     frame = sys._getframe(1)
     while frame.f_back and _passes_on(frame.f_globals.get("__name__") or ""):
         frame = frame.f_back
+    return frame
+
+
+def caller_may_refuse() -> bool:
+    """Return whether that frame may end the script over our answer."""
+    frame = calling_frame()
     return may_refuse("".join(linecache.getlines(frame.f_code.co_filename)), frame.f_lineno)
 
 
