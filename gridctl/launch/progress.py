@@ -33,6 +33,8 @@ POINTS_MAX, MARKS_MAX = 400, 100
 _GAP_S_MAX = 120.0
 #: The line of a recovery waits this long for the job to be back at its step, which settles the cost.
 _SETTLE_S = 20.0
+#: Peers may notice a death before the rank's runner names its cause. A fault's line waits this long for it.
+_CAUSE_S = 10.0
 #: By the rung of a recovery: what gridctl does, and what it has done.
 _REMEDIES = {
     "": ("gridctl is recovering the job", ""),
@@ -152,6 +154,7 @@ class News:
     def __init__(self, began_unix_s: float) -> None:
         self._began_unix_s = began_unix_s
         self._over_unix_s: dict[str, float] = {}  #: by a fault's key: since when its cost is awaited
+        self._untold: set[str] = set()  #: the keys of the faults whose first line is yet to be printed
         self._paged: set[tuple[str, bool]] = set()
         self._warned: set[str] = set()  #: the incidents of the suspicions that last
 
@@ -161,19 +164,30 @@ class News:
         places = {mark.key: at for at, mark in enumerate(marks) if mark.key}
         oldest_unix_s = marks[0].t_unix_s if len(marks) == MARKS_MAX else 0.0
         lines = []
-        for key, fault in _keyed(look.digest.faults):
+        faults = dict(_keyed(look.digest.faults))
+        for key, fault in faults.items():
             is_news = fault.t_unix_s >= self._began_unix_s
             if key not in places and fault.t_unix_s > oldest_unix_s:
                 places[key] = len(marks)
                 marks.append(_mark_of(fault, key, progress))
-                lines += [_seen_line(fault)] if is_news else []
-            if key in places and not marks[places[key]].result and self._is_over(key, fault, look, is_last):
-                marks[places[key]] = replace(marks[places[key]], result=_result(fault))
-                as_told = replace(fault, t_unix_s=marks[places[key]].t_unix_s)
+                self._untold.update([key] if is_news else [])
+            if key not in places:
+                continue
+            mark = marks[places[key]]
+            as_told = replace(fault, t_unix_s=mark.t_unix_s)
+            if key in self._untold and (is_last or _has_cause(fault, look)):
+                self._untold.remove(key)
+                mark = replace(mark, text=fault.what)
+                lines.append(_seen_line(as_told))
+            if not mark.result and self._is_over(key, fault, look, is_last):
+                mark = replace(mark, result=_result(fault))
                 lines += [_over_line(as_told)] if is_news and fault.outcome != GAVE_UP else []
-            elif key in places and marks[places[key]].result and fault.outcome == RECOVERED:
-                marks[places[key]] = replace(marks[places[key]], result=_result(fault))  # a proof may be late
-        marks.sort(key=lambda mark: mark.t_unix_s)
+            elif mark.result and fault.outcome == RECOVERED:
+                mark = replace(mark, result=_result(fault))  # a proof may be late
+            marks[places[key]] = mark
+        merged = self._untold - faults.keys()  # another fault's recovery tells of these
+        self._untold -= merged
+        marks = sorted((mark for mark in marks if mark.key not in merged), key=lambda mark: mark.t_unix_s)
         return replace(progress, marks=marks[-MARKS_MAX:]), [*lines, *self._pages(look.digest)]
 
     def _is_over(self, key: str, fault: FaultRecord, look: Look, is_last: bool) -> bool:
@@ -207,6 +221,12 @@ def _keyed(faults: Sequence[FaultRecord]) -> Iterator[tuple[str, FaultRecord]]:
     for fault in faults:
         counts[fault.incident] += 1
         yield f"{fault.incident}/{counts[fault.incident]}", fault
+
+
+def _has_cause(fault: FaultRecord, look: Look) -> bool:
+    """Return whether a recovery has taken the fault up, and so has named its cause, or is overdue."""
+    is_taken_up = bool(fault.rung or fault.lost_nodes) or fault.outcome != RUNNING
+    return is_taken_up or not 0 <= look.t_unix_s - fault.t_unix_s < _CAUSE_S
 
 
 def _mark_of(fault: FaultRecord, key: str, progress: Progress) -> Mark:

@@ -30,8 +30,8 @@ def told(news, state, one, is_last=False):
 
 
 def test_a_fault_is_told_when_it_is_seen_and_when_its_cost_is_known_also_by_a_next_leader():
-    state, lines = told(News(T0), BEGUN, look(6, KILL))
-    assert [line.partition(": ")[2] for line in lines] == ["rank 1 was killed; gridctl is recovering the job"]
+    state, lines = told(News(T0), BEGUN, look(6, replace(KILL, rung="restart")))
+    assert [line.partition(": ")[2] for line in lines] == ["rank 1 was killed; gridctl restarts all ranks"]
     successor = News(T0)
     going = replace(KILL, t_unix_s=T0 + 4, outcome=RECOVERED, rung="snapshot", stalled_s=1.0, steps_lost=9)
     state, lines = told(successor, state, look(8, going))
@@ -41,6 +41,31 @@ def test_a_fault_is_told_when_it_is_seen_and_when_its_cost_is_known_also_by_a_ne
     assert "incident report i-1" in line
     assert told(News(T0), state, look(10, replace(going, lost_s=2.5)))[1] == []
     assert state.lost_s == 2.5
+
+
+def test_a_death_that_the_peers_notice_first_is_told_once_with_its_cause():
+    news = News(T0)
+    state, lines = told(news, BEGUN, look(6, replace(KILL, what="a rank died on n")))
+    assert lines == []
+    state, (line,) = told(news, state, look(7, replace(KILL, rung="restart")))
+    assert "rank 1 was killed" in line
+    assert [mark.text for mark in state.marks] == ["rank 1 was killed"]
+    assert told(news, state, look(8, replace(KILL, rung="restart")))[1] == []
+
+
+def test_two_deaths_that_one_recovery_takes_up_are_one_fault():
+    news = News(T0)
+    state, _ = told(news, BEGUN, look(6, KILL, replace(KILL, incident="i-2")))
+    state, lines = told(news, state, look(7, replace(KILL, rung="restart")))
+    assert (len(lines), [mark.incident for mark in state.marks]) == (1, ["i-1"])
+
+
+@pytest.mark.parametrize(("after_s", "is_last"), [(16, False), (7, True)])
+def test_a_fault_that_no_recovery_takes_up_is_told_all_the_same(after_s, is_last):
+    news = News(T0)
+    state, _ = told(news, BEGUN, look(6, KILL))
+    _, (line,) = told(news, state, look(after_s, KILL), is_last)
+    assert line.endswith("rank 1 was killed; gridctl is recovering the job")
 
 
 def test_a_long_way_back_is_told_as_at_least_the_stall():
