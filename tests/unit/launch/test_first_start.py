@@ -129,6 +129,8 @@ def start_ups(code: str) -> list[dict]:
         "any(Path('out').rglob('*.pt'))",
         "[path for path in Path('out/saved').iterdir()]",
         "len(os.listdir('out/saved')) > 0",
+        "list(os.scandir('out/saved'))",
+        "any(files for _, _, files in os.walk('out'))",
     ],
 )
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from typing import Any
 
 from .guarded_command import MUST_STAY, NO, YES
-from .stand_in import StandIn
+from .stand_in import standing_in
 
 #: The address at which the guarded process answers, and its Python.
 GUARD = "GRIDAGENT_GUARD"
@@ -52,28 +52,21 @@ class ChildCommands:
         self._is_guarded = is_guarded
         self._must_stay = must_stay
         self._was_spared = was_spared
-        self._replaced: list[tuple[Any, str, Any, StandIn]] = []
+        self._changes: contextlib.ExitStack | None = None
         self._server: socket.socket | None = None
         self._address = ""
 
     def begin(self) -> None:
-        if self._replaced:
-            return
-        for owner, name, wrapper in (
-            (os, "system", self._system),
-            (subprocess.Popen, "__init__", self._open),
-        ):
-            real = getattr(owner, name)
-            stand_in = StandIn(owner, name, real, wrapper)
-            setattr(owner, name, stand_in)
-            self._replaced.append((owner, name, real, stand_in))
+        if self._changes is None:
+            self._changes = contextlib.ExitStack()
+            self._changes.enter_context(standing_in(os, "system", self._system))
+            self._changes.enter_context(standing_in(subprocess.Popen, "__init__", self._open))
 
     def end(self) -> None:
         """Commands that still run are no longer guarded either."""
-        while self._replaced:
-            owner, name, real, stand_in = self._replaced.pop()
-            if vars(owner).get(name) is stand_in:  # or else somebody has wrapped it again
-                setattr(owner, name, real)
+        if changes := self._changes:
+            self._changes = None
+            changes.close()
         if server := self._server:
             self._server = None
             with contextlib.suppress(OSError):
@@ -85,7 +78,7 @@ class ChildCommands:
     def _open(self, real: Callable[..., None], process: Any, args: Any, *more: Any, **options: Any) -> None:
         guarded = args
         if not more and self._is_guarded():
-            with contextlib.suppress(TypeError, IndexError):  # `Popen` says what is wrong
+            with contextlib.suppress(TypeError, ValueError):  # `Popen` says what is wrong
                 guarded = self._guarded_words(args, options)
         real(process, guarded, *more, **options)
         if guarded is not args:

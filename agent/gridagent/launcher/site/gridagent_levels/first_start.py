@@ -25,9 +25,9 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from .own_files import is_shared
-from .refusals import caller_may_refuse, calling_frame
+from .refusals import asking_frame, caller_may_refuse
 from .report import say
-from .stand_in import StandIn
+from .stand_in import standing_in
 
 #: A script that waits for another rank's folder asks many times, which need not be repeated.
 _MISSES_MAX = 8
@@ -50,7 +50,8 @@ class FirstStart:
     def __init__(self, folder: str) -> None:
         self._file = os.path.join(folder, f"start-up-{os.environ.get('RANK', '0')}.json")
         self._misses: dict[str, int] = {}  #: path -> how often it was found missing
-        self._absent: set[str] = set()  #: see `_question`
+        self._absent: dict[str, set[str]] = {}  #: path or pattern -> the lines that have found nothing there
+        self._scans = 0
         self._listings: dict[str, list[str]] = {}  #: folder -> its first listing
         #: The output's parent -> the output's name, and then its first listing, by which a script may count.
         self._siblings: dict[str, list[str]] = {}
@@ -75,7 +76,7 @@ class FirstStart:
                 found = json.load(file)
             self._misses, self._listings, self._made = found["misses"], found["listings"], {*found["made"]}
             self._siblings = found.get("siblings", {})
-            self._absent = {*found.get("absent", ())}
+            self._absent = {path: {*lines} for path, lines in found.get("absent_for", {}).items()}
             self._dated = found.get("dated", []) if links_dated else []
             self._is_replay = True
             self._install()
@@ -93,7 +94,7 @@ class FirstStart:
         paths = {str(one) for path in map(pathlib.Path, outputs) for one in (path, *path.parents)}
         within = tuple(os.path.join(output, "") for output in outputs)
         found = {
-            "absent": sorted(path for path in self._absent if path.startswith(within)),
+            "absent_for": {one: sorted(by) for one, by in self._absent.items() if one.startswith(within)},
             "misses": {one: min(count, _MISSES_MAX) for one, count in self._misses.items() if one in paths},
             "listings": {one: names for one, names in self._listings.items() if one in outputs},
             "siblings": {
@@ -118,14 +119,13 @@ class FirstStart:
             (glob, "iglob", self._search_lazily),
             (pathlib.Path, "glob rglob iterdir", self._search_lazily),
             (os, "listdir", self._list),
+            (os, "scandir", self._scan),
             (os, "mkdir", self._make),
         ):
             for name in names.split():
                 self._wrap(owner, name, wrapper)
 
     def _wrap(self, owner: Any, name: str, wrapper: Callable[[Callable[[], Any], str], Any]) -> None:
-        before = getattr(owner, name)
-
         def call(real: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
             is_path = bool(args) and isinstance(args[0], (str, os.PathLike)) and "dir_fd" not in kwargs
             if not (self._is_on and is_path) or self._is_nested or not (path := _whole(args[0])):
@@ -138,13 +138,7 @@ class FirstStart:
             finally:
                 self._is_nested = False
 
-        def put_back() -> None:
-            if getattr(owner, name) is stand_in:  # or else somebody has wrapped it again
-                setattr(owner, name, before)
-
-        stand_in = StandIn(owner, name, before, call)
-        setattr(owner, name, stand_in)
-        self._changes.callback(put_back)
+        self._changes.enter_context(standing_in(owner, name, call))
 
     def _test(self, ask: Callable[[], bool], path: str) -> bool:
         if self._is_replay and self._misses.get(path):
@@ -156,18 +150,20 @@ class FirstStart:
         return answer
 
     def _would_be_refused(self, path: str) -> bool:
-        return self._is_replay and _question(path) in self._absent and caller_may_refuse()
+        lines = self._absent.get(path) if self._is_replay else None
+        return bool(lines and _asking_line() in lines and caller_may_refuse())
 
     def _note_absent(self, path: str) -> None:
         if not self._is_replay and len(self._absent) < _ABSENT_MAX:
-            self._absent.add(_question(path))
+            self._absent.setdefault(path, set()).add(_asking_line())
 
     def _search(self, ask: Callable[[], Any], pattern: str) -> Any:
         """The answer is a bool or a list."""
         if not (found := ask()):
             self._note_absent(pattern)
-        elif not self._is_replay:  # this start-up has made it, and a later one may need it too
-            self._absent.discard(_question(pattern))
+        elif not self._is_replay and pattern in self._absent:
+            # This start-up has made it, and a later one may need it too.
+            self._absent[pattern].discard(_asking_line())
         return type(found)() if found and self._would_be_refused(pattern) else found
 
     def _search_lazily(self, ask: Callable[[], Iterator[Any]], pattern: str) -> Iterator[Any]:
@@ -192,6 +188,18 @@ class FirstStart:
         if not self._is_replay and len(names) <= _NAMES_MAX and len(self._listings) < _PATHS_MAX:
             self._listings.setdefault(path, list(names))
         return names
+
+    def _scan(self, scan: Callable[[], Any], path: str) -> Any:
+        """The script gets the real iterator, so a second one shows whether the folder is empty."""
+        pattern = os.path.join(path, "*")
+        if not self._is_replay and self._scans < _PATHS_MAX:
+            self._scans += 1
+            with scan() as entries:
+                self._search(lambda: any(entries), pattern)
+        entries = scan()
+        if self._would_be_refused(pattern):
+            entries.close()
+        return entries
 
     def _make(self, make: Callable[[], None], path: str) -> None:
         if not self._is_replay and len(self._wanted) < _PATHS_MAX:
@@ -230,10 +238,10 @@ class FirstStart:
         return os.path.realpath(path) == os.path.realpath(earlier[0])
 
 
-def _question(pattern: str) -> str:
-    """Name a path or a pattern, together with the line that asks for it."""
-    frame = calling_frame()
-    return f"{pattern}\n{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
+def _asking_line() -> str:
+    """Name the line that has called us. That takes longer than most answers."""
+    frame = asking_frame()
+    return f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
 
 
 def _is_small(folder: str) -> bool:

@@ -25,14 +25,13 @@ import time
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from types import FrameType
 from typing import TYPE_CHECKING, Any, Protocol
 
 from . import have_one_copy
 from .child_commands import ChildCommands
 from .memfd import memfd_create
 from .own_files import OwnFiles, are_unpacked, is_regular_or_new, path_of
-from .stand_in import StandIn
+from .stand_in import StandIn, calling_frame
 
 if TYPE_CHECKING:
     #: A reference to an open file, which gives None once that is gone, and the file's path.
@@ -512,14 +511,14 @@ def _redirect(files: list[_Opened], target: Callable[[str], int]) -> None:
 
 def _caller() -> tuple[str, str]:
     """Return the name and the file of the module for which a guarded function works."""
-    frame: FrameType | None = sys._getframe(1)
-    while frame is not None:
-        module = frame.f_globals.get("__name__") or ""
-        is_passing = module.endswith(_BETWEEN) or module.partition(".")[0] in _PASSTHROUGH_MODULES
-        if module == "tempfile" or not is_passing:
-            return module, frame.f_code.co_filename
-        frame = frame.f_back
-    return "", ""
+    frame = calling_frame(_passes_on)
+    module = frame.f_globals.get("__name__") or ""
+    return ("", "") if _passes_on(module) else (module, frame.f_code.co_filename)
+
+
+def _passes_on(module: str) -> bool:
+    is_passing = module.endswith(_BETWEEN) or module.partition(".")[0] in _PASSTHROUGH_MODULES
+    return is_passing and module != "tempfile"
 
 
 def _called_by_script() -> bool:

@@ -10,21 +10,20 @@ import linecache
 import sys
 from types import FrameType
 
+from .stand_in import calling_frame
+
 _EXITS = ("exit", "_exit", "quit", "error")
 _STANDARD = getattr(sys, "stdlib_module_names", ("os", "genericpath", "pathlib", "glob"))
 
 
-def calling_frame() -> FrameType:
+def asking_frame() -> FrameType:
     """Return the frame that has called us, perhaps through the standard library."""
-    frame = sys._getframe(1)
-    while frame.f_back and _passes_on(frame.f_globals.get("__name__") or ""):
-        frame = frame.f_back
-    return frame
+    return calling_frame(_passes_on)
 
 
 def caller_may_refuse() -> bool:
     """Return whether that frame may end the script over our answer."""
-    frame = calling_frame()
+    frame = asking_frame()
     return may_refuse("".join(linecache.getlines(frame.f_code.co_filename)), frame.f_lineno)
 
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import pkgutil
+import sys
 import types
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 
@@ -38,3 +40,24 @@ class StandIn:
 
     def __reduce__(self) -> tuple[Callable[[str], Any], tuple[str]]:
         return pkgutil.resolve_name, (self._path,)
+
+
+@contextlib.contextmanager
+def standing_in(owner: Any, name: str, wrapper: Callable[..., Any]) -> Iterator[None]:
+    """Give a module or a class a `StandIn` for one of its functions, within the block."""
+    real = getattr(owner, name)
+    stand_in = StandIn(owner, name, real, wrapper)
+    setattr(owner, name, stand_in)
+    try:
+        yield
+    finally:
+        if vars(owner).get(name) is stand_in:  # or else somebody has wrapped it again
+            setattr(owner, name, real)
+
+
+def calling_frame(passes_on: Callable[[str], bool]) -> types.FrameType:
+    """Return the innermost frame whose module does not just pass a call on; or else the outermost."""
+    frame = sys._getframe(1)
+    while frame.f_back and passes_on(frame.f_globals.get("__name__") or ""):
+        frame = frame.f_back
+    return frame
