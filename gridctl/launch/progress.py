@@ -74,7 +74,7 @@ def advanced(progress: Progress, look: Look) -> Progress:
     gap_s = look.t_unix_s - progress.t_unix_s
     gap_s = gap_s if 0 < gap_s < _GAP_S_MAX else 0.0
     losses = [*look.digest.faults, *look.digest.slowdowns]
-    stood_s = progress.stood_s + (gap_s if _awaits_recovery(progress, look) else 0.0)
+    stood_s = progress.stood_s + min(gap_s, _awaited_recovery_s(progress, look))
     progress = replace(
         progress,
         t_unix_s=look.t_unix_s,
@@ -107,12 +107,15 @@ def _has_unknown_cost(fault: FaultRecord, progress: Progress) -> bool:
     return fault.may_have_lost_more or (has_ended_start and fault.least_lost_s is None)
 
 
-def _awaits_recovery(progress: Progress, look: Look) -> bool:
-    """Return whether a fault of this start stalls the job. One that is never recovered gets no cost."""
+def _awaited_recovery_s(progress: Progress, look: Look) -> float:
+    """Return how long a fault of this start has stalled the job. One that is never recovered gets no cost."""
     began_unix_s = _continued_unix_s(progress)
-    return look.is_stalled and any(
-        fault.outcome in (RUNNING, GAVE_UP) and fault.t_unix_s >= began_unix_s for fault in look.digest.faults
-    )
+    ages_s = [
+        look.t_unix_s - fault.t_unix_s
+        for fault in look.digest.faults
+        if look.is_stalled and fault.outcome in (RUNNING, GAVE_UP) and fault.t_unix_s >= began_unix_s
+    ]
+    return max([0.0, *ages_s])
 
 
 def _point(progress: Progress, entry: StepEntry) -> Point:

@@ -83,6 +83,14 @@ def test_neither_a_fault_that_is_given_up_nor_one_of_an_earlier_start_is_called_
     assert (lines, len(state.marks)) == ([], 1)
 
 
+def test_a_stall_counts_from_its_fault_and_not_from_the_look_before():
+    state = BEGUN
+    for after_s in (6, 7):
+        state = progress.advanced(state, dataclasses.replace(look(after_s, KILL), is_stalled=True))
+    assert state.lost_s == 2
+    assert progress.advanced(state, look(8, replace(KILL, outcome=RECOVERED, lost_s=2.5))).lost_s == 2.5
+
+
 def test_the_time_between_two_starts_is_not_counted():
     state = progress.advanced(BEGUN, look(50))
     state = progress.begun(state, 2, Line(), T0 + 100)

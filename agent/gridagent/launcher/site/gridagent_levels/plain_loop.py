@@ -159,8 +159,8 @@ class PlainLoop:
     def _loss_text(self, modified_ns: int, path: str, advice: str) -> str:
         saved_at = time.strftime("%H:%M:%S", time.localtime(modified_ns / 1e9))
         return (
-            f"THE SCRIPT HAS BEGUN AGAIN FROM NOTHING: it has not read {os.path.relpath(path)}, which it"
-            f" saved at {saved_at}, so all its steps are repeated. Checkpoints that it replaces are kept in"
+            f"THE SCRIPT HAS BEGUN AGAIN FROM NOTHING: it has not read {os.path.relpath(path)}, saved"
+            f" at {saved_at}, so all its steps are repeated. Checkpoints that it replaces are kept in"
             f" {self._kept_folder}. {advice}"
         )
 
