@@ -69,7 +69,8 @@ class GuardTime:
 
     def take_s(self) -> float:
         """Return the time since the last call, with that of the thread which samples the stack."""
-        sampled_s = getattr(sys.modules.get("gridagent_phases"), "sampled_s", 0.0)
+        sampler = getattr(sys.modules.get("gridagent_phases"), "sampler", None)
+        sampled_s: float = getattr(sampler, "delay_s", 0.0)
         total_s = self._total_s + sampled_s - self._sampled_s
         self._total_s = 0.0
         self._sampled_s = sampled_s

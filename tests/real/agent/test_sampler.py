@@ -49,3 +49,40 @@ def test_a_stack_begins_with_the_innermost_call_and_the_collector_stays_off() ->
         gc.enable()
     assert [code for code, *_ in stack[:2]] == [stack_of.__code__, sys._getframe().f_code]
     assert stack_of(-1) == []
+
+
+WAITING_SCRIPT = """\
+import threading, time
+from gridagent.launcher.site.gridagent_phases import Sampler
+
+def get_batch():
+    turn.acquire()
+
+def is_at_rest(in_data):
+    total_s, data_s = (sampler.split() or [0, 0])[:2]
+    delay_s = sampler.delay_s
+    for _ in range(10):
+        time.sleep(0.005)
+        sampler.sample()
+    now_total_s, now_data_s = sampler.split()[:2]
+    share = (now_data_s - data_s) / max(now_total_s - total_s, 1e-9)
+    return now_total_s > total_s and round(share, 1) == in_data and sampler.delay_s == delay_s
+
+def sample():
+    for in_data in (True, False):
+        while not is_at_rest(in_data):
+            pass
+        turn.release()
+
+turn, sampler = threading.Semaphore(0), Sampler()
+threading.Thread(target=sample).start()
+get_batch()
+turn.acquire()
+print("followed")
+"""
+
+
+@pytest.mark.quick
+def test_samples_of_a_sleeping_thread_count_for_its_phase_and_cost_it_nothing() -> None:
+    done = subprocess.run([sys.executable, "-c", WAITING_SCRIPT], capture_output=True, text=True, timeout=120)
+    assert (done.returncode, done.stdout, done.stderr) == (0, "followed\n", "")

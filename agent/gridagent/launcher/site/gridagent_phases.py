@@ -25,6 +25,7 @@ SAMPLE_S = 0.04
 _GAP_S_MAX = 2.0
 _RECENT_S = 10.0
 _CACHED_MAX = 1 << 14
+_OF_PLACE = ("f_code", "f_lasti", "f_lineno", "f_globals")
 COMPUTE, DATA, WAITING, _LIBRARY = range(4)
 #: Patterns. This module loads in every Python, so it imports what it needs only in a rank.
 _OF_DATA = (
@@ -36,8 +37,10 @@ _OF_PIPELINE = r"/pipelining/|/pipeline_parallel/|/runtime/pipe/|distributed_c10
 _WAITS = r"\.(?:wait|synchronize|item|tolist|cpu)\("
 
 
-def stack_of(thread_id: int) -> list[Place]:
+def stack_of(thread_id: int, attributes: tuple[str, ...] = _OF_PLACE) -> list[Any]:
     """Return where a thread is, the innermost call first. Nothing else may read another thread's frames.
+
+    Each item has these attributes of a frame; by default, it is a `Place`.
 
     In Python 3.11, asking for a frame may start a garbage collection. The other thread can run meanwhile, and
     leave that frame: the process then crashes or deadlocks. So the collector is off, and everything happens
@@ -55,7 +58,7 @@ def stack_of(thread_id: int) -> list[Place]:
     steps: Any = chain(
         map(was_enabled.append, map(call, [gc.isenabled])),
         map(call, [gc.disable]),
-        map(attrgetter("f_code", "f_lasti", "f_lineno", "f_globals"), frames),
+        map(attrgetter(*attributes), frames),
         map(call, compress([gc.enable], was_enabled)),
     )
     try:
@@ -82,6 +85,9 @@ class Sampler:
         self._waits = 0
         self._is_pipeline = False
         self._sampled_s = 0.0
+        self._has_run_ns = 0  #: the main thread's CPU time at the last sample
+        self._last_cost_s = 0.0
+        self.delay_s = 0.0  #: for how long the samples may have held up the main thread in all
         # By the id of a code object, since its hash is computed anew from all its constants each time.
         self._is_data: dict[int, bool] = {}
         self._places: dict[tuple[int, int], int] = {}
@@ -94,12 +100,10 @@ class Sampler:
         last_s = self._sampled_s
         self._sampled_s = now_s
         passed_s = now_s - last_s
-        stack = stack_of(self._main.ident or 0)
-        if not stack or passed_s > _GAP_S_MAX:
+        phase = self._present_phase()
+        if phase is None or passed_s > _GAP_S_MAX:
+            self._has_run_ns = 0
             return
-        phase = self.phase_of(stack)
-        if phase == _LIBRARY:  # DDP, for one, waits inside backward()
-            phase = WAITING if self._is_blocked() else COMPUTE
         if phase == WAITING and self._phase != WAITING:
             self._waits += 1
         self._phase = phase
@@ -115,20 +119,37 @@ class Sampler:
         shares = [round(recent[phase] / recent_s, 2) for phase in (DATA, WAITING)]
         return [*(round(value, 3) for value in seconds), self._waits, *shares, self._is_pipeline]
 
-    def phase_of(self, stack: list[Place]) -> int:
+    def _present_phase(self) -> int | None:
+        """A thread that has not run since the last sample is where it was, and has not waited for that."""
+        before_ns = self._has_run_ns
+        self._has_run_ns = _cpu_time_ns(self._main.native_id or 0)
+        is_exact = self._has_run_ns % 1_000_000  # some sandboxes count only whole ticks
+        if is_exact and self._has_run_ns == before_ns:
+            self._last_cost_s = 0.0
+            return self._phase
+        self.delay_s += self._last_cost_s
+        began_s = time.thread_time()
+        stack = stack_of(self._main.ident or 0, ("f_code", "f_lasti"))  # a line's number is slow to find
+        phase = self._phase_of(stack) if stack else None
+        self._last_cost_s = time.thread_time() - began_s
+        if phase == _LIBRARY:  # DDP, for one, waits inside backward(). Reading that frees Python's lock.
+            return WAITING if self._is_blocked() else COMPUTE
+        return phase
+
+    def _phase_of(self, stack: list[tuple[CodeType, int]]) -> int:
         if len(self._places) + len(self._is_data) > _CACHED_MAX:  # generated code
             self._places = {}
             self._is_data = {}
             self._codes = []
-        top, instruction, line, _ = stack[0]
+        top, instruction = stack[0]
         key = id(top), instruction
         if (phase := self._places.get(key)) is None:
-            phase = self._places[key] = _phase_at(top.co_filename, line or 0)
+            phase = self._places[key] = _phase_at(top, instruction)
         if "distributed_c10d" in top.co_filename:  # a loader may broadcast its batches
             if id(top) not in self._is_data:
                 self._note(top)
             return phase
-        for code, _, _, _ in stack:
+        for code, _ in stack:
             is_data = self._is_data.get(id(code))
             if self._note(code) if is_data is None else is_data:
                 return DATA
@@ -160,35 +181,45 @@ class Sampler:
         return b""
 
 
+def _cpu_time_ns(native_id: int) -> int:
+    """Return a thread's CPU time; 0 if it is unknown.
+
+    This is how Linux numbers a thread's clock. `pthread_getcpuclockid` would crash on a stale thread.
+    """
+    try:
+        return time.clock_gettime_ns(~native_id << 3 | 6)
+    except OSError:
+        return 0
+
+
 def _has(pattern: str, text: str) -> bool:
     import re
 
     return re.search(pattern, text) is not None
 
 
-def _phase_at(file: str, line: int) -> int:
+def _phase_at(code: CodeType, instruction: int) -> int:
+    import dis
     import linecache
 
-    if _has(_WAITS, linecache.getline(file, line)):
+    lines = [line for start, line in dis.findlinestarts(code) if start <= instruction and line]
+    if lines and _has(_WAITS, linecache.getline(code.co_filename, lines[-1])):
         return WAITING
-    return _LIBRARY if _has(_OF_LIBRARY, file) else COMPUTE
+    return _LIBRARY if _has(_OF_LIBRARY, code.co_filename) else COMPUTE
 
 
 sampler: Sampler | None = None  #: once this process has joined a job of several ranks
-sampled_s = 0.0  #: for how long the samples have held Python's lock in all
 
 
 def sample() -> float:
     """Take a sample if this process is a rank among others, and return the time until the next."""
-    global sampler, sampled_s
+    global sampler
     if sampler is None:
         world = getattr(sys.modules.get("torch.distributed.distributed_c10d"), "_world", None)
         if getattr(world, "default_pg", None) is None or os.environ.get("WORLD_SIZE") == "1":
             return 1.0
         sampler = Sampler()
-    began_s = time.thread_time()
     sampler.sample()
-    sampled_s += time.thread_time() - began_s
     # At a fixed rate, the samples could keep meeting the same part of each step.
     return SAMPLE_S * (0.75 + time.monotonic_ns() // 1000 % 97 / 194)
 
