@@ -248,7 +248,7 @@ class Snapshots:
     def _live_entries(self) -> list[StateEntry]:
         state = self._runtime.state
         if self.agreed_mode is RecoveryMode.SNAPSHOT:  # the steps have not looked
-            state.variables.look_closely()
+            state.variables.find_all_changes()
         else:
             state.variables.note_hidden_writes()
         return partial.live_inventory(state)

@@ -15,6 +15,7 @@ from pathlib import Path
 import msgspec
 import torch
 from torch import Tensor
+from torch._utils import _flatten_dense_tensors
 
 from gridagent.train import device
 from gridagent.train.state.packing import memory_of
@@ -46,12 +47,13 @@ def checksum(tensor: Tensor, *, whole: bool = False) -> str:
 
 def condensed(tensor: Tensor, lanes: int) -> tuple[Tensor, ...]:
     """Return the lane sums and the bytes after the last full row; a small tensor unchanged."""
-    if tensor.nbytes < _SMALL_BYTES:
+    size_bytes = tensor.nbytes
+    if size_bytes < _SMALL_BYTES:
         return (tensor,)
     flat = tensor.contiguous().view(-1).view(torch.uint8)
     flat = flat.clone() if flat.storage_offset() % 8 else flat
-    rest_bytes = tensor.nbytes % (8 * lanes)
-    rows, rest = flat.split_with_sizes((tensor.nbytes - rest_bytes, rest_bytes))
+    rest_bytes = size_bytes % (8 * lanes)
+    rows, rest = flat.split_with_sizes((size_bytes - rest_bytes, rest_bytes))
     return rows.view(torch.int64).view(-1, lanes).sum(0), rest
 
 
@@ -63,10 +65,10 @@ def checksum_of_all(tensors: Iterable[Tensor]) -> str:
     alike: dict[tuple[torch.device, torch.dtype], list[Tensor]] = {}
     for tensor in tensors:
         for part in condensed(tensor, _FEW_LANES):
-            alike.setdefault((part.device, part.dtype), []).append(part.flatten())
+            alike.setdefault((part.device, part.dtype), []).append(part)
     digest = hashlib.sha256()
     for parts in alike.values():
-        digest.update(memory_of(torch.cat(parts).cpu()))
+        digest.update(memory_of(_flatten_dense_tensors(parts).cpu()))
     return digest.hexdigest()
 
 

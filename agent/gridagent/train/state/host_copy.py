@@ -7,7 +7,6 @@ boundary.
 
 import threading
 from collections.abc import Callable
-from dataclasses import replace
 from typing import Generic, TypeVar
 
 from gridagent.train import device
@@ -66,4 +65,4 @@ def on_host(entry: StateEntry) -> StateEntry:
     """Return a copy of an entry in new host memory."""
     if isinstance(entry.data, bytes):
         return entry
-    return replace(entry, data=entry.data.to("cpu", copy=True))
+    return StateEntry(entry.name, entry.category, entry.data.to("cpu", copy=True))

@@ -80,9 +80,7 @@ class StateEntry:
 
     @property
     def nbytes(self) -> int:
-        return (
-            len(self.data) if isinstance(self.data, bytes) else self.data.numel() * self.data.element_size()
-        )
+        return len(self.data) if isinstance(self.data, bytes) else self.data.nbytes
 
 
 def tensor_entries(name: str, category: str, tensor: Tensor) -> list[StateEntry]:

@@ -11,7 +11,7 @@ import ctypes
 import dataclasses
 import sys
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Callable, Mapping, MutableMapping
+from collections.abc import Callable, Iterable, Mapping, MutableMapping
 from enum import Enum
 from typing import Any
 
@@ -127,11 +127,11 @@ _PARAMETER = _name(nn.Parameter)
 
 
 def _to_plain(value: Any, tensors: list[torch.Tensor], path: str) -> Any:
-    kind = type(value)
-    if kind in _NATIVE_TYPES:
+    if _is_native(value):
         return value
+    kind = type(value)
     if kind is int:
-        return value if -(1 << 63) <= value < 1 << 64 else ["i", str(value)]
+        return ["i", str(value)]
     if isinstance(value, torch.Tensor):
         return _tensor_to_plain(value, tensors, path)
     numpy = sys.modules.get("numpy")
@@ -139,10 +139,10 @@ def _to_plain(value: Any, tensors: list[torch.Tensor], path: str) -> Any:
         return _array_to_plain(value, path)
     if isinstance(value, list):
         name = () if kind is list else (_name(kind),)
-        return ["l", [_to_plain(item, tensors, f"{path}[{i}]") for i, item in enumerate(value)], *name]
+        return ["l", _items(value, tensors, path), *name]
     if isinstance(value, tuple):
         name = () if kind is tuple else (_name(kind),)
-        return ["t", [_to_plain(item, tensors, f"{path}[{i}]") for i, item in enumerate(value)], *name]
+        return ["t", _items(value, tensors, path), *name]
     if isinstance(value, Mapping):
         name = () if kind is dict else (_name(kind),)
         return ["d", _pairs(value, tensors, path), *name]
@@ -154,6 +154,17 @@ def _to_plain(value: Any, tensors: list[torch.Tensor], path: str) -> Any:
         f"{path or 'state'}: {kind.__name__} cannot be moved. Registered state may hold tensors, "
         "numpy arrays, bytes, int, float, str, bool, None, and lists, tuples and dicts of these"
     )
+
+
+def _items(values: Iterable[Any], tensors: list[torch.Tensor], path: str) -> list[Any]:
+    return [
+        item if _is_native(item) else _to_plain(item, tensors, f"{path}[{at}]")
+        for at, item in enumerate(values)
+    ]
+
+
+def _is_native(value: Any) -> bool:
+    return type(value) in _NATIVE_TYPES or (type(value) is int and -(1 << 63) <= value < 1 << 64)
 
 
 def _pairs(value: Mapping[Any, Any], tensors: list[torch.Tensor], path: str) -> list[Any]:

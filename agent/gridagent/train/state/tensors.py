@@ -27,6 +27,15 @@ def shard_of(tensor: Tensor) -> Tensor:
     return shard
 
 
+def _is_ordinary(tensor: Tensor) -> bool:
+    """Return whether a tensor simply has its values in its memory. A quick test for the usual case."""
+    return (
+        type(tensor) in _PLAIN_TYPES
+        and not (hasattr(tensor, "ds_tensor") or hasattr(tensor, "_local_tensor"))
+        and not describe_unreadable(tensor)
+    )
+
+
 def is_wrapper(shard: Tensor) -> bool:
     """Return whether a result of `shard_of` keeps its values in parts."""
     return _has_own_kernels(shard) and hasattr(shard, "__tensor_flatten__") and not shard.is_nested
@@ -53,6 +62,8 @@ def parts(tensor: Tensor, name: str = "") -> dict[str, Tensor]:
 
     Raises `StateError` if the values cannot be read.
     """
+    if _is_ordinary(tensor):
+        return {name: tensor.detach()}
     shard = shard_of(tensor)
     if not is_wrapper(shard):
         return {name: plain(shard, name)}
@@ -87,7 +98,7 @@ def describe_unreadable(tensor: Tensor) -> str:
     """Return what a tensor is if its values are not at its `data_ptr()`; "" if they are."""
     if tensor.is_nested:
         return "a nested tensor"
-    if _has_own_kernels(tensor) or nn.parameter.is_lazy(tensor):
+    if type(tensor) not in _PLAIN_TYPES and (_has_own_kernels(tensor) or nn.parameter.is_lazy(tensor)):
         return f"a tensor of the class {type(tensor).__name__}"
     if tensor.layout != torch.strided:
         return f"a tensor with layout {tensor.layout}"

@@ -65,7 +65,7 @@ def send_and_free(channel: Frames, head: Head, entries: list[StateEntry]) -> int
     for pieces, views in frames.read(entries, chunks(sizes)):
         channel.send_pieces(views)
         for at in range(freed, freed := pieces[-1].index):
-            entries[at] = replace(entries[at], data=b"")
+            entries[at] = StateEntry(entries[at].name, entries[at].category, b"")
     entries.clear()
     return sum(sizes)
 

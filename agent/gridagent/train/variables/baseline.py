@@ -38,6 +38,7 @@ from gridagent.train.variables.scopes import SCALARS, Scope
 _COPIED_ITEMS_MAX = 200_000
 _GONE = object()
 _version = attrgetter("_version")
+_layout = attrgetter("shape", "dtype")
 encode = msgspec.msgpack.Encoder(enc_hook=arrays.to_bytes).encode
 
 
@@ -110,6 +111,19 @@ class Baseline:
             ):
                 owners.setdefault(data.untyped_storage().data_ptr(), ((encoding.REGISTERED, name), data))
         self.index.owners = owners
+        self._noted_places = self._registered_places()
+
+    def _is_registered_as_noted(self) -> bool:
+        return self._noted_places is not None and self._noted_places == self._registered_places()
+
+    def _registered_places(self) -> list[Any] | None:
+        """Return a list that changes with the registered tensors' memory; None if that is not so simple."""
+        objects = self._around.registered.objects
+        tensors = [value for value in objects.values() if isinstance(value, Tensor)]
+        if {Tensor, nn.Parameter}.issuperset(map(type, tensors)):
+            with contextlib.suppress(RuntimeError):  # a sparse one has no address
+                return [*objects, *map(Tensor.data_ptr, tensors), *map(_layout, tensors)]
+        return None
 
     def _node(self, name: str, value: Any) -> Node:
         tag, _, _, items, content = self.records[name]
@@ -195,21 +209,28 @@ class Baseline:
         ]
 
     def look_closely(self) -> Snapshot:
-        """Find what a scan misses, such as writes through `.data`, and forget what the script has let go."""
+        """Find what a scan misses, such as writes through `.data`."""
         self.note_hidden_writes()
-        self._note_registered()
+        if not self._is_registered_as_noted():
+            self._note_registered()
         self._chunks.check()
         self._too_large.clear()
         for node in self.nodes.values():
             if node.sample is not None and node.items is not None and not node.has_changed:
                 node.has_changed = not _identical(kinds.copy_items(node.value), node.items)
-        self._hot = dict.fromkeys(self.nodes.values())
-        snapshot = self.capture(encoding.WHOLE)
+        snapshot = self.capture(encoding.WHOLE, self.nodes.values())
+        self._hot.update(dict.fromkeys(self._changed_nodes(snapshot)))
+        return snapshot
+
+    def tidy_up(self, snapshot: Snapshot) -> None:
+        """After `look_closely`: forget what the script has let go, and sort the nodes anew."""
         # A function that is not running now may be called again, with the same arguments.
         roots = [name for name, node in self.nodes.items() if node.kind is kinds.VALUES]
         self._forget(self.nodes.keys() - reachable(self.records, snapshot.changes, roots).keys())
-        self._sort([node for name, node in self.nodes.items() if name in snapshot.changes])
-        return snapshot
+        self._sort(self._changed_nodes(snapshot))
+
+    def _changed_nodes(self, snapshot: Snapshot) -> list[Node]:
+        return [node for name, node in self.nodes.items() if name in snapshot.changes]
 
     def _forget(self, names: set[str]) -> None:
         """Drop nodes that nothing leads to any more, such as the first batch."""
@@ -226,16 +247,16 @@ class Baseline:
 
     # --------------------------------------------------------------------------------------- capturing
 
-    def capture(self, limits: Limits) -> Snapshot:
-        """Return what has changed."""
+    def capture(self, limits: Limits, nodes: Collection[Node] = ()) -> Snapshot:
+        """Return what has changed in these nodes; by default, in those in which a scan finds a change."""
         self._scan()
         stream_count = len(self.index.streams)
         encoder, changes = Encoder(self._around, self.index, self._chunks, limits), {}
-        for node in self._hot:
+        for node in nodes or self._hot:
             if record := self._changes(node, encoder, limits):
                 changes[node.name] = record
         if len(self.index.streams) > stream_count:  # the copies have not waited for a new one
-            return self.capture(limits)
+            return self.capture(limits, nodes)
         self._chunks.forget_unused()
         return Snapshot(
             changes | encoder.records, encoder.objects, encoder.large, encoder.blobs, encoder.chunk_items

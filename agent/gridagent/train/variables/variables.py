@@ -178,12 +178,24 @@ class Variables:
         began_s = time.monotonic()
 
         def look(baseline: Baseline) -> Snapshot:
-            self._around.registered = self._registered()
-            return baseline.look_closely()
+            snapshot = self._find_changes(baseline)
+            baseline.tidy_up(snapshot)
+            return snapshot
 
         self.stuck = self.find_stuck(self._walk(look))
         self._next_look_s = began_s + (time.monotonic() - began_s) / (_LOOK_SHARE * self.effort)
         self._has_looked = True
+
+    def find_all_changes(self) -> None:
+        """Like `look_closely`, but renew `stuck` only as often as its share of the time allows."""
+        if time.monotonic() >= self._next_look_s:
+            self.look_closely()
+        else:
+            self._walk(self._find_changes)
+
+    def _find_changes(self, baseline: Baseline) -> Snapshot:
+        self._around.registered = self._registered()
+        return baseline.look_closely()
 
     def _walk(self, walk: Callable[[Baseline], Snapshot]) -> Snapshot:
         try:
