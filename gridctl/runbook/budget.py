@@ -16,6 +16,9 @@ _KEEP_UNDO_SHARE, _RESUME_UNDO_SHARE = 0.5, 0.35
 _MEASURED_SHARE = 0.9
 #: Snapshots and checkpoints get at least this share of the budget, however much the steps take.
 _SAVING_SHARE_MIN = 0.4
+#: The same where each kill goes back to a snapshot. With less, a kill may cost more than under torchrun with
+#: the script's own saves at the whole budget.
+_SAVING_SHARE_MIN_GOING_BACK = 0.6
 #: Ranks differ only while a report is on its way, or a new rank has not begun a step. The first here counts.
 _PRECEDENCE = (
     RecoveryMode.QUORUM,
@@ -77,7 +80,8 @@ def saving_share(job: Job, budget: float, *, goes_back: bool) -> float:
     """Return the share of the training time that snapshots may take, and checkpoints again."""
     undo_s = 0.0 if goes_back else _least([costs.undo_s for costs in _costs(job)])
     left = _MEASURED_SHARE * budget - (undo_s + _guards_s(job)) / step_s(job)
-    return max(left, _SAVING_SHARE_MIN * budget) / 2
+    least = _SAVING_SHARE_MIN_GOING_BACK if goes_back else _SAVING_SHARE_MIN
+    return max(left, least * budget) / 2
 
 
 def snapshot_share(job: Job, budget: float, *, goes_back: bool) -> float:

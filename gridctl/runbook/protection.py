@@ -51,10 +51,9 @@ PAUSE_MAX_S = 60.0
 CHECKPOINT_MAX_S = 1800.0
 #: Where each kill goes back to a snapshot, checkpoints that come before Daly's interval take only this part
 #: of their share. Snapshots get the rest, since a whole job is lost far less often than one rank or node.
-_EARLY_CHECKPOINT_SHARE = 0.5
-#: A derived interval is changed only once it is off by more than this factor; under a budget, once it is
-#: too short by the second, or too long by the third.
-DRIFT, BUDGET_DRIFT, BUDGET_SLACK = 2.0, 1.25, 1.5
+_EARLY_CHECKPOINT_SHARE = 1 / 3
+#: A derived interval is changed only once it is off by more than this factor; under a budget, by the second.
+DRIFT, BUDGET_DRIFT = 2.0, 1.25
 #: Multiples of a rank's state that its node holds in memory.
 SNAPSHOT_COPIES, STAGING_COPIES, BUDDY_COPIES = 4, 1, 3
 #: The same for snapshots that overlap: of these the buddy keeps only one.
@@ -361,9 +360,8 @@ def _is_good_enough(now: Setting, best: Setting, wanted: Wanted) -> bool:
         return False
     ours, theirs = interval_of(now), interval_of(best)
     ratio = ours.time_s / theirs.time_s if theirs.time_s else ours.steps / theirs.steps
-    if wanted.budget and wanted.value == ADVISED:
-        return 1 / BUDGET_DRIFT <= ratio <= BUDGET_SLACK
-    return 1 / DRIFT <= ratio <= DRIFT
+    drift = BUDGET_DRIFT if wanted.budget and wanted.value == ADVISED else DRIFT
+    return 1 / drift <= ratio <= drift
 
 
 def _manner(cadence: Cadence) -> tuple[bool, bool]:

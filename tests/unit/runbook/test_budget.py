@@ -113,10 +113,10 @@ def test_the_guards_count_and_leave_less_for_snapshots():
         guards_s: job_with(
             Costs(step_s=1e-4, snapshot_s=0.02, guards_s=guards_s), 0.1, cadence, goes_back=True
         )
-        for guards_s in (0.0, 4e-4, 4e-3)
+        for guards_s in (0.0, 2e-4, 4e-3)
     }
     shares = [2 * budget.saving_share(job, 0.01, goes_back=True) for job in jobs_by_guards.values()]
-    assert shares == pytest.approx([0.009, 0.005, 0.004])
+    assert shares == pytest.approx([0.009, 0.007, 0.006])
     found = budget.overhead(jobs_by_guards[4e-3], 0.01, Wanted(ADVISED, "", 0.01))
     assert found.steps == pytest.approx(0.041)
     assert found.text.endswith("OVER the budget of 1 %, since its steps take only 100 ms")
@@ -129,7 +129,20 @@ def test_early_checkpoints_leave_most_of_the_budget_to_the_snapshots_that_a_kill
         job = job_with(Costs(snapshot_s=0.2), cadence=cadence, saving=saving)
         return change(job, CHECKPOINTS, Wanted(ADVISED, "", 0.01), MEASURES).schedule.every_s
 
-    assert checkpoints_s(Cadence(50, goes_back=True)) == pytest.approx(2 * checkpoints_s(None), abs=2)
+    assert checkpoints_s(Cadence(50, goes_back=True)) == pytest.approx(3 * checkpoints_s(None), abs=3)
+
+
+def test_costly_steps_still_leave_half_of_the_budget_to_the_snapshots_that_a_kill_needs():
+    costs = Costs(undo_s=0.02, snapshot_s=0.04, guards_s=2e-3)
+    going_back = Cadence(500, overlaps=True, goes_back=True)
+
+    def job_saving_every(every_s):
+        order = Checkpointing("ab" * 8, "default", "0" * 64, Schedule(every_steps=9, every_s=every_s))
+        saving = Saving(order, step=5, stall_s=0.1, write_s=0.1, size_bytes=10**6)
+        return job_with(costs, 0.1, going_back, goes_back=True, saving=saving)
+
+    schedule = change(job_saving_every(9999.0), CHECKPOINTS, Wanted(ADVISED, "", 0.01), MEASURES).schedule
+    assert 0.04 / (0.1 * cadence_for(job_saving_every(schedule.every_s)).memory_steps) >= 0.005
 
 
 def test_a_guard_that_has_lost_its_core_does_not_count_that_time():
