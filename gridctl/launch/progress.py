@@ -228,8 +228,8 @@ def _keyed(faults: Sequence[FaultRecord]) -> Iterator[tuple[str, FaultRecord]]:
 
 def _has_cause(fault: FaultRecord, look: Look) -> bool:
     """Return whether a recovery has taken the fault up, and so has named its cause, or is overdue."""
-    is_taken_up = bool(fault.rung or fault.lost_nodes) or fault.outcome != RUNNING
-    return is_taken_up or not 0 <= look.t_unix_s - fault.t_unix_s < _CAUSE_S
+    is_named = fault.is_taken_up or bool(fault.lost_nodes) or fault.outcome != RUNNING
+    return is_named or not 0 <= look.t_unix_s - fault.t_unix_s < _CAUSE_S
 
 
 def _mark_of(fault: FaultRecord, key: str, progress: Progress) -> Mark:

@@ -152,6 +152,7 @@ def _not_taken_up(fleet: KnownFleet, since_unix_s: float, now_unix_s: float) -> 
             node=incident.node,
             what=incident.title,
             outcome=_outcome(fleet, incident, now_unix_s),
+            is_taken_up=False,
             tenant=incident.tenant,
         )
         for incident in incidents.since(since_unix_s)

@@ -55,6 +55,7 @@ class FaultRecord(msgspec.Struct, kw_only=True):
     lost_nodes: list[str] = []  #: those that went silent, or whose dead ranks were replaced; sorted
     repeats: str = ""  #: as in `Run`: identical, noise, differs or not-checked; "": no step was repeated
     repeats_text: str = ""
+    is_taken_up: bool = True  #: a recovery has begun. Until then, `what` may lack the cause
 
     def with_repeats(self, run: Run | None) -> "FaultRecord":
         """Return a copy with what the repeated steps of its run have shown, if the run is known."""

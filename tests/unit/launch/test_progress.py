@@ -17,6 +17,7 @@ from gridctl.model.fleet import Job
 T0 = 1_800_000_000.0
 JOB = Job(name="train", world_size=2, epoch=0, step=1, ranks=[], state="training")
 KILL = FaultRecord(t_unix_s=T0 + 5, incident="i-1", job="train", node="n", what="rank 1 was killed")
+NOTICED = replace(KILL, is_taken_up=False)
 BEGUN = progress.begun(Progress(), 1, Line(), T0)
 
 
@@ -30,8 +31,8 @@ def told(news, state, one, is_last=False):
 
 
 def test_a_fault_is_told_when_it_is_seen_and_when_its_cost_is_known_also_by_a_next_leader():
-    state, lines = told(News(T0), BEGUN, look(6, replace(KILL, rung="restart")))
-    assert [line.partition(": ")[2] for line in lines] == ["rank 1 was killed; gridctl restarts all ranks"]
+    state, lines = told(News(T0), BEGUN, look(6, KILL))
+    assert [line.partition(": ")[2] for line in lines] == ["rank 1 was killed; gridctl is recovering the job"]
     successor = News(T0)
     going = replace(KILL, t_unix_s=T0 + 4, outcome=RECOVERED, rung="snapshot", stalled_s=1.0, steps_lost=9)
     state, lines = told(successor, state, look(8, going))
@@ -45,7 +46,7 @@ def test_a_fault_is_told_when_it_is_seen_and_when_its_cost_is_known_also_by_a_ne
 
 def test_a_death_that_the_peers_notice_first_is_told_once_with_its_cause():
     news = News(T0)
-    state, lines = told(news, BEGUN, look(6, replace(KILL, what="a rank died on n")))
+    state, lines = told(news, BEGUN, look(6, replace(NOTICED, what="a rank died on n")))
     assert lines == []
     state, (line,) = told(news, state, look(7, replace(KILL, rung="restart")))
     assert "rank 1 was killed" in line
@@ -55,7 +56,7 @@ def test_a_death_that_the_peers_notice_first_is_told_once_with_its_cause():
 
 def test_two_deaths_that_one_recovery_takes_up_are_one_fault():
     news = News(T0)
-    state, _ = told(news, BEGUN, look(6, KILL, replace(KILL, incident="i-2")))
+    state, _ = told(news, BEGUN, look(6, NOTICED, replace(NOTICED, incident="i-2")))
     state, lines = told(news, state, look(7, replace(KILL, rung="restart")))
     assert (len(lines), [mark.incident for mark in state.marks]) == (1, ["i-1"])
 
@@ -63,8 +64,8 @@ def test_two_deaths_that_one_recovery_takes_up_are_one_fault():
 @pytest.mark.parametrize(("after_s", "is_last"), [(16, False), (7, True)])
 def test_a_fault_that_no_recovery_takes_up_is_told_all_the_same(after_s, is_last):
     news = News(T0)
-    state, _ = told(news, BEGUN, look(6, KILL))
-    _, (line,) = told(news, state, look(after_s, KILL), is_last)
+    state, _ = told(news, BEGUN, look(6, NOTICED))
+    _, (line,) = told(news, state, look(after_s, NOTICED), is_last)
     assert line.endswith("rank 1 was killed; gridctl is recovering the job")
 
 
