@@ -34,6 +34,7 @@ from gridagent.train.replication import splitting
 from gridagent.train.replication.agreement import Agreement, Proposal
 from gridagent.train.replication.splitting import Split
 from gridagent.train.runtime import Runtime
+from gridagent.train.state.hashes import HashMissing, known_hashes
 from gridagent.train.state.host_copy import HostCopy, TornError, on_host
 from gridagent.train.state.inventory import StateEntry, StateError, digests
 from gridagent.train.state.shares import SHARES, unpack_shares
@@ -390,8 +391,15 @@ def _write_and_free(
     file: BinaryIO, taken: wire.Snapshot, entries: list[StateEntry], claim: MemoryClaim | None, split: Split
 ) -> int:
     name = _name(taken, is_split=bool(split.sharers))
+    quickest = known_hashes()[0]
     head = Head(
-        "snapshot", taken.step, name, kept=split.elsewhere, digests=digests(entries), sharers=split.sharers
+        "snapshot",
+        taken.step,
+        name,
+        kept=split.elsewhere,
+        digests=digests(entries, quickest),
+        sharers=split.sharers,
+        hash=quickest,
     )
     return partial.send_and_free(FileFrames(file, claim), head, entries)
 
@@ -403,7 +411,9 @@ def read(
     try:
         head = partial.receive(FileFrames(file))
         entries = partial.receive_entries(FileFrames(file, claim), head)
-        found = digests(list(entries.values()))
+        found = digests(list(entries.values()), head.hash)
+    except HashMissing as error:
+        raise StateError(str(error)) from error
     except Exception as error:  # whatever damaged bytes lead to
         if isinstance(error, OSError) and error.errno == errno.ENOMEM:
             raise StateError(str(error)) from error

@@ -30,6 +30,7 @@ from gridagent.train.transport.pieces import (
     manifest_of,
 )
 from gridagent.train.transport.transfer import read_back
+from gridagent.wire import Hash
 
 #: Each tensor is compared more closely once in this many steps.
 DIGEST_STEPS = 16
@@ -49,6 +50,7 @@ class Head(msgspec.Struct, frozen=True, omit_defaults=True):
     manifest: list[ManifestEntry] = []
     #: Of a split snapshot, by category: the ranks whose snapshots have the `kept` entries, and this rank.
     sharers: dict[str, list[int]] = {}
+    hash: Hash = "sha256"  #: of a snapshot's entries, from which its `digests` follow
 
 
 def send(channel: Frames, head: Head, entries: Sequence[StateEntry] = ()) -> int:

@@ -215,7 +215,7 @@ def test_a_snapshot_reads_back_intact_or_is_refused() -> None:
             _, entries = snapshots.read(
                 io.BytesIO(whole[:at] + bytes([whole[at] ^ 4]) + whole[at + 1 :]), WANTED
             )
-            assert digests(list(entries.values())) == head.digests
+            assert digests(list(entries.values()), head.hash) == head.digests
     with pytest.raises(StateError, match="a different snapshot"):
         snapshots.read(io.BytesIO(whole), wire.Snapshot("0123abcd", rank=2, epoch=0, step=5))
     with pytest.raises(StateError, match="NaN"):

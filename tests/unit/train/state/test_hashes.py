@@ -1,5 +1,6 @@
 """Hashes and checksums of state: against published values, without the package, and bit by bit."""
 
+import io
 import sys
 from collections.abc import Iterator
 from typing import Any
@@ -9,8 +10,11 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from gridagent import wire
+from gridagent.train.replication import snapshots
 from gridagent.train.state.fingerprint import checksum_of_all
 from gridagent.train.state.hashes import HashMissing, hash_of, known_hashes
+from gridagent.train.state.inventory import StateEntry, StateError
 from gridagent.wire import Hash
 
 OF_ABC: dict[Hash, str] = {
@@ -38,6 +42,25 @@ def test_without_blake3_other_hashes_remain_and_asking_for_it_names_the_package(
     assert sorted(known_hashes()) == ["blake2b", "sha256"]
     with pytest.raises(HashMissing, match="pip install blake3"):
         hash_of(b"abc", "blake3")
+
+
+TAKEN = wire.Snapshot("ab" * 8, 0, 0, 5)
+
+
+def snapshot_file():
+    file = io.BytesIO()
+    snapshots.write(file, TAKEN, [StateEntry("net/w", "parameters", torch.ones(3))])
+    file.seek(0)
+    return file
+
+
+def test_a_snapshot_has_the_fastest_hash_of_its_writer_and_a_reader_without_it_names_the_package(request):
+    quick = snapshot_file()
+    assert snapshots.read(snapshot_file(), TAKEN)[0].hash == "blake3"
+    request.getfixturevalue("without_blake3")
+    assert snapshots.read(snapshot_file(), TAKEN)[0].hash == known_hashes()[0]
+    with pytest.raises(StateError, match=r"^it is hashed with BLAKE3: `pip install blake3`"):
+        snapshots.read(quick, TAKEN)
 
 
 KINDS = st.sampled_from([torch.float32, torch.bfloat16, torch.int64, torch.uint8])
