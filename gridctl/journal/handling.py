@@ -52,6 +52,7 @@ class Recovery(FaultRecord, kw_only=True):
     by_ladder: bool = False
     nodes: set[str] = set()  #: `node`, and those that its plans take ranks from
     is_loss: bool = False  #: of a node
+    unwritten: dict[str | None, Note] = {}  #: by topic: notes on its way back that the journal has refused
     trouble: Trouble | None = None
     stood_unix_s: float | None = None  #: since when its job has not trained; None: it was only paused
     resumed_unix_s: float = 0.0  #: when `run` committed its cutover, or had started the processes

@@ -17,7 +17,8 @@ KNOWN = (
     *("followers-lost-in-turn", "blocked-behind-silent-agents", "killed-behind-silent-agents"),
     *("replaced-between-saves", "replaced-after-continuing", "only-node-lost"),
     *("only-node-cut-off", "only-node-gets-folder-back", "only-node-waits-for-storage"),
-    *("full-before-restart", "full-after-restart"),
+    *("full-before-restart", "full-after-restart", "killed-long-after-a-cut"),
+    *("last-founder-lost", "full-while-resuming"),
 )
 
 

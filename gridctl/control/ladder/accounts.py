@@ -73,7 +73,7 @@ def _note_first_step(
         resumed_step=kept_step,
     )
     with skip_if_refused(f"journaling the first step of {job}", repeats=True):
-        fleet.state.write(note)
+        _write_as_first_seen(fleet, recovery, note)
 
 
 def _note_regained(
@@ -96,7 +96,17 @@ def _note_regained(
         text=f"{job} is back at step {recovery.reached_step}, which it had reached before the fault",
     )
     with skip_if_refused(f"journaling that {job} is back at its step", repeats=True):
-        fleet.state.write(note)
+        _write_as_first_seen(fleet, recovery, note)
+
+
+def _write_as_first_seen(fleet: KnownFleet, recovery: Recovery, note: Note) -> None:
+    """The job trains on while a full journal refuses the note, so the note keeps its first time."""
+    earlier = recovery.unwritten.get(note.topic)
+    if earlier and (earlier.t_unix_s or 0.0) > recovery.resumed_unix_s:
+        note = earlier
+    recovery.unwritten[note.topic] = note
+    fleet.state.write(note)
+    del recovery.unwritten[note.topic]
 
 
 def _note_begun_again(fleet: KnownFleet, launch: Launch) -> None:

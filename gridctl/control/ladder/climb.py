@@ -628,10 +628,15 @@ def _is_undecided(recovery: LadderRecovery, observed: JobObservation, *, runs_no
 
 def _still_lacks_node(recovery: LadderRecovery, observed: JobObservation) -> bool:
     """Return whether a lost node is still silent, and no rank has got on. A new roster hides that briefly."""
-    holders = observed.holders.values()
-    is_silent = any(r.node.name == recovery.trouble.node and not r.node.reachable for r in holders)
-    running = [r for r in holders if r.answers and r.of.state == "running"]
-    got_on_unix_s = max([observed.stepped_unix_s, *(runner.together_unix_s for runner in running)])
+    node = observed.nodes.get(recovery.trouble.node)  # this controller may never have heard its runners
+    is_silent = node is not None and not node.reachable
+    running = [r for r in observed.holders.values() if r.answers and r.of.state == "running"]
+    # A rank that ends its start-up seems to get on, also if it then waits for the node that it misses.
+    times_unix_s = (
+        r.local(r.of.activity.trained_unix_s) if recovery.trouble.node in r.of.missing else r.together_unix_s
+        for r in running
+    )
+    got_on_unix_s = max([observed.stepped_unix_s, *times_unix_s])
     is_blocked = bool(running) and got_on_unix_s < recovery.began_unix_s
     return recovery.trouble.kind == "lost" and is_silent and is_blocked
 

@@ -39,8 +39,10 @@ def lost(observed: JobObservation) -> Iterator[Trouble]:
         text = f"{name} {'has lost its ranks' if node.reachable else 'does not answer'}"
         evidence = Evidence(Ground.UNHEARD, text, is_blocked=is_blocked)
         if silent_s > SILENT_S and rule(Action.RESTART, evidence).acts:
+            # A job may train on for long after a node has fallen silent.
+            blocked_unix_s = max(since_unix_s, observed.stepped_unix_s)
             # Nodes that fail together pass the limit a poll apart, and only the first trouble is journaled.
-            yield _trouble(evidence, since_unix_s, name, sorted(silent - {name}))
+            yield _trouble(evidence, blocked_unix_s, name, sorted(silent - {name}))
 
 
 def lost_without_trace(observed: JobObservation) -> Iterator[Trouble]:

@@ -159,6 +159,11 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
         return any(runner.origin.resumes for runner in self.runners)
 
     @property
+    def origin(self) -> Origin:
+        """How it began, on the controller's clock."""
+        return Origin(self.launched_unix_s, self.resumes)
+
+    @property
     def started_unix_s(self) -> float:
         """When the oldest of its present processes started."""
         return min((r.local(r.of.started_unix_s) for r in self.holders.values()), default=0.0)

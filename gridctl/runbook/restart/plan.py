@@ -26,7 +26,7 @@ from gridctl.runbook.engine.references import launch_reference, result_reference
 from gridctl.runbook.restart import resizing
 from gridctl.runbook.restart.lost_work import Resume
 from gridctl.runbook.restart.placement import Placement
-from gridctl.runbook.restart.rosters import Ring, as_peer, is_fenced
+from gridctl.runbook.restart.rosters import Ring, as_peer, is_fenced, on_clock_of
 from gridctl.runbook.swap import preflight
 from gridctl.runbook.swap.launchers import must_stay_up
 from gridctl.runbook.swap.selection import refuse_if_fatal
@@ -291,6 +291,8 @@ class Restart:
         for member in self._everyone:
             peers = ring.peers_of(member.node, member.session)
             roster = Roster(launch.id, member.node, launch.attempt + 1, launch.restarts + self._counts, peers)
+            # A node that has just joined may soon be the only one that could know the job's checkpoints.
+            roster = replace(roster, origin=on_clock_of(self._nodes[member.node], launch.origin))
             if launch.sizes:
                 roster = replace(roster, world_size=self._placement.world_size)
             order = {"roster": plain(roster), "rank": rank_of.get(member.session, -1)}

@@ -53,7 +53,6 @@ def updates(
     is_whole = len(holders) + len(absent) == launch.world_size
     ring = Ring(as_peer(runner) for runner in holders if not runner.of.gone)
     awaited = _awaited(holders)
-    origin = Origin(launch.launched_unix_s, launch.resumes)
     for runner in launch.answering:
         status = runner.of
         if status.state != "idle" and status.attempt != launch.attempt:
@@ -67,7 +66,7 @@ def updates(
         peers = [replace(peer, excused=peer.node in excused) for peer in peers]
         world_size = launch.world_size if status.sizes else 0
         wanted = Roster(launch.id, runner.node.name, launch.attempt, launch.restarts, peers, world_size)
-        wanted = replace(wanted, origin=_news_of(origin, runner))
+        wanted = replace(wanted, origin=_news_of(launch.origin, runner))
         has = Roster(status.launch, wanted.node, status.attempt, status.restarts, status.peers, world_size)
         if wanted != has or world_size not in (0, status.world_size):
             yield runner, wanted
@@ -90,7 +89,12 @@ def _news_of(origin: Origin, runner: Runner) -> Origin | None:
     is_later = runner.local(known.launched_unix_s) > origin.launched_unix_s + _SKEW_S
     if not is_later and known.resumes == origin.resumes:
         return None
-    return replace(origin, launched_unix_s=origin.launched_unix_s + runner.node.skew_s)
+    return on_clock_of(runner.node, origin)
+
+
+def on_clock_of(node: Node, origin: Origin) -> Origin:
+    """Return the origin as a runner on this node keeps it."""
+    return replace(origin, launched_unix_s=origin.launched_unix_s + node.skew_s)
 
 
 def _for_replaced(runner: Runner, launch: Launch, ring: Ring) -> Roster | None:

@@ -351,6 +351,20 @@ def time_lost_was_lost(job: Job, _episodes: list[Episode]) -> Iterator[str]:
             yield f"{fault.incident} has cost {fault.lost_s:.0f} s, in which the job trained {gained_s:.0f} s"
 
 
+def resumed_job_has_got_on(job: Job, _episodes: list[Episode]) -> Iterator[str]:
+    """An incident that closes because the job trains again has seen a step, or the job's last work."""
+    training = job.world.training
+    state = HistoryReader(Home(job.folder.home, job.folder.home)).fleet.state
+    for record in journal.read(job.folder.home / "journal"):
+        if record.kind != "incident" or record.data.get("topic") != topics.JOB_RESUMED:
+            continue
+        opened_s = state.incident(record.data["incident"]).opened_unix_s - EPOCH_UNIX_S
+        closed_s = record.t_unix_s - EPOCH_UNIX_S
+        steps = [(t_s, step) for t_s, _, step in training.stepped if t_s < closed_s + training.script.step_s]
+        if not any(t_s > opened_s or step >= training.script.steps for t_s, step in steps):
+            yield f"the journal says at {closed_s:.0f} s that the job trains again, but it has made no step"
+
+
 def runs_end(job: Job, episodes: list[Episode]) -> Iterator[str]:
     """A run that is left unfinished holds its job and its nodes, and keeps its incident open."""
     last_fault_s = max((one.ended_s for one in episodes), default=0.0)
@@ -370,5 +384,6 @@ ALL = (
     saved_work_is_kept,
     digest_is_true,
     time_lost_was_lost,
+    resumed_job_has_got_on,
     runs_end,
 )

@@ -83,8 +83,9 @@ class Faults:
         LOG.note(f"FAULT {episode.name} on {episode.machine}")
         return chosen
 
-    def _choose_rank(self, episode: Episode):
-        if rank := self._choose(episode, self._training.living(), lambda rank: rank.machine):
+    def _choose_rank(self, episode: Episode, machine=None):
+        ranks = [rank for rank in self._training.living() if machine in (None, rank.machine)]
+        if rank := self._choose(episode, ranks, lambda rank: rank.machine):
             rank.was_struck = True
         return rank
 
@@ -185,8 +186,8 @@ class Faults:
 
     # Harmful ones.
 
-    def kill_rank(self, episode):
-        rank = self._choose_rank(episode)
+    def kill_rank(self, episode, machine=None):
+        rank = self._choose_rank(episode, machine)
         return bool(rank) and rank.process.send_signal(signal.SIGKILL)
 
     def stop_rank(self, episode):

@@ -199,6 +199,17 @@ def _behind_silent_agents(cut: str, fault: str) -> Callable[[Job, Faults], None]
     return strike
 
 
+def _kill_long_after_a_cut(job: Job, faults: Faults) -> None:
+    """The job trains on while a node is silent, so that time is not lost."""
+    time.sleep(40)
+    leading = [process.machine for process in job.controllers()]
+    follower = next(machine for machine in job.members() if machine not in leading)
+    cut = faults.begin("cut_control", length_s=130, machine=follower)
+    time.sleep(100)
+    faults.begin("kill_rank", machine=follower)
+    cut.join()
+
+
 def _replace_all_between_saves(job: Job, faults: Faults) -> None:
     """In the end no runner is left that was there when the newest checkpoint was written."""
     while not (job.world.training.writes or job.start_number > 1):
@@ -206,6 +217,17 @@ def _replace_all_between_saves(job: Job, faults: Faults) -> None:
     for _ in range(4):
         time.sleep(40)
         faults.begin("lose_leader", is_silent=False, delay_s=30).join()
+
+
+def _lose_last_founder_after_restart(job: Job, faults: Faults) -> None:
+    """The only node that is left has joined just before, and its rank is still starting."""
+    while not job.world.training.writes:
+        time.sleep(5)
+    time.sleep(40)
+    faults.begin("lose_follower", is_silent=False, delay_s=20)
+    while "journal: step end done" not in LOG.lines[-1]:
+        faults.wait_for_records(1, 60.0)
+    faults.begin("lose_leader", is_silent=False, delay_s=25).join()
 
 
 def _cut_only_node(network_s: float) -> Callable[[Job, Faults], None]:
@@ -238,6 +260,16 @@ def _fill_folder_in_restart(step: str, length_s: float) -> Callable[[Job, Faults
     return strike
 
 
+def _fill_folder_while_resuming(job: Job, faults: Faults) -> None:
+    while not job.world.training.writes:
+        time.sleep(5)
+    time.sleep(10)
+    faults.begin("kill_rank")
+    while "checkpoint-restore committed" not in LOG.lines[-1]:
+        faults.wait_for_records(1, 60.0)
+    faults.begin("fill_folder", length_s=130).join()
+
+
 def _nothing(_job: Job, _faults: Faults) -> None:
     """The script is the story."""
 
@@ -262,6 +294,9 @@ KNOWN = {
     "killed-behind-silent-agents": Story(
         _script(SESSION, world_size=4), 4, 1, _behind_silent_agents("cut_agent", "kill_rank"), 900
     ),
+    "killed-long-after-a-cut": Story(_script(SESSION), 2, 0, _kill_long_after_a_cut, 400),
+    "last-founder-lost": Story(_script(SESSION), 2, 0, _lose_last_founder_after_restart, 500),
+    "full-while-resuming": Story(_script(SESSION), 2, 0, _fill_folder_while_resuming, 500),
     "replaced-between-saves": Story(_script(SESSION, save_every=600), 1, 1, _replace_all_between_saves, 700),
     "replaced-after-continuing": Story(
         _script(SESSION, save_every=600), 1, 1, _replace_all_between_saves, 700, is_continued=True
