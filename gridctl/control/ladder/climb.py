@@ -627,18 +627,17 @@ def _is_undecided(recovery: LadderRecovery, observed: JobObservation, *, runs_no
 
 
 def _still_lacks_node(recovery: LadderRecovery, observed: JobObservation) -> bool:
-    """Return whether a lost node is still silent, and no rank has got on. A new roster hides that briefly."""
-    node = observed.nodes.get(recovery.trouble.node)  # this controller may never have heard its runners
-    is_silent = node is not None and not node.reachable
-    running = [r for r in observed.holders.values() if r.answers and r.of.state == "running"]
-    # A rank that ends its start-up seems to get on, also if it then waits for the node that it misses.
-    times_unix_s = (
-        r.local(r.of.activity.trained_unix_s) if recovery.trouble.node in r.of.missing else r.together_unix_s
-        for r in running
-    )
-    got_on_unix_s = max([observed.stepped_unix_s, *times_unix_s])
-    is_blocked = bool(running) and got_on_unix_s < recovery.began_unix_s
-    return recovery.trouble.kind == "lost" and is_silent and is_blocked
+    """Return whether a node is silent, and no rank has trained since the trouble.
+
+    A new roster hides such a node for a while, and so does a rank that begins or ends its start-up.
+    """
+    holders = observed.holders.values()
+    # This controller may never have heard the runners of the trouble's node.
+    nodes = [observed.nodes.get(recovery.trouble.node), *(runner.node for runner in holders)]
+    is_silent = any(node and not node.reachable for node in nodes)
+    running = [r for r in holders if r.answers and r.of.state == "running"]
+    trained_unix_s = max([observed.stepped_unix_s, *(r.local(r.of.activity.trained_unix_s) for r in running)])
+    return is_silent and bool(running) and trained_unix_s < recovery.began_unix_s
 
 
 def _is_same_silence(reported: Trouble, now: Trouble) -> bool:

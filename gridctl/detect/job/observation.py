@@ -85,7 +85,8 @@ class JobObservation(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def has_idle_runner(self) -> bool:
         """Whether a runner is left that a restart could give a rank."""
-        return any(runner.of.state == "idle" for runner in (self.launch.answering if self.launch else ()))
+        runners = self.launch.answering if self.launch else ()
+        return any(runner.of.state in ("idle", "stopped") for runner in runners)
 
     @property
     def is_half_restored(self) -> bool:

@@ -270,6 +270,16 @@ def _fill_folder_while_resuming(job: Job, faults: Faults) -> None:
     faults.begin("fill_folder", length_s=130).join()
 
 
+def _kill_after_a_stall(job: Job, faults: Faults) -> None:
+    """Only its saves show that the job gets on between the kills."""
+    time.sleep(40)
+    faults.begin("stall_mounts", length_s=20).join()
+    for wait_s in (200, 10, 220):
+        time.sleep(wait_s)
+        last = max(job.world.training.living(), key=lambda rank: rank.rank, default=None)
+        faults.begin("kill_rank", machine=last and last.machine)
+
+
 def _nothing(_job: Job, _faults: Faults) -> None:
     """The script is the story."""
 
@@ -297,6 +307,9 @@ KNOWN = {
     "killed-long-after-a-cut": Story(_script(SESSION), 2, 0, _kill_long_after_a_cut, 400),
     "last-founder-lost": Story(_script(SESSION), 2, 0, _lose_last_founder_after_restart, 500),
     "full-while-resuming": Story(_script(SESSION), 2, 0, _fill_folder_while_resuming, 500),
+    "killed-after-a-stall": Story(
+        _script(SOCKETS, step_s=25.0, start_s=60.0, save_every=4), 2, 0, _kill_after_a_stall, 800
+    ),
     "replaced-between-saves": Story(_script(SESSION, save_every=600), 1, 1, _replace_all_between_saves, 700),
     "replaced-after-continuing": Story(
         _script(SESSION, save_every=600), 1, 1, _replace_all_between_saves, 700, is_continued=True

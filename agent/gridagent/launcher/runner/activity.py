@@ -3,6 +3,7 @@
 import os
 import threading
 import time
+from collections import deque
 from collections.abc import Callable
 
 from msgspec.structs import replace
@@ -115,13 +116,16 @@ class Monitor:
         return False
 
     def _run(self) -> None:
+        scans_s = deque([0.0], maxlen=2)
         while True:
             if has_ended := self._ended.wait(SAMPLE_S / 4 if self._urgent else SAMPLE_S):
                 self._ended.clear()
             if self.looks and (has_ended or self._urgent or time.monotonic() >= self._look_s):
                 began_s = time.monotonic()
                 self._checkpoints.scan((lambda: None) if has_ended else self._written_bytes)
-                self._look_s = began_s + (time.monotonic() - began_s) / _LOOK_SHARE
+                # A file system that has stalled once must not put the next look off for hours.
+                scans_s.append(time.monotonic() - began_s)
+                self._look_s = began_s + min(scans_s) / _LOOK_SHARE
             child = self.child
             self._latest = child, self._sample(child, time.time())
 
