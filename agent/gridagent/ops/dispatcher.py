@@ -32,6 +32,7 @@ READ_ONLY = frozenset(
     {
         "job.describe",
         "runner.stacks",
+        "runner.look",
         "evidence.collect",
         "snapshot.list",
         "rehearsal.check",

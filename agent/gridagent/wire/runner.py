@@ -240,6 +240,10 @@ class AwaitCheckpoint(Message):
     signal: bool = False  #: first ask for one
 
 
+class Look(Message):
+    """runner.look: look for the script's checkpoints now. Its status then tells what it has found."""
+
+
 class TakeStacks(Message):
     """runner.stacks: where the rank's Python processes are. The reply is a list of `Stack`."""
 

@@ -9,6 +9,7 @@ from gridagent.common.plural import plural
 from gridagent.wire.exits import EXIT_REQUEUE
 from gridagent.wire.preemption import Preempt
 from gridagent.wire.rulings import Action, Evidence, Ground, rule
+from gridctl.common.skipping import skip_if_refused
 from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.fleet.operations import Operations
 from gridctl.control.incidents.monitor import IncidentMonitor
@@ -34,9 +35,11 @@ from gridctl.model.fleet import ACTIVE_STATES
 from gridctl.model.plans import PROPOSER, Plan, Request
 from gridctl.model.records import Note
 from gridctl.model.recovery.ladder import NO_RUNG, NOT_RESTORED, UNDOES_GROWTH, Trouble, Way
+from gridctl.model.recovery.launches import Runner
 from gridctl.model.refusals import PASSING
 from gridctl.model.runbooks import FENCE, RESTART
 from gridctl.model.runs import ENDS
+from gridctl.runbook.engine.calls import to_node
 
 _PAUSE_S = 0.2
 _RETRY_S = 2.0
@@ -125,6 +128,7 @@ class Climb:
         self._troubled_s = 0.0  #: since when the job has had a trouble that its run does not address
         self._evicted: set[str] = set()
         self._is_located = False  #: the open recovery needs no more stacks
+        self._looked_for_unix_s = 0.0  #: the start of the last recovery that has asked for checkpoints
         self._noted: set[tuple[str, str, str]] = set()  #: incident, rung and code of the refusals so far
 
     async def run(self) -> None:
@@ -281,6 +285,7 @@ class Climb:
         verdict = None if is_faulty or recovery.doubted else repeats.script_failure(first, recovery.earlier)
         must_restart = bool(observed.launch and observed.launch.must_restart and first.is_own_end)
         if verdict and not must_restart and 0 <= waited_s < _LAST_CHECKPOINT_S:
+            await self._look_for_checkpoints(recovery, observed)
             return True
         if armed and not is_faulty and self._blame.doubts_node(recovery, first, observed, verdict):
             return True
@@ -300,6 +305,15 @@ class Climb:
             await asyncio.sleep(min(_RETRY_S, pause_s - waited_s))
             return True
         return await self._next_rung(recovery, replace(trouble, is_shared=first.is_shared), observed)
+
+    async def _look_for_checkpoints(self, recovery: LadderRecovery, observed: JobObservation) -> None:
+        """Have rank 0's runner look once. While its rank lives, it looks at a large folder only rarely."""
+        first = observed.holders.get(0)
+        if first and first in _running(observed) and self._looked_for_unix_s != recovery.began_unix_s:
+            self._looked_for_unix_s = recovery.began_unix_s
+            call = to_node(first.node, "runner.look", self._job, {"session": first.of.id}, _LAST_CHECKPOINT_S)
+            with skip_if_refused(f"looking for the checkpoints of {self._job}"):
+                await self._ops.run(call, POLICY)
 
     def _undoes_growth(self, recovery: LadderRecovery, trouble: Trouble, observed: JobObservation) -> bool:
         """Return whether the job is to restart at the size that it had before it grew, and journal that."""
@@ -359,7 +373,7 @@ class Climb:
 
     def _close(self, recovery: LadderRecovery, observed: JobObservation) -> None:
         """End a recovery that is no longer needed. After a failure, the incident waits for the next run."""
-        runs_now = any(r.answers and r.of.state == "running" for r in observed.holders.values())
+        runs_now = bool(_running(observed))
         stepped = [r.t_step_unix_s > recovery.began_unix_s for r in observed.ranks if r.state == "training"]
         runs_now |= any(stepped)
         is_new = observed.launch is not None and observed.launch.id not in ("", recovery.trouble.launch)
@@ -371,7 +385,10 @@ class Climb:
         if recovery.gave_up and is_open and not (runs_now or is_new):
             return
         has_resumed = runs_now or is_new
-        why = RESUMED if has_resumed else "the job has ended"
+        why = "the job has ended"
+        if has_resumed:
+            has_trained = is_new or _trained_unix_s(observed) > recovery.began_unix_s
+            why = RESUMED if has_trained else "its ranks run again, and have yet to make progress"
         if recovery.is_only_reported and not has_resumed and troubles.was_told_to_end(observed, self._job):
             records.note_silence_cut_short(self._state, self._job)
         records.note(self._state, self._job, "ended", f"{self._job}: {why}")
@@ -623,7 +640,17 @@ def _is_undecided(recovery: LadderRecovery, observed: JobObservation, *, runs_no
     is_suspended = any(runner.answers and runner.of.suspended for runner in observed.holders.values())
     if is_suspended or may_go_on_elsewhere:
         return True
-    return not observed.is_in_sight or _still_lacks_node(recovery, observed)
+    return (
+        not observed.is_in_sight or _still_lacks_node(recovery, observed) or _is_as_quiet(recovery, observed)
+    )
+
+
+def _is_as_quiet(recovery: LadderRecovery, observed: JobObservation) -> bool:
+    """Return whether no rank has stirred since a silence was reported. Our own blindness may hide it."""
+    busy_unix_s = [runner.local(runner.of.activity.busy_unix_s) for runner in _running(observed)]
+    if not (recovery.is_only_reported and busy_unix_s):
+        return False
+    return max(observed.stepped_unix_s, *busy_unix_s) < recovery.began_unix_s
 
 
 def _still_lacks_node(recovery: LadderRecovery, observed: JobObservation) -> bool:
@@ -631,13 +658,20 @@ def _still_lacks_node(recovery: LadderRecovery, observed: JobObservation) -> boo
 
     A new roster hides such a node for a while, and so does a rank that begins or ends its start-up.
     """
-    holders = observed.holders.values()
     # This controller may never have heard the runners of the trouble's node.
-    nodes = [observed.nodes.get(recovery.trouble.node), *(runner.node for runner in holders)]
+    nodes = [observed.nodes.get(recovery.trouble.node), *(r.node for r in observed.holders.values())]
     is_silent = any(node and not node.reachable for node in nodes)
-    running = [r for r in holders if r.answers and r.of.state == "running"]
-    trained_unix_s = max([observed.stepped_unix_s, *(r.local(r.of.activity.trained_unix_s) for r in running)])
-    return is_silent and bool(running) and trained_unix_s < recovery.began_unix_s
+    return is_silent and bool(_running(observed)) and _trained_unix_s(observed) < recovery.began_unix_s
+
+
+def _running(observed: JobObservation) -> list[Runner]:
+    return [runner for runner in observed.holders.values() if runner.answers and runner.of.state == "running"]
+
+
+def _trained_unix_s(observed: JobObservation) -> float:
+    """Return when a rank last made a step, or other progress beyond its start-up."""
+    times_unix_s = [runner.local(runner.of.activity.trained_unix_s) for runner in _running(observed)]
+    return max([observed.stepped_unix_s, *times_unix_s])
 
 
 def _is_same_silence(reported: Trouble, now: Trouble) -> bool:

@@ -10,6 +10,7 @@ from gridagent.wire.rulings import blocked_after_s
 from gridctl.common import shared_files
 from gridctl.control.in_folder import HistoryReader
 from gridctl.control.incidents import digests
+from gridctl.detect.job.dead_ranks import RESUMED
 from gridctl.home import Home
 from gridctl.model import topics
 from gridctl.model.display.digest import RECOVERED, RUNNING
@@ -356,7 +357,7 @@ def resumed_job_has_got_on(job: Job, _episodes: list[Episode]) -> Iterator[str]:
     training = job.world.training
     state = HistoryReader(Home(job.folder.home, job.folder.home)).fleet.state
     for record in journal.read(job.folder.home / "journal"):
-        if record.kind != "incident" or record.data.get("topic") != topics.JOB_RESUMED:
+        if record.kind != "incident" or RESUMED not in record.data.get("title", ""):
             continue
         opened_s = state.incident(record.data["incident"]).opened_unix_s - EPOCH_UNIX_S
         closed_s = record.t_unix_s - EPOCH_UNIX_S

@@ -87,6 +87,10 @@ class Monitor:
             self.child = None
             self._ended.set()
 
+    def look_soon(self) -> None:
+        """Look for checkpoints at the next sample, whatever that costs."""
+        self._look_s = 0.0
+
     def await_checkpoint(
         self, order: AwaitCheckpoint, before_unix_s: float, runs: Callable[[], bool]
     ) -> bool:

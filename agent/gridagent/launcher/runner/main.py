@@ -194,6 +194,7 @@ class Runner:
             "start": lambda args: self._in_loop(self._start, msgspec.convert(args, Start)),
             "end": lambda args: self._in_loop(self._finish, msgspec.convert(args, End)),
             "stacks": self._stacks,
+            "look": lambda _: self._monitor.look_soon(),
             "seal": self._seal,
             "describe": lambda _: wire.plain(self._describe()),
         }
