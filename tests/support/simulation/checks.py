@@ -10,6 +10,7 @@ from gridagent.wire.rulings import blocked_after_s
 from gridctl.common import shared_files
 from gridctl.control.in_folder import HistoryReader
 from gridctl.control.incidents import digests
+from gridctl.detect.fleet.grouping import SILENT_HANG
 from gridctl.detect.job.dead_ranks import RESUMED
 from gridctl.home import Home
 from gridctl.model import topics
@@ -359,7 +360,10 @@ def resumed_job_has_got_on(job: Job, _episodes: list[Episode]) -> Iterator[str]:
     for record in journal.read(job.folder.home / "journal"):
         if record.kind != "incident" or RESUMED not in record.data.get("title", ""):
             continue
-        opened_s = state.incident(record.data["incident"]).opened_unix_s - EPOCH_UNIX_S
+        incident = state.incident(record.data["incident"])
+        if incident.kind == SILENT_HANG and not incident.runs:  # it ends with the next collective or save
+            continue
+        opened_s = incident.opened_unix_s - EPOCH_UNIX_S
         closed_s = record.t_unix_s - EPOCH_UNIX_S
         steps = [(t_s, step) for t_s, _, step in training.stepped if t_s < closed_s + training.script.step_s]
         if not any(t_s > opened_s or step >= training.script.steps for t_s, step in steps):
