@@ -10,11 +10,11 @@ from gridagent.wire.rulings import blocked_after_s
 from gridctl.common import shared_files
 from gridctl.control.in_folder import HistoryReader
 from gridctl.control.incidents import digests
-from gridctl.detect.fleet.grouping import SILENT_HANG
 from gridctl.detect.job.dead_ranks import RESUMED
 from gridctl.home import Home
 from gridctl.model import topics
 from gridctl.model.display.digest import RECOVERED, RUNNING
+from gridctl.model.recovery.ladder import JOB_HUNG
 from support.simulation.clock import EPOCH_UNIX_S
 from support.simulation.faults import PREEMPT, Episode
 from support.simulation.job import Job
@@ -361,7 +361,7 @@ def resumed_job_has_got_on(job: Job, _episodes: list[Episode]) -> Iterator[str]:
         if record.kind != "incident" or RESUMED not in record.data.get("title", ""):
             continue
         incident = state.incident(record.data["incident"])
-        if incident.kind == SILENT_HANG and not incident.runs:  # it ends with the next collective or save
+        if incident.kind == JOB_HUNG and not incident.runs:  # it ends with the next collective or save
             continue
         opened_s = incident.opened_unix_s - EPOCH_UNIX_S
         closed_s = record.t_unix_s - EPOCH_UNIX_S
