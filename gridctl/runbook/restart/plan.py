@@ -287,12 +287,13 @@ class Restart:
         launch, rank_of = self._launch, {member.session: rank for rank, member in self._ranks.items()}
         # A spare's runner has no address yet. The controller adds it to the rosters a moment later.
         ring = Ring(as_peer(runner) for _, runner in sorted(self._placement.runners.items()))
+        origin = launch.origin
         calls = []
         for member in self._everyone:
             peers = ring.peers_of(member.node, member.session)
             roster = Roster(launch.id, member.node, launch.attempt + 1, launch.restarts + self._counts, peers)
             # A node that has just joined may soon be the only one that could know the job's checkpoints.
-            roster = replace(roster, origin=on_clock_of(self._nodes[member.node], launch.origin))
+            roster = replace(roster, origin=on_clock_of(self._nodes[member.node], origin))
             if launch.sizes:
                 roster = replace(roster, world_size=self._placement.world_size)
             order = {"roster": plain(roster), "rank": rank_of.get(member.session, -1)}

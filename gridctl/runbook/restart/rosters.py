@@ -53,6 +53,7 @@ def updates(
     is_whole = len(holders) + len(absent) == launch.world_size
     ring = Ring(as_peer(runner) for runner in holders if not runner.of.gone)
     awaited = _awaited(holders)
+    origin = launch.origin
     for runner in launch.answering:
         status = runner.of
         if status.state != "idle" and status.attempt != launch.attempt:
@@ -66,7 +67,7 @@ def updates(
         peers = [replace(peer, excused=peer.node in excused) for peer in peers]
         world_size = launch.world_size if status.sizes else 0
         wanted = Roster(launch.id, runner.node.name, launch.attempt, launch.restarts, peers, world_size)
-        wanted = replace(wanted, origin=_news_of(launch.origin, runner))
+        wanted = replace(wanted, origin=_news_of(origin, runner))
         has = Roster(status.launch, wanted.node, status.attempt, status.restarts, status.peers, world_size)
         if wanted != has or world_size not in (0, status.world_size):
             yield runner, wanted
