@@ -17,11 +17,13 @@ from gridagent.launcher.runner import failure, options, place
 from gridagent.launcher.runner.activity import Monitor
 from gridagent.launcher.runner.checkpoints import CheckpointWatch
 from gridagent.launcher.runner.child import Child
+from gridagent.launcher.runner.children import Children
 from gridagent.launcher.runner.output import last_iteration
 from gridagent.launcher.runner.tree import Tree
 from gridagent.launcher.site.gridagent_collectives import is_waiting
 from gridagent.launcher.site.gridagent_levels.script_checkpoints import is_checkpoint
 from gridagent.launcher.site.gridagent_warm import leading_imports
+from gridagent.wire.levels import LevelReport
 from gridctl.demo.fleet import free_port
 from support.fleets.agents import wait_for
 
@@ -189,6 +191,46 @@ def test_a_warm_python_takes_another_rank_and_starts_afresh_if_a_library_has_rea
     assert warm.become(command, environ | {"RANK": "1"})
     assert warm._process.wait() == 0
     assert warm.close().strip() == ("1 1 x False" if read == "RANK" else "1 None x True")
+
+
+def test_a_warm_python_with_slow_imports_is_heard_although_its_inbox_is_small(tmp_path, monkeypatch):
+    libraries = Path(sysconfig.get_path("purelib", "posix_user", {"userbase": str(tmp_path)}))
+    libraries.mkdir(parents=True)
+    imported = tmp_path / "imported"
+    (libraries / "library.py").write_text(
+        "import os, socket\n"
+        "runner = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)\n"
+        "for _ in range(1000):  # each waits for room\n"
+        "    runner.sendto(b'{}', chr(0) + os.environ['GRIDAGENT_RUNNER_SOCKET'])\n"
+        f"open({str(imported)!r}, 'w')\n"
+    )
+    (tmp_path / "train.py").write_text("import library\n")
+    monkeypatch.setenv("PYTHONUSERBASE", str(tmp_path))
+    monkeypatch.setenv("PYTHONPATH", str(libraries))
+    children = Children(None, running_pids())
+    children.keep_warm([sys.executable, str(tmp_path / "train.py")], needs_room=False)
+    try:
+        wait_for("its imports end", lambda: children.read_warm_reports() or imported.exists())
+    finally:
+        children.end_warm()
+
+
+def test_what_a_full_inbox_has_missed_comes_with_the_next_report(tmp_path):
+    os.mkfifo(go := tmp_path / "go")
+    missed = tmp_path / "missed"
+    code = (
+        "from gridagent.launcher.site.gridagent_levels.report import tell, tell_step\n"
+        "for step in range(1000): tell_step(step, None)\n"
+        f"tell(loaded='live'); open({str(missed)!r}, 'w'); open({str(go)!r}).read(); tell_step(1000, 0.5)"
+    )
+    child = start_alone("-c", code)
+    wait_for("its level is told", missed.exists)
+    child.read_reports()
+    assert child.level_reports[child.pid].loaded == ""
+    go.write_text("")
+    wait_for("it ends", lambda: child.poll() == 0)
+    child.close()
+    assert child.level_reports[child.pid] == LevelReport(loaded="live", step=1000, loss=0.5)
 
 
 @pytest.mark.costly

@@ -447,7 +447,12 @@ def _replace_in_runner(world: World) -> None:
     runner.Link = Link
     runner.Calls = _Calls
     runner.Children = _stub(
-        start=start_child, forget=_Child.close, keep_warm=_nothing, end_warm=_nothing, reap_orphans=_nothing
+        start=start_child,
+        forget=_Child.close,
+        keep_warm=_nothing,
+        end_warm=_nothing,
+        reap_orphans=_nothing,
+        read_warm_reports=_nothing,
     )
     runner.UserCommand = _stub(
         argv=[], folder=None, wrapper=None, roots=[], program="", has_torch=bool, prepare_rank=prepare_rank

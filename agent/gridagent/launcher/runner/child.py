@@ -201,6 +201,12 @@ class Child:
                 status = None
         else:  # a spare that started this runner, and says how it ends unless it is killed
             status = None if read_process(self.pid) else _KILLED
+        self.read_reports()
+        said = self.report.status
+        return said if status is not None and said is not None and not self._process else status
+
+    def read_reports(self) -> None:
+        """Empty the inbox. It holds only about ten reports, and a sender may drop further ones."""
         for sender, data in self._inbox.receive():
             with contextlib.suppress(msgspec.MsgspecError):
                 if data.startswith(_LEVEL_REPORT):
@@ -211,8 +217,6 @@ class Child:
                 else:
                     self.report = msgspec.json.decode(data, type=RankReport)
                     self._reporter = sender
-        said = self.report.status
-        return said if status is not None and said is not None and not self._process else status
 
     def _take_level_report(self, sender: int, fields: dict[str, object]) -> None:
         before = msgspec.structs.asdict(self.level_reports.get(sender, LevelReport()))

@@ -98,6 +98,11 @@ class Children:
             warm.tree.kill(KILL_S)
             self.forget(warm)
 
+    def read_warm_reports(self) -> None:
+        """Keep the warm Python's inbox empty, since it tells its level only once, amid its imports."""
+        if self._warm:
+            self._warm.read_reports()
+
     def reap_orphans(self) -> None:
         with contextlib.suppress(ChildProcessError):
             while (found := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)) is not None:

@@ -383,6 +383,7 @@ class Runner:
 
     def _check_child(self) -> None:
         self._children.reap_orphans()
+        self._children.read_warm_reports()
         if self._stuck and self._stuck.tree.kill(0.0):
             self._stuck = None
             self._change(is_stuck=False)

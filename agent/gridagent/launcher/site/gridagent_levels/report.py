@@ -11,6 +11,9 @@ import sys
 from . import SAVES_FOLDER
 from .start_up_times import is_later_start
 
+#: What the runner has yet to get. Its socket queues only about ten messages, so a busy runner may miss one.
+_unsent: dict[str, object] = {}
+
 
 def tell(**fields: object) -> None:
     """Send some fields of a `wire.levels.LevelReport`. The runner keeps the others. Never raises."""
@@ -25,10 +28,12 @@ def tell_step(step: int, loss: float | None) -> None:
 def _send(fields: dict[str, object], timeout_s: float) -> None:
     if not (name := os.environ.get("GRIDAGENT_RUNNER_SOCKET")):
         return
-    message = json.dumps({"level_report": fields}).encode()
+    _unsent.update(fields)
+    message = json.dumps({"level_report": _unsent}).encode()
     with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as runner:
         runner.settimeout(timeout_s)
         runner.sendto(message, f"\0{name}")
+        _unsent.clear()
 
 
 def say(text: str) -> None:
