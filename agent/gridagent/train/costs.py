@@ -14,6 +14,10 @@ from gridagent.wire import Costs
 _STEPS_MIN, _STEPS_KEPT = 7, 31
 #: One snapshot alone may have met another load on the machine.
 _SNAPSHOTS_MIN, _SNAPSHOTS_KEPT = 2, 5
+#: For about this long after a rank's first step, warm Pythons import their libraries on its node's cores.
+_WARM_UP_S = 30.0
+#: Snapshots that come more often than this soon correct their figure by themselves.
+_RECHECK_S_MIN = 10.0
 #: New figures are sent at most this often, and only if one of them has changed by this share.
 _REPORT_S, _CHANGE_SHARE = 5.0, 0.25
 
@@ -121,6 +125,54 @@ class WholeSteps:
         return time_s - steps * statistics.median(self._usual_s)
 
 
+class SnapshotCosts:
+    """What a rank's snapshots cost. Pure.
+
+    Those of its first seconds may cost several times too much. The interval that follows from them is long,
+    so it would take many minutes to outweigh them. One later snapshot therefore takes their place.
+    """
+
+    def __init__(self) -> None:
+        self._samples: deque[tuple[float, float]] = deque(maxlen=_SNAPSHOTS_KEPT)  #: cost and copy
+        self._warm_s = math.inf  #: when the warm-up is over
+        self._last_s: float | None = None  #: when the last snapshot ended
+        self._has_asked = False
+
+    @property
+    def is_known(self) -> bool:
+        return len(self._samples) >= _SNAPSHOTS_MIN
+
+    @property
+    def cost_s(self) -> float:
+        """What one costs training; 0: unknown."""
+        return statistics.median_low(cost_s for cost_s, _ in self._samples) if self.is_known else 0.0
+
+    @property
+    def copy_s(self) -> float:
+        """The longest time until the buddy had one; 0: unknown."""
+        return max(copy_s for _, copy_s in self._samples) if self.is_known else 0.0
+
+    def step_ended(self, now_s: float) -> None:
+        self._warm_s = min(self._warm_s, now_s + _WARM_UP_S)
+
+    def add(self, cost_s: float, copy_s: float, now_s: float) -> None:
+        last_s = self._last_s
+        self._last_s = now_s
+        if last_s is None:  # the first one imports modules and touches fresh memory
+            return
+        if self._samples and last_s < self._warm_s <= now_s:
+            self._samples = deque([min(self._samples)], maxlen=_SNAPSHOTS_KEPT)
+        self._samples.append((cost_s, copy_s))
+
+    def asks_for_snapshot(self, now_s: float) -> bool:
+        """Return whether one should be taken now, to check the figure. That is so at most once."""
+        last_s = self._last_s
+        if self._has_asked or last_s is None or not self.is_known:
+            return False
+        self._has_asked = last_s < self._warm_s <= now_s and now_s - last_s > _RECHECK_S_MIN
+        return self._has_asked
+
+
 class CostMeter:
     """The costs of one rank.
 
@@ -131,12 +183,11 @@ class CostMeter:
     def __init__(self, on_change: Callable[[], None]) -> None:
         self.costs = Costs()
         self.in_step = Stopwatch()  #: encloses our own work in each step
+        self._snapshots = SnapshotCosts()
         self._on_change = on_change
         self._undone_steps_s: deque[float] = deque(maxlen=_STEPS_KEPT)
         self._plain_steps_s: deque[float] = deque(maxlen=_STEPS_KEPT)
         self._guards_s: deque[float] = deque(maxlen=_STEPS_KEPT)
-        self._snapshots_s: deque[tuple[float, float]] = deque(maxlen=_SNAPSHOTS_KEPT)
-        self._is_cold = True
         self._whole_steps = WholeSteps()
         self._stored: Stored | None = None
         self._report_s = 0.0
@@ -155,18 +206,21 @@ class CostMeter:
         if len(steps_s) < _STEPS_MIN or time.monotonic() < self._report_s:
             return
         self._report_s = time.monotonic() + _REPORT_S
-        snapshots_s = self._snapshots_s if len(self._snapshots_s) >= _SNAPSHOTS_MIN else ()
         now = Costs(
             undo_s=_median(self._undone_steps_s),
             step_s=_median(steps_s),
-            snapshot_s=statistics.median_low(cost_s for cost_s, _ in snapshots_s) if snapshots_s else 0.0,
-            copy_s=max((copy_s for _, copy_s in snapshots_s), default=0.0),
+            snapshot_s=self._snapshots.cost_s,
+            copy_s=self._snapshots.copy_s,
             obstacle=obstacle,
             guards_s=_median(self._guards_s),
         )
         if _differ(self.costs, now):
             self.costs = now
             self._on_change()
+
+    def asks_for_snapshot(self) -> bool:
+        """See `SnapshotCosts`."""
+        return self._snapshots.asks_for_snapshot(time.perf_counter())
 
     def snapshot_began(self) -> None:
         """Call it in the training thread."""
@@ -178,17 +232,16 @@ class CostMeter:
 
     def _count_snapshot(self) -> None:
         stored = self._stored
-        self._whole_steps.step_ended(time.perf_counter())
+        now_s = time.perf_counter()
+        self._whole_steps.step_ended(now_s)
+        self._snapshots.step_ended(now_s)
         if stored is None:
             return
         self._stored = None
         delay_s = self._whole_steps.take_delay_s()
-        if self._is_cold:  # the first one imports modules and touches fresh memory
-            self._is_cold = False
-            return
         cost_s = stored.most_s if delay_s is None else min(max(delay_s, stored.least_s), stored.most_s)
-        self._snapshots_s.append((cost_s, stored.copy_s))
-        if len(self._snapshots_s) == _SNAPSHOTS_MIN:  # the interval is a guess until the controller has this
+        self._snapshots.add(cost_s, stored.copy_s, now_s)
+        if self._snapshots.is_known and not self.costs.snapshot_s:  # until then the interval is a guess
             self._report_s = 0.0
 
 

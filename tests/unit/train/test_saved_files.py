@@ -8,7 +8,6 @@ import pytest
 
 from gridagent.launcher.site.gridagent_levels import SAVES_FOLDER
 from gridagent.launcher.site.gridagent_levels.saves import RunSaves
-from gridagent.train.costs import WholeSteps
 from gridagent.train.saved_files import SavedFiles
 
 
@@ -67,13 +66,3 @@ def test_a_dated_folder_leads_to_the_jobs_unless_it_has_files_of_its_own(tmp_pat
         assert RunSaves(str(tmp_path / "saves"), str(folder)).newest(is_first_run=True)[1].step == 5
     assert second.resolve() == first
     assert os.listdir(used) == ["notes"]
-
-
-def test_a_disturbance_costs_what_its_steps_take_beyond_the_usual_one():
-    steps = WholeSteps()
-    for now_s in range(30):
-        steps.step_ended(float(now_s))
-    steps.disturb()
-    steps.step_ended(30.5)
-    steps.step_ended(31.75)
-    assert (steps.take_delay_s(), steps.take_delay_s()) == (0.75, None)

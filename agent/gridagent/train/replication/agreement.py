@@ -36,7 +36,7 @@ class Proposal:
     modes: frozenset[RecoveryMode]  #: those of `AGREED_MODES` that may hold from now on
     next_step: int  #: the boundary of the next meeting, at the latest
     is_ready: bool = False  #: for a snapshot out of turn
-    asks: bool = False  #: for one, since its script has saved. It is taken if all are ready
+    asks: bool = False  #: for one, as after its script's save. It is taken if all are ready
 
 
 class Agreement:

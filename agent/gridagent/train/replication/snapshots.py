@@ -175,21 +175,23 @@ class Snapshots:
                 )
                 next_step = min(own.next_step, (runtime.step // every + 1) * every)
                 own = Proposal(is_due, acceptable_modes(wanted, facts), next_step)
-                own = self._following_saves(own) if is_healthy else own
+                own = self._with_wishes(own) if is_healthy else own
         if (agreed := self._agreement.meet(own)) is None:
             return
         self._agreement.choice = choose_mode(wanted, replace(facts, accepted=agreed.modes))
         if agreed.takes_snapshot and replication is not None:
             self._take(replication, is_agreed=True)
 
-    def _following_saves(self, own: Proposal) -> Proposal:
-        """Add the wish for a snapshot after the script's save, and for a meeting after its next one.
+    def _with_wishes(self, own: Proposal) -> Proposal:
+        """Add the wish for a snapshot out of turn, and for a meeting after the script's next save.
 
-        Some scripts save on one rank alone. So no rank meets out of turn: it can only ask for an early one.
+        Such a snapshot follows the script's save, or checks what one costs. Some scripts save on one rank
+        alone. So no rank meets out of turn: it can only ask for an early meeting.
         """
         step = self._runtime.step
         is_ready = self._storing is None or not self._storing.is_alive()
         asks = self.own_saves.is_due(self._meter.costs.snapshot_s, time.monotonic())
+        asks = asks or self._meter.asks_for_snapshot()
         soon = step + 1 if asks and not is_ready else self.own_saves.boundary_after_next(step)
         return replace(own, is_ready=is_ready, asks=asks, next_step=min(own.next_step, soon or own.next_step))
 
