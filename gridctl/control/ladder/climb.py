@@ -665,7 +665,7 @@ def _still_lacks_node(recovery: LadderRecovery, observed: JobObservation) -> boo
 
 
 def _running(observed: JobObservation) -> list[Runner]:
-    return [runner for runner in observed.holders.values() if runner.answers and runner.of.state == "running"]
+    return [runner for runner in observed.holders.values() if runner.is_running]
 
 
 def _trained_unix_s(observed: JobObservation) -> float:

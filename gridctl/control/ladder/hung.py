@@ -40,7 +40,7 @@ async def locate(
             ):  # an older agent has no such call
                 found[rank] = msgspec.convert(await ops.run(call, POLICY), list[Stack])
 
-    running = {rank: r for rank, r in observed.holders.items() if r.answers and r.of.state == "running"}
+    running = {rank: r for rank, r in observed.holders.items() if r.is_running}
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(_ALL_ANSWERS_S):
             await asyncio.gather(*(ask(rank, runner) for rank, runner in running.items()))

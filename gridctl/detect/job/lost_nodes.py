@@ -119,7 +119,7 @@ def _is_blocked(observed: JobObservation, silent: str) -> bool:
     seen = [
         (runner.node.seen_unix_s - runner.together_unix_s, runner.of.activity.rhythm_s)
         for runner in observed.holders.values()
-        if runner.answers and runner.of.state == "running"
+        if runner.is_running
     ]
     seen += [
         (nodes[rank.node].seen_unix_s + nodes[rank.node].skew_s - rank.t_step_unix_s, rank.step_s_median)

@@ -261,7 +261,7 @@ def _failed(observed: JobObservation) -> Iterator[Trouble]:
 def _stopped(observed: JobObservation) -> Iterator[Trouble]:
     since = {r.rank: (r.node, r.stopped_unix_s) for r in observed.ranks if r.state == "training"}
     for rank, runner in observed.holders.items():
-        runs = runner.answers and runner.of.state == "running" and not runner.of.suspended
+        runs = runner.is_running and not runner.of.suspended
         since[rank] = runner.node.name, runner.of.activity.stopped_unix_s if runs else 0.0
     stopped = {rank: found for rank, found in since.items() if found[1]}
     if len(stopped) == len(since) > 1 and not observed.is_stalled:  # somebody has paused the whole job

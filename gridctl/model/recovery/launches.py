@@ -24,6 +24,11 @@ class Runner(msgspec.Struct, frozen=True):
         return self.node.reachable and status.connected and status.state not in ("cancelled", "ended")
 
     @property
+    def is_running(self) -> bool:
+        """Whether it answers, and has a rank that has neither ended nor been stopped for a restart."""
+        return self.answers and self.of.state == "running"
+
+    @property
     def is_of_gridctl_launch(self) -> bool:
         """Whether `gridctl launch` has started it, and so starts another if it is killed."""
         return self.of.seat.is_of_gridctl_launch
@@ -223,8 +228,7 @@ def _started_together(new: list[Runner]) -> list[Runner]:
 
 def _launch(job: str, name: str, runners: list[Runner]) -> Launch:
     def claim(runner: Runner) -> tuple[int, bool, float]:
-        runs = runner.answers and runner.of.state == "running"
-        return runner.of.attempt, runs, runner.local(runner.of.started_unix_s)
+        return runner.of.attempt, runner.is_running, runner.local(runner.of.started_unix_s)
 
     lead = max(runners, key=claim).of
     return Launch(
