@@ -61,6 +61,11 @@ def test_seeds_of_a_quarter_hour_that_have_found_a_fault() -> None:
 
 
 @pytest.mark.costly
+def test_a_node_that_a_restart_has_left_behind_does_not_decide_the_jobs_status() -> None:
+    assert "1 of 1 stories pass" in play("3692")
+
+
+@pytest.mark.costly
 def test_seeds_whose_faults_come_while_rank_0_exports() -> None:
     assert "FAILS" not in play("--minutes=10", "3000000-3000011", "3000050", "3000070")
 

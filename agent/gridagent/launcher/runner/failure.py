@@ -72,6 +72,12 @@ def describe(status: int, output: str, t_unix_s: float, *, oom_killed: bool = Fa
     )
 
 
+def is_from_outside(failure: Failure) -> bool:
+    """Return whether the rank was killed or has lost a peer, so that nothing speaks against its script."""
+    is_killed = failure.kind == "signal" and failure.status in (-signal.SIGKILL, 128 + signal.SIGKILL)
+    return is_killed or failure.kind == "connection"
+
+
 def _without_origin(status: int, output: str, t_unix_s: float, *, oom_killed: bool) -> Failure:
     number = -status if status < 0 else status - 128  # the latter from a shell
     by_signal = number in set(signal.Signals)

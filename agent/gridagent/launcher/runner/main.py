@@ -674,7 +674,8 @@ class Runner:
         if self._timers.waited_s(status.state) <= hold_s() or status.state == "cancelled":
             return None
         self._log(f"gives up: gridctl has not restarted the job within {hold_s():g} s")
-        if status.failure:
+        # The job may have gone on without this node. Its launcher would take this for the script's status.
+        if status.failure and not (LAUNCHED in os.environ and failure.is_from_outside(status.failure)):
             return status.failure.status
         return EXIT_LEFT if REPORT_TO in os.environ else EXIT_REQUEUE
 
