@@ -16,7 +16,7 @@ _STEPS_MIN, _STEPS_KEPT = 7, 31
 _SNAPSHOTS_MIN, _SNAPSHOTS_KEPT = 2, 5
 #: For about this long after a rank's first step, warm Pythons import their libraries on its node's cores.
 _WARM_UP_S = 30.0
-#: Snapshots that come more often than this soon correct their figure by themselves.
+#: With shorter intervals, the next snapshots correct the figure soon enough.
 _RECHECK_S_MIN = 10.0
 #: New figures are sent at most this often, and only if one of them has changed by this share.
 _REPORT_S, _CHANGE_SHARE = 5.0, 0.25

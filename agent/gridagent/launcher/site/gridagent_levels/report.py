@@ -28,12 +28,14 @@ def tell_step(step: int, loss: float | None) -> None:
 def _send(fields: dict[str, object], timeout_s: float) -> None:
     if not (name := os.environ.get("GRIDAGENT_RUNNER_SOCKET")):
         return
-    _unsent.update(fields)
-    message = json.dumps({"level_report": _unsent}).encode()
-    with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as runner:
-        runner.settimeout(timeout_s)
-        runner.sendto(message, f"\0{name}")
-        _unsent.clear()
+    fields = {**_unsent, **fields}
+    _unsent.clear()
+    try:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as runner:
+            runner.settimeout(timeout_s)
+            runner.sendto(json.dumps({"level_report": fields}).encode(), f"\0{name}")
+    except OSError:
+        _unsent.update(fields)
 
 
 def say(text: str) -> None:
