@@ -18,7 +18,7 @@ KNOWN = (
     *("replaced-between-saves", "replaced-after-continuing", "only-node-lost"),
     *("only-node-cut-off", "only-node-gets-folder-back", "only-node-waits-for-storage"),
     *("full-before-restart", "full-after-restart", "killed-long-after-a-cut"),
-    *("last-founder-lost", "full-while-resuming", "killed-after-a-stall"),
+    *("last-founder-lost", "full-while-resuming", "killed-after-a-stall", "leading-spare-lost"),
 )
 
 

@@ -349,13 +349,18 @@ class Autopilot:
         return ("node-unreachable", f"no answer yet from {join_names(silent)}") if silent else None
 
     def _unreachable_nodes(self, run: Run) -> set[str]:
-        """Return the run's unreachable nodes, except the source after the commit: it may well be dead."""
+        """Return the run's unreachable nodes that are worth waiting for.
+
+        The source may well be dead after the commit. A node that is known to be lost will never answer, so
+        the run goes on, and ends as it would have under its first controller.
+        """
         plan, nodes = self._fleet.state.plan(run.plan), self._fleet.nodes
         done = {step.name for step in run.steps if step.state == "done"}
         committed = any(step.commits and step.name in done for step in plan.steps)
         left = {plan.node} if committed or plan.assume_dead else set()
         members = {member.node for member in plan.members} - left
-        return {name for name in members if name not in nodes or not nodes[name].reachable}
+        silent = {name for name in members if name not in nodes or not nodes[name].reachable}
+        return silent - self._fleet.role.lost_nodes() if silent else silent
 
 
 def _how_to_apply(plan: Plan) -> str:

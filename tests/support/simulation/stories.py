@@ -260,6 +260,15 @@ def _fill_folder_in_restart(step: str, length_s: float) -> Callable[[Job, Faults
     return strike
 
 
+def _lose_leading_spare_in_restart(job: Job, faults: Faults) -> None:
+    """The restart has reached every rank, but its run cannot hear from the spare again."""
+    time.sleep(40)
+    faults.begin("kill_rank")
+    while "journal: step start done" not in LOG.lines[-1]:
+        faults.wait_for_records(1, 60.0)
+    faults.begin("lose_leader").join()
+
+
 def _fill_folder_while_resuming(job: Job, faults: Faults) -> None:
     while not job.world.training.writes:
         time.sleep(5)
@@ -307,6 +316,7 @@ KNOWN = {
     "killed-long-after-a-cut": Story(_script(SESSION), 2, 0, _kill_long_after_a_cut, 400),
     "last-founder-lost": Story(_script(SESSION), 2, 0, _lose_last_founder_after_restart, 500),
     "full-while-resuming": Story(_script(SESSION), 2, 0, _fill_folder_while_resuming, 500),
+    "leading-spare-lost": Story(_script(), 1, 1, _lose_leading_spare_in_restart, 600),
     "killed-after-a-stall": Story(
         _script(SOCKETS, step_s=25.0, start_s=60.0, save_every=4), 2, 0, _kill_after_a_stall, 800
     ),

@@ -11,6 +11,7 @@ import pytest
 
 from gridagent.journal import read
 from gridagent.wire import Blocker
+from gridctl.control.fleet.role import Role
 from gridctl.control.runs.autopilot import Autopilot
 from gridctl.detect.job.dead_ranks import StalledJobs
 from gridctl.errors import Refused
@@ -48,6 +49,7 @@ class FakeController:
         self.config_error, self.files, self.checks = "", self, self
         self.policy, self.read_only = Policy(auto=True, plan_expiry_s=1e12), ""
         self.nodes: dict[str, Node] = fleet()
+        self.role = Role()
         self.assessor: Any = SimpleNamespace(choice_for=self._weigh)
         self.state = JournalState(Home.at(folder), "ann-1")
         self._journal = Home.at(folder).journal
