@@ -661,7 +661,10 @@ def _still_lacks_node(recovery: LadderRecovery, observed: JobObservation) -> boo
     # This controller may never have heard the runners of the trouble's node.
     nodes = [observed.nodes.get(recovery.trouble.node), *(r.node for r in observed.holders.values())]
     is_silent = any(node and not node.reachable for node in nodes)
-    return is_silent and bool(_running(observed)) and _trained_unix_s(observed) < recovery.began_unix_s
+    # The peers of a rank that has failed may report their last step after that failure.
+    has_failed_rank = any(runner.of.state == "failed" for runner in observed.holders.values())
+    has_trained = _trained_unix_s(observed) >= recovery.began_unix_s and not has_failed_rank
+    return is_silent and bool(_running(observed)) and not has_trained
 
 
 def _running(observed: JobObservation) -> list[Runner]:
