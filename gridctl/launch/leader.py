@@ -233,10 +233,9 @@ class Leader:
         return stop or self._why_never_protected(live) or self._why_batch_node_stops(live)
 
     def _has_unheard_ranks(self) -> bool:
-        """Return whether a node with ranks has only lost the folder, and still answers the controller."""
-        silent = [member.name for member in self._beats.gone if member.busy and not member.has_left]
-        states = self._controller.node_states() if silent and self._controller else {}
-        return any(states.get(name, "unreachable") != "unreachable" for name in silent)
+        """Return whether a node with ranks has lost the folder, but is still heard over the network."""
+        silent = {member.name for member in self._beats.gone if member.busy and not member.has_left}
+        return bool(silent and self._controller and silent & self._controller.heard_nodes())
 
     def _stop_request(self) -> StopRequest | None:
         with contextlib.suppress(OSError):
@@ -271,7 +270,7 @@ class Leader:
             return None
         is_blocked = verdicts.is_blocked(live)
         if (controller := self._controller) and controller.url:
-            if controller.node_states().get(member.name, "unreachable") != "unreachable":
+            if member.name in controller.heard_nodes():
                 return None  # it has only lost the folder
             can_save = self._launch.script.framework and silent_s < _BATCH_RECOVERY_S
             if can_save and controller.is_recovering(self._job.name):

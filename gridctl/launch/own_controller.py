@@ -73,6 +73,15 @@ class OwnController:
             return {node.name: state_of(node) for node in client.request(routes.NODES)}
         return {}
 
+    def heard_nodes(self) -> set[str]:
+        """Return the nodes that answer the controller or a runner; none if the controller does not answer."""
+        from gridctl.client import routes
+        from gridctl.detect.job.lost_nodes import heard_nodes
+
+        with self._client() as client:
+            return heard_nodes(client.request(routes.NODES))
+        return set()
+
     def is_recovering(self, job: str) -> bool:
         """Return whether the job does not train, but a spare may yet make it."""
         from gridctl.client import routes

@@ -17,6 +17,7 @@ KNOWN = (
     *("followers-lost-in-turn", "blocked-behind-silent-agents", "killed-behind-silent-agents"),
     *("replaced-between-saves", "replaced-after-continuing", "only-node-lost"),
     *("only-node-cut-off", "only-node-gets-folder-back", "only-node-waits-for-storage"),
+    "only-node-heard-by-spare",
     *("full-before-restart", "full-after-restart", "killed-long-after-a-cut"),
     *("last-founder-lost", "full-while-resuming", "killed-after-a-stall", "leading-spare-lost"),
 )
@@ -63,6 +64,11 @@ def test_seeds_of_a_quarter_hour_that_have_found_a_fault() -> None:
 @pytest.mark.costly
 def test_a_node_that_a_restart_has_left_behind_does_not_decide_the_jobs_status() -> None:
     assert "1 of 1 stories pass" in play("3692")
+
+
+@pytest.mark.costly
+def test_a_job_is_not_said_to_train_again_when_the_node_of_its_failed_rank_falls_silent() -> None:
+    assert "1 of 1 stories pass" in play("3846")
 
 
 @pytest.mark.costly

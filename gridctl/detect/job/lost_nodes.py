@@ -3,12 +3,12 @@
 A node that cannot be heard is lost only once the job is blocked. Until then it is merely unprotected.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from gridagent.wire.rulings import Action, Evidence, Ground, blocked_after_s, rule
 from gridagent.wire.runner import FENCE_S
 from gridctl.detect.job.observation import JobObservation
-from gridctl.model.fleet import GIVEN_UP, Rank
+from gridctl.model.fleet import GIVEN_UP, Node, Rank
 from gridctl.model.recovery.ladder import Trouble
 
 #: A stalled job waits this long for a silent node, whose agent may be restarting.
@@ -62,6 +62,14 @@ def lost_without_trace(observed: JobObservation) -> Iterator[Trouble]:
         evidence = Evidence(Ground.UNHEARD, f"{name} does not answer", is_blocked=is_blocked)
         if rule(Action.RESTART, evidence).acts:
             yield _trouble(evidence, since_unix_s, name, others)
+
+
+def heard_nodes(nodes: Sequence[Node]) -> set[str]:
+    """Return the nodes whose agents answer or were not asked yet, or whose runners answer another runner."""
+    reachable = [node for node in nodes if node.reachable]
+    runners = [one for node in reachable if node.status for one in node.status.runners if one.connected]
+    asked = {peer.node for runner in runners for peer in runner.peers if peer.node not in runner.missing}
+    return asked | {node.name for node in nodes if node.reachable or not node.polled}
 
 
 def _is_replaced(observed: JobObservation, rank: Rank) -> bool:

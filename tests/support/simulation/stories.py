@@ -243,6 +243,15 @@ def _cut_only_node(network_s: float) -> Callable[[Job, Faults], None]:
     return strike
 
 
+def _leave_only_node_its_runners(job: Job, faults: Faults) -> None:
+    """Its agent and its folder are away for minutes. Only the spare's runners can tell that it lives."""
+    time.sleep(40)
+    machine = job.world.training.living()[0].machine
+    cut = faults.begin("cut_agent", length_s=300, machine=machine)
+    faults.begin("stall_mount", length_s=300, machine=machine).join()
+    cut.join()
+
+
 def _stall_after_losing_spare(job: Job, faults: Faults) -> None:
     time.sleep(40)
     faults.begin("lose_spare", delay_s=2000)
@@ -328,6 +337,7 @@ KNOWN = {
     "only-node-cut-off": Story(_script(), 1, 1, _cut_only_node(100), 400),
     "only-node-gets-folder-back": Story(_script(), 1, 1, _cut_only_node(250), 500),
     "only-node-waits-for-storage": Story(_script(), 1, 1, _stall_after_losing_spare, 1400),
+    "only-node-heard-by-spare": Story(_script(), 1, 1, _leave_only_node_its_runners, 600),
     "full-before-restart": Story(_script(), 2, 0, _fill_folder_in_restart("engage", 1.5), 600),
     "full-after-restart": Story(_script(), 2, 0, _fill_folder_in_restart("end", 30), 600),
     "nodes-lost-in-turn": Story(_script(SESSION), 2, 1, _lose_nodes_during_restores, 1500),
