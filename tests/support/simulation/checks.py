@@ -144,7 +144,9 @@ def spares_are_used(job: Job, episodes: list[Episode]) -> Iterator[str]:
     """A job that is left with enough nodes and a working folder goes on."""
     training = job.world.training
     seated = [one for one in job.world.machines.values() if one.name in job.seated]
-    requeued = [one for one in seated if one.launcher.status == EXIT_REQUEUE]
+    # A node that was struck may have left with that status long before the job's end.
+    struck = {one.machine for one in episodes if one.name.startswith(("lose_", "evict_"))}
+    requeued = [one for one in seated if one.launcher.status == EXIT_REQUEUE and one.name not in struck]
     if not requeued or training.has_finished or job.keeper != FOLDER or not training.stepped:
         return
     if _has_let_runners_go(job, episodes):
@@ -155,8 +157,7 @@ def spares_are_used(job: Job, episodes: list[Episode]) -> Iterator[str]:
         return
     if any(one.name == PREEMPT for one in episodes):  # a job in a pause ends only after that
         return
-    struck = {one.machine for one in episodes if one.name.startswith(("lose_", "evict_"))}
-    sound = [one for one in requeued if one.name not in struck and one.seated_s < ended_s - _JOIN_S]
+    sound = [one for one in requeued if one.seated_s < ended_s - _JOIN_S]
     knows_job = any(one.seated_s < training.stepped[-1][0] - _JOIN_S for one in sound)
     if knows_job and len(sound) >= job.nodes and sum(one.is_harmful for one in recent) <= 2:
         yield f"the job was given up although it had {', '.join(one.name for one in sound)}"
