@@ -13,10 +13,12 @@ from gridagent.journal import JournalError
 from gridctl.common import shared_files
 from gridctl.common.job_folder import JobFolder, Term
 from gridctl.control.controller import Controller
+from gridctl.control.fleet.polling.own_node import OwnNodeFile
 from gridctl.control.fleet.role import FENCES_PER_TERM, Role
 from gridctl.control.ladder import records
 from gridctl.control.process import prepare_process, run_until
 from gridctl.control.runs.unasked import journal_ruling
+from gridctl.control.services import Service
 from gridctl.errors import GridctlError, Refused
 from gridctl.ha.folder import ClosedJournal, FolderJournal, check_term
 from gridctl.home import Home
@@ -77,6 +79,9 @@ class JobController(Controller):
         self._job = job
         self._term = term
         self.notifier.receipts.drain_s = _LAST_PAGES_S
+        leader = shared_files.read(job.term_file(term), Term) or Term(start=0, node="")
+        self._own_node = OwnNodeFile(home.state / "own-node.json", leader.node, leader.start)
+        self.fleet.poll.inherited = self._own_node.read()
 
     async def start(self) -> None:
         state = self.fleet.state
@@ -90,6 +95,12 @@ class JobController(Controller):
                     state, incident.id, f"the job has started again, and {incident.node} is judged anew"
                 )
         await super().start()
+
+    def _services(self) -> tuple[Service, ...]:
+        return (*super()._services(), Service("keeping its own node's status", self._keep_own_node))
+
+    async def _keep_own_node(self) -> None:
+        self._own_node.keep(self.fleet.poll.nodes)
 
     async def close(self) -> None:
         with suppress(GridctlError, OSError):  # the leader has no journal of its own

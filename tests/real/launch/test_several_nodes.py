@@ -66,6 +66,10 @@ def node_names(machine: Workstation, count: int) -> list[str]:
     return wait_for(f"{count} nodes are reachable", ready)
 
 
+def has_parked_spare(machine: Workstation) -> bool:
+    return any(spare["state"] == "parked" for spare in machine.data("spares") or [])
+
+
 def test_another_node_takes_over_from_the_controllers_and_recovers_its_rank(machine) -> None:
     training = Training(machine.folder, COUNTER, 2)
     first, second, spare = machine.nodes(2, 1)
@@ -163,7 +167,7 @@ def test_ctrl_c_on_one_node_ends_all(machine) -> None:
     assert "has received SIGINT" in launchers[1].log
 
 
-@pytest.mark.parametrize("script", in_full(PLAIN, SESSION, TRAINER), ids=["plain", "session", "trainer"])
+@pytest.mark.parametrize("script", first_in_ci(SESSION, PLAIN, TRAINER), ids=["session", "plain", "trainer"])
 def test_a_swap_and_a_lost_node_change_no_loss(machine, tmp_path, script) -> None:
     training = Training(machine.folder, script, 2)
     launchers = machine.nodes(2, 1)
@@ -173,9 +177,14 @@ def test_a_swap_and_a_lost_node_change_no_loss(machine, tmp_path, script) -> Non
     training.advances()
     assert training.pid(1) in launchers[2].processes()
     machine.do("uncordon", names[1], *AGREED)
+    if is_live := script != PLAIN:
+        wait_for("the first node of rank 1 is a spare", lambda: has_parked_spare(machine))
+        training.advances()
+    survivor = training.pid(0)
     launchers[2].lose()  # with the controller
     training.advances()
     assert training.pid(1) in launchers[1].processes()
+    assert (training.pid(0) == survivor) == is_live
     training.stop_soon()
     assert [launcher.status() for launcher in launchers[:2]] == [0, 0]
     training.check_against_torchrun(tmp_path / "reference")

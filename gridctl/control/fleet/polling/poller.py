@@ -107,6 +107,7 @@ class Poll:
         self._progress = asyncio.Event()  #: set when another node has answered, or all were polled
         self.nodes: dict[str, Node] = {}  #: every node of the fleet, including those not polled yet
         self.label: Callable[[FleetNode, Node], Node] = lambda member, node: node  #: sets the tenants
+        self.inherited: dict[str, Node] = {}  #: what an earlier controller knew of nodes that never answer
 
     def relabel(self) -> None:
         """Apply `label` again to what is known."""
@@ -308,6 +309,8 @@ class Poll:
     def _mark_unreachable(self, member: FleetNode, error: str) -> Node:
         """Mark a node unreachable, keeping its last known status."""
         known = self.nodes.get(member.name) or Node(name=member.name, url=member.url)
+        if known.status is None:
+            known = self.inherited.get(member.name, known)
         return msgspec.structs.replace(
             known, reachable=False, url=member.url, rack=known.rack or member.rack, error=error
         )
