@@ -39,10 +39,12 @@ def script_failure(trouble: Trouble, earlier: Sequence[Trouble]) -> tuple[str, T
     ):
         return "the same exception came twice", own[-1]
     last = [*own, trouble][-_FAILURES_WITHOUT_PROGRESS:]
-    # An attempt's last checkpoint may be noticed only after its failure.
+    # An attempt's last checkpoint may be noticed only after its failure. And the node that has seen it may
+    # be lost since, so that only an earlier trouble knows of it.
+    named_unix_s = max(found.new_checkpoint_unix_s or 0.0 for found in (*earlier, trouble))
     saved = {
-        "checkpoint_unix_s": max(found.checkpoint_unix_s for found in last),
-        "new_checkpoint_unix_s": trouble.new_checkpoint_unix_s,
+        "checkpoint_unix_s": max(found.checkpoint_unix_s for found in (*earlier, trouble)),
+        "new_checkpoint_unix_s": None if trouble.new_checkpoint_unix_s is None else named_unix_s,
     }
     known = [replace(found, **saved) for found in last[1:]]
     has_progressed = any(map(Trouble.has_progressed, known, last))
