@@ -67,8 +67,13 @@ def test_a_node_that_a_restart_has_left_behind_does_not_decide_the_jobs_status()
 
 
 @pytest.mark.costly
-def test_a_job_is_not_said_to_train_again_when_the_node_of_its_failed_rank_falls_silent() -> None:
-    assert "1 of 1 stories pass" in play("3846")
+def test_a_job_that_waits_for_a_silent_node_is_not_said_to_train_again() -> None:
+    assert "2 of 2 stories pass" in play("3846", "3960")
+
+
+@pytest.mark.costly
+def test_a_script_is_not_blamed_because_the_node_that_saw_its_checkpoints_is_lost() -> None:
+    assert "1 of 1 stories pass" in play("3965")
 
 
 @pytest.mark.costly

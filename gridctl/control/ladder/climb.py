@@ -663,8 +663,10 @@ def _still_lacks_node(recovery: LadderRecovery, observed: JobObservation) -> boo
     is_silent = any(node and not node.reachable for node in nodes)
     # The peers of a rank that has failed may report their last step after that failure.
     has_failed_rank = any(runner.of.state == "failed" for runner in observed.holders.values())
-    has_trained = _trained_unix_s(observed) >= recovery.began_unix_s and not has_failed_rank
-    return is_silent and bool(_running(observed)) and not has_trained
+    # A rank that ends its step's own work, such as a save, shows nothing about the silent node.
+    together_unix_s = max([observed.stepped_unix_s, *(one.together_unix_s for one in _running(observed))])
+    has_trained = min(_trained_unix_s(observed), together_unix_s) >= recovery.began_unix_s
+    return is_silent and bool(_running(observed)) and (has_failed_rank or not has_trained)
 
 
 def _running(observed: JobObservation) -> list[Runner]:
