@@ -4,6 +4,7 @@ import ast
 import contextlib
 import hashlib
 import importlib.metadata
+import itertools
 import os
 import re
 import shutil
@@ -39,6 +40,7 @@ _CONFIG_ENDINGS = (".yaml", ".yml", ".toml", ".gin", ".cfg", ".ini")
 _FILES_MAX, _FILE_BYTES_MAX = 300, 4 << 20
 _OUTPUT = re.compile("out|log|save|result|report")
 _QUOTED_PATH = re.compile(r"""["']([\w./-]{1,200})["']""")
+_HYDRA_FOLDER = re.compile(rb"""config_path *= *["']([\w./-]{1,200})["']""")
 _WRITES = re.compile(r"""["'][wax][bt+]?["']|dump|save|write|copy""")
 _PROBE_S = 120.0
 
@@ -131,16 +133,18 @@ def inspect(command: list[str], environ: Mapping[str, str]) -> Script:
     sources = _own_sources(entries, words[1] if is_module else "", environ)
     files = {str(path): content for path, (content, _) in sources.items()}
     files |= {path: content for path in _named_files(command) if (content := _content(Path(path)))}
+    settings = _settings_named_in(sources)
+    readers = [*files.values(), *settings.values(), *_hydra_settings(sources)]
     patterns = "|".join(pattern.replace("*", ".*") for pattern in ALWAYS_COMPARED)
     return Script(
         command=command,
         name=re.sub("[^A-Za-z0-9_.-]+", "_", name)[:36].strip("._-") or "job",
         files=_digests(files),
-        settings=_digests(_settings_named_in(sources)),
+        settings=_digests(settings),
         variables={key: value for key, value in environ.items() if re.fullmatch(patterns, key)},
         framework=_framework(sources) or ("" if words else UNKNOWN),
         python=_runners_python(command[0], environ) if words else sys.executable,
-        read_variables=identifying_digests(environ, patterns_read_by(files.values(), guesses=True)),
+        read_variables=identifying_digests(environ, patterns_read_by(readers, guesses=True)),
         can_share_store=is_direct(command) and _can_share_store(sources),
     )
 
@@ -225,6 +229,20 @@ def _settings_named_in(sources: Mapping[Path, tuple[bytes, set[str]]]) -> dict[s
             (written if _WRITES.search(line) else read).update(paths)
     own = (path for path in read - written if not _OUTPUT.search(os.path.dirname(path)))
     return {path: found for path in own if (found := _content(Path(path)))}
+
+
+def _hydra_settings(sources: Mapping[Path, tuple[bytes, set[str]]]) -> list[bytes]:
+    """Return the files from which Hydra composes settings. An edit does not count: few of them are used."""
+    folders = [
+        path.parent / os.fsdecode(name)
+        for path, (content, _) in sources.items()
+        for name in _HYDRA_FOLDER.findall(content)
+    ]
+    # A folder such as "." may hold data sets and the outputs of earlier runs.
+    files = (
+        file for folder in folders for pattern in ("*.yaml", "*/*.yaml") for file in folder.glob(pattern)
+    )
+    return [found for file in itertools.islice(files, _FILES_MAX) if (found := _content(file))]
 
 
 def _digests(files: Mapping[str, bytes]) -> dict[str, str]:

@@ -1,12 +1,14 @@
 """Which environment variables identify a job, and which keep a spare from taking a rank."""
 
 import os
+import sys
 
 import pytest
 
 from gridagent.common.read_variables import may_be_read, patterns_read_by
 from gridagent.launcher.site.gridagent_levels.environ_reads import EnvironReads
 from gridagent.local.environment import identifying_digests
+from gridctl.launch.script import inspect
 
 ENVIRON = dict.fromkeys(["LR", "CFG_DEPTH", "TICKET", "HOME", "RANK", "HF_TOKEN", "OMP_NUM_THREADS"], "1")
 
@@ -29,6 +31,21 @@ ENVIRON = dict.fromkeys(["LR", "CFG_DEPTH", "TICKET", "HOME", "RANK", "HF_TOKEN"
 )
 def test_a_job_is_identified_by_the_settings_that_its_files_read(source, names) -> None:
     assert list(identifying_digests(ENVIRON, patterns_read_by([source.encode()], guesses=True))) == names
+
+
+@pytest.mark.parametrize(
+    ("source", "settings"),
+    [
+        ('OmegaConf.load("conf.yaml")', "conf.yaml"),
+        ('hydra.main(config_path="conf", config_name="train")', "conf/optimizer/adam.yaml"),
+    ],
+)
+def test_a_variable_counts_that_only_a_settings_file_reads(tmp_path, monkeypatch, source, settings) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "train.py").write_text(source)
+    (tmp_path / settings).parent.mkdir(parents=True, exist_ok=True)
+    (tmp_path / settings).write_text("lr: ${oc.env:LR,0.01}")
+    assert list(inspect([sys.executable, "train.py"], ENVIRON).read_variables) == ["LR"]
 
 
 def test_a_variable_matters_if_it_is_read_or_its_reading_would_not_be_seen(monkeypatch) -> None:
