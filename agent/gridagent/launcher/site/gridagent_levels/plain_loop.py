@@ -30,6 +30,12 @@ _NOTE_STEP_S = 0.2
 _FOLDERS_MAX = 16
 _LOG = re.compile(r"\.(log|out|txt|csv|tsv|jsonl)$")
 _LOG_BYTES_MAX = 100 << 20
+#: A script that reads a file of such a name resumes from it. The ending says nothing.
+_NAMED_TO_RESUME = re.compile(r"(last|latest|best|ckpt|checkpoint|snapshot|resume|state)(?!$)", re.IGNORECASE)
+_TORCH_HUB = "/hub/checkpoints/"
+#: The files of one save are written within this share of the time for which its start has run.
+_ONE_SAVE_SHARE = 0.1
+_READS_MAX = 100
 #: These are read by native code, which is not seen.
 _READ_UNSEEN = (".h5", ".keras", ".nemo", ".pdparams")
 
@@ -59,6 +65,7 @@ class PlainLoop:
         self._has_new_copy = False  #: since its last step
         self._wanted_folders: list[str] = []  #: of its start-up; it may save there, far from its command
         self._noted: set[str] = set()
+        self._read: set[str] = set()  #: earlier files that it has read, and that may be no checkpoints
         self._kept: dict[str, int] = {}  #: path -> when the script had written it
 
     @property
@@ -66,8 +73,31 @@ class PlainLoop:
         return self._may_begin_again or self._notes_folders
 
     def will_read(self, path: str) -> None:
-        if self._may_begin_again and self._is_earlier(path):
+        if not self._may_begin_again or _TORCH_HUB in path or not self._is_earlier(path):
+            return
+        if _NAMED_TO_RESUME.search(os.path.basename(path)):
             self._may_begin_again = False
+        else:
+            self._read.add(path)
+            if self._has_stepped or len(self._read) > _READS_MAX:
+                self._judge_reads()
+
+    def _judge_reads(self) -> None:
+        """Note whether the script has resumed. Call it late, when the script has made its folders."""
+        read, self._read = self._read, set()
+        with contextlib.suppress(OSError):
+            if read and self._may_begin_again:
+                saves = [one for one in self._checkpoints() if one.modified_ns < self._began_ns]
+                others = [one for one in saves if read.isdisjoint(one.files)]
+                self._may_begin_again = all(self._precedes(path, others) for path in read)
+
+    def _precedes(self, path: str, saves: list[script_checkpoints.Checkpoint]) -> bool:
+        """Return whether a file is from before these saves and unlike them, as pretrained weights are."""
+        found = os.stat(path)
+        series = script_checkpoints.series_of(path)
+        is_alike = any(series == script_checkpoints.series_of(file) for one in saves for file in one.files)
+        gap_ns = min((one.modified_ns for one in saves), default=0) - found.st_mtime_ns
+        return not is_alike and gap_ns > _ONE_SAVE_SHARE * self._trained_ns(found)
 
     def will_change(self, path: str) -> None:
         with contextlib.suppress(OSError):
@@ -75,6 +105,8 @@ class PlainLoop:
             if self._notes_folders and is_state(path):
                 self._note_folder(script_checkpoints.folder_of_series(path))
             self._has_saved = self._has_saved or not NOT_STATE.search(path)  # its name may be unusual
+            if path in self._read:  # a script rewrites the file from which it has resumed
+                self._judge_reads()
             if self._may_begin_again:
                 is_folder = os.path.isdir(path) and not os.path.islink(path)
                 inside = script_checkpoints.scan([path], holds_state) if is_folder else ()
@@ -82,8 +114,8 @@ class PlainLoop:
                     self._keep(one)
 
     def will_empty(self, path: str) -> None:
-        """Keep a log that the script begins anew, if gridctl has restarted it. A failed job would have it."""
-        if self._has_stepped or os.environ.get("GRIDAGENT_ATTEMPT", "0") == "0" or not _LOG.search(path):
+        """Keep a log that the script begins anew, if gridctl has restarted or continued it."""
+        if self._has_stepped or not is_later_start() or not _LOG.search(path):
             return
         with contextlib.suppress(OSError):
             found = os.stat(path)
@@ -96,6 +128,7 @@ class PlainLoop:
 
     def process_ends(self) -> None:
         """Say so if the script has taken what it had saved for its result, as one in a sweep may."""
+        self._judge_reads()
         has_worked = self._has_stepped or self._has_saved_state or bool(self._kept)
         if has_worked or not (self._may_begin_again and self._is_rank_0) or hasattr(sys, "last_value"):
             return
@@ -114,6 +147,8 @@ class PlainLoop:
 
     def step_ended(self) -> None:
         is_first = not self._has_stepped
+        if self._read:
+            self._judge_reads()
         is_due = is_first or (self._has_saved and time.monotonic() > self._noted_step_s + _NOTE_STEP_S)
         if self._notes_folders and self._is_rank_0 and is_due:
             resume_choice.note_step(self._folder)

@@ -173,14 +173,16 @@ def newest_complete(checkpoints: Sequence[Checkpoint]) -> Checkpoint | None:
     """Return the newest of these that was written to its end. They are sorted as by `written_since`."""
     least_bytes = _SIZE_SHARE_MIN * max((one.size_bytes for one in checkpoints), default=0)
     for at, checkpoint in enumerate(checkpoints):
-        before = [one for one in checkpoints[at + 1 :] if _series(one.path) == _series(checkpoint.path)]
+        series = series_of(checkpoint.path)
+        before = [one for one in checkpoints[at + 1 :] if series_of(one.path) == series]
         lacks_files = bool(before) and len(checkpoint.files) < len(before[0].files)
         if checkpoint.size_bytes >= least_bytes and not lacks_files and is_whole(checkpoint, before[:1]):
             return checkpoint
     return None
 
 
-def _series(path: str) -> str:
+def series_of(path: str) -> str:
+    """Return what a path has in common with those of other steps."""
     return re.sub("[0-9]+", "", path)
 
 

@@ -1,0 +1,51 @@
+"""A restarted script has resumed only if it has read a checkpoint, and not the weights that it began with."""
+
+import os
+import time
+from pathlib import Path
+
+import pytest
+
+from gridagent.launcher.site.gridagent_levels import plain_loop
+
+
+def has_begun_again(monkeypatch, capsys, top: Path, written_s: dict[str, float], read: list[str]) -> bool:
+    """The job's first start wrote the files so many seconds after its launch, an hour ago."""
+    monkeypatch.chdir(top)
+    monkeypatch.setattr("sys.argv", ["train.py"])
+    monkeypatch.setenv("GRIDAGENT_ATTEMPT", "1")
+    launched_unix_s = time.time() - 3600
+    for name, after_s in written_s.items():
+        (top / name).parent.mkdir(parents=True, exist_ok=True)
+        (top / name).write_bytes(b"state")
+        os.utime(top / name, (launched_unix_s + after_s,) * 2)
+    (saves := top / ".job" / "saves").mkdir(parents=True)
+    loop = plain_loop.PlainLoop(str(saves), int(1e9 * launched_unix_s), notes_folders=False)
+    for name in read:
+        loop.will_read(str(top / name))
+    loop.step_ended()
+    return "BEGUN AGAIN" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "weights", ["out/pretrained.pth", "sd-v1.ckpt", "base/model.safetensors", "hub/checkpoints/best.pth"]
+)
+def test_weights_that_the_first_start_has_fetched_are_no_checkpoint(monkeypatch, capsys, tmp_path, weights):
+    files = {weights: 10, "out/ckpt_3.pt": 15, "out/ckpt_4.pt": 17}
+    assert has_begun_again(monkeypatch, capsys, tmp_path, files, [weights])
+
+
+@pytest.mark.parametrize(
+    ("written_s", "read"),
+    [
+        ({"pretrained.pth": 10}, ["pretrained.pth"]),
+        ({"pretrained.pth": 10, "net.pt": 600}, ["pretrained.pth", "net.pt"]),
+        ({"net.pt": 600, "ema.pt": 630}, ["net.pt"]),
+        ({"net-1.pt": 60, "net-2.pt": 600}, ["net-1.pt"]),
+        ({"best.pt": 60, "net-2.pt": 600}, ["best.pt"]),
+        ({"step-1/model.pt": 60, "step-2/model.pt": 600}, ["step-1/model.pt"]),
+    ],
+    ids=["no save yet", "both", "one save", "the one before", "the best", "the folder before"],
+)
+def test_a_script_that_has_read_a_save_has_not_begun_again(monkeypatch, capsys, tmp_path, written_s, read):
+    assert not has_begun_again(monkeypatch, capsys, tmp_path, written_s, read)
