@@ -24,7 +24,7 @@ from gridctl.model.display.digest import (
 )
 from gridctl.model.display.live import shown_state
 from gridctl.model.display.moments import local_time
-from gridctl.model.fleet import NOT_FINITE, Job
+from gridctl.model.fleet import ACTIVE_STATES, NOT_FINITE, Job
 from gridctl.model.runbooks import RESTART
 from gridctl.notify.digest import outcome_text, repeats_text
 
@@ -86,7 +86,10 @@ def advanced(progress: Progress, look: Look) -> Progress:
     if (job := look.job) is None:
         return progress
     state = shown_state(job, [job.name] if look.is_stalled else [])
-    progress = replace(progress, state=state, level=job.level or progress.level)
+    # Once all ranks have gone, the dead sessions of an earlier level may be all that the agents still know.
+    is_current = any(rank.state in (*ACTIVE_STATES, "finished") for rank in job.ranks)
+    level = (job.level if is_current else "") or progress.level or job.level
+    progress = replace(progress, state=state, level=level)
     no_loss = next((rank.no_loss for rank in job.ranks if rank.no_loss in NOT_FINITE), "")
     points = [_point(progress, entry) for entry in look.steps if entry.t_unix_s > progress.stepped_unix_s]
     if points:

@@ -42,8 +42,15 @@ def note_report(fleet: KnownFleet, launch: Launch) -> None:
         _note_regained(fleet, launch.job, stepped.step, time.time(), 0.0, attempt=launch.attempt)
     elif any(report.has_trained and not report.framework for report in reports):
         _note_first_step(fleet, launch.job, None, time.time(), attempt=launch.attempt)
-    if any(report.has_begun_again for report in reports):
+    has_begun_again = any(report.has_begun_again for report in reports)
+    if has_begun_again or (stepped and not stepped.first_step and _has_left_checkpoints(fleet, launch)):
         _note_begun_again(fleet, launch)
+
+
+def _has_left_checkpoints(fleet: KnownFleet, launch: Launch) -> bool:
+    """Return whether a job has just stepped down from a level at which it had saved."""
+    has_stepped_down = bool(launch.attempt and launch.lowering and not launch.lowering.is_confirmed)
+    return has_stepped_down and launch.job in fleet.state.saved
 
 
 def _has_resumed(recovery: Recovery, stepped_unix_s: float, attempt: int | None) -> bool:
