@@ -4,7 +4,8 @@ A rollback puts the newer ones aside. Left in place, they would be overwritten, 
 Trainer's rotation would then delete the checkpoints that the job writes after the rollback.
 
 A recovery goes back behind a save only if no snapshot has followed that yet. The save is then repeated, but
-its rotation must neither fail over what is gone, nor take the later saves.
+its rotation must neither fail over what is gone, nor take the later saves. Hooks write files that nobody
+reports, so all repeated steps pass over what they left the first time: see `leftovers.py`.
 """
 
 import contextlib
@@ -12,12 +13,23 @@ import json
 import os
 import shutil
 from pathlib import Path
+from typing import NamedTuple
 
 from gridagent.common.notice import print_notice
 from gridagent.launcher.site.gridagent_levels import SAVES_FOLDER
+from gridagent.launcher.site.gridagent_levels.leftovers import Leftovers
 from gridagent.launcher.site.gridagent_levels.output_guard import OUTPUTS
 
 _KEPT_MAX = 200
+#: A rank may have finished the step in which its peers were aborted, and have run the hooks after it.
+_STEPS_AHEAD = 1
+
+
+class LostSteps(NamedTuple):
+    """What a job had done beyond the state to which it goes back."""
+
+    since_unix_s: float  #: when it first had that state
+    reached_step: int  #: it has begun no later step
 
 
 class SavedFiles:
@@ -34,6 +46,7 @@ class SavedFiles:
         self._of_all_ranks = f"saved-{run}-*.json"
         self._steps: dict[str, tuple[int, int]] = {}  #: path -> the steps of its first and of its last save
         self._ahead: dict[str, tuple[int, int]] = {}  #: likewise, of all ranks: those that will be repeated
+        self._lost: LostSteps | None = None  #: while they are being repeated
 
     def note(self, step: int, path: str | os.PathLike[str]) -> None:
         self._read()
@@ -50,12 +63,23 @@ class SavedFiles:
                 known |= json.loads(file.read_bytes())
         self._ahead = {path: (first, last) for path, (first, last) in known.items() if last >= step}
 
+    def repeat(self, lost: LostSteps) -> None:
+        """Excuse the leftovers of these steps until the job is past them."""
+        if before := self._lost:  # it has failed while it was repeating steps
+            lost = LostSteps(
+                min(lost.since_unix_s, before.since_unix_s), max(lost.reached_step, before.reached_step)
+            )
+        self._lost = lost
+        OUTPUTS.excuse(Leftovers(lost.since_unix_s))
+
     def repeated_at(self, step: int) -> list[str]:
         """Return what the job had saved after this step, before it went back."""
         return [path for path, steps in self._ahead.items() if step in steps]
 
     def at_boundary(self, step: int) -> None:
         """Guard what the script does before its next step, if the job has saved there before."""
+        if self._lost and step > self._lost.reached_step + _STEPS_AHEAD:
+            self._end_repeats()
         if not self._ahead:
             return
         self._ahead = {path: steps for path, steps in self._ahead.items() if steps[1] >= step}
@@ -67,6 +91,12 @@ class SavedFiles:
     def close(self) -> None:
         self._ahead = {}
         OUTPUTS.end_repeated_save()
+        self._end_repeats()
+
+    def _end_repeats(self) -> None:
+        if self._lost:
+            self._lost = None
+            OUTPUTS.excuse(None)
 
     def put_aside_after(self, step: int) -> None:
         """Keep what was saved after this step in a folder beside it."""

@@ -65,6 +65,23 @@ start = "model/step=10.ckpt" if "resumes" in sys.argv else None
 trainer.fit(Model(), torch.utils.data.DataLoader(torch.ones(20, 1)), ckpt_path=start)
 torch.distributed.destroy_process_group()
 """
+#: Its hook keeps one file of weights, and a folder for each epoch. The script saves nothing else.
+ROTATING = LIGHTNING.replace("callbacks=[saver]", "enable_checkpointing=False").replace(
+    "    def configure_optimizers(",
+    """\
+    before = None
+    def on_train_epoch_end(self):
+        if self.global_rank == 0:
+            os.mkdir(f"epoch-{self.current_epoch}")
+            torch.save(self.state_dict(), f"weights-{self.current_epoch}.pt")
+            if self.before:
+                os.remove(self.before)
+            self.before = f"weights-{self.current_epoch}.pt"
+            if os.path.exists("kill"):
+                os.rename("kill", "killed")
+                os.kill(os.getpid(), 9)
+    def configure_optimizers(""",
+)
 #: Two folds that share an output folder. The second is stopped.
 FOLDS = LIGHTNING.replace(
     "saver = ",
@@ -454,3 +471,25 @@ def test_a_script_that_begins_again_is_noticed_wherever_it_saves(machine, makes_
     wait_for(
         "its outcome", lambda: [f["outcome"] for f in machine.data("digest")["faults"]] == ["began-again"]
     )
+
+
+@pytest.mark.parametrize("overhead", first_in_ci("1%", "100%"))
+def test_a_hook_that_rotates_its_own_files_outlives_a_kill_just_after_it(machine, overhead) -> None:
+    training = Training(machine.folder, PLAIN, 2)
+    (machine.folder / "train.py").write_text(ROTATING)
+    training.stop_at(4000)
+    if overhead != "1%":  # the default
+        (machine.folder / ".gridctl").mkdir(mode=0o700)
+        (machine.folder / ".gridctl" / "policy.toml").write_text(f'[[protect]]\noverhead = "{overhead}"\n')
+    launcher = machine.launch(TWO)
+    launcher.says("all ranks go back")
+    training.advances(20)
+    (machine.folder / "kill").touch()
+    launcher.says("is over")
+    stop = (training.step() + 40) // 10 * 10
+    training.stop_at(stop)
+    assert launcher.status() == 0
+    assert "Traceback" not in launcher.log
+    assert "digest: 1 fault in 1 job, recovered" in launcher.log
+    assert [file.name for file in machine.folder.glob("weights-*")] == [f"weights-{stop // 10 - 1}.pt"]
+    assert len(list(machine.folder.glob("epoch-*"))) == stop // 10

@@ -21,7 +21,7 @@ from support.fleets.one_line import (
     Workstation,
     workstation,
 )
-from support.marks import first_in_ci, in_full
+from support.marks import first_in_ci
 
 #: Rank 0 works on alone after the training.
 EXPORTS = """\

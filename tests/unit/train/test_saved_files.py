@@ -2,13 +2,15 @@
 
 import os
 import shutil
+import time
 import types
 
 import pytest
 
 from gridagent.launcher.site.gridagent_levels import SAVES_FOLDER
+from gridagent.launcher.site.gridagent_levels.output_guard import OUTPUTS, Protected
 from gridagent.launcher.site.gridagent_levels.saves import RunSaves
-from gridagent.train.saved_files import SavedFiles
+from gridagent.train.saved_files import LostSteps, SavedFiles
 
 
 def test_later_saves_are_put_aside_also_by_the_next_process(tmp_path, monkeypatch):
@@ -55,6 +57,60 @@ def test_a_repeated_save_removes_no_later_one_and_does_not_miss_what_is_gone(tmp
         assert type(os.remove) is types.BuiltinFunctionType
     finally:
         of_other_rank.close()
+
+
+@pytest.fixture
+def repeating(tmp_path, monkeypatch):
+    """A job that repeats the steps up to 20. It had made `eval-0` before them, and `epoch-3` in them."""
+    monkeypatch.chdir(tmp_path)
+    for folder in ("eval-0", "epoch-3/weights", "notes"):
+        os.makedirs(folder)
+    os.utime("eval-0", (0, 0))
+    files = SavedFiles(0, 0)
+    files.repeat(LostSteps(time.time() - 600, 20))
+    yield files
+    files.close()
+
+
+def test_repeated_steps_pass_over_what_they_have_removed_made_and_moved_before(repeating, tmp_path):
+    os.remove("weights-2.pt")
+    (tmp_path / "weights-1.pt").unlink()
+    os.remove("epoch-1/model.pt")
+    shutil.rmtree("epoch-2")
+    os.makedirs("epoch-3")
+    os.mkdir("epoch-3/weights")
+    os.rename("best-1", "notes")
+    assert sorted(os.listdir()) == ["epoch-3", "eval-0", "notes"]
+
+
+def test_repeated_steps_may_move_a_folder_to_the_same_place_again(repeating):
+    os.mkdir("draft")
+    os.rename("draft", "epoch-3")
+    assert sorted(os.listdir()) == ["epoch-3", "eval-0", "notes"]
+    assert os.listdir("epoch-3") == ["weights"]
+
+
+def test_repeated_steps_get_the_errors_that_they_got_the_first_time(repeating):
+    for call, path in ((os.remove, "stop"), (os.mkdir, "eval-0"), (os.mkdir, "notes")):
+        with pytest.raises((FileNotFoundError, FileExistsError)):
+            call(path)
+    os.remove("stop-0")
+    with pytest.raises(FileNotFoundError):
+        os.remove("stop-0")
+    with pytest.raises(FileNotFoundError):
+        os.rename("best-1", "best-2")
+
+
+def test_leftovers_are_excused_below_the_guard_of_a_spare_and_until_the_job_is_past_them(repeating):
+    OUTPUTS.hold(Protected.ALL)
+    try:
+        os.remove("weights-1.pt")
+    finally:
+        OUTPUTS.release()
+    repeating.at_boundary(21)
+    os.remove("weights-2.pt")
+    repeating.at_boundary(22)
+    assert type(os.remove) is types.BuiltinFunctionType
 
 
 def test_a_dated_folder_leads_to_the_jobs_unless_it_has_files_of_its_own(tmp_path):

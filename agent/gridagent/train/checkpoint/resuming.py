@@ -5,6 +5,7 @@ DDP the rebuilt buckets that the job had, and so bit-identical gradient sums.
 """
 
 import contextlib
+import math
 import os
 import queue
 import threading
@@ -25,6 +26,7 @@ from gridagent.train.data.feeds import Feeds
 from gridagent.train.exit import requeue
 from gridagent.train.run_keys import is_another_run
 from gridagent.train.runtime import Runtime
+from gridagent.train.saved_files import LostSteps
 from gridagent.train.step.ddp import bind_bucket_views
 from gridagent.train.variables.restoring import BUILT_DIFFERENTLY
 from gridagent.train.variables.variables import describe
@@ -37,6 +39,8 @@ if TYPE_CHECKING:
 WARMUP_STEPS = 4
 #: Generous, because the requester has its own deadline.
 _COMMAND_S = 3600.0
+#: A job trains for less than this beyond its newest checkpoint.
+_LOST_S_MAX = 3600.0
 #: A rank that has loaded from its own disk waits for those that read from afar, at this rate.
 _SLOWEST_BYTES_PER_S = 20e6
 _SKIPPED = "with another command, only tensors are restored of what the script derived from earlier runs"
@@ -154,6 +158,7 @@ class Resuming:
                 runtime.skips = request.skips
             else:  # the job was taken back on purpose
                 runtime.saved_files.put_aside_after(loaded.shard.step)
+            runtime.saved_files.repeat(_lost_since(loaded.shard))
             runtime.enter_generation(request.epoch)
             runtime.mailbox.jobs.put(None)
 
@@ -221,3 +226,9 @@ class Resuming:
 
 def _skip_run() -> None:
     raise runs.SkipRun
+
+
+def _lost_since(shard: wire.Shard) -> LostSteps:
+    """No process is left that knows how far the job had got, so this is an upper bound."""
+    trained_s = min(time.time() - shard.t_unix_s, _LOST_S_MAX)
+    return LostSteps(shard.t_unix_s, shard.step + math.ceil(2 * trained_s / (shard.step_s or 1.0)))

@@ -6,6 +6,7 @@
 "snapshot"  the target loads it from a file, as does every other rank: all go back to that step
 """
 
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -13,6 +14,7 @@ import msgspec
 
 from gridagent import wire
 from gridagent.host.memory import MemoryClaim
+from gridagent.local.environment import hold_s
 from gridagent.train.data import preview
 from gridagent.train.errors import HandoverError
 from gridagent.train.exit import requeue
@@ -21,6 +23,7 @@ from gridagent.train.handover.parts import Parts
 from gridagent.train.replication import splitting
 from gridagent.train.replication.reconstruct import own_state, rebuild_peer_state
 from gridagent.train.runtime import Runtime
+from gridagent.train.saved_files import LostSteps
 from gridagent.train.state.fingerprint import BEGUN
 from gridagent.train.state.inventory import RankState, StateEntry, StateError, digests
 from gridagent.train.state.shares import SHARES, unpack_shares
@@ -155,6 +158,8 @@ class StateSource:
         """As target, receive the state. Afterwards this process is the rank."""
         runtime = self._runtime
         channel = transport.channel
+        # A dead process may have run the code after its last step, or a part of it.
+        lost = LostSteps(time.time() - hold_s(), boundary - 1) if self._stalled else None
         if not self._sources[runtime.rank].state_from:
             report = receive_state(transport, runtime.state, self._parts.feeds.reopen, self._damage)
         else:
@@ -163,6 +168,7 @@ class StateSource:
                 head, loaded = self._snapshot
                 partial.send(channel, Head("whole", digests=head.digests))
                 parts = _copy_snapshot(loaded, runtime.state)
+                lost = LostSteps(head.t_unix_s, boundary)
                 boundary = head.step
                 report = TransferReport(digests(list(parts.values())), 0, key_id=channel.key_id)
             else:
@@ -173,6 +179,8 @@ class StateSource:
             raise TransferError(differs)
         mark = self._sources[runtime.rank].mark
         runtime.repeats_effects = mark.startswith(f"{boundary} ") and mark.endswith(BEGUN)
+        if lost:
+            runtime.saved_files.repeat(lost)
         runtime.take_over(boundary)
         report.missed = list(map(describe, runtime.state.variables.missed))
         return report
@@ -186,6 +194,7 @@ class StateSource:
         self._snapshot = None
         if not self._stalled:  # after a fault, the repeated steps write the same files again
             runtime.saved_files.put_aside_after(head.step)
+        runtime.saved_files.repeat(LostSteps(head.t_unix_s, runtime.step))
         try:
             self._parts.saver.wait_for_staging()
             self._parts.snapshots.wait_for_host_copy()

@@ -321,7 +321,8 @@ class Snapshots:
             ):
                 size_bytes = sum(entry.nbytes for entry in entries)
                 claim = MemoryClaim(size_bytes, "a snapshot", file.fileno(), is_optional=True)
-                size_bytes = _write_and_free(content, taken, entries, claim, split)
+                began_unix_s = time.time() - (time.monotonic() - began_s)
+                size_bytes = _write_and_free(content, taken, entries, claim, split, began_unix_s)
             timeout_s = _TIMEOUT_S + size_bytes / _TIMEOUT_BYTES_PER_S
             self._runtime.agent.request("snapshot", wire.plain(taken), timeout_s)
         except Exception as error:  # memory is full, or the agent or the buddy is gone
@@ -386,11 +387,16 @@ def write(
     split: Split | None = None,
 ) -> int:
     """Write a snapshot and return the size of its entries in bytes. Raises `OSError`."""
-    return _write_and_free(file, taken, list(entries), claim, split or Split())
+    return _write_and_free(file, taken, list(entries), claim, split or Split(), time.time())
 
 
 def _write_and_free(
-    file: BinaryIO, taken: wire.Snapshot, entries: list[StateEntry], claim: MemoryClaim | None, split: Split
+    file: BinaryIO,
+    taken: wire.Snapshot,
+    entries: list[StateEntry],
+    claim: MemoryClaim | None,
+    split: Split,
+    began_unix_s: float,
 ) -> int:
     name = _name(taken, is_split=bool(split.sharers))
     quickest = known_hashes()[0]
@@ -402,6 +408,7 @@ def _write_and_free(
         digests=digests(entries, quickest),
         sharers=split.sharers,
         hash=quickest,
+        t_unix_s=began_unix_s,
     )
     return partial.send_and_free(FileFrames(file, claim), head, entries)
 

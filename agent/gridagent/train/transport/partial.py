@@ -51,6 +51,7 @@ class Head(msgspec.Struct, frozen=True, omit_defaults=True):
     #: Of a split snapshot, by category: the ranks whose snapshots have the `kept` entries, and this rank.
     sharers: dict[str, list[int]] = {}
     hash: Hash = "sha256"  #: of a snapshot's entries, from which its `digests` follow
+    t_unix_s: float = 0.0  #: when a snapshot was begun; 0: unknown
 
 
 def send(channel: Frames, head: Head, entries: Sequence[StateEntry] = ()) -> int:

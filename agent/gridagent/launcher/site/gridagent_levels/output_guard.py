@@ -15,6 +15,7 @@ import builtins
 import contextlib
 import enum
 import errno
+import functools
 import gc
 import io
 import os
@@ -29,6 +30,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from . import have_one_copy
 from .child_commands import ChildCommands
+from .leftovers import Leftovers
 from .memfd import memfd_create
 from .own_files import OwnFiles, are_unpacked, is_regular_or_new, path_of
 from .stand_in import StandIn, calling_frame
@@ -59,7 +61,8 @@ _NAME_CHARS_MIN = 4
 _REWRITTEN_MAX = 64
 #: The functions of these modules lie between the script and the guard.
 _BETWEEN = tuple(
-    f"gridagent_levels.{name}" for name in ("output_guard", "stand_in", "first_start", "child_commands")
+    f"gridagent_levels.{name}"
+    for name in ("output_guard", "stand_in", "first_start", "child_commands", "leftovers")
 )
 _WEIGHTS = (".pt", ".pth", ".bin", ".ckpt", ".safetensors")
 _CACHES = re.compile(r"cache|/torchinductor_|/\.triton/|\.arrow$|\.lock$", re.IGNORECASE)
@@ -125,6 +128,7 @@ class Outputs:
         self._began_unix_s = time.time()
         self._real_save: Callable[..., None] | None = None
         self._later_saves: Sequence[str] | None = None  #: None unless a save is being repeated
+        self._unguarded = _REAL  #: what the guards call, and what `release` puts back
         self._commands = ChildCommands(self._guards_caller, self._must_stay, self._was_spared)
 
     def hold(self, protected: Protected, may_change: Callable[[str], bool] | None = None) -> None:
@@ -133,6 +137,19 @@ class Outputs:
         self._protected = protected
         self._may_change = may_change
         self._watcher = None
+        self._put_guards_in_place()
+        self._commands.begin()
+        self.guard_libraries()
+        if protected is Protected.FROM_LIBRARIES:
+            atexit.register(self.remove_own)
+        if protected is Protected.ALL:
+            self.remove_own()
+            real, self._real = self._real, []
+            self._files += real
+            self._created.update(path for _, path in real)
+            _redirect(real, lambda _: memfd_create("held"))
+
+    def _put_guards_in_place(self) -> None:
         guards: dict[str, Callable[..., Any]] = {
             "open": self._open,
             "replace": self._move,
@@ -146,19 +163,22 @@ class Outputs:
             "symlink": self._link,
             "link": self._link,
         }
-        for (module, name), real in _REAL.items():
+        for (module, name), real in self._unguarded.items():
             guard = self._open_descriptor if (module, name) == (os, "open") else guards[name]
             setattr(module, name, StandIn(module, name, real, guard))
-        self._commands.begin()
-        self.guard_libraries()
-        if protected is Protected.FROM_LIBRARIES:
-            atexit.register(self.remove_own)
-        if protected is Protected.ALL:
-            self.remove_own()
-            real, self._real = self._real, []
-            self._files += real
-            self._created.update(path for _, path in real)
-            _redirect(real, lambda _: memfd_create("held"))
+
+    def excuse(self, leftovers: Leftovers | None) -> None:
+        """Let the script's calls pass over these leftovers, whether its writes are held or not."""
+        guards = leftovers.guards() if leftovers else {}
+        before, self._unguarded = self._unguarded, dict(_REAL)
+        for (module, name), real in _REAL.items():
+            if name in guards:
+                guard = functools.partial(_unless_own_call, guards[name])
+                self._unguarded[module, name] = StandIn(module, name, real, guard)
+            if getattr(module, name) is before[module, name]:
+                setattr(module, name, self._unguarded[module, name])
+        if self.held:
+            self._put_guards_in_place()
 
     def watch(self, watcher: Watcher) -> None:
         """Let everything through, but tell the watcher first."""
@@ -236,7 +256,7 @@ class Outputs:
         self.held = False
         self._watcher = None
         self._later_saves = None
-        for (module, name), real in _REAL.items():
+        for (module, name), real in self._unguarded.items():
             setattr(module, name, real)
         self._commands.end()
         if self._real_save:
@@ -289,7 +309,7 @@ class Outputs:
         return isinstance(file, (str, bytes, os.PathLike)) and self._guards_caller()
 
     def _guards_caller(self) -> bool:
-        return self.held and not _caller()[0].startswith(("gridagent.", "gridagent_"))
+        return self.held and not _is_own_call()
 
     def _must_stay(self, path: str) -> bool:
         """Return whether a command must not remove or change a path. If so, the script takes it for gone."""
@@ -514,6 +534,16 @@ def _caller() -> tuple[str, str]:
     frame = calling_frame(_passes_on)
     module = frame.f_globals.get("__name__") or ""
     return ("", "") if _passes_on(module) else (module, frame.f_code.co_filename)
+
+
+def _is_own_call() -> bool:
+    return _caller()[0].startswith(("gridagent.", "gridagent_"))
+
+
+def _unless_own_call(
+    guard: Callable[..., Any], real: Callable[..., Any], /, *args: Any, **kwargs: Any
+) -> Any:
+    return real(*args, **kwargs) if _is_own_call() else guard(real, *args, **kwargs)
 
 
 def _passes_on(module: str) -> bool:

@@ -1,0 +1,86 @@
+"""Let a script repeat steps whose files are already there, or already gone.
+
+A recovery takes the script's memory back, but not its files. A hook then removes `weights-2.pt` a second
+time, or makes `epoch-3/` a second time, and would fail. Such a call counts as done. Only numbered names are
+treated so, each once: a script may use the same error to poll for a file such as `stop`.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import time
+from collections.abc import Callable
+from typing import Any
+
+from .own_files import path_of
+
+#: A loop may remove numbered files until one is missing.
+_PATHS_MAX = 1000
+#: A file system counts time in ticks.
+_TICK_S = 0.02
+
+
+class Leftovers:
+    """What the steps that a job has lost may have done to its files. A guard gets the real function first.
+
+    Args:
+        since_unix_s: When the job first had the state to which it has gone back.
+    """
+
+    def __init__(self, since_unix_s: float) -> None:
+        self._since_unix_s = since_unix_s - _TICK_S
+        self._until_unix_s = time.time()
+        self._gone: set[str] = set()
+        self._made: set[str] = set()
+
+    def guards(self) -> dict[str, Callable[..., Any]]:
+        """Return them by the names of the functions of `os` and `shutil` that they stand in for."""
+        removals = dict.fromkeys(("remove", "unlink", "rmdir", "rmtree"), self._remove)
+        return {**removals, "mkdir": self._mkdir, "rename": self._move, "replace": self._move}
+
+    def _remove(self, real: Callable[..., Any], path: Any, *args: Any, **kwargs: Any) -> None:
+        try:
+            real(path, *args, **kwargs)
+        except FileNotFoundError:
+            if not self._has_gone(path_of(path, kwargs.get("dir_fd"))):
+                raise
+
+    def _mkdir(self, real: Callable[..., Any], path: Any, *args: Any, **kwargs: Any) -> None:
+        try:
+            real(path, *args, **kwargs)
+        except FileExistsError:
+            if not self._was_made(path_of(path, kwargs.get("dir_fd"))):
+                raise
+
+    def _move(self, real: Callable[..., Any], src: Any, dst: Any, **folders: Any) -> None:
+        try:
+            real(src, dst, **folders)
+        except OSError:
+            source = path_of(src, folders.get("src_dir_fd"))
+            target = path_of(dst, folders.get("dst_dir_fd"))
+            if os.path.isdir(source) and self._was_made(target):
+                shutil.rmtree(source)  # the same folder was moved there the first time
+            elif not (os.path.lexists(target) and self._has_gone(source)):
+                raise
+
+    def _has_gone(self, path: str) -> bool:
+        """Return, once, whether the lost steps may have removed this."""
+        if os.path.lexists(path) or path in self._gone or len(self._gone) >= _PATHS_MAX:
+            return False
+        self._gone.add(path)
+        folder = os.path.dirname(path)
+        return _is_numbered(path) or (_is_numbered(folder) and not os.path.lexists(folder))
+
+    def _was_made(self, path: str) -> bool:
+        """Return, once, whether the lost steps have made this folder."""
+        if path in self._made or not os.path.isdir(path):
+            return False
+        is_of_lost_steps = self._since_unix_s <= os.stat(path).st_mtime <= self._until_unix_s
+        if is_of_lost_steps and (_is_numbered(path) or os.path.dirname(path) in self._made):
+            self._made.add(path)
+        return path in self._made
+
+
+def _is_numbered(path: str) -> bool:
+    return any(map(str.isdigit, os.path.basename(path)))
