@@ -197,12 +197,18 @@ def _row(entry: FaultRecord, outcome: str) -> list[str]:
         local_time(entry.t_unix_s),
         entry.job,
         entry.rung,
-        units.duration(entry.least_lost_s)
-        + (" + start" if entry.lacks_startup and entry.lost_s is None else ""),
+        _time_lost_text(entry),
         steps,
         outcome,
         f"{entry.what}; {entry.extent}" if entry.extent else entry.what,
     ]
+
+
+def _time_lost_text(entry: FaultRecord) -> str:
+    text = units.duration(entry.least_lost_s)
+    if entry.lacks_startup and entry.lost_s is None:
+        return f"{text} + start"
+    return f">{text}" if entry.may_have_lost_more and entry.least_lost_s is not None else text
 
 
 def period(digest: Digest) -> str:
