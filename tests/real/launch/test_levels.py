@@ -160,6 +160,18 @@ def test_a_crash_in_our_own_code_lowers_the_level_and_is_called_ours(
     assert [losses for losses, _ in training.result()] == [losses for losses, _ in reference.result()]
 
 
+def test_a_job_that_steps_down_and_cannot_load_its_checkpoints_is_not_called_recovered(machine) -> None:
+    training = Training(machine.folder, TRAINER, 2)
+    training.stop_at(60)
+    save_every(machine, 4)
+    machine.environ["GRIDCTL_DEMO_SAVE_STEPS"] = "1000"
+    plant(machine, (END_STEP, "1 / (self.step - 40)"))
+    assert status_after_restarts(machine.launch("--nproc-per-node=2")) == 0
+    assert machine.data("digest")["faults"][-1]["outcome"] == "began-again"
+    (job,) = machine.data("jobs")
+    assert (job["level"], job["step"]) == ("checkpoint", 60)
+
+
 BUG = """\
 import os, pathlib, torch, transformers
 with open("starts", "a") as starts:
