@@ -84,10 +84,10 @@ def test_repeated_steps_pass_over_what_they_have_removed_made_and_moved_before(r
 
 
 def test_repeated_steps_may_move_a_folder_to_the_same_place_again(repeating):
-    os.mkdir("draft")
+    os.makedirs("draft/new")
     os.rename("draft", "epoch-3")
     assert sorted(os.listdir()) == ["epoch-3", "eval-0", "notes"]
-    assert os.listdir("epoch-3") == ["weights"]
+    assert os.listdir("epoch-3") == ["new"]
 
 
 def test_repeated_steps_get_the_errors_that_they_got_the_first_time(repeating):

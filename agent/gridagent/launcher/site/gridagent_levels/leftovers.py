@@ -7,6 +7,7 @@ treated so, each once: a script may use the same error to poll for a file such a
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 import time
@@ -56,11 +57,12 @@ class Leftovers:
     def _move(self, real: Callable[..., Any], src: Any, dst: Any, **folders: Any) -> None:
         try:
             real(src, dst, **folders)
-        except OSError:
+        except OSError as error:
             source = path_of(src, folders.get("src_dir_fd"))
             target = path_of(dst, folders.get("dst_dir_fd"))
-            if os.path.isdir(source) and self._was_made(target):
-                shutil.rmtree(source)  # the same folder was moved there the first time
+            if error.errno in (errno.ENOTEMPTY, errno.EEXIST) and self._was_made(target):
+                shutil.rmtree(target)  # after a rollback, the new content differs
+                real(src, dst, **folders)
             elif not (os.path.lexists(target) and self._has_gone(source)):
                 raise
 

@@ -35,7 +35,6 @@ _NAMED_TO_RESUME = re.compile(r"(last|latest|best|ckpt|checkpoint|snapshot|resum
 _TORCH_HUB = "/hub/checkpoints/"
 #: The files of one save are written within this share of the time for which its start has run.
 _ONE_SAVE_SHARE = 0.1
-_READS_MAX = 100
 #: These are read by native code, which is not seen.
 _READ_UNSEEN = (".h5", ".keras", ".nemo", ".pdparams")
 
@@ -66,6 +65,7 @@ class PlainLoop:
         self._wanted_folders: list[str] = []  #: of its start-up; it may save there, far from its command
         self._noted: set[str] = set()
         self._read: set[str] = set()  #: earlier files that it has read, and that may be no checkpoints
+        self._judged: set[str] = set()
         self._kept: dict[str, int] = {}  #: path -> when the script had written it
 
     @property
@@ -77,14 +77,13 @@ class PlainLoop:
             return
         if _NAMED_TO_RESUME.search(os.path.basename(path)):
             self._may_begin_again = False
-        else:
+        elif path not in self._judged:
             self._read.add(path)
-            if self._has_stepped or len(self._read) > _READS_MAX:
-                self._judge_reads()
 
     def _judge_reads(self) -> None:
         """Note whether the script has resumed. Call it late, when the script has made its folders."""
         read, self._read = self._read, set()
+        self._judged |= read
         with contextlib.suppress(OSError):
             if read and self._may_begin_again:
                 saves = [one for one in self._checkpoints() if one.modified_ns < self._began_ns]
