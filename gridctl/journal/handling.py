@@ -60,6 +60,7 @@ class Recovery(FaultRecord, kw_only=True):
     awaits_progress: bool = False  #: a run has committed, and the ladder has yet to say whether it has helped
     has_failed_again: bool = False
     is_cut_short: bool = False  #: the next trouble came before any progress, and none has come since
+    is_ended_by_next: bool = False  #: it was cut short, and the job has made progress after the next fault
     has_begun_again: bool = False
     reached_step: int = 0  #: the most steps that the job had ever done; 0: unknown
     trouble_step: int = 0  #: the steps that it had when this fault came; 0: unknown
@@ -438,6 +439,7 @@ class Handling:
         earlier = (one for one in reversed(self.by_job[job][:-1]) if not one.is_swap)
         for recovery in itertools.takewhile(lambda one: one.is_cut_short, earlier):
             recovery.is_cut_short = False
+            recovery.is_ended_by_next = True
             self._changed(recovery)
 
     def _judge_last_restart(self, job: str, trouble: Trouble) -> None:
@@ -446,6 +448,15 @@ class Handling:
                 is_same_run = last.trouble.launch == trouble.launch
                 last.has_failed_again |= is_same_run and not trouble.has_progressed(last.trouble)
                 self._changed(last)
+                if last.has_failed_again:
+                    self._take_progress_back(job)
+
+    def _take_progress_back(self, job: str) -> None:
+        """Undo `_count_progress`: what had looked like progress has led to the same failure."""
+        earlier = (one for one in reversed(self.by_job[job][:-2]) if not one.is_swap)
+        for recovery in itertools.takewhile(lambda one: one.is_ended_by_next, earlier):
+            recovery.has_failed_again = True
+            self._changed(recovery)
 
     def _begin(self, incident: Incident, job: str, node: str, tenant: str, t_unix_s: float) -> Recovery:
         recovery = Recovery(
