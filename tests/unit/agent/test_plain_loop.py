@@ -1,15 +1,27 @@
 """A restarted script has resumed only if it has read a checkpoint, and not the weights that it began with."""
 
 import os
+import pickle
 import time
+import types
 from pathlib import Path
 
 import pytest
+import torch
 
 from gridagent.launcher.site.gridagent_levels import plain_loop
 
 
-def has_begun_again(monkeypatch, capsys, top: Path, written_s: dict[str, float], read: list[str]) -> bool:
+def has_begun_again(
+    monkeypatch,
+    capsys,
+    top: Path,
+    written_s: dict[str, float],
+    read: list[str],
+    *,
+    use=None,
+    content=b"state",
+) -> bool:
     """The job's first start wrote the files so many seconds after its launch, an hour ago."""
     monkeypatch.chdir(top)
     monkeypatch.setattr("sys.argv", ["train.py"])
@@ -17,12 +29,14 @@ def has_begun_again(monkeypatch, capsys, top: Path, written_s: dict[str, float],
     launched_unix_s = time.time() - 3600
     for name, after_s in written_s.items():
         (top / name).parent.mkdir(parents=True, exist_ok=True)
-        (top / name).write_bytes(b"state")
+        (top / name).write_bytes(content)
         os.utime(top / name, (launched_unix_s + after_s,) * 2)
     (saves := top / ".job" / "saves").mkdir(parents=True)
     loop = plain_loop.PlainLoop(str(saves), int(1e9 * launched_unix_s), notes_folders=False)
     for name in read:
         loop.will_read(str(top / name))
+    if use:
+        use()
     loop.step_ended()
     return "BEGUN AGAIN" in capsys.readouterr().err
 
@@ -42,10 +56,37 @@ def test_weights_that_the_first_start_has_fetched_are_no_checkpoint(monkeypatch,
         ({"pretrained.pth": 10, "net.pt": 600}, ["pretrained.pth", "net.pt"]),
         ({"net.pt": 600, "ema.pt": 630}, ["net.pt"]),
         ({"net-1.pt": 60, "net-2.pt": 600}, ["net-1.pt"]),
-        ({"best.pt": 60, "net-2.pt": 600}, ["best.pt"]),
         ({"step-1/model.pt": 60, "step-2/model.pt": 600}, ["step-1/model.pt"]),
     ],
-    ids=["no save yet", "both", "one save", "the one before", "the best", "the folder before"],
+    ids=["no save yet", "both", "one save", "the one before", "the folder before"],
 )
 def test_a_script_that_has_read_a_save_has_not_begun_again(monkeypatch, capsys, tmp_path, written_s, read):
     assert not has_begun_again(monkeypatch, capsys, tmp_path, written_s, read)
+
+
+MODEL = torch.nn.Linear(1, 1)
+OPTIMIZER = torch.optim.SGD(MODEL.parameters())
+LOADS = {
+    "weights": lambda: MODEL.load_state_dict(MODEL.state_dict()),
+    "whole model": lambda: pickle.loads(pickle.dumps(MODEL)),
+    "optimizer": lambda: OPTIMIZER.load_state_dict(OPTIMIZER.state_dict()),
+}
+
+
+@pytest.mark.parametrize("load", LOADS)
+def test_the_best_checkpoint_counts_once_a_state_is_loaded(monkeypatch, capsys, tmp_path, load):
+    files = {"best.pt": 60, "net-2.pt": 600}
+    assert not has_begun_again(monkeypatch, capsys, tmp_path, files, ["best.pt"], use=LOADS[load])
+    assert isinstance(vars(torch.nn.Module)["load_state_dict"], types.FunctionType)
+
+
+def test_the_best_checkpoint_may_be_read_only_for_its_score(monkeypatch, capsys, tmp_path):
+    try:
+        assert has_begun_again(monkeypatch, capsys, tmp_path, {"best.pt": 60, "net-2.pt": 600}, ["best.pt"])
+    finally:
+        LOADS["weights"]()  # which ends the watch
+
+
+def test_a_torn_checkpoint_cannot_have_been_loaded(monkeypatch, capsys, tmp_path):
+    torn = b"PK\x03\x04 and half of an archive"
+    assert has_begun_again(monkeypatch, capsys, tmp_path, {"last.pt": 60}, ["last.pt"], content=torn)

@@ -12,11 +12,14 @@ import re
 import shutil
 import sys
 import time
+from collections.abc import Callable
+from typing import Any
 
 from . import resume_choice, script_checkpoints
 from .own_files import is_shared
 from .report import say, tell
 from .script_checkpoints import FOLDERS_FILE, NOT_STATE, holds_state, is_state
+from .stand_in import standing_in
 from .start_up_times import is_later_start, now_ns
 
 #: Beside the job's folder for saves.
@@ -32,6 +35,8 @@ _LOG = re.compile(r"\.(log|out|txt|csv|tsv|jsonl)$")
 _LOG_BYTES_MAX = 100 << 20
 #: A script that reads a file of such a name resumes from it. The ending says nothing.
 _NAMED_TO_RESUME = re.compile(r"(last|latest|best|ckpt|checkpoint|snapshot|resume|state)(?!$)", re.IGNORECASE)
+#: A script may read such a file only for the score that it has to beat.
+_BEST = re.compile(r"best.*\.(pth?|ckpt|tar)$", re.IGNORECASE)
 _TORCH_HUB = "/hub/checkpoints/"
 #: The files of one save are written within this share of the time for which its start has run.
 _ONE_SAVE_SHARE = 0.1
@@ -66,6 +71,8 @@ class PlainLoop:
         self._noted: set[str] = set()
         self._read: set[str] = set()  #: earlier files that it has read, and that may be no checkpoints
         self._judged: set[str] = set()
+        self._unloaded: set[str] = set()  #: those that it has read, without a sign that it has used them
+        self._awaiting: contextlib.ExitStack | None = None
         self._kept: dict[str, int] = {}  #: path -> when the script had written it
 
     @property
@@ -75,10 +82,33 @@ class PlainLoop:
     def will_read(self, path: str) -> None:
         if not self._may_begin_again or _TORCH_HUB in path or not self._is_earlier(path):
             return
-        if _NAMED_TO_RESUME.search(os.path.basename(path)):
+        with contextlib.suppress(OSError):
+            if script_checkpoints.has_its_end(path) is False:  # a script may catch the error, and go on
+                self._unloaded.add(path)
+                return
+        if _BEST.search(os.path.basename(path)) and "torch.optim" in sys.modules:
+            self._unloaded.add(path)
+            self._await_load()
+        elif _NAMED_TO_RESUME.search(os.path.basename(path)):
             self._may_begin_again = False
         elif path not in self._judged:
             self._read.add(path)
+
+    def _await_load(self) -> None:
+        """Take the script for resumed as soon as it gives a module or an optimizer a state."""
+        if self._awaiting is not None:
+            return
+        self._awaiting = awaiting = contextlib.ExitStack()
+
+        def load(real: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+            self._may_begin_again = False
+            awaiting.close()
+            return real(*args, **kwargs)
+
+        torch = sys.modules["torch"]
+        awaiting.enter_context(standing_in(torch.nn.Module, "load_state_dict", load))
+        for unpickled in (torch.nn.Module, torch.optim.Optimizer):
+            awaiting.enter_context(standing_in(unpickled, "__setstate__", load))
 
     def _judge_reads(self) -> None:
         """Note whether the script has resumed. Call it late, when the script has made its folders."""
@@ -192,8 +222,9 @@ class PlainLoop:
 
     def _loss_text(self, modified_ns: int, path: str, advice: str) -> str:
         saved_at = time.strftime("%H:%M:%S", time.localtime(modified_ns / 1e9))
+        used = "loaded" if path in self._unloaded else "read"
         return (
-            f"THE SCRIPT HAS BEGUN AGAIN FROM NOTHING: it has not read {os.path.relpath(path)}, saved"
+            f"THE SCRIPT HAS BEGUN AGAIN FROM NOTHING: it has not {used} {os.path.relpath(path)}, saved"
             f" at {saved_at}, so all its steps are repeated. Checkpoints that it replaces are kept in"
             f" {self._kept_folder}. {advice}"
         )
