@@ -547,7 +547,8 @@ class _TrainerRun(Run):
         if trainer.is_world_process_zero() and not self.muted:
             path = f"{trainer._get_output_dir(trial)}/checkpoint-{trainer.state.global_step}"
             self.session.saved(path)
-            if not trainer.args.save_only_model:
+            # Trainer would train past its end if it resumed from its last checkpoint.
+            if not (trainer.args.save_only_model or trainer.control.should_training_stop):
                 note_own_save(trainer.args.output_dir, trainer.state.global_step, path)
 
     # Callbacks.

@@ -10,6 +10,7 @@ import contextlib
 import copy
 import functools
 import json
+import math
 import os
 from collections.abc import Callable
 from types import ModuleType
@@ -89,7 +90,7 @@ def _newer_than_scripts(trainer: Any, saves: RunSaves, wanted: Any, is_first_run
 
 
 def _can_resume_from(path: str, args: Any) -> bool:
-    """Return whether a checkpoint of the script's is whole, and not its last, which Trainer would overrun.
+    """Return whether a checkpoint of the script's is whole, and Trainer would not overrun its end.
 
     A rank writes its random state last. With `save_only_model` there is none, and no optimizer either.
     """
@@ -99,7 +100,13 @@ def _can_resume_from(path: str, args: Any) -> bool:
         return False
     state = _read_state(path)
     control = (state.get("stateful_callbacks") or {}).get("TrainerControl", {}).get("args", {})
-    return state["global_step"] < state["max_steps"] and not control.get("should_training_stop")
+    is_last = state["global_step"] >= state["max_steps"] or control.get("should_training_stop")
+    return not is_last or _has_no_epoch_left(state)
+
+
+def _has_no_epoch_left(state: dict[str, Any]) -> bool:
+    """Trainer looks for its end only after a step, and so takes one more unless it has no epoch to begin."""
+    return bool((state.get("epoch") or 0) >= (state.get("num_train_epochs") or math.inf))
 
 
 def _read_state(path: str) -> dict[str, Any]:
@@ -154,7 +161,8 @@ class _Checkpoints:
             self._loss = logs["loss"]
 
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        if self._saver and not args.save_only_model:
+        would_overrun = control.should_training_stop and not _has_no_epoch_left(vars(state))
+        if self._saver and not (args.save_only_model or would_overrun):
             path = os.path.join(args.output_dir, f"checkpoint-{state.global_step}")
             self._saver.script_has_saved(state.global_step, path)
 
