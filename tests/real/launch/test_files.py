@@ -65,7 +65,7 @@ start = "model/step=10.ckpt" if "resumes" in sys.argv else None
 trainer.fit(Model(), torch.utils.data.DataLoader(torch.ones(20, 1)), ckpt_path=start)
 torch.distributed.destroy_process_group()
 """
-#: Its hook keeps one file of weights, and a folder for each epoch. The script saves nothing else.
+#: Its hook keeps one file of weights, and a folder and a new file for each epoch. It saves nothing else.
 ROTATING = LIGHTNING.replace("callbacks=[saver]", "enable_checkpointing=False").replace(
     "    def configure_optimizers(",
     """\
@@ -73,6 +73,7 @@ ROTATING = LIGHTNING.replace("callbacks=[saver]", "enable_checkpointing=False").
     def on_train_epoch_end(self):
         if self.global_rank == 0:
             os.mkdir(f"epoch-{self.current_epoch}")
+            open(f"score-{self.current_epoch}.json", "x").close()
             torch.save(self.state_dict(), f"weights-{self.current_epoch}.pt")
             if self.before:
                 os.remove(self.before)
@@ -493,3 +494,52 @@ def test_a_hook_that_rotates_its_own_files_outlives_a_kill_just_after_it(machine
     assert "digest: 1 fault in 1 job, recovered" in launcher.log
     assert [file.name for file in machine.folder.glob("weights-*")] == [f"weights-{stop // 10 - 1}.pt"]
     assert len(list(machine.folder.glob("epoch-*"))) == stop // 10
+
+
+def test_steps_that_are_repeated_from_a_frameworks_checkpoint_make_their_files_again(machine) -> None:
+    training = Training(machine.folder, PLAIN, 2)
+    (machine.folder / "train.py").write_text(ROTATING)
+    training.stop_at(4000)
+    first = machine.launch(TWO, "--protect=checkpoint")
+    training.advances(5)
+    first.process.send_signal(signal.SIGTERM)  # which gives the job a checkpoint
+    assert first.status() == 75
+    again = machine.launch(TWO, "--protect=checkpoint")
+    training.advances(15)
+    (machine.folder / "kill").touch()
+    again.says("is over")
+    training.stop_at((training.step() + 50) // 10 * 10)
+    assert again.status() == 0
+    assert "FileExistsError" not in again.log
+    assert "1 fault in 1 job, recovered" in again.log
+    assert len(steps_of(training)) > len(set(steps_of(training)))
+
+
+#: Its first start dies after the training.
+DIES_AT_THE_END = """\
+import os, torch, transformers
+from transformers.trainer_utils import get_last_checkpoint
+
+class Model(torch.nn.Linear):
+    def forward(self, x):
+        return {"loss": super().forward(x).square().mean()}
+
+os.makedirs("model", exist_ok=True)
+arguments = transformers.TrainingArguments("model", max_steps=10, save_steps=5, use_cpu=True, report_to=[])
+samples = [{"x": torch.ones(1)}] * 8 * EPOCH_STEPS
+trainer = transformers.Trainer(Model(1, 1), arguments, train_dataset=samples)
+trainer.train(resume_from_checkpoint=get_last_checkpoint("model"))
+print("trained until step", trainer.state.global_step, flush=True)
+if not os.path.exists("killed"):
+    open("killed", "w").close()
+    os.kill(os.getpid(), 9)
+"""
+
+
+@pytest.mark.parametrize(("epoch_steps", "resumed"), first_in_ci((30, 5), (5, 10)))
+def test_trainer_does_not_begin_again_after_a_kill_that_follows_its_last_save(machine, epoch_steps, resumed):
+    (machine.folder / "train.py").write_text(DIES_AT_THE_END.replace("EPOCH_STEPS", str(epoch_steps)))
+    launcher = machine.launch("--nproc-per-node=1", "--protect=checkpoint")
+    assert launcher.status() == 0
+    assert f"Trainer resumes from step {resumed}," in launcher.log
+    assert launcher.log.count("trained until step 10") == 2

@@ -90,6 +90,23 @@ def test_repeated_steps_may_move_a_folder_to_the_same_place_again(repeating):
     assert os.listdir("epoch-3") == ["new"]
 
 
+def test_repeated_steps_create_their_files_and_links_again_but_take_no_other(repeating, tmp_path):
+    names = ("score-2.json", "best-2", "score-1.json", "task-2.lock", "score.json", "claim-2")
+    for name in names:
+        (tmp_path / name).write_text("first")
+    os.utime("score-1.json", (0, 0))
+    repeating.repeat(LostSteps(time.time() - 600, 20))
+    with (tmp_path / "score-2.json").open("x") as file:
+        file.write("second")
+    os.symlink("score-2.json", "best-2")
+    for name in ("score-2.json", "score-1.json", "task-2.lock", "score.json", "epoch-3"):
+        with pytest.raises(FileExistsError), open(name, mode="x"):
+            pass
+    with pytest.raises(FileExistsError):
+        os.open("claim-2", os.O_CREAT | os.O_EXCL, mode=0o600)
+    assert [(tmp_path / name).read_text() for name in names] == ["second"] * 2 + ["first"] * 4
+
+
 def test_repeated_steps_get_the_errors_that_they_got_the_first_time(repeating):
     for call, path in ((os.remove, "stop"), (os.mkdir, "eval-0"), (os.mkdir, "notes")):
         with pytest.raises((FileNotFoundError, FileExistsError)):

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from gridagent import wire
 from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
 from gridagent.common.notice import print_notice
+from gridagent.launcher.site.gridagent_levels.leftovers import repeating_s
 from gridagent.local.environment import hold_s, resumes_by_itself
 from gridagent.train import runs
 from gridagent.train.checkpoint.saving import RUN_KEY, Saver, provenance
@@ -39,8 +40,6 @@ if TYPE_CHECKING:
 WARMUP_STEPS = 4
 #: Generous, because the requester has its own deadline.
 _COMMAND_S = 3600.0
-#: A job trains for less than this beyond its newest checkpoint.
-_LOST_S_MAX = 3600.0
 #: A rank that has loaded from its own disk waits for those that read from afar, at this rate.
 _SLOWEST_BYTES_PER_S = 20e6
 _SKIPPED = "with another command, only tensors are restored of what the script derived from earlier runs"
@@ -230,5 +229,5 @@ def _skip_run() -> None:
 
 def _lost_since(shard: wire.Shard) -> LostSteps:
     """No process is left that knows how far the job had got, so this is an upper bound."""
-    trained_s = min(time.time() - shard.t_unix_s, _LOST_S_MAX)
-    return LostSteps(shard.t_unix_s, shard.step + math.ceil(2 * trained_s / (shard.step_s or 1.0)))
+    steps = math.ceil(repeating_s(shard.t_unix_s) / (shard.step_s or 1.0))
+    return LostSteps(shard.t_unix_s, shard.step + steps)

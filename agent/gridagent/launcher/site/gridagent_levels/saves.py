@@ -79,9 +79,17 @@ class RunSaves:
 
     def folders(self) -> list[str]:
         """Return those of the script's last save."""
+        return list(self._continued_run().get("folders", ()))
+
+    def saved_unix_s(self, step: int) -> float | None:
+        """Return when the job saved this step; None unless that is one of its newest saves."""
+        run = self._continued_run()
+        saves = filter(None, (_intact(run.get(kind)) for kind in ("ours", "own")))
+        return min((one.modified_ns / 1e9 for one in saves if one.path and one.step == step), default=None)
+
+    def _continued_run(self) -> dict[str, Any]:
         runs = self._read()
-        run = runs.get(self._key) or next(iter(runs.values()), {})  # see `newest`
-        return list(run.get("folders", ()))
+        return runs.get(self._key) or next(iter(runs.values()), {})  # see `newest`
 
     def has_finished(self) -> bool:
         return bool(self._read().get(self._key, {}).get("has_finished"))

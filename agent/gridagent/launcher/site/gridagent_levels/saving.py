@@ -19,6 +19,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from . import CHECKPOINT, RESTART, SAVE_EVERY, SAVE_SIGNAL, SAVE_SPACE, SAVES_ARE_LOCAL, SAVES_FOLDER, pace
+from .leftovers import Leftovers, repeating_s
 from .report import one_line, say, say_size, size_text, tell, tell_step
 from .saves import RunSaves
 from .signals import HeldSignals, flush_files
@@ -113,6 +114,7 @@ class Saver:
         self._pauses = False  #: after the save that is due, since some rank was asked or signalled
         self._notice = 0  #: the signal that this rank holds back
         self._signals: HeldSignals | None = None
+        self._repeats_until_s = 0.0  #: while the run may be repeating steps that the job has lost
         with self.guard():
             self._hold_signals()
             can_be_asked = signal.getsignal(SAVE_SIGNAL) == self._on_request
@@ -120,6 +122,9 @@ class Saver:
             tell(level=CHECKPOINT, framework=framework, saves_when_asked=can_be_asked)
             if self._rank == 0 and self._setting != "off":
                 say_size(self._size_bytes, 1)
+            if saved_unix_s := saves.saved_unix_s(step):
+                self._repeats_until_s = time.monotonic() + repeating_s(saved_unix_s)
+                _excuse(Leftovers(saved_unix_s))
 
     @contextlib.contextmanager
     def guard(self) -> Iterator[None]:
@@ -150,6 +155,8 @@ class Saver:
             wants_save = pace.is_due(self._setting, steps, now_s - self._saved_s, self._save_s)
             wants_save = wants_save or self._may_follow()
             self._hold_signals()
+            if now_s > self._repeats_until_s:
+                self._end_repeats()
             is_finite = loss is not None and math.isfinite(loss)
             tell(step=step, has_stepped=True, loss=loss if is_finite else None, is_busy=False)
         has_failed, pauses, saves, least_gap = self._meet(bool(self._error), is_urgent, wants_save, -gap)
@@ -246,10 +253,16 @@ class Saver:
         self.is_due = False
         with self.guard():
             tell(saves_when_asked=False, is_busy=False)
+            self._end_repeats()
         with self.guard():
             if self._signals:
                 self._signals.let_through()
             self._pass_notice_on()
+
+    def _end_repeats(self) -> None:
+        if self._repeats_until_s:
+            self._repeats_until_s = 0.0
+            _excuse(None)
 
     def _meet(self, *values: int) -> list[int]:
         """Return the largest of each value over all ranks."""
@@ -330,6 +343,12 @@ class Saver:
 @functools.lru_cache(maxsize=None)  # noqa: UP033 - Python 3.8 lacks functools.cache
 def _signals_of_process() -> HeldSignals:
     return HeldSignals({signal.SIGTERM})
+
+
+def _excuse(leftovers: Leftovers | None) -> None:
+    from .output_guard import OUTPUTS
+
+    OUTPUTS.excuse(leftovers)
 
 
 def _flush(folder: str) -> int:
