@@ -543,3 +543,41 @@ def test_trainer_does_not_begin_again_after_a_kill_that_follows_its_last_save(ma
     assert launcher.status() == 0
     assert f"Trainer resumes from step {resumed}," in launcher.log
     assert launcher.log.count("trained until step 10") == 2
+
+
+#: It adds a state of its own to each checkpoint, and loads that by itself.
+AVERAGES = """\
+import os, torch, transformers
+from transformers.trainer_utils import get_last_checkpoint
+
+class Model(torch.nn.Linear):
+    def forward(self, x):
+        return {"loss": super().forward(x).square().mean()}
+
+class Average(transformers.TrainerCallback):
+    def on_step_end(self, args, state, control, **_):
+        average["steps"] += 1
+        if state.global_step == 18 and not os.path.exists("killed"):
+            open("killed", "w").close()
+            os.kill(os.getpid(), 9)
+    def on_save(self, args, state, control, **_):
+        torch.save(average, f"model/checkpoint-{state.global_step}/average.pt")
+
+last = get_last_checkpoint("model") if os.path.isdir("model") else None
+average = torch.load(f"{last}/average.pt") if last else {"steps": 0}
+arguments = transformers.TrainingArguments("model", max_steps=30, save_steps=10, use_cpu=True, report_to=[])
+samples = [{"x": torch.ones(1)}] * 400
+trainer = transformers.Trainer(Model(1, 1), arguments, train_dataset=samples, callbacks=[Average()])
+trainer.train(resume_from_checkpoint=last)
+print("the average has", average["steps"], "steps", flush=True)
+"""
+
+
+def test_a_script_that_adds_state_to_its_checkpoints_continues_from_its_own(machine) -> None:
+    (machine.folder / "train.py").write_text(AVERAGES)
+    (machine.folder / ".gridctl").mkdir(mode=0o700)
+    (machine.folder / ".gridctl" / "policy.toml").write_text("[[protect]]\ncheckpoints = 3\n")
+    launcher = machine.launch("--nproc-per-node=1")
+    assert launcher.status() == 0
+    assert "Trainer resumes from step 10," in launcher.log
+    assert "the average has 30 steps" in launcher.log

@@ -33,6 +33,8 @@ _OF_AGENT = re.compile(r"/gridagent/(?:\w+/)*\w+\.py$")
 _AROUND_SCRIPT = re.compile(
     r"/(?:gridagent_warm|auto|park|cli|__main__|gridagent_levels/(?:trainer|lightning))\.py$"
 )
+#: These stand in for Python's file functions, and pass their errors on to the script.
+_STAND_IN = re.compile(r"/gridagent_levels/(?:stand_in|output_guard|first_start|leftovers)\.py$")
 _STANDARD_LIBRARY = re.compile(r"/lib\w*/python3[\w.]*/(?!site-packages/|dist-packages/)|^<")
 _OUT_OF_MEMORY = re.compile(
     r"MemoryError|out of memory|can't allocate memory|Cannot allocate memory|std::bad_alloc|ALLOC_FAILED"
@@ -65,6 +67,8 @@ def describe(status: int, output: str, t_unix_s: float, *, oom_killed: bool = Fa
     else:
         files = [file for file, _ in _FRAME.findall(tracebacks[-1])] if failure.where else []
     files = [file for file in files if not _STANDARD_LIBRARY.search(file)]
+    if files and files[-1].endswith("/gridagent_levels/leftovers.py"):  # it only takes errors away
+        files = [file for file in files if not _STAND_IN.search(file)]
     return replace(
         failure,
         is_from_agent=bool(files and _OF_AGENT.search(files[-1]) and "gridagent_warm" not in files[-1]),
@@ -101,6 +105,8 @@ def _without_origin(status: int, output: str, t_unix_s: float, *, oom_killed: bo
 def _raised(output: str, tracebacks: list[re.Match[str]], status: int, t_unix_s: float) -> Failure:
     error = tracebacks[-1]["error"]
     frames = _FRAME.findall(tracebacks[-1]["frames"])
+    if "[Errno " in error:
+        frames = [frame for frame in frames if not _STAND_IN.search(frame[0])] or frames
     where = _short(":".join(frames[-1])) if frames else ""
     cause = _NCCL_CAUSE.search(output, tracebacks[-1].end()) if "NCCL error" in error else None
     if cause and _kind(cause[1]) in ("out_of_memory", "device"):

@@ -197,7 +197,7 @@ class StartUp:
         self._is_guarded = True
         OUTPUTS.hold(Protected.EXISTING, StartUpTimes(folder).has_written if folder else None)
         if folder:
-            self._start_up_in(folder).replay(links_dated=True)
+            self._start_up_in(folder).replay(links_dated=True, hides=not _must_find_checkpoint(folder))
         self.library_is_loaded()
         atexit.register(self._say_what_was_spared)
 
@@ -255,6 +255,14 @@ def _has_state(folder: str) -> bool:
     from .saves import can_resume
 
     return can_resume(folder, from_own=not os.environ.get(SAVES_ARE_LOCAL))
+
+
+def _must_find_checkpoint(folder: str) -> bool:
+    """Return whether the job continues from a checkpoint with state that only the script can load."""
+    from .added_state import added_to
+    from .saves import own_checkpoints
+
+    return os.environ.get(RESUME) != "1" and any(map(added_to, own_checkpoints(folder)))
 
 
 START_UP = StartUp()

@@ -61,6 +61,7 @@ class FirstStart:
         self._began_unix_s = time.time()
         self._changes = contextlib.ExitStack()
         self._is_on = self._is_replay = False
+        self._hides = True
         self._is_nested = False  #: one of these functions may call another
 
     def record(self) -> None:
@@ -68,9 +69,15 @@ class FirstStart:
         if not os.path.exists(self._file):
             self._install()
 
-    def replay(self, *, links_dated: bool = False) -> None:
-        """Repeat the answers, if there are any. A spare needs no links: it gets its rank's variables."""
+    def replay(self, *, links_dated: bool = False, hides: bool = True) -> None:
+        """Repeat the answers, if there are any.
+
+        Args:
+            links_dated: A spare needs no links: it gets its rank's variables.
+            hides: If false, only a line that would refuse the output folder gets the earlier answer.
+        """
         self.stop()
+        self._hides = hides
         with contextlib.suppress(OSError, ValueError, KeyError):
             with open(self._file, encoding="utf-8") as file:
                 found = json.load(file)
@@ -141,7 +148,7 @@ class FirstStart:
         self._changes.enter_context(standing_in(owner, name, call))
 
     def _test(self, ask: Callable[[], bool], path: str) -> bool:
-        if self._is_replay and self._misses.get(path):
+        if self._is_replay and self._misses.get(path) and (self._hides or caller_may_refuse()):
             self._misses[path] -= 1
             return False
         answer: bool = self._search(ask, path)
@@ -180,7 +187,7 @@ class FirstStart:
 
     def _list(self, ask: Callable[[], list[str]], path: str) -> list[str]:
         names: list[str] = self._search(ask, os.path.join(path, "*"))
-        if self._is_replay and path in self._listings:
+        if self._is_replay and path in self._listings and (self._hides or caller_may_refuse()):
             return [name for name in names if name in self._listings[path]]
         if self._is_replay and path in self._siblings:
             output, *first = self._siblings.pop(path)

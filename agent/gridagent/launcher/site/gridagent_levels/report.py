@@ -47,6 +47,8 @@ def say(text: str) -> None:
 
 def size_text(size_bytes: float) -> str:
     """Format a size in decimal units."""
+    if size_bytes < 1e5:
+        return f"{size_bytes / 1e3:.1f} kB"
     return f"{size_bytes / 1e9:.1f} GB" if size_bytes >= 1e9 else f"{size_bytes / 1e6:.1f} MB"
 
 

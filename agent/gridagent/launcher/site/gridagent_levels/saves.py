@@ -195,6 +195,12 @@ def can_resume(folder: str, *, from_own: bool) -> bool:
     return any(save and save.path for save in saves)
 
 
+def own_checkpoints(folder: str) -> list[str]:
+    """Return the newest that the script has saved in each run."""
+    saves = (_intact(run.get("own")) for run in _runs_in(folder))
+    return [save.path for save in saves if save and save.path]
+
+
 def _runs_in(folder: str) -> list[dict[str, Any]]:
     with (
         contextlib.suppress(OSError, ValueError),

@@ -134,12 +134,16 @@ class Saver:
         except Exception as error:
             self._error = self._error or error
 
+    def refuse(self, why: str) -> None:
+        """Have all ranks stop saving at their next meeting."""
+        self._error = self._error or Unprotected(why)
+
     def step_ended(self, step: int, loss: float | None = None) -> None:
         """Meet the other ranks if that is due, and set `is_due`."""
-        if not self.is_on or self.is_due:
+        if self.is_due:
             return
         is_urgent = self._is_asked or bool(self._notice)
-        if step < self._met_step + self._gap and not (is_urgent and self._is_alone):
+        if not self.is_on or (step < self._met_step + self._gap and not (is_urgent and self._is_alone)):
             if time.monotonic() - self._told_s > _TELL_S:  # a fault's cost is counted from this step
                 self._told_s = time.monotonic()
                 tell_step(step, loss if loss is not None and math.isfinite(loss) else None)

@@ -17,6 +17,7 @@ from types import ModuleType
 from typing import Any
 
 from . import TRAINER, stepping_down, workers
+from .added_state import added_to
 from .continuing import START_UP
 from .report import say, tell
 from .saves import TRAINER_STATE, RunSaves, Save
@@ -76,7 +77,8 @@ def _newer_than_scripts(trainer: Any, saves: RunSaves, wanted: Any, is_first_run
     ours, own = saves.newest(is_first_run=is_first_run)
     if own and not _can_resume_from(own.path, trainer.args):
         own = None
-    newest = max(filter(None, (ours, own)), key=lambda save: save.step, default=None)
+    added = added_to(own.path) if own else []
+    newest = own if added else max(filter(None, (ours, own)), key=lambda save: save.step, default=None)
     if newest is None:
         return None
     with contextlib.suppress(OSError, ValueError, TypeError):  # the script's may be torn, or gone by now
@@ -84,6 +86,8 @@ def _newer_than_scripts(trainer: Any, saves: RunSaves, wanted: Any, is_first_run
         if path and _read_state(path)["global_step"] > newest.step:
             return None
     say(f"Trainer resumes from step {newest.step}, in {newest.path}")
+    if added and not wanted:
+        say(f"Trainer does not load {', '.join(added)}. Unless the script does, THAT STATE BEGINS ANEW")
     tell(is_busy=True)
     START_UP.is_resuming = True
     return newest
@@ -123,6 +127,7 @@ class _Checkpoints:
         self._resumed = resumed
         self._saver: Saver | None = None
         self._loss: float | None = None
+        self._unexamined = resumed.path if resumed else ""  #: a checkpoint
         self._changes = contextlib.ExitStack()  #: of the save that is under way
         self._shield: Shield | None = None  #: of that save
 
@@ -150,6 +155,10 @@ class _Checkpoints:
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         assert self._saver is not None
+        if self._unexamined:  # only by now have the callbacks of all ranks written there
+            if added := added_to(self._unexamined):
+                self._saver.refuse(f"the script saves {added[0]}, which gridctl's checkpoints would lack")
+            self._unexamined = ""
         self._saver.step_ended(state.global_step, self._loss)
         if self._saver.is_due and control.should_log:  # callbacks may write into the output folder then
             self._changes.enter_context(changed(self._trainer, log=self._log_and_ask))
@@ -165,6 +174,7 @@ class _Checkpoints:
         if self._saver and not (args.save_only_model or would_overrun):
             path = os.path.join(args.output_dir, f"checkpoint-{state.global_step}")
             self._saver.script_has_saved(state.global_step, path)
+            self._unexamined = path
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         if self._saver:

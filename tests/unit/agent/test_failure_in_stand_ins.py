@@ -1,0 +1,17 @@
+"""A script's error stays the script's when it passes through a stand-in for a file function."""
+
+from gridagent.launcher.runner.failure import describe
+
+LEVELS = "/site-packages/gridagent/launcher/site/gridagent_levels"
+
+
+def test_a_missing_file_in_a_repeated_step_is_not_blamed_on_gridagent():
+    files = ["/work/train.py", *(f"{LEVELS}/{name}.py" for name in ("stand_in", "output_guard", "leftovers"))]
+    frames = "".join(f'  File "{file}", line 7, in call\n' for file in files)
+    output = f"Traceback (most recent call last):\n{frames}FileNotFoundError: [Errno 2] No such file\n"
+    failure = describe(1, output, 0.0)
+    assert (failure.where, failure.is_from_agent, failure.is_through_agent) == (
+        "/work/train.py:7",
+        False,
+        False,
+    )
