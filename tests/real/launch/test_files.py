@@ -581,3 +581,21 @@ def test_a_script_that_adds_state_to_its_checkpoints_continues_from_its_own(mach
     assert launcher.status() == 0
     assert "Trainer resumes from step 10," in launcher.log
     assert "the average has 30 steps" in launcher.log
+
+
+#: Its own state looks like a copy of its weights, and is in no checkpoint.
+FORGETS_AVERAGE = (
+    AVERAGES.replace("torch.save(average,", "print(")
+    .replace('get_last_checkpoint("model") if os.path.isdir("model") else None', "None")
+    .replace('{"steps": 0}', '{"weight": torch.zeros(1, 1), "steps": torch.zeros(1)}')
+    .replace('average["steps"] += 1', "for total in average.values(): total += 1")
+)
+
+
+def test_a_script_with_an_average_that_nothing_saves_is_not_resumed_without_it(machine) -> None:
+    (machine.folder / "train.py").write_text(FORGETS_AVERAGE)
+    launcher = machine.launch("--nproc-per-node=1")
+    assert launcher.status() == 0
+    assert "Average keeps a changing copy of the weights" in launcher.log
+    assert "the average has tensor([30.]) steps" in launcher.log
+    assert "began again from nothing" in launcher.log

@@ -116,6 +116,10 @@ class StartUp:
             self._start_up_in(folder).replay()
 
     @property
+    def is_watched(self) -> bool:
+        return self._plain_loop is not None
+
+    @property
     def is_active(self) -> bool:
         """Whether the process is guarded or watched, and so `library_is_loaded` must be called."""
         return self._is_guarded or self._plain_loop is not None

@@ -162,6 +162,11 @@ def _keep_folders(trainer: Any, folders: list[str]) -> None:
                 lead_to(earlier, own)
 
 
+def _overrides(owner: object, method: str) -> bool:
+    """Return whether a callback or module has its own such method, and not Lightning's empty one."""
+    return sum(method in vars(kind) for kind in type(owner).__mro__) > 1
+
+
 def _numbers_of(metrics: dict[str, Any]) -> dict[str, float]:
     scalars = {
         name: value for name, value in metrics.items() if torch.is_tensor(value) and value.numel() == 1
@@ -263,6 +268,9 @@ class _Checkpoints:
         self._step = trainer.global_step
         device = trainer.strategy.root_device
         self._saver = Saver(LIGHTNING, self._saves, device, parameters, trainer.global_step)
+        owners = [one for one in trainer.callbacks if not _overrides(one, "load_state_dict")]
+        owners = [one for one in (*owners, model) if not _overrides(one, "on_load_checkpoint")]
+        self._saver.watch_copies(model, owners)
 
     def on_train_epoch_start(self, trainer: Any, model: Any) -> None:
         if self._saver and self._position is None:

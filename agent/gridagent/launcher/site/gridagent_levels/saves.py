@@ -74,6 +74,8 @@ class RunSaves:
 
     def add_own(self, step: int, path: str, folders: Sequence[str] = ()) -> None:
         """Record a save that the script has made by itself, and the `folders` of its checkpoint callbacks."""
+        if self.why_left_to_script():
+            return
         path = path and os.path.abspath(path)
         self._change(own=Save(step, path, _written_ns(path) if path else 0), folders=list(folders))
 
@@ -101,6 +103,16 @@ class RunSaves:
         """Drop the run's saves, since another run has the same output folder and could be taken for it."""
         self._change(ours=None, own=None, is_ambiguous=True)
         shutil.rmtree(self.new_path(), ignore_errors=True)
+
+    def leave_to_script(self, why: str) -> None:
+        """Drop the run's saves, since they lack some of its state. It resumes by itself, or not at all."""
+        self._change(ours=None, own=None, why_left_to_script=why)
+        shutil.rmtree(self.new_path(), ignore_errors=True)
+
+    def why_left_to_script(self) -> str:
+        with contextlib.suppress(OSError):
+            return str(self._read().get(self._key, {}).get("why_left_to_script", ""))
+        return ""
 
     def is_ambiguous(self) -> bool:
         return bool(self._read().get(self._key, {}).get("is_ambiguous"))

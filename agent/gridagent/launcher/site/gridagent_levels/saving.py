@@ -16,13 +16,16 @@ import sys
 import threading
 import time
 from collections.abc import Iterator, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from . import CHECKPOINT, RESTART, SAVE_EVERY, SAVE_SIGNAL, SAVE_SPACE, SAVES_ARE_LOCAL, SAVES_FOLDER, pace
 from .leftovers import Leftovers, repeating_s
 from .report import one_line, say, say_size, size_text, tell, tell_step
 from .saves import RunSaves
 from .signals import HeldSignals, flush_files
+
+if TYPE_CHECKING:
+    from .weight_copies import WeightCopies
 
 #: Ranks that have saved for a restart train on after this long, if it is called off.
 _PAUSE_S = 30.0
@@ -114,6 +117,7 @@ class Saver:
         self._pauses = False  #: after the save that is due, since some rank was asked or signalled
         self._notice = 0  #: the signal that this rank holds back
         self._signals: HeldSignals | None = None
+        self._copies: WeightCopies | None = None
         self._repeats_until_s = 0.0  #: while the run may be repeating steps that the job has lost
         with self.guard():
             self._hold_signals()
@@ -122,6 +126,8 @@ class Saver:
             tell(level=CHECKPOINT, framework=framework, saves_when_asked=can_be_asked)
             if self._rank == 0 and self._setting != "off":
                 say_size(self._size_bytes, 1)
+            if why := saves.why_left_to_script():
+                self.refuse(why)
             if saved_unix_s := saves.saved_unix_s(step):
                 self._repeats_until_s = time.monotonic() + repeating_s(saved_unix_s)
                 _excuse(Leftovers(saved_unix_s))
@@ -133,6 +139,25 @@ class Saver:
             yield
         except Exception as error:
             self._error = self._error or error
+
+    def watch_copies(self, model: Any, owners: Sequence[object]) -> None:
+        """Leave the run to the script if these objects, which are not saved, keep a copy of the weights."""
+        from .weight_copies import WeightCopies
+
+        with contextlib.suppress(Exception):  # an object that cannot be examined proves nothing
+            self._copies = WeightCopies(model, owners)
+
+    def _examine_copies(self) -> None:
+        """Raises `OSError`."""
+        owner = ""
+        with contextlib.suppress(Exception):
+            owner = self._copies.changing_owner() if self._copies else ""
+        if owner:
+            self._copies = None
+            why = f"{owner} keeps a changing copy of the weights, which gridctl's checkpoints would lack"
+            self.refuse(why)
+            if self._rank == 0:
+                self.saves.leave_to_script(why)
 
     def refuse(self, why: str) -> None:
         """Have all ranks stop saving at their next meeting."""
@@ -158,6 +183,8 @@ class Saver:
             gap = pace.steps_to_meeting(self._setting, steps, self._step_s, self._gap)
             wants_save = pace.is_due(self._setting, steps, now_s - self._saved_s, self._save_s)
             wants_save = wants_save or self._may_follow()
+            if wants_save or is_urgent:
+                self._examine_copies()
             self._hold_signals()
             if now_s > self._repeats_until_s:
                 self._end_repeats()
@@ -227,6 +254,7 @@ class Saver:
         `path` is "" if gridctl cannot resume from it. It then replaces none of gridctl's saves.
         """
         with self.guard():
+            self._examine_copies()
             if path:
                 self._saved_s = time.monotonic()
             if self._rank == 0:

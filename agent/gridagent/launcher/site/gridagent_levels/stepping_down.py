@@ -62,8 +62,10 @@ def with_callback(
     START_UP.reaches_training(output)
     waits_for_checkpoint = _is_live() and os.environ.get(RESUME) == "1"
     if not _is_live():
-        try_to_attach(may_resume=True)
-        with _guarding_start_hooks(*start_hooks):
+        # A run that is left to the script stays watched, in case that it begins again.
+        is_left_to_script = not try_to_attach(may_resume=True) or begin()[0].why_left_to_script()
+        stays_watched = is_left_to_script and START_UP.is_watched
+        with contextlib.nullcontext() if stays_watched else _guarding_start_hooks(*start_hooks):
             yield
         return
     try:

@@ -141,6 +141,9 @@ class _Checkpoints:
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         parameters = sum(parameter.numel() for parameter in self._trainer.model.parameters())
         self._saver = Saver(TRAINER, self._saves, args.device, parameters, state.global_step)
+        self._saver.watch_copies(
+            self._trainer.model, [self._trainer, *self._trainer.callback_handler.callbacks]
+        )
         with self._saver.guard():
             if self._resumed and not args.restore_callback_states_from_checkpoint:
                 self._restore_callbacks(_read_state(self._resumed.path).get("stateful_callbacks") or {})
