@@ -16,7 +16,7 @@ from gridagent.launcher.site.gridagent_levels.saves import can_resume, has_saves
 from gridagent.launcher.site.gridagent_levels.stack import visible_gpu
 from gridagent.wire.levels import CHECKPOINT, LEVELS, LIVE, RESTART
 from gridctl.common import shared_files
-from gridctl.common.job_folder import JOBS, Ending, JobFolder
+from gridctl.common.job_folder import JOBS, LEADER_SILENT_S, STALE_S, Ending, JobFolder
 from gridctl.common.job_progress import Line
 from gridctl.errors import ConfigError, GridctlError, UsageError
 from gridctl.launch import address, folder_test, jobs, levels, settings
@@ -123,6 +123,7 @@ class _Gathering:
         self._enough_s: float | None = None  #: since when enough nodes are there to train
         self._smaller_s: float | None = None  #: since when enough are there for a smaller size
         self._running = ""  #: the job of this group that is still running
+        self._saw_running_s = 0.0
 
     def wait(self) -> Seat | None:
         place, began_s = self._place, time.monotonic()
@@ -208,6 +209,8 @@ class _Gathering:
         return len(self._present) >= place.expected or now_s - self._smaller_s > place.last_call_s
 
     def _start(self, chosen: list[Applicant]) -> None:
+        if self._running and time.monotonic() - self._saw_running_s > STALE_S / 2:
+            time.sleep(LEADER_SILENT_S)  # after a suspension of all nodes, its heartbeats are old at first
         others = [one for one in chosen if one.token != self._own.token and not one.is_guest]
         lack = folder_test.own_lack(self._room.path, self._own.token)
         between = lack or folder_test.lack_between(self._room, others, self._is_cancelled)
@@ -218,6 +221,7 @@ class _Gathering:
             seats = _begin(self._launch, chosen, between, self._own.token if self._is_host(chosen) else "")
         except jobs.StillRunning as running:
             self._running = str(running)
+            self._saw_running_s = time.monotonic()
             self._room.release(chosen)
             time.sleep(2.0)  # in which its leader can claim them
             return

@@ -14,7 +14,7 @@ import msgspec
 
 from gridagent.common.redact import is_secret, redacted_text
 from gridctl.common import shared_files
-from gridctl.common.job_folder import JOBS, LEADER_SILENT_S, STALE_S, JobFolder, jobs_in
+from gridctl.common.job_folder import BEAT_S, JOBS, LEADER_SILENT_S, STALE_S, JobFolder, jobs_in
 from gridctl.errors import UsageError
 from gridctl.launch.notices import LaunchFailed
 from gridctl.launch.records import JobRecord, Member, Start, last_start, members_folder
@@ -300,11 +300,14 @@ def _is_running(known: _Known, place: Place) -> bool:
     if job.ending(known.number) or shared_files.now_unix_s(job.top / JOBS) - job.active_unix_s() > STALE_S:
         return False
     first = _heartbeats(job, known.number)
-    until_s = time.monotonic() + 2 * LEADER_SILENT_S
-    while job.ending(known.number) is None and time.monotonic() < until_s:
+    watched_s = 0.0
+    while job.ending(known.number) is None and watched_s < 2 * LEADER_SILENT_S:
+        looked_s = time.monotonic()
         if _heartbeats(job, known.number) != first:
             return True
         time.sleep(_POLL_S)
+        # If this launcher was suspended or its folder stalled, so may the job's have been.
+        watched_s += min(time.monotonic() - looked_s, BEAT_S)
     return False
 
 

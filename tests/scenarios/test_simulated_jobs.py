@@ -77,6 +77,11 @@ def test_a_script_is_not_blamed_because_the_node_that_saw_its_checkpoints_is_los
 
 
 @pytest.mark.costly
+def test_a_waiting_node_begins_no_second_job_after_a_suspension() -> None:
+    assert "1 of 1 stories pass" in play("4334")
+
+
+@pytest.mark.costly
 def test_seeds_whose_faults_come_while_rank_0_exports() -> None:
     assert "FAILS" not in play("--minutes=10", "3000000-3000011", "3000050", "3000070")
 
