@@ -14,8 +14,8 @@ from .saves import TRAINER_STATE
 
 _STATE = re.compile(r"\.(pt|pth|bin|safetensors|ckpt|pkl|npy|npz)$")
 _OF_TRAINER = re.compile(
-    r"(model|pytorch_model|adapter_model|optimizer|rank\d+-of-\d+-\w+|rng_state|scheduler|scaler|training_args)"
-    r"(_fsdp)?([-_]\d+(-of-\d+)?)?\.\w+$"
+    r"(model|pytorch_model|adapter_model|optimizer|rank[0-9]+-of-[0-9]+-\w+|rng_state"
+    r"|scheduler|scaler|training_args)(_fsdp)?([-_][0-9]+(-of-[0-9]+)?)?\.\w+$"
 )
 #: This may also be a folder, or lie beside the checkpoints.
 _AVERAGE = re.compile(r"(^|[\W_])(ema|swa)([\W_]|$)", re.IGNORECASE)
