@@ -19,16 +19,22 @@ from gridctl.model.policy import Policy
 from gridctl.ports.agents import AgentRefused
 from support.fleets.agents import Refused
 from support.fleets.command_line import data, gridctl
-from support.fleets.links import run_apart, run_apart_as_root
+from support.fleets.links import NEEDS_MPTCP, run_apart, run_apart_as_root
 from support.fleets.swap_fleet import swap_fleet
 from support.samples.runbook_world import node, rank, status
 
-SLOW = ("losses", "own_faults", "congestion", "planning", "troubled_setup", "console")
+SCENARIOS = [
+    "probes lanes",
+    pytest.param("setup", marks=NEEDS_MPTCP),
+    *(
+        pytest.param(name, marks=pytest.mark.matrix)
+        for name in ("losses", "own_faults", "congestion", "planning")
+    ),
+    *(pytest.param(name, marks=[pytest.mark.matrix, NEEDS_MPTCP]) for name in ("troubled_setup", "console")),
+]
 
 
-@pytest.mark.parametrize(
-    "names", ["probes setup", *(pytest.param(s, marks=pytest.mark.matrix) for s in SLOW)]
-)
+@pytest.mark.parametrize("names", SCENARIOS)
 def test_on_two_links(names: str) -> None:
     print(run_apart("support.fleets.fabric_site", *names.split()))
 

@@ -1,14 +1,11 @@
 """State crosses two links between network namespaces, and either is lost."""
 
-from pathlib import Path
-
 import pytest
 
-from support.fleets.links import run_apart
+from support.fleets.links import NEEDS_MPTCP, run_apart
 from support.marks import in_full
 
-_HAS_MPTCP = pytest.mark.skipif(not Path("/proc/sys/net/mptcp").exists(), reason="the kernel lacks MPTCP")
-either_mechanism = pytest.mark.parametrize("mechanism", [pytest.param("mptcp", marks=_HAS_MPTCP), "streams"])
+either_mechanism = pytest.mark.parametrize("mechanism", [pytest.param("mptcp", marks=NEEDS_MPTCP), "streams"])
 either_link = pytest.mark.parametrize("link", ["0", *in_full("1")])
 
 

@@ -187,8 +187,21 @@ def setup(site: Site) -> None:
     (record,) = (r for r in read(site.home.journal) if r.data.get("what") == "fabric-setup")
     assert "\n".join(record.data["commands"]) in shown
     assert "nothing to change" in site.fabric("setup n2 --only mptcp --apply", *YES)
+    _use_lanes_and_undo(site, before)
+
+
+def lanes(site: Site) -> None:
+    """The part of `setup` that needs no MPTCP."""
+    site.links.limit(40)
+    site.links.run(2, "tc qdisc del dev link1 root")
+    before = site.network(2)
+    site.fabric("setup n2 --rate-mbit 100 --only queues --apply", *YES)
+    _use_lanes_and_undo(site, before)
+
+
+def _use_lanes_and_undo(site: Site, before: str) -> None:
     site.check("n2 --to n1")
-    sent = re.findall(r"6763:1[012] .*\n Sent ([0-9]+)", links.run(2, "tc -s class show dev link1"))
+    sent = re.findall(r"6763:1[012] .*\n Sent ([0-9]+)", site.links.run(2, "tc -s class show dev link1"))
     assert [int(count) > 0 for count in sent] == [True] * 3, "each lane's packets find their class"
     site.fabric("undo n2", *YES)
     assert site.network(2) == before

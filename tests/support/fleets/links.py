@@ -19,6 +19,15 @@ NETS = ("192.0.2", "198.51.100")  # RFC 5737
 APART = ["unshare", "--map-root-user", "--net"]
 
 
+def _may_enable_mptcp() -> bool:
+    """Some kernels lack MPTCP, and some refuse it to a user namespace."""
+    command = [*APART, "sh", "-c", "echo 1 > /proc/sys/net/mptcp/enabled"]
+    return bool(shutil.which("unshare")) and not subprocess.run(command, capture_output=True).returncode
+
+
+NEEDS_MPTCP = pytest.mark.skipif(not _may_enable_mptcp(), reason="the kernel gives a user namespace no MPTCP")
+
+
 def run_apart(module: str, *arguments: str) -> str:
     """Run a module of tests/ in a new network namespace, assert that it succeeds, and return its output."""
     tools = all(map(shutil.which, ("ip", "tc", "nft", "unshare")))
