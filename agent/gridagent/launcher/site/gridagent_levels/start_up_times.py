@@ -9,12 +9,13 @@ from __future__ import annotations
 import contextlib
 import os
 import stat
+import time
 
 from . import START_FOLDER
 
 _FILE = "start-ups"
-#: A file system counts time in ticks. What is written in the tick in which training begins may be training's.
-_TICK_NS = 20_000_000
+#: A file system counts time in ticks.
+_TICK_S = 0.02
 
 
 def is_later_start() -> bool:
@@ -30,8 +31,9 @@ def now_ns(folder: str) -> int:
 
 
 def note_start_up(folder: str, began_ns: int) -> None:
-    """Record a start-up that ends now."""
-    ended_ns = now_ns(folder) - _TICK_NS
+    """Record a start-up that ends now, and wait until a new file would be later than that."""
+    ended_ns = now_ns(folder)
+    time.sleep(_TICK_S)
     with open(os.path.join(folder, _FILE), "a", encoding="utf-8") as file:
         file.write(f"{began_ns} {ended_ns}\n")
 
