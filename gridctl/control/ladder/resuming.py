@@ -141,7 +141,9 @@ def is_new(trouble: Trouble, recovery: LadderRecovery, plan: Plan, observed: Job
     if _is_only_quiet(trouble) and not plan.traits.restarts:  # a survivor may seek its place in the data
         return False
     is_behind = any(runner.of.attempt < trouble.attempt for runner in observed.holders.values())
-    may_be_stale = is_behind or _is_same_exit(trouble, recovery)
+    # A runner that an earlier run had left stopped still looks so, until its next status.
+    was_left_stopped = trouble.kind == "interrupted" and trouble.since_unix_s < recovery.resumed_unix_s
+    may_be_stale = is_behind or was_left_stopped or _is_same_exit(trouble, recovery)
     if may_be_stale and observed.now_unix_s < recovery.resumed_unix_s + _STATUSES_S:
         return False
     is_later = trouble.attempt > before.attempt or trouble.launch != before.launch

@@ -48,3 +48,12 @@ def test_a_join_that_has_timed_out_is_not_repeated(way, took_s, can_restart, exp
     join = StepRun(name="join", text="", state="failed", code="op-failed", ended_unix_s=took_s)
     run = SimpleNamespace(code="op-failed", steps=[join])
     assert is_used_up(way, [run], can_restart=can_restart) is expected
+
+
+@pytest.mark.parametrize(("now_unix_s", "expected"), [(102.5, False), (110.0, True)])
+def test_an_old_status_of_a_stopped_runner_does_not_end_the_restart_that_has_started_it(now_unix_s, expected):
+    left = Trouble(kind="interrupted", text="", since_unix_s=90.0, attempt=2)
+    recovery = SimpleNamespace(trouble=replace(SILENT, attempt=0), resumed_unix_s=102.0)
+    plan = SimpleNamespace(epoch_to=1, traits=SimpleNamespace(restarts=True))
+    observed = JobObservation(job=None, launch=None, nodes={}, now_unix_s=now_unix_s)
+    assert is_new(left, recovery, plan, observed) is expected
