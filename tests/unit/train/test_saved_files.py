@@ -107,6 +107,17 @@ def test_repeated_steps_create_their_files_and_links_again_but_take_no_other(rep
     assert [(tmp_path / name).read_text() for name in names] == ["second"] * 2 + ["first"] * 4
 
 
+def test_a_continued_job_replaces_nothing_that_was_made_long_after_its_checkpoint(repeating, tmp_path):
+    (tmp_path / "score-2.json").write_text("a person's")
+    os.makedirs("draft/new")
+    repeating.repeat(LostSteps(time.time() - 86400, 20))
+    with pytest.raises(FileExistsError), open("score-2.json", "x"):
+        pass
+    with pytest.raises(OSError, match="not empty"):
+        os.rename("draft", "epoch-3")
+    assert ((tmp_path / "score-2.json").read_text(), os.listdir("epoch-3")) == ("a person's", ["weights"])
+
+
 def test_repeated_steps_get_the_errors_that_they_got_the_first_time(repeating):
     for call, path in ((os.remove, "stop"), (os.mkdir, "eval-0"), (os.mkdir, "notes")):
         with pytest.raises((FileNotFoundError, FileExistsError)):

@@ -33,7 +33,8 @@ class Leftovers:
 
     def __init__(self, since_unix_s: float) -> None:
         self._since_unix_s = since_unix_s - _TICK_S
-        self._until_unix_s = time.time()
+        # What was made while the job was stopped, perhaps for days, is somebody else's.
+        self._until_unix_s = min(time.time(), since_unix_s + _LOST_S_MAX)
         self._gone: set[str] = set()
         self._made: set[str] = set()
 
