@@ -68,7 +68,7 @@ def test_a_node_that_a_restart_has_left_behind_does_not_decide_the_jobs_status()
 
 @pytest.mark.costly
 def test_a_job_that_waits_for_a_silent_node_is_not_said_to_train_again() -> None:
-    assert "2 of 2 stories pass" in play("3846", "3960")
+    assert "3 of 3 stories pass" in play("3846", "3960", "4215")
 
 
 @pytest.mark.costly

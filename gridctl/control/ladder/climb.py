@@ -15,6 +15,7 @@ from gridctl.control.fleet.operations import Operations
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.ladder import accounts, records, resuming
 from gridctl.control.ladder.blame import Blame
+from gridctl.control.ladder.comeback import Comeback, running, trained_unix_s
 from gridctl.control.ladder.endings import end_job
 from gridctl.control.ladder.failed_growth import ranks_to_return_to
 from gridctl.control.ladder.hung import locate
@@ -35,7 +36,6 @@ from gridctl.model.fleet import ACTIVE_STATES
 from gridctl.model.plans import PROPOSER, Plan, Request
 from gridctl.model.records import Note
 from gridctl.model.recovery.ladder import NO_RUNG, NOT_RESTORED, UNDOES_GROWTH, Trouble, Way
-from gridctl.model.recovery.launches import Runner
 from gridctl.model.refusals import PASSING
 from gridctl.model.runbooks import FENCE, RESTART
 from gridctl.model.runs import ENDS
@@ -123,6 +123,7 @@ class Climb:
         self._allocations = allocations
         self._job = job
         self._blame = blame
+        self._comeback = Comeback()
         self._refused_s: dict[Way, float] = {}  #: way -> since when it is refused
         self._has_told_some = False  #: Some processes were told to end, so it is too late to recover the job.
         self._troubled_s = 0.0  #: since when the job has had a trouble that its run does not address
@@ -155,7 +156,9 @@ class Climb:
             is_open = observed.is_stalled and not troubles.is_ending(observed)
             if recovery and not is_open:
                 self._close(recovery, observed)
+                return self._job in self._state.recoveries.open and self._comeback.is_awaited(observed)
             return is_open and is_armed(self._fleet, self._job, observed, set())
+        self._comeback = Comeback()
         if await self._is_over(observed):
             return False
         return await self._take_up(recovery, trouble, observed)
@@ -309,7 +312,7 @@ class Climb:
     async def _look_for_checkpoints(self, recovery: LadderRecovery, observed: JobObservation) -> None:
         """Have rank 0's runner look once. While its rank lives, it looks at a large folder only rarely."""
         first = observed.holders.get(0)
-        if first and first in _running(observed) and self._looked_for_unix_s != recovery.began_unix_s:
+        if first and first in running(observed) and self._looked_for_unix_s != recovery.began_unix_s:
             self._looked_for_unix_s = recovery.began_unix_s
             call = to_node(first.node, "runner.look", self._job, {"session": first.of.id}, _LAST_CHECKPOINT_S)
             with skip_if_refused(f"looking for the checkpoints of {self._job}"):
@@ -373,13 +376,13 @@ class Climb:
 
     def _close(self, recovery: LadderRecovery, observed: JobObservation) -> None:
         """End a recovery that is no longer needed. After a failure, the incident waits for the next run."""
-        runs_now = bool(_running(observed))
+        runs_now = bool(running(observed))
         stepped = [r.t_step_unix_s > recovery.began_unix_s for r in observed.ranks if r.state == "training"]
         runs_now |= any(stepped)
         is_new = observed.launch is not None and observed.launch.id not in ("", recovery.trouble.launch)
         if recovery.trouble.kind == "stopped" and stepped and not (any(stepped) or is_new):
             return  # the frozen rank was killed or continued, and the others have yet to notice
-        if not is_new and _is_undecided(recovery, observed, runs_now=runs_now):
+        if not is_new and self._comeback.is_undecided(recovery, observed, runs_now=runs_now):
             return
         is_open = self._state.incident(recovery.incident).state == "open"
         if recovery.gave_up and is_open and not (runs_now or is_new):
@@ -387,7 +390,7 @@ class Climb:
         has_resumed = runs_now or is_new
         why = "the job has ended"
         if has_resumed:
-            has_trained = is_new or _trained_unix_s(observed) > recovery.began_unix_s
+            has_trained = is_new or trained_unix_s(observed) > recovery.began_unix_s
             why = RESUMED if has_trained else "its ranks run again, and have yet to make progress"
         if recovery.is_only_reported and not has_resumed and troubles.was_told_to_end(observed, self._job):
             records.note_silence_cut_short(self._state, self._job)
@@ -632,51 +635,6 @@ class Climb:
             self._note_refusal(recovery, None, refusals[0])
         await asyncio.sleep(_RETRY_S)
         return True
-
-
-def _is_undecided(recovery: LadderRecovery, observed: JobObservation, *, runs_now: bool) -> bool:
-    """Return whether a job that shows no trouble just now is not known to have got on, or ended."""
-    may_go_on_elsewhere = (troubles.is_ending(observed) or observed.has_idle_runner) and not runs_now
-    is_suspended = any(runner.answers and runner.of.suspended for runner in observed.holders.values())
-    if is_suspended or may_go_on_elsewhere:
-        return True
-    return (
-        not observed.is_in_sight or _still_lacks_node(recovery, observed) or _is_as_quiet(recovery, observed)
-    )
-
-
-def _is_as_quiet(recovery: LadderRecovery, observed: JobObservation) -> bool:
-    """Return whether no rank has stirred since a silence was reported. Our own blindness may hide it."""
-    busy_unix_s = [runner.local(runner.of.activity.busy_unix_s) for runner in _running(observed)]
-    if not (recovery.is_only_reported and busy_unix_s):
-        return False
-    return max(observed.stepped_unix_s, *busy_unix_s) < recovery.began_unix_s
-
-
-def _still_lacks_node(recovery: LadderRecovery, observed: JobObservation) -> bool:
-    """Return whether a node is silent, and no rank has trained since the trouble.
-
-    A new roster hides such a node for a while, and so does a rank that begins or ends its start-up.
-    """
-    # This controller may never have heard the runners of the trouble's node.
-    nodes = [observed.nodes.get(recovery.trouble.node), *(r.node for r in observed.holders.values())]
-    is_silent = any(node and not node.reachable for node in nodes)
-    # The peers of a rank that has failed may report their last step after that failure.
-    has_failed_rank = any(runner.of.state == "failed" for runner in observed.holders.values())
-    # A rank that ends its step's own work, such as a save, shows nothing about the silent node.
-    together_unix_s = max([observed.stepped_unix_s, *(one.together_unix_s for one in _running(observed))])
-    has_trained = min(_trained_unix_s(observed), together_unix_s) >= recovery.began_unix_s
-    return is_silent and bool(_running(observed)) and (has_failed_rank or not has_trained)
-
-
-def _running(observed: JobObservation) -> list[Runner]:
-    return [runner for runner in observed.holders.values() if runner.is_running]
-
-
-def _trained_unix_s(observed: JobObservation) -> float:
-    """Return when a rank last made a step, or other progress beyond its start-up."""
-    times_unix_s = [runner.local(runner.of.activity.trained_unix_s) for runner in _running(observed)]
-    return max([observed.stepped_unix_s, *times_unix_s])
 
 
 def _is_same_silence(reported: Trouble, now: Trouble) -> bool:

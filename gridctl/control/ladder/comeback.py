@@ -1,0 +1,74 @@
+"""Tell whether a job whose trouble has vanished has really got on, without a recovery."""
+
+from gridagent.wire.rulings import blocked_after_s
+from gridctl.detect.job import troubles
+from gridctl.detect.job.observation import JobObservation
+from gridctl.journal.recoveries import LadderRecovery
+from gridctl.model.recovery.launches import Runner
+
+
+class Comeback:
+    """Follows one job, from the moment at which it shows no trouble."""
+
+    def __init__(self) -> None:
+        self._stirred_unix_s = 0.0  #: when its ranks first got on again, beside a node that is silent
+
+    def is_undecided(self, recovery: LadderRecovery, observed: JobObservation, *, runs_now: bool) -> bool:
+        """Return whether the job is not known to have got on, or ended."""
+        may_go_on_elsewhere = (troubles.is_ending(observed) or observed.has_idle_runner) and not runs_now
+        is_suspended = any(runner.answers and runner.of.suspended for runner in observed.holders.values())
+        if is_suspended or may_go_on_elsewhere or not observed.is_in_sight:
+            return True
+        return self._still_lacks_node(recovery, observed) or _is_as_quiet(recovery, observed)
+
+    def is_awaited(self, observed: JobObservation) -> bool:
+        """Return whether the ranks have stirred, and will soon show whether they go on."""
+        apart_s = observed.now_unix_s - _together_unix_s(observed)
+        return bool(self._stirred_unix_s) and apart_s < _blocked_after_s(observed)
+
+    def _still_lacks_node(self, recovery: LadderRecovery, observed: JobObservation) -> bool:
+        """Return whether a node is silent, and the ranks have not kept training since the trouble.
+
+        A new roster hides such a node for a while, and so does a rank that begins or ends its start-up.
+        """
+        # This controller may never have heard the runners of the trouble's node.
+        nodes = [observed.nodes.get(recovery.trouble.node), *(r.node for r in observed.holders.values())]
+        if not (running(observed) and any(node and not node.reachable for node in nodes)):
+            return False
+        # The peers of a rank that has failed may report their last step after that failure.
+        if any(runner.of.state == "failed" for runner in observed.holders.values()):
+            return True
+        # A rank that ends its step's own work, such as a save, shows nothing about the silent node.
+        together_unix_s = _together_unix_s(observed)
+        if min(trained_unix_s(observed), together_unix_s) < recovery.began_unix_s:
+            return True
+        # What a lost node has sent may arrive late, and complete one more step.
+        self._stirred_unix_s = self._stirred_unix_s or together_unix_s
+        return together_unix_s - self._stirred_unix_s < _blocked_after_s(observed)
+
+
+def running(observed: JobObservation) -> list[Runner]:
+    """Return the runners whose ranks run."""
+    return [runner for runner in observed.holders.values() if runner.is_running]
+
+
+def trained_unix_s(observed: JobObservation) -> float:
+    """Return when a rank last made a step, or other progress beyond its start-up."""
+    times_unix_s = [runner.local(runner.of.activity.trained_unix_s) for runner in running(observed)]
+    return max([observed.stepped_unix_s, *times_unix_s])
+
+
+def _together_unix_s(observed: JobObservation) -> float:
+    return max([observed.stepped_unix_s, *(runner.together_unix_s for runner in running(observed))])
+
+
+def _blocked_after_s(observed: JobObservation) -> float:
+    return blocked_after_s(max((runner.of.activity.rhythm_s for runner in running(observed)), default=0.0))
+
+
+def _is_as_quiet(recovery: LadderRecovery, observed: JobObservation) -> bool:
+    """Return whether no rank has stirred since a silence was reported. Our own blindness may hide it."""
+    busy_unix_s = [runner.local(runner.of.activity.busy_unix_s) for runner in running(observed)]
+    if not (recovery.is_only_reported and busy_unix_s):
+        return False
+    return max(observed.stepped_unix_s, *busy_unix_s) < recovery.began_unix_s
