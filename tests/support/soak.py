@@ -27,6 +27,7 @@ _PACE = {"GRIDCTL_DEMO_STEP_S": "0.5", "GRIDCTL_DEMO_SAVE_STEPS": "200"}
 _STALL_S_MAX = 600.0
 #: The last third of the run may need this many times what the middle third did.
 _GROWTH_MAX = 1.5
+_PARTS = ("checkpoints", "saves", "output", "controller/journal", "controller/history", "controller/spool")
 
 
 class Size(NamedTuple):
@@ -83,11 +84,21 @@ class Soak:
             with contextlib.suppress(OSError, TypeError):
                 if re.search(r"-m grid(ctl|agent)", line) and "libtorch" not in _read(pid, "maps"):
                     memory_bytes += 1024 * int(re.search(r"Pss:\s+(\d+)", _read(pid, "smaps_rollup"))[1])
-        folder_bytes = 0
-        for file in (self._machine.folder / ".gridctl").rglob("*"):
+        return Size(memory_bytes, _bytes_in(self._machine.folder / ".gridctl"))
+
+    def parts(self) -> str:
+        """Return the sizes of what takes up most of the folder."""
+        (job,) = (self._machine.folder / ".gridctl" / "jobs").iterdir()
+        return ", ".join(f"{Path(part).name} {_bytes_in(job / part) >> 10} KiB" for part in _PARTS)
+
+
+def _bytes_in(top: Path) -> int:
+    size_bytes = 0
+    for parent, folders, files in os.walk(top):
+        for name in (*folders, *files):
             with contextlib.suppress(OSError):
-                folder_bytes += file.lstat().st_size
-        return Size(memory_bytes, folder_bytes)
+                size_bytes += Path(parent, name).lstat().st_size
+    return size_bytes
 
 
 def _read(pid: int, name: str) -> str:
@@ -126,7 +137,8 @@ def main() -> None:
             print(
                 f"{number}: {name} {target} in minute {(struck_s - began_s) / 60:.0f}; "
                 f"five new steps after {time.monotonic() - struck_s:.0f} s; "
-                f"memory {sizes[-1].memory_bytes >> 20} MiB, folder {sizes[-1].folder_bytes >> 20} MiB",
+                f"memory {sizes[-1].memory_bytes >> 20} MiB, folder {sizes[-1].folder_bytes >> 20} MiB; "
+                f"now {soak.parts()}",
                 flush=True,
             )
         training.stop_soon()

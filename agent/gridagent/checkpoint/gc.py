@@ -13,7 +13,7 @@ from gridagent import identity
 from gridagent.checkpoint import manifest
 from gridagent.checkpoint.manifest import Signed
 from gridagent.checkpoint.rpc import CheckpointError
-from gridagent.checkpoint.stores import FILE
+from gridagent.checkpoint.stores import FILE, SharedFolder
 from gridagent.checkpoint.tiers import TierStores, chunk_defect, chunk_path
 from gridagent.checkpoint.writer import COPY_MARK, COPYING
 from gridagent.wire import MEMORY_KEPT, Copy
@@ -93,7 +93,18 @@ class Inventory:
         ]
         for paths in filter(None, (sorted(manifests), garbage)):  # no manifest outlives its chunks
             self._store.remove(paths)
+        if isinstance(self._store, SharedFolder):
+            self._store.remove_empty(self._succeeded(manifests))
         return sum(self._files[path].bytes for path in (*manifests, *garbage))
+
+    def _succeeded(self, manifests: set[str]) -> set[str]:
+        """Return the folders of these manifests whose ranks have since saved in another folder.
+
+        Each process of a rank has its own, and every listing would have to open those of all restarts.
+        """
+        shards = sorted((signed.manifest.shard for signed in self._signed.values()), key=lambda s: s.t_unix_s)
+        in_use = {(shard.job, shard.rank): shard.folder for shard in shards}
+        return set(map(_folder, manifests)) - set(in_use.values())
 
     def _is_old(self, path: str) -> bool:
         return time.time() - self._files[path].t_unix_s > ORPHAN_S

@@ -12,7 +12,7 @@ import os
 import re
 import secrets
 import shutil
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import timedelta
 from pathlib import Path
 from typing import NamedTuple, Protocol
@@ -216,6 +216,12 @@ class SharedFolder(Folder):
         found = super().listed(folder)
         self._revalidate("")  # files also seem gone if the mount went meanwhile
         return found
+
+    def remove_empty(self, folders: Iterable[str]) -> None:
+        """Delete those of the folders that hold nothing."""
+        for folder in folders:
+            with contextlib.suppress(OSError):
+                (self.root / folder).rmdir()
 
     def remove_written(self, job: str, node: str) -> None:
         """Delete what one node has written of a job that has ended, and the folders that this empties."""

@@ -3,12 +3,13 @@
 import logging
 import os
 import sys
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 from gridagent.common.log_level import set_up_gridctl_log
 from gridctl.config.files import load_policy
 from gridctl.config.ha_settings import load_settings
+from gridctl.control.archive.former_output import prune_former_output
 from gridctl.errors import GridctlError
 from gridctl.ha.history import prune_spool
 from gridctl.history.storage.compact import HistoryPaths, compact
@@ -21,6 +22,9 @@ if __name__ == "__main__":
     os.nice(19)  # lowest priority
     home = Home(Path(sys.argv[1]), Path(sys.argv[2]))
     state_cache.refresh(home)
+    if home.job:
+        with suppress(OSError):  # the next hour tries again
+            prune_former_output(home.job)
     try:
         retention = load_policy(home).history
         place = HistoryPaths.for_home(home, retention)

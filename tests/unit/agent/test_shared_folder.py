@@ -151,3 +151,24 @@ def test_no_other_node_removes_what_is_being_copied(tmp_path: Path, writer_dies:
             os.utime(mark, (0, time.time() - ORPHAN_S - 1))
             assert files_after_drop() == 0
     assert files_after_drop() == 0
+
+
+def test_the_folder_of_a_ranks_former_process_goes_with_its_last_checkpoint(tmp_path: Path) -> None:
+    (shared := tmp_path / "shared").mkdir()
+    places = places_of(tmp_path, "n1", shared)
+    Authority.ephemeral(tmp_path / "ca", "fleet").write_identity(places.trust, "node", "n1", ["127.0.0.1"])
+    order = Checkpointing("abababab", "t", "0" * 64, Schedule(1))
+    shards = [
+        Shard("j", order, 0, step, 0, 1, float(step), node="n1", key_id=8 * key, number=step)
+        for step, key in enumerate("aab")
+    ]
+    for shard in shards:
+        places.first.put(shard.path, manifest.sign(Manifest(shard, [], []), places.trust))
+
+    def folders_after_drop(shard: Shard) -> list[str]:
+        Inventory(places, "shared", "j").drop([shard.checkpoint])
+        return sorted(folder.name[0] for folder in shared.glob("j/*/n1/*"))
+
+    assert folders_after_drop(shards[0]) == ["a", "b"]
+    assert folders_after_drop(shards[1]) == ["b"]
+    assert folders_after_drop(shards[2]) == ["b"], "its writer may be about to save again"
