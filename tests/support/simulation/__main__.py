@@ -21,9 +21,10 @@ if os.environ.get("PYTHONHASHSEED") != "0":  # or sets of names would have anoth
 
 def main() -> int:
     CLOCK.install()
-    from support.simulation import keeping, stories
+    from support.simulation import keeping, shortcuts, stories
     from support.simulation.play import play_and_exit
 
+    shortcuts.install()
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("stories", nargs="+", metavar="STORY", help=f"known: {', '.join(stories.KNOWN)}")
     parser.add_argument("-n", type=int, default=1, metavar="PROCESSES")
@@ -36,27 +37,19 @@ def main() -> int:
     for word in options.stories:
         first, _, last = word.partition("-")
         names += map(str, range(int(first), int(last or first) + 1)) if first.isdecimal() else [word]
-    cores = sorted(os.sched_getaffinity(0))
-    free = [cores[(os.getpid() + at) % len(cores)] for at in range(options.n)]
-    running: dict[int, tuple[Path, int]] = {}
+    running: dict[int, Path] = {}
     failures = 0
     count = len(names)
     while names or running:
-        if names and free:
+        if names and len(running) < options.n:
             folder = Path(tempfile.mkdtemp(prefix="gridctl-story-", dir="/dev/shm"))
             name = names.pop(0)
-            core = free.pop()
             if not (pid := os.fork()):
-                # On one core, a thread hands over to the next in a fifth of the time.
-                os.sched_setaffinity(0, [core])
-                os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
                 play_and_exit(name, folder, 60 * options.minutes, options.keeper, prints_log=options.log)
-            running[pid] = folder, core
+            running[pid] = folder
         else:
             pid, status = os.wait()
-            folder, core = running.pop(pid)
-            free.append(core)
-            shutil.rmtree(folder)
+            shutil.rmtree(running.pop(pid))
             failures += bool(status)
     print(f"{count - failures} of {count} stories pass")
     return int(bool(failures))

@@ -1,7 +1,8 @@
 """A virtual clock, and the processes and threads that run on it.
 
 Only one thread runs at a time. It runs until it waits, and then the thread that is due next takes over, in an
-order that depends on the seed alone. Import this module before the product, which binds `time.time` early.
+order that depends on the seed alone. These threads are greenlets, since real ones would spend most of the
+time handing over. Import this module before the product, which binds `time.time` early.
 """
 
 import asyncio
@@ -10,10 +11,12 @@ import itertools
 import os
 import random
 import signal
+import sys
 import time
 import traceback
-from _thread import allocate_lock, start_new_thread
 from types import SimpleNamespace
+
+from greenlet import getcurrent, greenlet
 
 #: The wall time at which the monotonic clock shows zero.
 EPOCH_UNIX_S = 1_800_000_000.0
@@ -46,6 +49,7 @@ class Clock:
 
     def adopt_main_thread(self, process: "Process") -> None:
         self.thread = Thread(process=process)
+        self.thread.stack = getcurrent()
         self.enter(process)
 
     def enter(self, process: "Process") -> None:
@@ -63,16 +67,15 @@ class Clock:
         thread = self.thread
         if timeout_s is not None:
             self.wake(thread, max(0.0, timeout_s))
-        if self.pass_on() is not thread:
-            thread.baton.acquire()
+        self.pass_on()
 
     def wake(self, thread: "Thread", after_s: float = 0.0) -> None:
         """End a thread's present wait. It gets a core after a delay, which is longer on a busy machine."""
         delay_s = thread.process.machine.delay_s * self.random.random()
         heapq.heappush(self._due, (self.now_s + after_s + delay_s, next(self.order), thread, thread.waits))
 
-    def pass_on(self) -> "Thread":
-        """Start the thread that is due next, and return it."""
+    def pass_on(self) -> None:
+        """Go on in the thread that is due next."""
         while True:
             due_s, _, thread, waits = heapq.heappop(self._due)
             if waits == thread.waits and thread.process.status is None:
@@ -84,9 +87,9 @@ class Clock:
         before = self.thread
         self.thread = thread
         self.enter(thread.process)
-        if thread is not before:
-            thread.baton.release()
-        return thread
+        if thread.loop is not before.loop:
+            asyncio._set_running_loop(thread.loop)
+        thread.stack.switch()
 
 
 CLOCK = Clock()
@@ -126,13 +129,12 @@ class Thread:
     def __init__(self, target=None, args=(), process=None, **_) -> None:
         self.process = process or CLOCK.process
         self.waits = 0  #: how often it has been resumed; a wake-up counts only for the wait that it was for
-        self.baton = allocate_lock()
-        self.baton.acquire()
+        self.stack = greenlet(self._run)
+        self.loop: Loop | None = None  #: that it runs. Python keeps only one for all greenlets.
         self._work = lambda: target(*args)
         self._ended = Event()
 
     def start(self) -> None:
-        start_new_thread(self._run, ())
         CLOCK.wake(self)
 
     def is_alive(self) -> bool:
@@ -142,7 +144,6 @@ class Thread:
         self._ended.wait(timeout)
 
     def _run(self) -> None:
-        self.baton.acquire()
         try:
             self._work()
         except BaseException:
@@ -295,6 +296,14 @@ class Loop(asyncio.BaseEventLoop):
         self._turns = 0
         self.set_task_factory(lambda loop, work, **options: _Task(work, loop=loop, **options))
 
+    def run_forever(self) -> None:
+        thread = CLOCK.thread
+        thread.loop = self
+        try:
+            super().run_forever()
+        finally:
+            thread.loop = None
+
     def select(self, timeout_s: float | None) -> list:
         self._turns += 1
         if timeout_s != 0 or self._turns > _TURNS_MAX:
@@ -302,6 +311,7 @@ class Loop(asyncio.BaseEventLoop):
             self._sleeper = CLOCK.thread
             CLOCK.wait(timeout_s)
             self._sleeper = None
+            sys.set_asyncgen_hooks(self._asyncgen_firstiter_hook, self._asyncgen_finalizer_hook)
         return []
 
     def call_soon(self, callback, *args, context=None):
