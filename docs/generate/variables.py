@@ -99,6 +99,7 @@ A script may read these. Do not set them.
 | `GRIDAGENT_SAVES_ARE_LOCAL` | `1` if each node has such a folder of its own. |
 | `GRIDAGENT_ROUTES` | Where a runner sends its rank's output: `--tee`, `--redirects` and `--log-dir`. |
 | `GRIDAGENT_USES_ALL_RESTARTS` | `1` if the user has given `--max-restarts`. |
+| `GRIDAGENT_REPLACES` | The killed runner in whose place `gridctl launch` starts this one. |
 | `GRIDAGENT_STATE_PIPE` | Where a runner reports to `gridctl launch`. |
 | `GRIDAGENT_LIFELINE` | The pipe whose closing stops a job's own agent or controller. |
 | `GRIDCTL_DEMO` | Marks the processes of `gridctl demo`, and names its temporary folder. |

@@ -18,6 +18,7 @@ from gridagent.wire.runner import (
     HAS_ROSTER,
     HAS_STARTED,
     LAUNCHED,
+    REPLACES,
     SAVES,
     STATE_PIPE,
     SUSPENDED,
@@ -224,7 +225,7 @@ class Runners:
             del self._running[local_rank]
             if status < 0 and runner.state == "running" and self._has_any_finished():
                 self.cut_short_attempt = self.attempt
-            if status < 0 and not runner.was_signalled and self._replace(local_rank, -status):
+            if status < 0 and not runner.was_signalled and self._replace(local_rank, runner, -status):
                 continue
             shell_status = 128 - status if status < 0 else status
             has_finished, never_started = runner.state == "finished", not (runner.state or runner.is_spare)
@@ -259,20 +260,20 @@ class Runners:
         is_waiting = any(runner.state == "finished" for runner in self._running.values())
         return is_waiting or any(one.has_finished for one in self.exits)
 
-    def _replace(self, local_rank: int, number: int) -> bool:
+    def _replace(self, local_rank: int, killed: _Runner, number: int) -> bool:
         if self._replacements[local_rank] >= _REPLACEMENTS_MAX:
             return False
         self._replacements[local_rank] += 1
         say(f"signal {number} has killed the runner of local rank {local_rank}; another takes its place")
         try:
-            self._start(local_rank, is_spare=True)
+            self._start(local_rank, is_spare=True, replaces_pid=killed.process.pid)
         except OSError:
             return False
         return True
 
-    def _start(self, local_rank: int, *, is_spare: bool) -> None:
+    def _start(self, local_rank: int, *, is_spare: bool, replaces_pid: int = 0) -> None:
         rank = self._first_rank + local_rank
-        place = {"RANK": rank, "ROLE_RANK": rank, "GROUP_RANK": self._position}
+        place = {"RANK": rank, "ROLE_RANK": rank, "GROUP_RANK": self._position, REPLACES: replaces_pid}
         environ = {**self._environ, **{name: str(value) for name, value in place.items()}}
         environ |= self._own.variables(local_rank, environ)
         role = ["--as-spare"] if is_spare else []

@@ -82,6 +82,11 @@ def test_a_waiting_node_begins_no_second_job_after_a_suspension() -> None:
 
 
 @pytest.mark.costly
+def test_a_job_outlives_the_last_runner_that_knew_it() -> None:
+    assert "1 of 1 stories pass" in play("4398")
+
+
+@pytest.mark.costly
 def test_seeds_whose_faults_come_while_rank_0_exports() -> None:
     assert "FAILS" not in play("--minutes=10", "3000000-3000011", "3000050", "3000070")
 

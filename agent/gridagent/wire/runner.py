@@ -24,7 +24,9 @@ SHORT_GRACE_S = 5.0
 MAX_RESTARTS = "GRIDAGENT_MAX_RESTARTS"
 #: `gridctl launch` sets these: the first to 1, the second to the descriptor on which it reads states.
 LAUNCHED, STATE_PIPE = "GRIDAGENT_LAUNCHED", "GRIDAGENT_STATE_PIPE"
-#: A line in that pipe: the runner has got a roster.
+#: It sets this for a spare that it starts in place of a runner that was killed: that runner's pid.
+REPLACES = "GRIDAGENT_REPLACES"
+#: A line in the pipe: the runner has got a roster.
 HAS_ROSTER = "roster"
 #: Lines in that pipe: the runner has suspended its rank, or has let it go on.
 SUSPENDED, CONTINUED = "suspended", "continued"
@@ -201,6 +203,7 @@ class RunnerStatus(Message):
     ruled_unix_s: float = 0.0
     uses_all_restarts: bool = False  #: the user has asked for `restarts_max`, whatever fails
     grace_s: float | None = None  #: between SIGTERM and SIGKILL, if the user has given that
+    replaces_pid: int = 0  #: of the killed runner in whose place its launcher has started it
     # The agent sets these.
     id: str = ""
     pid: int = 0

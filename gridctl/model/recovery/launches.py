@@ -194,7 +194,13 @@ def _newest(job: str, runners: list[Runner]) -> Launch | None:
         by_id[runner.of.launch].append(runner)
     # One that ended before any controller saw it belongs to nothing.
     new = [r for r in by_id.pop("", []) if not r.of.gone and r.of.state != "ended"]
-    live = [(name, group) for name, group in by_id.items() if any(map(_is_left, group))]
+    # A launch also lives on in a runner that has taken the place of its last one.
+    replaced = {(r.node.name, r.of.replaces_pid) for r in new if r.of.replaces_pid and _is_left(r)}
+    live = [
+        (name, group)
+        for name, group in by_id.items()
+        if any(_is_left(r) or (r.node.name, r.of.pid) in replaced for r in group)
+    ]
     name, known = max(live, key=lambda pair: min(r.of.launched_unix_s for r in pair[1]), default=("", []))
     # A runner that has not been told its launch yet belongs to the known one, unless its rank is taken there.
     taken = {runner.of.rank for runner in known} - {-1}

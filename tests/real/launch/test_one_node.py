@@ -12,6 +12,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from gridctl.common import shared_files
+from gridctl.launch.records import Member, members_folder
 from support.fleets.agents import wait_for
 from support.fleets.command_line import OnTerminal
 from support.fleets.one_line import (
@@ -42,6 +44,12 @@ def is_protected(machine: Workstation, jobs: int = 1) -> None:
     wait_for("the controller sees the job", lambda: len(machine.data("jobs") or []) == jobs)
 
 
+def has_roster(training: Training) -> bool:
+    (file,) = members_folder(training.job(), 1).iterdir()
+    member = shared_files.read(file, Member)
+    return bool(member and member.has_roster)
+
+
 def test_a_tee_that_the_shell_has_made_its_child_gets_the_last_lines(machine) -> None:
     machine.within = ["bash", "-c", 'exec "$@" > >(exec tee copy.log) 2>&1', "bash"]
     launcher = machine.launch("--job=train", command=("true",))
@@ -68,6 +76,19 @@ def test_a_killed_rank_is_restarted_and_the_history_outlives_the_job(machine) ->
     assert machine.data("sql", "select count(*) as n from incidents") == [{"n": 1}]
     assert "rank 1 starts at step 0" in machine.do("logs", "train", "--rank", "1")
     assert (machine.folder / ".gridctl").stat().st_mode & 0o777 == 0o700
+
+
+def test_a_job_outlives_its_only_runner(machine) -> None:
+    training = Training(machine.folder, COUNTER, 1)
+    launcher = machine.launch()
+    training.advances()
+    wait_for("the controller knows the launch", lambda: has_roster(training))
+    os.kill(launcher.pid_of("gridagent exec"), signal.SIGKILL)
+    launcher.says("all ranks were restarted")
+    training.advances()
+    training.stop_soon()
+    assert launcher.status() == 0
+    assert "digest: 1 fault in 1 job, recovered without a person" in launcher.log
 
 
 def test_an_open_console_says_how_the_job_ended_and_follows_it_when_it_continues(machine) -> None:

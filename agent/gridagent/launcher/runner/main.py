@@ -63,6 +63,7 @@ from gridagent.wire.rulings import Action, Evidence, Ground, blocked_after_s, ru
 from gridagent.wire.runner import (
     GRACE_S,
     LAUNCHED,
+    REPLACES,
     SHORT_GRACE_S,
     SHUTDOWN_TIMEOUT,
     SKIP_STEPS,
@@ -892,6 +893,7 @@ def _first_status(status: RunnerStatus, options: Options, host: str, *, has_stor
         restarts_max=options.restarts_max,
         uses_all_restarts=USES_ALL_RESTARTS in os.environ,
         grace_s=float(os.environ[SHUTDOWN_TIMEOUT]) if has_grace else None,
+        replaces_pid=int(os.environ.pop(REPLACES, "0")),
         launched_unix_s=time.time(),
         origin=Origin(time.time(), status.resumes),
         node_rank=int(node_rank) if node_rank.isdecimal() else -1,
