@@ -94,3 +94,21 @@ def test_the_time_for_which_a_runner_was_suspended_does_not_count() -> None:
 )
 def test_the_time_of_its_start_makes_no_new_checkpoint(first, second, is_same) -> None:
     assert (lasting_name(first) == lasting_name(second)) == is_same
+
+
+@pytest.mark.parametrize(
+    ("collectives", "planned_unix_s", "progress_unix_s", "is_spared"),
+    [
+        (0, 100.0, 10.0, False),  # a child has printed throughout the hang
+        (0, 10.0, 10.5, True),  # the first line since, which the monitor has yet to see
+        (0, 100.0, 101.0, True),  # the training thread has joined that child
+        (7, 100.0, 10.0, True),  # a collective counts, although the monitor hangs
+    ],
+)
+def test_only_a_ranks_own_progress_calls_the_restart_of_a_hang_off(
+    collectives, planned_unix_s, progress_unix_s, is_spared
+) -> None:
+    lockstep = Lockstep()
+    lockstep.observe(collectives, 0, 500, 1.0, 101.0)
+    assert lockstep.has_broken_silence(planned_unix_s, progress_unix_s) is is_spared
+    assert not lockstep.has_broken_silence(101.0, progress_unix_s)

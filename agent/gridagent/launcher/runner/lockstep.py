@@ -6,6 +6,8 @@ that is just what a replaced rank must not do.
 
 #: In a longer gap between two looks, the runner was suspended together with its rank, as by Slurm.
 _GAP_S_MAX = 5.0
+#: The monitor has seen by then whether the training thread itself has printed.
+_MONITOR_LAG_S = 2.5
 
 
 class Lockstep:
@@ -29,6 +31,17 @@ class Lockstep:
             self._mark = mark
             self._together_s = now_s
             self.together_unix_s = now_unix_s
+
+    def has_broken_silence(self, planned_unix_s: float, progress_unix_s: float) -> bool:
+        """Return whether a rank that was taken for hung has got on since its restart was planned.
+
+        Args:
+            planned_unix_s: `together_unix_s` at that time.
+            progress_unix_s: the monitor's last sign of progress, which leaves a child's output out.
+        """
+        is_by_output = isinstance(self._mark, int)
+        has_printed_all_along = is_by_output and planned_unix_s > progress_unix_s + _MONITOR_LAG_S
+        return self.together_unix_s > planned_unix_s and not has_printed_all_along
 
     def apart_s(self, now_s: float) -> float:
         """Return for how long the rank has not got on."""

@@ -760,9 +760,11 @@ class Runner:
             raise LinkError(f"this runner is in attempt {self._status.attempt} already")
         if order.evidence and self._status.state == "running":
             has_progressed = self._lockstep.together_unix_s > order.together_unix_s
-            if not (
-                ruling := rule(Action.RESTART, replace(order.evidence, has_progressed=has_progressed))
-            ).acts:
+            if order.evidence.ground is Ground.SILENCE:
+                progress_unix_s = self._monitor.activity.progress_unix_s
+                has_progressed = self._lockstep.has_broken_silence(order.together_unix_s, progress_unix_s)
+            ruling = rule(Action.RESTART, replace(order.evidence, has_progressed=has_progressed))
+            if not ruling.acts:
                 raise LinkError(f"rank {self._status.rank} is not stopped: {ruling.why_not}")
         self._terminate(order.grace_s)
         self._enter("stopped", attempt=order.attempt, process="")  # from now on it vouches for no old process
