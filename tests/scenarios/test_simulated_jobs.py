@@ -72,8 +72,8 @@ def test_a_job_that_waits_for_a_silent_node_is_not_said_to_train_again() -> None
 
 
 @pytest.mark.costly
-def test_a_script_is_not_blamed_because_the_node_that_saw_its_checkpoints_is_lost() -> None:
-    assert "1 of 1 stories pass" in play("3965")
+def test_a_script_is_not_blamed_because_another_fault_has_hidden_its_progress() -> None:
+    assert "2 of 2 stories pass" in play("3965", "4529")
 
 
 @pytest.mark.costly

@@ -203,6 +203,14 @@ def trouble(kind, at_s, step, **more):
     return Trouble(kind=kind, text="", since_unix_s=at_s, step=step, **more)
 
 
+def test_the_training_before_another_kind_of_fault_counts_as_progress():
+    early = [trouble("exception", 0, 30, signature="A"), trouble("exception", 60, 0, signature="B")]
+    for signature in "BC":
+        in_start_up = trouble("exception", 7300, 0, signature=signature)
+        assert repeats.script_failure(in_start_up, [*early, trouble("lost", 7200, 0)])
+        assert not repeats.script_failure(in_start_up, [*early, trouble("lost", 7200, 900)])
+
+
 def test_the_same_exception_is_the_scripts_unless_hours_of_progress_lie_between():
     first = trouble("exception", 0, 10, signature="E")
     assert repeats.script_failure(trouble("exception", 60, 20, signature="E"), [first])[1] is first

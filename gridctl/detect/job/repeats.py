@@ -1,6 +1,7 @@
 """Tell from a job's earlier troubles whether its script is at fault, a node, or an outage. Pure."""
 
 from collections.abc import Sequence
+from itertools import pairwise
 
 from msgspec.structs import replace
 
@@ -29,13 +30,14 @@ def script_failure(trouble: Trouble, earlier: Sequence[Trouble]) -> tuple[str, T
     if not _may_be_scripts(trouble):
         return None
     own = [found for found in earlier if _may_be_scripts(found) and _counts_for(trouble, found)]
-    if trouble.kind == "out_of_memory" and not _has_passed(trouble, own[-1] if own else None):
+    reached = _with_steps_since(trouble, own[-1], earlier) if own else trouble
+    if trouble.kind == "out_of_memory" and not _has_passed(reached, own[-1] if own else None):
         return "it is out of memory", trouble
     if (
         own
         and trouble.signature
         and trouble.signature == own[-1].signature
-        and not _has_passed(trouble, own[-1])
+        and not _has_passed(reached, own[-1])
     ):
         return "the same exception came twice", own[-1]
     last = [*own, trouble][-_FAILURES_WITHOUT_PROGRESS:]
@@ -46,11 +48,17 @@ def script_failure(trouble: Trouble, earlier: Sequence[Trouble]) -> tuple[str, T
         "checkpoint_unix_s": max(found.checkpoint_unix_s for found in (*earlier, trouble)),
         "new_checkpoint_unix_s": None if trouble.new_checkpoint_unix_s is None else named_unix_s,
     }
-    known = [replace(found, **saved) for found in last[1:]]
+    known = [replace(_with_steps_since(found, before, earlier), **saved) for before, found in pairwise(last)]
     has_progressed = any(map(Trouble.has_progressed, known, last))
     if len(last) == _FAILURES_WITHOUT_PROGRESS and not has_progressed:
         return f"it failed {len(last)} times without progress", last[0]
     return None
+
+
+def _with_steps_since(trouble: Trouble, before: Trouble, earlier: Sequence[Trouble]) -> Trouble:
+    """Return the trouble with the furthest step since `before`. One in a start-up knows of no step."""
+    between = (one for one in earlier if before.since_unix_s < one.since_unix_s < trouble.since_unix_s)
+    return replace(trouble, step=max([trouble.step, *(one.step for one in between)]))
 
 
 def _may_be_scripts(trouble: Trouble) -> bool:
