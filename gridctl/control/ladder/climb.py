@@ -30,7 +30,7 @@ from gridctl.detect.job.observation import JobObservation
 from gridctl.detect.job.silence import countdown
 from gridctl.errors import Refused
 from gridctl.journal.recoveries import LadderRecovery
-from gridctl.journal.state import POLICY, close_incident
+from gridctl.journal.state import POLICY
 from gridctl.model import topics
 from gridctl.model.fleet import ACTIVE_STATES
 from gridctl.model.plans import PROPOSER, Plan, Request
@@ -394,10 +394,10 @@ class Climb:
             why = RESUMED if has_trained else "its ranks run again, and have yet to make progress"
         if recovery.is_only_reported and not has_resumed and troubles.was_told_to_end(observed, self._job):
             records.note_silence_cut_short(self._state, self._job)
-        records.note(self._state, self._job, "ended", f"{self._job}: {why}")
-        if has_resumed or not records.is_left_to_detection(self._state.incident(recovery.incident)):
-            topic = topics.JOB_RESUMED if has_resumed else topics.JOB_ENDED
-            close_incident(self._state, recovery.incident, f"{self._job}: {why}", topic)
+        text = f"{self._job}: {why}"
+        closes = has_resumed or not records.is_left_to_detection(self._state.incident(recovery.incident))
+        topic = topics.JOB_RESUMED if has_resumed else topics.JOB_ENDED
+        records.end(self._state, self._job, "ended", text, (text, topic) if closes else None)
 
     # ------------------------------------------------------------------------------------------ rungs
 

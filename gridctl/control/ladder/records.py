@@ -51,6 +51,18 @@ def note(state: JournalState, job: str, event: str, text: str, **more: Any) -> N
     _note(state, recovery.incident, job, recovery.trouble.node, text, LadderEvent(event=event, **more))
 
 
+def end(
+    state: JournalState, job: str, event: str, text: str, closing: tuple[str, str] | None, **more: Any
+) -> None:
+    """End the job's open recovery with an event. `closing` is the reason and topic that close its incident.
+
+    The event comes last. If the disk or the leader fails before it, the recovery is open, and is ended again.
+    """
+    if closing:
+        close_incident(state, state.recoveries.open[job].incident, *closing)
+    note(state, job, event, text, **more)
+
+
 def end_by_stop(state: JournalState, job: str) -> None:
     """End the recovery and the stalls of a job that a person has stopped: nothing waits for them any more."""
     recovery = state.recoveries.open.get(job)

@@ -10,7 +10,7 @@ from gridctl.detect.job.dead_ranks import KINDS as DEAD_RANKS
 from gridctl.detect.job.dead_ranks import RESUMED
 from gridctl.detect.job.observation import JobObservation
 from gridctl.journal.recoveries import LadderRecovery
-from gridctl.journal.state import JournalState, close_incident
+from gridctl.journal.state import JournalState
 from gridctl.model import topics
 from gridctl.model.display import units
 from gridctl.model.plans import Plan
@@ -112,12 +112,19 @@ def note_recovered(state: JournalState, job: str) -> None:
     text = (
         f"{job} makes progress again; it had all its ranks after {resumed.stalled_s:.1f} s ({resumed.rung})"
     )
-    records.note(
-        state, job, "recovered", text, rung=resumed.rung, run=resumed.run, stalled_s=resumed.stalled_s
-    )
     is_own = resumed.run in state.incident(recovery.incident).runs
-    if not (is_own and resumed.run in set(state.unfinished_runs())):
-        close_incident(state, recovery.incident, f"{job}: {RESUMED}", topics.JOB_RESUMED)
+    is_checking = is_own and resumed.run in set(state.unfinished_runs())
+    closing = None if is_checking else (f"{job}: {RESUMED}", topics.JOB_RESUMED)
+    records.end(
+        state,
+        job,
+        "recovered",
+        text,
+        closing,
+        rung=resumed.rung,
+        run=resumed.run,
+        stalled_s=resumed.stalled_s,
+    )
 
 
 def note_finished(state: JournalState, job: str, observed: JobObservation) -> None:
@@ -126,13 +133,12 @@ def note_finished(state: JournalState, job: str, observed: JobObservation) -> No
     recovery = state.recoveries.open.get(job)
     if recovery and _has_skipped_training(observed):
         text = f"{job} has ended without training again: its script may have left its run unfinished"
-        records.note(state, job, "ended", text)
-        close_incident(state, recovery.incident, text, topics.JOB_ENDED)
+        records.end(state, job, "ended", text, (text, topics.JOB_ENDED))
     elif recovery and recovery.resumed:
         note_recovered(state, job)
     elif recovery and recovery.is_only_reported:
-        records.note(state, job, "ended", f"{job} has finished")
-        close_incident(state, recovery.incident, f"{job} has finished", topics.JOB_RESUMED)
+        text = f"{job} has finished"
+        records.end(state, job, "ended", text, (text, topics.JOB_RESUMED))
 
 
 def is_new(trouble: Trouble, recovery: LadderRecovery, plan: Plan, observed: JobObservation) -> bool:
