@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from gridctl.errors import GridctlError
+from gridctl.launch.election import Silence
 from gridctl.launch.parts import Controller
 
 if TYPE_CHECKING:
@@ -17,6 +18,8 @@ _ASK_S, _ANSWER_S = 3.0, 3.0
 _HUNG_S = 45.0
 #: One that has never answered may be reading a long journal, but the user should know.
 _STARTING_S = 90.0
+#: A round of the leader takes so long while the controller hangs. In a far longer one, the job was suspended.
+_ROUND_S = 10.0
 _DIGEST_WAIT_S = 10.0
 _REMOVE_S = 30.0
 _DIGEST_ROWS_MAX = 30
@@ -28,7 +31,9 @@ class OwnController:
 
     def __init__(self, part: Controller) -> None:
         self._part = part
-        self._answered_s = self._reached_s = time.monotonic()
+        self._answered_s = time.monotonic()
+        self._unanswered = Silence(_ROUND_S)
+        self._unreached = Silence(_ROUND_S)
         self._is_closed = False
         self.url = ""
         self.reachable: int | None = None  #: how many nodes it reaches; None: unknown
@@ -47,16 +52,14 @@ class OwnController:
             part.keep_running()
         if part.is_running and (not self.url or time.monotonic() - self._answered_s > _ASK_S):
             self._ask_health()
-        silent_s = time.monotonic() - self._answered_s
+        silent_s = self._unanswered.observe(self._answered_s)
         if self.url and silent_s > _HUNG_S:
             part.stop(wait_s=0.0)
         if part.problem:
             return f"its controller fails ({part.problem}); see {home.log}"
         if silent_s > _STARTING_S:
             return f"its controller does not answer; see {home.log}"
-        if self.reachable != 0:
-            self._reached_s = time.monotonic()
-        if time.monotonic() - self._reached_s > _STARTING_S:
+        if self._unreached.observe(None if self.reachable == 0 else time.monotonic()) > _STARTING_S:
             return f"its controller reaches no node; see {home.log}"
         return ""
 

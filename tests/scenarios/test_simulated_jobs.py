@@ -87,6 +87,11 @@ def test_a_job_outlives_the_last_runner_that_knew_it() -> None:
 
 
 @pytest.mark.costly
+def test_a_suspension_does_not_count_as_the_silence_of_a_controller() -> None:
+    assert "1 of 1 stories pass" in play("4797")
+
+
+@pytest.mark.costly
 def test_seeds_whose_faults_come_while_rank_0_exports() -> None:
     assert "FAILS" not in play("--minutes=10", "3000000-3000011", "3000050", "3000070")
 
