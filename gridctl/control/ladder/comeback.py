@@ -19,7 +19,11 @@ class Comeback:
         is_suspended = any(runner.answers and runner.of.suspended for runner in observed.holders.values())
         if is_suspended or may_go_on_elsewhere or not observed.is_in_sight:
             return True
-        return self._still_lacks_node(recovery, observed) or _is_as_quiet(recovery, observed)
+        return (
+            self._still_lacks_node(recovery, observed)
+            or _is_half_started(recovery, observed)
+            or _is_as_quiet(recovery, observed)
+        )
 
     def is_awaited(self, observed: JobObservation) -> bool:
         """Return whether the ranks have stirred, and will soon show whether they go on."""
@@ -64,6 +68,16 @@ def _together_unix_s(observed: JobObservation) -> float:
 
 def _blocked_after_s(observed: JobObservation) -> float:
     return blocked_after_s(max((runner.of.activity.rhythm_s for runner in running(observed)), default=0.0))
+
+
+def _is_half_started(recovery: LadderRecovery, observed: JobObservation) -> bool:
+    """Return whether a restart that has failed has left ranks waiting for others that it never started."""
+    launch = observed.launch
+    if launch is None or launch.attempt <= recovery.trouble.attempt:
+        return False
+    started = [runner for runner in running(observed) if runner.of.attempt == launch.attempt]
+    has_trained = any(one.of.activity.trained_unix_s > one.of.started_unix_s for one in started)
+    return 0 < len(started) < launch.world_size - observed.finished_ranks and not has_trained
 
 
 def _is_as_quiet(recovery: LadderRecovery, observed: JobObservation) -> bool:

@@ -25,10 +25,6 @@ _RULE = "job.ladder"
 
 def begin(state: JournalState, job: str, trouble: Trouble) -> None:
     """Begin a recovery, in the incident of the job's stall if one is open."""
-    # A node that this controller has never heard seems silent since its last known status, however old.
-    restarted_unix_s = state.recoveries.restarted_unix_s.get(job, 0.0)
-    if trouble.kind == "lost" and trouble.since_unix_s < restarted_unix_s:
-        trouble = msgspec.structs.replace(trouble, since_unix_s=restarted_unix_s)
     own = [i for i in state.incidents.open() if i.job == job]
     stalls = [i for i in own if i.kind in (*STALLS, *ladder.KINDS)]
     if stalls:

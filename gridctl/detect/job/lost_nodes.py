@@ -40,7 +40,7 @@ def lost(observed: JobObservation) -> Iterator[Trouble]:
         evidence = Evidence(Ground.UNHEARD, text, is_blocked=is_blocked)
         if silent_s > SILENT_S and rule(Action.RESTART, evidence).acts:
             # A job may train on for long after a node has fallen silent.
-            blocked_unix_s = max(since_unix_s, observed.stepped_unix_s)
+            blocked_unix_s = max(since_unix_s, observed.stepped_unix_s, _started_unix_s(observed))
             # Nodes that fail together pass the limit a poll apart, and only the first trouble is journaled.
             yield _trouble(evidence, blocked_unix_s, name, sorted(silent - {name}))
 
@@ -61,7 +61,7 @@ def lost_without_trace(observed: JobObservation) -> Iterator[Trouble]:
         is_blocked = observed.is_stalled or _is_blocked(observed, name)
         evidence = Evidence(Ground.UNHEARD, f"{name} does not answer", is_blocked=is_blocked)
         if rule(Action.RESTART, evidence).acts:
-            yield _trouble(evidence, since_unix_s, name, others)
+            yield _trouble(evidence, max(since_unix_s, _started_unix_s(observed)), name, others)
 
 
 def heard_nodes(nodes: Sequence[Node]) -> set[str]:
@@ -70,6 +70,12 @@ def heard_nodes(nodes: Sequence[Node]) -> set[str]:
     runners = [one for node in reachable if node.status for one in node.status.runners if one.connected]
     asked = {peer.node for runner in runners for peer in runner.peers if peer.node not in runner.missing}
     return asked | {node.name for node in nodes if node.reachable or not node.polled}
+
+
+def _started_unix_s(observed: JobObservation) -> float:
+    """Return since when the ranks in sight have run. A node may have been silent for long before."""
+    holders = (runner for runner in observed.holders.values() if runner.answers)
+    return min((runner.local(runner.of.started_unix_s) for runner in holders), default=0.0)
 
 
 def _is_replaced(observed: JobObservation, rank: Rank) -> bool:
