@@ -528,6 +528,7 @@ class Climb:
             recovery.incident,
             self._blame.bad_node(recovery, trouble, observed),
             is_free=trouble.is_outage or recovery.lowering is not None,
+            saved=self._state.saved.get(self._job),
         )
         for way in self._ways(recovery, trouble, observed):
             tried = [self._state.run(run) for rung, run in recovery.tried if rung in way.rungs]

@@ -13,11 +13,13 @@ from gridctl.common.skipping import skip_if_refused
 from gridctl.control.fleet.operations import Operations
 from gridctl.control.fleet.polling.poller import Poll
 from gridctl.control.ladder.observer import JobObserver
+from gridctl.control.ladder.quicker_way import why_restart_is_quicker
 from gridctl.control.runs.manager import RunManager
 from gridctl.detect.job.observation import JobObservation
 from gridctl.errors import Refused
 from gridctl.journal.rollout import by_standbys
 from gridctl.journal.state import POLICY
+from gridctl.model.display.live import Saved
 from gridctl.model.fleet import Rank, spares, state_of
 from gridctl.model.plans import NOT_PROVEN, PROPOSER, Plan, Request
 from gridctl.model.recovery.ladder import Trouble, Way
@@ -55,6 +57,7 @@ class Rungs:
         incident: The incident to which the plans belong.
         bad_node: A node that still answers, but that the ranks should leave; "" for none.
         is_free: A restart does not count against --max-restarts, since the script is not its cause.
+        saved: The job's newest checkpoint.
     """
 
     def __init__(
@@ -68,6 +71,7 @@ class Rungs:
         bad_node: str,
         *,
         is_free: bool = False,
+        saved: Saved | None = None,
     ) -> None:
         self._poll = poll
         self._ops = ops
@@ -76,6 +80,7 @@ class Rungs:
         self._job = job
         self._bad_node = bad_node
         self._is_free = is_free
+        self._saved = saved
         self._request = Request(job=job, incident=incident, who=PROPOSER)
 
     async def plan(self, way: Way, trouble: Trouble) -> Plan:
@@ -97,11 +102,15 @@ class Rungs:
     async def live(self, trouble: Trouble) -> Plan:
         """Replace the dead ranks, from a standby, a replica or a snapshot, if nothing is known to differ."""
         plan = await self.live_with_differences(trouble)
+        observed = self._observer.of(self._job)
+        steps_lost = plan.cost.steps_lost if plan.uses_snapshot else 0
+        if why := why_restart_is_quicker(observed, steps_lost, self._saved):
+            raise Refused("snapshot-too-old", why)
         # Whatever makes a new process differ would do so after a restart too. With a snapshot, the repeated
         # steps show whether it does.
         harmless = (NOT_PROVEN, STEPS_DIFFER) if plan.uses_snapshot else (NOT_PROVEN,)
         differences = [blocker.text for blocker in plan.blockers if blocker.code not in harmless]
-        job = self._observer.of(self._job).job
+        job = observed.job
         codes = {blocker.code for blocker in plan.blockers}
         helps = codes and codes <= {NOT_PROVEN, VARIABLES_LOST, STEPS_DIFFER}
         if helps and job and job.replication and plan.request and not by_standbys(plan):

@@ -4,13 +4,14 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 
 import pytest
 
 from support.fleets.agents import wait_for
 from support.fleets.forkserver import JOBS
-from support.fleets.one_line import AGREED, COMMAND, PACE, Training, Workstation, workstation
+from support.fleets.one_line import AGREED, COMMAND, PACE, SESSION, Training, Workstation, workstation
 from support.marks import in_full
 
 
@@ -202,3 +203,23 @@ def test_the_log_names_a_variable_that_the_replacement_has_built_differently(mac
     _, run = killed(machine, "random")
     machine.launchers[0].says("rank 1: later losses may differ, since `unseeded` does not move with the rank")
     assert run["identity"] == "unverified"
+
+
+def test_a_checkpoint_that_is_far_newer_than_the_snapshots_is_preferred(machine) -> None:
+    training = Training(machine.folder, SESSION, 2)
+    (machine.folder / ".gridctl").mkdir()
+    policy = '[[protect]]\nsnapshots = 10000\ncheckpoints = 10\noverhead = "0.01%"\n'
+    (machine.folder / ".gridctl" / "policy.toml").write_text(policy)
+    began_s = time.monotonic()
+    launcher = machine.launch("--nproc-per-node=2")
+    training.advances()
+    startup_s = time.monotonic() - began_s
+    wait_for("the ranks would go back", lambda: protection(machine).get("goes_back"))
+    for _ in range(round(startup_s + 25)):  # each for a second or more, since the only snapshot
+        training.advances(10)
+    os.kill(training.pid(1), signal.SIGKILL)
+    launcher.says("all ranks were restarted")
+    training.stop_soon()
+    assert launcher.status() == 0
+    (incident,) = machine.data("sql", "select incident from recoveries")
+    assert "snapshot-too-old" in machine.do("incident", "report", incident["incident"])
