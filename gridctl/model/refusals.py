@@ -86,7 +86,7 @@ MEANINGS: dict[str, str] = {
     "state-lost": "a rank died and there is no copy of its own state: the job is requeued",
     "no-checkpoint": "a restart would find no checkpoint to resume from",
     "not-fenced": "a rank that cannot be reached may not notice that it is replaced",
-    "snapshot-too-old": "a checkpoint is so much newer than the snapshots that the ladder tries a restart first",
+    "snapshot-too-old": "a checkpoint is far newer than the snapshots, so the ladder tries a restart first",
     "not-identical": "a live recovery is known to differ, so the ladder tries a restart first",
     "not-armed": "the rollout's stage, or a tripped criterion, keeps `auto` from this plan",
     "restarts-used": "the job has used all restarts of its --max-restarts",
