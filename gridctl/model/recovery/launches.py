@@ -188,19 +188,19 @@ def _is_left(runner: Runner) -> bool:
     return runner.node.reachable and not runner.of.gone and runner.of.state != "ended"
 
 
+def _lives_on(known: list[Runner], new: list[Runner]) -> bool:
+    """Return whether a runner of a launch is left, or a new one has taken the place of one."""
+    replaced = {(r.node.name, r.of.replaces_pid) for r in new if r.of.replaces_pid and _is_left(r)}
+    return any(_is_left(runner) or (runner.node.name, runner.of.pid) in replaced for runner in known)
+
+
 def _newest(job: str, runners: list[Runner]) -> Launch | None:
     by_id: dict[str, list[Runner]] = defaultdict(list)
     for runner in runners:
         by_id[runner.of.launch].append(runner)
     # One that ended before any controller saw it belongs to nothing.
     new = [r for r in by_id.pop("", []) if not r.of.gone and r.of.state != "ended"]
-    # A launch also lives on in a runner that has taken the place of its last one.
-    replaced = {(r.node.name, r.of.replaces_pid) for r in new if r.of.replaces_pid and _is_left(r)}
-    live = [
-        (name, group)
-        for name, group in by_id.items()
-        if any(_is_left(r) or (r.node.name, r.of.pid) in replaced for r in group)
-    ]
+    live = [(name, group) for name, group in by_id.items() if _lives_on(group, new)]
     name, known = max(live, key=lambda pair: min(r.of.launched_unix_s for r in pair[1]), default=("", []))
     # A runner that has not been told its launch yet belongs to the known one, unless its rank is taken there.
     taken = {runner.of.rank for runner in known} - {-1}
