@@ -151,6 +151,10 @@ class JobFolder:
     def start(self, number: int) -> Path:
         return self.starts / str(number)
 
+    def members(self, start: int) -> Path:
+        """Return the folder of a start's heartbeats."""
+        return self.start(start) / "nodes"
+
     def term_file(self, number: int) -> Path:
         return self.terms / str(number)
 

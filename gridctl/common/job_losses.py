@@ -76,7 +76,7 @@ def vanished_unix_s(job: JobFolder, start: int, now_unix_s: float) -> float:
 
 def last_beat_unix_s(job: JobFolder, start: int) -> float:
     """Return when a launcher of this start last wrote its heartbeat; 0 if none has. Raises `OSError`."""
-    folder = job.start(start) / "nodes"
+    folder = job.members(start)
     beat_unix_s = 0.0
     for name in shared_files.names(folder):
         (folder / name).read_bytes()  # NFS refreshes a file's times only when it is opened

@@ -116,7 +116,7 @@ class Agent(SupervisedDaemon):
     def url(self) -> str:
         """Where it listens; "" until it has done so."""
         with contextlib.suppress(OSError):
-            return (self.home / "url").read_bytes().decode()
+            return (self.home / "url").read_text(encoding="utf-8")
         return ""
 
     def _start_daemon(self) -> Daemon:

@@ -162,7 +162,7 @@ def start_file(job: JobFolder, start: int) -> Path:
 
 def members_folder(job: JobFolder, start: int) -> Path:
     """Return the folder of a start's heartbeats."""
-    return job.start(start) / "nodes"
+    return job.members(start)
 
 
 def last_start(job: JobFolder) -> tuple[int, Start | None]:

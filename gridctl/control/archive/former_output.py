@@ -17,7 +17,7 @@ def prune_former_output(job: JobFolder) -> None:
     _, term = job.newest_term()
     if term is None:
         return
-    members = set(shared_files.names(job.start(term.start) / "nodes")) - set(term.lost)
+    members = set(shared_files.names(job.members(term.start))) - set(term.lost)
     folders = [job.output / node for node in nodes - members]
     files = [file for folder in folders if not folder.is_symlink() for file in folder.glob("*")]
     size_bytes = 0

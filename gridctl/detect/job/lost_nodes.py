@@ -40,9 +40,9 @@ def lost(observed: JobObservation) -> Iterator[Trouble]:
         evidence = Evidence(Ground.UNHEARD, text, is_blocked=is_blocked)
         if silent_s > SILENT_S and rule(Action.RESTART, evidence).acts:
             # A job may train on for long after a node has fallen silent.
-            blocked_unix_s = max(since_unix_s, observed.stepped_unix_s, _started_unix_s(observed))
+            blocked_unix_s = max(since_unix_s, observed.stepped_unix_s)
             # Nodes that fail together pass the limit a poll apart, and only the first trouble is journaled.
-            yield _trouble(evidence, blocked_unix_s, name, sorted(silent - {name}))
+            yield _trouble(observed, evidence, blocked_unix_s, name, sorted(silent - {name}))
 
 
 def lost_without_trace(observed: JobObservation) -> Iterator[Trouble]:
@@ -61,7 +61,7 @@ def lost_without_trace(observed: JobObservation) -> Iterator[Trouble]:
         is_blocked = observed.is_stalled or _is_blocked(observed, name)
         evidence = Evidence(Ground.UNHEARD, f"{name} does not answer", is_blocked=is_blocked)
         if rule(Action.RESTART, evidence).acts:
-            yield _trouble(evidence, max(since_unix_s, _started_unix_s(observed)), name, others)
+            yield _trouble(observed, evidence, since_unix_s, name, others)
 
 
 def heard_nodes(nodes: Sequence[Node]) -> set[str]:
@@ -86,11 +86,13 @@ def _is_replaced(observed: JobObservation, rank: Rank) -> bool:
     return holder.local(holder.of.started_unix_s) > observed.nodes[rank.node].seen_unix_s > 0
 
 
-def _trouble(evidence: Evidence, since_unix_s: float, node: str, others: list[str]) -> Trouble:
+def _trouble(
+    observed: JobObservation, evidence: Evidence, since_unix_s: float, node: str, others: list[str]
+) -> Trouble:
     return Trouble(
         kind="lost",
         text=evidence.text,
-        since_unix_s=since_unix_s,
+        since_unix_s=max(since_unix_s, _started_unix_s(observed)),
         node=node,
         also_lost=others,
         evidence=evidence,
