@@ -333,6 +333,8 @@ class Controller:
         self.peer_probes.tick(self.fleet.nodes)
         self.fleet.state.flush_unwritten()
         self.monitor.tick()
+        if self.fleet.policy.unattended:  # else somebody has been paged, and decides
+            self.monitor.close_ended_silences()
         journal_rollout(self.fleet)
         self.assessor.tick()
         for incident in self.fleet.state.incidents.abandoned(time.time(), self.fleet.state.plans):

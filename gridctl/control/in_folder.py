@@ -111,6 +111,8 @@ class JobController(Controller):
                 note = Note(job=self._job.name, text=request.text, key=["stop", str(record.start)])
                 self.fleet.state.write_once(note)
                 records.end_by_stop(self.fleet.state, self._job.name)
+            if record and record.is_ending:
+                self.ladder.end_silence(self._job.name)
         with suppress(GridctlError):
             await self.notifier.tick()
         await super().close()

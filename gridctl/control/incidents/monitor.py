@@ -254,6 +254,17 @@ class IncidentMonitor:
             if set(incident.runs).isdisjoint(self._state.unfinished_runs()):
                 close_incident(self._state, incident.id, why)
 
+    def close_ended_silences(self) -> None:
+        """Close the incidents of nodes that were only silent, and answer again. Raises `Refused`."""
+        for incident in list(self._state.incidents.open()):
+            if incident.kind not in _OF_SILENCE or not incident.node or incident.runs or incident.reopened_by:
+                continue
+            symptoms = [found for found in incident.findings if found.get("severity") != "info"]
+            kinds = {found.get("kind") for found in symptoms if found.get("type") == "finding"}
+            is_heard = incident.node not in self.rereading and self._watch.verdict(incident.node) != "blind"
+            if is_heard and kinds <= set(_OF_SILENCE):
+                close_incident(self._state, incident.id, f"{incident.node} answers again")
+
     def set_policy(self, policy: DetectPolicy) -> None:
         """Switch to another policy, keeping existing findings."""
         self._watch.set_policy(policy)

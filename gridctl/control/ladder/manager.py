@@ -128,6 +128,12 @@ class Ladder:
             self._climb(job)
         return bool(taken)
 
+    def end_silence(self, job: str) -> None:
+        """End the reported silence of a job whose ranks were told to end, and have all exited."""
+        recovery = self._fleet.state.recoveries.open.get(job)
+        if recovery and recovery.is_only_reported and troubles.was_told_to_end(self._observer.of(job), job):
+            records.end_by_stop(self._fleet.state, job)
+
     async def close(self) -> None:
         await cancel_all(*self._tasks.values())
 

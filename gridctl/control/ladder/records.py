@@ -64,18 +64,18 @@ def end(
 
 
 def end_by_stop(state: JournalState, job: str) -> None:
-    """End the recovery and the stalls of a job that a person has stopped: nothing waits for them any more."""
+    """End the recovery and the stalls of a job that was stopped: nothing waits for them any more."""
     recovery = state.recoveries.open.get(job)
     if recovery and recovery.gave_up:
         return  # its cause still needs a person
     why = f"{job}: the job has ended"
     if recovery and recovery.is_only_reported:
         note_silence_cut_short(state, job)
-    if recovery:
-        note(state, job, "ended", why)
     for incident in list(state.incidents.open()):
         if incident.job == job and incident.kind in (*STALLS, *ladder.KINDS):
             close_incident(state, incident.id, why, topics.JOB_ENDED)
+    if recovery:
+        note(state, job, "ended", why)  # last, for the reason that `end` gives
 
 
 def is_left_to_detection(incident: Incident) -> bool:

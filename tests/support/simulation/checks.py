@@ -15,11 +15,11 @@ from gridctl.home import Home
 from gridctl.model import topics
 from gridctl.model.display.digest import RECOVERED, RUNNING
 from gridctl.model.recovery.ladder import JOB_HUNG
-from support.simulation.clock import EPOCH_UNIX_S
+from support.simulation.clock import BEGIN_S, EPOCH_UNIX_S
 from support.simulation.faults import PREEMPT, Episode
 from support.simulation.job import Job
 from support.simulation.keeping import FOLDER, NODE
-from support.simulation.machine import Machine
+from support.simulation.machine import LOG, Machine
 from support.simulation.script import SESSION
 
 #: After its last fault, a job trains or has ended within this time, besides its script's start and pauses.
@@ -63,6 +63,8 @@ _REPORT_S = 5.0
 _DATING_S = 10.0
 #: A node that has joined can take ranks after this time.
 _JOIN_S = 20.0
+#: A page that was due has been printed within this time.
+_PAGE_S = 20.0
 #: A bug is tried this often: three times, once more on another node, and one level lower.
 _TRIES_OF_BUG = 5
 
@@ -371,6 +373,18 @@ def resumed_job_has_got_on(job: Job, _episodes: list[Episode]) -> Iterator[str]:
             yield f"the journal says at {closed_s:.0f} s that the job trains again, but it has made no step"
 
 
+def nobody_is_woken_for_nothing(job: Job, episodes: list[Episode]) -> Iterator[str]:
+    """No person is asked for while the job trains, and all its troubles have passed."""
+    steps_s = [t_s for t_s, _, _ in job.world.training.stepped]
+    for line in LOG.lines:
+        at, _, page = line.partition("says: NEEDS YOU: ")
+        t_s = BEGIN_S + float(line.split()[0])
+        if not page or any(one.began_s < t_s < one.ended_s + _PAGE_S for one in episodes):
+            continue
+        if any(t_s - _PAGE_S < step_s < t_s for step_s in steps_s):
+            yield f"somebody is woken for nothing: {page.partition(';')[0]}"
+
+
 def runs_end(job: Job, episodes: list[Episode]) -> Iterator[str]:
     """A run that is left unfinished holds its job and its nodes, and keeps its incident open."""
     last_fault_s = max((one.ended_s for one in episodes), default=0.0)
@@ -391,5 +405,6 @@ ALL = (
     digest_is_true,
     time_lost_was_lost,
     resumed_job_has_got_on,
+    nobody_is_woken_for_nothing,
     runs_end,
 )
