@@ -10,7 +10,8 @@ from msgspec.structs import replace
 from gridctl.common import shared_files
 from gridctl.common.job_folder import PARTS, Ending, JobFolder, Term
 from gridctl.launch.address import LOOPBACK
-from gridctl.launch.hosting.channel import Channel
+from gridctl.launch.election import Silence
+from gridctl.launch.hosting.channel import TIMEOUT_S, Channel
 from gridctl.launch.hosting.messages import WRONG_SECRET, Admission, Knock, News, Report, Welcome, proof_of
 from gridctl.launch.notices import HostHasProblem, HostUnreachable, LaunchFailed
 from gridctl.launch.records import Applicant, Member, Seat, Start, start_file
@@ -49,15 +50,15 @@ class Guest:
 
     def wait_for_seat(self, own: Applicant, is_cancelled: Callable[[], bool]) -> Admission | None:
         """Return this node's admission; None if it was cancelled first. Raises `LaunchFailed`."""
-        heard_s = time.monotonic()
+        silence = Silence(TIMEOUT_S)
         while not is_cancelled():
             own = replace(own, beat=own.beat + 1)
             try:
                 if admission := self._ask(Report(key=self.welcome.key, applicant=own)).admission:
                     return admission
-                heard_s = time.monotonic()
+                silence = Silence(TIMEOUT_S)
             except HostUnreachable as error:
-                if time.monotonic() - heard_s > _SILENT_S:
+                if silence.observe(None) > _SILENT_S:
                     raise LaunchFailed(
                         f"{error}: see the log there, and let the nodes reach each other on all TCP ports"
                     ) from error

@@ -1,6 +1,7 @@
 """What must hold for every job, whatever happens to it. Each function yields what does not."""
 
 import itertools
+import re
 import time
 from collections.abc import Iterator
 
@@ -374,15 +375,19 @@ def resumed_job_has_got_on(job: Job, _episodes: list[Episode]) -> Iterator[str]:
 
 
 def nobody_is_woken_for_nothing(job: Job, episodes: list[Episode]) -> Iterator[str]:
-    """No person is asked for while the job trains, and all its troubles have passed."""
+    """No person is asked for once all troubles have passed, or for a node that has left long ago."""
     steps_s = [t_s for t_s, _, _ in job.world.training.stepped]
     for line in LOG.lines:
-        at, _, page = line.partition("says: NEEDS YOU: ")
-        t_s = BEGIN_S + float(line.split()[0])
-        if not page or any(one.began_s < t_s < one.ended_s + _PAGE_S for one in episodes):
+        if not (page := re.match(r" *(\S+) (\S+) launcher: says: NEEDS YOU: ((\S+) [^;]*)", line)):
             continue
-        if any(t_s - _PAGE_S < step_s < t_s for step_s in steps_s):
-            yield f"somebody is woken for nothing: {page.partition(';')[0]}"
+        at, speaker, title, subject = page.groups()
+        t_s = BEGIN_S + float(at)
+        recent = [one for one in episodes if one.began_s < t_s < one.ended_s + _PAGE_S]
+        trains = any(t_s - _PAGE_S < step_s < t_s for step_s in steps_s)
+        machine = job.world.machines.get(subject)
+        has_left = machine is not None and machine.left_s < t_s - SETTLE_S
+        if (trains and not recent) or has_left:
+            yield f"{speaker} wakes somebody for nothing: {title}"
 
 
 def runs_end(job: Job, episodes: list[Episode]) -> Iterator[str]:
