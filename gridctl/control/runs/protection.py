@@ -50,6 +50,7 @@ from gridctl.ports.agents import AgentError
 from gridctl.runbook import budget, protection
 from gridctl.runbook.checkpointing import all_share
 from gridctl.runbook.lifetimes import allocation_of, grace_warning, hold_warning
+from gridctl.runbook.retuning import Retuning
 from gridctl.runbook.swap.selection import members_of
 
 RETRY_S, RETRY_MAX_S = 4.0, 600.0
@@ -94,6 +95,7 @@ class _Watch:
     step: int = -1
     trained_s: float = 0.0
     efforts: dict[str, _Effort] = field(default_factory=dict)
+    retunings: dict[tuple[str, float], Retuning] = field(default_factory=dict)  #: by what is saved, and budget
     missing_s: dict[str, float] = field(default_factory=dict)  #: how long it has trained without each
     whole_unix_s: float = 0.0  #: when it last lacked nothing
     had_spare: bool = False
@@ -226,7 +228,7 @@ class Protector:
         for what, effort in due.items():
             try:
                 # The second look is at a fresh poll: a run may have set it a moment ago.
-                if await self._change(job, what, effort) and (
+                if self._is_due(job, what, effort.wanted, await self._change(job, what, effort)) and (
                     request := await self._change(await self._polled(job), what, effort)
                 ):
                     await self._run(job, what, request, effort)
@@ -242,6 +244,17 @@ class Protector:
             self._watch(job).describe_s = time.monotonic() + REVIEW_S
             with contextlib.suppress(GridctlError, AgentError):
                 await self._describe(job)
+
+    def _is_due(self, job: Job, what: str, wanted: Wanted, request: Request | None) -> bool:
+        """Return whether to make a request now. Advice that only moves an interval has to last first."""
+        if wanted.value != ADVISED:
+            return request is not None
+        settings = protection.in_force(job, what)
+        now = settings.pop() if len(settings) == 1 else None
+        retuning = self._watch(job).retunings.setdefault((what, wanted.budget), Retuning())
+        if request is None:
+            return retuning.admits(now, None)
+        return retuning.admits(now, request.cadence if what == SNAPSHOTS else request.schedule)
 
     def _review_s(self, job: Job, effort: _Effort) -> float:
         """Return when to look again: soon, while the costs on which the setting depends are settling."""
