@@ -20,6 +20,7 @@ KNOWN = (
     "only-node-heard-by-spare",
     *("full-before-restart", "full-after-restart", "killed-long-after-a-cut"),
     *("last-founder-lost", "full-while-resuming", "killed-after-a-stall", "leading-spare-lost"),
+    "agent-cut-in-pause",
 )
 
 
@@ -89,6 +90,16 @@ def test_a_job_outlives_the_last_runner_that_knew_it() -> None:
 @pytest.mark.costly
 def test_a_suspension_does_not_count_as_the_silence_of_a_controller() -> None:
     assert "1 of 1 stories pass" in play("4797")
+
+
+@pytest.mark.costly
+def test_a_preempted_job_has_not_ended_while_its_ranks_wait_to_save() -> None:
+    assert "1 of 1 stories pass" in play("5789")
+
+
+@pytest.mark.costly
+def test_nobody_is_woken_for_a_node_that_was_told_to_end_and_replaced() -> None:
+    assert "FAILS" not in play("--minutes=10", "23") + play("5899")
 
 
 @pytest.mark.costly

@@ -59,7 +59,7 @@ def judge_now(fleet: KnownFleet, incident: Incident, now_unix_s: float) -> Judge
     found = judge(incident, handling, jobs, now_unix_s, is_out=bool(node and out_of_service(node)))
     if not found.is_quiet:
         # Its last status may show ranks that have since been moved. A job that lacks them pages by itself.
-        has_left = incident.node in fleet.role.lost_nodes()
+        has_left = fleet.home.job is not None and incident.node in fleet.role.lost_nodes()
         return (_of_lost_spare(fleet, incident, now_unix_s) if has_left else None) or found
     recoveries = _recoveries(incident, handling, ())
     nodes = {

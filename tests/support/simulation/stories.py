@@ -210,6 +210,14 @@ def _kill_long_after_a_cut(job: Job, faults: Faults) -> None:
     cut.join()
 
 
+def _cut_agent_in_pause(job: Job, faults: Faults) -> None:
+    """No step shows that the silent node is sound, so it gets an incident."""
+    time.sleep(60)
+    leading = [process.machine for process in job.controllers()]
+    follower = next(machine for machine in job.members() if machine not in leading)
+    faults.begin("cut_agent", length_s=40, machine=follower).join()
+
+
 def _replace_all_between_saves(job: Job, faults: Faults) -> None:
     """In the end no runner is left that was there when the newest checkpoint was written."""
     while not (job.world.training.writes or job.start_number > 1):
@@ -323,6 +331,7 @@ KNOWN = {
         _script(SESSION, world_size=4), 4, 1, _behind_silent_agents("cut_agent", "kill_rank"), 900
     ),
     "killed-long-after-a-cut": Story(_script(SESSION), 2, 0, _kill_long_after_a_cut, 400),
+    "agent-cut-in-pause": Story(_script(pauses={80: (70.0, False)}), 2, 1, _cut_agent_in_pause, 400),
     "last-founder-lost": Story(_script(SESSION), 2, 0, _lose_last_founder_after_restart, 500),
     "full-while-resuming": Story(_script(SESSION), 2, 0, _fill_folder_while_resuming, 500),
     "leading-spare-lost": Story(_script(), 1, 1, _lose_leading_spare_in_restart, 600),
