@@ -34,6 +34,12 @@ _GIVE_WAY_AGAIN_S = 600.0
 log = logging.getLogger("gridctl.launch")
 
 
+def added_lines(before: list[str], now: list[str]) -> list[str]:
+    """Return the lines that were appended to a list which keeps only its last few. Lines may repeat."""
+    known = max(count for count in range(len(before) + 1) if before[len(before) - count :] == now[:count])
+    return now[known:]
+
+
 class Membership:
     """The main thread calls `report`, and reads the attributes.
 
@@ -79,6 +85,7 @@ class Membership:
         self._leader: Leader | None = None
         self._has_own_log = has_own_log
         self._news: list[str] | None = None  #: the leader's, as last seen
+        self._has_warned = False  #: as the leader, that the job is unprotected
         self._beat = 0
         self._gave_way_s = float("-inf")
         self._problem = ""
@@ -164,6 +171,7 @@ class Membership:
         self._follow_election(is_last=is_last)
         if record := election.leader:
             self._repeat(record.news)
+            self._end_warning(record)
             self.has_told_fault = record.has_told_fault
             self.is_job_ending = record.is_ending
             self.is_told_alone = seat.node in record.told_alone
@@ -188,9 +196,17 @@ class Membership:
 
     def _repeat(self, news: list[str]) -> None:
         is_due = self._has_own_log and self._news is not None and not self._leader
-        if is_due and (lines := [line for line in news if line not in (self._news or ())]):
+        if is_due and (lines := added_lines(self._news or [], news)):
             say(*lines)
         self._news = news
+
+    def _end_warning(self, record: Term) -> None:
+        """A full folder ends a term. The next leader does not know what this one has warned of."""
+        if self._leader:
+            self._has_warned = bool(self._leader.record.unprotected)
+        elif self._has_warned and record.node != self._seat.node and record.url and not record.unprotected:
+            self._has_warned = False
+            say("the job is protected again")
 
     def _order_in(self, record: Term) -> Stop | None:
         stop = Stop(*record.stop, record.ruling, record.lost) if record.stop else None

@@ -138,6 +138,17 @@ def _through_mount(owner, name: str, before) -> None:
     setattr(owner, name, call)
 
 
+def _date_starts() -> None:
+    """A leader tells a start's age by its file, which the real clock has dated."""
+    began_s: dict[int, float] = {}
+
+    def start_file(job, number: int):
+        age_s = time.monotonic() - began_s.setdefault(number, time.monotonic())
+        return SimpleNamespace(stat=lambda: SimpleNamespace(st_mtime=job.terms.stat().st_mtime - age_s))
+
+    reporter.start_file = start_file
+
+
 def _replace_folder(world: World) -> None:
     def before_record(writer: journal.Journal, line: bytes) -> None:
         if writer.directory.name == "journal":  # and not an agent's own, which is on its disk
@@ -157,6 +168,7 @@ def _replace_folder(world: World) -> None:
     _through_mount(shared_files, "_write", lambda path, *_: own_mount().write(grows=not os.path.exists(path)))
     _through_mount(journal.Journal, "_write", before_record)
     _through_mount(script_checkpoints, "_entries", before_scan)
+    _date_starts()
     real_check = space.SpaceCheck.__init__
 
     def make_check(check: space.SpaceCheck, *args) -> None:
