@@ -20,7 +20,7 @@ class Comeback:
         is_ending = troubles.is_ending(observed) or any(runner.is_ending for runner in all_holders)
         may_go_on_elsewhere = (is_ending or observed.has_idle_runner) and not runs_now
         is_suspended = any(runner.answers and runner.of.suspended for runner in observed.holders.values())
-        if is_suspended or may_go_on_elsewhere or not observed.is_in_sight:
+        if observed.is_stalled or is_suspended or may_go_on_elsewhere or not observed.is_in_sight:
             return True
         return (
             self._still_lacks_node(recovery, observed)

@@ -64,6 +64,8 @@ _REPORT_S = 5.0
 _DATING_S = 10.0
 #: A node that has joined can take ranks after this time.
 _JOIN_S = 20.0
+#: A controller knows of a rank's exit within this time.
+_TELL_S = 1.0
 #: A page that was due has been printed within this time.
 _PAGE_S = 20.0
 #: A bug is tried this often: three times, once more on another node, and one level lower.
@@ -374,6 +376,20 @@ def resumed_job_has_got_on(job: Job, _episodes: list[Episode]) -> Iterator[str]:
             yield f"the journal says at {closed_s:.0f} s that the job trains again, but it has made no step"
 
 
+def resumed_job_has_all_ranks(job: Job, episodes: list[Episode]) -> Iterator[str]:
+    """No incident closes as if the job ran again while a rank is dead, and its node can say so."""
+    for record in journal.read(job.folder.home / "journal"):
+        if record.kind != "incident" or record.data.get("topic") != topics.JOB_RESUMED:
+            continue
+        t_s = record.t_unix_s - EPOCH_UNIX_S
+        recent = {one.name for one in episodes if one.began_s < t_s < one.ended_s + _LEARN_S}
+        ranks = [rank for rank in job.world.training.ranks if rank.began_s < t_s]
+        attempt = max((rank.attempt for rank in ranks), default=0)
+        dead = [r for r in ranks if r.attempt == attempt and r.was_struck and r.ended_s < t_s - _TELL_S]
+        if dead and recent <= {*_OF_RANKS, "evict_node"} and dead[0].process.status:
+            yield f"the journal says at {t_s:.0f} s that the job runs again, but rank {dead[0].rank} is dead"
+
+
 def nobody_is_woken_for_nothing(job: Job, episodes: list[Episode]) -> Iterator[str]:
     """No person is asked for once all troubles have passed, or for a node that has left long ago."""
     steps_s = [t_s for t_s, _, _ in job.world.training.stepped]
@@ -410,6 +426,7 @@ ALL = (
     digest_is_true,
     time_lost_was_lost,
     resumed_job_has_got_on,
+    resumed_job_has_all_ranks,
     nobody_is_woken_for_nothing,
     runs_end,
 )
