@@ -172,7 +172,8 @@ class Climb:
             self._close(recovery, observed)
         elif recovery and recovery.is_only_reported and not _is_same_silence(recovery.trouble, trouble):
             self._close_silence(trouble)
-        elif recovery and recovery.gave_up:
+        recovery = self._state.recoveries.open.get(self._job)
+        if recovery and recovery.gave_up:
             return await self._after_giving_up(recovery, trouble, observed, armed=armed)
         if not (self._job in self._state.recoveries.open or armed or _is_unreported(observed, trouble)):
             return False
@@ -502,6 +503,9 @@ class Climb:
             await asyncio.sleep(_RETRY_S)
             return True
         if await self._tries_rung(recovery, trouble, observed):
+            return True
+        if observed.has_ending_runner:  # once it has left, a spare may take its rank
+            await asyncio.sleep(_RETRY_S)
             return True
         if not recovery.deadline_unix_s:
             text = (

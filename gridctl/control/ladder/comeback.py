@@ -15,9 +15,7 @@ class Comeback:
 
     def is_undecided(self, recovery: LadderRecovery, observed: JobObservation, *, runs_now: bool) -> bool:
         """Return whether the job is not known to have got on, or ended."""
-        # A rank with a session may outlive its runner's signal for minutes, in order to save.
-        all_holders = observed.launch.holders.values() if observed.launch else ()
-        is_ending = troubles.is_ending(observed) or any(runner.is_ending for runner in all_holders)
+        is_ending = troubles.is_ending(observed) or observed.has_ending_runner
         may_go_on_elsewhere = (is_ending or observed.has_idle_runner) and not runs_now
         is_suspended = any(runner.answers and runner.of.suspended for runner in observed.holders.values())
         if observed.is_stalled or is_suspended or may_go_on_elsewhere or not observed.is_in_sight:

@@ -89,6 +89,12 @@ class JobObservation(msgspec.Struct, frozen=True, kw_only=True):
         return any(runner.of.state in ("idle", "stopped") for runner in runners)
 
     @property
+    def has_ending_runner(self) -> bool:
+        """Whether a rank's runner was told to end, and has yet to exit. Its rank may wait minutes to save."""
+        runners = self.launch.holders.values() if self.launch else ()
+        return any(runner.is_ending and runner.node.reachable for runner in runners)
+
+    @property
     def is_half_restored(self) -> bool:
         """Whether a restore has let some of the running ranks go on, and nobody will tell the others."""
         running = {runner.of.process for runner in self.holders.values() if runner.answers}
