@@ -52,6 +52,7 @@ class Term(msgspec.Struct, frozen=True, kw_only=True):
     has_resigned: bool = False
     unprotected: str = ""  #: why nothing would recover the job now
     lost: list[str] = []  #: the nodes whose launchers have left, or no longer write to the folder
+    lost_without_ranks: list[str] = []  #: of those: spares, and nodes that a restart has replaced
     attempt: int = 0  #: the newest in which any node has started a rank
     finished: dict[str, int] = {}  #: node -> its number of ranks, once they have all finished that attempt
     is_ending: bool = False  #: the whole job ends, and not only some of its nodes

@@ -42,20 +42,24 @@ class FolderRole(Role):
         return self._term * FENCES_PER_TERM
 
     def lost_nodes(self) -> set[str]:
-        with suppress(OSError):
-            if record := shared_files.read(self._job.term_file(self._term), Term):
-                return set(record.lost)
-        return set()
+        return set(self._record().lost)
+
+    def lost_without_ranks(self) -> set[str]:
+        return set(self._record().lost_without_ranks)
 
     def finished_ranks(self, attempt: int) -> dict[str, int]:
-        with suppress(OSError):
-            record = shared_files.read(self._job.term_file(self._term), Term)
-            if record and record.attempt == attempt:
-                return record.finished
-        return {}
+        record = self._record()
+        return record.finished if record.attempt == attempt else {}
 
     def check_leads(self) -> None:
         check_term(self._job, self._term)
+
+    def _record(self) -> Term:
+        """Return what this term's launcher has last written; an empty record if that cannot be read."""
+        with suppress(OSError):
+            if record := shared_files.read(self._job.term_file(self._term), Term):
+                return record
+        return Term(start=0, node="")
 
 
 class ReaderRole(Role):

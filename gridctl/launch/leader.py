@@ -136,6 +136,7 @@ class Leader:
             self.record,
             url=self._controller.url if self._controller else "",
             lost=lost,
+            lost_without_ranks=sorted(m.name for m in self._beats.gone if m.attempt < attempt or m.is_spare),
             attempt=attempt,
             finished={n: m.finished for n, m in self._members.items() if m.finished and m.attempt == attempt},
             news=self._reporter.news,
@@ -154,7 +155,7 @@ class Leader:
 
     def _announce_lost_spares(self) -> None:
         for member in self._beats.gone:
-            if member.idle and not member.busy and member.name not in self.record.lost:
+            if member.is_spare and member.name not in self.record.lost:
                 say(f"the spare {member.name} is lost. Run the same line on another node, and it joins")
 
     def _announce_edits(self) -> None:

@@ -150,6 +150,10 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
         return not (self.busy or self.idle)
 
     @property
+    def is_spare(self) -> bool:
+        return bool(self.idle) and not self.busy
+
+    @property
     def is_blocked(self) -> bool:
         """Whether it has no rank, or one that is known not to train."""
         return not self.busy or self.failure is not None or self.is_suspended

@@ -50,6 +50,10 @@ class Role:
         """Return the nodes that have dropped out of the election, so that no controller runs there."""
         return set()
 
+    def lost_without_ranks(self) -> set[str]:
+        """Return those of the `lost_nodes` that are known to have had no rank of the job's newest attempt."""
+        return set()
+
     async def admit(self, *, write: bool) -> None:
         """Call before serving a request. A read then sees every write that the leader has acknowledged.
 

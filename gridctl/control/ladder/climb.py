@@ -53,6 +53,8 @@ _HELD_S_MAX = 1800.0
 _LAST_CHECKPOINT_S = 4.0
 #: After a temporary refusal, the same rung is retried for this long before the next one is tried.
 _PASSING_S = 8.0
+#: Each such try journals a plan, so the next waits for this share of the time that has passed.
+_BACK_OFF_SHARE = 0.25
 #: Refusals that no other rung would avoid: a person, another controller or a full disk is in the way.
 _HELD_BACK = (
     "job-over",
@@ -545,8 +547,10 @@ class Climb:
                     raise
                 self._note_refusal(recovery, way, error)
                 since_s = self._refused_s.setdefault(way, time.monotonic())
-                if not _may_pass(error, observed) or time.monotonic() - since_s > _PASSING_S:
+                refused_s = time.monotonic() - since_s
+                if not _may_pass(error, observed) or refused_s > _PASSING_S:
                     continue
+                await asyncio.sleep(_BACK_OFF_SHARE * refused_s)
             else:
                 self._refused_s = {}
             return True

@@ -359,6 +359,18 @@ def time_lost_was_lost(job: Job, _episodes: list[Episode]) -> Iterator[str]:
             yield f"{fault.incident} has cost {fault.lost_s:.0f} s, in which the job trained {gained_s:.0f} s"
 
 
+def lost_node_is_named_rightly(job: Job, _episodes: list[Episode]) -> Iterator[str]:
+    """A fault is not put down to a node without which the job has long been training."""
+    training = job.world.training
+    reader = HistoryReader(Home(job.folder.home, job.folder.home))
+    for fault in digests.gather(reader.fleet, 0.0, time.time(), time.time()).faults:
+        began_s = fault.t_unix_s - EPOCH_UNIX_S
+        for name in fault.lost_nodes:
+            left_s = job.world.machines[name].left_s
+            if any(left_s + _LEARN_S < t_s < began_s for t_s, _, _ in training.stepped):
+                yield f"the fault at {began_s:.0f} s is put down to {name}, which had left at {left_s:.0f} s"
+
+
 def resumed_job_has_got_on(job: Job, _episodes: list[Episode]) -> Iterator[str]:
     """An incident that closes because the job trains again has seen a step, or the job's last work."""
     training = job.world.training
@@ -425,6 +437,7 @@ ALL = (
     saved_work_is_kept,
     digest_is_true,
     time_lost_was_lost,
+    lost_node_is_named_rightly,
     resumed_job_has_got_on,
     resumed_job_has_all_ranks,
     nobody_is_woken_for_nothing,
