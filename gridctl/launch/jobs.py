@@ -163,13 +163,9 @@ def choose(top: Path, wanted: JobRecord, wish: Wish, place: Place) -> Choice:
     check_not_finished(top, wanted, place)
     earlier = _known(top, wanted.base)
     same = [known for known in earlier if _is_same(known, wanted, place)]
-    for known in earlier:
-        is_of_group = place.group and known.start and known.start.group == place.group
-        if (
-            is_of_group
-            and not difference(known.record, wanted, is_same_launch=True)
-            and _is_running(known, place)
-        ):
+    of_group = [known for known in earlier if _is_of_group(known, wanted, place)]
+    for known in of_group:
+        if _is_running(known, place):
             raise StillRunning(known.job.name)
     if wish.continues:
         return _continue_named(top, wanted, wish.continues, place)
@@ -181,6 +177,8 @@ def choose(top: Path, wanted: JobRecord, wish: Wish, place: Place) -> Choice:
         elif not _is_running(known, place) and _claim_start(known.job, known.number + 1):
             text = f"it continues its start {known.number}; --fresh would begin a new job instead"
             return Choice(known.job, known.number + 1, False, text)
+        elif known in of_group:  # its folder had only stalled during the first look
+            raise StillRunning(known.job.name)
         else:
             note = f"{known.job.name}, with the same command, is still running"
     unfinished = (known for known in earlier if known not in same and not known.has_finished)
@@ -281,6 +279,12 @@ def _continue_named(top: Path, wanted: JobRecord, name: str, place: Place) -> Ch
 
 def _is_same(known: _Known, wanted: JobRecord, place: Place) -> bool:
     return not difference(known.record, wanted, is_same_launch=_is_rerun(known, place))
+
+
+def _is_of_group(known: _Known, wanted: JobRecord, place: Place) -> bool:
+    """Return whether this launcher would be one of the job's nodes, as long as that runs."""
+    has_met_there = place.group and known.start and known.start.group == place.group
+    return bool(has_met_there) and not difference(known.record, wanted, is_same_launch=True)
 
 
 def _is_rerun(known: _Known, place: Place) -> bool:

@@ -75,6 +75,7 @@ class JobObserver:
             now_unix_s=time.time(),
             down=down,
             lost_unseen=self._lost_unseen(launch.job, down) if launch else (),
+            lost_without_ranks=fleet.role.lost_without_ranks() if down else (),
             beating=fleet.nodes.keys() - fleet.role.lost_nodes() if is_blind else (),
             finished_nodes=fleet.role.finished_ranks(launch.attempt) if is_blind and launch else {},
             watched_unix_s=self._began_unix_s,
@@ -106,8 +107,7 @@ class JobObserver:
         if not unseen <= down:
             return set()
         left_earlier = {run.plan.node for run in self._fleet.state.runs_of(job) if run.plan.moves_job}
-        with_ranks = unseen - self._fleet.role.lost_without_ranks() or unseen
-        return with_ranks - left_earlier or with_ranks
+        return unseen - left_earlier or unseen
 
     def _gpu_state(self, runner: Runner) -> str:
         samples = self._fleet.devices.samples_for(runner.node.name)

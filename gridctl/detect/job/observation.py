@@ -18,6 +18,8 @@ class JobObservation(msgspec.Struct, frozen=True, kw_only=True):
     down: Collection[str] = ()  #: nodes that a scheduler, launchers or other nodes' probes have found dead
     #: Nodes of the job's own fleet that were lost before this controller could ask them.
     lost_unseen: Collection[str] = ()
+    #: Lost nodes of the job's own fleet that had no rank. A spare's old roster may still name them.
+    lost_without_ranks: Collection[str] = ()
     beating: Collection[str] = ()  #: nodes of the job's own fleet whose launchers still write to its folder
     #: While a node of the job's own fleet is silent: those whose ranks have all finished -> how many.
     finished_nodes: Mapping[str, int] = {}

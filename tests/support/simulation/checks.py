@@ -361,14 +361,14 @@ def time_lost_was_lost(job: Job, _episodes: list[Episode]) -> Iterator[str]:
 
 def lost_node_is_named_rightly(job: Job, _episodes: list[Episode]) -> Iterator[str]:
     """A fault is not put down to a node without which the job has long been training."""
-    training = job.world.training
-    reader = HistoryReader(Home(job.folder.home, job.folder.home))
-    for fault in digests.gather(reader.fleet, 0.0, time.time(), time.time()).faults:
-        began_s = fault.t_unix_s - EPOCH_UNIX_S
-        for name in fault.lost_nodes:
-            left_s = job.world.machines[name].left_s
-            if any(left_s + _LEARN_S < t_s < began_s for t_s, _, _ in training.stepped):
-                yield f"the fault at {began_s:.0f} s is put down to {name}, which had left at {left_s:.0f} s"
+    for record in journal.read(job.folder.home / "journal"):
+        trouble = (record.data.get("ladder") or {}).get("trouble") or {}
+        if trouble.get("kind") != "lost":
+            continue
+        t_s = record.t_unix_s - EPOCH_UNIX_S
+        left_s = job.world.machines[trouble["node"]].left_s
+        if any(left_s + _LEARN_S < step_s < t_s for step_s, _, _ in job.world.training.stepped):
+            yield f"the fault at {t_s:.0f} s is put down to {trouble['node']}, which left at {left_s:.0f} s"
 
 
 def resumed_job_has_got_on(job: Job, _episodes: list[Episode]) -> Iterator[str]:
