@@ -3,7 +3,7 @@
 A node that cannot be heard is lost only once the job is blocked. Until then it is merely unprotected.
 """
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 
 from gridagent.wire.rulings import Action, Evidence, Ground, blocked_after_s, rule
 from gridagent.wire.runner import FENCE_S
@@ -25,7 +25,7 @@ def lost(observed: JobObservation) -> Iterator[Trouble]:
         rank.node for rank in observed.ranks if rank.state == "unknown" and not _is_replaced(observed, rank)
     }
     if _has_unknown_rank(observed):  # its node has never answered this controller, or has rebooted
-        silent |= _with_ranks(observed, missed)
+        silent |= missed.keys() - observed.lost_without_ranks or missed.keys()
     silent = set(filter(observed.needs, silent & observed.nodes.keys()))
     for name in sorted(silent):
         node = observed.nodes[name]
@@ -51,7 +51,7 @@ def lost_without_trace(observed: JobObservation) -> Iterator[Trouble]:
     That happens when the node that runs the controller is shut down.
     """
     launch = observed.launch
-    unseen = sorted(filter(observed.needs, _with_ranks(observed, observed.lost_unseen)))
+    unseen = sorted(filter(observed.needs, observed.lost_unseen))
     if not (launch and unseen and _has_unknown_rank(observed)):
         return
     known = {runner.of.id for runner in launch.runners}
@@ -70,11 +70,6 @@ def heard_nodes(nodes: Sequence[Node]) -> set[str]:
     runners = [one for node in reachable if node.status for one in node.status.runners if one.connected]
     asked = {peer.node for runner in runners for peer in runner.peers if peer.node not in runner.missing}
     return asked | {node.name for node in nodes if node.reachable or not node.polled}
-
-
-def _with_ranks(observed: JobObservation, nodes: Collection[str]) -> set[str]:
-    """Return those that may have had an unknown rank. If none seems to, their last heartbeats were too old."""
-    return {*nodes} - {*observed.lost_without_ranks} or {*nodes}
 
 
 def _started_unix_s(observed: JobObservation) -> float:
