@@ -49,7 +49,8 @@ def script_failure(trouble: Trouble, earlier: Sequence[Trouble]) -> tuple[str, T
         "new_checkpoint_unix_s": None if trouble.new_checkpoint_unix_s is None else named_unix_s,
     }
     known = [replace(_with_steps_since(found, before, earlier), **saved) for before, found in pairwise(last)]
-    has_progressed = any(map(Trouble.has_progressed, known, last))
+    since_first = (found for found in earlier if found.since_unix_s > last[0].since_unix_s)
+    has_progressed = any(map(Trouble.has_progressed, known, last)) or any(map(_may_hide_progress, since_first))
     if len(last) == _FAILURES_WITHOUT_PROGRESS and not has_progressed:
         return f"it failed {len(last)} times without progress", last[0]
     return None
@@ -59,6 +60,11 @@ def _with_steps_since(trouble: Trouble, before: Trouble, earlier: Sequence[Troub
     """Return the trouble with the furthest step since `before`. One in a start-up knows of no step."""
     between = (one for one in earlier if before.since_unix_s < one.since_unix_s < trouble.since_unix_s)
     return replace(trouble, step=max([trouble.step, *(one.step for one in between)]))
+
+
+def _may_hide_progress(trouble: Trouble) -> bool:
+    """Return whether a lost node may have been the only one to know what a long attempt has saved."""
+    return trouble.kind == "lost" and trouble.step < 0 and trouble.has_run_long
 
 
 def _may_be_scripts(trouble: Trouble) -> bool:

@@ -118,9 +118,14 @@ class Trouble(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return self.kind in ("storage", "network") or is_of_fabric
 
     @property
+    def has_run_long(self) -> bool:
+        """Whether its attempt has lasted long enough to count as progress, if nothing else shows that."""
+        return self.ran_s > _BLIND_PROGRESS_S
+
+    @property
     def has_trained(self) -> bool:
         """Whether the job had ever got beyond its start."""
-        return self.step > 0 or self.checkpoint_unix_s > 0 or self.ran_s > _BLIND_PROGRESS_S
+        return self.step > 0 or self.checkpoint_unix_s > 0 or self.has_run_long
 
     def has_progressed(self, before: "Trouble") -> bool:
         """Return whether the job got further between an earlier trouble and this one."""
@@ -133,7 +138,7 @@ class Trouble(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         if self.step > max(before.step, 0) or saved_unix_s > max(before.since_unix_s, began_unix_s):
             return True
         is_blind = self.step < 0 and not (self.checkpoint_unix_s or before.checkpoint_unix_s)
-        return is_blind and self.ran_s > _BLIND_PROGRESS_S
+        return is_blind and self.has_run_long
 
 
 class LadderEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
