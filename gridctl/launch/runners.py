@@ -128,8 +128,13 @@ class _Runner:
                 if line.startswith(HAS_LEVEL):
                     self.levels.append(msgspec.json.decode(line.removeprefix(HAS_LEVEL), type=LevelStatus))
                     continue
-                self.state, status = line.split()
-                self.failure = (time.time(), int(status)) if self.state == "failed" else None
+                self._enter(*line.split())
+
+    def _enter(self, state: str, status: str) -> None:
+        # A restart stops a spare too, and may be cut short before it has given it a rank.
+        if (self.state, state) != ("idle", "stopped"):
+            self.state = state
+        self.failure = (time.time(), int(status)) if state == "failed" else None
 
 
 class Runners:

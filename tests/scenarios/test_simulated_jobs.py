@@ -103,6 +103,21 @@ def test_nobody_is_woken_for_a_node_that_was_told_to_end_and_replaced() -> None:
 
 
 @pytest.mark.costly
+def test_a_node_that_is_lost_with_the_controller_is_not_taken_for_an_earlier_one() -> None:
+    assert "2 of 2 stories pass" in play("5969", "6208")
+
+
+@pytest.mark.costly
+def test_a_fault_is_not_over_because_another_node_is_told_to_end() -> None:
+    assert "1 of 1 stories pass" in play("6215")
+
+
+@pytest.mark.costly
+def test_a_new_node_begins_no_second_job_beside_one_whose_folder_has_stalled() -> None:
+    assert "1 of 1 stories pass" in play("6310")
+
+
+@pytest.mark.costly
 def test_seeds_whose_faults_come_while_rank_0_exports() -> None:
     assert "FAILS" not in play("--minutes=10", "3000000-3000011", "3000050", "3000070")
 
@@ -110,7 +125,7 @@ def test_seeds_whose_faults_come_while_rank_0_exports() -> None:
 @pytest.mark.matrix
 def test_seeds_of_an_hour_that_have_found_a_fault() -> None:
     seeds = ("2027", "2037", "2043", "2112", "2139", "2159", "2544", "2579", "3100", "4686", "4717")
-    seeds += ("5074",)
+    seeds += ("5074", "6032", "6059", "6276", "6433", "6437")
     assert f"{len(seeds)} of {len(seeds)} stories pass" in play(*seeds)
 
 
