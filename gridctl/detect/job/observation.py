@@ -7,6 +7,9 @@ import msgspec
 from gridctl.model.fleet import ACTIVE_STATES, Job, Node, Rank
 from gridctl.model.recovery.launches import Launch, Runner
 
+#: The states of a runner that has started its rank in its attempt.
+_STARTED = ("running", "failed", "finished")
+
 
 class JobObservation(msgspec.Struct, frozen=True, kw_only=True):
     """One job at one moment. `job` is None while it has no rank, and `launch` if it has no runners."""
@@ -43,15 +46,20 @@ class JobObservation(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def holders(self) -> dict[int, Runner]:
-        """The runners of the ranks, but for those whose rank lives on elsewhere or was dropped."""
+        """The runners of the ranks, but for those whose rank lives on elsewhere or was dropped.
+
+        A silent node's last status may show a rank that a later attempt has placed anew.
+        """
         if self.launch is None:
             return {}
         absent = self.job.absent if self.job and self.ranks else ()
         live = {rank.rank: rank.session for rank in self.ranks if rank.state in ("training", "standing")}
+        holders = self.launch.holders
+        started = max((one.of.attempt for one in holders.values() if one.of.state in _STARTED), default=0)
         return {
             rank: runner
-            for rank, runner in self.launch.holders.items()
-            if rank not in absent
+            for rank, runner in holders.items()
+            if rank not in absent and (runner.node.reachable or runner.of.attempt >= started)
             if rank not in live or (runner.answers and runner.of.state != "failed")
         }
 
