@@ -107,7 +107,7 @@ class JobObserver:
         if not unseen <= down:
             return set()
         left_earlier = {run.plan.node for run in self._fleet.state.runs_of(job) if run.plan.moves_job}
-        with_ranks = unseen - self._fleet.role.lost_without_ranks() or unseen
+        with_ranks = unseen - self._fleet.role.lost_without_ranks()
         return with_ranks - left_earlier or with_ranks
 
     def _gpu_state(self, runner: Runner) -> str:
