@@ -128,7 +128,8 @@ def _has_unknown_rank(observed: JobObservation) -> bool:
 def _is_blocked(observed: JobObservation, silent: str) -> bool:
     """Return whether the ranks that can be seen have ceased to get on.
 
-    If none can be seen, that is assumed unless the silent node's launcher shows that it lives.
+    If none can be seen, that is assumed unless a launcher shows that a silent node with ranks lives.
+    It may then be this controller that is cut off.
     """
     nodes = observed.nodes
     #: For each rank that is seen: for how long it has not got on, and the length of its steps.
@@ -143,5 +144,6 @@ def _is_blocked(observed: JobObservation, silent: str) -> bool:
         if rank.state == "training"
     ]
     if not seen:
-        return silent not in observed.beating
+        unheard = {runner.node.name for runner in observed.holders.values() if not runner.node.reachable}
+        return {silent, *unheard}.isdisjoint(observed.beating)
     return all(apart_s > blocked_after_s(step_s) for apart_s, step_s in seen)
