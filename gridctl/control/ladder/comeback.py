@@ -2,6 +2,7 @@
 
 from gridagent.wire.rulings import blocked_after_s
 from gridctl.detect.job import troubles
+from gridctl.detect.job.lost_nodes import has_unknown_rank
 from gridctl.detect.job.observation import JobObservation
 from gridctl.journal.recoveries import LadderRecovery
 from gridctl.model.recovery.launches import Runner
@@ -38,7 +39,8 @@ class Comeback:
         """
         # This controller may never have heard the runners of the trouble's node.
         nodes = [observed.nodes.get(recovery.trouble.node), *(r.node for r in observed.holders.values())]
-        if not (running(observed) and any(node and not node.reachable for node in nodes)):
+        is_blind = any(node and not node.reachable for node in nodes) or has_unknown_rank(observed)
+        if not (running(observed) and is_blind):
             return False
         # The peers of a rank that has failed may report their last step after that failure.
         if any(runner.of.state == "failed" for runner in observed.holders.values()):

@@ -24,7 +24,7 @@ def lost(observed: JobObservation) -> Iterator[Trouble]:
     silent |= {
         rank.node for rank in observed.ranks if rank.state == "unknown" and not _is_replaced(observed, rank)
     }
-    if _has_unknown_rank(observed):  # its node has never answered this controller, or has rebooted
+    if has_unknown_rank(observed):  # its node has never answered this controller, or has rebooted
         silent |= missed.keys() - observed.lost_without_ranks or missed.keys()
     silent = set(filter(observed.needs, silent & observed.nodes.keys()))
     for name in sorted(silent):
@@ -52,7 +52,7 @@ def lost_without_trace(observed: JobObservation) -> Iterator[Trouble]:
     """
     launch = observed.launch
     unseen = sorted(filter(observed.needs, observed.lost_unseen))
-    if not (launch and unseen and _has_unknown_rank(observed)):
+    if not (launch and unseen and has_unknown_rank(observed)):
         return
     known = {runner.of.id for runner in launch.runners}
     if all(peer.runner in known for runner in launch.answering for peer in runner.of.peers):
@@ -114,7 +114,8 @@ def _is_heard_by_runner(observed: JobObservation, name: str) -> bool:
     return any(peer.node == name for runner in runners for peer in runner.of.peers)
 
 
-def _has_unknown_rank(observed: JobObservation) -> bool:
+def has_unknown_rank(observed: JobObservation) -> bool:
+    """Return whether no node is known to have, or to have had, one of the job's ranks."""
     absent = observed.job.absent if observed.job else ()
     # A dead session may be that of an earlier attempt, whose rank has since run elsewhere.
     alive = (rank.rank for rank in observed.ranks if rank.state not in GIVEN_UP)

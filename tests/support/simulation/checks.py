@@ -411,7 +411,7 @@ def nobody_is_woken_for_nothing(job: Job, episodes: list[Episode]) -> Iterator[s
         at, speaker, title, subject = page.groups()
         t_s = BEGIN_S + float(at)
         recent = [one for one in episodes if one.began_s < t_s < one.ended_s + _PAGE_S]
-        trains = any(t_s - _PAGE_S < step_s < t_s for step_s in steps_s)
+        trains = any(t_s - _PAGE_S < step_s < t_s for step_s in steps_s) and steps_s[-1] > t_s
         machine = job.world.machines.get(subject)
         has_left = machine is not None and machine.left_s < t_s - SETTLE_S
         if (trains and not recent) or has_left:
