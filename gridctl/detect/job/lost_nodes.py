@@ -79,9 +79,8 @@ def _started_unix_s(observed: JobObservation) -> float:
 
 
 def _is_replaced(observed: JobObservation, rank: Rank) -> bool:
-    """A successor with no step left to make has ended its session, so the silent one seems the newest."""
-    holder = observed.holders.get(rank.rank)
-    if holder is None or not holder.answers:
+    """A silent session seems the newest if its successor is silent too, or had no step left to make."""
+    if (holder := observed.holders.get(rank.rank)) is None:
         return False
     return holder.local(holder.of.started_unix_s) > observed.nodes[rank.node].seen_unix_s > 0
 
