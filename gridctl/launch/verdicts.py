@@ -117,7 +117,9 @@ def why_never_protected(live: Sequence[Member], lost: Sequence[Member]) -> Stop 
 
     Nobody can fence or replace ranks that were never seen, so only another start helps.
     """
-    had_ranks = max((member for member in lost if member.busy), key=lambda member: member.attempt, default=None)
+    had_ranks = max(
+        (member for member in lost if member.busy), key=lambda member: member.attempt, default=None
+    )
     if had_ranks is None or any(member.has_roster for member in live):
         return None
     why = f"{had_ranks.name} was lost before the job's controller had seen it"

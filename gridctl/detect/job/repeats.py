@@ -50,7 +50,9 @@ def script_failure(trouble: Trouble, earlier: Sequence[Trouble]) -> tuple[str, T
     }
     known = [replace(_with_steps_since(found, before, earlier), **saved) for before, found in pairwise(last)]
     since_first = (found for found in earlier if found.since_unix_s > last[0].since_unix_s)
-    has_progressed = any(map(Trouble.has_progressed, known, last)) or any(map(_may_hide_progress, since_first))
+    has_progressed = any(map(Trouble.has_progressed, known, last)) or any(
+        map(_may_hide_progress, since_first)
+    )
     if len(last) == _FAILURES_WITHOUT_PROGRESS and not has_progressed:
         return f"it failed {len(last)} times without progress", last[0]
     return None
