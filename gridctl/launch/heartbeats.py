@@ -77,6 +77,17 @@ class Heartbeats:
         return [member for member in self.members.values() if member.name not in live]
 
     @property
+    def gone_without_ranks(self) -> list[str]:
+        """The names of those that were spares, or that a restart has replaced."""
+        attempt = self.attempt
+        return sorted(member.name for member in self.gone if member.is_spare or member.attempt < attempt)
+
+    @property
+    def attempt(self) -> int:
+        """The newest in which any node has started a rank."""
+        return max(member.attempt for member in self.members.values())
+
+    @property
     def fresh(self) -> list[Member]:
         """The live ones whose heartbeat says what they do now; none while the leader's own stands still."""
         return [m for m in self.live if self._is_fresh(m.name)] if self._is_fresh(self._own) else []

@@ -131,12 +131,12 @@ class Leader:
         if not is_ending:
             self._announce_lost_spares()
             self._announce_edits()
-        attempt = max(member.attempt for member in self._members.values())
+        attempt = self._beats.attempt
         self.record = replace(
             self.record,
             url=self._controller.url if self._controller else "",
             lost=lost,
-            lost_without_ranks=sorted(m.name for m in self._beats.gone if m.attempt < attempt or m.is_spare),
+            lost_without_ranks=self._beats.gone_without_ranks,
             attempt=attempt,
             finished={n: m.finished for n, m in self._members.items() if m.finished and m.attempt == attempt},
             news=self._reporter.news,
@@ -160,7 +160,7 @@ class Leader:
 
     def _announce_edits(self) -> None:
         """A restart runs the files as they are now, which their author may have meant for another job."""
-        attempt = max(member.attempt for member in self._members.values())
+        attempt = self._beats.attempt
         if attempt > self.record.attempt and (changed := self._launch.script.changed_files()):
             names = join_names(changed)
             say(f"WARNING: the ranks have restarted with files that were EDITED since the launch: {names}")
