@@ -1,6 +1,7 @@
 """What must hold for every job, whatever happens to it. Each function yields what does not."""
 
 import itertools
+import math
 import re
 import time
 from collections.abc import Iterator
@@ -345,16 +346,23 @@ def digest_is_true(job: Job, episodes: list[Episode]) -> Iterator[str]:
 
 
 def time_lost_was_lost(job: Job, _episodes: list[Episode]) -> Iterator[str]:
-    """Within the time that a fault is said to have cost, the job has got no further than before."""
+    """Within the time that a fault is said to have cost, the job has got no further than before.
+
+    What a node that is cut off has trained, and its successor has yet to repeat by then, is no gain.
+    """
     training = job.world.training
     reader = HistoryReader(Home(job.folder.home, job.folder.home))
     furthest = itertools.accumulate((step for _, _, step in training.stepped), max, initial=0)
-    gains_s = [
-        t_s for (t_s, _, step), before in zip(training.stepped, furthest, strict=False) if step > before
+    news = [
+        (t_s, step)
+        for (t_s, _, step), before in zip(training.stepped, furthest, strict=False)
+        if step > before
     ]
     for fault in digests.gather(reader.fleet, 0.0, time.time(), time.time()).faults:
         began_s = fault.t_unix_s - EPOCH_UNIX_S
-        gains = sum(began_s < t_s < began_s + (fault.lost_s or 0.0) for t_s in gains_s)
+        ended_s = began_s + (fault.lost_s or 0.0)
+        next_step = next((step for t_s, _, step in training.stepped if t_s >= ended_s), math.inf)
+        gains = sum(began_s < t_s < ended_s and step <= next_step for t_s, step in news)
         if (gained_s := (gains - 2) * training.script.step_s) > _DATING_S:
             yield f"{fault.incident} has cost {fault.lost_s:.0f} s, in which the job trained {gained_s:.0f} s"
 
