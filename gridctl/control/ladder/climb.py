@@ -382,7 +382,7 @@ class Climb:
         runs_now = bool(running(observed))
         stepped = [r.t_step_unix_s > recovery.began_unix_s for r in observed.ranks if r.state == "training"]
         runs_now |= any(stepped)
-        is_new = observed.launch is not None and observed.launch.id not in ("", recovery.trouble.launch)
+        is_new = _is_launched_anew(recovery, observed)
         if recovery.trouble.kind == "stopped" and stepped and not (any(stepped) or is_new):
             return  # the frozen rank was killed or continued, and the others have yet to notice
         if not is_new and self._comeback.is_undecided(recovery, observed, runs_now=runs_now):
@@ -644,6 +644,14 @@ class Climb:
             self._note_refusal(recovery, None, refusals[0])
         await asyncio.sleep(_RETRY_S)
         return True
+
+
+def _is_launched_anew(recovery: LadderRecovery, observed: JobObservation) -> bool:
+    """A trouble names no launch if no runner was left just then. That launch may yet live on."""
+    launch = observed.launch
+    if launch is None or launch.id in ("", recovery.trouble.launch):
+        return False
+    return bool(recovery.trouble.launch) or launch.launched_unix_s > recovery.trouble.since_unix_s
 
 
 def _is_same_silence(reported: Trouble, now: Trouble) -> bool:
