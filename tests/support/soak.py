@@ -152,7 +152,9 @@ def main() -> None:
     for field in Size._fields:
         values = [getattr(size, field) for size in sizes]
         assert max(values[-third:]) <= _GROWTH_MAX * max(values[third:-third]), f"{field} keeps growing"
-    print("nobody was needed, and memory and folder have levelled off")
+    print(
+        f"nobody was needed, and memory and folder have grown less than {_GROWTH_MAX} times in the last third"
+    )
 
 
 if __name__ == "__main__":
