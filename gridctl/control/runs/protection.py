@@ -95,9 +95,7 @@ class _Watch:
     step: int = -1
     trained_s: float = 0.0
     efforts: dict[str, _Effort] = field(default_factory=dict)
-    retunings: dict[tuple[str, float], Retuning] = field(
-        default_factory=dict
-    )  #: by what is saved, and budget
+    retunings: dict[tuple[str, float], Retuning] = field(default_factory=dict)  #: by kind and budget
     missing_s: dict[str, float] = field(default_factory=dict)  #: how long it has trained without each
     whole_unix_s: float = 0.0  #: when it last lacked nothing
     had_spare: bool = False
