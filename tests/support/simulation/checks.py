@@ -375,7 +375,10 @@ def lost_node_is_named_rightly(job: Job, _episodes: list[Episode]) -> Iterator[s
             continue
         t_s = record.t_unix_s - EPOCH_UNIX_S
         left_s = job.world.machines[trouble["node"]].left_s
-        if any(left_s + _LEARN_S < step_s < t_s for step_s, _, _ in job.world.training.stepped):
+        training = job.world.training
+        attempts = {rank.attempt for rank in training.ranks if rank.machine.name == trouble["node"]}
+        steps_s = (step_s for step_s, attempt, _ in training.stepped if attempt not in attempts)
+        if any(left_s + _LEARN_S < step_s < t_s for step_s in steps_s):
             yield f"the fault at {t_s:.0f} s is put down to {trouble['node']}, which left at {left_s:.0f} s"
 
 
