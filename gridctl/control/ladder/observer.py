@@ -68,14 +68,15 @@ class JobObserver:
         name = launch.job if launch else ""
         recovery = fleet.state.recoveries.open.get(name)
         is_blind = fleet.home.job and not all(node.reachable for node in fleet.nodes.values())
+        without_ranks = fleet.role.lost_without_ranks() if down else set()
         return JobObservation(
             job=job,
             launch=launch,
             nodes=fleet.nodes,
             now_unix_s=time.time(),
             down=down,
-            lost_unseen=self._lost_unseen(launch.job, down) if launch else (),
-            lost_without_ranks=fleet.role.lost_without_ranks() if down else (),
+            lost_unseen=self._lost_unseen(launch.job, down, without_ranks) if launch else (),
+            lost_without_ranks=without_ranks,
             beating=fleet.nodes.keys() - fleet.role.lost_nodes() if is_blind else (),
             finished_nodes=fleet.role.finished_ranks(launch.attempt) if is_blind and launch else {},
             watched_unix_s=self._began_unix_s,
@@ -98,7 +99,7 @@ class JobObserver:
             or any(entry.out and not entry.draining for entry in self._fleet.scheduling.of(name))
         }
 
-    def _lost_unseen(self, job: str, down: set[str]) -> set[str]:
+    def _lost_unseen(self, job: str, down: set[str], without_ranks: set[str]) -> set[str]:
         """Return the nodes whose runners are unknown, if all are down: any unknown rank was theirs."""
         if not (down and self._fleet.home.job):
             return set()
@@ -107,7 +108,7 @@ class JobObserver:
         if not unseen <= down:
             return set()
         left_earlier = {run.plan.node for run in self._fleet.state.runs_of(job) if run.plan.moves_job}
-        with_ranks = unseen - self._fleet.role.lost_without_ranks()
+        with_ranks = unseen - without_ranks
         return with_ranks - left_earlier or with_ranks
 
     def _gpu_state(self, runner: Runner) -> str:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from support.simulation.faults import HARMFUL, HARMLESS, PREEMPT, Faults
 from support.simulation.job import Job
-from support.simulation.machine import LOG
+from support.simulation.machine import LOG, Machine
 from support.simulation.script import PLAIN, SESSION, SOCKETS, Script
 
 HOUR_S = 3600.0
@@ -131,6 +131,11 @@ def _script(kind: str = PLAIN, **options) -> Script:
     return Script(kind=kind, timeout_s=None if kind == SOCKETS else 1800.0, **usual | options)
 
 
+def _followers(job: Job) -> list[Machine]:
+    leading = [process.machine for process in job.controllers()]
+    return [machine for machine in job.members() if machine not in leading]
+
+
 def _one(name: str, **options) -> Callable[[Job, Faults], None]:
     def strike(_job: Job, faults: Faults) -> None:
         time.sleep(40)
@@ -188,9 +193,7 @@ def _behind_silent_agents(cut: str, fault: str) -> Callable[[Job, Faults], None]
 
     def strike(job: Job, faults: Faults) -> None:
         time.sleep(40)
-        leading = [process.machine for process in job.controllers()]
-        followers = [machine for machine in job.members() if machine not in leading]
-        cuts = [faults.begin(cut, length_s=800, machine=machine) for machine in followers]
+        cuts = [faults.begin(cut, length_s=800, machine=machine) for machine in _followers(job)]
         time.sleep(30)
         faults.begin(fault)
         for one in cuts:
@@ -202,8 +205,7 @@ def _behind_silent_agents(cut: str, fault: str) -> Callable[[Job, Faults], None]
 def _kill_long_after_a_cut(job: Job, faults: Faults) -> None:
     """The job trains on while a node is silent, so that time is not lost."""
     time.sleep(40)
-    leading = [process.machine for process in job.controllers()]
-    follower = next(machine for machine in job.members() if machine not in leading)
+    follower = _followers(job)[0]
     cut = faults.begin("cut_control", length_s=130, machine=follower)
     time.sleep(100)
     faults.begin("kill_rank", machine=follower)
@@ -213,8 +215,7 @@ def _kill_long_after_a_cut(job: Job, faults: Faults) -> None:
 def _cut_agent_in_pause(job: Job, faults: Faults) -> None:
     """No step shows that the silent node is sound, so it gets an incident."""
     time.sleep(60)
-    leading = [process.machine for process in job.controllers()]
-    follower = next(machine for machine in job.members() if machine not in leading)
+    follower = _followers(job)[0]
     faults.begin("cut_agent", length_s=40, machine=follower).join()
 
 
