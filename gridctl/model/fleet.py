@@ -36,6 +36,7 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
     reachable: bool = False
     error: str = ""  #: why it does not answer; such a node is unknown, not failed
     seen_unix_s: float = 0.0  #: when `status` was fetched, by the controller's clock
+    failed_unix_s: float = 0.0  #: when a poll of it last failed, by that clock; 0 if it answers
     skew_s: float = 0.0  #: the node's clock minus the controller's, less half of the round trip
     status: NodeStatus | None = None  #: the last answer, kept when the node stops answering
     #: Ranks that the node once reported and no longer knows (its agent or the machine restarted). Kept while

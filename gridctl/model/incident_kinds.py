@@ -11,6 +11,9 @@ Advice = tuple[str, str]
 CHECK_NODE: Advice = ("check the power, network and agent of {node}, which does not report", "gridctl doctor")
 READ_LOG: Advice = ("find the error in the log of {job}, and start the job again", "gridctl logs {job}")
 
+#: The kinds that say of a node only that it is not heard.
+OF_SILENCE = frozenset({"peer_unreachable", "missing_data"})
+
 
 class Kind(NamedTuple):
     """What is known of all incidents of a kind."""

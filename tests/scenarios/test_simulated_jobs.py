@@ -103,6 +103,11 @@ def test_nobody_is_woken_for_a_node_that_was_told_to_end_and_replaced() -> None:
 
 
 @pytest.mark.costly
+def test_nobody_is_woken_for_a_node_that_is_back_before_its_next_poll() -> None:
+    assert "1 of 1 stories pass" in play("7473")
+
+
+@pytest.mark.costly
 def test_a_node_that_is_lost_with_the_controller_is_not_taken_for_an_earlier_one() -> None:
     assert "2 of 2 stories pass" in play("5969", "6208")
 

@@ -29,6 +29,7 @@ from gridctl.model import topics
 from gridctl.model.display.live import Saved
 from gridctl.model.fleet import Job, Node, jobs, jobs_on
 from gridctl.model.health.findings import Decision, Finding, Output, Verdict, WatchedNode
+from gridctl.model.incident_kinds import OF_SILENCE
 from gridctl.model.records import (
     CheckpointRecord,
     DecisionRecord,
@@ -47,7 +48,6 @@ from gridctl.runbook.standby import covered
 _AWAITED_MAX = 64
 #: States of a rank whose job runs on the node.
 _ACTIVE_STATES = ("training", "standing")
-_OF_SILENCE = ("peer_unreachable", "missing_data")
 #: Delay before retrying a refused plan for a stalled job.
 RETRY_S = 2.0
 #: Delays before each retry of a refused swap.
@@ -257,12 +257,12 @@ class IncidentMonitor:
     def close_ended_silences(self) -> None:
         """Close the incidents of nodes that were only silent, and answer again. Raises `Refused`."""
         for incident in list(self._state.incidents.open()):
-            if incident.kind not in _OF_SILENCE or not incident.node or incident.runs or incident.reopened_by:
+            if incident.kind not in OF_SILENCE or not incident.node or incident.runs or incident.reopened_by:
                 continue
             symptoms = [found for found in incident.findings if found.get("severity") != "info"]
             kinds = {found.get("kind") for found in symptoms if found.get("type") == "finding"}
             is_heard = incident.node not in self.rereading and self._watch.verdict(incident.node) != "blind"
-            if is_heard and kinds <= set(_OF_SILENCE):
+            if is_heard and kinds <= OF_SILENCE:
                 close_incident(self._state, incident.id, f"{incident.node} answers again")
 
     def set_policy(self, policy: DetectPolicy) -> None:
@@ -484,7 +484,7 @@ class IncidentMonitor:
 
     def _incident(self, output: Output) -> Incident | None:
         """Open and return an incident for a decision or a finding of at least warning severity, else None."""
-        if not opens_incident(output) or (output.kind in _OF_SILENCE and self.is_vacated(output.node)):
+        if not opens_incident(output) or (output.kind in OF_SILENCE and self.is_vacated(output.node)):
             return None
         new = new_incident(_new_id(), output)
         relation = self._grouper.relation_of(new)

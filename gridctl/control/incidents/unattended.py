@@ -6,6 +6,7 @@ from typing import NamedTuple
 from gridagent.wire.protection import SPIKE_STEPS
 from gridctl.control.fleet.freezes import frozen_scopes
 from gridctl.control.fleet.known import KnownFleet
+from gridctl.control.fleet.polling.poller import PAUSE_S_MAX
 from gridctl.detect.fleet.grouping import SILENT_HANG
 from gridctl.detect.job.dead_jobs import JOB_DIED
 from gridctl.detect.job.dead_ranks import KINDS as STALLS
@@ -13,6 +14,7 @@ from gridctl.journal.handling import Escalation, Handling, Recovery
 from gridctl.model.cluster.drains import NODE_DRAINED
 from gridctl.model.display.digest import GAVE_UP, RECOVERED, RUNNING
 from gridctl.model.fleet import JobIndex, Node, Rank, jobs_on
+from gridctl.model.incident_kinds import OF_SILENCE
 from gridctl.model.recovery import ladder
 from gridctl.model.runs import Incident
 from gridctl.runbook.divergence import is_only_divergence, may_roll_back
@@ -24,11 +26,12 @@ HEADWAY_S = 900.0
 _SILENCE_LAG_S = 300.0
 _OF_JOB = {*STALLS, ladder.JOB_FAILED, ladder.JOB_HUNG, ladder.NODE_LOST, SILENT_HANG}
 _OF_JOB |= {"collective_timeout", "watchdog_stuck"}  # what the other ranks log meanwhile
-_OF_LOST_NODE = {"peer_unreachable", "missing_data"}
 #: Of a job's or a node's recoveries, only so many of the newest can matter.
 _RECOVERIES_MAX = 50
 #: Ranks report a bad loss within this time of the steps by which detection finds it.
 _RANKS_REPORT_S = 10.0
+#: Within this time a silent node is polled again, and its incident closes if it answers.
+_NEXT_POLL_S = 1.5 * PAUSE_S_MAX
 _BACK = "the loss is as usual again"
 
 HANDLED, EXPECTED, PERSON = "handled", "expected", "person"
@@ -50,6 +53,20 @@ def judge_now(fleet: KnownFleet, incident: Incident, now_unix_s: float) -> Judge
     """Judge an open or closed incident under the policy, the freezes and the nodes as they are now."""
     if not fleet.policy.unattended:
         return Judgement()
+    found = _judge_unattended(fleet, incident, now_unix_s)
+    return Judgement(EXPECTED) if _awaits_poll(fleet, incident, found, now_unix_s) else found
+
+
+def _awaits_poll(fleet: KnownFleet, incident: Incident, found: Judgement, now_unix_s: float) -> bool:
+    """A silent node is polled rarely. Nobody is woken for one of a launched job until it has failed anew."""
+    if found.is_quiet or not fleet.home.job or not _Symptoms(incident).kinds <= OF_SILENCE:
+        return False
+    if (node := fleet.nodes.get(incident.node)) is None or not node.polled:
+        return False
+    return node.failed_unix_s < found.since_unix_s <= now_unix_s < found.since_unix_s + _NEXT_POLL_S
+
+
+def _judge_unattended(fleet: KnownFleet, incident: Incident, now_unix_s: float) -> Judgement:
     node, handling = fleet.nodes.get(incident.node), fleet.state.incidents.handling
     jobs = {incident.job} if incident.job else _jobs_of(node)
     if is_only_divergence(incident):
@@ -78,7 +95,7 @@ def _of_lost_spare(fleet: KnownFleet, incident: Incident, now_unix_s: float) -> 
     """A launched job owns no machine. One without a rank that has dropped out is nobody's to repair."""
     if not fleet.home.job or incident.id in fleet.state.incidents.handling.by_incident:
         return None
-    if not _Symptoms(incident).kinds <= _OF_LOST_NODE:
+    if not _Symptoms(incident).kinds <= OF_SILENCE:
         return None
     if incident.node in fleet.role.lost_nodes() or incident.node not in fleet.nodes:
         return Judgement(HANDLED, f"{incident.node} has left the job; nobody is needed")
@@ -123,8 +140,8 @@ class _Symptoms:
         ]
         self.kinds = {incident.kind, *(str(found.get("kind")) for found in findings)}
         self.of_job = bool(self.kinds & _OF_JOB)
-        self.is_lost = bool(self.kinds & _OF_LOST_NODE) and incident.kind not in _OF_JOB
-        explained = _OF_JOB | _OF_LOST_NODE
+        self.is_lost = bool(self.kinds & OF_SILENCE) and incident.kind not in _OF_JOB
+        explained = _OF_JOB | OF_SILENCE
         self.is_hardware = not self.kinds <= explained  # or a drain: only leaving the node cures it
         self.node_faults = [
             f.get("kind") for f in findings if f.get("fault") == "node" and f.get("kind") not in explained

@@ -303,7 +303,7 @@ def _risks(selection: Selection, launches: Sequence[LaunchSpec]) -> Iterator[str
     name, job = selection.request.node, selection.job
     if selection.request.assume_dead:
         yield (
-            f"{name} is unreachable and is assumed dead at your request. If a process of {job.name} is still"
+            f"{name} is unreachable and is assumed dead. If a process of {job.name} is still"
             f" alive there, it cannot train: the other ranks have left the groups of generation {job.epoch},"
             " and it is not a member of the next. But until it gives up waiting and exits, its script"
             " may still write a checkpoint or a log, and a scheduler may treat its exit as the end of the"

@@ -67,7 +67,7 @@ def test_an_unreachable_node_is_recovered_only_with_assume_dead(crashing: CrashF
                 lambda: [i for i in client.view("incidents", Incident) if i.node == "n2"],
             )
             plan = client.plan(Request(node="n2", job=run.name, who="ann", assume_dead=True))
-            assert "assumed dead at your request" in plan.notes[0]
+            assert "is unreachable and is assumed dead." in plan.notes[0]
             made = client.apply(plan.id, Gate(digest=plan.digest, who="ann", reason="it burns", typed="n2"))
             ended = wait_for("the run ends", lambda: ended_run(client, made.id))
             assert ended.state == "done", (ended.text, run.logs())

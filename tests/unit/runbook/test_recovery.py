@@ -235,7 +235,7 @@ def test_an_unreachable_node_is_assumed_dead_only_on_request() -> None:
     assert [(m.rank, m.dead, m.origin, m.source.session, m.holder) for m in plan.moves] == [
         (1, True, "n2", "s2", "")
     ]
-    assert "assumed dead at your request" in plan.notes[0]
+    assert "is unreachable and is assumed dead." in plan.notes[0]
     assert "until it gives up waiting and exits" in plan.notes[0]
     assert any("is assumed dead, and the other ranks are stalled" in note for note in plan.notes)
     calls = [call for step in plan.steps for call in (*step.calls, *step.inverse)]

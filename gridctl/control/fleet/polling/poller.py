@@ -312,7 +312,12 @@ class Poll:
         if known.status is None:
             known = self.inherited.get(member.name, known)
         return msgspec.structs.replace(
-            known, reachable=False, url=member.url, rack=known.rack or member.rack, error=error
+            known,
+            reachable=False,
+            url=member.url,
+            rack=known.rack or member.rack,
+            error=error,
+            failed_unix_s=time.time(),
         )
 
 
