@@ -81,8 +81,13 @@ def _started_unix_s(observed: JobObservation) -> float:
 def _is_replaced(observed: JobObservation, rank: Rank) -> bool:
     """A silent session seems the newest if its successor is silent too, or had no step left to make."""
     if (holder := observed.holders.get(rank.rank)) is None:
-        return False
+        return _is_outdated(observed, rank)
     return holder.local(holder.of.started_unix_s) > observed.nodes[rank.node].seen_unix_s > 0
+
+
+def _is_outdated(observed: JobObservation, rank: Rank) -> bool:
+    """Return whether it is the last word of a lost node that had no rank of the newest attempt."""
+    return rank.state == "unknown" and rank.node in observed.lost_without_ranks
 
 
 def _trouble(
@@ -117,7 +122,8 @@ def has_unknown_rank(observed: JobObservation) -> bool:
     """Return whether no node is known to have, or to have had, one of the job's ranks."""
     absent = observed.job.absent if observed.job else ()
     # A dead session may be that of an earlier attempt, whose rank has since run elsewhere.
-    alive = (rank.rank for rank in observed.ranks if rank.state not in GIVEN_UP)
+    current = (rank for rank in observed.ranks if not _is_outdated(observed, rank))
+    alive = (rank.rank for rank in current if rank.state not in GIVEN_UP)
     known = {*observed.holders, *alive, *absent}
     seen = {runner.node.name for runner in observed.holders.values()}
     finished = (ranks for node, ranks in observed.finished_nodes.items() if node not in seen)
