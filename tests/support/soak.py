@@ -2,16 +2,19 @@
 
 usage: PYTHONPATH=tests python -m support.soak FOLDER [--minutes 120] [--faults 40] [--seed 0]
 
-The job must need nobody and end with torchrun's losses, and gridctl's memory and folder must level off.
+The job must need nobody and end with torchrun's losses. gridctl's memory, the number of its checkpoints and
+the rest of its folder must level off. Only the record of the job may grow, at a steady and small rate.
 """
 
 import argparse
 import contextlib
+import math
 import os
 import random
 import re
 import signal
 import time
+from collections.abc import Collection
 from pathlib import Path
 from typing import NamedTuple
 
@@ -19,20 +22,28 @@ from support.fleets.agents import wait_for
 from support.fleets.one_line import TRAINER, Launcher, Training, Workstation, workstation
 
 _NODES = 3
+_RANKS = 2
 _REPLACEMENTS = 3
 _REPLACED_AFTER_S = 15.0
 _OTHER_FAULTS = ("kill_rank", "kill_rank", "kill_rank", "stop_rank", "kill_agent", "kill_controller")
 _PACE = {"GRIDCTL_DEMO_STEP_S": "0.5", "GRIDCTL_DEMO_SAVE_STEPS": "200"}
 #: On busy cores, a restart imports the framework for minutes.
 _STALL_S_MAX = 600.0
-#: The last third of the run may need this many times what the middle third did.
-_GROWTH_MAX = 1.5
-_PARTS = ("checkpoints", "saves", "output", "controller/journal", "controller/history", "controller/spool")
+#: The last third of the run may need this many times the memory of the middle third.
+_MEMORY_GROWTH_MAX = 1.1
+#: While a checkpoint is written, the folder holds one more.
+_CHECKPOINTS_MORE_MAX = 1
+_REST_BYTES_MAX = 1 << 20
+#: The record may grow by this much for each fault, and for each hour.
+_FAULT_BYTES_MAX, _HOUR_BYTES_MAX = 150 << 10, 4 << 20
+_RECORD = ("output", "controller/journal", "controller/history", "controller/spool")
 
 
 class Size(NamedTuple):
     memory_bytes: int  #: of all processes but the ranks and spares
-    folder_bytes: int
+    checkpoints: int  #: their size is the script's matter: Trainer's state holds its whole log
+    record_bytes: int
+    rest_bytes: int  #: of the folder
 
 
 class Soak:
@@ -53,10 +64,10 @@ class Soak:
         self.nodes[node] = self._start(node)
 
     def kill_rank(self, rank: int) -> None:
-        os.kill(self._training.pid(rank % 2), signal.SIGKILL)
+        os.kill(self._training.pid(rank % _RANKS), signal.SIGKILL)
 
     def stop_rank(self, rank: int) -> None:
-        os.kill(self._training.pid(rank % 2), signal.SIGSTOP)
+        os.kill(self._training.pid(rank % _RANKS), signal.SIGSTOP)
 
     def kill_agent(self, node: int) -> None:
         os.kill(self.nodes[node].pid_of("gridagent serve"), signal.SIGKILL)
@@ -84,17 +95,19 @@ class Soak:
             with contextlib.suppress(OSError, TypeError):
                 if re.search(r"-m grid(ctl|agent)", line) and "libtorch" not in _read(pid, "maps"):
                     memory_bytes += 1024 * int(re.search(r"Pss:\s+(\d+)", _read(pid, "smaps_rollup"))[1])
-        return Size(memory_bytes, _bytes_in(self._machine.folder / ".gridctl"))
-
-    def parts(self) -> str:
-        """Return the sizes of what takes up most of the folder."""
         (job,) = (self._machine.folder / ".gridctl" / "jobs").iterdir()
-        return ", ".join(f"{Path(part).name} {_bytes_in(job / part) >> 10} KiB" for part in _PARTS)
+        manifests = sum(
+            name.endswith(".manifest") for *_, names in os.walk(job / "checkpoints") for name in names
+        )
+        record_bytes = sum(_bytes_in(job / part) for part in _RECORD)
+        rest_bytes = _bytes_in(job.parents[1], but=[job / part for part in (*_RECORD, "checkpoints")])
+        return Size(memory_bytes, math.ceil(manifests / _RANKS), record_bytes, rest_bytes)
 
 
-def _bytes_in(top: Path) -> int:
+def _bytes_in(top: Path, but: Collection[Path] = ()) -> int:
     size_bytes = 0
     for parent, folders, files in os.walk(top):
+        folders[:] = [name for name in folders if Path(parent, name) not in but]
         for name in (*folders, *files):
             with contextlib.suppress(OSError):
                 size_bytes += Path(parent, name).lstat().st_size
@@ -113,6 +126,19 @@ def draw_faults(count: int, chance: random.Random) -> list[tuple[str, int]]:
     return faults
 
 
+def check_growth(sizes: list[Size], hours: float) -> None:
+    """`sizes` has one entry for each fault."""
+    third = len(sizes) // 3
+    middle, last = (
+        Size(*map(max, zip(*part, strict=True))) for part in (sizes[third:-third], sizes[-third:])
+    )
+    assert last.memory_bytes <= _MEMORY_GROWTH_MAX * middle.memory_bytes, "the memory keeps growing"
+    assert last.checkpoints <= middle.checkpoints + _CHECKPOINTS_MORE_MAX, "checkpoints pile up"
+    assert last.rest_bytes <= _REST_BYTES_MAX, "the folder holds what nobody removes"
+    record_bytes_max = len(sizes) * _FAULT_BYTES_MAX + hours * _HOUR_BYTES_MAX
+    assert last.record_bytes <= record_bytes_max, "the record grows too fast"
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("folder", type=Path)
@@ -121,7 +147,7 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=0)
     options = parser.parse_args()
     faults = draw_faults(options.faults, random.Random(options.seed))
-    training = Training(options.folder.absolute() / "project", TRAINER, 2)
+    training = Training(options.folder.absolute() / "project", TRAINER, _RANKS)
     with workstation(training.folder, is_quiet=True) as machine:
         machine.environ |= _PACE
         soak = Soak(machine, training)
@@ -137,8 +163,8 @@ def main() -> None:
             print(
                 f"{number}: {name} {target} in minute {(struck_s - began_s) / 60:.0f}; "
                 f"five new steps after {time.monotonic() - struck_s:.0f} s; "
-                f"memory {sizes[-1].memory_bytes >> 20} MiB, folder {sizes[-1].folder_bytes >> 20} MiB; "
-                f"now {soak.parts()}",
+                f"memory {sizes[-1].memory_bytes >> 20} MiB, {sizes[-1].checkpoints} checkpoints, "
+                f"record {sizes[-1].record_bytes >> 10} KiB, rest {sizes[-1].rest_bytes >> 10} KiB",
                 flush=True,
             )
         training.stop_soon()
@@ -148,13 +174,8 @@ def main() -> None:
     print("the losses and the final state are torchrun's")
     pages = [line for node in machine.launchers for line in node.log.splitlines() if "NEEDS YOU" in line]
     assert not pages, pages
-    third = len(sizes) // 3
-    for field in Size._fields:
-        values = [getattr(size, field) for size in sizes]
-        assert max(values[-third:]) <= _GROWTH_MAX * max(values[third:-third]), f"{field} keeps growing"
-    print(
-        f"nobody was needed, and memory and folder have grown less than {_GROWTH_MAX} times in the last third"
-    )
+    check_growth(sizes, options.minutes / 60)
+    print("nobody was needed, and all but the job's record has levelled off")
 
 
 if __name__ == "__main__":
