@@ -251,9 +251,17 @@ def _cannot_know_successor(job: Job, t_s: float, attempt: int, episodes: list[Ep
         return any(one.name == "cut_node" and one.began_s < t_s < one.ended_s + _LEARN_S for one in episodes)
     training = job.world.training
     stepped_s = max((at_s for at_s, of, _ in training.stepped if of == attempt and at_s < t_s), default=0.0)
-    was_blocked = t_s - stepped_s > blocked_after_s(training.script.step_s) + _READ_S
+    suspensions = [one for one in episodes if one.name == "suspend_job"]
+    suspended_s = sum(max(0.0, min(t_s, one.ended_s) - max(stepped_s, one.began_s)) for one in suspensions)
+    was_blocked = t_s - stepped_s - suspended_s > blocked_after_s(training.script.step_s) + _READ_S
     stalls = [one for one in episodes if one.name in ("stall_mount", "stall_mounts")]
-    return not was_blocked and any(one.began_s < t_s < one.ended_s + _READ_S for one in stalls)
+    return not was_blocked and any(one.began_s < t_s < _read_by_s(one, suspensions) for one in stalls)
+
+
+def _read_by_s(stall: Episode, suspensions: list[Episode]) -> float:
+    """Return by when a node has read its folder after a stall. While it is suspended, it reads nothing."""
+    ends_s = [one.ended_s for one in suspensions if one.began_s < stall.ended_s + _READ_S]
+    return max([stall.ended_s, *ends_s]) + _READ_S
 
 
 def _runs_that_miss_bucket(job: Job, episodes: list[Episode]) -> set[str]:
