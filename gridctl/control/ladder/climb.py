@@ -15,7 +15,7 @@ from gridctl.control.fleet.operations import Operations
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.ladder import accounts, records, resuming
 from gridctl.control.ladder.blame import Blame
-from gridctl.control.ladder.comeback import Comeback, running, trained_unix_s
+from gridctl.control.ladder.comeback import Comeback, has_trained, running
 from gridctl.control.ladder.endings import end_job
 from gridctl.control.ladder.failed_growth import ranks_to_return_to
 from gridctl.control.ladder.hung import locate
@@ -393,8 +393,8 @@ class Climb:
         has_resumed = runs_now or is_new
         why = "the job has ended"
         if has_resumed:
-            has_trained = is_new or trained_unix_s(observed) > recovery.began_unix_s
-            why = RESUMED if has_trained else "its ranks run again, and have yet to make progress"
+            is_training = is_new or has_trained(recovery, observed)
+            why = RESUMED if is_training else "its ranks run again, and have yet to make progress"
         if recovery.is_only_reported and not has_resumed and troubles.was_told_to_end(observed, self._job):
             records.note_silence_cut_short(self._state, self._job)
         text = f"{self._job}: {why}"

@@ -45,9 +45,8 @@ class Comeback:
         # The peers of a rank that has failed may report their last step after that failure.
         if any(runner.of.state == "failed" for runner in observed.holders.values()):
             return True
-        # A rank that ends its step's own work, such as a save, shows nothing about the silent node.
         together_unix_s = _together_unix_s(observed)
-        if min(trained_unix_s(observed), together_unix_s) < recovery.began_unix_s:
+        if together_unix_s < recovery.began_unix_s or not has_trained(recovery, observed):
             return True
         # What a lost node has sent may arrive late, and complete one more step.
         self._stirred_unix_s = self._stirred_unix_s or together_unix_s
@@ -59,10 +58,16 @@ def running(observed: JobObservation) -> list[Runner]:
     return [runner for runner in observed.holders.values() if runner.is_running]
 
 
-def trained_unix_s(observed: JobObservation) -> float:
-    """Return when a rank last made a step, or other progress beyond its start-up."""
+def has_trained(recovery: LadderRecovery, observed: JobObservation) -> bool:
+    """Return whether the job has made a step since its trouble, or other progress beyond its start-up.
+
+    A rank's own work, such as a save, ends a silence. But it shows nothing about a node that was lost.
+    """
     times_unix_s = [runner.local(runner.of.activity.trained_unix_s) for runner in running(observed)]
-    return max([observed.stepped_unix_s, *times_unix_s])
+    trained_unix_s = max([observed.stepped_unix_s, *times_unix_s])
+    if recovery.trouble.kind == "lost":
+        trained_unix_s = min(trained_unix_s, _together_unix_s(observed))
+    return trained_unix_s > recovery.began_unix_s
 
 
 def _together_unix_s(observed: JobObservation) -> float:
@@ -79,8 +84,8 @@ def _is_half_started(recovery: LadderRecovery, observed: JobObservation) -> bool
     if launch is None or launch.attempt <= recovery.trouble.attempt:
         return False
     started = [runner for runner in running(observed) if runner.of.attempt == launch.attempt]
-    has_trained = any(one.of.activity.trained_unix_s > one.of.started_unix_s for one in started)
-    return 0 < len(started) < launch.world_size - observed.finished_ranks and not has_trained
+    is_past_start = any(one.of.activity.trained_unix_s > one.of.started_unix_s for one in started)
+    return 0 < len(started) < launch.world_size - observed.finished_ranks and not is_past_start
 
 
 def _is_as_quiet(recovery: LadderRecovery, observed: JobObservation) -> bool:
