@@ -30,8 +30,8 @@ _OF_JOB |= {"collective_timeout", "watchdog_stuck"}  # what the other ranks log 
 _RECOVERIES_MAX = 50
 #: Ranks report a bad loss within this time of the steps by which detection finds it.
 _RANKS_REPORT_S = 10.0
-#: Within this time a silent node is polled again, and its incident closes if it answers.
-_NEXT_POLL_S = 1.5 * PAUSE_S_MAX
+#: Within this time even a controller that is behind polls a silent node again, and closes its incident.
+_NEXT_POLL_S = 4 * PAUSE_S_MAX
 _BACK = "the loss is as usual again"
 
 HANDLED, EXPECTED, PERSON = "handled", "expected", "person"
