@@ -153,6 +153,16 @@ def test_a_kill_a_hang_and_a_preemption_change_no_loss(machine, tmp_path, script
     training.check_against_torchrun(tmp_path / "reference")
 
 
+def test_a_rank_that_a_signal_has_stopped_does_not_hold_up_a_preemption(machine) -> None:
+    training = Training(machine.folder, SESSION, 2)
+    launcher = machine.launch(TWO)
+    training.advances(5)
+    os.kill(training.pid(0), signal.SIGSTOP)
+    launcher.process.terminate()
+    assert launcher.status() == 75
+    assert "have not ended yet" not in launcher.log
+
+
 @pytest.mark.newest_torch
 def test_ranks_get_the_variables_that_torchrun_gives_them(machine, tmp_path) -> None:
     ours, theirs = Training(machine.folder, COUNTER, 2), Training(tmp_path / "torchrun", COUNTER, 2)

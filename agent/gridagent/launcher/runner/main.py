@@ -276,6 +276,8 @@ class Runner:
             if self.was_cancelled and self._status.state in ("running", "failed", "stopped", "idle"):
                 if self._status.suspended:  # it may have a successor, whose checkpoint it would overwrite
                     self._kill()
+                elif self._child and _is_stopped(self._child):  # or it could neither save nor end
+                    self._child.tree.send_signal(signal.SIGCONT)
                 if self._saves_when_told:
                     self._state_pipe.tell_saving()
                 self._enter("cancelled")
@@ -337,7 +339,7 @@ class Runner:
         child = self._child
         if child is None or self._status.parking or self._grace_until_s or not grace_s:
             return
-        if self._status.suspended or any(process.state == "T" for process in child.tree.processes()):
+        if self._status.suspended or _is_stopped(child):
             return
         self._grace_until_s = time.monotonic() + (
             min(grace_s, SHORT_GRACE_S) if child.report.stalled else grace_s
@@ -882,6 +884,10 @@ class Runner:
 
     def _log(self, text: str) -> None:
         print_notice(f"{self._who} {text}")
+
+
+def _is_stopped(child: Child) -> bool:
+    return any(process.state == "T" for process in child.tree.processes())
 
 
 def _first_status(status: RunnerStatus, options: Options, host: str, *, has_store: bool) -> RunnerStatus:
