@@ -73,6 +73,7 @@ class Leader:
         self._space = SpaceCheck(job, seat.node)
         self._beats = Heartbeats(members_folder(job, seat.start), start, seat.node, lost, self._period_s)
         self._members = self._beats.members
+        self._has_lacked_space = False
         self._replaced: set[str] = set()  #: gone while the controller was there to recover their ranks
         self._recovered: set[str] = set()  #: gone, and the job has run without them
         self._without_ranks = Silence(self._period_s)
@@ -197,8 +198,12 @@ class Leader:
             with contextlib.suppress(OSError):  # on a full disk the controller keeps the nodes that it has
                 settings.write_fleet(self._job, urls, asks_slurm=asks_slurm)
                 self._urls = urls
+        lack = self._space.problem()
+        if self._has_lacked_space and not lack:
+            controller.forget_failures()
+        self._has_lacked_space = bool(lack)
         trouble = controller.tend()
-        unprotected = self._space.problem() or trouble
+        unprotected = lack or trouble
         if unprotected != before:
             text = f"the job is UNPROTECTED, and trains on: {unprotected}"
             say(text if unprotected else "the job is protected again")
@@ -287,7 +292,7 @@ class Leader:
         exits = [one for member in live for one in member.exits]
         status = self.stop.status if self.stop else verdicts.status_of(exits)
         loss = self._record_loss() if status else ""
-        why = (self.stop.why if self.stop else "") or loss
+        why = (self.stop.why if self.stop else "") or (loss if status == EXIT_REQUEUE else "")
         request = self._stop_request() if status else None
         if request:  # also if a preemption came first, whose requeue would undo the person's stop
             status, why = EXIT_STOPPED, request.text

@@ -63,6 +63,12 @@ class OwnController:
             return f"its controller reaches no node; see {home.log}"
         return ""
 
+    def forget_failures(self) -> None:
+        """Their cause is gone, so it gets a new start, with the usual time for that."""
+        if self._part.problem:
+            self._part.forget_failures()
+            self._answered_s = time.monotonic()
+
     def close(self, wait_s: float = 15.0) -> None:
         self._is_closed = True
         self._part.stop(wait_s)

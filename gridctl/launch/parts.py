@@ -55,6 +55,11 @@ class SupervisedDaemon:
         except (OSError, GridctlError) as error:
             self._note_end(str(error), 0.0)
 
+    def forget_failures(self) -> None:
+        """Their cause is gone, so the next `keep_running` starts it without a rest."""
+        self._short_lives = 0
+        self.problem = ""
+
     def stop(self, wait_s: float = _STOP_S) -> None:
         daemon, self._daemon = self._daemon, None
         if daemon:

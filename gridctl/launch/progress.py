@@ -266,7 +266,7 @@ def _over_line(fault: FaultRecord) -> str:
 
 
 def _result(fault: FaultRecord) -> str:
-    done = _REMEDIES.get(fault.rung, _REMEDIES[""])[1]
+    done = "" if fault.outcome == ENDED else _REMEDIES.get(fault.rung, _REMEDIES[""])[1]
     costs = []
     if (lost_s := fault.least_lost_s) is not None:
         costs.append(("at least " if fault.lost_s is None else "") + units.duration(lost_s))

@@ -275,15 +275,17 @@ def _waiting(
             continue
         cause = fleet.state.incidents.get(incident.part_of) if whole else None
         shown = cause if cause and cause.state == "open" and incident.id in cause.members else incident
+        silence = _silence(fleet, shown)
         found[shown.id] = Waiting(
             t_unix_s=shown.opened_unix_s,
             incident=shown.id,
             severity=severity,
-            title=shown.title,
+            # The incident may have begun with another trouble, whose recovery has led to this silence.
+            title=f"{shown.job} is stalled: {silence.trouble.text}" if silence else shown.title,
             why=_countdown(fleet, shown, now_unix_s) or judged.why,
             acked_by=shown.acked_by,
-            is_suspicion=_is_suspicion(fleet, shown),
-            silent_unix_s=silence.trouble.since_unix_s if (silence := _silence(fleet, shown)) else 0.0,
+            is_suspicion=_is_suspicion(fleet, shown, now_unix_s),
+            silent_unix_s=silence.trouble.since_unix_s if silence else 0.0,
         )
     return list(found.values())
 
@@ -316,8 +318,12 @@ def _is_restart_due(fleet: KnownFleet, incident: Incident, now_unix_s: float) ->
     return bool(fleet.policy.auto) and is_new and 0 < recovery.trouble.due_unix_s < now_unix_s + _DUE_S
 
 
-def _is_suspicion(fleet: KnownFleet, incident: Incident) -> bool:
+def _is_suspicion(fleet: KnownFleet, incident: Incident, now_unix_s: float) -> bool:
     if (recovery := fleet.state.recoveries.open.get(incident.job)) and recovery.incident == incident.id:
         return recovery.is_only_reported
+    # Between one silence and the next, the stacks are taken.
+    for last in fleet.state.incidents.handling.by_incident.get(incident.id, [])[-1:]:
+        if _is_only_pause(last) and now_unix_s < last.headway_unix_s + TAKE_UP_S:
+            return True
     case = fleet.state.divergences.open.get(incident.job)
     return bool(case and case.incident == incident.id and case.reported and not case.left)
