@@ -48,7 +48,8 @@ class JobObservation(msgspec.Struct, frozen=True, kw_only=True):
     def holders(self) -> dict[int, Runner]:
         """The runners of the ranks, but for those whose rank lives on elsewhere or was dropped.
 
-        A silent node's last status may show a rank that a later attempt has placed anew.
+        A silent node's last status may show a rank that a later attempt has placed anew. So may that of a
+        runner which has exited, if that attempt has trained: it had all its ranks, perhaps on a silent node.
         """
         if self.launch is None:
             return {}
@@ -56,10 +57,13 @@ class JobObservation(msgspec.Struct, frozen=True, kw_only=True):
         live = {rank.rank: rank.session for rank in self.ranks if rank.state in ("training", "standing")}
         holders = self.launch.holders
         started = max((one.of.attempt for one in holders.values() if one.of.state in _STARTED), default=0)
+        newest = (one.of for one in holders.values() if one.of.attempt == started)
+        was_whole = any(one.activity.trained_unix_s > one.started_unix_s for one in newest)
         return {
             rank: runner
             for rank, runner in holders.items()
-            if rank not in absent and (runner.node.reachable or runner.of.attempt >= started)
+            if rank not in absent
+            if runner.of.attempt >= started or (runner.node.reachable and not (runner.of.gone and was_whole))
             if rank not in live or (runner.answers and runner.of.state != "failed")
         }
 
