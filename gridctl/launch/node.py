@@ -16,6 +16,7 @@ from gridagent.wire.levels import RESTART
 from gridctl.common.job_folder import EXIT_STOPPED, Ending, JobFolder
 from gridctl.launch import banner, levels, parts, verdicts
 from gridctl.launch.contact import Contact
+from gridctl.launch.election import Silence
 from gridctl.launch.gathering import Launch
 from gridctl.launch.leader import Leader
 from gridctl.launch.membership import Membership
@@ -105,7 +106,7 @@ class Node:
         self._told_to_end_s = 0.0
         self._has_announced_grace = False
         self._is_saving = False
-        self._done_s: float | None = None  #: since when all runners have exited
+        self._leaderless = Silence(_TICK_S)  #: counts once all runners have exited
         self._url = ""
         #: The level that the job's log has named last.
         self._level = RESTART if start.level == RESTART or not launch.script.framework else ""
@@ -291,11 +292,9 @@ class Node:
             return Ending(
                 status=0 if has_finished else membership.stop.status, why=membership.stop.why, speaker=name
             )
-        now_s = time.monotonic()
-        self._done_s = self._done_s or now_s
         if own.signal and membership.is_told_alone:
             return Ending(status=EXIT_LEFT, why=f"{name} was told to end, and leaves the job", speaker=name)
-        if now_s - max(membership.heard_s, self._done_s) > _LEADERLESS_S:
+        if self._leaderless.observe(membership.heard_s) > _LEADERLESS_S:
             why = f"no leader can be heard in {self._job.path}, so this is the status of {name} alone"
             status = own.stop.status if own.stop else verdicts.status_of(own.exits)
             return Ending(status=status, why=why, speaker=name)

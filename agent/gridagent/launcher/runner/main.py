@@ -98,6 +98,8 @@ _START_UP_S = 20.0
 _UNTOLD_S = 15.0
 #: A borrowed runner waits this long for its restart.
 _UNUSED_S = 120.0
+#: A restart has stopped all runners within this time, or never will.
+_CALLED_OFF_S = 60.0
 #: A rank waits this long for its node's test. It then starts untested, before it would count as hung.
 _TEST_S = 280.0
 _PR_SET_CHILD_SUBREAPER = 36
@@ -588,10 +590,19 @@ class Runner:
         news = news if self._status.launch else None  # without a roster, a spare does not know the attempt
         if own.state == "failed" and any(contact.is_ahead(own) for contact in contacts):
             self._enter("idle", rank=-1, process="", failure=None)  # its rank was recovered elsewhere
+        elif own.state == "stopped" and self._status.rank < 0 and self._timers.in_state_s > _CALLED_OFF_S:
+            self._rejoin()
         elif own.state == "running":
             self._fence(
                 fence.standing(own, contacts, news, time.monotonic(), is_at_home=self._peers.is_at_home)
             )
+
+    def _rejoin(self) -> None:
+        """Be a spare again if the ranks have refused the restart that stopped this one, and run on."""
+        views = (one.view for one in self._peers.contacts if one.view and not one.silent_unix_s)
+        attempts = [view.attempt for view in views if view.state == "running"]
+        if attempts and max(attempts) < self._status.attempt:
+            self._enter("idle", attempt=max(attempts))
 
     def _fence(self, standing: fence.Standing) -> None:
         if standing.is_replaced:
