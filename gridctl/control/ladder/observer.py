@@ -80,6 +80,7 @@ class JobObserver:
             beating=fleet.nodes.keys() - fleet.role.lost_nodes() if is_blind else (),
             finished_nodes=fleet.role.finished_ranks(launch.attempt) if is_blind and launch else {},
             watched_unix_s=self._began_unix_s,
+            halted_s=fleet.poll.lag.halted_s,
             gpu_state=self._gpu_state,
             # Where a person confirms the plans, the ranks wait for that person's choice.
             failed_restores=fleet.state.marks.failed_restores if fleet.policy.unattended else {},

@@ -152,4 +152,4 @@ def _is_blocked(observed: JobObservation, silent: str) -> bool:
     if not seen:
         unheard = {runner.node.name for runner in observed.holders.values() if not runner.node.reachable}
         return {silent, *unheard}.isdisjoint(observed.beating)
-    return all(apart_s > blocked_after_s(step_s) for apart_s, step_s in seen)
+    return all(apart_s - observed.halted_s(apart_s) > blocked_after_s(step_s) for apart_s, step_s in seen)

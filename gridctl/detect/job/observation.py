@@ -27,6 +27,8 @@ class JobObservation(msgspec.Struct, frozen=True, kw_only=True):
     #: While a node of the job's own fleet is silent: those whose ranks have all finished -> how many.
     finished_nodes: Mapping[str, int] = {}
     watched_unix_s: float = 0.0  #: since when this controller has been asking
+    #: How much of the last so many seconds this controller has stood still, perhaps together with the job.
+    halted_s: Callable[[float], float] = lambda _: 0.0
     #: Of a runner's GPUs: "working", "used" (a kernel runs, or spins), or "" (idle or unknown).
     gpu_state: Callable[[Runner], str] = lambda _: ""
     failed_restores: Mapping[str, str] = {}  #: by session: why no checkpoint could be loaded

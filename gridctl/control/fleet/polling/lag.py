@@ -16,6 +16,9 @@ LAGGING_S = 2.0
 TURNS = 16
 #: Shorter delays are usual on a busy host, and endanger no timeout.
 _STALL_MIN_S = 0.5
+#: In a longer one, the controller may have been suspended together with its job, as by Slurm.
+_HALT_MIN_S = 5.0
+_HALTS_MAX = 16
 #: Late batches from fewer nodes say more about those nodes than about the controller.
 _NODES_MIN = 16
 
@@ -31,6 +34,7 @@ class Lag:
         self._delays_s = deque([0.0], maxlen=TURNS)
         self._ages_s = deque([0.0], maxlen=TURNS)
         self._peak_s = self._stalled_s = 0.0
+        self._halts: deque[tuple[float, float]] = deque(maxlen=_HALTS_MAX)  #: when each began and ended
         self.batch_ages_s: dict[str, float] = {}  #: by node, in this turn; the streams' readers fill it
         self.backlog_s: Callable[[], float] = float  #: for how long a batch that was read has waited, at most
         self.samples_shed = 0  #: since the start
@@ -52,6 +56,12 @@ class Lag:
         delay_s = self._delay_s()
         return self._stalled_s + (delay_s if delay_s >= _STALL_MIN_S else 0.0)
 
+    def halted_s(self, within_s: float) -> float:
+        """Return how much of the last `within_s` seconds the event loop has spent in long halts."""
+        now_s = self._clock()
+        halts = [*self._halts, (self._due_s, now_s)] if self._delay_s() >= _HALT_MIN_S else self._halts
+        return sum(max(0.0, ended_s - max(began_s, now_s - within_s)) for began_s, ended_s in halts)
+
     async def run(self) -> None:
         while True:
             self.turn()
@@ -62,6 +72,8 @@ class Lag:
         lagged, ages_s = self._peak_s >= LAGGING_S, self.batch_ages_s
         self._stalled_s = self.stalled_s
         self._delays_s.append(self._delay_s())
+        if self._delays_s[-1] >= _HALT_MIN_S:
+            self._halts.append((self._due_s, self._clock()))
         age_s = statistics.median(ages_s.values()) if len(ages_s) >= _NODES_MIN else 0.0
         self._ages_s.append(max(age_s, self.backlog_s()))
         ages_s.clear()
