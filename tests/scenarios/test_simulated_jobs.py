@@ -123,6 +123,13 @@ def test_a_new_node_begins_no_second_job_beside_one_whose_folder_has_stalled() -
 
 
 @pytest.mark.costly
+def test_a_spare_stays_with_a_job_whose_restart_is_called_off() -> None:
+    log = play("--log", "restart-called-off")
+    assert "is not stopped: the job has made progress" in log
+    assert "gives up" not in log
+
+
+@pytest.mark.costly
 def test_seeds_whose_faults_come_while_rank_0_exports() -> None:
     assert "FAILS" not in play("--minutes=10", "3000000-3000011", "3000050", "3000070")
 

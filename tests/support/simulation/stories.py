@@ -1,6 +1,7 @@
 """What happens to a job: a story that a seed makes up, or one of those that real jobs have met."""
 
 import random
+import signal
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -278,6 +279,20 @@ def _fill_folder_in_restart(step: str, length_s: float) -> Callable[[Job, Faults
     return strike
 
 
+def _call_restart_off(job: Job, faults: Faults) -> None:
+    """A stopped rank goes on just before the order to restart it, which only the spare then follows."""
+    time.sleep(40)
+    faults.begin("stop_rank")
+    while "journal: step stop started" not in LOG.lines[-1]:
+        faults.wait_for_records(1, 60.0)
+    (controller,) = job.controllers()
+    controller.send_signal(signal.SIGSTOP)
+    for rank in job.world.training.living():
+        rank.process.send_signal(signal.SIGCONT)
+    time.sleep(3)
+    controller.send_signal(signal.SIGCONT)
+
+
 def _lose_leading_spare_in_restart(job: Job, faults: Faults) -> None:
     """The restart has reached every rank, but its run cannot hear from the spare again."""
     time.sleep(40)
@@ -335,6 +350,7 @@ KNOWN = {
     "agent-cut-in-pause": Story(_script(pauses={80: (70.0, False)}), 2, 1, _cut_agent_in_pause, 400),
     "last-founder-lost": Story(_script(SESSION), 2, 0, _lose_last_founder_after_restart, 500),
     "full-while-resuming": Story(_script(SESSION), 2, 0, _fill_folder_while_resuming, 500),
+    "restart-called-off": Story(_script(), 2, 1, _call_restart_off, 800),
     "leading-spare-lost": Story(_script(), 1, 1, _lose_leading_spare_in_restart, 600),
     "killed-after-a-stall": Story(
         _script(SOCKETS, step_s=25.0, start_s=60.0, save_every=4), 2, 0, _kill_after_a_stall, 800

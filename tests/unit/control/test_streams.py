@@ -192,6 +192,18 @@ def test_lag_is_known_at_once_ends_by_itself_and_is_not_that_of_a_few_nodes() ->
         assert (lag.lag_s, lag.unread_s) == (expected_s, expected_s)
 
 
+def test_only_the_part_of_a_long_halt_that_lies_within_a_span_counts() -> None:
+    clock = [0.0]
+    lag = Lag(lambda: clock[0])
+    lag.turn()
+    clock[0] += 30 + TICK_S
+    assert (lag.halted_s(100), lag.halted_s(10)) == (30, 10)
+    for _ in range(2):
+        lag.turn()
+        clock[0] += 4
+    assert (lag.halted_s(100), lag.halted_s(10), lag.halted_s(8)) == (30, 2, 0)
+
+
 @pytest.mark.parametrize(("stall_s", "state"), [(0, "unreachable"), (9, "unknown")])
 def test_a_timeout_during_the_controllers_own_stall_is_not_the_nodes(stall_s: int, state: str) -> None:
     clock = [0.0]
