@@ -127,6 +127,7 @@ def test_a_spare_stays_with_a_job_whose_restart_is_called_off() -> None:
     log = play("--log", "restart-called-off")
     assert "is not stopped: the job has made progress" in log
     assert "gives up" not in log
+    assert "recovered without a person" in log
 
 
 @pytest.mark.costly

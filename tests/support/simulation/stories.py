@@ -291,6 +291,8 @@ def _call_restart_off(job: Job, faults: Faults) -> None:
         rank.process.send_signal(signal.SIGCONT)
     time.sleep(3)
     controller.send_signal(signal.SIGCONT)
+    time.sleep(700)
+    faults.begin("lose_follower", is_silent=False).join()
 
 
 def _lose_leading_spare_in_restart(job: Job, faults: Faults) -> None:
@@ -350,7 +352,7 @@ KNOWN = {
     "agent-cut-in-pause": Story(_script(pauses={80: (70.0, False)}), 2, 1, _cut_agent_in_pause, 400),
     "last-founder-lost": Story(_script(SESSION), 2, 0, _lose_last_founder_after_restart, 500),
     "full-while-resuming": Story(_script(SESSION), 2, 0, _fill_folder_while_resuming, 500),
-    "restart-called-off": Story(_script(), 2, 1, _call_restart_off, 800),
+    "restart-called-off": Story(_script(), 2, 1, _call_restart_off, 900),
     "leading-spare-lost": Story(_script(), 1, 1, _lose_leading_spare_in_restart, 600),
     "killed-after-a-stall": Story(
         _script(SOCKETS, step_s=25.0, start_s=60.0, save_every=4), 2, 0, _kill_after_a_stall, 800
