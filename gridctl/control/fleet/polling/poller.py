@@ -217,7 +217,8 @@ class Poll:
                 async with self._silent_slots, self._pacer.slot():
                     node = await self._poll_node(member)
             failures = 0 if node.reachable else failures + 1
-            await asyncio.sleep(pause_s(failures, random.random()) + self.lag.lag_s)
+            # After a suspension, the lag is as long as that was.
+            await asyncio.sleep(pause_s(failures, random.random()) + min(self.lag.lag_s, PAUSE_S_MAX))
             round_s = (len(self._members) - len(self._streamed_s)) / POLLS_PER_S
             if round_s > POLL_S and node.reachable and not (streamed or member.name in self._streamed_s):
                 await self._rest(member.name, round_s - POLL_S)
