@@ -18,6 +18,7 @@ from msgspec.structs import fields, replace
 from gridagent.wire import NodeStatus
 from gridagent.wire.runner import Activity, Failure, RunnerStatus
 from gridagent.wire.sizes import Sizes
+from gridctl.control.fleet.polling.lag import Lag
 from gridctl.control.ladder.manager import Ladder
 from gridctl.control.ladder.observer import FixInputsCache
 from gridctl.control.runs.restart_plans import plan_restart
@@ -114,7 +115,7 @@ class World:
             role=SimpleNamespace(lost_nodes=set),
             checks=SimpleNamespace(may_start=lambda _: None),
             files=SimpleNamespace(config_error=""),
-            poll=SimpleNamespace(nodes=self.nodes, poll_now=poll_now),
+            poll=SimpleNamespace(nodes=self.nodes, poll_now=poll_now, lag=Lag()),
             devices=SimpleNamespace(samples_for=lambda _: {}),
             scheduling=SchedulerView([]),
             agents=None,
