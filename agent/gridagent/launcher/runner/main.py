@@ -590,7 +590,7 @@ class Runner:
         news = news if self._status.launch else None  # without a roster, a spare does not know the attempt
         if own.state == "failed" and any(contact.is_ahead(own) for contact in contacts):
             self._enter("idle", rank=-1, process="", failure=None)  # its rank was recovered elsewhere
-        elif own.state == "stopped" and self._status.rank < 0 and self._timers.in_state_s > _CALLED_OFF_S:
+        elif own.state == "stopped" and not self._child and self._timers.in_state_s > _CALLED_OFF_S:
             self._rejoin()
         elif own.state == "running":
             self._fence(
@@ -598,11 +598,14 @@ class Runner:
             )
 
     def _rejoin(self) -> None:
-        """Be a spare again if the ranks have refused the restart that stopped this one, and run on."""
+        """Become a spare if the job runs, although the restart that has stopped this runner never came.
+
+        The ranks may have refused that restart, or this node was cut off in its midst.
+        """
         views = (one.view for one in self._peers.contacts if one.view and not one.silent_unix_s)
-        attempts = [view.attempt for view in views if view.state == "running"]
-        if attempts and max(attempts) < self._status.attempt:
-            self._enter("idle", attempt=max(attempts))
+        attempt = max((view.attempt for view in views if view.state == "running"), default=-1)
+        if attempt > (self._status.attempt if self._status.rank >= 0 else -1):
+            self._enter("idle", attempt=attempt, rank=-1, failure=None)
 
     def _fence(self, standing: fence.Standing) -> None:
         if standing.is_replaced:
