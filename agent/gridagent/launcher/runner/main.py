@@ -6,6 +6,7 @@ job, and suspends a rank that is blocked while it is cut off from the other runn
 
 import contextlib
 import ctypes
+import math
 import os
 import secrets
 import signal
@@ -781,6 +782,7 @@ class Runner:
                 has_progressed = self._lockstep.has_broken_silence(order.together_unix_s, progress_unix_s)
             ruling = rule(Action.RESTART, replace(order.evidence, has_progressed=has_progressed))
             if not ruling.acts:
+                self._published_s = -math.inf  # or the next try would rest on the same old status
                 raise LinkError(f"rank {self._status.rank} is not stopped: {ruling.why_not}")
         self._terminate(order.grace_s)
         self._enter("stopped", attempt=order.attempt, process="")  # from now on it vouches for no old process
