@@ -47,6 +47,9 @@ class FolderRole(Role):
     def lost_without_ranks(self) -> set[str]:
         return set(self._record().lost_without_ranks)
 
+    def newest_attempt(self) -> int:
+        return self._record().attempt
+
     def finished_ranks(self, attempt: int) -> dict[str, int]:
         record = self._record()
         return record.finished if record.attempt == attempt else {}

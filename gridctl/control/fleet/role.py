@@ -46,6 +46,10 @@ class Role:
         """Return the nodes whose launchers say that all their ranks have finished, with their number."""
         return {}
 
+    def newest_attempt(self) -> int:
+        """Return the newest attempt in which any launcher, also a lost one, has started a rank."""
+        return 0
+
     def lost_nodes(self) -> set[str]:
         """Return the nodes that have dropped out of the election, so that no controller runs there."""
         return set()

@@ -95,7 +95,8 @@ async def plan_restart(inputs: Inputs, request: Request) -> Plan:
 
 def _with_unseen_attempts(fleet: KnownFleet, launch: Launch) -> Launch:
     """Count the restarts that only lost nodes know of. Their ranks give way to a later attempt alone."""
-    if launch.holders:
+    launch = replace(launch, attempt=max(launch.attempt, fleet.role.newest_attempt()))
+    if any(runner.answers for runner in launch.holders.values()):
         return launch
     runs = (run for run in fleet.state.runs_of(launch.job) if run.started_unix_s > launch.launched_unix_s)
     # A restart that has stopped the ranks has used its number, even if it did not finish.
