@@ -112,7 +112,7 @@ class World:
             policy=Policy(auto="unattended"),
             read_only="",
             home=SimpleNamespace(job=None),
-            role=SimpleNamespace(lost_nodes=set),
+            role=SimpleNamespace(lost_nodes=set, newest_attempt=int),
             checks=SimpleNamespace(may_start=lambda _: None),
             files=SimpleNamespace(config_error=""),
             poll=SimpleNamespace(nodes=self.nodes, poll_now=poll_now, lag=Lag()),
