@@ -17,7 +17,7 @@ KNOWN = (
     *("followers-lost-in-turn", "blocked-behind-silent-agents", "killed-behind-silent-agents"),
     *("replaced-between-saves", "replaced-after-continuing", "only-node-lost"),
     *("only-node-cut-off", "only-node-gets-folder-back", "only-node-waits-for-storage"),
-    "only-node-heard-by-spare",
+    *("only-node-heard-by-spare", "only-node-taken-for-lost"),
     *("full-before-restart", "full-after-restart", "killed-long-after-a-cut"),
     *("last-founder-lost", "full-while-resuming", "killed-after-a-stall", "leading-spare-lost"),
     "agent-cut-in-pause",
@@ -139,20 +139,8 @@ def test_seeds_whose_faults_come_while_rank_0_exports() -> None:
 def test_seeds_of_an_hour_that_have_found_a_fault() -> None:
     seeds = ("2027", "2037", "2043", "2112", "2139", "2159", "2544", "2579", "3100", "4686", "4717")
     seeds += ("5074", "6032", "6059", "6276", "6433", "6437", "6502", "6525", "6540", "6555", "6559")
-    seeds += (
-        "6685",
-        "7116",
-        "7565",
-        "8476",
-        "8585",
-        "8649",
-        "9518",
-        "9523",
-        "9984",
-        "10550",
-        "11154",
-        "11380",
-    )
+    seeds += ("6685", "7116", "7565", "8476", "8585", "8649", "9518", "9523", "9984", "10550", "11154")
+    seeds += ("11380", "11624")
     assert f"{len(seeds)} of {len(seeds)} stories pass" in play(*seeds)
 
 

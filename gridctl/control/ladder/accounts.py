@@ -28,10 +28,19 @@ def note_step(fleet: KnownFleet, record: StreamRecord) -> None:
     handling = fleet.state.incidents.handling
     if (job in handling.starting or job in handling.regaining) and record.node in fleet.nodes:
         index = record.v.get("step")
-        if isinstance(index, int):
+        if isinstance(index, int) and not _is_left_behind(fleet, job, record.node):
             stepped_unix_s = record.t_unix_s - fleet.nodes[record.node].skew_s
             _note_first_step(fleet, job, index, stepped_unix_s)
             _note_regained(fleet, job, index + 1, stepped_unix_s, record.v.get("step_s") or 0.0)
+
+
+def _is_left_behind(fleet: KnownFleet, job: str, node: str) -> bool:
+    """Return whether the node was taken for lost, and replaced. Its ranks may not know that yet."""
+    recoveries = fleet.state.incidents.handling.by_job.get(job, [])
+    if not (recoveries and node in recoveries[-1].lost_nodes):
+        return False
+    launch = launches(fleet.nodes.values()).get(job)
+    return launch is not None and all(runner.node.name != node for runner in launch.holders.values())
 
 
 def note_report(fleet: KnownFleet, launch: Launch) -> None:

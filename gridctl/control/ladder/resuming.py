@@ -72,7 +72,8 @@ def has_progressed(recovery: LadderRecovery, plan: Plan, observed: JobObservatio
     started = [r for r in holders if r.of.attempt > recovery.trouble.attempt and r.of.state != "stopped"]
     if not (plan.traits.restarts or started):
         return any(rank.epoch >= plan.epoch_to for rank in stepped)
-    if stepped and started:
+    # The ranks of a node that was taken for lost may train on until they learn of their successors.
+    if {rank.node for rank in stepped} & {runner.node.name for runner in started}:
         return True
     # What a script prints and exchanges before its first step may look like training. Steps say more.
     if any(map(_reports_steps, started)) and observed.now_unix_s < recovery.progress_due_unix_s:

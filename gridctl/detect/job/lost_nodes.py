@@ -151,5 +151,7 @@ def _is_blocked(observed: JobObservation, silent: str) -> bool:
     ]
     if not seen:
         unheard = {runner.node.name for runner in observed.holders.values() if not runner.node.reachable}
-        return {silent, *unheard}.isdisjoint(observed.beating)
+        # A node that is lost leaves folder and network at once. One without a folder may miss a few polls.
+        is_brief = bool(observed.beating) and observed.now_unix_s - nodes[silent].seen_unix_s < MISSED_S
+        return not is_brief and {silent, *unheard}.isdisjoint(observed.beating)
     return all(apart_s - observed.halted_s(apart_s) > blocked_after_s(step_s) for apart_s, step_s in seen)

@@ -85,6 +85,7 @@ def is_harmed(job: Job, episodes: list[Episode]) -> bool:
     """Return whether the job has had a fault.
 
     A node that is cut off from the control network while the job pauses looks exactly like a lost one.
+    So does a job's only node that has lost its folder, while the network between it and the spare is long cut.
     """
     training = job.world.training
     steps_s = [t_s for t_s, _, _ in training.stepped]
@@ -93,6 +94,11 @@ def is_harmed(job: Job, episodes: list[Episode]) -> bool:
     cuts = [one for one in episodes if one.name == "cut_control"]
     is_ambiguous = any(
         cut.began_s < end_s and begin_s < cut.ended_s for cut in cuts for begin_s, end_s in pauses
+    )
+    stalls = [one for one in episodes if one.name == "stall_mount" and job.nodes == 1]
+    long_cuts = [cut for cut in cuts if cut.ended_s - cut.began_s > _BLOCKED_S]
+    is_ambiguous |= any(
+        cut.began_s < stall.ended_s and stall.began_s < cut.ended_s for cut in long_cuts for stall in stalls
     )
     has_timed_out = any("Timed out" in rank.output for rank in training.ranks)
     return is_ambiguous or has_timed_out or any(one.is_harmful for one in episodes)
@@ -402,7 +408,13 @@ def resumed_job_has_got_on(job: Job, _episodes: list[Episode]) -> Iterator[str]:
             continue
         opened_s = incident.opened_unix_s - EPOCH_UNIX_S
         closed_s = record.t_unix_s - EPOCH_UNIX_S
-        steps = [(t_s, step) for t_s, _, step in training.stepped if t_s < closed_s + training.script.step_s]
+        attempt = max(rank.attempt for rank in training.ranks if rank.began_s < opened_s)
+        has_restarted = any(r.attempt > attempt and r.began_s < closed_s - _TELL_S for r in training.ranks)
+        steps = [
+            (t_s, step)
+            for t_s, of, step in training.stepped
+            if t_s < closed_s + training.script.step_s and (of > attempt or not has_restarted)
+        ]
         if not any(t_s > opened_s or step >= training.script.steps for t_s, step in steps):
             yield f"the journal says at {closed_s:.0f} s that the job trains again, but it has made no step"
 

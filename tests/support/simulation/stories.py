@@ -253,6 +253,16 @@ def _cut_only_node(network_s: float) -> Callable[[Job, Faults], None]:
     return strike
 
 
+def _take_only_node_for_lost(job: Job, faults: Faults) -> None:
+    """Its network is back just as the spare takes over, but it trains on until it has its folder again."""
+    time.sleep(100)
+    machine = job.world.training.living()[0].machine
+    stall = faults.begin("stall_mount", length_s=70, machine=machine)
+    time.sleep(20)
+    faults.begin("cut_control", length_s=19, machine=machine)
+    stall.join()
+
+
 def _leave_only_node_its_runners(job: Job, faults: Faults) -> None:
     """Its agent and its folder are away for minutes. Only the spare's runners can tell that it lives."""
     time.sleep(40)
@@ -365,6 +375,9 @@ KNOWN = {
     "only-node-cut-off": Story(_script(), 1, 1, _cut_only_node(100), 400),
     "only-node-gets-folder-back": Story(_script(), 1, 1, _cut_only_node(250), 500),
     "only-node-waits-for-storage": Story(_script(), 1, 1, _stall_after_losing_spare, 1400),
+    "only-node-taken-for-lost": Story(
+        _script(SESSION, step_s=4.0, start_s=60.0, save_every=25), 1, 1, _take_only_node_for_lost, 500
+    ),
     "only-node-heard-by-spare": Story(_script(), 1, 1, _leave_only_node_its_runners, 600),
     "full-before-restart": Story(_script(), 2, 0, _fill_folder_in_restart("engage", 1.5), 600),
     "full-after-restart": Story(_script(), 2, 0, _fill_folder_in_restart("end", 30), 600),
