@@ -85,7 +85,7 @@ def is_harmed(job: Job, episodes: list[Episode]) -> bool:
     """Return whether the job has had a fault.
 
     A node that is cut off from the control network while the job pauses looks exactly like a lost one.
-    So does a job's only node that has lost its folder, while the network between it and the spare is long cut.
+    So does a job's only node that has lost its folder, while the spare is long cut off from it.
     """
     training = job.world.training
     steps_s = [t_s for t_s, _, _ in training.stepped]
