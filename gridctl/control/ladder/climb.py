@@ -268,7 +268,8 @@ class Climb:
         elif trouble and resuming.is_new(trouble, recovery, plan, observed):
             resuming.note_failed_again(self._state, self._job, trouble)
         elif observed.is_alive or observed.has_idle_runner or not observed.is_in_sight:
-            resuming.page_if_overdue(self._state, self._job)
+            stirred_unix_s = max((runner.together_unix_s for runner in running(observed)), default=0.0)
+            resuming.page_if_overdue(self._state, self._job, stirred_unix_s)
             return True
         else:
             self._close(recovery, observed)

@@ -20,6 +20,8 @@ from gridctl.model.recovery.launches import Runner
 
 #: A person is paged if the job has shown no progress so long after the run, or after so many start-ups.
 _PROGRESS_S, _PROGRESS_STARTUPS = 600.0, 3
+#: A script's first steps look like its start-up. If it makes them near its deadline, it gets this much more.
+_FIRST_STEPS_S = 120.0
 #: The nodes report a restart one by one, and all within this time.
 _STATUSES_S = 5.0
 
@@ -181,10 +183,13 @@ def note_failed_again(state: JournalState, job: str, trouble: Trouble) -> None:
     )
 
 
-def page_if_overdue(state: JournalState, job: str) -> None:
-    """Ask for a person, once, if the job's progress is overdue."""
+def page_if_overdue(state: JournalState, job: str, stirred_unix_s: float = 0.0) -> None:
+    """Ask for a person, once, if the job's progress is overdue. `stirred_unix_s`: its ranks last got on."""
     recovery = state.recoveries.open[job]
-    if recovery.resumed and time.time() > recovery.progress_due_unix_s:
+    due_unix_s = recovery.progress_due_unix_s
+    if stirred_unix_s > due_unix_s - _FIRST_STEPS_S:
+        due_unix_s += _FIRST_STEPS_S
+    if recovery.resumed and time.time() > due_unix_s:
         waited = units.duration(recovery.progress_due_unix_s - recovery.resumed_unix_s)
         text = f"operator needed: {job} has shown no progress in the {waited} since its ranks were started"
         key = ["overdue", recovery.resumed.run]
