@@ -63,9 +63,8 @@ def _awaits_poll(fleet: KnownFleet, incident: Incident, found: Judgement, now_un
         return False
     if (node := fleet.nodes.get(incident.node)) is None or not node.polled:
         return False
-    is_spare = not _jobs_of(node)
-    due_unix_s = found.since_unix_s or (incident.opened_unix_s + TAKE_UP_S if is_spare else 0.0)
-    return node.failed_unix_s < due_unix_s <= now_unix_s < due_unix_s + _NEXT_POLL_S
+    due_unix_s = max(found.since_unix_s, incident.opened_unix_s + TAKE_UP_S)
+    return node.failed_unix_s < due_unix_s and now_unix_s < due_unix_s + _NEXT_POLL_S
 
 
 def _judge_unattended(fleet: KnownFleet, incident: Incident, now_unix_s: float) -> Judgement:
