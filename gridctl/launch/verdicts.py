@@ -95,6 +95,9 @@ def _why_lost(live: Sequence[Member], gone: Sequence[Member]) -> Stop | None:
 def _why_failed(live: Sequence[Member], *, is_unprotected: bool) -> Stop | None:
     if any(member.signal for member in live):  # the others' ranks fail over the loss of its own
         return None
+    # A node that was cut off may still hold the failure for which the job has been restarted without it.
+    attempt = max((member.attempt for member in live), default=0)
+    live = [member for member in live if member.attempt == attempt]
     failures = [(m.failure, m.name) for m in live if m.failure and (is_unprotected or m.agent_problem)]
     if failures:
         (_, status), name = min(failures)
