@@ -410,12 +410,9 @@ def resumed_job_has_got_on(job: Job, _episodes: list[Episode]) -> Iterator[str]:
         closed_s = record.t_unix_s - EPOCH_UNIX_S
         attempt = max(rank.attempt for rank in training.ranks if rank.began_s < opened_s)
         has_restarted = any(r.attempt > attempt and r.began_s < closed_s - _TELL_S for r in training.ranks)
-        steps = [
-            (t_s, step)
-            for t_s, of, step in training.stepped
-            if t_s < closed_s + training.script.step_s and (of > attempt or not has_restarted)
-        ]
-        if not any(t_s > opened_s or step >= training.script.steps for t_s, step in steps):
+        steps = [one for one in training.stepped if one[0] < closed_s + training.script.step_s]
+        has_got_on = any(t_s > opened_s and (of > attempt or not has_restarted) for t_s, of, _ in steps)
+        if not (has_got_on or any(step >= training.script.steps for _, _, step in steps)):
             yield f"the journal says at {closed_s:.0f} s that the job trains again, but it has made no step"
 
 
