@@ -77,7 +77,7 @@ def _why_unrecovered(
     """Return the order for a fault that no controller will see."""
     if unprotected and (lost := _why_lost(live, gone)):
         return lost
-    failed = None if may_lack_node else _why_failed(live, is_unprotected=bool(unprotected))
+    failed = None if may_lack_node else _why_failed(live, world_size, is_unprotected=bool(unprotected))
     return failed and _requeued_if_rank_is_lost(failed, live, world_size)
 
 
@@ -92,12 +92,20 @@ def _why_lost(live: Sequence[Member], gone: Sequence[Member]) -> Stop | None:
     return None
 
 
-def _why_failed(live: Sequence[Member], *, is_unprotected: bool) -> Stop | None:
+def _without_left_behind(live: Sequence[Member], world_size: int) -> Sequence[Member]:
+    """A node that was cut off may still hold the failure for which the job has been restarted without it.
+
+    A spare that has taken a rank live names no attempt either, but the others then lack that rank.
+    """
+    attempt = max((member.attempt for member in live), default=0)
+    newest = [member for member in live if member.attempt == attempt]
+    return newest if sum(member.busy for member in newest) >= world_size else live
+
+
+def _why_failed(live: Sequence[Member], world_size: int, *, is_unprotected: bool) -> Stop | None:
     if any(member.signal for member in live):  # the others' ranks fail over the loss of its own
         return None
-    # A node that was cut off may still hold the failure for which the job has been restarted without it.
-    attempt = max((member.attempt for member in live), default=0)
-    live = [member for member in live if member.attempt == attempt]
+    live = _without_left_behind(live, world_size)
     failures = [(m.failure, m.name) for m in live if m.failure and (is_unprotected or m.agent_problem)]
     if failures:
         (_, status), name = min(failures)
