@@ -29,8 +29,8 @@ _OTHER_FAULTS = ("kill_rank", "kill_rank", "kill_rank", "stop_rank", "kill_agent
 _PACE = {"GRIDCTL_DEMO_STEP_S": "0.5", "GRIDCTL_DEMO_SAVE_STEPS": "200"}
 #: On busy cores, a restart imports the framework for minutes.
 _STALL_S_MAX = 600.0
-#: The last third of the run may need this many times the memory of the middle third.
-_MEMORY_GROWTH_MAX = 1.1
+#: The last third of the run may need this many times what the middle third did.
+_MEMORY_GROWTH_MAX, _FOLDER_GROWTH_MAX = 1.1, 1.5
 #: While a checkpoint is written, the folder holds one more.
 _CHECKPOINTS_MORE_MAX = 1
 _REST_BYTES_MAX = 1 << 20
@@ -41,6 +41,7 @@ _RECORD = ("output", "controller/journal", "controller/history", "controller/spo
 
 class Size(NamedTuple):
     memory_bytes: int  #: of all processes but the ranks and spares
+    folder_bytes: int
     checkpoints: int  #: their size is the script's matter: Trainer's state holds its whole log
     record_bytes: int
     rest_bytes: int  #: of the folder
@@ -101,7 +102,8 @@ class Soak:
         )
         record_bytes = sum(_bytes_in(job / part) for part in _RECORD)
         rest_bytes = _bytes_in(job.parents[1], but=[job / part for part in (*_RECORD, "checkpoints")])
-        return Size(memory_bytes, math.ceil(manifests / _RANKS), record_bytes, rest_bytes)
+        folder_bytes = _bytes_in(job.parents[1])
+        return Size(memory_bytes, folder_bytes, math.ceil(manifests / _RANKS), record_bytes, rest_bytes)
 
 
 def _bytes_in(top: Path, but: Collection[Path] = ()) -> int:
@@ -133,6 +135,7 @@ def check_growth(sizes: list[Size], hours: float) -> None:
         Size(*map(max, zip(*part, strict=True))) for part in (sizes[third:-third], sizes[-third:])
     )
     assert last.memory_bytes <= _MEMORY_GROWTH_MAX * middle.memory_bytes, "the memory keeps growing"
+    assert last.folder_bytes <= _FOLDER_GROWTH_MAX * middle.folder_bytes, "the folder keeps growing"
     assert last.checkpoints <= middle.checkpoints + _CHECKPOINTS_MORE_MAX, "checkpoints pile up"
     assert last.rest_bytes <= _REST_BYTES_MAX, "the folder holds what nobody removes"
     record_bytes_max = len(sizes) * _FAULT_BYTES_MAX + hours * _HOUR_BYTES_MAX
@@ -163,7 +166,8 @@ def main() -> None:
             print(
                 f"{number}: {name} {target} in minute {(struck_s - began_s) / 60:.0f}; "
                 f"five new steps after {time.monotonic() - struck_s:.0f} s; "
-                f"memory {sizes[-1].memory_bytes >> 20} MiB, {sizes[-1].checkpoints} checkpoints, "
+                f"memory {sizes[-1].memory_bytes >> 20} MiB, folder {sizes[-1].folder_bytes >> 20} MiB, "
+                f"{sizes[-1].checkpoints} checkpoints, "
                 f"record {sizes[-1].record_bytes >> 10} KiB, rest {sizes[-1].rest_bytes >> 10} KiB",
                 flush=True,
             )
@@ -175,7 +179,7 @@ def main() -> None:
     pages = [line for node in machine.launchers for line in node.log.splitlines() if "NEEDS YOU" in line]
     assert not pages, pages
     check_growth(sizes, options.minutes / 60)
-    print("nobody was needed, and all but the job's record has levelled off")
+    print("nobody was needed, and memory and folder have stayed within their bounds")
 
 
 if __name__ == "__main__":
