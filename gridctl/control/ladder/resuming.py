@@ -183,7 +183,7 @@ def note_failed_again(state: JournalState, job: str, trouble: Trouble) -> None:
     )
 
 
-def page_if_overdue(state: JournalState, job: str, stirred_unix_s: float = 0.0) -> None:
+def page_if_overdue(state: JournalState, job: str, stirred_unix_s: float) -> None:
     """Ask for a person, once, if the job's progress is overdue. `stirred_unix_s`: its ranks last got on."""
     recovery = state.recoveries.open[job]
     due_unix_s = recovery.progress_due_unix_s
