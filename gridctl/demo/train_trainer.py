@@ -3,6 +3,7 @@
 import sys
 from typing import Any
 
+import torch.distributed as dist
 import transformers
 from torch import Tensor, nn
 
@@ -45,6 +46,8 @@ def main() -> None:
     trainer = transformers.Trainer(WithLoss(), arguments, train_dataset=dataset, callbacks=[Record()])
     trainer.train()
     record.write_digests(trainer.model, trainer.optimizer)
+    # Otherwise a thread of gloo may free a tensor while Python ends, and torch then aborts.
+    dist.destroy_process_group()
 
 
 if __name__ == "__main__":
