@@ -141,7 +141,8 @@ class Handling:
         self.regaining: dict[str, Recovery] = {}  #: by job: it is not yet back at its `reached_step`
         #: Faults that have changed, by incident, job and time. The reader empties it.
         self.unjournaled: dict[tuple[str, str, float], Recovery] = {}
-        # These four are by incident.
+        # These five are by incident.
+        self.found_unix_s: dict[str, float] = {}  #: when it was first journaled; it may be dated earlier
         self.symptom_unix_s: dict[str, float] = {}  #: when it opened, or its last symptom was journaled
         self.gave_up: dict[str, Escalation] = {}  #: by the ladder
         self.asked: dict[str, Escalation] = {}  #: an operator is needed
@@ -160,6 +161,7 @@ class Handling:
         """Fold in one record of `incident`."""
         name = incident.id
         text = str(record.text or "")
+        self.found_unix_s.setdefault(name, t_unix_s)
         self.symptom_unix_s.setdefault(name, t_unix_s)
         self._take_account(record, t_unix_s, incident)
         if isinstance(record, Detection):

@@ -63,7 +63,7 @@ def _awaits_poll(fleet: KnownFleet, incident: Incident, found: Judgement, now_un
         return False
     if (node := fleet.nodes.get(incident.node)) is None or not node.polled:
         return False
-    due_unix_s = max(found.since_unix_s, incident.opened_unix_s + TAKE_UP_S)
+    due_unix_s = max(found.since_unix_s, _take_up_unix_s(fleet, incident))
     return node.failed_unix_s < due_unix_s and now_unix_s < due_unix_s + _NEXT_POLL_S
 
 
@@ -100,7 +100,12 @@ def _of_lost_spare(fleet: KnownFleet, incident: Incident, now_unix_s: float) -> 
         return None
     if incident.node in fleet.role.lost_nodes() or incident.node not in fleet.nodes:
         return Judgement(HANDLED, f"{incident.node} has left the job; nobody is needed")
-    return Judgement(EXPECTED) if now_unix_s < incident.opened_unix_s + TAKE_UP_S else None
+    return Judgement(EXPECTED) if now_unix_s < _take_up_unix_s(fleet, incident) else None
+
+
+def _take_up_unix_s(fleet: KnownFleet, incident: Incident) -> float:
+    """Return by when gridctl must have begun. The time before a blind controller found it does not count."""
+    return fleet.state.incidents.handling.found_unix_s.get(incident.id, incident.opened_unix_s) + TAKE_UP_S
 
 
 def _of_divergence(fleet: KnownFleet, incident: Incident, jobs: set[str], now_unix_s: float) -> Judgement:

@@ -16,6 +16,7 @@ from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.ladder import accounts, records, resuming
 from gridctl.control.ladder.blame import Blame
 from gridctl.control.ladder.comeback import Comeback, has_trained, running
+from gridctl.control.ladder.dating import date_by_checkpoint
 from gridctl.control.ladder.endings import end_job
 from gridctl.control.ladder.failed_growth import ranks_to_return_to
 from gridctl.control.ladder.hung import locate
@@ -217,6 +218,8 @@ class Climb:
             known and self._state.incident(known.incident).stacks
         ):
             trouble, lines = await locate(self._ops, self._job, observed, trouble)
+        if known is None:
+            trouble = await date_by_checkpoint(self._fleet, self._job, trouble, observed)
         if self._job not in self._state.recoveries.open:
             records.begin(self._state, self._job, trouble)
         if lines:

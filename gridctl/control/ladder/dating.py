@@ -1,0 +1,33 @@
+"""Correct when a job has stopped training, if none of its ranks could be seen."""
+
+import asyncio
+import time
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from gridctl.common.skipping import skip_if_refused
+from gridctl.control.fleet.known import KnownFleet
+from gridctl.detect.job.observation import JobObservation
+from gridctl.model.recovery.ladder import Trouble
+
+#: The recovery waits for the answer, which only its record needs.
+_LOOKUP_S = 2.0
+
+
+async def date_by_checkpoint(
+    fleet: KnownFleet, job: str, trouble: Trouble, observed: JobObservation
+) -> Trouble:
+    """Return the trouble, dated no earlier than a checkpoint that the job has written out of sight.
+
+    A job's only node may be cut off, train on, save, and only then be lost.
+    """
+    if trouble.kind != "lost" or any(runner.node.reachable for runner in observed.holders.values()):
+        return trouble
+    with suppress(TimeoutError), skip_if_refused(f"listing the checkpoints of {job}"):
+        await asyncio.wait_for(fleet.catalogs.of(job), _LOOKUP_S)
+    saved = fleet.state.saved.get(job)
+    if saved is None or saved.step <= trouble.steps_done or saved.t_unix_s <= trouble.since_unix_s:
+        return trouble
+    # Nobody knows how many more steps it has made.
+    return replace(trouble, since_unix_s=min(saved.t_unix_s, time.time()), steps_done=0)
