@@ -3,6 +3,7 @@
 from typing import Protocol
 
 from gridctl.config.files import Fleet
+from gridctl.control.fleet.checkpoint_catalog import Catalogs
 from gridctl.control.fleet.checks import Checks
 from gridctl.control.fleet.files import HomeFiles
 from gridctl.control.fleet.polling.poller import Poll
@@ -25,6 +26,7 @@ class KnownFleet(Protocol):
     checks: Checks
     poll: Poll
     devices: DeviceLog
+    catalogs: Catalogs
 
     @property
     def config(self) -> Fleet:
