@@ -18,6 +18,7 @@ WITHOUT_RANKS_S = 180.0
 #: A person at the terminal sends these. SIGTERM may be for one node alone.
 _CANCELS = (signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 _GIVEN_UP = (EXIT_REQUEUE, EXIT_LEFT)
+_KILLED = 128 + signal.SIGKILL
 
 
 def stop_for(status: int, ground: Ground, why: str, *, is_blocked: bool = False) -> Stop | None:
@@ -109,11 +110,18 @@ def _why_failed(live: Sequence[Member], world_size: int, *, is_unprotected: bool
     failures = [(m.failure, m.name) for m in live if m.failure and (is_unprotected or m.agent_problem)]
     if failures:
         (_, status), name = min(failures)
-        return stop_for(status, Ground.EXIT, f"a rank on {name} has failed while the job was unprotected")
+        return _stop_unprotected(status, f"a rank on {name}")
     statuses = (one.status for member in live for one in member.exits if not one.was_signalled)
     if is_unprotected and (failed := next(filter(None, statuses), 0)):
-        return stop_for(failed, Ground.EXIT, "a rank has failed while the job was unprotected")
+        return _stop_unprotected(failed, "a rank")
     return None
+
+
+def _stop_unprotected(status: int, rank: str) -> Stop | None:
+    """A kill is not the script's failure, so its job can be continued."""
+    if status == _KILLED:
+        return stop_for(EXIT_REQUEUE, Ground.EXIT, f"{rank} was killed while the job was unprotected")
+    return stop_for(status, Ground.EXIT, f"{rank} has failed while the job was unprotected")
 
 
 def _requeued_if_rank_is_lost(stop: Stop, live: Sequence[Member], world_size: int) -> Stop:

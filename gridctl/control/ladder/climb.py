@@ -605,7 +605,7 @@ class Climb:
 
     def _requeue(self, recovery: LadderRecovery, why: str, code: str = "") -> None:
         failed = [self._state.run(run) for _, run in recovery.tried]
-        lines = [recovery.trouble.text, f"{why}, so its ranks exit with status 75 to be requeued"]
+        lines = [recovery.trouble.text, f"{why}, so its ranks exit with status 75: the job can be continued"]
         lines += [
             *recovery.refused.values(),
             *(f"run {r.id} is {r.state}: {r.text}" for r in failed if r.text),

@@ -113,4 +113,5 @@ def test_a_disk_that_fills_up_is_named_and_leaves_no_job_stalled(machine, small_
     fill(small_disk)
     wait_for("it says so again", lambda: launcher.log.count("UNPROTECTED") > 1)
     os.kill(training.pid(0), signal.SIGKILL)
-    assert launcher.status() == 137
+    assert launcher.status() == 75
+    assert "was killed while the job was unprotected" in launcher.log

@@ -23,6 +23,7 @@ def node(**fields) -> Member:
         ([node(busy=2)], [], "", None),
         ([node(busy=2, failure=(1.0, 9))], [], "", None),
         ([node(busy=2, failure=(1.0, 9))], [], "no controller", 9),
+        ([node(busy=2, failure=(1.0, 137))], [], "no controller", 75),
         ([node(busy=2, failure=(1.0, 9), agent_problem="it fails")], [], "", 9),
         ([node(busy=1, failure=(2.0, 1)), node(busy=1, failure=(1.0, 9))], [], "no controller", 9),
         ([node(busy=1)], [node(busy=1)], "", None),
