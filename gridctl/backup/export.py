@@ -95,7 +95,7 @@ def export(wanted: Exported, grant: Callable[[str], ExportGrant], fetch: Fetch, 
             wanted,
             who=granted.who,
             bytes=sum(path.stat().st_size for path in draft.iterdir()),
-            notes=[*notes, *(f"a copy was skipped: {flaw}" for flaw in reader.flaws.values())],
+            notes=[*wanted.notes, *notes, *(f"a copy was skipped: {flaw}" for flaw in reader.flaws.values())],
         )
         (draft / "export.json").write_bytes(msgspec.json.format(msgspec.json.encode(done)))
         draft.rename(folder)

@@ -17,7 +17,7 @@ from gridagent.wire.levels import LIVE
 from gridctl.client import launched, printed_progress
 from gridctl.common import job_losses, job_progress, shared_files
 from gridctl.common.job_folder import JOBS, LEADER_SILENT_S, STALE_S, Ending, JobFolder, StopRequest, jobs_in
-from gridctl.common.job_progress import Line, Progress
+from gridctl.common.job_progress import FAULT, Line, Progress
 from gridctl.errors import GridctlError, Refused
 from gridctl.model.display.job_summary import FAILED, FINISHED, LOST, STOPPED, UNKNOWN, JobSummary
 from gridctl.model.fleet import join_names
@@ -100,6 +100,18 @@ def progress_of(job: JobFolder) -> Progress:
     record = shared_files.read(job.record_file, _Record) or _Record()
     lines = printed_progress.CURVE_LINES
     return printed_progress.with_printed(job_progress.read(job), job, record.created_unix_s, lines)
+
+
+def others_with_faults(job: JobFolder, since_unix_s: float) -> list[str]:
+    """Return the names of the folder's other jobs that have had a fault, or have died, since that time."""
+    names = []
+    for other in summaries(job.top):
+        has_died = other.state in (FAILED, LOST) and (other.ended_unix_s or 0.0) >= since_unix_s
+        with contextlib.suppress(OSError, Refused):  # it is being removed
+            marks = job_progress.read(find(job.top, other.name)).marks
+            if has_died or any(mark.kind == FAULT and mark.t_unix_s >= since_unix_s for mark in marks):
+                names.append(other.name)
+    return [name for name in names if name != job.name]
 
 
 def _outcome_of_end(ending: Ending) -> tuple[str, str]:

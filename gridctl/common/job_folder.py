@@ -88,7 +88,7 @@ class Ending(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def verdict(self) -> str:
         """What follows the job's name in a sentence."""
-        if self.status in (EXIT_REQUEUE, 128 + signal.SIGINT):
+        if self.status in (EXIT_REQUEUE, EXIT_STOPPED, 128 + signal.SIGINT):
             return f"has stopped with status {self.status}, and the same line continues it"
         return f"has ended with status {self.status}" if self.status else "has finished"
 

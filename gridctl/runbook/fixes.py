@@ -67,6 +67,7 @@ class FixInputs:
     deadlines: Mapping[str, float] = field(default_factory=dict)  #: job -> when the ladder gives it up
     recovering: Collection[str] = ()  #: the jobs for which the ladder needs no person so far
     reported: Collection[str] = ()  #: the jobs whose silence is reported, and so far only suspected
+    causes: Mapping[str, str] = field(default_factory=dict)  #: job -> what its open recovery is for
     repairs: Collection[str] = ()  #: the closed incidents whose nodes await repair
     owns: Callable[[str], bool] | None = None  #: whether a job is the asking tenant's; None: no limit
     _fixes: dict[str, tuple[Incident, Fix]] = field(default_factory=dict, init=False)
@@ -134,9 +135,11 @@ def _stall(inputs: FixInputs, name: str, observed: JobObservation) -> Stall | No
     unknown = (
         "too few replicas are left" if observed.job and observed.job.quorum else "the cause is not known yet"
     )
+    # A run removes the first symptom, and leaves only its consequences to be seen.
+    repaired = inputs.causes.get(name) if fix.action == FOLLOW else None
     return Stall(
         job=name,
-        cause=trouble.text if trouble else unknown,
+        cause=repaired or (trouble.text if trouble else unknown),
         fix=_about(fix, min(own, key=lambda i: i.node != node).id if own else "", name),
         node=node,
         since_unix_s=round(stepped_unix_s or (trouble.since_unix_s if trouble else observed.now_unix_s)),

@@ -52,7 +52,7 @@ if TYPE_CHECKING:
 
 _CRUMB_CELLS = 24
 #: In a folder of `gridctl launch`, the console opens on this view, and shows it in place of the jobs.
-_FOLDER = "folder"
+_FOLDER, _LAUNCHED = "folder", "launched"
 
 
 def view_class(name: str) -> type[View]:
@@ -229,8 +229,12 @@ class ConsoleApp(LiveApp, inherit_bindings=False):
 
     def go(self, name: str, about: str = "") -> None:
         """Open a view and add it to the history."""
-        is_of_folder = name == "jobs" and self.preferences.attach and not self.player
-        self._trail.go((_FOLDER if is_of_folder else name, about))
+        if self.preferences.attach and not self.player:
+            if name == "jobs":
+                name = _FOLDER
+            elif name == "job" and self.ended:  # it has no ranks left, but the folder has its record
+                name = _LAUNCHED
+        self._trail.go((name, about))
         self._open()
 
     def _open(self) -> None:

@@ -207,8 +207,9 @@ class ModeWatch:
             self._last = choice
             self._runtime.send_hello()
         if speaks_for_job and self._printed[-1:] != [choice.mode] and time.monotonic() >= self._due_s:
+            since = "from now on, " if self._printed else ""
             self._printed = [*(mode for mode in self._printed if mode is not choice.mode), choice.mode]
-            print_notice(f"if a rank dies, {mode_phrase(choice.mode)} ({choice.reason})")
+            print_notice(f"{since}if a rank dies, {mode_phrase(choice.mode)} ({choice.reason})")
 
 
 def structure_of(runtime: Runtime) -> str:

@@ -311,11 +311,12 @@ def export(
             reason=gate.reason,
             t_unix_s=time.time(),
             backup=str(backup or ""),
+            notes=[warning] if warning else [],
         )
         done = exporting.export(
             wanted, lambda offer: source.grant(replace(request, offer=offer)), source.fetch, module
         )
-    for text in done.notes:
+    for text in done.notes[len(wanted.notes) :]:
         print_notice(text)
     if form is ExportFormat.safetensors:
         print_notice("These are only weights: for `from_pretrained`, copy your model's config.json there.")

@@ -3,6 +3,7 @@
 import time
 from collections.abc import Sequence
 from dataclasses import replace
+from shlex import quote
 from typing import Annotated, Any
 
 import typer
@@ -26,6 +27,7 @@ from gridctl.cli.page import (
 )
 from gridctl.cli.stalls import stall_facts
 from gridctl.client.queries import repairs_of, stalls_of
+from gridctl.common.job_folder import JobFolder
 from gridctl.errors import UsageError
 from gridctl.model.cluster.hostlist import compress
 from gridctl.model.display import units
@@ -204,6 +206,17 @@ def show(
     )
 
 
+def _with_other_jobs(shown: list[str], job: JobFolder, since_unix_s: float) -> list[str]:
+    """A launched job's digest must not pass for an all-clear of its folder."""
+    from gridctl.client.folder_jobs import others_with_faults
+
+    if not (others := others_with_faults(job, since_unix_s)):
+        return shown
+    first = f"{job.name}: {shown[0]}; {plural(len(others), 'other job')} of this folder had faults"
+    commands = (f"  gridctl digest --job {quote(name)}" for name in others)
+    return [first, *shown[1:], "", "Other jobs with faults", *commands]
+
+
 def digest(
     context: typer.Context,
     since: Annotated[str, typer.Option(help="Start at this time: 12h, 7d, or a date (default UTC).")] = "12h",
@@ -222,9 +235,13 @@ def digest(
     now_unix_s = time.time()
     if (last_s := round(now_unix_s - parse_time(since, now_unix_s), 3)) <= 0:
         raise UsageError("--since must be in the past, such as 12h")
-    found = fetch_digest(Console.of(context).controller, last_s, job)
+    console = Console.of(context)
+    found = fetch_digest(console.controller, last_s, job)
     if output.is_table:
-        pager.show("".join(f"{line}\n" for line in lines(found)))
+        shown = lines(found)
+        if console.home.job and not job:
+            shown = _with_other_jobs(shown, console.home.job, now_unix_s - last_s)
+        pager.show("".join(f"{line}\n" for line in shown))
         return
     swaps = set(map(id, found.swaps))
     columns = [

@@ -168,6 +168,7 @@ class FixInputsCache:
             repairs={incident.id for incident in awaiting_repair(fleet).values()},
             deadlines={job: recovery.deadline_unix_s for job, recovery in state.recoveries.open.items()},
             recovering=self._recovering(),
+            causes={job: recovery.trouble.text for job, recovery in state.recoveries.open.items()},
             reported={job for job, recovery in state.recoveries.open.items() if recovery.is_only_reported},
         )
 

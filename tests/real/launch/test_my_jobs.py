@@ -49,6 +49,7 @@ def test_a_job_is_killed_stopped_twice_and_continued_by_its_line(machine, tmp_pa
     assert machine.gridctl("jobs", "stop", "train").returncode == Exit.REFUSED, "nobody has confirmed it"
     machine.do("jobs", "stop", "train", *AGREED)
     assert launcher.status() == 143
+    assert "and the same line continues it" in launcher.log
     assert len(re.findall("FAULT at .*killed by SIGKILL", launcher.log)) == 1
     assert len(re.findall("SIGKILL", launcher.log.partition("digest:")[0])) == 1
     assert "gridctl fix" not in launcher.log
@@ -83,6 +84,10 @@ def test_a_job_is_killed_stopped_twice_and_continued_by_its_line(machine, tmp_pa
     assert [event["kind"] for event in job["events"] if event["kind"] != "went back"] == [
         *("fault", "continued", "continued")
     ]
+    machine.do("checkpoint", "export", "train", "weights", *AGREED)
+    exported = (machine.folder / "weights" / "export.json").read_text()
+    is_earlier = int(re.search(r"train@(\d+)", exported)[1]) < max(steps)
+    assert ("NOT the last weights" in exported) == is_earlier
 
 
 def test_a_warm_replacement_that_reports_late_lives_and_a_stop_that_cannot_save_says_so(machine) -> None:
@@ -136,6 +141,9 @@ def check_console(top) -> None:
         console.sees("my private data")
         console.presses("[P")
         console.sees("Timeline")
+        console.screen = ""
+        console.presses(":job fail\r")
+        console.sees("What has happened")
     finally:
         console.kill()
         console.ends()
@@ -157,6 +165,7 @@ def test_every_job_of_a_folder_says_how_it_ended(machine) -> None:
     assert {name: job["state"] for name, job in jobs.items()} == {"train": "lost", "fail": "failed"}
     assert re.search(r"lost at [\d :-]+: its launchers were killed", machine.do("jobs"))
     assert "its launchers were killed" in machine.do("digest", "--job", "train")
+    assert "gridctl digest --job fail" in machine.do("--context", "train", "digest")
     assert "its launchers were killed" in machine.gridctl("fix", "train").stdout
     assert "ValueError: the rate 0.2 is too high" in jobs["fail"]["why"]
     assert jobs["fail"]["continue_line"].startswith("RATE=0.2 gridctl launch ")

@@ -165,6 +165,13 @@ def test_what_stands_in_the_way_of_a_recovery_is_the_recommendation():
     assert not fix_inputs_of(dead(), incident, owns=lambda _: False).stalls
 
 
+def test_a_stall_keeps_its_cause_while_a_run_repairs_it():
+    run = Run(id="r-1", plan="p", incident="i-1", node="n2", job=JOB, who="policy", state="running")
+    waiting, causes = world("standing", {"state": "standing"}), {JOB: "n2 does not answer"}
+    assert fix_inputs_of(waiting, runs=[run], causes=causes).stalls[JOB].cause == "n2 does not answer"
+    assert "lost a connection" in fix_inputs_of(waiting, causes=causes).stalls[JOB].cause
+
+
 def test_a_missing_spare_is_to_be_parked_on_an_idle_node_that_may_take_it():
     incident = opened("rank_died", job=JOB)
     nodes = dead(n4={"spares": []})
