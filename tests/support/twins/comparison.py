@@ -20,10 +20,14 @@ _MEASURED = re.compile(
 )
 #: The reports of Lightning's profilers, which hold nothing but times.
 _PROFILE = re.compile(r"\.pt\.trace\.json$|^(fit|test|predict)-.*\.txt$")
-_LOG = re.compile(r"(^|/)((losses|notes|events|hooks)-\d+\.txt|open-\d+\.log|metrics\.csv)$")
+_LOG = re.compile(
+    r"(^|/)((losses|notes|events|hooks)-\d+\.txt|open-\d+\.log|metrics\.csv|events\.out\.tfevents)$"
+)
 #: Lightning begins another such folder whenever it resumes by itself.
 _VERSION = re.compile(r"version_\d+")
 _TIME_IN_NAME = re.compile(r"\d{13,}")
+#: Lightning's default log if TensorBoard is installed. The rest of the name is time, host and process.
+_EVENTS = "events.out.tfevents"
 _SAVED_BY_TORCH = (".pt", ".pth", ".bin", ".ckpt")
 _SCALARS = (str, bytes, int, float, complex, type(None), enum.Enum, Path)
 
@@ -80,6 +84,8 @@ def _files(work: Path) -> dict[str, Path]:
     found = {}
     for path in sorted(work.rglob("*")):
         name = path.relative_to(work)
+        if name.name.startswith(_EVENTS):
+            name = name.with_name(_EVENTS)
         if name.parts[0] != ".gridctl" and "__pycache__" not in name.parts:
             found[_TIME_IN_NAME.sub("TIME", str(name))] = path
     return found
@@ -97,6 +103,8 @@ def _decode(path: Path) -> Any:
         return f"a link to {path.readlink()}"
     if path.is_dir() or _PROFILE.search(path.name):
         return None
+    if path.name.startswith(_EVENTS):
+        return _logged_scalars(path.parent)
     if path.suffix in _SAVED_BY_TORCH:
         import torch
 
@@ -110,6 +118,14 @@ def _decode(path: Path) -> Any:
     if path.suffix == ".csv":
         return list(csv.DictReader(path.read_text().splitlines()))
     return path.read_text(errors="backslashreplace").split("\n")
+
+
+def _logged_scalars(folder: Path) -> dict[str, list[tuple[int, float]]]:
+    """Return the steps and values in all of a folder's TensorBoard files, by tag."""
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+    events = EventAccumulator(str(folder), {"scalars": 0}, purge_orphaned_data=False).Reload()
+    return {tag: [(one.step, one.value) for one in events.Scalars(tag)] for tag in events.Tags()["scalars"]}
 
 
 class _Unpickler(pickle.Unpickler):
