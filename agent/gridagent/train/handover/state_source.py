@@ -92,16 +92,18 @@ class StateSource:
             self.found = wire.Joined(*(list(dict.fromkeys([*earlier, *later])) for earlier, later in pairs))
 
     def put_together(self, world: Any, secret: bytes, timeout_s: float) -> None:
-        """Get the rest of a split snapshot over the next generation's world group. In the joining thread."""
-        if self._snapshot is None or not self._snapshot[0].sharers:
+        """Complete the snapshot, a split one over the next generation's world group. In the joining thread."""
+        if self._snapshot is None:
             return
-        head, own = self._snapshot
-        others = max(map(len, head.sharers.values())) - 1
-        MemoryClaim(others * sum(entry.nbytes for entry in own.values()), "the rest of the snapshot")
-        whole = splitting.put_together(head, own, world, secret, timeout_s)
-        if not self._runtime.is_owner:  # a target compares these digests with what it has installed
-            head = msgspec.structs.replace(head, digests=digests(list(whole.values())))
-        self._snapshot = head, whole
+        head, entries = self._snapshot
+        if head.sharers:
+            others = max(map(len, head.sharers.values())) - 1
+            MemoryClaim(others * sum(entry.nbytes for entry in entries.values()), "the rest of the snapshot")
+            entries = splitting.put_together(head, entries, world, secret, timeout_s)
+        # A target compares SHA-256 digests of its whole state with what it has installed.
+        if not self._runtime.is_owner and (head.sharers or head.hash != "sha256"):
+            head = msgspec.structs.replace(head, digests=digests(list(entries.values())), hash="sha256")
+        self._snapshot = head, entries
 
     def _preview(self, rank: int, boundary: int, with_variables: bool) -> preview.Preview:
         runtime = self._runtime
