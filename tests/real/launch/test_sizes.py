@@ -84,6 +84,20 @@ def test_a_job_goes_from_four_nodes_to_two_and_back_and_trains_the_same(
     assert missing_gpu_h == {"train": pytest.approx(2 * (span["until_unix_s"] - span["from_unix_s"]) / 3600)}
 
 
+def test_lightning_counts_its_batches_for_the_size_at_which_it_continues(machine, tmp_path) -> None:
+    training = ResizedTraining(machine.folder, "with_lightning")
+    flags = ("--nnodes=1:2", "--nproc-per-node=2")
+    nodes = [machine.node(rank, *flags, command=training.command) for rank in range(2)]
+    training.trains_on(4, 15)
+    has_checkpoint(machine)
+    nodes[1].lose()
+    training.trains_on(2)
+    training.stop_soon()
+    assert nodes[0].status() == 0
+    assert "1 fault in 1 job, recovered without a person" in nodes[0].log
+    training.check_same_training(tmp_path / "reference")
+
+
 def is_far_past_its_checkpoint(machine: Workstation, training: ResizedTraining) -> int:
     """Wait until repeating the steps would take longer than a conversion. Return the checkpoint's step."""
     has_checkpoint(machine)

@@ -95,7 +95,11 @@ class Progress(Counters, CountsBatches):
         counters = self.state_dict()
         for name, keys in _BATCH_COUNTS.items():
             counts = counters[name]
+            # A step ends before Lightning calls its last batch completed. That is one batch at any size.
+            pending = counts.get("processed", 0) - counts.get("completed", 0)
             for key in keys or list(counts):
                 if isinstance(counts[key], int):  # a stream has infinitely many batches
                     counts[key] = int(counts[key] * self._loader.count_factor)
+            if "completed" in counts:
+                counts["completed"] = counts["processed"] - pending
         self.load_state_dict(counters)

@@ -310,7 +310,8 @@ class Variables:
             done = Restoring(wanted, known | {ROOT: self._root}, baseline, self._around)
         self.missed = list(dict.fromkeys(done.missed))
         self.renamed |= done.renamed
-        self.load_again = lambda: self.load(sent, large, changes_only=changes_only, is_after_hooks=True)
+        if not is_after_hooks:  # a job of another size has wrapped `load_again`, and needs that each time
+            self.load_again = lambda: self.load(sent, large, changes_only=changes_only, is_after_hooks=True)
 
     def missed_lines(self) -> list[str]:
         """Describe the first few of `missed`."""

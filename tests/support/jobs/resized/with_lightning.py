@@ -19,6 +19,9 @@ class Module(lightning.LightningModule):
         return loss
 
     def on_train_batch_end(self, *_):
+        progress = self.trainer.fit_loop.epoch_loop.batch_progress.total
+        assert progress.processed // self.trainer.accumulate_grad_batches == self.global_step
+        assert progress.completed == progress.processed - 1
         self.trainer.should_stop = common.is_done(self.global_step)
 
     def configure_optimizers(self):
