@@ -92,7 +92,7 @@ class StateSource:
             self.found = wire.Joined(*(list(dict.fromkeys([*earlier, *later])) for earlier, later in pairs))
 
     def put_together(self, world: Any, secret: bytes, timeout_s: float) -> None:
-        """Complete the snapshot, a split one over the next generation's world group. In the joining thread."""
+        """Complete the snapshot; if it is split, over the next world group. In the joining thread."""
         if self._snapshot is None:
             return
         head, entries = self._snapshot
