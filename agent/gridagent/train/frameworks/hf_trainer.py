@@ -23,6 +23,7 @@ from gridagent.train import runs
 from gridagent.train.collectives.failures import StepAborted
 from gridagent.train.data.dispatch import DispatchedLoader
 from gridagent.train.data.feeds import Feed
+from gridagent.train.frameworks.eval_workers import EvalWorkers
 from gridagent.train.frameworks.run import (
     Counters,
     Restart,
@@ -38,7 +39,6 @@ from gridagent.train.frameworks.run import (
 from gridagent.train.frameworks.set_up import SetUp, Unsupported, require
 from gridagent.train.frameworks.start_hooks import observing
 from gridagent.train.frameworks.trainer_best import keep_best, read_best
-from gridagent.train.frameworks.trainer_eval_workers import EvalWorkers
 from gridagent.train.resizing import Resizing
 from gridagent.train.state import earlier
 from gridagent.train.support import NOTICES
@@ -309,7 +309,7 @@ class _TrainerRun(Run):
     def __init__(self, trainer: Any, module: ModuleType, resizing: Resizing) -> None:
         self._trainer, self._position, model = trainer, _Position(), trainer.model_wrapped
         self._step = SimpleNamespace(grad_norm=None)  #: what the last step has measured
-        self._eval_workers = EvalWorkers(trainer, self._step)
+        self._eval_workers = EvalWorkers(self._eval_loaders, self._step)
         resumer = (trainer, "get_resumed_dataloader")
         resumer = resumer if hasattr(*resumer) else (module, "skip_first_batches")
         self._loader = _Loader(trainer.callback_handler.train_dataloader, getattr(*resumer))
@@ -375,7 +375,7 @@ class _TrainerRun(Run):
             (trainer, "training_step", self._training_step),
             (trainer, "_maybe_log_save_evaluate", self._log_save_evaluate),
             (trainer, "_evaluate", self._evaluate),
-            (trainer, "get_eval_dataloader", self._eval_workers.get_loader),
+            (trainer, "get_eval_dataloader", self._get_eval_loader),
             (trainer, "_load_rng_state", lambda call, path: None if self._reentered else call(path)),
             (trainer, "_save_checkpoint", self._save),
             (trainer.callback_handler, "on_epoch_begin", self._on_epoch_begin),
@@ -517,6 +517,16 @@ class _TrainerRun(Run):
             return evaluate(*args, **kwargs)
         finally:
             self._eval_workers.note()
+
+    def _eval_loaders(self) -> dict[str, Any]:
+        kept = getattr(self._trainer, "_eval_dataloaders", {})
+        return {key: getattr(loader, "base_dataloader", loader) for key, loader in kept.items()}
+
+    def _get_eval_loader(self, get: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        self._eval_workers.note()
+        loader = get(*args, **kwargs)
+        self._eval_workers.start_inherited()
+        return loader
 
     def _log_save_evaluate(
         self, call: Callable[..., None], loss: Tensor, grad_norm: Any, *args: Any, **kwargs: Any

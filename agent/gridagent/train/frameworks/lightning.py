@@ -22,6 +22,7 @@ from gridagent.train.collectives.failures import StepAborted
 from gridagent.train.context import CONTEXT
 from gridagent.train.data.feeds import Feed
 from gridagent.train.frameworks import lightning_folders, lightning_sizes
+from gridagent.train.frameworks.eval_workers import EvalWorkers
 from gridagent.train.frameworks.lightning_state import Fetcher, Outcome, Results, note_openings
 from gridagent.train.frameworks.run import (
     Counters,
@@ -203,6 +204,7 @@ class _FitRun(Run):
             "validation": _Validation(self._loop.val_loop, trainer),
         }
         self._validation = objects["validation"]
+        self._eval_workers = EvalWorkers(self._validation.loaders, self._step)
         for owner in (trainer.datamodule, trainer.lightning_module):
             getattr(owner, "hparams", None)  # made at first use, for which a spare saves no checkpoint
         own_objects, own_attributes = self._own_parts()
@@ -270,6 +272,7 @@ class _FitRun(Run):
             (loop, "advance", self._advance),
             (loop, "on_advance_end", lambda *_: None),  # `_advance` calls it
             (loop, "_should_check_val_fx", self._should_validate),
+            (loop.val_loop, "run", self._validate),
             (loop, "_update_learning_rates", self._update_learning_rates),
             (loop.automatic_optimization, "_make_closure", self._make_closure),
             (trainer.fit_loop, "on_advance_start", self._begin_epoch),
@@ -357,6 +360,15 @@ class _FitRun(Run):
             self.session.proofs.interrupt("the trainer validates")
         return is_due and self.session.is_owner
 
+    def _validate(self, validate: Callable[[], Any]) -> Any:
+        if self._trainer.sanity_checking:
+            return validate()
+        self._eval_workers.note()
+        try:
+            return validate()
+        finally:
+            self._eval_workers.note()
+
     def _next(self) -> Any:
         assert self._feed is not None
         return self.session.attempts.next(self._feed)
@@ -396,8 +408,10 @@ class _FitRun(Run):
         self.end_step(loss if loss is not None and loss.numel() == 1 else None)
         self._attempt.close()
         # Not earlier: a checkpoint restores only the variables that have changed since the first step.
-        if self.session.is_owner and not hasattr(self._step, "folders"):
-            self._step.folders = lightning_folders.read(self._trainer)
+        if self.session.is_owner:
+            self._eval_workers.note()
+            if not hasattr(self._step, "folders"):
+                self._step.folders = lightning_folders.read(self._trainer)
 
     def _make_closure(self, make: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self._closure = make(*args, **kwargs)
@@ -474,6 +488,8 @@ class _FitRun(Run):
         lightning_folders.put_back(self._trainer, getattr(self._step, "folders", {}))
         if reporting:
             self._validation.set_up()
+            self._eval_workers.note()
+            self._eval_workers.start_inherited()
         with self.only_callbacks(reporting=reporting):
             for hook in _START_HOOKS:
                 self._adapter.call_hooks(self._trainer, hook)
@@ -553,6 +569,11 @@ class _Validation:
         self._set_up, self._trainer.should_stop = state["set_up"], state["should_stop"]
         self._loop._seen_batches_per_dataloader.clear()
         self._loop._seen_batches_per_dataloader.update(state["seen"])
+
+    def loaders(self) -> dict[str, Any]:
+        """Return those that exist, by their position."""
+        flattened = getattr(self._loop._combined_loader, "flattened", ())
+        return {str(at): loader for at, loader in enumerate(flattened)}
 
     def set_up(self) -> None:
         """Create the validation loaders if the other ranks have theirs: that takes collectives."""
