@@ -70,8 +70,8 @@ def main() -> None:
             break
     proof = session.close()  # gridctl: digests of the final state
     (options.out / f"digests-{rank}.json").write_text(json.dumps(proof))
-    dist.destroy_process_group()
 
 
 if __name__ == "__main__":
     main()
+    dist.destroy_process_group()  # after the model is gone: torch may hang if that outlives the group

@@ -50,7 +50,6 @@ def main() -> None:
             }
             _save(folder, step, {**parts, "rng": torch.get_rng_state()})
     record.write_digests(module, optimizer)
-    dist.destroy_process_group()
 
 
 def _save(folder: Path, step: int, state: dict[str, object]) -> None:
@@ -66,3 +65,4 @@ def _save(folder: Path, step: int, state: dict[str, object]) -> None:
 
 if __name__ == "__main__":
     main()
+    dist.destroy_process_group()  # after the model is gone: torch may hang if that outlives the group

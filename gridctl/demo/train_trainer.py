@@ -46,9 +46,10 @@ def main() -> None:
     trainer = transformers.Trainer(WithLoss(), arguments, train_dataset=dataset, callbacks=[Record()])
     trainer.train()
     record.write_digests(trainer.model, trainer.optimizer)
-    # Otherwise a thread of gloo may free a tensor while Python ends, and torch then aborts.
-    dist.destroy_process_group()
 
 
 if __name__ == "__main__":
     main()
+    # Otherwise a thread of gloo may free a tensor while Python ends, and torch then aborts.
+    # The model must be gone by now: if it outlives the group, torch may wait for that thread for ever.
+    dist.destroy_process_group()
