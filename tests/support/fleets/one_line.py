@@ -100,7 +100,12 @@ class Training:
         """Run the same script undisturbed and without gridctl's launcher, and compare."""
         reference = Training(folder, self.script, self.ranks)
         reference.run_under_torchrun(int((self.folder / "stop").read_text()), *arguments, **more)
-        assert self.result() == reference.result()
+        for rank, ((losses, digests), (own, own_digests)) in enumerate(
+            zip(reference.result(), self.result(), strict=True)
+        ):
+            found, missing = sorted(own - losses)[:5], sorted(losses - own)[:5]
+            assert own == losses, f"rank {rank} has the losses {found}, and lacks {missing}"
+            assert own_digests == digests, f"rank {rank} ends with {own_digests}, not {digests}"
 
 
 class Launcher:

@@ -65,9 +65,14 @@ class Image:
             (root / name).symlink_to(f"usr/{name}")
         for name in ("passwd", "group", "hosts", "resolv.conf", "localtime"):
             (root / "etc" / name).touch()
-        subprocess.run(
-            ["cp", "-a", "/etc/ld.so.cache", "/etc/nsswitch.conf", "/etc/alternatives", root / "etc"]
-        )
+        # The demo trains on the standard library, of which Debian keeps one file in /etc.
+        borrowed = [
+            "/etc/ld.so.cache",
+            "/etc/nsswitch.conf",
+            "/etc/alternatives",
+            *Path("/etc").glob("python3*"),
+        ]
+        subprocess.run(["cp", "-a", *borrowed, root / "etc"])
         make_environment(root / IN_IMAGE.relative_to("/"))
         # An image has no Slurm, though the machine's /usr does.
         self._hidden = [
