@@ -61,6 +61,8 @@ class Marks:
                 self.suspicions[topics.job_of_loss(record)].append(given(record.t_unix_s))
             case Note(job=str(job), divergence={"found": {"since_unix_s": since_unix_s}}):
                 self.suspicions[job].append(since_unix_s)
+            case Note(job=str(job), suspect_since_unix_s=float(since_unix_s)):
+                self.suspicions[job].append(since_unix_s)
             case Audit(what="checkpoint-pin" | "checkpoint-unpin" as what, id=str(name)):
                 (self.pinned.add if what == "checkpoint-pin" else self.pinned.discard)(name)
             case Audit(what="checkpoint-restore", rest=details):

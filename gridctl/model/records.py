@@ -271,6 +271,7 @@ class Note(RecordData, kw_only=True):
     size: _Object | None = None  #: a `SizeChange` of `job`
     repeats: _Object | None = None  #: the `Repeats` of `run`, found after its end
     sending: _Object | None = None  #: a `Notice` that is about to be sent
+    suspect_since_unix_s: float | None = None  #: what `job` has computed since then may be wrong
     slowed_lost_s: float | None = None  #: what a slowdown of `job`, which is over, has cost
     resumed_step: int | None = None  #: the steps that `job` had kept when it went on after a restart
     withdrawn_plan: str | None = None

@@ -135,7 +135,9 @@ class RepeatedSteps:
         is_ours = not plan.traits.restarts or _resumes_from_ours(plan)
         finding = steps_differ_finding(time.time(), run, severity="critical" if is_ours else "warning")
         self._monitor.report(finding)
-        self._write(run, "reported", finding.why[0])
+        # Retention then keeps a checkpoint from before the run, however long a person needs to decide.
+        note = _note(run, "reported", finding.why[0])
+        self._state.write_once(msgspec.structs.replace(note, suspect_since_unix_s=run.started_unix_s))
 
     def _incident_of(self, job: Job) -> Incident | None:
         incidents = self._state.incidents.open()
@@ -155,7 +157,7 @@ class RepeatedSteps:
                 else:
                     return
             text = f"{job.name} trains on as it is: {'; '.join(refusals)}"
-            self._write(run, "answered", text, incident.id)
+            self._state.write_once(_note(run, "answered", text, incident.id))
 
     def _why_not_further(self, plan: Plan, job: Job) -> str:
         policy, nodes = self._fleet.policy, {rank.node for rank in job.ranks}
@@ -182,11 +184,12 @@ class RepeatedSteps:
             raise Refused("not-armed", "; ".join(blocker.text for blocker in plan.blockers))
         evidence = Evidence(Ground.BAD_STATE, run.repeats_text)
         started = await apply_by_policy(self._fleet, self._runs, plan, evidence, just_made=True)
-        self._write(run, "answered", f"run {started.id} takes the next rung: {plan.purpose}", incident.id)
+        text = f"run {started.id} takes the next rung: {plan.purpose}"
+        self._state.write_once(_note(run, "answered", text, incident.id))
 
-    def _write(self, run: Run, event: str, text: str, incident: str = "") -> None:
-        note = Note(incident=incident or run.incident, job=run.job, text=text, key=list(_key(event, run)))
-        self._state.write_once(note)
+
+def _note(run: Run, event: str, text: str, incident: str = "") -> Note:
+    return Note(incident=incident or run.incident, job=run.job, text=text, key=list(_key(event, run)))
 
 
 def _key(event: str, run: Run) -> tuple[str, ...]:

@@ -173,7 +173,8 @@ def test_a_swap_says_beforehand_that_a_tensor_was_replaced_and_a_snapshot_moves_
 
 @pytest.mark.matrix
 def test_an_aborted_step_that_differs_takes_the_job_down_the_ladder(machine) -> None:
-    _, run = killed(machine, "counter", checkpoints="10")
+    # Retention must not remove them all in the seconds until the repeated step is compared.
+    training, run = killed(machine, "counter", checkpoints="25")
 
     def differing() -> list[dict]:
         return [run for run in machine.data("run", "list") if run["repeats"] == "differs"]
@@ -186,6 +187,10 @@ def test_an_aborted_step_that_differs_takes_the_job_down_the_ladder(machine) -> 
     (waiting,) = wait_for("a person is told", lambda: machine.data("digest")["waiting"])
     wait_for("the end", lambda: "last rung" in machine.do("incident", "show", waiting["incident"]))
     assert protection(machine)["restarts"]["attempt"] == 1
+    training.advances(200)
+    kept = [one for one in machine.data("checkpoint", "ls") if one["kept"]]
+    assert "last before a suspect step" in [one["kept"] for one in kept]
+    assert min(one["step"] for one in kept) <= first["repeats_step"]
 
 
 @pytest.mark.matrix
