@@ -18,6 +18,7 @@ import torch.distributed as dist
 from torch.distributed import ProcessGroup, Store
 
 from gridagent.common.notice import print_notice
+from gridagent.common.set_variables import set_variables
 from gridagent.train import device, trace
 from gridagent.train.collectives import message_sizes
 from gridagent.train.collectives.keyed_store import KeyedStore
@@ -105,20 +106,20 @@ def create(store: Store, rank: int, size: int, timeout: timedelta, settings: Set
         if isinstance(getattr(store, "_underlying_non_prefix_store", store), KeyedStore):
             before |= {name: os.environ.get(name, default) for name, default in _POLLERS.items()}
         before[_SLEEP] = os.environ.get(_SLEEP, _SLEEP_DEFAULT_MS)
-        os.environ.update(dict.fromkeys(before, "0") | {_SLEEP: _SLEEP_MS})
+        set_variables(dict.fromkeys(before, "0") | {_SLEEP: _SLEEP_MS})
         if torch.are_deterministic_algorithms_enabled() and _ALGORITHMS not in os.environ:
-            os.environ[_ALGORITHMS] = ""  # all of them, where torch would choose: see `choose_algorithms`
+            set_variables({_ALGORITHMS: ""})  # all of them, where torch would choose: see `choose_algorithms`
             _emptied.set()
         try:
             return dist.ProcessGroupNCCL(store, rank, size, options, *bound)
         finally:
-            os.environ.update(before)  # never unset: that would race with getenv in NCCL's threads
+            set_variables(before)  # never unset: a getenv in NCCL's threads could then miss a variable
 
 
 def choose_algorithms() -> None:
     """Do what torch does when the script makes a group. A later generation must not do it again."""
     if torch.are_deterministic_algorithms_enabled() and (_ALGORITHMS not in os.environ or _emptied.is_set()):
-        os.environ[_ALGORITHMS] = os.environ.get(_ALGORITHMS) or _DETERMINISTIC_ALGORITHMS
+        set_variables({_ALGORITHMS: os.environ.get(_ALGORITHMS) or _DETERMINISTIC_ALGORITHMS})
 
 
 def _setting(name: str) -> str:

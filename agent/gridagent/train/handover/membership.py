@@ -1,6 +1,5 @@
 """The process groups and the store of the next generation, kept beside those of the current one."""
 
-import os
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from typing import Any
@@ -10,6 +9,7 @@ from msgspec.structs import replace
 from torch.distributed import PrefixStore, Store, TCPStore
 
 from gridagent import wire
+from gridagent.common.set_variables import set_variables
 from gridagent.host.open_files import make_room
 from gridagent.train import device, trace
 from gridagent.train.collectives import nccl
@@ -140,7 +140,7 @@ class NextGeneration:
         Returns what must be kept alive during the generation: the store, and its server if we host it.
         """
         kept = [self._store, self._server]
-        os.environ.update(MASTER_ADDR=str(self._store.host), MASTER_PORT=str(int(self._store.port)))
+        set_variables({"MASTER_ADDR": str(self._store.host), "MASTER_PORT": str(int(self._store.port))})
         self.forget()
         return kept
 

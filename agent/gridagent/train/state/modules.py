@@ -6,6 +6,8 @@ from typing import Any
 
 from torch import nn
 
+from gridagent.common.set_variables import set_variables
+
 _ALLOW_FP8_STATE = "NVTE_ALLOW_UNSAFE_PICKLE_EXTRA_STATE"
 
 
@@ -30,7 +32,8 @@ def load_extra_state(module: nn.Module, state: Any) -> None:
     A user who has set that variable, to any value, keeps that choice.
     """
     is_ours = _ALLOW_FP8_STATE not in os.environ
-    os.environ.setdefault(_ALLOW_FP8_STATE, "1")
+    if is_ours:
+        set_variables({_ALLOW_FP8_STATE: "1"})
     try:
         module.set_extra_state(state)
     finally:
