@@ -1,7 +1,7 @@
 """Set environment variables in a process whose other threads may be reading theirs.
 
 To add a variable, glibc before 2.41 reallocates the array `environ`. A thread that is inside `getenv` then
-reads freed memory, and the process dies with SIGSEGV. torch's and NCCL's threads call `getenv` while they train.
+reads freed memory, and the process dies with SIGSEGV. Threads of torch call `getenv` during each step.
 Replacing a variable's value is safe. So a new variable first gets its entry in an array that is never freed.
 """
 

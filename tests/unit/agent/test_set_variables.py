@@ -43,6 +43,7 @@ for _ in range(5000):
     else:
         os.environ.pop(name, None)
     assert getenv(name.encode()) == os.environb.get(name.encode())
-inherited = [entry for entry in subprocess.check_output(["env", "-0"]).split(b"\\0") if entry[:6] == b"MIXED_"]
-assert sorted(inherited) == sorted(b"=".join(item) for item in os.environb.items() if item[0][:6] == b"MIXED_")
+inherited = subprocess.check_output(["env", "-0"]).split(b"\\0")
+expected = [b"=".join(item) for item in os.environb.items() if item[0].startswith(b"MIXED_")]
+assert sorted(entry for entry in inherited if entry.startswith(b"MIXED_")) == sorted(expected)
 """)
