@@ -9,6 +9,7 @@ import ctypes
 import os
 import threading
 from collections.abc import Mapping
+from typing import Any
 
 _FREE_ENTRIES = 64
 
@@ -33,7 +34,7 @@ def set_variables(values: Mapping[str, str]) -> None:
 
 
 def _append(entry: bytes) -> None:
-    present: list[int] = []
+    present: list[Any] = []
     while _address.value and (pointer := _entries[len(present)]):
         present.append(pointer)
     if len(present) >= _capacities.get(_address.value, 0):
