@@ -64,7 +64,8 @@ def test_a_failure_of_the_script_pages_with_the_first_failure_and_blames_no_node
 def test_a_script_that_saves_just_before_its_third_failure_has_made_progress():
     code = (
         "attempt = int(os.environ.get('GRIDAGENT_ATTEMPT', '0'))\n"
-        "if attempt == 2: time.sleep(2); saved.write_text(str(step))\n"
+        # Under a new name: a file that a failing script has only rewritten is no progress.
+        "if attempt == 2: time.sleep(2); saved.with_stem('later').write_text(str(step))\n"
         "if attempt <= 2: os._exit(3)"
     )
     with restart_fleet() as fleet:
@@ -86,7 +87,7 @@ def test_without_auto_the_ranks_wait_for_a_person_to_confirm_the_restart():
         assert "since the script's last checkpoint" in fleet.cli("recover", "restart", JOB).stdout
         fleet.do("recover", "apply", fleet.data("recover", "restart", JOB)["id"])
         fleet.trains_on()
-        assert fleet.data("incidents") == []
+        fleet.until(lambda: fleet.data("incidents") == [], "the controller to see that progress")
 
 
 @matrix
