@@ -150,8 +150,8 @@ class BatchJob:
         wait_for("checkpoints are on", lambda: all(rank.protection.saving for rank in self.view().ranks))
         self.trains(3)
 
-    def finish(self, lines_lost_max: int = 0) -> None:
-        """End the job. It must complete with the undisturbed run's losses, and no step twice."""
+    def finish(self, lines_lost_max: int = 0, *, repeats: bool = False) -> None:
+        """End the job. It must have the undisturbed run's losses, and no step twice unless it `repeats`."""
         run = self.run
         run.limit(0)
         run.write("stop", str(last := run.steps(0) + 8))
@@ -161,8 +161,9 @@ class BatchJob:
         found, wanted = run.trace(), self.site.fleet.start_alone(run.job, stop=last).finish()
         assert found.digests == wanted.digests
         for rank, lines in wanted.losses.items():
-            assert found.losses[rank] == [line for line in lines if line in found.losses[rank]]
-            assert len(lines) - len(found.losses[rank]) <= lines_lost_max
+            trained = list(dict.fromkeys(found.losses[rank])) if repeats else found.losses[rank]
+            assert trained == [line for line in lines if line in trained]
+            assert len(lines) - len(trained) <= lines_lost_max
 
 
 @contextlib.contextmanager
