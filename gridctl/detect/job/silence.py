@@ -20,6 +20,8 @@ from gridctl.model.recovery.launches import Runner
 #: For a job whose rhythm is not known. A known one makes the limit longer only if its steps or pauses ask so.
 _IDLE_S = 300.0
 _REPORT_S_MIN = 20.0
+#: A node's status may show a runner's activity of so long ago. A shorter silence cannot be told from that.
+_ACTIVITY_AGE_S = 5.0
 _REPORT_STEPS, _STEPS_KNOWN = 8, 10
 #: A job that has paused before is silent only after a pause this many times as long.
 _PAUSE_FACTOR = 3.0
@@ -86,7 +88,7 @@ class Silence(msgspec.Struct, frozen=True, kw_only=True):
         if not self._can_judge():
             return False
         is_working = any(self.gpu_state(runner) == "working" for runner in self._awake)
-        return is_working or self._quiet_s <= self._report_s(hangs)
+        return is_working or self._quiet_s <= max(self._report_s(hangs), _ACTIVITY_AGE_S)
 
     @property
     def _since_unix_s(self) -> float:

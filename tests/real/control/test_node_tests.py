@@ -93,7 +93,9 @@ def test_gpus_are_tested_one_process_each(request, fabric, said):
     }
     variables["n3"]["SIM_FABRIC"] = fabric
     with fleet_of("", variables=variables) as fleet:
-        results = json.loads(fleet.cli("prove", "--node", "n[1-3]", *AGREED, "-o", "json").stdout)
+        # Each round of pairs imports torch once for each GPU, which takes minutes on two busy cores.
+        done = fleet.cli("prove", "--node", "n[1-3]", *AGREED, "-o", "json", timeout_s=600)
+        results = json.loads(done.stdout)
         assert [one["verdict"] for one in results] == ["passed", "passed", "failed"], results
         assert said in results[2]["why"]
 

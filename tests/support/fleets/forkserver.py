@@ -179,7 +179,9 @@ def close_shared(modules: tuple[str, ...], **env: str) -> None:
         server.close()
 
 
-def run(argv: list[str], env: dict[str, str], types: str, cwd: str = "") -> subprocess.CompletedProcess[str]:
+def run(
+    argv: list[str], env: dict[str, str], types: str, cwd: str = "", timeout_s: float = DEADLINE_S
+) -> subprocess.CompletedProcess[str]:
     """`gridctl ARGV` to its end, as `subprocess.run` would; `types` is all of its stdin."""
     source, sink = os.pipe()
     os.write(sink, types.encode())
@@ -189,7 +191,7 @@ def run(argv: list[str], env: dict[str, str], types: str, cwd: str = "") -> subp
         streams = (f"{here}/{given.fileno()}", f"{here}/{output.fileno()}", f"{here}/{errors.fileno()}")
         process = shared(PROGRAMS).fork("gridctl", argv, env, streams, cwd)
         try:
-            status = process.wait(DEADLINE_S)
+            status = process.wait(timeout_s)
         finally:
             process.kill()
         return subprocess.CompletedProcess(argv, status, output.read(), errors.read())

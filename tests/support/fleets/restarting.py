@@ -92,8 +92,8 @@ class RestartFleet(NightFleet):
         self.until(lambda: all(f.outcome == "recovered" for f in self.digest().faults), "all recoveries")
         return [fault.rung for fault in self.digest().faults]
 
-    def cli(self, *words: str) -> subprocess.CompletedProcess[str]:
-        return forkserver.run(list(words), self.environ, "")
+    def cli(self, *words: str, timeout_s: float = forkserver.DEADLINE_S) -> subprocess.CompletedProcess[str]:
+        return forkserver.run(list(words), self.environ, "", timeout_s=timeout_s)
 
     def do(self, *words: str) -> str:
         done = self.cli(*words, "--yes", "--reason=a test")
