@@ -87,7 +87,7 @@ def test_every_screen_tells_the_same_day():
             assert row["stalled_s"] == report["faults"][0]["stalled_s"] == fault.stalled_s
             assert f" for {units.duration(fault.stalled_s)}" in report["summary"][1]
             gpu_h = [row["gpu_h"], costs[fault.incident], report["cost"]["gpu_h"]]
-            assert gpu_h == pytest.approx([3 * fault.stalled_s / 3600] * 3, rel=1e-3)
+            assert gpu_h == pytest.approx([3 * (fault.lost_s or fault.stalled_s) / 3600] * 3, rel=1e-3)
         assert [fault.is_node_fault for fault in digest.faults] == [False, False, True]
         assert [row["faults"] for row in data(home, "ask", "mtbf")["rows"]] == [1]
 

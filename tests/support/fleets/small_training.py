@@ -32,6 +32,7 @@ def main(folder: Path) -> None:
     while not stop.item():
         batch = torch.randn(16, 32, generator=data)
         loss = nn.functional.mse_loss(model(batch), batch.roll(1, dims=1))
+        loss = loss * float(os.environ.get("LOSS_SCALE", "1"))
         loss.backward()
         norm = nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
