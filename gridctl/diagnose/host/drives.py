@@ -76,7 +76,9 @@ class _Drive(msgspec.Struct):
         if isinstance(value, dict):  # nvme-cli 2 lists the bits beside the value
             value = value.get("value")
         if meaning == "verdict":
-            self.passed = str(value).startswith(("PASSED", "OK")) if "UNKNOWN" not in str(value) else None
+            # After `grep`, the verdicts of several drives stand together, and none may hide a failure.
+            if self.passed is not False:
+                self.passed = str(value).startswith(("PASSED", "OK")) if "UNKNOWN" not in str(value) else None
         elif meaning and (match := _NUMBER.match(str(value))):
             hexadecimal = match[0].startswith("0x")
             self.count(meaning, int(match[0], 16) if hexadecimal else int(re.sub(r"\D", "", match[0])))

@@ -3,6 +3,7 @@
 import ast
 import random
 import re
+from itertools import permutations
 from pathlib import Path
 
 import pytest
@@ -81,6 +82,12 @@ def test_a_fault_from_any_other_test_withholds_the_all_clear(name, tries, faults
         if is_clear("\n".join([*lines[:at], indent + fault, *lines[at:], ""])):
             missed.append((at, indent + fault))
     assert not missed, "\n".join(map(str, missed))
+
+
+@pytest.mark.parametrize("verdicts", list(permutations(("FAILED!", "PASSED", "UNKNOWN!"))))
+def test_no_drives_verdict_hides_anothers_failure(verdicts):
+    text = "".join(f"SMART overall-health self-assessment test result: {one}\n" for one in verdicts)
+    assert "smart.failing" in rules(text)
 
 
 @pytest.mark.parametrize("name", [name for name, text in HEALTHY.items() if GOOD.search(text)])
