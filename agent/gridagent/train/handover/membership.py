@@ -9,7 +9,6 @@ from msgspec.structs import replace
 from torch.distributed import PrefixStore, Store, TCPStore
 
 from gridagent import wire
-from gridagent.common.set_variables import set_variables
 from gridagent.host.open_files import make_room
 from gridagent.train import device, trace
 from gridagent.train.collectives import nccl
@@ -19,6 +18,7 @@ from gridagent.train.collectives.keyed_store import KeyedStore
 from gridagent.train.handover.devices import DeviceConnection
 from gridagent.train.handover.rendezvous import Rendezvous, connect_store, host_store
 from gridagent.train.runtime import Runtime
+from gridagent.train.set_variables import set_variables
 from gridagent.train.step.shrink import ShrunkGroup
 
 #: Shares of the join's deadline: for building the groups once all members have arrived, and connecting NCCL.
