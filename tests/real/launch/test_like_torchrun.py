@@ -19,8 +19,9 @@ PRINTS = """\
 import json, os, sys
 with open(f"{os.environ['TO']}-{os.environ['RANK']}", "w") as file:
     json.dump({"environ": dict(os.environ), "words": sys.argv[1:]}, file)
-print("out of", os.environ["RANK"])
-print("err of", os.environ["RANK"], file=sys.stderr)
+# One write for each line: under torchrun, a rank's line may come between the parts that `print` writes.
+sys.stdout.write(f"out of {os.environ['RANK']}\\n")
+sys.stderr.write(f"err of {os.environ['RANK']}\\n")
 """
 #: Those that name a folder, a port or the run. torchrun restarts nothing unless it is told to.
 OWN_VALUES = {
