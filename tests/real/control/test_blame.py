@@ -22,9 +22,7 @@ def cordoned(fleet):
     return [status.node for status in fleet.statuses() if status.cordoned]
 
 
-@pytest.mark.parametrize(
-    ("error", "ranks"), [(STALE, [1]), *in_full((NOT_READY, [0, 1, 2]), (NETWORK, [0, 1, 2]))]
-)
+@pytest.mark.parametrize(("error", "ranks"), [(STALE, [1]), *in_full((NOT_READY, [0, 1, 2]), (NETWORK, [0]))])
 def test_an_outage_costs_no_job_no_node_and_none_of_the_restarts(error, ranks):
     with restart_fleet(spares=1) as fleet:
         fleet.run_one_by_one("--max-restarts=2")

@@ -32,9 +32,12 @@ def connect() -> list[socket.socket]:
 
 def meet(word: bytes) -> bytes:
     """Return rank 0's word."""
-    for peer in peers:
-        peer.sendall(word)
-    heard = [peer.recv(1) for peer in peers]
+    heard = [b""]
+    # Gloo and NCCL have one error for a peer that has gone. A `BrokenPipeError` would be the script's own.
+    with suppress(ConnectionError):
+        for peer in peers:
+            peer.sendall(word)
+        heard = [peer.recv(1) for peer in peers]
     if not all(heard):
         raise ConnectionError("Connection closed by peer")
     return heard[0] if rank else word
