@@ -1,6 +1,9 @@
 """The released commits, oldest first. `record.py` writes the folder of each, and the tests run on all."""
 
+import subprocess
 from pathlib import Path
+
+import pytest
 
 RELEASES = ("9a4530d", "dbd376b4", "20c8c06a", "dc8c3c4d", "505c53dd")
 HERE = Path(__file__).parent
@@ -10,3 +13,13 @@ def having(fixture: str) -> list[Path]:
     """Return the folders of the releases from the first that has this fixture on."""
     folders = [HERE / commit for commit in RELEASES]
     return folders[[(folder / fixture).exists() for folder in folders].index(True) :]
+
+
+def unpack_code(commit: str, folder: Path) -> Path:
+    """Write a commit's files into the folder, and return it. Skips the test in a clone without history."""
+    archive = subprocess.run(["git", "archive", commit], cwd=HERE.parents[1], capture_output=True)
+    if archive.returncode:
+        pytest.skip(f"this copy of the repository lacks commit {commit}")
+    folder.mkdir(exist_ok=True)
+    subprocess.run(["tar", "-x"], cwd=folder, input=archive.stdout, check=True)
+    return folder

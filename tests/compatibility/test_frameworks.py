@@ -4,12 +4,11 @@ The release's gridagent comes from the repository's history, since a checkpoint 
 framework.
 """
 
-import subprocess
 from contextlib import closing
 
 import pytest
 
-from compatibility.releases import HERE, RELEASES
+from compatibility.releases import RELEASES, unpack_code
 from support.fleets.scripts import EXAMPLES, Script, ScriptFleet, script
 
 pytestmark = [pytest.mark.matrix, pytest.mark.timeout(900)]
@@ -17,11 +16,7 @@ pytestmark = [pytest.mark.matrix, pytest.mark.timeout(900)]
 
 @pytest.fixture(params=RELEASES[1:])  # the first had no adapters
 def release(request, tmp_path):
-    archive = subprocess.run(["git", "archive", request.param], cwd=HERE.parents[1], capture_output=True)
-    if archive.returncode:
-        pytest.skip(f"this copy of the repository lacks commit {request.param}")
-    subprocess.run(["tar", "-x"], cwd=tmp_path, input=archive.stdout, check=True)
-    return tmp_path
+    return unpack_code(request.param, tmp_path)
 
 
 @pytest.mark.parametrize("name", ["trainer", "lightning", "accelerate"])

@@ -4,7 +4,6 @@ import contextlib
 import json
 import os
 import signal
-import subprocess
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from compatibility.releases import RELEASES
+from compatibility.releases import RELEASES, unpack_code
 from gridagent.journal import read
 from gridctl.control.fleet.polling.lag import LAGGING_S
 from gridctl.model.fleet import Node
@@ -29,7 +28,6 @@ from support.fleets.swap_fleet import (
     wait_for,
 )
 
-ROOT = Path(__file__).parents[3]
 XID = {"kind": "log", "source": "kmsg", "line": "NVRM: Xid (PCI:0000:1b:00): 79, GPU has fallen off the bus."}
 
 
@@ -150,10 +148,7 @@ def test_a_restart_loses_no_event_and_forgets_no_fault_however_old() -> None:
 @pytest.mark.matrix
 @pytest.mark.parametrize("release", RELEASES)
 def test_agents_of_an_earlier_release_report_a_fault_and_swap(release: str, tmp_path: Path) -> None:
-    archive = subprocess.run(["git", "archive", release, "agent"], cwd=ROOT, capture_output=True, check=False)
-    if archive.returncode:
-        pytest.skip("needs the repository's history")
-    subprocess.run(["tar", "-x"], cwd=tmp_path, input=archive.stdout, check=True)
+    unpack_code(release, tmp_path)
     with swap_fleet(execute=True) as fleet:
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("PYTHONPATH", str(tmp_path / "agent"))

@@ -1,0 +1,55 @@
+"""A job that a release's `gridctl launch` has stopped continues under today's, from the same line."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from compatibility.releases import RELEASES, unpack_code
+from support.fleets.one_line import Training, workstation
+from support.marks import first_in_ci
+
+pytestmark = pytest.mark.timeout(900)
+
+#: The first release with `launch` is 0.3.0.
+WITH_LAUNCH = RELEASES[RELEASES.index("dc8c3c4d") :]
+#: A job of one rank ran at the level `live` in 0.3.0, and would get `checkpoint` if it began today.
+JOBS = [(script, ranks) for ranks in (2, 1) for script in ("train", "train_trainer", "train_lightning")]
+
+
+def as_users_code(release: Path, script: str, folder: Path) -> Path:
+    """Copy a script of the demo with its modules, which the upgrade must not change. Returns the script."""
+    (folder / "own").mkdir(parents=True)
+    for name in (script, "model", "record", "trouble"):
+        source = (release / "gridctl" / "demo" / f"{name}.py").read_text()
+        (folder / "own" / f"{name}.py").write_text(source.replace("gridctl.demo", "own"))
+    return folder / "own" / f"{script}.py"
+
+
+@pytest.mark.parametrize(
+    ("release", "script", "ranks"),
+    first_in_ci(*((release, *job) for release in WITH_LAUNCH for job in [*JOBS, ("train_plain", 2)])),
+)
+def test_its_losses_and_final_state_are_torchruns(tmp_path, release, script, ranks):
+    installed, modules = unpack_code(release, tmp_path / "installed"), tmp_path / "modules"
+    with workstation(tmp_path / "project") as machine:
+        machine.environ["PYTHONPATH"] = f"{modules}:{installed}:{installed / 'agent'}"
+        training = Training(machine.folder, as_users_code(installed, script, modules), ranks)
+        before = machine.launch(f"--nproc-per-node={ranks}")
+        training.advances(25)
+        before.process.terminate()
+        assert before.status() == 75
+        assert any(installed.glob("gridctl/launch/__pycache__/*.pyc")), "today's code has run instead"
+        shutil.rmtree(installed)
+
+        last_step, logged = training.step(), len(training.rows(0))
+        training.stop_soon()
+        after = machine.launch(f"--nproc-per-node={ranks}")
+        assert after.status() == 0
+        assert "it continues its start 1" in after.log
+        first_step = training.rows(0)[logged][0]
+        if script == "train_plain":  # it goes back to its own last save
+            assert 20 <= first_step <= last_step + 1
+        else:  # Lightning's hook that logs a step lies after that step's checkpoint, and so runs again
+            assert first_step == last_step + (script != "train_lightning")
+        training.check_against_torchrun(tmp_path / "reference", PYTHONPATH=str(modules))
