@@ -73,7 +73,7 @@ def summary_of(job: JobFolder, now_unix_s: float) -> JobSummary:
         world_size=record.world_size,
         trained_s=max(0.0, progress.ran_s - progress.lost_s) if progress.ran_s else None,
         lost_s=progress.lost_s if progress.ran_s else None,
-        may_have_lost_more=progress.may_have_lost_more,
+        may_have_lost_more=progress.may_have_lost_more or state == LOST,
         level=progress.level,
         size_bytes=None if launched.bucket_of(job) else _size_bytes(job.path),
         started_unix_s=job.started_unix_s(),

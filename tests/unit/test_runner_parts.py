@@ -193,6 +193,25 @@ def test_a_warm_python_takes_another_rank_and_starts_afresh_if_a_library_has_rea
     assert warm.close().strip() == ("1 1 x False" if read == "RANK" else "1 None x True")
 
 
+def test_a_warm_python_frees_its_libraries_objects_at_its_exit(tmp_path):
+    libraries = Path(sysconfig.get_path("purelib", "posix_user", {"userbase": str(tmp_path)}))
+    libraries.mkdir(parents=True)
+    (libraries / "library.py").write_text(
+        "import os\n"
+        "class Cycle:\n"
+        "    def __del__(self, write=os.write): write(1, b'freed')\n"
+        "kept = Cycle()\n"
+        "kept.itself = kept\n"
+    )
+    (tmp_path / "train.py").write_text("import library\n")
+    command = [sys.executable, str(tmp_path / "train.py")]
+    environ = {"PYTHONUSERBASE": str(tmp_path), "PYTHONPATH": str(libraries)}
+    warm = Child.warm_up(command, environ, ())
+    assert warm.become(command, environ)
+    assert warm._process.wait() == 0
+    assert warm.close() == "freed"
+
+
 def test_a_warm_python_with_slow_imports_is_heard_although_its_inbox_is_small(tmp_path, monkeypatch):
     libraries = Path(sysconfig.get_path("purelib", "posix_user", {"userbase": str(tmp_path)}))
     libraries.mkdir(parents=True)

@@ -139,6 +139,7 @@ def _import_ahead() -> None:
         optimizer.step()
     importlib.import_module("torch.distributed.checkpoint")
     gc.freeze()
+    atexit.register(gc.unfreeze)  # or libraries such as triton report leaks, in dozens of lines
     gc.enable()
 
 

@@ -164,6 +164,7 @@ def test_every_job_of_a_folder_says_how_it_ended(machine) -> None:
     jobs = listed(machine)
     assert {name: job["state"] for name, job in jobs.items()} == {"train": "lost", "fail": "failed"}
     assert re.search(r"lost at [\d :-]+: its launchers were killed", machine.do("jobs"))
+    assert re.search(r"time lost: +>0 s", machine.do("jobs", "train")), "nobody has counted what it costs"
     assert "its launchers were killed" in machine.do("digest", "--job", "train")
     assert "gridctl digest --job fail" in machine.do("--context", "train", "digest")
     assert "its launchers were killed" in machine.gridctl("fix", "train").stdout

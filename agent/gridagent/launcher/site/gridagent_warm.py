@@ -10,6 +10,7 @@ This file runs in the user's Python, which may lack gridagent, so it uses only t
 from __future__ import annotations
 
 import ast
+import atexit
 import contextlib
 import gc
 import importlib
@@ -273,6 +274,7 @@ def _warm_up(orders: int) -> tuple[dict[str, Any], set[str]]:
         if _has_gpu_context():
             os._exit(EXIT_NOT_WARM)
         gc.freeze()
+        atexit.register(gc.unfreeze)  # or libraries such as triton report leaks, in dozens of lines
         gc.enable()
         if not (text := pipe.read()):
             os._exit(0)

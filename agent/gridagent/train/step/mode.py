@@ -46,20 +46,21 @@ def choose_mode(wanted: RecoveryMode, facts: RankFacts) -> Choice:
     if wanted is RecoveryMode.RESTART or facts.why_no_attempts:
         return Choice(RecoveryMode.RESTART, facts.why_no_attempts or "live recovery is turned off")
     if wanted is RecoveryMode.REPLICA:
-        return _with_votes(wanted, "it takes no snapshots under a budget", facts)
+        return _with_votes(wanted, "no overhead budget applies to it now", facts)
     if facts.why_votes:
         return _with_votes(RecoveryMode.REPLICA, facts.why_votes, facts)
     if not facts.has_snapshot:
         return _with_votes(RecoveryMode.REPLICA, "it has no current snapshot", facts)
     if wanted is RecoveryMode.SNAPSHOT and wanted in facts.accepted:
-        return Choice(wanted, "repeatable steps would exceed its budget, or no replica is known to work")
+        why = "repeatable steps would exceed its overhead budget, or no replica is known to work"
+        return Choice(wanted, why)
     if facts.why_waits_for_buddy:
         return _with_votes(RecoveryMode.REPLICA, facts.why_waits_for_buddy, facts)
     if RecoveryMode.REPLICA_ELSE_SNAPSHOT not in facts.accepted:
         return _with_votes(RecoveryMode.REPLICA, "not all ranks can rely on snapshots", facts)
     if wanted is RecoveryMode.SNAPSHOT:
         return _with_votes(RecoveryMode.REPLICA_ELSE_SNAPSHOT, "not all ranks can do without votes", facts)
-    return _with_votes(wanted, "repeatable steps fit its budget", facts)
+    return _with_votes(wanted, "repeatable steps fit its overhead budget", facts)
 
 
 def acceptable_modes(wanted: RecoveryMode, facts: RankFacts) -> frozenset[RecoveryMode]:
