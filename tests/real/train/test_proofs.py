@@ -147,7 +147,9 @@ def test_a_job_is_recovered_when_a_rank_dies_during_its_proof(fleet, rank):
         begin_a_long_proof(it)
         it.kill(rank)
         wait_for("it trains again", lambda: (it.job_view().state, it.job_view().epoch) == ("training", 1))
-        wait_for("the spare is back", lambda: "n5" in parked(it))
+        # While the proof still holds the rank's own node, the spare is the first that is ready for the rank.
+        free = f"n{rank + 1}" if it.job_view().ranks[rank].node == "n5" else "n5"
+        wait_for("the free node has a spare", lambda: free in parked(it))
 
 
 @pytest.mark.matrix

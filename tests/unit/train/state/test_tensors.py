@@ -208,7 +208,7 @@ def test_a_subclass_with_memory_of_its_own_is_read_like_a_plain_tensor():
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("name", ["AdamW8bit", "AdamW4bit", "AdamWFp8", "int8 weights", "float8 weights"])
 def test_the_state_of_torchao_moves(name):
-    optim = pytest.importorskip("torchao.optim")
+    optim = pytest.importorskip("torchao.optim", reason="run it alone, with PYTHONPATH=.venv/torchao")
     from torchao import quantization
     from torchao.float8 import Float8LinearConfig, convert_to_float8_training
 
