@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-RELEASES = ("9a4530d", "dbd376b4", "20c8c06a", "dc8c3c4d", "505c53dd")
+RELEASES = ("9a4530d", "dbd376b4", "20c8c06a", "dc8c3c4d", "2c758ede")
 HERE = Path(__file__).parent
 
 
