@@ -223,14 +223,23 @@ class DemoFleet:
         return int(str(rows[-1][0])) if rows else -1
 
     def stop_job(self, job: str, step: int, timeout_s: float = 150.0) -> None:
-        """Make every rank of the job stop before `step`, and wait for that."""
+        """Make every rank of the job stop before `step`, and wait for that. `timeout_s` is for each step."""
         file = self.root / job / "stop"
         file.with_suffix(".new").write_text(str(step))
         file.with_suffix(".new").rename(file)
         done = [self.root / job / f"digests-{rank}.json" for rank in range(self.world_size)]
-        self.wait(
-            lambda: all(path.exists() for path in done), f"job {job} to end at step {step}", timeout_s, job
-        )
+        reached = -1
+
+        def has_ended() -> bool:
+            return all(path.exists() for path in done)
+
+        def has_got_on() -> bool:
+            return has_ended() or reached < self.step(job) <= step
+
+        while not has_ended():
+            reached = self.step(job)
+            patience_s = timeout_s if reached >= 0 else max(timeout_s, START_S)
+            self.wait(has_got_on, f"job {job} to end at step {step}", patience_s, job)
 
     def kill_rank(self, job: str, rank: int) -> None:
         child = self._children.pop(f"{job} rank {rank}")
