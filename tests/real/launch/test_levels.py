@@ -215,6 +215,7 @@ if len(sys.argv) > 99:
 dist.init_process_group("gloo")
 seen |= {"threads": torch.get_num_threads(), "group": type(dist.group.WORLD).__name__}
 json.dump(seen, open(f"seen-{dist.get_rank()}", "w"))
+dist.barrier()  # gloo fails a rank that is still connecting when its peer closes, also under torchrun
 dist.destroy_process_group()
 '''
 
