@@ -75,8 +75,10 @@ matrix: matrix-cases $(if $(ARGS),,matrix-examples matrix-torch matrix-slurm)
 # pytest exits with 5 if no test is left.
 resumable = $(if $(RESUME),mkdir -p "$(RESUME)" && { $(1) --resume="$$(cd "$(RESUME)" && pwd)/$@" || [ $$? = 5 ]; },$(1))
 
+# torchao's cases run apart, since transformers imports it wherever it finds it.
 matrix-cases: matrix-tools
 	$(call resumable,$(PYTEST) -m "matrix and not alone" $(RECORDING) $(ARGS))
+	$(call resumable,PYTHONPATH="$(CURDIR)/.venv/torchao" $(PYTEST) -m matrix -k of_torchao $(ARGS)) || [ $$? = 5 ]
 	$(call resumable,$(PYTEST) -n0 -m alone $(ARGS)) || [ $$? = 5 ]
 
 matrix-examples: .venv/ready
