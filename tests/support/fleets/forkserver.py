@@ -270,7 +270,15 @@ def run_here(_program: str, argv: list[str], environment: dict[str, str]) -> Non
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
     if os.environ.pop("FORKSERVER_NO_AGENT", ""):  # the undisturbed run knows of no agent
         del os.environ["GRIDAGENT_SOCKET"]
-    words = [*itertools.dropwhile(("-u", "-B", "-q").__contains__, argv[1:])]
+    try:
+        run_as_main([*itertools.dropwhile(("-u", "-B", "-q").__contains__, argv[1:])])
+    except OSError:  # the caller would take the script's error for a failed exec, and drop its traceback
+        sys.excepthook(*sys.exc_info())
+        sys.exit(1)
+    sys.exit(0)
+
+
+def run_as_main(words: list[str]) -> None:
     if words[0] == "-m":
         sys.argv = words[1:]
         sys.path.insert(0, os.getcwd())
@@ -279,7 +287,6 @@ def run_here(_program: str, argv: list[str], environment: dict[str, str]) -> Non
         sys.argv = words
         sys.path.insert(0, os.path.dirname(os.path.abspath(words[0])))
         runpy.run_path(words[0], run_name="__main__")
-    sys.exit(0)
 
 
 def emit(**event: int) -> None:

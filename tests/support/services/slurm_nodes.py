@@ -180,7 +180,11 @@ class SiteCluster(slurm.Cluster):
         defaults = {"capture_output": True, "text": True, "timeout": DEADLINE_S}
         if "input" not in options:  # or srun reads the terminal
             defaults["stdin"] = subprocess.DEVNULL
-        return subprocess.run(command, env=environment, **(defaults | options))
+        try:
+            return subprocess.run(command, env=environment, **(defaults | options))
+        except subprocess.TimeoutExpired as error:
+            error.add_note((error.stderr or b"").decode(errors="replace"))  # pytest would cut it short
+            raise
 
     def __call__(self, *words: object, user: User = ROOT) -> str:
         done = self.run(*words, user=user)
