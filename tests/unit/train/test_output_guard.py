@@ -224,3 +224,12 @@ def test_a_command_may_tidy_what_it_has_unpacked(monkeypatch):
         run("assert not os.system('sleep 0.05; tar xf data.tar && mv step-1 data && rm -r data out/*')")
     assert sorted(os.listdir()) == ["data.tar", "out", "starts"]
     assert Path("out/step-1/model.pt").exists()
+
+
+@pytest.mark.parametrize("folder", ["out/empty", "out/stage-2"])
+def test_a_folder_outlives_the_untrained_weights_in_it(folder):
+    with held(Protected.FROM_LIBRARIES) as outputs:
+        os.makedirs(folder, exist_ok=True)
+        torch.save(1, f"{folder}/teacher.pt")
+        outputs.hold(Protected.ALL)
+    assert os.listdir(folder) == []

@@ -64,7 +64,6 @@ _BETWEEN = tuple(
     f"gridagent_levels.{name}"
     for name in ("output_guard", "stand_in", "first_start", "child_commands", "leftovers")
 )
-_WEIGHTS = (".pt", ".pth", ".bin", ".ckpt", ".safetensors")
 _CACHES = re.compile(r"cache|/torchinductor_|/\.triton/|\.arrow$|\.lock$", re.IGNORECASE)
 _TEMPORARY_NAME = re.compile(r"te?mp|\.part$|\.incomplete$")
 #: What is replaced while writes are held: (module, name) -> the real function.
@@ -239,15 +238,15 @@ class Outputs:
             watcher.will_read(path_of(file))
 
     def remove_own(self) -> None:
-        """Remove what was written after a skipped run, but for caches. It comes from an untrained model."""
+        """Remove the files written after a skipped run, but for caches. They come from an untrained model.
+
+        Their folders stay, even if empty: the next run may write there.
+        """
         own, self._untrained = self._untrained, set()
         for path in (path for path in own if self.held and not _CACHES.search(path)):
             with contextlib.suppress(OSError):
                 _REAL[os, "remove"](path)
                 self._own.discard(path)
-        for folder in {os.path.dirname(path) for path in own if self.held and path.endswith(_WEIGHTS)}:
-            with contextlib.suppress(OSError):
-                _REAL[os, "rmdir"](folder)
 
     def release(self) -> None:
         """Let writes through, and append to the real files from now on."""
