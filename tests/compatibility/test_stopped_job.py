@@ -50,6 +50,9 @@ def test_its_losses_and_final_state_are_torchruns(tmp_path, release, script, ran
         first_step = training.rows(0)[logged][0]
         if script == "train_plain":  # it goes back to its own last save
             assert 20 <= first_step <= last_step + 1
-        else:  # Lightning's hook that logs a step lies after that step's checkpoint, and so runs again
-            assert first_step == last_step + (script != "train_lightning")
+        elif script == "train_lightning" and (ranks > 1 or release == WITH_LAUNCH[0]):
+            # At the level `live`, the hook that logs a step lies after its checkpoint, and so runs again.
+            assert first_step == last_step
+        else:
+            assert first_step == last_step + 1
         training.check_against_torchrun(tmp_path / "reference", PYTHONPATH=str(modules))
