@@ -126,7 +126,7 @@ def test_a_crash_behind_tee_is_recovered_and_rank_0s_last_line_runs(machine, tmp
     assert "digest: 1 fault in 1 job, recovered without a person" in launcher.log
     assert (machine.folder / "uploaded").read_text() == "out/digests-0.json\n"
     page_shows("train/containers.md", launcher.log)
-    assert "job run has finished" in machine.do("jobs") + machine.gridctl("jobs").stderr
+    assert [(job["name"], job["outcome"]) for job in machine.data("jobs")] == [("run", "finished")]
     training.check_against_torchrun(tmp_path / "reference")
 
 
