@@ -110,7 +110,7 @@ RUNBOOKS = {
     ),
     RESTART: Runbook(
         "recover restart {job}",
-        "{job} starts again from its checkpoint",
+        "{job} starts again",
         checks="restart.plan",
         restarts=True,
         irreversible="the old processes are gone",
