@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from gridagent.wire import LaunchSpec, Protection
 from gridagent.wire.levels import lowest
 from gridagent.wire.rulings import PASSING_GROUNDS, Evidence
+from gridagent.wire.runner import runner_of
 from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.fleet.polling.inventory import awaits_test
 from gridctl.control.fleet.state import FleetState
@@ -179,7 +180,13 @@ def _fleet_for(inputs: Inputs, launch: Launch, job: Job | None, now_unix_s: floa
         known=inputs.candidates(used),
         shunned=shunned_nodes(fleet, inputs.monitor, used) | doubted | slow,
         failed=tested.failed_since(launch.launched_unix_s),
+        proving=_runners_of_proofs(fleet, launch.job),
     )
+
+
+def _runners_of_proofs(fleet: FleetState, job: str) -> set[str]:
+    last = {session: run for run in fleet.state.runs_of(job) for session in run.plan.target_sessions}
+    return {runner_of(session) for session, run in last.items() if run.plan.traits.borrows}
 
 
 def _place(request: Request, launch: Launch, fleet: Fleet) -> Placement:

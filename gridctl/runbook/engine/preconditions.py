@@ -19,8 +19,14 @@ def member_facts(members: Iterable[Member], nodes: Mapping[str, Node]) -> dict[s
         facts |= node_facts(member.node, nodes)
         node = nodes.get(member.node)
         if node and node.status and node.reachable:
-            facts[f"{member.role} of rank {member.rank}"] = _process(member, node)
+            facts[member_key(member)] = _process(member, node)
     return facts
+
+
+def member_key(member: Member) -> str:
+    """Return the name of a member's fact. A job may have several idle runners, which all have rank -1."""
+    is_idle = member.role == "survivor" and member.rank < 0
+    return f"idle runner {member.session}" if is_idle else f"{member.role} of rank {member.rank}"
 
 
 def node_facts(name: str, nodes: Mapping[str, Node]) -> dict[str, str]:

@@ -144,7 +144,7 @@ class Restart:
             created_unix_s=now_unix_s,
             expires_unix_s=now_unix_s + policy.plan_expiry_s,
             steps=with_fan_out(steps, len(members)),
-            relied_on=preconditions.member_facts(members, self._nodes),
+            relied_on=self._facts(members),
             moves=moves,
             members=members,
             cost=cost,
@@ -155,6 +155,14 @@ class Restart:
             notes=list(self._notes(spec)),
         )
         return with_digest(plan)
+
+    def _facts(self, members: list[Member]) -> dict[str, str]:
+        """An idle runner that gets no rank may leave before the plan is applied."""
+        facts = preconditions.member_facts(members, self._nodes)
+        for member in self._runners.values():
+            if member.rank < 0 and member not in self._ranks.values():
+                facts.pop(preconditions.member_key(member), None)
+        return facts
 
     def _member(self, role: str, rank: int, runner: Runner) -> Member:
         return Member(role, rank, runner.node.name, runner.node.url, runner.of.id)

@@ -10,8 +10,9 @@ from contextlib import closing, contextmanager, suppress
 import pytest
 
 from gridagent.journal import read
+from gridctl.demo.night.fleet import JOB, POLICY
 from gridctl.model.fleet import Spare
-from gridctl.model.plans import Gate, Plan
+from gridctl.model.plans import Gate, Plan, Request
 from gridctl.model.recovery.protection import JobProtection
 from gridctl.model.runs import Incident, Run
 from support.fleets.command_line import data, gridctl
@@ -150,6 +151,22 @@ def test_a_job_is_recovered_when_a_rank_dies_during_its_proof(fleet, rank):
         # While the proof still holds the rank's own node, the spare is the first that is ready for the rank.
         free = f"n{rank + 1}" if it.job_view().ranks[rank].node == "n5" else "n5"
         wait_for("the free node has a spare", lambda: free in parked(it))
+
+
+@pytest.mark.matrix
+def test_a_proof_gives_its_spare_to_a_restart():
+    """The runner of a proof's spare is idle, but it leaves with the proof, so it must get no rank."""
+    with restart_fleet(f"{POLICY}\n[proofs]\nsteps = 100\nafter_s = 3600\n", spares=1) as fleet:
+        fleet.run_one_by_one("--max-restarts=9", command=[sys.executable, str(JOBS / "rare_barrier.py")])
+        plan = fleet.client.plan(Request(runbook="prove", job=JOB))
+        proof = fleet.client.apply(plan.id, Gate(digest=plan.digest, who="ann", reason="a test", yes=True))
+        fleet.until(lambda: any(runner.borrowed for runner in fleet.runners()), "the spare has a runner")
+        plan = fleet.client.plan(Request(runbook="restart", job=JOB, node="n2", at_once=True))
+        assert fleet.client.get("run", proof.id, Run).state == "aborted"
+        run = fleet.client.apply(plan.id, Gate(digest=plan.digest, who="ann", reason="a test", yes=True))
+        assert ended(fleet.client, run.id).state == "done"
+        fleet.until(lambda: fleet.nodes_of_ranks() == ["n1", "n4", "n3"], "rank 1 trains on the spare")
+        assert not fleet.digest().faults
 
 
 @pytest.mark.matrix
