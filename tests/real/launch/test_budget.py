@@ -110,8 +110,8 @@ def test_a_job_without_votes_survives_a_swap_and_then_the_loss_of_a_node(machine
     wait_until_it_goes_back(machine)
     swap_live(machine, machine.data("jobs", "train")["ranks"][1]["node"])
     wait_until_it_goes_back(machine)
-    training.advances(8)
     wait_for("a spare is parked", lambda: any(one["state"] == "parked" for one in machine.data("spares")))
+    wait_for_steps_after_a_snapshot(machine, training)
     nodes[2].lose()
     wait_for("the recovery", lambda: len(recoveries(machine)) == 2)
     assert "identical" in {run["repeats"] for run in recoveries(machine)}
