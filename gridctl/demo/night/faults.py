@@ -67,7 +67,16 @@ def stopped(fleet: NightFleet, rng: Random) -> None:
 def hang(fleet: NightFleet, _rng: Random) -> None:
     """The ranks block on a file that never answers"""
     file = fleet.root / JOB / "stop"
+
+    def has_reader() -> bool:
+        # A rank must block in `read`. In `open`, the request for its stack would wake it, to find no file.
+        with contextlib.suppress(OSError):
+            fleet.silent_writers.append(os.open(file, os.O_WRONLY | os.O_NONBLOCK))
+            return True
+        return False
+
     os.mkfifo(file)
+    fleet.until(has_reader, "a rank to open the file", RECOVERY_S)
     time.sleep(1.5)
     file.unlink()
 

@@ -39,6 +39,12 @@ class NightFleet(DemoFleet):
         self.environ.pop("PYTHONDONTWRITEBYTECODE")  # or each restart would compile what it imports
         self.off: set[str] = set()  #: nodes without power
         self.spoilt_unix_s: list[tuple[float, float]] = []  #: from a bad loss to the end of its rollback
+        self.silent_writers: list[int] = []  #: descriptors of the pipes on which ranks have blocked
+
+    def close(self) -> None:
+        super().close()
+        while self.silent_writers:
+            os.close(self.silent_writers.pop())
 
     def start(self, policy: str = POLICY, spare_nodes: Sequence[str] = NODES[3:]) -> None:
         """Start the agents, the spares and the controller."""
