@@ -12,6 +12,7 @@ from support.fleets.agents import wait_for
 from support.fleets.one_line import AGREED, SESSION, Training, Workstation, workstation
 
 TWO = "--nproc-per-node=2"
+AT_CHECKPOINT = "--protect=checkpoint"
 #: Ends the script if anything of gridagent's stands in for torch's groups. torchrun's reference has no level.
 OWN_GROUPS = """
     if os.environ.get("GRIDAGENT_LEVEL"):
@@ -23,7 +24,6 @@ OWN_GROUPS = """
 @pytest.fixture
 def machine(tmp_path) -> Iterator[Workstation]:
     with workstation(tmp_path / "project") as made:
-        made.environ["GRIDAGENT_LEVEL"] = "checkpoint"
         yield made
 
 
@@ -48,7 +48,7 @@ def steps_of(training: Training, pid: int) -> list[int]:
 
 def test_a_kill_goes_back_to_a_checkpoint_and_sigterm_loses_no_step(machine, tmp_path) -> None:
     training = checked_training(machine)
-    launcher = machine.launch(TWO)
+    launcher = machine.launch(TWO, AT_CHECKPOINT)
     training.advances()
     wait_until_checkpoints_are_on(machine)
     wait_for("a checkpoint", lambda: all(one["saving"].get("step", -1) > 0 for one in protections(machine)))
@@ -71,7 +71,7 @@ def test_a_kill_goes_back_to_a_checkpoint_and_sigterm_loses_no_step(machine, tmp
     wait_until_checkpoints_are_on(machine)
     launcher.process.terminate()
     assert launcher.status() == 75
-    again = machine.launch(TWO)
+    again = machine.launch(TWO, AT_CHECKPOINT)
     training.advances()
     assert steps_of(training, training.pid(0))[0] == steps_of(training, second)[-1] + 1
     training.stop_soon()
@@ -83,7 +83,7 @@ def test_a_kill_goes_back_to_a_checkpoint_and_sigterm_loses_no_step(machine, tmp
 @pytest.mark.matrix
 def test_a_swap_is_a_restart_that_loses_no_step(machine, tmp_path) -> None:
     training = checked_training(machine)
-    nodes = machine.nodes(2, spares=1)
+    nodes = machine.nodes(2, 1, AT_CHECKPOINT)
     training.advances()
     wait_until_checkpoints_are_on(machine)
     first = training.pid(0)
@@ -108,14 +108,14 @@ def test_a_swap_is_a_restart_that_loses_no_step(machine, tmp_path) -> None:
 @pytest.mark.matrix
 def test_an_accelerate_session_continues_after_sigterm(machine, tmp_path) -> None:
     training = Training(machine.folder, SESSION.with_name("train_accelerate.py"), 2)
-    launcher = machine.launch(TWO)
+    launcher = machine.launch(TWO, AT_CHECKPOINT)
     training.advances()
     wait_until_checkpoints_are_on(machine)
     assert {one["level"] for one in protections(machine)} == {"checkpoint"}
     launcher.process.terminate()
     assert launcher.status() == 75
     assert "can move" not in launcher.log
-    again = machine.launch(TWO)
+    again = machine.launch(TWO, AT_CHECKPOINT)
     training.advances()
     training.stop_soon()
     assert again.status() == 0
