@@ -87,8 +87,8 @@ def _place(request: Request, launch: Launch, fleet: Fleet, closed: set[str], lef
         for runner in launch.answering
         if runner.of.id not in holding and not must_leave(runner) and runner.node.name not in closed
         if request.to in ("", runner.node.name)
-        # A restart ends the proof, and the runner of a pool's spare leaves with it.
-        if not (runner.of.borrowed and runner.of.parking and runner.of.id in fleet.proving)
+        # A restart ends the proof, and the runner of a pool's spare leaves soon after that spare.
+        if not (runner.of.borrowed and runner.of.id in fleet.proving)
     ]
     # In the order of the GPUs, so that a whole node's ranks keep their LOCAL_RANK.
     idle.sort(key=lambda runner: (runner.of.borrowed, runner.node.name, runner.of.local_rank))

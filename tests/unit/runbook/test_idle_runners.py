@@ -42,9 +42,10 @@ def test_a_plan_relies_on_the_idle_runner_that_gets_a_rank_and_on_no_other() -> 
     assert refusal.value.code == "stale-plan"
 
 
+@pytest.mark.parametrize("spare_lives", [True, False])
 @pytest.mark.parametrize(("is_of_pool", "wanted"), [(True, "r2"), (False, "r1")])
-def test_a_runner_that_leaves_with_its_proof_gets_no_rank(is_of_pool, wanted) -> None:
-    proving = replace(IDLE, id="r1", local_rank=0, borrowed=is_of_pool, parking=True)
+def test_a_runner_that_leaves_with_its_proof_gets_no_rank(is_of_pool, wanted, spare_lives) -> None:
+    proving = replace(IDLE, id="r1", local_rank=0, borrowed=is_of_pool, parking=spare_lives)
     standby = replace(IDLE, id="r2", local_rank=1, borrowed=True, parking=True)
     plan = plan_without_n0(nodes_with(proving, standby), proving={"r1"})
     assert [move.target.session for move in plan.moves] == [wanted]
