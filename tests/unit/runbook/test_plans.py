@@ -126,7 +126,7 @@ def test_the_gradient_norm_check_matches_a_reference_implementation(
     before = {0: [StepEntry(i, 0.0, 0.1, 1.0, norm) for i, norm in enumerate(band)]}
     after = {0: [StepEntry(i, 0.0, 0.1, 1.0, norm) for i, norm in enumerate(new, len(band))]}
     limit = 4 * sorted(band)[-1]
-    bad = any(norm is None or math.isnan(norm) or norm > limit for norm in new)
+    bad = any(norm is None or not math.isfinite(norm) or norm > limit for norm in new)
     assert bool(judge(before, after).problem) == bad
 
 
