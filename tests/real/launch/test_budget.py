@@ -107,6 +107,8 @@ def test_a_job_without_votes_survives_a_swap_and_then_the_loss_of_a_node(machine
     size = ("--nnodes=3", "--spares=2")
     nodes = [machine.node(rank, *size, command=(*COMMAND, *arguments)) for rank in range(5)]
     training.advances()
+    # Later, the job's routine proof could hold the only spare when the node is lost.
+    wait_for("the job is proved", lambda: any(run["proof"] for run in machine.data("run", "list")))
     wait_until_it_goes_back(machine)
     swap_live(machine, machine.data("jobs", "train")["ranks"][1]["node"])
     wait_until_it_goes_back(machine)
