@@ -182,6 +182,11 @@ class JournalState(FoldedState):
         """Return the outlines of a job's runs, oldest first."""
         return [run for run in self.run_outlines.values() if run.plan.job == job]
 
+    def borrowers(self) -> dict[str, RunOutline]:
+        """Return the spares whose last run has only borrowed them: session -> that run."""
+        last = {session: run for run in self.run_outlines.values() for session in run.plan.target_sessions}
+        return {session: run for session, run in last.items() if run.plan.traits.borrows}
+
     def unapplied_plans(self, now_unix_s: float) -> list[Plan]:
         """Return the plans that are neither applied nor expired, oldest first."""
         return [

@@ -243,16 +243,10 @@ class Prover:
         taken = {spare.session for spare in spares(self._fleet.nodes.values()) if spare.state != "parked"}
         self._returned &= taken
         taken -= self._returned
-        last = {
-            session: run
-            for run in (state.run_outlines.values() if taken else ())
-            for session in run.plan.target_sessions
-            if session in taken
-        }
         return [
             (state.plans[run.plan.id], session)
-            for session, run in last.items()
-            if run.plan.traits.borrows and run.state == "aborted" and not state.runs[run.id][1].undoing
+            for session, run in (state.borrowers().items() if taken else ())
+            if session in taken and run.state == "aborted" and not state.runs[run.id][1].undoing
         ]
 
     async def free_spares(self) -> bool:

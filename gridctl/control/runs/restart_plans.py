@@ -180,13 +180,8 @@ def _fleet_for(inputs: Inputs, launch: Launch, job: Job | None, now_unix_s: floa
         known=inputs.candidates(used),
         shunned=shunned_nodes(fleet, inputs.monitor, used) | doubted | slow,
         failed=tested.failed_since(launch.launched_unix_s),
-        proving=_runners_of_proofs(fleet, launch.job),
+        proving={runner_of(session) for session in fleet.state.borrowers()},
     )
-
-
-def _runners_of_proofs(fleet: FleetState, job: str) -> set[str]:
-    last = {session: run for run in fleet.state.runs_of(job) for session in run.plan.target_sessions}
-    return {runner_of(session) for session, run in last.items() if run.plan.traits.borrows}
 
 
 def _place(request: Request, launch: Launch, fleet: Fleet) -> Placement:
