@@ -520,7 +520,8 @@ def _lost_nodes_of(plan: dict[str, Any]) -> set[str]:
 
 def _gpus_of(plan: dict[str, Any]) -> int | None:
     """Return the GPUs of a plan's job as the view `plans` counts them; None if it names no rank."""
-    ranks = {member.get("rank", -1) for member in plan.get("members", ())} - {-1}
+    # A restart gives a dead runner's rank to an idle one, and only its move names that rank.
+    ranks = {one.get("rank", -1) for one in (*plan.get("members", ()), *plan.get("moves", ()))} - {-1}
     gpus_per_rank = max([1, *(len(move.get("gpus", ())) for move in plan.get("moves", [])[:1])])
     return len(ranks) * gpus_per_rank or None
 

@@ -17,6 +17,7 @@ from gridctl.history.report import source
 from gridctl.history.storage.base import LocalStore
 from gridctl.history.storage.compact import HistoryPaths, compact, open_writer
 from gridctl.history.storage.tables import parquet, rows
+from gridctl.journal.handling import _gpus_of
 from gridctl.model.plans import Plan
 from gridctl.model.policy import Retention
 from gridctl.runbook.engine.gates import digest
@@ -49,6 +50,15 @@ def test_a_plan_of_an_earlier_release(tmp_path: Path, ranks: int) -> None:
     export(place, tmp_path / "all.duckdb")
     import_history(place_in(tmp_path / "other"), Retention(), tmp_path / "all.duckdb")
     assert verify(tmp_path / "other" / "journal").head == journal.head
+
+
+@pytest.mark.parametrize("members", [[0, -1], [0, -1, -1], [0, 1, -1], [0, 1]])
+def test_a_restart_counts_each_rank_and_no_idle_runner(tmp_path: Path, members: list[int]) -> None:
+    plan = {"id": "p1", "members": [{"rank": rank} for rank in members], "moves": [{"rank": 1}]}
+    with Journal(tmp_path / "journal") as journal:
+        journal.append("plan", "ann", {"incident": "i1", "plan": plan})
+    ((ranks, gpus),) = History(tmp_path / "journal").query("SELECT ranks, gpus FROM plans")[1]
+    assert (ranks, gpus, _gpus_of(plan)) == (2, 2, 2)
 
 
 class Box(msgspec.Struct):

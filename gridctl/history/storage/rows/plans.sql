@@ -21,9 +21,10 @@ SELECT seq,
        TRY_CAST(head ->> '$.plan.moves[*].rank' AS BIGINT[]) AS ranks_moved,
        head ->> '$.plan.moves[*].origin' AS origins,
        head ->> '$.plan.moves[*].target.node' AS targets,
-       len(list_distinct(TRY_CAST(
+       -- An idle runner has the rank -1. If it gets a dead one's, only the move names that rank.
+       len(list_distinct([rank FOR rank IN list_concat(ranks_moved, TRY_CAST(
            CASE WHEN large THEN regexp_extract_all(members, '"rank":(\d+)', 1)
-                ELSE head ->> '$.plan.members[*].rank' END AS BIGINT[]))) AS ranks,
+                ELSE head ->> '$.plan.members[*].rank' END AS BIGINT[])) IF rank >= 0])) AS ranks,
        greatest(1, coalesce(json_array_length(head, '$.plan.moves[0].gpus'), 0)) AS gpus_a_rank,
        TRY_CAST(head ->> '$.plan.cost.pause_s' AS DOUBLE)   AS pause_estimate_s,
        TRY_CAST(head ->> '$.plan.cost.steps_lost' AS BIGINT) AS steps_lost,
