@@ -65,7 +65,7 @@ See also the [variables](variables.md), and how to write [durations](configurati
 
 {exits}
 
-`gridagent exec` and `gridagent pod` otherwise pass on the status of their program.
+`gridctl launch`, `gridagent exec` and `gridagent pod` otherwise pass on the status of their program.
 
 {agent_exits}
 

@@ -178,7 +178,8 @@ def launch(
 
     torchrun's other options work too, such as --tee, --log-dir and --shutdown-timeout, as do PET_ variables.
 
-    Exits with the training's status; with 75 if the job was stopped and can be continued.
+    Exits with the training's status. A job that can be continued exits with 130 after Ctrl-C, with 143 after
+    `gridctl jobs stop`, and otherwise with 75.
     """
     from gridctl.launch import batch_script, jobs, main, request, script, torchrun_line
 
