@@ -52,7 +52,10 @@ def _stop(client: "Client", name: str, gate: Gate) -> JobSummary:
 
 def _stopped(name: str, summary: JobSummary) -> str:
     more = f". To continue it: {summary.continue_line}" if summary.continue_line else ""
-    return f"{name} is {summary.state}{_at_step(summary)}{more}"
+    # The nodes copy their last lines into the folder only after the job's end.
+    step = "" if summary.is_printed else _at_step(summary)
+    why = f": {summary.why}" if summary.why else ""
+    return f"{name} is {summary.state}{step}{why}{more}"
 
 
 def _remove_plan(client: "Client", name: str, _gate: Gate) -> list[str]:

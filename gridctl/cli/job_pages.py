@@ -26,11 +26,15 @@ def _is_stopped(rank: Rank) -> bool:
     return bool(rank.stopped_unix_s) and rank.state in ACTIVE_STATES
 
 
+def _reports_step(rank: Rank) -> bool:
+    return rank.step > 0 or not rank.protection.sessionless
+
+
 RANKS = (
     *attribute_columns("rank", "node"),
     Column("state", _rank_state, cell=lambda r: "stopped" if _is_stopped(r) else _rank_state(r)),
     Column("epoch", lambda r: r.epoch, label="generation"),
-    Column("step", lambda r: r.step),
+    Column("step", lambda r: r.step, cell=lambda r: str(r.step) if _reports_step(r) else ""),
     Column("step_s_median", lambda r: r.step_s_median, step_time, label="step time"),
     Column("loss", lambda r: r.loss, cell=lambda r: loss_text(r.loss, r.no_loss, ".4f")),
     *attribute_columns("pid", "session"),
@@ -77,7 +81,10 @@ def ranks_page(client: "Client", job: Job, stalled: Collection[str], where: str,
     facts += [fact for found in protection_of(client, job.name) for fact in found.facts()]
     job = msgspec.structs.replace(job, ranks=filter_items(job.ranks, RANKS, where))
     has_split = output is Format.table and any(rank.split for rank in job.ranks)
-    columns = (*RANKS[:-2], *([SPLIT] if has_split else []), *RANKS[-2:])
+    *first, pid, session = RANKS
+    if job.sessionless:  # the script's process is a child of that one
+        pid = dataclasses.replace(pid, label="runner pid")
+    columns = (*first, *([SPLIT] if has_split else []), pid, session)
     return Page(data=to_full_builtins(job), columns=columns, items=job.ranks, facts=facts)
 
 

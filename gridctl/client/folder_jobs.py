@@ -13,7 +13,6 @@ from pathlib import Path
 import msgspec
 
 from gridagent.wire.exits import EXIT_REQUEUE
-from gridagent.wire.levels import LIVE
 from gridctl.client import launched, printed_progress
 from gridctl.common import job_losses, job_progress, shared_files
 from gridctl.common.job_folder import JOBS, LEADER_SILENT_S, STALE_S, Ending, JobFolder, StopRequest, jobs_in
@@ -66,7 +65,7 @@ def summary_of(job: JobFolder, now_unix_s: float) -> JobSummary:
         name=job.name,
         state=state,
         why=why,
-        step=_last_step(reported, state) if progress is reported else progress.step,
+        step=progress.step,
         loss=progress.loss,
         no_loss=progress.no_loss,
         is_printed=progress is not reported,
@@ -83,16 +82,10 @@ def summary_of(job: JobFolder, now_unix_s: float) -> JobSummary:
         return summary
     return msgspec.structs.replace(
         summary,
+        step=summary.step if summary.is_printed else reported.steps_done,
         ended_unix_s=job_losses.last_beat_unix_s(job, shared_files.newest(job.starts)) or None,
         continue_line="" if state == FINISHED else _continue_line(job.name, progress.line),
     )
-
-
-def _last_step(progress: Progress, state: str) -> int | None:
-    """A `Session` numbers its steps from 0. A job that has finished 100 must not seem to lack one."""
-    if progress.step is not None and state == FINISHED and progress.level == LIVE:
-        return progress.step + 1
-    return progress.step
 
 
 def progress_of(job: JobFolder) -> Progress:

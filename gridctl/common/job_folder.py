@@ -84,6 +84,7 @@ class Ending(msgspec.Struct, frozen=True, kw_only=True):
     speaker: str = ""  #: the node that prints this where all nodes share one log
     cause: str = ""  #: for `gridctl jobs`, where `why` is empty or says less
     unsaved: str = ""  #: says that a job which was stopped has not saved its last steps
+    saved_step: int = 0  #: of the checkpoint with which it has saved them; 0: none is known
 
     @property
     def verdict(self) -> str:

@@ -4,6 +4,7 @@ import time
 
 import msgspec
 
+from gridagent.wire.levels import LIVE
 from gridctl.common import shared_files
 from gridctl.common.job_folder import JobFolder
 
@@ -61,6 +62,11 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
     stepped_unix_s: float = 0.0  #: the time of the newest point, by its node's clock
     curve: list[Point] = []
     marks: list[Mark] = []  #: the newest ones, oldest first
+
+    @property
+    def steps_done(self) -> int | None:
+        """The count by which checkpoints are named. A `Session` reports each step's number, from 0."""
+        return self.step + 1 if self.step is not None and self.level == LIVE else self.step
 
 
 def read(job: JobFolder) -> Progress:

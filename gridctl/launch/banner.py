@@ -151,6 +151,8 @@ def last_lines(job: str, ending: Ending) -> list[str]:
     lines = [f"job {job} {ending.verdict}" + (f": {ending.why}" if ending.why else "")]
     if ending.unsaved:
         lines.append(ending.unsaved)
+    elif ending.saved_step:
+        lines.append(f"it has saved its last step, {ending.saved_step}")
     if ending.digest:
         lines += [f"digest: {ending.digest[0]}", *ending.digest[1:]]
     return lines

@@ -21,7 +21,7 @@ from gridctl.launch.heartbeats import Heartbeats
 from gridctl.launch.notices import any_problem, say
 from gridctl.launch.own_controller import OwnController
 from gridctl.launch.records import JobRecord, Member, Seat, Start, Stop, members_folder
-from gridctl.launch.reporter import Reporter
+from gridctl.launch.reporter import LastSave, Reporter
 from gridctl.launch.space import SpaceCheck
 from gridctl.launch.waiting_room import WaitingRoom, node_name
 from gridctl.model.fleet import join_names
@@ -299,10 +299,16 @@ class Leader:
         elif status == 128 + signal.SIGINT and any(member.signal == signal.SIGINT for member in live):
             with contextlib.suppress(OSError):  # the controller journals it as it does `gridctl jobs stop`
                 shared_files.claim(self._job.stop_file(self._seat.start), StopRequest("a person", "Ctrl-C"))
-        digest, states, unsaved = self._close_controller(status)
+        digest, states, save = self._close_controller(status)
         cause = why or _signal_of(live) or self._reporter.last_fault
         ending = Ending(
-            status=status, why=why, digest=digest, speaker=live[0].name, cause=cause, unsaved=unsaved
+            status=status,
+            why=why,
+            digest=digest,
+            speaker=live[0].name,
+            cause=cause,
+            unsaved=save.unsaved,
+            saved_step=save.saved_step,
         )
         # With the batch script gone, only another start can end the Slurm job. It finds the job finished.
         may_requeue = self._launch.place.started_by.can_requeue and not request
@@ -317,22 +323,22 @@ class Leader:
         self.record = replace(self.record, url="", status=status, news=self._reporter.news)
         self.ending = ending
 
-    def _close_controller(self, status: int) -> tuple[list[str], dict[str, str], str]:
-        """Return its last answers: the digest, the nodes' states, and what was not saved."""
+    def _close_controller(self, status: int) -> tuple[list[str], dict[str, str], LastSave]:
+        """Return its last answers: the digest, the nodes' states, and what was saved."""
         if (controller := self._controller) is None:
-            return [], {}, ""
+            return [], {}, LastSave()
         record = shared_files.read(self._job.record_file, JobRecord)
         digest = controller.digest(record.created_unix_s if record else 0.0, self._job.name if status else "")
         self._reporter.report(is_last=True, was_stopped=bool(status))
         states = controller.node_states()
-        unsaved = ""
+        save = LastSave()
         if status in (EXIT_REQUEUE, EXIT_STOPPED, 128 + signal.SIGINT):
             is_by_ctrl_c = status == 128 + signal.SIGINT and not self._launch.script.framework
-            unsaved = self._reporter.unsaved(expected_save=is_by_ctrl_c)
+            save = self._reporter.last_save(expected_save=is_by_ctrl_c)
         if status == 0 and jobs.has_checkpoint(self._job):
             controller.keep_newest_checkpoint(self._job.name)
         controller.close()
-        return digest, states, unsaved
+        return digest, states, save
 
     def _requeue(self, live: list[Member], states: dict[str, str]) -> None:
         bad = (m for m in self._members.values() if m not in live or states.get(m.name, "ready") != "ready")

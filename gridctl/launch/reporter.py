@@ -3,6 +3,7 @@
 import contextlib
 import dataclasses
 import time
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -23,6 +24,13 @@ _CALM_S, _TROUBLED_S = 5.0, 1.0
 _FIRST_STEPS = 50
 #: Nodes with a log of their own repeat the leader's lines, and find so many of them in its heartbeat.
 _NEWS_MAX = 4
+
+
+class LastSave(NamedTuple):
+    """The fields of an `Ending` that tell of a stopped job's save. Both are empty if that is unknown."""
+
+    saved_step: int = 0
+    unsaved: str = ""
 
 
 class Reporter:
@@ -55,24 +63,24 @@ class Reporter:
         """Whether the job's log names a fault, and not yet its end."""
         return any(mark.key and not mark.result for mark in self._progress.marks[-3:])
 
-    def unsaved(self, *, expected_save: bool) -> str:
-        """Say how far the checkpoints of a job that has stopped are behind it; "" if they are not.
+    def last_save(self, *, expected_save: bool) -> LastSave:
+        """Say whether a job that has stopped has a checkpoint of its last step.
 
         Args:
             expected_save: a person has stopped it, who was not warned that this saves nothing.
         """
         if expected_save and self._progress.level == RESTART:
-            return "it was NOT SAVED: at the level restart, only the script itself saves"
-        step = self._progress.step
+            return LastSave(unsaved="it was NOT SAVED: at the level restart, only the script itself saves")
+        step = self._progress.steps_done
         if not (self._controller and step and self._progress.level == LIVE):
-            return ""
+            return LastSave()
         saved = self._controller.saved_step(self._job.name)
-        if saved is None or saved + 1 >= step:
-            return ""
-        if not saved and has_checkpoint(self._job):  # no agent was up yet to list it
-            return ""
+        if saved is None or (not saved and has_checkpoint(self._job)):  # no agent was up yet to list it
+            return LastSave()
+        if saved >= step:
+            return LastSave(saved_step=saved)
         newest = f"gridctl's newest checkpoint is of step {saved}" if saved else "gridctl has no checkpoint"
-        return f"it COULD NOT SAVE step {step}: {newest}"
+        return LastSave(unsaved=f"it COULD NOT SAVE step {step}: {newest}")
 
     def tend(self, *, has_failure: bool) -> None:
         """Report, if that is due. Raises nothing."""

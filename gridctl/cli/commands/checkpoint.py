@@ -102,8 +102,7 @@ def _framework_save(job: JobFolder | None) -> str:
 
 def _later_steps(job: JobFolder | None, step: int) -> str:
     """Return a warning if the job has trained beyond a checkpoint's step; else ""."""
-    progress = job_progress.read(job) if job else None
-    if not (job and progress and progress.step and progress.step > step):
+    if job is None or (job_progress.read(job).steps_done or 0) <= step:
         return ""
     return (
         f"these are NOT the last weights of {job.name}, which has trained on after step {step}."

@@ -36,6 +36,13 @@ def listed(machine: Workstation) -> dict[str, dict]:
     return {job["name"]: job for job in machine.data("jobs")}
 
 
+def check_export(machine: Workstation, steps_done: int) -> None:
+    machine.do("checkpoint", "export", "train", "weights", *AGREED)
+    exported = (machine.folder / "weights" / "export.json").read_text()
+    is_earlier = int(re.search(r"train@(\d+)", exported)[1]) < steps_done
+    assert ("NOT the last weights" in exported) == is_earlier
+
+
 def test_a_job_is_killed_stopped_twice_and_continued_by_its_line(machine, tmp_path) -> None:
     training = Training(machine.folder, SESSION, 2)
     launcher = machine.launch(TWO, "--fresh")
@@ -47,7 +54,8 @@ def test_a_job_is_killed_stopped_twice_and_continued_by_its_line(machine, tmp_pa
     assert "its ranks write a checkpoint" in machine.do("jobs", "stop", "train", "--dry-run")
     assert machine.gridctl("jobs", "remove", "train", *AGREED).returncode == Exit.REFUSED
     assert machine.gridctl("jobs", "stop", "train").returncode == Exit.REFUSED, "nobody has confirmed it"
-    machine.do("jobs", "stop", "train", *AGREED)
+    answer = machine.gridctl("jobs", "stop", "train", *AGREED)
+    assert answer.returncode == 0, answer.stderr
     assert launcher.status() == 143
     assert "and the same line continues it" in launcher.log
     assert len(re.findall("FAULT at .*killed by SIGKILL", launcher.log)) == 1
@@ -56,7 +64,10 @@ def test_a_job_is_killed_stopped_twice_and_continued_by_its_line(machine, tmp_pa
     assert "COULD NOT SAVE" not in launcher.log
 
     job, last = listed(machine)["train"], training.step()
-    assert (job["state"], job["level"], job["step"]) == ("stopped", "live", last)
+    assert (job["state"], job["level"], job["step"]) == ("stopped", "live", last + 1)  # it counts from 0
+    assert f"is stopped at step {last + 1}: {job['why']}" in answer.stderr
+    assert f"it has saved its last step, {last + 1}\n" in launcher.log
+    assert max(one["step"] for one in machine.data("checkpoint", "list", "train")) == last + 1
     assert job["loss"] == pytest.approx(float.fromhex(training.rows(0)[-1][1]))
     assert job["why"].endswith("has stopped it (a test)")
     assert min(job["lost_s"], job["trained_s"], job["size_bytes"]) > 0
@@ -73,6 +84,7 @@ def test_a_job_is_killed_stopped_twice_and_continued_by_its_line(machine, tmp_pa
     assert "Ctrl-C: the job saves a checkpoint" in launcher.log
     assert "COULD NOT SAVE" not in launcher.log
     interrupted = training.step()
+    assert f"it has saved its last step, {interrupted + 1}\n" in launcher.log
 
     training.stop_soon()
     assert machine.launch(TWO).status() == 0
@@ -84,10 +96,7 @@ def test_a_job_is_killed_stopped_twice_and_continued_by_its_line(machine, tmp_pa
     assert [event["kind"] for event in job["events"] if event["kind"] != "went back"] == [
         *("fault", "continued", "continued")
     ]
-    machine.do("checkpoint", "export", "train", "weights", *AGREED)
-    exported = (machine.folder / "weights" / "export.json").read_text()
-    is_earlier = int(re.search(r"train@(\d+)", exported)[1]) < max(steps)
-    assert ("NOT the last weights" in exported) == is_earlier
+    check_export(machine, len(set(steps)))
 
 
 def test_a_warm_replacement_that_reports_late_lives_and_a_stop_that_cannot_save_says_so(machine) -> None:
@@ -108,7 +117,7 @@ def test_a_warm_replacement_that_reports_late_lives_and_a_stop_that_cannot_save_
     assert launcher.status() == 130
     found = machine.data("checkpoint", "list", "train")
     saved = max((one["step"] for one in found if one["state"] != "incomplete"), default=0)
-    is_behind = saved + 1 < listed(machine)["train"]["step"]
+    is_behind = saved < listed(machine)["train"]["step"]
     assert ("COULD NOT SAVE" in launcher.log) == is_behind
     assert ("COULD NOT SAVE" in listed(machine)["train"]["why"]) == is_behind
     assert "being recovered" not in launcher.log
@@ -242,7 +251,9 @@ def test_a_hang_has_one_state_on_every_screen(machine) -> None:
     wait_for("other commands learn it", lambda: '"state":"stalled"' in machine_progress(machine))
     last = max(map(int, re.findall(r"step (\d+) loss", launcher.log)))
     wait_for("its printed step is shown", lambda: re.search(rf"stalled +{last} +0.5000", machine.do("jobs")))
-    assert f"{last} (as last printed)" in machine.do("jobs", "train")
+    page = machine.do("jobs", "train")
+    assert f"{last} (as last printed)" in page
+    assert "RUNNER PID" in page
 
     launcher.process.send_signal(signal.SIGINT)
     assert launcher.status() == 130
