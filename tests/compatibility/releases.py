@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-RELEASES = ("9a4530d", "dbd376b4", "20c8c06a", "dc8c3c4d", "b1e6ba0e")
+RELEASES = ("9a4530d", "dbd376b4", "20c8c06a", "dc8c3c4d", "8e324db7")
 HERE = Path(__file__).parent
 
 
