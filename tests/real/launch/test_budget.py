@@ -2,10 +2,8 @@
 
 import json
 import os
-import re
 import signal
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
@@ -20,6 +18,7 @@ from support.fleets.one_line import (
     swap_live,
     workstation,
 )
+from support.fleets.snapshot_steps import wait_for_steps_after_a_snapshot
 from support.marks import in_full
 
 
@@ -35,20 +34,6 @@ def protections(machine: Workstation) -> list[dict]:
 
 def wait_until_it_goes_back(machine: Workstation) -> None:
     wait_for("no rank votes", lambda: all(one.get("goes_back") for one in protections(machine)))
-
-
-def wait_for_steps_after_a_snapshot(machine: Workstation, training: Training) -> None:
-    """A kill just after a snapshot repeats no step that both ranks have reported, and so proves nothing."""
-    lines = " ".join(machine.launchers[0].processes().values())
-    folders = {Path(name) for name in re.findall(r"/\S*/gridctl-node-[^/\s]+", lines)}
-
-    def newest_step() -> int:
-        files = (file for folder in folders for file in folder.glob("gridagent-*/*/*.snapshot"))
-        return max((int(file.stem.rpartition("-")[2]) for file in files), default=0)
-
-    begun_step = training.step()
-    wait_for("a new snapshot", lambda: newest_step() > begun_step)
-    wait_for("steps after it", lambda: training.step() >= newest_step() + 6)
 
 
 def recoveries(machine: Workstation) -> list[dict]:

@@ -12,6 +12,7 @@ import pytest
 from support.fleets.agents import wait_for
 from support.fleets.forkserver import JOBS
 from support.fleets.one_line import AGREED, COMMAND, PACE, SESSION, Training, Workstation, workstation
+from support.fleets.snapshot_steps import wait_for_steps_after_a_snapshot
 from support.marks import in_full
 
 
@@ -163,6 +164,7 @@ def test_a_swap_says_beforehand_that_a_tensor_was_replaced_and_a_snapshot_moves_
     assert "reshaped model/table during training" in plan["unverified"][0]
     done = machine.gridctl("swap", "apply", plan["id"], *AGREED)
     assert "has replaced model/table during training" in " ".join((done.stdout + done.stderr).split())
+    wait_for_steps_after_a_snapshot(machine, training)
     os.kill(training.pid(1), signal.SIGKILL)
     wait_for(
         "the proof", lambda: [run for run in machine.data("run", "list") if run["repeats"] == "identical"]
