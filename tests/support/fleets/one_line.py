@@ -19,6 +19,7 @@ from gridctl.common.job_folder import JobFolder
 from support.fleets import forkserver
 from support.fleets.agents import DEADLINE_S, free_port, wait_for
 from support.fleets.command_line import without_error
+from support.fleets.reference_run import run_to_a_clean_end
 
 _DEMO = Path(gridctl.demo.__file__).parent
 PLAIN, SESSION, TRAINER = _DEMO / "train_plain.py", _DEMO / "train.py", _DEMO / "train_trainer.py"
@@ -91,10 +92,7 @@ class Training:
         torchrun = [python, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
         environ = {**os.environ, **PACE, "GRIDCTL_DEMO_STEP_S": "0", **more}
         words = [*torchrun, f"--nproc-per-node={self.ranks}", *COMMAND[1:], *arguments]
-        done = subprocess.run(
-            words, cwd=self.folder, env=environ, capture_output=True, text=True, check=False
-        )
-        assert done.returncode == 0, done.stderr
+        run_to_a_clean_end(words, self.folder, environ)
 
     def check_against_torchrun(self, folder: Path, *arguments: str, **more: str) -> None:
         """Run the same script undisturbed and without gridctl's launcher, and compare."""
