@@ -44,6 +44,7 @@ class LevelReport(Message):
     has_trained: bool = False  #: a later start of a script without an adapter has finished a step
     has_begun_again: bool = False  #: it trains without having read a checkpoint that the script had saved
     has_skipped_training: bool = False  #: it has ended without that checkpoint, and without a step
+    doubts: list[str] = []  #: as in `Protection`, after a resume of the framework's or the script's own
     #: The rest is from the callback of the level `checkpoint`.
     step: int = 0
     first_step: int = 0  #: the steps that were done before this process began

@@ -207,6 +207,7 @@ class Protection(Message):
     converts: bool = False  #: it and its agent can write a snapshot as a checkpoint's shard
     level: str = ""  #: one of `levels.LEVELS`; "": it or its agent is too old to say
     level_why: str = ""  #: set by its agent: why that is not "live", if its runner knows
+    doubts: list[str] = []  #: how the state that it has loaded may differ from the one that was saved
     mode: str = ""  #: a `RecoveryMode`; "": no step has ended yet, or a release is too old. See `mode_of`.
     mode_reason: str = ""
 
