@@ -96,6 +96,8 @@ A script may read these. Do not set them.
 | `GRIDAGENT_SAVES_FOLDER` | Where Trainer or Lightning saves for gridctl. |
 | `GRIDAGENT_SAVE_EVERY` | The policy's interval between those saves. |
 | `GRIDAGENT_SAVE_SPACE` | How many bytes those saves may take. |
+| `GRIDAGENT_FRAMEWORK_SAVES` | With `1`, the rank has no adapter, and its framework saves in its own format. |
+| `GRIDAGENT_ACCEPTS_CHANGES` | With `1`, the job was launched with `--continue`. |
 | `GRIDAGENT_SAVES_ARE_LOCAL` | `1` if each node has such a folder of its own. |
 | `GRIDAGENT_ROUTES` | Where a runner sends its rank's output: `--tee`, `--redirects` and `--log-dir`. |
 | `GRIDAGENT_USES_ALL_RESTARTS` | `1` if the user has given `--max-restarts`. |

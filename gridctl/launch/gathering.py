@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from gridagent.common.plural import plural
-from gridagent.launcher.site.gridagent_levels.saves import can_resume, has_saves
+from gridagent.launcher.site.gridagent_levels.saves import can_resume, newest_save_unix_s
 from gridagent.launcher.site.gridagent_levels.stack import visible_gpu
 from gridagent.wire.levels import CHECKPOINT, LEVELS, LIVE, RESTART
 from gridctl.common import shared_files
@@ -39,6 +39,10 @@ _REMIND_S = 15.0
 _EXIT_FAILED, _EXIT_USAGE = 1, 2
 #: Unlike 143, a Job's failure policy does not take this for a signal that is worth another pod.
 _EXIT_CANCELLED = 130
+_CANNOT_LOAD = (
+    "STEPS WILL BE REPEATED: the level restart cannot load what gridctl has saved. Only the script's own"
+    " checkpoint is left; `--protect checkpoint` would lose nothing"
+)
 
 
 @dataclass(frozen=True)
@@ -367,19 +371,16 @@ def _with_level(start: Start, launch: Launch, job: JobFolder, table: Protect, *,
         framework=launch.script.framework,
         why_never_moves="" if start.in_site_fleet or start.bucket else never_moves,
         lowering=levels.kept_lowering(job),
-        has_checkpoint=start.may_have_checkpoint,
-        has_saves=has_saves(str(job.saves)),
+        has_saves=_continues_from_save(job),
     )
     level, why = levels.allowed_level(facts)
     if start.ranks and level == LIVE:
         level, why = CHECKPOINT, "its nodes have unequal numbers of ranks"
     notes = list(start.notes)
-    is_loadable = levels.loads_our_checkpoints(level, facts.framework)
     is_lowered = facts.lowering is not None and facts.lowering.level == level
-    if facts.framework and facts.has_checkpoint and not (is_loadable or facts.has_saves or is_lowered):
-        notes.append(_cannot_load(level, LIVE))
-    elif facts.has_saves and level != CHECKPOINT and not facts.has_checkpoint:
-        notes.append(_cannot_load(level, CHECKPOINT))
+    is_saved = facts.has_saves or bool(facts.framework and start.may_have_checkpoint)
+    if is_saved and level == RESTART and not is_lowered:
+        notes.append(_CANNOT_LOAD)
     elif facts.framework and is_continued and not _has_state(job, start, level):
         notes.append("gridctl has no checkpoint of it, so it begins again unless the script loads its own")
     if facts.lowering and LEVELS.index(level) > LEVELS.index(facts.lowering.level):
@@ -391,7 +392,9 @@ def _with_level(start: Start, launch: Launch, job: JobFolder, table: Protect, *,
         lowering=msgspec.json.encode(facts.lowering).decode() if is_lowered else "",
         save_every=levels.save_interval(table),
         space_bytes=0 if levels.save_interval(table) else job.space_bytes(table.checkpoint_space_gb),
-        may_have_checkpoint=start.may_have_checkpoint and is_loadable,
+        may_have_checkpoint=start.may_have_checkpoint and level != RESTART and not facts.has_saves,
+        framework_saves=facts.has_saves,
+        accepts_changes=bool(launch.wish.continues),
         notes=notes,
     )
 
@@ -409,11 +412,10 @@ def _has_state(job: JobFolder, start: Start, level: str) -> bool:
     return start.may_have_checkpoint or can_resume(str(job.saves), from_own=from_own)
 
 
-def _cannot_load(level: str, saved_at: str) -> str:
-    return (
-        f"STEPS WILL BE REPEATED: gridctl has saved it at the level {saved_at}, and the level {level} cannot"
-        f" load that. Only the script's own checkpoint is left; `--protect {saved_at}` would lose nothing"
-    )
+def _continues_from_save(job: JobFolder) -> bool:
+    """Return whether the framework has saved for gridctl, and gridctl has taken no checkpoint since."""
+    saved_unix_s = newest_save_unix_s(str(job.saves))
+    return saved_unix_s > 0 and saved_unix_s > jobs.newest_checkpoint_unix_s(job)
 
 
 def _last_end(choice: jobs.Choice) -> list[str]:

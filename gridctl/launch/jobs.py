@@ -7,6 +7,7 @@ import os
 import secrets
 import tempfile
 import time
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -240,14 +241,21 @@ def node_trust(job: JobFolder, node: str, address: str) -> dict[str, bytes]:
 
 def has_checkpoint(job: JobFolder) -> bool:
     """Return whether any rank has ever completed its part of a checkpoint, and it is still there."""
+    return any(_manifests_below(job.checkpoints))
 
-    def is_below(folder: Path, depth: int) -> bool:
-        names = shared_files.names(folder)
-        if not depth:
-            return any(name.endswith(".manifest") for name in names)
-        return any(is_below(folder / name, depth - 1) for name in names if not name.startswith("."))
 
-    return is_below(job.checkpoints, 4)  # JOB/SERIES/NODE/KEY
+def newest_checkpoint_unix_s(job: JobFolder) -> float:
+    """Return when a rank last completed its part of a checkpoint; 0 if none has. Raises `OSError`."""
+    return max((path.stat().st_mtime for path in _manifests_below(job.checkpoints)), default=0.0)
+
+
+def _manifests_below(folder: Path, depth: int = 4) -> Iterator[Path]:
+    """They lie in JOB/SERIES/NODE/KEY."""
+    for name in shared_files.names(folder):
+        if not depth and name.endswith(".manifest"):
+            yield folder / name
+        elif depth and not name.startswith("."):
+            yield from _manifests_below(folder / name, depth - 1)
 
 
 def _known(top: Path, base: str | None) -> list[_Known]:

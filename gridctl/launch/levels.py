@@ -8,11 +8,13 @@ from dataclasses import dataclass
 
 from gridagent.launcher.site import gridagent_levels as names
 from gridagent.launcher.site.gridagent_levels.frameworks import BY_NAME
-from gridagent.wire.levels import CHECKPOINT, LIVE, SESSION, Lowering
+from gridagent.wire.levels import CHECKPOINT, LIVE, Lowering
 from gridctl.common import shared_files
 from gridctl.common.job_folder import JobFolder
 from gridctl.launch.records import Start
 from gridctl.model.recovery.protection import AUTO, Interval, Protect
+
+_FROM_SAVE = "it continues from a save in its framework's own format"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -24,20 +26,19 @@ class Facts:
     framework: str  #: as in `Script`
     why_never_moves: str  #: why its ranks could not move live anyway; "" if they could
     lowering: Lowering | None  #: an earlier start has shown that a higher level makes it fail
-    has_checkpoint: bool  #: in gridctl's format, which a framework loads only at the level `live`
-    has_saves: bool  #: in its framework's format, which is loaded only at the level `checkpoint`
+    has_saves: bool  #: its newest state is in its framework's format, which no adapter loads
 
 
 def allowed_level(facts: Facts) -> tuple[str, str]:
     """Return the highest level that the job may have, and why it is not `LIVE`. Pure."""
+    if facts.has_saves and facts.asked == LIVE:
+        return CHECKPOINT, _FROM_SAVE
     if facts.asked != AUTO:
         return facts.asked, "" if facts.asked == LIVE else f"{facts.asked_by} says so"
     if facts.lowering:
         return facts.lowering.level, f"{facts.lowering.text}; `--protect live` tries again"
-    if facts.has_checkpoint and facts.framework != SESSION:
-        return LIVE, ""
     if facts.has_saves:
-        return CHECKPOINT, "it continues from a checkpoint of that level"
+        return CHECKPOINT, _FROM_SAVE
     lacks_callback = facts.framework in BY_NAME and not BY_NAME[facts.framework].callback
     if facts.why_never_moves and not lacks_callback:
         return CHECKPOINT, facts.why_never_moves
@@ -57,11 +58,6 @@ def why_never_moves(*, nodes: int, ranks: int, has_gpus: bool) -> str:
     if ranks == 1:
         return "a single rank has no peer to recover it from"
     return "the ranks of a job on one node's GPUs have nowhere to move" if has_gpus else ""
-
-
-def loads_our_checkpoints(level: str, framework: str) -> bool:
-    """Return whether a script of this framework, or of an unknown one, may wait for gridctl's checkpoint."""
-    return level == LIVE or (level == CHECKPOINT and framework not in (names.TRAINER, names.LIGHTNING))
 
 
 def save_interval(table: Protect) -> str:
@@ -86,6 +82,8 @@ def rank_variables(job: JobFolder, number: int, start: Start, framework: str) ->
         names.SAVES_ARE_LOCAL: "" if start.shares_folder else "1",
         names.SAVE_EVERY: start.save_every,
         names.SAVE_SPACE: str(start.space_bytes),
+        names.FRAMEWORK_SAVES: "1" if start.framework_saves else "",
+        names.ACCEPTS_CHANGES: "1" if start.accepts_changes else "",
     }
 
 

@@ -125,7 +125,7 @@ class Session:
         return QuorumSession(state)
 
     def __init__(self, model: Any = None, /, **objects: Any) -> None:
-        if not (unsupported_reason := self._unsupported_reason()):
+        if not (unsupported_reason := self._unsupported_reason()) and not self.is_adapted:
             _check_group()
         if CONTEXT.session is not None:
             raise SessionError("this process already has a Session")

@@ -7,10 +7,11 @@ from importlib import metadata
 from typing import Any
 
 from gridagent.common.notice import print_notice
+from gridagent.launcher.site.gridagent_levels import FRAMEWORK_SAVES
 from gridagent.launcher.site.gridagent_levels.report import tell
 from gridagent.launcher.site.gridagent_levels.stack import is_tested
 from gridagent.local.environment import ATTEMPT
-from gridagent.wire.levels import LIVE, RESTART, level_of
+from gridagent.wire.levels import RESTART
 
 
 class Notices:
@@ -38,16 +39,15 @@ class Notices:
 
     def warn_no_handover(self, why: str) -> None:
         """Warn that the script runs without handover."""
-        is_live = level_of(os.environ) == LIVE
         if "GRIDAGENT_SOCKET" not in os.environ:
             restarts = ""
-        elif not is_live:
+        elif os.environ.get(FRAMEWORK_SAVES):
             restarts = ". The job goes on at the level checkpoint"
         elif ATTEMPT in os.environ:
             restarts = ". gridctl still restarts it"
         else:
             restarts = ". --max-restarts adds restarts"
-        if is_live and not self.has_own_session:  # else the callback reports
+        if not (os.environ.get(FRAMEWORK_SAVES) or self.has_own_session):  # else the callback reports
             tell(level=RESTART, why=why)
         self.show(f"WARNING: training continues without handover: {why}{restarts}")
 

@@ -45,7 +45,8 @@ class LevelReport(Message):
     has_begun_again: bool = False  #: it trains without having read a checkpoint that the script had saved
     has_skipped_training: bool = False  #: it has ended without that checkpoint, and without a step
     doubts: list[str] = []  #: as in `Protection`, after a resume of the framework's or the script's own
-    #: The rest is from the callback of the level `checkpoint`.
+    framework_saves: bool = False  #: it has no session, and its framework saves in its own format
+    #: The rest is from the callback that asks for those saves.
     step: int = 0
     first_step: int = 0  #: the steps that were done before this process began
     has_stepped: bool = False  #: this process has finished one itself
@@ -55,6 +56,11 @@ class LevelReport(Message):
     saved_unix_s: float = 0.0
     trouble: str = ""  #: why its last save was not made
     leaving: str = ""  #: as in `RankReport`
+
+    @property
+    def has_session(self) -> bool:
+        """Whether it trains with a `Session`: the script's own, or an adapter's."""
+        return bool(self.framework) and not self.framework_saves
 
 
 class Lowering(Message):
@@ -73,7 +79,7 @@ class Lowering(Message):
         """
         if report.level != CHECKPOINT:
             return False
-        if report.framework == SESSION:
+        if not report.framework_saves:
             return ran_s > 2 * self.ran_s + _PAST_S
         return report.step > max(self.step, 0) + 1
 

@@ -6,7 +6,7 @@ Before the script is blamed for such a failure, the job runs one level lower.
 import signal
 from collections.abc import Iterable, Sequence
 
-from gridagent.wire.levels import CHECKPOINT, LIVE, RESTART, SESSION, LevelReport, Lowering
+from gridagent.wire.levels import CHECKPOINT, LIVE, RESTART, LevelReport, Lowering
 from gridagent.wire.runner import Failure, RunnerStatus
 from gridctl.detect.job.typos import TYPOS
 from gridctl.model.recovery.ladder import Trouble
@@ -70,4 +70,4 @@ def _may_be_session(trouble: Trouble, failure: Failure | None, report: LevelRepo
     if failure and failure.is_through_agent:
         return not _is_misuse(failure)
     has_no_traceback = trouble.kind in ("hang", "status") or -trouble.status in _CRASHES
-    return report.framework == SESSION and has_no_traceback
+    return report.has_session and has_no_traceback

@@ -305,10 +305,11 @@ def _consequences(observed: JobObservation) -> Iterator[Trouble]:
 
 
 def _not_restored(observed: JobObservation) -> Iterator[Trouble]:
-    """After a restart, nobody else would notice that the ranks wait for a checkpoint in vain."""
+    """After a restart or a launch, nobody else would notice that the ranks wait for a checkpoint in vain."""
     for runner in observed.holders.values():
         why = observed.failed_restores.get(runner.of.process)
-        if why is not None and runner.of.attempt and runner.of.state == "running":
+        is_unwatched = runner.of.attempt or runner.is_of_gridctl_launch
+        if why is not None and is_unwatched and runner.of.state == "running":
             since_unix_s = runner.local(runner.of.started_unix_s)
             yield Trouble(
                 kind=NOT_RESTORED, text=f"its checkpoint does not load: {why}", since_unix_s=since_unix_s

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from gridagent.wire.levels import CHECKPOINT, RESTART, SESSION, LevelReport, LevelStatus, Lowering, lowest
+from gridagent.wire.levels import RESTART, LevelReport, LevelStatus, Lowering, lowest
 from gridagent.wire.runner import Origin, RunnerStatus
 from gridagent.wire.sizes import Sizes
 from gridctl.model.fleet import Node
@@ -126,8 +126,7 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
 
     def loads_our_checkpoints(self, level: str) -> bool:
         """Return whether its ranks would load a checkpoint in gridctl's format at this level."""
-        has_trainer = any(one.report.framework not in ("", SESSION) for one in self.levels)
-        return level != RESTART and not (level == CHECKPOINT and has_trainer)
+        return level != RESTART and not any(one.report.framework_saves for one in self.levels)
 
     @property
     def checkpoint_unix_s(self) -> float:

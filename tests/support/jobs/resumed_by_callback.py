@@ -14,7 +14,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
-from gridagent.launcher.site.gridagent_levels import SAVE_EVERY, SAVES_FOLDER, saving
+from gridagent.launcher.site.gridagent_levels import FRAMEWORK_SAVES, SAVE_EVERY, SAVES_FOLDER, saving
 
 STEPS, SAMPLES = 14, 10
 
@@ -158,6 +158,7 @@ def outcome(train, case: str, save_steps: str, dies_at: int) -> tuple[list, list
 
 
 def main(framework: str) -> None:
+    os.environ[FRAMEWORK_SAVES] = "1"
     module = importlib.import_module(
         "transformers.trainer" if framework == "trainer" else "lightning.pytorch"
     )

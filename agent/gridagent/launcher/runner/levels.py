@@ -38,7 +38,9 @@ def with_report(status: LevelStatus, reports: Iterable[LevelReport]) -> LevelSta
     report = replace(report, has_trained=any(one.has_trained for one in reports))
     if status.allowed == RESTART:  # nothing in the process need report that
         report = replace(report, level=RESTART)
-    return replace(status, report=replace(report, framework=report.framework or status.report.framework))
+    known = report if report.framework else status.report  # a new process has yet to begin its run
+    report = replace(report, framework=known.framework, framework_saves=known.framework_saves)
+    return replace(status, report=report)
 
 
 def is_confirmed_now(status: LevelStatus, ran_s: float, *, has_finished: bool) -> bool:

@@ -59,7 +59,7 @@ from gridagent.local.environment import ATTEMPT, EXIT_LEFT, EXIT_REQUEUE, hold_s
 from gridagent.local.program import hidden_status_of, status_of_task
 from gridagent.output.capture import drain, label
 from gridagent.users.names import own_uid, session_of
-from gridagent.wire.levels import CHECKPOINT, LIVE, LevelReport, Lowering, level_of
+from gridagent.wire.levels import CHECKPOINT, LIVE, RESTART, LevelReport, Lowering, level_of
 from gridagent.wire.rulings import Action, Evidence, Ground, blocked_after_s, rule
 from gridagent.wire.runner import (
     GRACE_S,
@@ -910,7 +910,7 @@ def _first_status(status: RunnerStatus, options: Options, host: str, *, has_stor
     """Return `status` with what the options and the launcher's environment say."""
     sizes = read_sizes(os.environ)
     node_rank = os.environ.get("GROUP_RANK", "") if has_store else ""
-    has_adapter = "GRIDAGENT_AUTO" in os.environ and level_of(os.environ) == LIVE
+    has_adapter = "GRIDAGENT_AUTO" in os.environ and level_of(os.environ) != RESTART
     has_grace = LAUNCHED in os.environ and os.environ.get(SHUTDOWN_TIMEOUT, "").isdecimal()
     return replace(
         status,

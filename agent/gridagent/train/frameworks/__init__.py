@@ -13,11 +13,11 @@ from typing import Any
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from gridagent.launcher.site.gridagent_hook import ImportWatch
-from gridagent.launcher.site.gridagent_levels import SAVES_FOLDER
+from gridagent.launcher.site.gridagent_levels import FRAMEWORK_SAVES, SAVES_FOLDER
 from gridagent.launcher.site.gridagent_levels.frameworks import BY_MODULE, add_callback
 from gridagent.train.context import CONTEXT
 from gridagent.train.support import NOTICES
-from gridagent.wire.levels import LIVE, level_of
+from gridagent.wire.levels import LIVE, RESTART, level_of
 
 #: Importing a framework takes seconds, so its adapter is installed only once the script has done that.
 _IMPORTS = ImportWatch()
@@ -26,16 +26,18 @@ _IMPORTS = ImportWatch()
 def enable() -> None:
     """Give this script's `transformers.Trainer`, Lightning or torchtitan trainer a session. Idempotent.
 
-    Call it before the process group is made. Without an agent, or below the level `live`, it does nothing.
+    Call it before the process group is made. Without an agent, or at the level `restart`, it does nothing.
     """
-    if _IMPORTS in sys.meta_path or level_of(os.environ) != LIVE:
+    if _IMPORTS in sys.meta_path or level_of(os.environ) == RESTART or os.environ.get(FRAMEWORK_SAVES):
         return
     if not (os.environ.get("GRIDAGENT_SOCKET") or CONTEXT.registry.fake_group_factory):
         NOTICES.warn_no_handover("there is no agent here (start the script with `gridagent exec`)")
         return
     sys.meta_path.insert(0, _IMPORTS)
-    for name in BY_MODULE:
-        _IMPORTS.when_loaded(name, _install)
+    is_live = level_of(os.environ) == LIVE
+    for name, framework in BY_MODULE.items():
+        if is_live or framework.callback:
+            _IMPORTS.when_loaded(name, _install)
 
     def stepped(*_: Any) -> None:
         if CONTEXT.session is None and not (NOTICES.given or NOTICES.is_trainer_at_work):
@@ -44,7 +46,8 @@ def enable() -> None:
                 " (see docs/train/frameworks.md for other loops)"
             )
 
-    register_optimizer_step_post_hook(stepped)
+    if is_live:
+        register_optimizer_step_post_hook(stepped)
 
 
 def _install(module: ModuleType) -> None:

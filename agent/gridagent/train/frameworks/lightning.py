@@ -156,7 +156,8 @@ class _Adapter:
         strategies, callbacks = self.package.strategies, self.package.callbacks
         strategy = trainer.strategy
         names = ("DDPStrategy", "FSDPStrategy", "ModelParallelStrategy")
-        if not isinstance(strategy, tuple(getattr(strategies, name, ()) for name in names)):
+        is_alone = isinstance(strategy, strategies.SingleDeviceStrategy) and not CONTEXT.is_live
+        if not is_alone and not isinstance(strategy, tuple(getattr(strategies, name, ()) for name in names)):
             return f"{type(strategy).__name__} is not supported; use {', '.join(names)} or DeepSpeedStrategy"
         if getattr(strategy, "_start_method", "popen") != "popen":
             return "ddp_spawn and ddp_fork start their ranks themselves; use strategy='ddp'"

@@ -12,9 +12,10 @@ from typing import Any
 import torch.distributed as dist
 from torch import nn
 
+from gridagent.launcher.site.gridagent_levels import FRAMEWORK_SAVES
 from gridagent.launcher.site.gridagent_levels.continuing import START_UP
 from gridagent.launcher.site.gridagent_levels.output_guard import OUTPUTS
-from gridagent.launcher.site.gridagent_levels.report import tell
+from gridagent.launcher.site.gridagent_levels.report import leave, tell
 from gridagent.launcher.site.gridagent_levels.stepping_down import step_down
 from gridagent.train import runs
 from gridagent.train.collectives.fake_group import FakeGroup
@@ -32,10 +33,12 @@ from gridagent.train.variables.bytecode import nested_codes
 from gridagent.train.variables.process import TRACKERS, package_of
 from gridagent.train.variables.scopes import SCALARS
 from gridagent.train.wrapping import wrap, wrapped
-from gridagent.wire.levels import LIVE, level_of
+from gridagent.wire.levels import CHECKPOINT, LEVEL
 from gridagent.wire.quorum import is_wanted
 
 _log = logging.getLogger("gridagent.train")
+_NO_GROUP = "the training is not distributed, so there is no process group"
+_FOREIGN_GROUP = "the process group was created before gridagent was enabled, or uses neither gloo nor nccl"
 
 
 class Restart(BaseException):
@@ -48,7 +51,9 @@ def train_without_handover(why: str) -> None:
     After a run with a session, a new process would have to load checkpoints of two levels.
     """
     has_had_session = CONTEXT.session is not None or CONTEXT.link is not None or CONTEXT.last_run is not None
-    if not (has_had_session or is_warming() or CONTEXT.waits_for_checkpoint):
+    if CONTEXT.waits_for_checkpoint and not has_had_session:
+        leave(f"its state is in gridctl's checkpoint, which this run cannot load: {why}")
+    if not (has_had_session or is_warming()):
         step_down(why)
     START_UP.end()
     NOTICES.warn_no_handover(why)
@@ -84,8 +89,8 @@ def is_lost(checkpoint: object) -> bool:
 
 def session_blocker() -> str:
     """Return why this process cannot have a session now; "" if it can."""
-    if level_of(os.environ) != LIVE:
-        return "an earlier training run has taken it to the level checkpoint"
+    if os.environ.get(FRAMEWORK_SAVES):
+        return "an earlier training run has left the saves to the framework"
     if CONTEXT.session is not None and CONTEXT.session.is_adapted:
         return "an earlier training run of the script has not come to its end"
     if CONTEXT.session is not None:
@@ -94,10 +99,19 @@ def session_blocker() -> str:
         return "a spare could not skip the script's earlier training run"
     if CONTEXT.last_run and CONTEXT.last_run.absent:
         return "the job has shrunk in an earlier training run"
-    if not dist.is_initialized():
-        return "the training is not distributed, so there is no process group"
-    if not isinstance(dist.group.WORLD, ForwardingGroup):
-        return "the process group was created before gridagent was enabled, or uses neither gloo nor nccl"
+    if dist.is_initialized():
+        is_ours = isinstance(dist.group.WORLD, ForwardingGroup)
+        return "" if is_ours else _without_moves(_FOREIGN_GROUP)
+    return _without_moves(_NO_GROUP) if os.environ.get("WORLD_SIZE", "1") == "1" else _NO_GROUP
+
+
+def _without_moves(why: str) -> str:
+    """Go on at the level `checkpoint`, if this process's launcher has levels. Otherwise return `why`."""
+    if CONTEXT.is_live and (LEVEL not in os.environ or CONTEXT.spare):
+        return why
+    if CONTEXT.is_live:
+        CONTEXT.level = os.environ[LEVEL] = CHECKPOINT
+        tell(why=why)
     return ""
 
 
@@ -191,7 +205,9 @@ class Run:
         doubt = session.runtime.untested = untested(package) or session.runtime.untested
         if session.is_owner:
             session.step = max(step, session.step)
+        if session.is_owner and CONTEXT.is_live:
             NOTICES.enabled(package, f" on {dist.get_backend()}", session.rank, session.job, doubt)
+        NOTICES.given |= not CONTEXT.is_live  # the launcher names the level
 
     def wrap(self, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
         """Wrap a method until the run is closed."""

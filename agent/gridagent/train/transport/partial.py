@@ -233,5 +233,15 @@ def install(
         raise TransferError(found)
 
 
+def load_own_copy(state: RankState) -> None:
+    """Copy the state, overwrite it with garbage, and load the copy: the self-test. Raises like `install`."""
+    copies = {
+        entry.name: entry if isinstance(entry.data, bytes) else replace(entry, data=entry.data.clone())
+        for entry in live_inventory(state)
+    }
+    state.poison()
+    install(state, copy_into_live(copies, residents(state)), lambda: None)
+
+
 def _same_layout(ours: StateEntry, theirs: StateEntry | None) -> bool:
     return theirs is not None and (ours.dtype, ours.shape) == (theirs.dtype, theirs.shape)

@@ -1,4 +1,4 @@
-"""Chooses a training process's level of protection, and is all that the two lower levels need inside it.
+"""Chooses a training process's level of protection, and is all that a job without gridagent needs.
 
 This package runs in the user's Python, which may lack gridagent. It uses the standard library, and public
 interfaces of torch and the frameworks. Its modules import each other by relative names, since the start-up
@@ -35,7 +35,16 @@ SAVES_FOLDER = "GRIDAGENT_SAVES_FOLDER"
 SAVE_EVERY = "GRIDAGENT_SAVE_EVERY"
 #: How many bytes those may take together; 0: any.
 SAVE_SPACE = "GRIDAGENT_SAVE_SPACE"
-VARIABLES = (LEVEL, LEVEL_WHY, LOWERED, FRAMEWORK, START_FOLDER, SAVES_FOLDER, SAVE_EVERY, SAVE_SPACE)
+#: With "1", the process has no adapter, and Trainer or Lightning saves for gridctl in its own format.
+FRAMEWORK_SAVES = "GRIDAGENT_FRAMEWORK_SAVES"
+#: With "1", the user has accepted with `--continue` that the job may go on differently.
+ACCEPTS_CHANGES = "GRIDAGENT_ACCEPTS_CHANGES"
+VARIABLES = (
+    *(LEVEL, LEVEL_WHY, LOWERED, FRAMEWORK, START_FOLDER),
+    *(SAVES_FOLDER, SAVE_EVERY, SAVE_SPACE, FRAMEWORK_SAVES, ACCEPTS_CHANGES),
+)
+#: With "1", the process waits for one of gridctl's checkpoints.
+RESUME = "GRIDAGENT_RESUME"
 #: With "1", each node has a `SAVES_FOLDER` of its own, so no rank could load what another has saved there.
 SAVES_ARE_LOCAL = "GRIDAGENT_SAVES_ARE_LOCAL"
 #: The value of `--resume-args`.

@@ -5,23 +5,44 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+from typing import NamedTuple
 
-from . import CHECKPOINT, LEVEL, LEVELS, LIGHTNING, LIVE, RESTART, SESSION, START_FOLDER, TRAINER, self_test
+from . import (
+    CHECKPOINT,
+    FRAMEWORK_SAVES,
+    LEVELS,
+    LIGHTNING,
+    LIVE,
+    RESTART,
+    RESUME,
+    SESSION,
+    START_FOLDER,
+    TRAINER,
+    self_test,
+)
 from .stack import Stack, describe, highest_level, needs_self_test
 
-_NOT_LIVE = "level-lowered.json"
+_WITHOUT_ADAPTER = "level-lowered.json"
 
 
-def choose(allowed: str, framework: str) -> tuple[str, str]:
-    """Return the level of this process, and why it is lower than `allowed`.
+class Choice(NamedTuple):
+    """How a job's ranks are protected."""
+
+    level: str
+    why: str = ""  #: why that is lower than what was allowed
+    framework_saves: bool = False  #: see `FRAMEWORK_SAVES`
+
+
+def choose(allowed: str, framework: str) -> Choice:
+    """Return how this process is protected.
 
     Ranks at different levels would wait for each other in vain. So the first rank of a start that has an
     answer gives it for all.
     """
     if allowed == RESTART:
-        return RESTART, ""
+        return Choice(RESTART)
     folder = os.environ.get(START_FOLDER, "")
-    if allowed == LIVE and (lowered := _read(folder, _NOT_LIVE)):
+    if lowered := _read(folder, _WITHOUT_ADAPTER):
         return lowered
     name = f"level-{allowed}-{framework}.json"
     if agreed := _read(folder, name):
@@ -31,47 +52,53 @@ def choose(allowed: str, framework: str) -> tuple[str, str]:
     return _read(folder, name) or own
 
 
-def rule_out_live(why: str) -> None:
-    """Have this start's later processes choose the level `checkpoint`."""
-    _offer(os.environ.get(START_FOLDER, ""), _NOT_LIVE, (CHECKPOINT, why))
+def rule_out_adapter(why: str) -> None:
+    """Have this start's later processes leave the saves to the framework."""
+    _offer(os.environ.get(START_FOLDER, ""), _WITHOUT_ADAPTER, Choice(CHECKPOINT, why, framework_saves=True))
 
 
 def is_outdated() -> bool:
-    """Return whether this process has chosen `live`, and a rank has ruled that out since."""
-    return os.environ.get(LEVEL) == LIVE and bool(_read(os.environ.get(START_FOLDER, ""), _NOT_LIVE))
+    """Return whether this process has chosen an adapter, and a rank has ruled that out since."""
+    is_ruled_out = bool(_read(os.environ.get(START_FOLDER, ""), _WITHOUT_ADAPTER))
+    return is_ruled_out and not os.environ.get(FRAMEWORK_SAVES)
 
 
-def _best_on(stack: Stack, allowed: str) -> tuple[str, str]:
+def _best_on(stack: Stack, allowed: str) -> Choice:
     level, why = highest_level(stack)
     if LEVELS.index(allowed) <= LEVELS.index(level):
         level, why = allowed, ""
-    if level == LIVE:
-        if not (why := _why_not(LIVE, stack)):
-            return LIVE, ""
-        level = CHECKPOINT
-    if stack.framework == SESSION and not stack.has_agent:
-        return RESTART, why or highest_level(stack)[1]
-    if stack.framework in (SESSION, TRAINER, LIGHTNING) and (failure := _why_not(CHECKPOINT, stack)):
-        return RESTART, failure
-    return CHECKPOINT, why
+    if level == LIVE and not (why := _why_not(LIVE, stack)):
+        return Choice(LIVE)
+    if not stack.has_agent:
+        why = why or highest_level(stack)[1]
+    elif not os.environ.get(FRAMEWORK_SAVES):
+        # A job with a checkpoint has shown that it can take one, and each load is checked.
+        is_tried = stack.framework in (SESSION, TRAINER, LIGHTNING) and os.environ.get(RESUME) != "1"
+        if not (failure := is_tried and _why_not(CHECKPOINT, stack)):
+            return Choice(CHECKPOINT, why)
+        why = failure
+    if stack.framework == SESSION:
+        return Choice(RESTART, why)
+    if stack.framework in (TRAINER, LIGHTNING) and (failure := _why_not(self_test.FRAMEWORK_SAVE, stack)):
+        return Choice(RESTART, failure)
+    return Choice(CHECKPOINT, why, framework_saves=True)
 
 
-def _why_not(level: str, stack: Stack) -> str:
-    if needs_self_test(stack) and (failure := self_test.failure_at(level, stack)):
-        return f"the self-test of level {level} fails with {stack.text} ({failure})"
+def _why_not(trial: str, stack: Stack) -> str:
+    if needs_self_test(stack) and (failure := self_test.failure_at(trial, stack)):
+        return f"the self-test of {self_test.subject_of(trial)} fails with {stack.text} ({failure})"
     return ""
 
 
-def _read(folder: str, name: str) -> tuple[str, str] | None:
+def _read(folder: str, name: str) -> Choice | None:
     with contextlib.suppress(OSError, ValueError):
         if name in os.listdir(folder):  # NFS remembers that a name was missing, until the folder is listed
             with open(os.path.join(folder, name), encoding="utf-8") as file:
-                level, why = json.load(file)
-            return level, why
+                return Choice(*json.load(file))
     return None
 
 
-def _offer(folder: str, name: str, choice: tuple[str, str]) -> None:
+def _offer(folder: str, name: str, choice: Choice) -> None:
     """Create the file, unless it exists. A container may not see the folder, and then decides alone."""
     if not folder:
         return

@@ -19,6 +19,7 @@ from . import (
     LEVEL,
     LIVE,
     RESTART,
+    RESUME,
     RESUME_ARGS,
     SAVES_ARE_LOCAL,
     SAVES_FOLDER,
@@ -35,8 +36,6 @@ if TYPE_CHECKING:
     from .first_start import FirstStart
     from .plain_loop import PlainLoop
 
-#: With "1", the process waits for one of gridctl's checkpoints.
-RESUME = "GRIDAGENT_RESUME"
 _OPTIMIZERS = "torch.optim.optimizer"
 #: The modules with what a guard must replace.
 LIBRARIES = (_OPTIMIZERS, "safetensors", "safetensors.torch")

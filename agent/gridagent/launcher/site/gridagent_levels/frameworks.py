@@ -17,8 +17,8 @@ class Framework:
     Args:
         name: What messages and `GRIDAGENT_FRAMEWORK` call it.
         modules: Those that hold its trainer. Its adapter is installed once the script has imported one.
-        adapter: The module of `gridagent.train.frameworks` for the level `live`.
-        callback: The module of this package for the level `checkpoint`; "": it has none.
+        adapter: The module of `gridagent.train.frameworks` that gives it a session.
+        callback: The module of this package with which it saves in its own format; "": it has none.
         tested: For each of its packages, the releases on which the tests have run.
         built_on_by: Other packages whose trainers are its own.
         is_model_library: Scripts also import it without using its trainer.

@@ -1,4 +1,4 @@
-"""The level `checkpoint` for Lightning.
+"""Have Lightning save for gridctl in its own format, where its adapter cannot run.
 
 A callback calls `trainer.save_checkpoint` as a batch begins, when the step before is wholly done.
 Lightning's own resume begins the epoch's data anew, with fresh random numbers. So each rank stores its random

@@ -13,7 +13,7 @@ import importlib.machinery
 import os
 import sys
 
-from . import CHECKPOINT, FRAMEWORK, LEVEL, LIVE, LOWERED, RESTART, SESSION
+from . import CHECKPOINT, FRAMEWORK, FRAMEWORK_SAVES, LEVEL, LIVE, LOWERED, RESTART, SESSION
 from .continuing import LIBRARIES, START_UP
 from .frameworks import BY_MODULE, FRAMEWORKS, add_callback
 
@@ -74,7 +74,8 @@ class Loader:
         try:
             from .choosing import choose
 
-            self._level, why = choose(os.environ[LEVEL], framework)
+            self._level, why, framework_saves = choose(os.environ[LEVEL], framework)
+            os.environ[FRAMEWORK_SAVES] = "1" if framework_saves else ""
         except Exception as error:
             self._level, why = RESTART, f"gridagent cannot choose a level ({one_line(error)})"
         os.environ[LEVEL] = self._level
@@ -93,10 +94,10 @@ class Loader:
         if library is not None and not hasattr(library, "enable"):  # its own import has brought us here
             return
         self._has_adapted = True
-        level = self.level_for(framework)
-        if level == LIVE and not self._enable_adapters():
-            level = CHECKPOINT
-        if level == CHECKPOINT:
+        if self.level_for(framework) == RESTART:
+            return
+        if os.environ.get(FRAMEWORK_SAVES) or not self._enable_adapters():
+            os.environ[FRAMEWORK_SAVES] = "1"
             for name in (name for name, one in BY_MODULE.items() if one.callback):
                 self._imports.when_loaded(name, add_callback)
 

@@ -11,6 +11,11 @@ import sys
 from . import SAVES_FOLDER
 from .start_up_times import is_later_start
 
+TYPE_CHECKING = False  # importing typing would slow the start of every Python
+if TYPE_CHECKING:
+    from typing import NoReturn
+
+EXIT_REQUEUE = 75
 #: What the runner has yet to get. Its socket queues only about ten messages, so a busy runner may miss one.
 _unsent: dict[str, object] = {}
 
@@ -43,6 +48,13 @@ def say(text: str) -> None:
     if os.environ.get("LOCAL_RANK", "0") == "0":
         with contextlib.suppress(OSError, ValueError):
             print(f"gridagent: {text}", file=sys.stderr, flush=True)
+
+
+def leave(why: str) -> NoReturn:
+    """End this rank, and so the job, with the status that keeps all its state for another start."""
+    say(f"the job CANNOT CONTINUE: {why}")
+    tell(leaving=why)
+    os._exit(EXIT_REQUEUE)
 
 
 def size_text(size_bytes: float) -> str:

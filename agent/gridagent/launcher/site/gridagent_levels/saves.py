@@ -177,7 +177,7 @@ def _intact(fields: list[Any] | None) -> Save | None:
 
 
 def note_own_save(output: str, step: int, path: str, folders: Sequence[str] = ()) -> None:
-    """Record a script's save at the level `live`, in case that the job's next process has nothing newer."""
+    """Record a script's save beside an adapter, in case that the job's next process has nothing newer."""
     if folder := os.environ.get(SAVES_FOLDER):
         with contextlib.suppress(OSError):
             RunSaves(folder, output).add_own(step, path, folders)
@@ -192,6 +192,13 @@ def checkpoint_folders(trainer: Any) -> list[str]:
 def has_saves(folder: str) -> bool:
     """Return whether a framework has saved there for gridctl."""
     return any(run.get("ours") for run in _runs_in(folder))
+
+
+def newest_save_unix_s(folder: str) -> float:
+    """Return when a framework last saved there for gridctl; 0 if none has."""
+    return max(
+        (Save(*run["ours"]).modified_ns / 1e9 for run in _runs_in(folder) if run.get("ours")), default=0
+    )
 
 
 def last_step(folder: str) -> int:

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 from . import CHECKPOINT, RESTART, SAVE_EVERY, SAVE_SIGNAL, SAVE_SPACE, SAVES_ARE_LOCAL, SAVES_FOLDER, pace
 from .leftovers import Leftovers, repeating_s
-from .report import one_line, say, say_size, size_text, tell, tell_step
+from .report import EXIT_REQUEUE, one_line, say, say_size, size_text, tell, tell_step
 from .saves import RunSaves
 from .signals import HeldSignals, flush_files
 
@@ -36,7 +36,6 @@ _TELL_S = 0.5
 #: A save is made only if this many of its size fit, so that the script's own next one does too.
 _ROOM_FOR_SAVES = 3
 _POLL_S = 0.02
-_EXIT_REQUEUE = 75
 _outputs: list[str] = []  #: of the runs that this process has begun
 
 
@@ -123,7 +122,7 @@ class Saver:
             self._hold_signals()
             can_be_asked = signal.getsignal(SAVE_SIGNAL) == self._on_request
             tell(step=step, first_step=step)
-            tell(level=CHECKPOINT, framework=framework, saves_when_asked=can_be_asked)
+            tell(level=CHECKPOINT, framework=framework, framework_saves=True, saves_when_asked=can_be_asked)
             if self._rank == 0 and self._setting != "off":
                 say_size(self._size_bytes, 1)
             if why := saves.why_left_to_script():
@@ -337,7 +336,7 @@ class Saver:
             say(f"rank {self._rank}: {why}")
             if self._notice != signal.SIGTERM and not self._signals.is_handled(self._notice):
                 tell(leaving=why)  # a warning of the scheduler's, which the runner would take for a crash
-                os._exit(_EXIT_REQUEUE)
+                os._exit(EXIT_REQUEUE)
         self._pass_notice_on()
 
     # Signals.

@@ -17,7 +17,7 @@ import tempfile
 import time
 from collections.abc import Iterator
 
-from . import LEVEL, LIVE
+from . import CHECKPOINT, LEVEL, LIVE
 from .report import say
 from .stack import Stack
 
@@ -32,6 +32,13 @@ _OF_THIS_JOB = re.compile(
     r"|RANK|WORLD_SIZE|NODE_RANK"
 )
 _LENDING = ("python_tag", "folders")
+#: In place of a level: the trial of the framework's own save and resume.
+FRAMEWORK_SAVE = "framework-save"
+
+
+def subject_of(level: str) -> str:
+    """Return what a trial is about, for a message."""
+    return "the framework's own save" if level == FRAMEWORK_SAVE else f"level {level}"
 
 
 def failure_at(level: str, stack: Stack) -> str:
@@ -40,7 +47,7 @@ def failure_at(level: str, stack: Stack) -> str:
     with _first_of_node(path):
         if (known := _remembered(path)) is not None:
             return known
-        say(f"testing level {level} with {stack.text}; this is done once")
+        say(f"testing {subject_of(level)} with {stack.text}; this is done once")
         try:
             failure = _run_trial(level, stack)
         except (OSError, TimeoutError) as error:  # this says nothing about the stack
@@ -149,7 +156,7 @@ def _trial_environment(level: str, folder: str, ranks: int) -> dict[str, str]:
         "GRIDAGENT_HOOK": json.dumps({name: settings[name] for name in _LENDING if name in settings}),
         "GRIDAGENT_TRIAL": "1",
         "GRIDAGENT_SOCKET": os.path.join(folder, "no-agent.sock"),
-        LEVEL: level,
+        LEVEL: LIVE if level == LIVE else CHECKPOINT,
         "PYTHONPATH": os.pathsep.join([site, *(os.path.abspath(entry) for entry in _python_path())]),
         "MASTER_ADDR": "127.0.0.1",
         "MASTER_PORT": str(port),

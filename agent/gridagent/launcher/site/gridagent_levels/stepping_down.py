@@ -1,6 +1,7 @@
-"""Take a process from the level `live` to `checkpoint`, when an adapter cannot serve its training run.
+"""Leave a run's saves to its framework, when an adapter cannot serve that run.
 
-That shows only once the run has begun. So at `live`, each run has its callback ready, but not attached.
+That shows only once the run has begun. So beside an adapter, each run has its callback ready, but not
+attached.
 """
 
 from __future__ import annotations
@@ -11,9 +12,9 @@ import os
 from collections.abc import Callable, Iterator
 from typing import TypeVar
 
-from . import CHECKPOINT, LEVEL, LIVE, SAVES_FOLDER, choosing
-from .continuing import RESUME, START_UP
-from .report import one_line, say, tell
+from . import CHECKPOINT, FRAMEWORK_SAVES, LEVEL, RESUME, SAVES_FOLDER, choosing
+from .continuing import START_UP
+from .report import leave, one_line, say, tell
 from .saves import RunSaves, has_saves
 from .saving import Unprotected, begin_run, give_up
 from .shield import changed
@@ -22,9 +23,9 @@ _Resumed = TypeVar("_Resumed")
 _attachers: list[Callable[[], bool]] = []  #: of the runs that are under way, the innermost last
 
 
-def _is_live() -> bool:
+def _has_adapter() -> bool:
     """Return whether the adapters come first in this process."""
-    return os.environ.get(LEVEL) == LIVE
+    return not os.environ.get(FRAMEWORK_SAVES)
 
 
 @contextlib.contextmanager
@@ -35,7 +36,7 @@ def with_callback(
     attach: Callable[[RunSaves, _Resumed | None], None],
     start_hooks: tuple[object, str],
 ) -> Iterator[None]:
-    """Enclose a run, and attach its callback: at once, or at `live` only if the run steps down.
+    """Enclose a run, and attach its callback: at once, or beside an adapter only if the run steps down.
 
     Args:
         output: The run's folder.
@@ -60,8 +61,10 @@ def with_callback(
         return True
 
     START_UP.reaches_training(output)
-    waits_for_checkpoint = _is_live() and os.environ.get(RESUME) == "1"
-    if not _is_live():
+    waits_for_checkpoint = os.environ.get(RESUME) == "1"
+    if not _has_adapter():
+        if waits_for_checkpoint:
+            leave("its state is in gridctl's checkpoint, and this Python cannot load gridagent")
         # A run that is left to the script stays watched, in case that it begins again.
         is_left_to_script = not try_to_attach(may_resume=True) or begin()[0].why_left_to_script()
         stays_watched = is_left_to_script and START_UP.is_watched
@@ -112,10 +115,11 @@ def _guarding_start_hooks(owner: object, name: str) -> Iterator[None]:
 def step_down(why: str) -> None:
     """Have the run take checkpoints through its callback, if that can serve it.
 
-    The process stays at that level, and the job's later processes begin at it: they must load these saves.
+    The process stays without an adapter, and so do the job's later processes: they must load these saves.
     """
-    if not (_attachers and _is_live() and _attachers[-1]()):
+    if not (_attachers and _has_adapter() and _attachers[-1]()):
         return
     os.environ[LEVEL] = CHECKPOINT
-    choosing.rule_out_live(why)
+    os.environ[FRAMEWORK_SAVES] = "1"
+    choosing.rule_out_adapter(why)
     tell(why=why)

@@ -1,4 +1,4 @@
-"""The level `checkpoint` for `transformers.Trainer`.
+"""Have `transformers.Trainer` save for gridctl in its own format, where its adapter cannot run.
 
 A callback sets `control.should_save`, and for that one save points the arguments at gridctl's folder. So the
 save neither rotates the script's checkpoints, nor becomes its best one, nor is shown to its callbacks.

@@ -4,7 +4,8 @@ the level works.
 It trains a tiny model for a few steps, with the framework if that has a trainer.
 
 * `live`: the job trains on gridagent's process groups, with a session that can read the rank's state.
-* `checkpoint`: a run that is resumed from a save for gridctl ends with the weights of the undisturbed run.
+* `checkpoint`: likewise on torch's own process groups, and the session can load that state again.
+* `framework-save`: a run that is resumed from the framework's save ends with the undisturbed weights.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from . import LIGHTNING, LIVE, SAVE_EVERY, SAVES_FOLDER, TRAINER, saving
+from . import CHECKPOINT, FRAMEWORK_SAVES, LIGHTNING, LIVE, SAVE_EVERY, SAVES_FOLDER, TRAINER, saving
 
 _STEPS, _SAVE_STEPS, _WIDTH, _SAMPLES = 6, 4, 8, 64
 _sessions: list[Any] = []  #: that the steps have run in
@@ -114,10 +115,15 @@ def _expect(holds: bool, otherwise: str) -> None:
         raise RuntimeError(otherwise)
 
 
-def _try_live(framework: str) -> None:
+def _train_with_session(framework: str) -> torch.Tensor:
     importlib.import_module("gridagent.train").enable()
     weights = _weights({TRAINER: _with_trainer, LIGHTNING: _with_lightning}.get(framework, _with_session)())
     _expect(len(_sessions) == _STEPS and all(_sessions), "the adapter has not given the steps a session")
+    return weights
+
+
+def _try_live(framework: str) -> None:
+    weights = _train_with_session(framework)
     gathered: list[Any] = [None] * dist.get_world_size()
     dist.all_gather_object(gathered, weights.tolist())  # noqa: TID251 - gridagent replaces it
     _expect(all(one == gathered[0] for one in gathered), "the ranks' weights differ")
@@ -125,10 +131,12 @@ def _try_live(framework: str) -> None:
 
 
 def _try_checkpoint(framework: str) -> None:
-    if framework not in (TRAINER, LIGHTNING):
-        _with_session()
-        return
-    os.environ.update({SAVES_FOLDER: os.getcwd(), SAVE_EVERY: str(_SAVE_STEPS)})
+    _train_with_session(framework)
+    importlib.import_module("gridagent.train.transport.partial").load_own_copy(_sessions[-1].state)
+
+
+def _try_framework_save(framework: str) -> None:
+    os.environ.update({SAVES_FOLDER: os.getcwd(), SAVE_EVERY: str(_SAVE_STEPS), FRAMEWORK_SAVES: "1"})
     module = _lightning() if framework == LIGHTNING else importlib.import_module("transformers.trainer")
     importlib.import_module(f"{__package__}.{framework.lower()}").install(module)
     train = _with_lightning if framework == LIGHTNING else _with_trainer
@@ -141,6 +149,6 @@ def _try_checkpoint(framework: str) -> None:
 
 
 if __name__ == "__main__":
-    (_try_live if sys.argv[1] == LIVE else _try_checkpoint)(sys.argv[2])
+    {LIVE: _try_live, CHECKPOINT: _try_checkpoint}.get(sys.argv[1], _try_framework_save)(sys.argv[2])
     sys.stderr.flush()
     os._exit(0)  # torch's own clean-up may abort, which says nothing about the level
