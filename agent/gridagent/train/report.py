@@ -288,6 +288,7 @@ def build_hello(parts: Parts, portion: int) -> wire.Hello:
             sends_once=mode in AGREED_MODES,
             aborted_step=attempts.probe.compared,
             costs=parts.meter.costs,
+            doubts=runtime.doubts,
         ),
         seat=runtime.identity.seat,
         gpus=runtime.identity.gpus(),

@@ -72,6 +72,7 @@ class Runtime:
         self.skips: list[int] = earlier.skips if earlier else skipped_steps(os.environ)
         self.is_owner = not (spare or self.resuming)
         self.takeovers = 0
+        self.doubts: list[str] = []  #: see `Protection`
         self.repeats_effects = False  #: the dead process had already run the code after the last step
         self.frozen = False  #: this process gave its rank away and waits to be released
         self.in_cutover = False  #: a handover's deadlines limit how long the training thread waits

@@ -50,6 +50,7 @@ from gridagent.train.costs import GUARD_TIME, CostMeter
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.data.loaders import unwrapped
 from gridagent.train.data.loops import Loops
+from gridagent.train.doubts import Doubts
 from gridagent.train.engines import state_of
 from gridagent.train.errors import SessionError
 from gridagent.train.exit import close_at_exit, note_end, requeue
@@ -179,6 +180,7 @@ class Session:
         runtime = self.runtime
         self.feeds = Feeds(self.state, runtime.registry)  #: what the script reads through `batches`
         self.loops = Loops()
+        self.doubts = Doubts(runtime, self.feeds)
         self.state.own_objects.append(self)
         self.state.after_earlier = self.loops.reassign
         self._meter = CostMeter(runtime.send_hello)
@@ -225,6 +227,9 @@ class Session:
         """Return why the script must train without handover even if there is an agent, else ""."""
         return ""
 
+    def _follow_script(self) -> None:
+        self.state.follow_script(installed_too=not self.is_adapted)
+
     def _live_handlers(self) -> dict[str, Callable[[dict[str, Any]], Any]]:
         """Return the handlers of the commands that need gridagent's process groups."""
         handlers: dict[str, Callable[[dict[str, Any]], Any]] = {
@@ -253,7 +258,7 @@ class Session:
         elif self.runtime.link is None:
             _log.warning("no gridagent found (GRIDAGENT_SOCKET is not set): training runs without handover")
         else:
-            self.state.variables.follow_script(installed_too=not self.is_adapted)
+            self._follow_script()
             self.runtime.link.handlers |= {
                 "describe": lambda _args: wire.plain(
                     self.runtime.at_boundary(self._describe, self._patience_s())
@@ -376,6 +381,8 @@ class Session:
         Raises:
             SessionError: on entering, if another attempt is running.
         """
+        if not (self.attempts.used or self.is_adapted):
+            self.doubts.check_own_resume()
         self.attempts.ends_step = self._end_if_updated if end_step else None
         return self.attempts
 
@@ -583,6 +590,8 @@ class Session:
             self._measure_and_take_snapshot()
         with self.saver.guard:
             self._take_checkpoint(loss, step_s)
+        with self._reporting:
+            self.doubts.name_what_saves_lack()
         with self.proofs.guard:
             self.proofs.step_ended(loss)
 
@@ -631,6 +640,8 @@ class Session:
         if self.runtime.is_owner:
             with self._reporting:
                 self.runtime.report_saved(path, size_bytes)
+            if not self.is_adapted:
+                self.doubts.note_own_save()
 
     def follow_save(self) -> None:
         """Have a snapshot and a checkpoint follow a save that the script has just made."""
@@ -744,6 +755,7 @@ class Session:
         self.runtime.saved_files.go_back(self.runtime.step)
         self._guard_repeated_save()
         OUTPUTS.follow(self.state.variables.renamed)
+        self.doubts.has_loaded = True
         for engine in self.state.engines:
             engine.restored()
         self.restored()
@@ -764,16 +776,18 @@ class Session:
                 f"this process has taken over rank {self.rank} of {self.job} at step {self.runtime.step}"
             )
             self.starting()
-            for missed in self.state.variables.missed_lines():  # only now: the start hooks make some
-                print_notice(f"rank {self.rank}: later losses may differ, since {missed}")
+            self.state.checks.after_start_hooks()
+            self.doubts.note_load()  # only now: the start hooks make some variables
             self.state.variables.forget_loaded()
             if not self.runtime.repeats_effects:  # otherwise released when the next step begins
                 OUTPUTS.release()
             with OUTPUTS.suspended():
                 for callback in self._callbacks:
                     self._run_callback(callback)
-        elif not self.attempts.is_aborted:  # otherwise the hello is sent on leaving the aborted step
-            self.runtime.send_hello()
+        else:
+            self.doubts.note_load()
+            if not self.attempts.is_aborted:  # otherwise the hello is sent on leaving the aborted step
+                self.runtime.send_hello()
         self._skips.prepare()
         self._guard_repeated_save()
 

@@ -23,6 +23,9 @@ DEFAULT_TENANT = "default"
 #: In the error of a rank that cannot load from a release of some shards. It is then given all.
 #: It is a code of the wire: controllers of all releases look for these words, so never reword it.
 NEEDS_ALL_SHARDS = "it needs the shards of all ranks"
+#: In the error of a rank that has other data than its checkpoint. Another start can tell whether the data has
+#: changed, or is drawn anew in each process. It is a code too.
+NEEDS_SECOND_START = "one more start shows whether the script draws it at random"
 #: The name of a job, node or tenant; safe as a path component.
 Name = Annotated[str, msgspec.Meta(pattern=r"\A(?!\.)[A-Za-z0-9_.:-]{1,64}\Z")]
 Sha256 = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{64}\Z")]

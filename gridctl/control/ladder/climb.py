@@ -6,6 +6,7 @@ import time
 from msgspec.structs import replace
 
 from gridagent.common.plural import plural
+from gridagent.wire.checkpoint import NEEDS_SECOND_START
 from gridagent.wire.exits import EXIT_REQUEUE
 from gridagent.wire.preemption import Preempt
 from gridagent.wire.rulings import Action, Evidence, Ground, rule
@@ -187,6 +188,8 @@ class Climb:
             return await self._next_rung(recovery, trouble, observed)
         if armed and self._is_typo(recovery, trouble, observed):
             return True
+        if trouble.kind == NOT_RESTORED and armed and NEEDS_SECOND_START in trouble.text:
+            return await self._next_rung(recovery, trouble, observed)
         if trouble.kind == NOT_RESTORED and armed:
             self._fleet.checks.may_start(self._job)
             self._requeue(recovery, "another restart would fail alike")

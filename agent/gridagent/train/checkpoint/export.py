@@ -21,7 +21,7 @@ from torch import Tensor
 from gridagent.checkpoint.rpc import CheckpointError
 from gridagent.train.checkpoint.reader import ChunkReader, key_of
 from gridagent.train.checkpoint.shards import Piece, dtype_of, global_shape, plain_name
-from gridagent.train.state.inventory import VARIABLES
+from gridagent.train.state.inventory import FINGERPRINT, VARIABLES
 from gridagent.train.state.packing import memory_of, unpack_on_host
 from gridagent.train.state.tensors import PART_MARK
 from gridagent.wire import Item, Manifest
@@ -219,6 +219,7 @@ def _state_dict(ranks: Sequence[_Rank], step: int, notes: set[str]) -> dict[str,
     own = {str(number): rank.values("rng") for number, rank in enumerate(ranks)}
     for found, private in zip(objects, own.values(), strict=True):  # no state_dict has these
         private.update({name: found.pop(name) for name in list(found) if name.endswith("#attributes")})
+        found.pop(FINGERPRINT, None)
         found.pop(VARIABLES, None)  # only a running script can take them
     state: dict[str, Any] = {}
     for name in dict.fromkeys(name for found in objects for name in found):

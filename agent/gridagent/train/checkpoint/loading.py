@@ -14,8 +14,17 @@ from gridagent.train.checkpoint.reader import CheckpointReader, key_of
 from gridagent.train.checkpoint.repartition import Repartition
 from gridagent.train.checkpoint.shards import Piece, Placement, box_of, digest_of, dtype_of, hashes_of
 from gridagent.train.runs import EARLIER_RUNS
+from gridagent.train.state.checks import only_weights
 from gridagent.train.state.fingerprint import checksum
-from gridagent.train.state.inventory import RankState, StateEntry, entry_bytes
+from gridagent.train.state.inventory import (
+    FINGERPRINT,
+    RankState,
+    StateEntry,
+    entry_bytes,
+    is_sharded,
+    received_tree,
+    tree_entries,
+)
 from gridagent.train.state.packing import memory_of, unpack
 from gridagent.train.state.rng import DEVICE_RNG
 from gridagent.train.transport import partial
@@ -56,6 +65,7 @@ class LoadedState:
         self._check_model()
         if world_size != reader.world_size:
             self._check_world(reader, saved)
+            self._fit_fingerprint()
         if rank != source:  # with another rank's loader and RNG it would train on the same batches
             own = {e.name: _copy(e) for e in partial.live_inventory(state) if self._is_rng_or_loader(e)}
             self.entries = {n: e for n, e in self.entries.items() if not self._is_rng_or_loader(e)} | own
@@ -73,6 +83,14 @@ class LoadedState:
                 raise CheckpointError(f"{name} reads back differently after it was set")
         if self._is_resized:
             self._state.convert_to_present_size()
+
+    def _fit_fingerprint(self) -> None:
+        """At another size, each rank has other shards, batches and random states."""
+        parameters = (one for module in self._state.modules.values() for one in module.parameters())
+        is_replica = not (self._state.engines or any(map(is_sharded, parameters)))
+        if FINGERPRINT in self.entries:
+            kept = only_weights(received_tree(FINGERPRINT, self.entries)) if is_replica else b""
+            (self.entries[FINGERPRINT],) = tree_entries(FINGERPRINT, "other", kept)
 
     def _digest(self, entry: StateEntry) -> str:
         return digest_of(hashes_of(entry_bytes(entry), self.shard.order.hash))

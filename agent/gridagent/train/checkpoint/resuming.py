@@ -20,9 +20,11 @@ from gridagent import wire
 from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
 from gridagent.common.notice import print_notice
 from gridagent.launcher.site.gridagent_levels.leftovers import repeating_s
+from gridagent.launcher.site.gridagent_levels.report import say
 from gridagent.local.environment import hold_s, resumes_by_itself
 from gridagent.train import runs
-from gridagent.train.checkpoint.saving import RUN_KEY, Saver, provenance
+from gridagent.train.checkpoint import data_place
+from gridagent.train.checkpoint.saving import LIBRARIES, RUN_KEY, Saver, provenance
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.exit import requeue
 from gridagent.train.run_keys import is_another_run
@@ -42,6 +44,7 @@ WARMUP_STEPS = 4
 _COMMAND_S = 3600.0
 #: A rank that has loaded from its own disk waits for those that read from afar, at this rate.
 _SLOWEST_BYTES_PER_S = 20e6
+_RELEASES = ("torch", *LIBRARIES)
 _SKIPPED = "with another command, only tensors are restored of what the script derived from earlier runs"
 
 
@@ -99,6 +102,8 @@ class Resuming:
                     "the script left its training loop after loading a later checkpoint: restart the job"
                 )
             self._install(loaded)
+            if resumes_by_itself():  # otherwise a person has chosen it, and reads the notes
+                data_place.check(runtime.state, self._feeds, runtime.rank, is_resized=runtime.is_resized)
             self._loaded = loaded
             return replace(vitals(loaded.entries.values()), notes=self._notes(loaded.shard))
 
@@ -158,11 +163,19 @@ class Resuming:
             else:  # the job was taken back on purpose
                 runtime.saved_files.put_aside_after(loaded.shard.step)
             runtime.saved_files.repeat(_lost_since(loaded.shard))
+            self._name_new_releases(loaded.shard)
             runtime.enter_generation(request.epoch)
             runtime.mailbox.jobs.put(None)
 
         self._run_at_boundary(work)
         return {}
+
+    def _name_new_releases(self, shard: wire.Shard) -> None:
+        facts = provenance(self._runtime.identity)
+        new = [name for name in _RELEASES if name in shard.facts.keys() & facts.keys()]
+        if changes := [_change(name, shard.facts, facts) for name in new if facts[name] != shard.facts[name]]:
+            self._runtime.doubts = [f"the job was saved with other releases: {', '.join(changes)}"]
+            say(f"later losses may differ, since {self._runtime.doubts[0]}")
 
     def _run_at_boundary(self, work: Any) -> Any:
         with self._command_lock:
@@ -204,7 +217,7 @@ class Resuming:
         caveats += [describe(one) for one in missed if one.why == BUILT_DIFFERENTLY]
         notes = [f"NOT bit-identical: {text}" for text in caveats]
         changed = {name for name, value in shard.facts.items() if facts.get(name) != value}
-        if other := sorted(changed - {RUN_KEY}):
+        if other := [_change(name, shard.facts, facts) for name in sorted(changed - {RUN_KEY})]:
             notes.append(f"changed since the checkpoint was taken: {', '.join(other)}")
         if self._runtime.registry.recording.run and not self._is_same_command(shard):
             notes.append(_SKIPPED)
@@ -221,6 +234,11 @@ class Resuming:
                 f"world size {shard.world_size} -> {size}: each rank's loader and RNG are restored, {rest}"
             )
         return notes
+
+
+def _change(name: str, before: dict[str, str], now: dict[str, str]) -> str:
+    """A release is named with its versions. Most other facts are digests."""
+    return f"{name} ({before[name]} -> {now.get(name, 'none')})" if name in _RELEASES else name
 
 
 def _skip_run() -> None:

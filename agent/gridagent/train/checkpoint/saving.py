@@ -30,6 +30,7 @@ from gridagent.train.process import Identity
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.shares import SHARES
 from gridagent.train.step.shrink import share_entries
+from gridagent.train.support import version_of
 from gridagent.train.transport import partial
 from gridagent.wire import Schedule
 
@@ -47,6 +48,8 @@ _RESERVE_BYTES_PER_S = 500e6
 _PARENTS_MAX, _CAVEATS_MAX = 64, 8
 #: Among the facts of a shard: see `run_keys.py`.
 RUN_KEY = "run"
+#: Also among them: the releases of these, beside torch's.
+LIBRARIES = ("transformers", "accelerate", "peft", "lightning", "pytorch_lightning", "deepspeed")
 #: In place of a checkpoint's number: it is out of turn, goes to every tier, and waits for its copies.
 _URGENT = -1
 _SHRUNK = (
@@ -61,6 +64,7 @@ def provenance(identity: Identity) -> dict[str, str]:
     return (
         identity.facts()
         | {"arguments": arguments}
+        | {package: version_of(package) for package in LIBRARIES if package in sys.modules}
         | ({RUN_KEY: identity.run_key} if identity.run_key else {})
     )
 
@@ -219,7 +223,7 @@ class Saver:
             state.variables.note_hidden_writes()
         else:  # the steps have not looked
             state.variables.look_closely()
-        entries = partial.live_inventory(state) if rank == runtime.rank else share_entries(state, rank)
+        entries = partial.saved_inventory(state) if rank == runtime.rank else share_entries(state, rank)
         placement = Placement(state, rank, runtime.world_size)
         return Stager([entry for entry in entries if entry.name != SHARES], placement, overlap=self._overlap)
 

@@ -12,7 +12,7 @@ from typing import Any
 import torch.distributed as dist
 from torch import nn
 
-from gridagent.launcher.site.gridagent_levels import FRAMEWORK_SAVES
+from gridagent.launcher.site.gridagent_levels import FRAMEWORK_SAVES, trainer_parts
 from gridagent.launcher.site.gridagent_levels.continuing import START_UP
 from gridagent.launcher.site.gridagent_levels.output_guard import OUTPUTS
 from gridagent.launcher.site.gridagent_levels.report import leave, tell
@@ -165,6 +165,12 @@ class _AdaptedSession(Session):
     def __init__(self, resizing: Resizing, /, **objects: Any) -> None:
         self._resizing = resizing
         super().__init__(**objects)
+
+    def _follow_script(self) -> None:
+        trainer = self.state.variables.roots.get("trainer")
+        self.state.checked_objects = trainer_parts.callbacks_of(trainer)
+        self.state.data_sources = trainer_parts.data_of(trainer)
+        super()._follow_script()
 
     def _make_resizing(self) -> Resizing:
         return self._resizing  # the framework has measured its loader already

@@ -248,7 +248,8 @@ class StateSource:
             if self._parts.attempts.is_aborted:
                 return own_state(runtime, self._parts.attempts, boundary)
             runtime.state.variables.look_closely()
-            return runtime.state.inventory(variables=True), runtime.state.rng_entries
+            fingerprint = runtime.state.fingerprint_entries()  # first: reading a loader may draw numbers
+            return [*fingerprint, *runtime.state.inventory(variables=True)], runtime.state.rng_entries
         if rank in runtime.absent:
             return self._parts.sharing.state_of(rank)
         memory = self._parts.attempts.buddy_exchange

@@ -254,7 +254,7 @@ class Snapshots:
             state.variables.find_all_changes()
         else:
             state.variables.note_hidden_writes()
-        return partial.live_inventory(state)
+        return partial.saved_inventory(state)
 
     def _copy_own_part(
         self, entries: list[StateEntry], checksums_by_rank: list[list[int]]

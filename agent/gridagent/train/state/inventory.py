@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import chain
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -21,9 +22,11 @@ import torch
 from torch import Tensor, nn
 
 from gridagent.common.plural import plural
+from gridagent.launcher.site.gridagent_levels.fingerprint import TRAINING_DATA, Subject
 from gridagent.train import device
 from gridagent.train.data.loaders import ReplayedLoader, adapt, is_loader, unwrapped
 from gridagent.train.state import earlier, registered
+from gridagent.train.state.checks import StateChecks
 from gridagent.train.state.engine import CountsBatches, Engine
 from gridagent.train.state.gradients import GradientWatch
 from gridagent.train.state.hashes import hash_of
@@ -48,6 +51,7 @@ from gridagent.train.state.tensors import local as local
 from gridagent.train.variables.baseline import Snapshot
 from gridagent.train.variables.encoding import HIDDEN_POSITION
 from gridagent.train.variables.kinds import Registered
+from gridagent.train.variables.process import package_of
 from gridagent.train.variables.records import Stuck
 from gridagent.train.variables.scopes import SCALARS, TrainedFlags
 from gridagent.train.variables.variables import Sent, Variables, describe, is_same
@@ -56,6 +60,8 @@ from gridagent.wire import Hash
 CATEGORIES = ("parameters", "optimizer", "buffers", "rng", "other")
 #: The entry with what `variables/` has found.
 VARIABLES = "session.variables"
+#: The entry with which `checks.py` compares a loaded state.
+FINGERPRINT = "session.fingerprint"
 #: The entry by which a checkpoint's modules are recognised. Earlier releases kept changed attributes in it.
 ATTRIBUTES = "#attributes"
 #: Begins the tuple that stands for a wrapper among an optimizer's packed values.
@@ -108,6 +114,10 @@ class RankState:
         self.generators: dict[str, torch.Generator] = {}
         self.gradients, self.shares = GradientWatch(), HeldShares()
         self.variables = Variables(self._registered)
+        self.checks = StateChecks()
+        #: For `checks`: further objects of libraries that training changes, and data sets by name.
+        self.checked_objects: dict[str, Any] = {}
+        self.data_sources: dict[str, Any] = {}
         #: Besides `variables/process.py`, what is the process's own: objects, and attributes with their
         #: owners.
         self.own_objects: list[Any] = []
@@ -167,6 +177,31 @@ class RankState:
         for owner, names in self.own_attributes:
             found.skipped[id(owner)] = {*found.skipped.get(id(owner), ()), *names}
         return found
+
+    def follow_script(self, *, installed_too: bool) -> None:
+        """Begin to follow the script's variables. Call it before the first step. See `Variables`."""
+        self.variables.follow_script(installed_too=installed_too)
+        self.variables.note_start()
+        loaders = [unwrapped(loader) for loader in self.loaders.values()]
+        self.checks.begin(self._subject, {TRAINING_DATA: loaders, **self.data_sources})
+
+    def _subject(self) -> Subject:
+        roots = {name: tree for name, tree in self.trees.items() if not _is_ours(tree)}
+        roots |= {name: unwrap(module) for name, module in self.modules.items()} | self.checked_objects
+        for scope, variables in self.variables.in_scope().items():
+            roots[scope.removeprefix("__main__")] = SimpleNamespace(**variables)
+        own_attributes: dict[int, set[str]] = {}
+        for owner, names in self.own_attributes:
+            own_attributes.setdefault(id(owner), set()).update(names)
+        return Subject(
+            self.modules,
+            self.optimizers,
+            roots,
+            self.own_objects,
+            own_attributes,
+            self.generators,
+            device.current(),
+        )
 
     def engine_tensors(self) -> dict[str, Tensor]:
         """Return what the engines keep outside of modules and optimizers."""
@@ -248,6 +283,11 @@ class RankState:
                 entries += tree_entries(name, "other", loader.state_dict())
         entries += self.rng_entries()  # last: reading a loader's state may draw random numbers
         return entries
+
+    def fingerprint_entries(self) -> list[StateEntry]:
+        """Return what a save adds to the `inventory`, so that its load is checked."""
+        encoded = self.checks.take()
+        return tree_entries(FINGERPRINT, "other", encoded) if encoded else []
 
     def note_layout(self) -> None:
         """Remember the modules' tensors as a spare has them after its warm-up."""
@@ -434,7 +474,7 @@ class RankState:
         return first if names is None else [[known[key] for key in group] for group in names]
 
     def apply_rng(self, received: dict[str, StateEntry]) -> None:
-        """Set every random state, as the very last step of a restore. Raises `StateError`."""
+        """Set every random state, as the last step of a restore, and check the result. Raises `StateError`."""
         applied, self._applied = self._applied, None
         if applied and not is_same(applied, self.variables.capture(whole=True)):
             self.variables.restore(applied)  # a loader has read batches to find its position
@@ -449,9 +489,14 @@ class RankState:
                 generator.set_state(_tensor(received[f"rng/{name}"]))
         except (PackError, KeyError, RuntimeError, ValueError, TypeError) as error:
             raise StateError(f"cannot load a random state: {type(error).__name__}: {error}") from error
+        self.checks.after_load(received_tree(FINGERPRINT, received) if FINGERPRINT in received else b"")
 
 
 _EMPTY, _NONE = pack({}, []), pack(None, [])
+
+
+def _is_ours(value: Any) -> bool:
+    return package_of(type(value).__module__) == "gridagent"
 
 
 def _members(optimizer: torch.optim.Optimizer) -> list[list[Tensor]]:

@@ -187,6 +187,11 @@ def live_inventory(state: RankState) -> list[StateEntry]:
     return [*entries, *state.rng_entries()]
 
 
+def saved_inventory(state: RankState) -> list[StateEntry]:
+    """Return the `live_inventory`, with the fingerprint against which its load is checked."""
+    return [*live_inventory(state), *state.fingerprint_entries()]
+
+
 def residents(state: RankState) -> dict[str, StateEntry]:
     """Return the live tensors of modules and optimizers, by name."""
     return {entry.name: entry for entry in state.inventory(loaders=False) if is_resident(entry)}
@@ -237,7 +242,7 @@ def load_own_copy(state: RankState) -> None:
     """Copy the state, overwrite it with garbage, and load the copy: the self-test. Raises like `install`."""
     copies = {
         entry.name: entry if isinstance(entry.data, bytes) else replace(entry, data=entry.data.clone())
-        for entry in live_inventory(state)
+        for entry in saved_inventory(state)
     }
     state.poison()
     install(state, copy_into_live(copies, residents(state)), lambda: None)

@@ -5,7 +5,7 @@ Most never change. A `ContainerWatch` finds those that do, and only they are rea
 
 import contextlib
 import hashlib
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from itertools import compress
 from operator import attrgetter, is_, ne
@@ -101,6 +101,37 @@ class Baseline:
             if isinstance(node.value, nn.Parameter) and self.records[name][4][1] == encoding.DIGEST:
                 node.has_changed, self._hot[node] = True, None
 
+    def node_of(self, value: Any) -> Node | None:
+        """Return the node of an object; None if it is newer than the baseline."""
+        return self.nodes.get(self.index.names.get(id(value), "?"))
+
+    def count_as_changed(
+        self, node: Node, attributes: Iterable[str], items: Iterable[Any], *, content: bool = False
+    ) -> None:
+        """Have these parts of an object appear in every snapshot, also while they are as in the baseline."""
+        for held, keys in ((node.attributes, attributes), (node.items, items if node.sample is None else ())):
+            for key in keys:
+                if isinstance(held, list) or key in held:
+                    held[key] = _GONE
+                    self._hot[node] = None
+        if content:
+            self._hot[node] = None
+            if node.kind is kinds.ARRAY:
+                node.has_changed = bool(node.content)
+            else:
+                node.content = _GONE
+
+    def differing_scalars(self, node: Node) -> dict[str, Any]:
+        """Return the attributes that are plain values, and others than in the baseline."""
+        if node not in self._hot:
+            return {}
+        return {
+            key: item
+            for key, item in node.kind.attributes(node.value, self._around).items()
+            if type(item) in SCALARS and (before := node.attributes.get(key, _GONE)) is not _GONE
+            if before is not item
+        }
+
     def _note_registered(self) -> None:
         owners = {at: owner for at, owner in self.index.owners.items() if owner[0][0] == encoding.NODE}
         for name, value in self._around.registered.objects.items():
@@ -171,7 +202,7 @@ class Baseline:
     def _holds_gone(self, node: Node) -> bool:
         return any(item is _GONE for held in (node.attributes, node.items) for _, item in _pairs(held))
 
-    def _scan(self) -> None:
+    def scan(self) -> None:
         """Make each node hot in which something has changed."""
         self._hot.update(dict.fromkeys(self._cold.take_changed()))
         if (versions := list(map(_version, self._tensors))) != self._versions:
@@ -184,7 +215,7 @@ class Baseline:
 
         Within a step, a sharded model's tensors may be gathered or freed. That is no write.
         """
-        self._scan()
+        self.scan()
         return [
             node.name
             for node, digest in self._unnoticed()
@@ -193,7 +224,7 @@ class Baseline:
 
     def note_hidden_writes(self, kind: type = object) -> None:
         """Have the arrays of this kind travel from now on, if their values have changed unnoticed."""
-        self._scan()
+        self.scan()
         for node, _ in self._unnoticed(kind):
             node.has_changed, self._hot[node] = True, None
             self.found_late.append(node.name)
@@ -249,7 +280,7 @@ class Baseline:
 
     def capture(self, limits: Limits, nodes: Collection[Node] = ()) -> Snapshot:
         """Return what has changed in these nodes; by default, in those in which a scan finds a change."""
-        self._scan()
+        self.scan()
         stream_count = len(self.index.streams)
         encoder, changes = Encoder(self._around, self.index, self._chunks, limits), {}
         for node in nodes or self._hot:
@@ -265,6 +296,7 @@ class Baseline:
     def _changes(self, node: Node, encoder: Encoder, limits: Limits) -> Record | None:
         def walk(name: str, encode: Any, *args: Any) -> Any:
             if limits is not encoding.EACH_STEP or name not in self._too_large:
+                encoder.begin_at(node.value)
                 with contextlib.suppress(TooLarge):
                     return encoder.walk(encode, *args)
                 self._too_large.add(name)

@@ -6,6 +6,7 @@ Records refer to each other by name, so aliases and cycles survive.
 
 import functools
 import hashlib
+import io
 import types
 from collections import deque
 from collections.abc import Iterable
@@ -18,7 +19,7 @@ from torch.distributed import ProcessGroup
 from torch.utils.data import Dataset
 
 from gridagent.train import device
-from gridagent.train.variables import arrays, kinds, process, values
+from gridagent.train.variables import arrays, handles, kinds, process, values
 from gridagent.train.variables.chunks import Chunks
 from gridagent.train.variables.kinds import Kind, Leaf, Surroundings
 from gridagent.train.variables.scopes import SCALARS
@@ -69,6 +70,7 @@ class Index:
     owners: dict[int, tuple[tuple[str, str], Tensor]] = field(default_factory=dict)  #: of memory, by storage
     classes: dict[str, type] = field(default_factory=dict)
     code: dict[str, Any] = field(default_factory=dict)
+    handles: dict[int, Any] = field(default_factory=dict)  #: those of the start-up, by id
     streams: dict[tuple[int, int], Stream] = field(default_factory=dict)  #: the script's, by device and id
 
 
@@ -137,6 +139,10 @@ class Encoder:
             self._owners = {at: owner for at, owner in self._owners.items() if owner[0][1] in self.objects}
             raise
         return encoded
+
+    def begin_at(self, value: Any) -> None:
+        """Note the object of the baseline whose changes are encoded next."""
+        self._in_dataset = issubclass(type(value), Dataset)
 
     def _record_next(self) -> None:
         name, value, kind, self._in_dataset = self._queue.popleft()
@@ -251,7 +257,7 @@ class Encoder:
     def _object(self, value: Any, name: str) -> tuple[Any, ...]:
         kind = Leaf.HANDLE if self._note_stream(value) else kinds.kind_of(value, self._around.stack)
         if kind is Leaf.HANDLE:
-            return (KEPT,)
+            return self._handle(value)
         if kind is Leaf.CODE:
             self._index.code.setdefault(code := kinds.name_of(value), value)
             return (CODE, code)
@@ -274,6 +280,18 @@ class Encoder:
         self._names[id(value)], self.objects[name] = name, value
         self._queue.append((name, value, kind, self._in_dataset))
         return (NODE, name)
+
+    def _handle(self, value: Any) -> tuple[Any, ...]:
+        """A new process makes the handles of its start-up itself, and those of a data set as it reads."""
+        if self._in_dataset or handles.is_harmless(value):
+            return (KEPT,)
+        if self._is_start and not isinstance(value, io.IOBase):
+            self._index.handles[id(value)] = value
+        if id(value) in self._index.handles:
+            return (KEPT,)
+        if handles.is_reader(value):
+            return (STUCK, f"{HIDDEN_POSITION} ({type(value).__name__})")
+        return (STUCK, f"the script has made this {type(value).__name__} after its first step")
 
     def _note_stream(self, value: Any) -> bool:
         if is_stream := issubclass(type(value), Stream):

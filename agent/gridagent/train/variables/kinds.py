@@ -6,6 +6,8 @@ An object has attributes, items, and content. The first two hold values, which t
 import dis
 import enum
 import inspect
+import io
+import queue
 import random
 import sys
 import types
@@ -22,11 +24,12 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
+from gridagent.launcher.site.gridagent_levels import open_files
 from gridagent.train import device
 from gridagent.train.state.packing import memory_of, pack, unpack
 from gridagent.train.state.tensors import is_wrapper, shard_of
-from gridagent.train.variables import interpreter, process
-from gridagent.train.variables.scopes import LOOP, SCALARS, Scope, Stack, frame_slots
+from gridagent.train.variables import handles, interpreter, process
+from gridagent.train.variables.scopes import LOOP, SCALARS, Scope, Stack, UnreadableLoop, frame_slots
 
 #: How the name of an attribute begins that cannot be set, such as an object's class.
 FIXED = "("
@@ -529,6 +532,38 @@ class Bytes(Kind):
         value[:] = content
 
 
+class File(Kind):
+    """A file that the script is reading. Its content is its `open_files.Place`."""
+
+    tag = "file"
+
+    def content(self, value: Any) -> Any:
+        place = open_files.place_of(value)
+        return place and list(place)
+
+    def attributes(self, value: Any, around: Surroundings) -> dict[str, Any]:
+        is_lost = open_files.is_being_read(value) and open_files.place_of(value) is None
+        return {"(place)": UnreadableLoop()} if is_lost else {}
+
+    def make(self, kind: type, content: Any) -> Any:
+        if not issubclass(kind, io.IOBase):
+            raise TypeError(f"{kind.__name__} is no file")
+        return kind.__new__(kind)
+
+    def set_content(self, value: Any, content: Any) -> None:
+        if content is not None:  # else the rank has closed it
+            open_files.go_to(value, open_files.Place(*content))
+
+
+class Queue(Kind):
+    """A queue between threads. The batches in it cannot move, nor can the thread that has read ahead."""
+
+    tag, is_tied = "queue", True
+
+    def attributes(self, value: Any, around: Surroundings) -> dict[str, Any]:
+        return {"(batches)": UnreadableLoop()} if handles.has_held_batches(value) else {}
+
+
 class Array(Instance):
     """A tensor or a numpy array. `arrays.py` has their content."""
 
@@ -560,13 +595,14 @@ INSTANCE, MODULE, OPTIMIZER, VALUES, GLOBALS, IMPORT = (
 )
 CLASS, FUNCTION, CELL, GENERATOR, ITERATOR = Class(), Function(), Cell(), Generator(), Iterator()
 RANDOM, BYTES, ARRAY = Random(), Bytes(), Array()
-WRAPPER = Wrapper()
+WRAPPER, FILE, QUEUE = Wrapper(), File(), Queue()
 BY_TAG: dict[str, Kind] = {kind.tag: kind for kind in list(globals().values()) if isinstance(kind, Kind)}
 _EXACT: dict[type, Kind] = {
     types.CellType: CELL,
     bytearray: BYTES,
     torch.Generator: RANDOM,
     random.Random: RANDOM,
+    queue.Queue: QUEUE,
     **dict.fromkeys((list, set, deque, OrderedDict, defaultdict, *_PLAIN_LIBRARY_CLASSES), INSTANCE),
 }
 
@@ -591,6 +627,8 @@ def kind_of(value: Any, stack: Stack) -> Kind | Leaf:
         return ITERATOR if interpreter.has_position(value) else Leaf.OPAQUE
     if issubclass(kind, Tensor) and shard_of(value) is value and is_wrapper(value):
         return WRAPPER
+    if issubclass(kind, io.IOBase) and open_files.is_being_read(value) and open_files.place_of(value):
+        return FILE
     return kind_of_class(kind)
 
 

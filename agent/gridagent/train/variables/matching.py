@@ -135,6 +135,8 @@ class Matching:
 
     def _fits(self, name: str, value: Any) -> bool:
         tag, type_name, _, _, content = self._records[name]
+        if tag == kinds.FILE.tag and kinds.name_of(type(value)) == type_name and value.closed:
+            return True  # this process has read it to its end
         kind = kinds.kind_of(value, self._around.stack)
         if not isinstance(kind, kinds.Kind) or (kind.tag, kind.type_name(value)) != (tag, type_name):
             return False

@@ -62,7 +62,8 @@ _IMPORTS_S = 600.0
 
 def package_of(module: object) -> str:
     """Return the top-level package of a module's name."""
-    return str(module).partition(".")[0]
+    package = str(module).partition(".")[0]
+    return "gridagent" if package == "gridagent_levels" else package
 
 
 def is_script(namespace: Mapping[str, Any]) -> bool:

@@ -29,7 +29,7 @@ from gridagent.train.variables.scopes import LOOP, SCALARS, Frame
 BUILT_DIFFERENTLY = "it is large, and the script built it differently in this process"
 #: What a value is decoded to if the process keeps its own.
 _KEEP: Any = object()
-_ERRORS = (LookupError, TypeError, ValueError, AttributeError, RuntimeError)
+_ERRORS = (OSError, LookupError, TypeError, ValueError, AttributeError, RuntimeError)
 
 
 @dataclass
@@ -62,6 +62,7 @@ class Restoring:
         self._records = reachable(wanted.start, wanted.changes)
         self._matching = Matching(self._records, known, wanted.large, around, self._is_from_start_hook)
         self._objects, self._made = self._matching.objects, set[str]()
+        self.objects, self.records = self._objects, self._records  #: by the names in `wanted`
         self._views: dict[str, Any] = {}
         self._todo = collections.deque(name for name in self._records if name in self._objects)
         while self._todo:
@@ -323,7 +324,7 @@ class Restoring:
             if tag == kinds.CELL.tag
             else values.find_class(type_name, self._baseline.index.classes)
         )
-        if kinds.kind_of_class(kind) is not kinds.BY_TAG[tag]:
+        if tag != kinds.FILE.tag and kinds.kind_of_class(kind) is not kinds.BY_TAG[tag]:
             raise TypeError(f"{type_name} is another kind of class here")
         return kinds.BY_TAG[tag].make(kind, content)
 

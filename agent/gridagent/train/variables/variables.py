@@ -11,7 +11,7 @@ import msgspec
 from torch import Tensor, nn
 
 from gridagent.train.state.fingerprint import checksum
-from gridagent.train.variables import encoding, matching, records
+from gridagent.train.variables import encoding, kinds, lineage, matching, records
 from gridagent.train.variables.baseline import Baseline, Snapshot, encode
 from gridagent.train.variables.encoding import Record
 from gridagent.train.variables.kinds import Registered, Surroundings
@@ -29,6 +29,7 @@ _PARAMETERS_SHARE = 0.002
 MISSED_MAX = 12
 HIDDEN_WRITE = "was changed through `.data` or NumPy, which other ranks are not told of"
 _ALL = "all variables"
+_HAVE_PLACE = (kinds.GENERATOR.tag, kinds.FILE.tag)
 _UNREAD = Stuck(_ALL, "the rank could not read them")
 _log = logging.getLogger("gridagent.train")
 _MODULE_HOOKS = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks")
@@ -45,6 +46,7 @@ class Sent(msgspec.Struct, frozen=True, array_like=True):
     blobs: dict[str, bytes] = {}  #: by digest
     sums: dict[str, str] = {}  #: of the large tensors
     changes_only: bool = False  #: it is another rank's, whose start-up values do not apply
+    inherited: lineage.Inherited = {}
 
     def records(self) -> dict[str, Record]:
         found: dict[str, Record] = msgspec.msgpack.decode(self.changes)
@@ -83,6 +85,9 @@ class Variables:
     def __init__(self, registered: Callable[[], Registered]) -> None:
         self.roots: dict[str, Any] = {}  #: by names that are equal in all processes
         self.missed: list[Stuck] = []  #: what the last `load` could not set
+        self.left_behind: list[Stuck] = []  #: what the state of the last `load` lacked
+        self.lost_places: list[Stuck] = []  #: those of both that are a place in an iterator or a file
+        self._lineage = lineage.Lineage()
         self.load_again: Callable[[], None] | None = None  #: repeats the last `load`
         self._overwritten: set[tuple[int, str]] = set()
         self.stuck: list[Stuck] = []  #: what cannot move, as of the last close look
@@ -104,6 +109,30 @@ class Variables:
         if installed_too:
             self._around.stack.adopt_caller()
 
+    def note_start(self) -> None:
+        """Note the script's values before its first step."""
+
+        def note(baseline: Baseline) -> Snapshot:
+            self._lineage.note_start(baseline)
+            return Snapshot()
+
+        self._walk(note)
+        self._baseline = None
+
+    def in_scope(self) -> dict[str, Any]:
+        """Return the variables of the script's running functions and of their modules, by the scope's name."""
+        stack = self._around.stack
+        try:
+            scopes = stack.enter() if self._follows_script else {}
+            return {
+                name: (kinds.VALUES if isinstance(scope, Scope) else kinds.GLOBALS).attributes(
+                    scope, self._around
+                )
+                for name, scope in scopes.items()
+            }
+        finally:
+            stack.leave()
+
     def send_parameters(self) -> None:
         """Note that the script has ended a training run, whose models a new process cannot build."""
         self._has_trained_before = True
@@ -123,7 +152,7 @@ class Variables:
         self._steps += 1
         if self._steps == 1:
             self._baseline = None
-            self.stuck = self.find_stuck(self.capture())
+            self.stuck = self.find_stuck(self._walk(self._begin))
             return True
         if looks:
             self._look_if_due()
@@ -131,6 +160,10 @@ class Variables:
             self._baseline.found_late.clear()  # the state that this step's end passes on has them
         has_looked, self._has_looked = self._has_looked, False
         return has_looked
+
+    def _begin(self, baseline: Baseline) -> Snapshot:
+        self._lineage.mark_first_step(baseline)
+        return baseline.capture(encoding.EACH_STEP)
 
     def _look_if_due(self) -> None:
         is_due = self._steps >= min(2 * self._looked_at_step, self._looked_at_step + _LOOK_STEPS_MAX)
@@ -280,7 +313,9 @@ class Variables:
             return Sent()
         digest, start = self._baseline.start()
         sums = {name: checksum(tensor) for name, tensor in snapshot.large.items()} if with_sums else {}
-        return Sent(digest, encode(snapshot.changes), {**snapshot.blobs, digest: start}, sums, changes_only)
+        blobs = {**snapshot.blobs, digest: start}
+        inherited = self._lineage.inherited_in(snapshot.changes)
+        return Sent(digest, encode(snapshot.changes), blobs, sums, changes_only, inherited)
 
     def reset(self) -> None:
         """Go back to the first step."""
@@ -297,18 +332,28 @@ class Variables:
         """Take another process's. Raises `msgspec.MsgspecError` and `KeyError` for damaged ones."""
         if not sent.start:
             self.missed = [_UNREAD]
+            self.left_behind = self.lost_places = []
             return
         origin, start, blobs = _read_start(sent.blobs[sent.start])
         is_partial = changes_only or sent.changes_only
         all_arrays = self._has_trained_before and not sent.changes_only
-        wanted = Wanted(start, sent.records(), large, blobs | sent.blobs, {}, origin, is_partial, all_arrays)
+        changes = lineage.without(sent.records(), sent.inherited) if changes_only else sent.records()
+        wanted = Wanted(start, changes, large, blobs | sent.blobs, {}, origin, is_partial, all_arrays)
         wanted.overwritten = self._overwritten
         wanted.is_after_hooks = is_after_hooks
         with self._entered() as baseline:
             self._around.registered = self._registered()
             known = matching.by_start(start, baseline, baseline.capture(encoding.EACH_STEP).changes)
             done = Restoring(wanted, known | {ROOT: self._root}, baseline, self._around)
+            if not sent.changes_only:
+                baseline.scan()
+                self._lineage.adopt(baseline, done.objects, changes, sent.inherited)
         self.missed = list(dict.fromkeys(done.missed))
+        self.left_behind = records.stuck_in(done.records)
+        self.lost_places = [
+            *(one for one in self.left_behind if one.why.startswith(encoding.HIDDEN_POSITION)),
+            *(one for one in self.missed if done.records.get(one.name, [""])[0] in _HAVE_PLACE),
+        ]
         self.renamed |= done.renamed
         if not is_after_hooks:  # a job of another size has wrapped `load_again`, and needs that each time
             self.load_again = lambda: self.load(sent, large, changes_only=changes_only, is_after_hooks=True)

@@ -262,10 +262,9 @@ def _has_state(folder: str) -> bool:
 
 def _must_find_checkpoint(folder: str) -> bool:
     """Return whether the job continues from a checkpoint with state that only the script can load."""
-    from .added_state import added_to
-    from .saves import own_checkpoints
+    from .saves import has_script_tensors
 
-    return os.environ.get(RESUME) != "1" and any(map(added_to, own_checkpoints(folder)))
+    return os.environ.get(RESUME) != "1" and has_script_tensors(folder)
 
 
 START_UP = StartUp()

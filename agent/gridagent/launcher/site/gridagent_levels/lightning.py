@@ -22,11 +22,11 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
-from . import LIGHTNING, epoch_averages, stepping_down, streams, workers
+from . import LIGHTNING, epoch_averages, resume_check, stepping_down, streams, workers
 from .continuing import START_UP
 from .report import say, tell
 from .saves import RunSaves, checkpoint_folders, lead_to
-from .saving import Saver, Unprotected
+from .saving import Saver, Unprotected, count_bytes
 from .shield import Shield, changed
 
 _CHECKPOINT_FILE = "state.ckpt"
@@ -46,6 +46,8 @@ def install(module: ModuleType) -> None:
 
     @functools.wraps(fit)
     def fit_with_callback(trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        wanted = signature.bind(trainer, *args, **kwargs).arguments.get("ckpt_path")
+
         def resume(saves: RunSaves, is_first_run: bool) -> dict[str, Any] | None:
             nonlocal args, kwargs
             call = signature.bind(trainer, *args, **kwargs)
@@ -60,12 +62,21 @@ def install(module: ModuleType) -> None:
             trainer.callbacks.append(callback)
             ends.callback(callback.close)
 
+        def make_check(saves: RunSaves) -> resume_check.ResumeCheck:
+            arguments = signature.bind(trainer, *args, **kwargs).arguments
+            check = resume_check.ResumeCheck(saves, trainer, arguments["model"], lambda: trainer.optimizers)
+            if (path := arguments.get("ckpt_path")) and os.path.exists(path):
+                check.resumed_path = os.fspath(path)
+            check.is_our_resume = path != wanted
+            return check
+
         run = stepping_down.with_callback(
             trainer.default_root_dir,
             lambda: _check(trainer),
             resume,
             attach,
             (trainer.fit_loop, "on_run_start"),
+            make_check,
         )
         with contextlib.ExitStack() as ends, run:
             return fit(trainer, *args, **kwargs)
@@ -76,6 +87,8 @@ def install(module: ModuleType) -> None:
     def save_and_note(trainer: Any, filepath: Any, *args: Any, **kwargs: Any) -> Any:
         result = save(trainer, filepath, *args, **kwargs)
         is_whole = not (args[0] if args else kwargs.get("weights_only"))
+        if is_whole and (check := resume_check.of_running_run()):
+            check.keep(str(filepath))
         for callback in trainer.callbacks:
             if is_whole and isinstance(callback, _Checkpoints):
                 callback.after_save(str(filepath))
@@ -264,13 +277,13 @@ class _Checkpoints:
                 self._changes.enter_context(streams.passing_over(trainer, count))
 
     def on_train_start(self, trainer: Any, model: Any) -> None:
-        parameters = sum(parameter.numel() for parameter in model.parameters())
         self._step = trainer.global_step
         device = trainer.strategy.root_device
-        self._saver = Saver(LIGHTNING, self._saves, device, parameters, trainer.global_step)
-        owners = [one for one in trainer.callbacks if not _overrides(one, "load_state_dict")]
-        owners = [one for one in (*owners, model) if not _overrides(one, "on_load_checkpoint")]
-        self._saver.watch_copies(model, owners)
+        size = functools.partial(count_bytes, model, trainer.optimizers)
+        self._saver = Saver(LIGHTNING, self._saves, device, size, trainer.global_step)
+        loading = [one for one in trainer.callbacks if _overrides(one, "load_state_dict")]
+        loading += [one for one in (*trainer.callbacks, model) if _overrides(one, "on_load_checkpoint")]
+        self._saver.saved_owners = tuple("model" if one is model else type(one).__name__ for one in loading)
 
     def on_train_epoch_start(self, trainer: Any, model: Any) -> None:
         if self._saver and self._position is None:

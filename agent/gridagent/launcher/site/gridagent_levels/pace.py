@@ -10,9 +10,8 @@ _SHARE_MAX = 0.01
 #: But a script that saves every second spends as much on that itself, and a resume is exact only from ours.
 _BRIEF_S, _BRIEF_SHARE_MAX = 0.1, 0.05
 _INTERVAL_S_MIN = 10.0
-#: What is assumed until a save has been timed: a slow disk, and two moments for each parameter.
+#: What is assumed until a save has been timed: a slow disk.
 _BYTES_PER_S = 200e6
-BYTES_PER_PARAMETER = 12
 #: A notice waits at most about this long for the ranks' next meeting, which takes some 3 ms on gloo.
 _MEETING_S = 3.0
 _MEETING_STEPS_MAX = 1000
@@ -25,7 +24,7 @@ def interval_s(save_s: float) -> float:
 
 
 def expected_save_s(size_bytes: int) -> float:
-    """Return how long a first save is assumed to take."""
+    """Return how long a save may take before one has been timed."""
     return size_bytes / _BYTES_PER_S
 
 

@@ -1,6 +1,6 @@
 """The list of the checkpoints, in a framework's own format, from which a job's next process may resume.
 
-It is one file in the job's folder, which only rank 0 writes. A *run* is one call of `train()` or `fit()`, and
+It is one file in the job's folder, which rank 0 writes. A *run* is one call of `train()` or `fit()`, and
 is known by its output folder. Functions raise `OSError`.
 """
 
@@ -22,6 +22,11 @@ INDEX = "index.json"
 TRAINER_STATE = "trainer_state.json"
 _DIGITS = re.compile("[0-9]+")
 _LINK_TRIES = 3
+#: This file exists once training has changed a tensor in one of the script's variables.
+_SCRIPT_TENSORS = "script-has-tensors"
+_FINGERPRINTS_KEPT = 8
+#: Another rank, or another thread, may finish a save this much later than a rank takes its fingerprint.
+_WRITTEN_LATER_NS = 60 * 10**9
 
 
 class Save(NamedTuple):
@@ -79,6 +84,47 @@ class RunSaves:
         path = path and os.path.abspath(path)
         self._change(own=Save(step, path, _written_ns(path) if path else 0), folders=list(folders))
 
+    def keep_fingerprint(self, path: str, text: str, *, has_script_tensors: bool) -> None:
+        """Keep this rank's fingerprint of a save, and drop those of the saves before the last few."""
+        file = self._fingerprint_file(path)
+        os.makedirs(os.path.dirname(file), exist_ok=True)
+        with open(f"{file}.new", "w", encoding="utf-8") as draft:
+            draft.write(text)
+        os.replace(f"{file}.new", file)
+        if has_script_tensors:
+            with open(os.path.join(self._folder, _SCRIPT_TENSORS), "w", encoding="utf-8"):
+                pass
+        kept = sorted(os.scandir(os.path.dirname(file)), key=lambda entry: entry.stat().st_mtime_ns)
+        for entry in kept[:-_FINGERPRINTS_KEPT]:
+            os.unlink(entry.path)
+
+    def fingerprint_of(self, path: str) -> str:
+        """Return this rank's fingerprint of a save; "" if it has none, or the save was written over since."""
+        with (
+            contextlib.suppress(FileNotFoundError),
+            open(self._fingerprint_file(path), encoding="utf-8") as file,
+        ):
+            if _written_ns(path) <= os.fstat(file.fileno()).st_mtime_ns + _WRITTEN_LATER_NS:
+                return file.read()
+        return ""
+
+    def has_script_tensors(self) -> bool:
+        return has_script_tensors(self._folder)
+
+    def _fingerprint_file(self, path: str) -> str:
+        rank = f"{os.environ.get('RANK', '0')}-of-{os.environ.get('WORLD_SIZE', '1')}"
+        name = hashlib.sha256(os.fsencode(os.path.realpath(path))).hexdigest()[:16]
+        return os.path.join(self._folder, "fingerprints", rank, f"{name}.json")
+
+    def pass_over(self, path: str, *, even_if_last: bool) -> bool:
+        """Have no later process resume from a save, if another is left. Return whether none will."""
+        saves = {kind: _intact(self._continued_run().get(kind)) for kind in ("ours", "own")}
+        others = [save for save in saves.values() if save and save.path and not path.startswith(save.path)]
+        if not (others or even_if_last):
+            return False
+        self._change(**{kind: None for kind, save in saves.items() if save not in others})
+        return True
+
     def folders(self) -> list[str]:
         """Return those of the script's last save."""
         return list(self._continued_run().get("folders", ()))
@@ -135,7 +181,7 @@ class RunSaves:
             runs = {self._key: runs[unfinished[0]]}
         before = runs.get(self._key, {})
         runs[self._key] = {**before, **fields}
-        draft = os.path.join(self._folder, f".{INDEX}")
+        draft = os.path.join(self._folder, f".{INDEX}.{os.environ.get('RANK', '0')}")
         with open(draft, "w", encoding="utf-8") as file:
             json.dump(runs, file)
             file.flush()
@@ -214,10 +260,9 @@ def can_resume(folder: str, *, from_own: bool) -> bool:
     return any(save and save.path for save in saves)
 
 
-def own_checkpoints(folder: str) -> list[str]:
-    """Return the newest that the script has saved in each run."""
-    saves = (_intact(run.get("own")) for run in _runs_in(folder))
-    return [save.path for save in saves if save and save.path]
+def has_script_tensors(folder: str) -> bool:
+    """Return whether the script keeps tensors that no framework loads for it."""
+    return os.path.exists(os.path.join(folder, _SCRIPT_TENSORS))
 
 
 def _runs_in(folder: str) -> list[dict[str, Any]]:

@@ -15,17 +15,24 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
 
-from . import CHECKPOINT, RESTART, SAVE_EVERY, SAVE_SIGNAL, SAVE_SPACE, SAVES_ARE_LOCAL, SAVES_FOLDER, pace
+from . import (
+    CHECKPOINT,
+    RESTART,
+    SAVE_EVERY,
+    SAVE_SIGNAL,
+    SAVE_SPACE,
+    SAVES_ARE_LOCAL,
+    SAVES_FOLDER,
+    pace,
+    resume_check,
+)
 from .leftovers import Leftovers, repeating_s
 from .report import EXIT_REQUEUE, one_line, say, say_size, size_text, tell, tell_step
 from .saves import RunSaves
 from .signals import HeldSignals, flush_files
-
-if TYPE_CHECKING:
-    from .weight_copies import WeightCopies
 
 #: Ranks that have saved for a restart train on after this long, if it is called off.
 _PAUSE_S = 30.0
@@ -66,6 +73,23 @@ def begin_run(output: str) -> tuple[RunSaves, bool]:
     return saves, len(_outputs) == 1
 
 
+def count_bytes(model: Any, optimizers: Sequence[Any], *, only_trained: bool = False) -> int:
+    """Return the size of a model's weights and of its optimizers' state, over all ranks."""
+    weights = [one for one in model.parameters() if one.requires_grad or not only_trained]
+    size_bytes: int = sum(getattr(one, "ds_numel", one.numel()) * one.element_size() for one in weights)
+    slots = (slots for one in optimizers for slots in getattr(one, "state", {}).values())
+    state = [
+        value for one in slots if isinstance(one, dict) for value in one.values() if hasattr(value, "numel")
+    ]
+    return size_bytes + sum(value.numel() * value.element_size() for value in state)
+
+
+def _why_not_finite() -> str:
+    check = resume_check.of_running_run()
+    name = check.diverged_weight() if check else ""
+    return name and f"{name} has become NaN, so the last finite save is kept"
+
+
 def forget_runs() -> None:
     """Begin as a new process would, for the self-test."""
     _outputs.clear()
@@ -88,11 +112,13 @@ class Saver:
         framework: Its name, for the runner.
         saves: Those of the run.
         device: Where the tensors of the process group's collectives must be.
-        parameters: How many the model has.
+        size_bytes: Returns how large a save is, as long as none has shown that.
         step: How many steps were done before this process began.
     """
 
-    def __init__(self, framework: str, saves: RunSaves, device: Any, parameters: int, step: int) -> None:
+    def __init__(
+        self, framework: str, saves: RunSaves, device: Any, size_bytes: Callable[[], int], step: int
+    ) -> None:
         self.saves = saves
         self.is_on = True
         self.is_due = False  #: all ranks have agreed to save as soon as they can
@@ -101,8 +127,10 @@ class Saver:
         self._is_alone = os.environ.get("WORLD_SIZE", "1") == "1"  #: it may meet out of turn
         self._told_s = 0.0
         self._setting = os.environ.get(SAVE_EVERY, "")
-        self._size_bytes = parameters * pace.BYTES_PER_PARAMETER
-        self._save_s = pace.expected_save_s(self._size_bytes)
+        self._count_bytes = size_bytes
+        self._size_bytes = 0  #: known after the first step, when the optimizer has its state
+        self._save_s = 0.0  #: the first save comes early, and is timed
+        self.saved_owners: tuple[str, ...] = ()  #: see `ResumeCheck.copy_of_weights`
         self._saved_s = self._met_s = time.monotonic()
         self._ours_s = self._saved_s  #: as `_saved_s`, without the script's saves
         self._is_behind_script = False  #: the script's last save has yet to be followed
@@ -116,15 +144,12 @@ class Saver:
         self._pauses = False  #: after the save that is due, since some rank was asked or signalled
         self._notice = 0  #: the signal that this rank holds back
         self._signals: HeldSignals | None = None
-        self._copies: WeightCopies | None = None
         self._repeats_until_s = 0.0  #: while the run may be repeating steps that the job has lost
         with self.guard():
             self._hold_signals()
             can_be_asked = signal.getsignal(SAVE_SIGNAL) == self._on_request
             tell(step=step, first_step=step)
             tell(level=CHECKPOINT, framework=framework, framework_saves=True, saves_when_asked=can_be_asked)
-            if self._rank == 0 and self._setting != "off":
-                say_size(self._size_bytes, 1)
             if why := saves.why_left_to_script():
                 self.refuse(why)
             if saved_unix_s := saves.saved_unix_s(step):
@@ -139,21 +164,11 @@ class Saver:
         except Exception as error:
             self._error = self._error or error
 
-    def watch_copies(self, model: Any, owners: Sequence[object]) -> None:
-        """Leave the run to the script if these objects, which are not saved, keep a copy of the weights."""
-        from .weight_copies import WeightCopies
-
-        with contextlib.suppress(Exception):  # an object that cannot be examined proves nothing
-            self._copies = WeightCopies(model, owners)
-
-    def _examine_copies(self) -> None:
-        """Raises `OSError`."""
-        owner = ""
-        with contextlib.suppress(Exception):
-            owner = self._copies.changing_owner() if self._copies else ""
-        if owner:
-            self._copies = None
-            why = f"{owner} keeps a changing copy of the weights, which gridctl's checkpoints would lack"
+    def _look_for_copy_of_weights(self) -> None:
+        """Leave the run to the script if that keeps one, such as an EMA. Raises `OSError`."""
+        check = resume_check.of_running_run()
+        if check and (name := check.copy_of_weights(self.saved_owners)):
+            why = f"`{name}` is a changing copy of the weights, which the framework's saves lack"
             self.refuse(why)
             if self._rank == 0:
                 self.saves.leave_to_script(why)
@@ -175,6 +190,10 @@ class Saver:
         wants_save = False
         gap = 1
         with self.guard():
+            if not self._size_bytes:
+                self._size_bytes = self._count_bytes()
+                if self._rank == 0 and self._setting != "off":
+                    say_size(self._size_bytes, 1)
             now_s = time.monotonic()
             self._step_s = (now_s - self._met_s) / max(1, step - self._met_step)
             self._met_s = now_s
@@ -183,7 +202,7 @@ class Saver:
             wants_save = pace.is_due(self._setting, steps, now_s - self._saved_s, self._save_s)
             wants_save = wants_save or self._may_follow()
             if wants_save or is_urgent:
-                self._examine_copies()
+                self._look_for_copy_of_weights()
             self._hold_signals()
             if now_s > self._repeats_until_s:
                 self._end_repeats()
@@ -210,8 +229,7 @@ class Saver:
         lack = ""
         with self.guard():
             tell(is_busy=True)
-            if self._rank == 0:
-                lack = self._lack_of_room()
+            lack = _why_not_finite() or (self._lack_of_room() if self._rank == 0 else "")
         if any(self._meet(bool(lack or self._error))):
             self._after_save(step, lack or f"{self.saves.new_path()} has too little room, or cannot be used")
             return False
@@ -253,7 +271,7 @@ class Saver:
         `path` is "" if gridctl cannot resume from it. It then replaces none of gridctl's saves.
         """
         with self.guard():
-            self._examine_copies()
+            self._look_for_copy_of_weights()
             if path:
                 self._saved_s = time.monotonic()
             if self._rank == 0:
@@ -359,7 +377,9 @@ class Saver:
         if self._notice:
             return
         self._notice = number
-        patience_s = max(_PATIENCE_S, _PATIENCE_STEPS * self._step_s) + 2 * self._save_s
+        patience_s = max(_PATIENCE_S, _PATIENCE_STEPS * self._step_s) + 2 * max(
+            self._save_s, pace.expected_save_s(self._size_bytes)
+        )
         timer = threading.Timer(patience_s, self._pass_notice_on)
         timer.daemon = True
         timer.start()

@@ -15,6 +15,7 @@ from typing import TypeVar
 from . import CHECKPOINT, FRAMEWORK_SAVES, LEVEL, RESUME, SAVES_FOLDER, choosing
 from .continuing import START_UP
 from .report import leave, one_line, say, tell
+from .resume_check import ResumeCheck
 from .saves import RunSaves, has_saves
 from .saving import Unprotected, begin_run, give_up
 from .shield import changed
@@ -35,6 +36,7 @@ def with_callback(
     resume: Callable[[RunSaves, bool], _Resumed],
     attach: Callable[[RunSaves, _Resumed | None], None],
     start_hooks: tuple[object, str],
+    make_check: Callable[[RunSaves], ResumeCheck],
 ) -> Iterator[None]:
     """Enclose a run, and attach its callback: at once, or beside an adapter only if the run steps down.
 
@@ -44,6 +46,7 @@ def with_callback(
         resume: Has the run resume from the newest of these saves. Is told whether it is the process's first.
         attach: Attaches the callback, which gets what `resume` has returned.
         start_hooks: The object and its method that call the last hooks before the first step.
+        make_check: Returns the run's check. It is called once `resume` has been.
     """
 
     @functools.lru_cache(maxsize=None)  # noqa: UP033 - Python 3.8 lacks functools.cache
@@ -68,7 +71,8 @@ def with_callback(
         # A run that is left to the script stays watched, in case that it begins again.
         is_left_to_script = not try_to_attach(may_resume=True) or begin()[0].why_left_to_script()
         stays_watched = is_left_to_script and START_UP.is_watched
-        with contextlib.nullcontext() if stays_watched else _guarding_start_hooks(*start_hooks):
+        guard = contextlib.nullcontext() if stays_watched else _guarding_start_hooks(*start_hooks)
+        with guard, _checking(output, make_check, *start_hooks):
             yield
         return
     try:
@@ -83,10 +87,34 @@ def with_callback(
         say(f"cannot resume from the script's checkpoint: {one_line(error)}")
     _attachers.append(try_to_attach)
     try:
-        with contextlib.nullcontext() if waits_for_checkpoint else _guarding_start_hooks(*start_hooks):
+        guard = contextlib.nullcontext() if waits_for_checkpoint else _guarding_start_hooks(*start_hooks)
+        with guard, _checking(output, make_check, *start_hooks):
             yield
     finally:
         _attachers.pop()
+
+
+@contextlib.contextmanager
+def _checking(
+    output: str, make_check: Callable[[RunSaves], ResumeCheck], owner: object, name: str
+) -> Iterator[None]:
+    """Have the run's resume checked after its start hooks. A spare gets its state from a rank."""
+    folder = os.environ.get(SAVES_FOLDER, "")
+    call_hooks = getattr(owner, name, None)
+    if not (call_hooks and os.access(folder, os.W_OK)):
+        yield
+        return
+    check = make_check(RunSaves(folder, output))
+    if os.environ.get("GRIDAGENT_ROLE") == "spare":
+        check.resumed_path = ""
+
+    def call_and_check(*args: object, **kwargs: object) -> object:
+        result = call_hooks(*args, **kwargs)
+        check.after_start()
+        return result
+
+    with check.running(), changed(owner, **{name: call_and_check}):
+        yield
 
 
 @contextlib.contextmanager

@@ -9,19 +9,19 @@ from __future__ import annotations
 import contextlib
 import copy
 import functools
+import inspect
 import json
 import math
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from types import ModuleType
 from typing import Any
 
-from . import TRAINER, stepping_down, workers
-from .added_state import added_to
+from . import TRAINER, resume_check, stepping_down, workers
 from .continuing import START_UP
 from .report import say, tell
 from .saves import TRAINER_STATE, RunSaves, Save
-from .saving import Saver, Unprotected, give_up
+from .saving import Saver, Unprotected, count_bytes, give_up
 from .shield import Shield, changed
 
 
@@ -34,6 +34,8 @@ def install(module: ModuleType) -> None:
     def train_with_callback(
         trainer: Any, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any
     ) -> Any:
+        wanted = resume_from_checkpoint
+
         def resume(saves: RunSaves, is_first_run: bool) -> Save | None:
             nonlocal resume_from_checkpoint
             newer = _newer_than_scripts(trainer, saves, resume_from_checkpoint, is_first_run)
@@ -46,17 +48,52 @@ def install(module: ModuleType) -> None:
             trainer.add_callback(callback)
             ends.callback(callback.close)
 
+        def make_check(saves: RunSaves) -> resume_check.ResumeCheck:
+            check = resume_check.ResumeCheck(
+                saves, trainer, trainer.model, lambda: [trainer.optimizer] if trainer.optimizer else []
+            )
+            check.resumed_path = _path_of(resume_from_checkpoint, trainer.args.output_dir)
+            check.is_our_resume = not _is_same_path(
+                check.resumed_path, _path_of(wanted, trainer.args.output_dir)
+            )
+            return check
+
         run = stepping_down.with_callback(
             trainer.args.output_dir,
             lambda: _check(trainer, module),
             resume,
             attach,
             (trainer.callback_handler, "on_train_begin"),
+            make_check,
         )
         with contextlib.ExitStack() as ends, run:
             return train(trainer, resume_from_checkpoint, *args, **kwargs)
 
+    on_save = module.CallbackHandler.on_save
+
+    @functools.wraps(on_save)
+    def on_save_with_fingerprint(handler: Any, args: Any, state: Any, *more: Any, **named: Any) -> Any:
+        control = on_save(handler, args, state, *more, **named)
+        if check := resume_check.of_running_run():
+            check.keep(os.path.join(args.output_dir, f"checkpoint-{state.global_step}"))
+        return control
+
     module.Trainer.train = train_with_callback
+    module.CallbackHandler.on_save = on_save_with_fingerprint
+
+
+def _path_of(wanted: Any, output: str) -> str:
+    """Return the checkpoint that a value of `resume_from_checkpoint` stands for; "" if there is none."""
+    from transformers.trainer_utils import get_last_checkpoint
+
+    with contextlib.suppress(OSError, TypeError):
+        path = get_last_checkpoint(output) if wanted is True else wanted
+        return os.fspath(path) if path and os.path.isdir(path) else ""
+    return ""
+
+
+def _is_same_path(one: str, other: str) -> bool:
+    return bool(one and other) and os.path.realpath(one) == os.path.realpath(other)
 
 
 def _check(trainer: Any, module: ModuleType) -> None:
@@ -72,22 +109,22 @@ def _check(trainer: Any, module: ModuleType) -> None:
 
 def _newer_than_scripts(trainer: Any, saves: RunSaves, wanted: Any, is_first_run: bool) -> Save | None:
     """Return the job's newest save, unless the script is about to resume from a later step by itself."""
-    from transformers.trainer_utils import get_last_checkpoint
-
     ours, own = saves.newest(is_first_run=is_first_run)
     if own and not _can_resume_from(own.path, trainer.args):
         own = None
-    added = added_to(own.path) if own else []
-    newest = own if added else max(filter(None, (ours, own)), key=lambda save: save.step, default=None)
+    # A script with tensors of its own may add them to its checkpoints, and loads them only from those.
+    newest = (
+        own
+        if own and wanted and saves.has_script_tensors()
+        else max(filter(None, (ours, own)), key=lambda save: save.step, default=None)
+    )
     if newest is None:
         return None
     with contextlib.suppress(OSError, ValueError, TypeError):  # the script's may be torn, or gone by now
-        path = get_last_checkpoint(trainer.args.output_dir) if wanted is True else wanted
+        path = _path_of(wanted, trainer.args.output_dir)
         if path and _read_state(path)["global_step"] > newest.step:
             return None
     say(f"Trainer resumes from step {newest.step}, in {newest.path}")
-    if added and not wanted:
-        say(f"Trainer does not load {', '.join(added)}. Unless the script does, THAT STATE BEGINS ANEW")
     tell(is_busy=True)
     START_UP.is_resuming = True
     return newest
@@ -113,6 +150,10 @@ def _has_no_epoch_left(state: dict[str, Any]) -> bool:
     return bool((state.get("epoch") or 0) >= (state.get("num_train_epochs") or math.inf))
 
 
+def _parameters_of(function: Any) -> Collection[str]:
+    return inspect.signature(function).parameters if function else ()
+
+
 def _read_state(path: str) -> dict[str, Any]:
     with open(os.path.join(path, TRAINER_STATE), encoding="utf-8") as file:
         return dict(json.load(file))
@@ -127,7 +168,7 @@ class _Checkpoints:
         self._resumed = resumed
         self._saver: Saver | None = None
         self._loss: float | None = None
-        self._unexamined = resumed.path if resumed else ""  #: a checkpoint
+        self._passes = 0  #: over the data, that this process has begun
         self._changes = contextlib.ExitStack()  #: of the save that is under way
         self._shield: Shield | None = None  #: of that save
 
@@ -139,14 +180,16 @@ class _Checkpoints:
             self._trainer.remove_callback(self)
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        parameters = sum(parameter.numel() for parameter in self._trainer.model.parameters())
-        self._saver = Saver(TRAINER, self._saves, args.device, parameters, state.global_step)
-        self._saver.watch_copies(
-            self._trainer.model, [self._trainer, *self._trainer.callback_handler.callbacks]
-        )
+        trainer = self._trainer
+        self._saver = Saver(TRAINER, self._saves, args.device, self._count_bytes, state.global_step)
+        if trainer.is_fsdp_enabled and (args.save_only_model or args.save_strategy == "no"):
+            self._saver.refuse("with FSDP, Trainer's save may gather the optimizer, which the script avoids")
         with self._saver.guard():
             if self._resumed and not args.restore_callback_states_from_checkpoint:
                 self._restore_callbacks(_read_state(self._resumed.path).get("stateful_callbacks") or {})
+
+    def on_epoch_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        self._passes += 1
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         if self._saver and self._shield:  # the script's own saves must not go to our folder
@@ -158,10 +201,6 @@ class _Checkpoints:
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         assert self._saver is not None
-        if self._unexamined:  # only by now have the callbacks of all ranks written there
-            if added := added_to(self._unexamined):
-                self._saver.refuse(f"the script saves {added[0]}, which gridctl's checkpoints would lack")
-            self._unexamined = ""
         self._saver.step_ended(state.global_step, self._loss)
         if self._saver.is_due and control.should_log:  # callbacks may write into the output folder then
             self._changes.enter_context(changed(self._trainer, log=self._log_and_ask))
@@ -177,11 +216,23 @@ class _Checkpoints:
         if self._saver and not (args.save_only_model or would_overrun):
             path = os.path.join(args.output_dir, f"checkpoint-{state.global_step}")
             self._saver.script_has_saved(state.global_step, path)
-            self._unexamined = path
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         if self._saver:
             self._saver.finish(state.global_step)
+
+    def _count_bytes(self) -> int:
+        """Trainer saves only the adapter of a PEFT model."""
+        trainer = self._trainer
+        return count_bytes(
+            trainer.model, [trainer.optimizer], only_trained=hasattr(trainer.model, "peft_config")
+        )
+
+    def _lost_place(self) -> str:
+        """Trainer finds its place in a stream by skipping all the batches so far, within one pass."""
+        trainer = self._trainer
+        is_stream = not hasattr(trainer.train_dataset, "__len__") and not trainer.args.ignore_data_skip
+        return "its place in a later pass of the stream" if is_stream and self._passes > 1 else ""
 
     def _restore_callbacks(self, states: dict[str, Any]) -> None:
         """Give callbacks such as early stopping their counters back, which Trainer does only on request."""
@@ -227,6 +278,11 @@ class _Checkpoints:
         methods = {"current_flos": trainer.current_flos, **self._shielded_methods(self._shield)}
         for owner, values in ((trainer.args, arguments), (state, kept), (trainer, methods)):
             self._changes.enter_context(changed(owner, **values))
+        save: Any = getattr(trainer.model, "save_pretrained", None)
+        if "save_original_format" in _parameters_of(save):
+            # Otherwise it writes the names of older releases, which Trainer's resume does not convert back.
+            with_present_names = functools.partial(save, save_original_format=False)
+            self._changes.enter_context(changed(trainer.model, save_pretrained=with_present_names))
         self._changes.enter_context(changed(trainer.callback_handler, on_save=self._end_save))
 
     def _shielded_methods(self, shield: Shield) -> dict[str, Callable[..., None]]:
@@ -254,5 +310,7 @@ class _Checkpoints:
         self._changes.close()
         control.should_save = False
         path = os.path.join(self._saves.new_path(), f"checkpoint-{state.global_step}")
+        if check := resume_check.of_running_run():
+            check.keep(path, self._lost_place())
         self._saver.end_save(state.global_step, path, error)
         return control

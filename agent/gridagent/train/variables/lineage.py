@@ -1,0 +1,107 @@
+"""Tell what training has changed in the whole job, whenever this process has joined it.
+
+A checkpoint restores only that, since the script's start-up may rightly give a new job other values. The
+baseline alone cannot tell it: it has what this process's first step has set, which may be a late step.
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+from gridagent.launcher.site.gridagent_levels.script_values import is_clock
+from gridagent.train.variables import kinds, process
+from gridagent.train.variables.baseline import Baseline, Node
+from gridagent.train.variables.encoding import Record
+from gridagent.train.variables.scopes import SCALARS, Scope
+
+#: By the name of an object: attributes that still have the value from the start-up of the job's first process.
+Inherited = dict[str, list[str]]
+_ABSENT = object()
+
+
+class Lineage:
+    """One per process."""
+
+    def __init__(self) -> None:
+        self._before_first_step: dict[int, Node] = {}
+        self._inherited: dict[tuple[str, str], Any] = {}
+
+    def note_start(self, before: Baseline) -> None:
+        """Keep the script's own objects as they are before the first step."""
+        self._before_first_step = {
+            id(node.value): node for node in before.nodes.values() if _is_scripts(node)
+        }
+
+    def mark_first_step(self, baseline: Baseline) -> None:
+        """Count the numbers that the first step has set as changed."""
+        for node in baseline.nodes.values():
+            if before := self._before_first_step.get(id(node.value)):
+                items = _new_numbers(before.items, node.items) if isinstance(node.items, dict) else []
+                baseline.count_as_changed(node, _new_numbers(before.attributes, node.attributes), items)
+        self._before_first_step = {}
+
+    def adopt(
+        self,
+        baseline: Baseline,
+        objects: Mapping[str, Any],
+        changes: Mapping[str, Record],
+        inherited: Inherited,
+    ) -> None:
+        """Go on counting as another process has, whose variables were just loaded into these objects."""
+        self._inherited = {}
+        for name, value in objects.items():
+            if (node := baseline.node_of(value)) is None:
+                continue
+            change = changes.get(name)
+            changed = change[2].keys() - inherited.get(name, ()) if change else set()
+            if change:
+                _count_as_changed(baseline, node, changed, change)
+            for key, item in baseline.differing_scalars(node).items():
+                if key not in changed:
+                    self._inherited[node.name, key] = item
+
+    def inherited_in(self, changes: Mapping[str, Record]) -> Inherited:
+        """Return the entries of these changes that only differ between the start-ups of two processes."""
+        found: Inherited = {}
+        for (name, key), value in self._inherited.items():
+            if name in changes and changes[name][2].get(key, _ABSENT) == value:
+                found.setdefault(name, []).append(key)
+        return found
+
+
+def without(changes: dict[str, Record], inherited: Inherited) -> dict[str, Record]:
+    """Return the changes that training has made."""
+    for name, keys in inherited.items():
+        for key in keys:
+            del changes[name][2][key]
+    return changes
+
+
+def _is_scripts(node: Node) -> bool:
+    kind = type(node.value)
+    is_holder = kind is dict or issubclass(kind, Scope) or node.kind in (kinds.CELL, kinds.CLASS)
+    return is_holder or "(class)" in node.attributes or kind.__name__.endswith("Namespace")
+
+
+def _new_numbers(before: Mapping[Any, Any] | None, after: Mapping[Any, Any]) -> list[Any]:
+    """A time, a port or a text that a process sets as it begins to train is its own."""
+    return [
+        key
+        for key, value in after.items()
+        if type(value) in (bool, int, float) and not (is_clock(value) or process.names_a_place(key))
+        if type(old := (before or {}).get(key)) is not type(value) or old != value
+    ]
+
+
+def _count_as_changed(baseline: Baseline, node: Node, keys: set[str], change: Record) -> None:
+    """A container or an array is left out, since it is paired with another process's by an unchanged way."""
+
+    def is_replaceable(value: Any) -> bool:
+        return type(value) not in (list, dict, set) and kinds.kind_of_class(type(value)) is not kinds.ARRAY
+
+    attributes = [key for key in keys if not kinds.is_fixed(key) and is_replaceable(node.attributes.get(key))]
+    items: list[Any] = []
+    if isinstance(change[3], dict) and isinstance(node.items, dict):
+        items = [key for key in change[3] if type(node.items.get(key, _ABSENT)) in SCALARS]
+    elif isinstance(change[3], list) and node.items and type(node.items[0]) in SCALARS:
+        items = [0]
+    baseline.count_as_changed(node, attributes, items, content=change[3] is None and change[4] is not None)
