@@ -56,7 +56,7 @@ class StateChecks:
             raise StateError("; ".join(lost))
 
     def after_start_hooks(self) -> None:
-        """Compare again. The hooks that start a run make some variables, and must have changed nothing else."""
+        """Compare again. The hooks that start a run make some variables, and must change nothing else."""
         if self._saved and self.fingerprinter is not None:
             with self.guard:
                 self.differences = self.fingerprinter.check(self._saved)

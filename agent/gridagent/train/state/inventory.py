@@ -474,7 +474,7 @@ class RankState:
         return first if names is None else [[known[key] for key in group] for group in names]
 
     def apply_rng(self, received: dict[str, StateEntry]) -> None:
-        """Set every random state, as the last step of a restore, and check the result. Raises `StateError`."""
+        """Set every random state, as a restore's last step, and check the result. Raises `StateError`."""
         applied, self._applied = self._applied, None
         if applied and not is_same(applied, self.variables.capture(whole=True)):
             self.variables.restore(applied)  # a loader has read batches to find its position

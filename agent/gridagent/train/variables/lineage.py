@@ -13,7 +13,7 @@ from gridagent.train.variables.baseline import Baseline, Node
 from gridagent.train.variables.encoding import Record
 from gridagent.train.variables.scopes import SCALARS, Scope
 
-#: By the name of an object: attributes that still have the value from the start-up of the job's first process.
+#: By the name of an object: attributes that still have the start-up value of the job's first process.
 Inherited = dict[str, list[str]]
 _ABSENT = object()
 

@@ -120,7 +120,7 @@ class Variables:
         self._baseline = None
 
     def in_scope(self) -> dict[str, Any]:
-        """Return the variables of the script's running functions and of their modules, by the scope's name."""
+        """Return the variables of the script's running functions and of their modules, by scope."""
         stack = self._around.stack
         try:
             scopes = stack.enter() if self._follows_script else {}

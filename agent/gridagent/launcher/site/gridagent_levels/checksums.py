@@ -21,6 +21,7 @@ _BLOCKS, _BLOCK_ELEMENTS, _BLOCK_BYTES = 16, 64, 4096
 
 
 def of_text(text: str) -> str:
+    """Return the checksum of a text."""
     return f"{zlib.crc32(text.encode(errors='backslashreplace')):08x}"
 
 

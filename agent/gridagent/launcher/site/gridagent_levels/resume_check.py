@@ -39,6 +39,7 @@ _running: list[ResumeCheck] = []
 
 
 def of_running_run() -> ResumeCheck | None:
+    """Return the check of the run that is under way, if it has one."""
     return _running[-1] if _running else None
 
 
@@ -118,7 +119,7 @@ class ResumeCheck:
         return ""
 
     def after_start(self) -> None:
-        """Compare, once the run's start hooks have returned. The process ends if our resume has lost state."""
+        """Compare, after the run's start hooks. The process ends if our resume has lost state."""
         self._watching.close()
         lost, doubts = "", []
         with _guard():
