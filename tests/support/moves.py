@@ -38,8 +38,8 @@ def sessions_call(at_boundary):
 
     def init(session, *args, **objects):
         original(session, *args, **objects)
-        session.state.variables.follow_script(installed_too=True)
-        session.state.variables._around.stack.packages.clear()  # the caller was this module
+        session.state.follow_script(installed_too=False)  # the caller is this module
+        session.state.variables._has_own_loop = True
         session.runtime.mailbox.attention = True
 
     with pytest.MonkeyPatch.context() as patch:
@@ -80,7 +80,29 @@ def run(path, at_boundary):
     with sessions_call(note) as patch:
         patch.setattr(sys, "argv", [str(path), str(path.parent)])
         runpy.run_path(str(path), run_name="__main__")
+    gc.collect()  # or a later test would get the warnings about the script's open files
     return steps
+
+
+def saved(session):
+    """Return a copy of the rank's state, as a save has it."""
+    return {
+        entry.name: StateEntry(
+            entry.name, entry.category, entry.data if isinstance(entry.data, bytes) else entry.data.clone()
+        )
+        for entry in partial.saved_inventory(session.state)
+    }
+
+
+def load(session, entries, step, *, as_checkpoint=False):
+    """Return what the load has missed, and what its fingerprint finds."""
+    state = session.state
+    state.poison()
+    settled = partial.copy_into_live(entries, partial.residents(state))
+    partial.install(state, settled, session.feeds.reopen, changes_only=as_checkpoint)
+    session.runtime.take_over(step)
+    assert not state.checks.guard.failure
+    return [*map(describe, state.variables.missed), *(one.text for one in state.checks.differences)]
 
 
 def move(folder, text, step=12):
@@ -93,18 +115,38 @@ def move(folder, text, step=12):
             doubts.extend(
                 [*(b.text for b in report.blockers if b.code != "loader-beside"), *report.unverified]
             )
-            for entry in partial.live_inventory(session.state):
-                data = entry.data if isinstance(entry.data, bytes) else entry.data.clone()
-                sent[entry.name] = StateEntry(entry.name, entry.category, data)
+            sent.update(saved(session))
 
     def as_spare(session):
         if session.step == WARMUP_STEPS:
-            session.state.poison()
-            settled = partial.copy_into_live(sent, partial.residents(session.state))
-            partial.install(session.state, settled, session.feeds.reopen)
-            session.runtime.take_over(step)
-            doubts.extend(map(describe, session.state.variables.missed))
+            doubts.extend(load(session, sent, step))
 
     undisturbed = run(path, as_rank)[step:]
     assert undisturbed
     return Moved(run(path, as_spare)[WARMUP_STEPS:], undisturbed, "\n".join(doubts))
+
+
+def save_at(path, step, loaded=None):
+    """Run the script, after loading `loaded` as a spare. Return its steps, its save, and what that lacks."""
+    found = {}
+
+    def at_boundary(session):
+        if loaded and not session.takeovers:
+            load(session, *loaded)
+        elif session.step == step:
+            session.state.variables.look_closely()
+            found.update(state=saved(session), stuck=[*map(describe, session.state.variables.stuck)])
+
+    return run(path, at_boundary), found["state"], found["stuck"]
+
+
+def resume(path, state, step, *, as_checkpoint=True):
+    """Return the last step, the load's doubts, and the places that it has lost."""
+    doubts, places = [], []
+
+    def at_boundary(session):
+        if session.step == WARMUP_STEPS and not session.takeovers:
+            doubts.extend(load(session, state, step, as_checkpoint=as_checkpoint))
+            places.extend(one.name for one in session.state.variables.lost_places)
+
+    return run(path, at_boundary)[-1], "\n".join(doubts), places

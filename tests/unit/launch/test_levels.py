@@ -25,10 +25,10 @@ FACTS = {
     "framework": "Trainer",
     "why_never_moves": "",
     "lowering": None,
-    "has_checkpoint": False,
     "has_saves": False,
 }
 ONE_NODE = levels.why_never_moves(nodes=1, ranks=8, has_gpus=True)
+OWN_SAVE = self_test.FRAMEWORK_SAVE
 KEPT = Lowering(level=RESTART, why="a crash", is_confirmed=True)
 
 
@@ -38,11 +38,11 @@ KEPT = Lowering(level=RESTART, why="a crash", is_confirmed=True)
         ({}, LIVE),
         ({"why_never_moves": ONE_NODE}, CHECKPOINT),
         ({"why_never_moves": ONE_NODE, "asked": LIVE}, LIVE),
-        ({"why_never_moves": ONE_NODE, "has_checkpoint": True}, LIVE),
-        ({"why_never_moves": ONE_NODE, "has_checkpoint": True, "framework": "Session"}, CHECKPOINT),
+        ({"why_never_moves": ONE_NODE, "framework": "Session"}, CHECKPOINT),
         ({"why_never_moves": ONE_NODE, "framework": "torchtitan"}, LIVE),
         ({"has_saves": True}, CHECKPOINT),
-        ({"lowering": KEPT, "has_checkpoint": True}, RESTART),
+        ({"has_saves": True, "asked": LIVE}, CHECKPOINT),
+        ({"lowering": KEPT}, RESTART),
         ({"lowering": KEPT, "asked": LIVE}, LIVE),
     ],
 )
@@ -67,14 +67,16 @@ def stack(framework="Trainer", *, gpu="", has_agent=True, **versions) -> Stack:
         (stack(), [], LIVE, []),
         (stack(torch="2.99.0"), [], LIVE, [LIVE]),
         (stack(torch="2.99.0"), [LIVE], CHECKPOINT, [LIVE, CHECKPOINT]),
-        (stack(torch="2.99.0"), [LIVE, CHECKPOINT], RESTART, [LIVE, CHECKPOINT]),
+        (stack(torch="2.99.0"), [LIVE, CHECKPOINT], CHECKPOINT, [LIVE, CHECKPOINT, OWN_SAVE]),
+        (stack(torch="2.99.0"), [LIVE, CHECKPOINT, OWN_SAVE], RESTART, [LIVE, CHECKPOINT, OWN_SAVE]),
+        (stack("Session", torch="2.99.0"), [LIVE, CHECKPOINT], RESTART, [LIVE, CHECKPOINT]),
         (stack(torch="2.99.0", gpu="H100"), [], CHECKPOINT, [CHECKPOINT]),
         (stack(torch="2.15.0", gpu="H100"), [], CHECKPOINT, [CHECKPOINT]),
         (stack(torch="2.16.0", gpu="H100"), [], LIVE, [LIVE]),
         (stack(gpu="H100"), [], LIVE, [LIVE]),
         (stack(torch="2.4.1"), [], CHECKPOINT, [CHECKPOINT]),
         (stack(transformers="9.0.0"), [], LIVE, [LIVE]),
-        (stack(python="3.10.4", has_agent=False), [], CHECKPOINT, [CHECKPOINT]),
+        (stack(python="3.10.4", has_agent=False), [], CHECKPOINT, [OWN_SAVE]),
         (stack("Session", python="3.10.4", has_agent=False), [], RESTART, []),
     ],
 )
@@ -82,8 +84,17 @@ def test_a_stack_gets_the_highest_level_that_passes(monkeypatch, described, fail
     asked = []
     monkeypatch.setattr(choosing, "describe", lambda _: described)
     monkeypatch.setattr(self_test, "failure_at", lambda one, _: asked.append(one) or "bad" * (one in failing))
-    found, why = choosing.choose(LIVE, described.framework)
+    found, why, framework_saves = choosing.choose(LIVE, described.framework)
     assert (found, bool(why), asked) == (level, level != LIVE, tried)
+    assert framework_saves == (level == CHECKPOINT and OWN_SAVE in tried)
+
+
+def test_no_failed_self_test_keeps_a_job_from_its_checkpoint(monkeypatch) -> None:
+    monkeypatch.setenv("GRIDAGENT_RESUME", "1")
+    monkeypatch.setattr(choosing, "describe", lambda _: stack(gpu="H100"))
+    monkeypatch.setattr(self_test, "failure_at", lambda *_: "bad")
+    choice = choosing.choose(LIVE, "Trainer")
+    assert (choice.level, choice.framework_saves) == (CHECKPOINT, False)
 
 
 def test_the_first_rank_to_choose_chooses_for_all(monkeypatch, tmp_path) -> None:
@@ -133,6 +144,8 @@ SEGV = -signal.SIGSEGV
         (CHECKPOINT, "Trainer", SEGV, crash(SCRIPT, AROUND, TORCH), {}, None),
         (CHECKPOINT, "Trainer", 1, traceback("KeyError: 1", SCRIPT, AROUND), {}, RESTART),
         (CHECKPOINT, "Trainer", 1, traceback("OSError: 1", SCRIPT, TORCH), {"is_busy": True}, RESTART),
+        (CHECKPOINT, "transformers", SEGV, crash(SCRIPT, TORCH), {}, RESTART),
+        (CHECKPOINT, "transformers", SEGV, crash(SCRIPT, TORCH), {"has_checkpoint": True}, None),
         (CHECKPOINT, "Session", 1, traceback("OSError: 1", SCRIPT, OURS, TORCH), {}, RESTART),
         (CHECKPOINT, "Session", 1, traceback("OSError: 1", OURS, TORCH), {"has_checkpoint": True}, None),
         (CHECKPOINT, "Session", SEGV, crash(SCRIPT, OURS, CTYPES), {"has_checkpoint": True}, RESTART),
@@ -143,6 +156,7 @@ SEGV = -signal.SIGSEGV
 def test_a_job_steps_down_only_for_what_we_could_have_caused(loaded, framework, status, output, more, level):
     how = failure.describe(status, output, 1.0)
     report = LevelReport(loaded=loaded, framework=framework, is_busy=more.get("is_busy", False))
+    report = replace(report, framework_saves=framework == "Trainer")  # an adapter names its package
     runner = RunnerStatus("j", 2, "failed", 0, failure=how, level=LevelStatus(allowed=LIVE, report=report))
     trouble = Trouble(kind=how.kind, text=how.text, since_unix_s=1.0, rank=0, status=status)
     facts = {name: more.get(name, False) for name in ("has_checkpoint", "needs_evidence")}
@@ -159,10 +173,10 @@ def test_failures_at_a_higher_level_count_only_against_the_same_failure() -> Non
 
 def test_a_fault_is_ours_only_once_the_job_is_past_it() -> None:
     lowering = Lowering(level=CHECKPOINT, why="", step=50, ran_s=100.0)
-    trainer = LevelReport(level=CHECKPOINT, framework="Trainer", step=51)
+    trainer = LevelReport(level=CHECKPOINT, framework="Trainer", framework_saves=True, step=51)
     assert not lowering.is_past(trainer, 1e6)
     assert lowering.is_past(replace(trainer, step=52), 1.0)
-    assert not lowering.is_past(replace(trainer, framework="Session"), 150.0)
+    assert not lowering.is_past(replace(trainer, step=52, framework_saves=False), 150.0)
     assert not lowering.is_past(LevelReport(level=RESTART, step=99), 1e6)
 
 

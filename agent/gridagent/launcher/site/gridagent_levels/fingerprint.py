@@ -243,8 +243,9 @@ def _differing(saved: Mapping[str, str], now: Mapping[str, str], *, is_complete:
 def _values_of(subject: Subject) -> Values:
     skipped = set(map(id, subject.own_objects))
     for module in subject.modules.values():
-        skipped.update(map(id, module.parameters()))
-        skipped.update(map(id, module.buffers()))
+        for tensor in (*module.parameters(), *module.buffers()):
+            is_plain = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout is torch.strided
+            skipped.update((id(tensor), tensor.data_ptr()) if is_plain else (id(tensor),))
     for optimizer in subject.optimizers.values():
         skipped.update(map(id, (optimizer.state, optimizer.param_groups, *optimizer.param_groups)))
     return Values(subject.roots, skipped, subject.own_attributes)

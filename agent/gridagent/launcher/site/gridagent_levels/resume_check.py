@@ -17,6 +17,7 @@ from .checksums import is_readable
 from .fingerprint import (
     OPTIMIZER_STATE,
     RANDOM_STATES,
+    VARIABLES,
     WEIGHTS,
     Difference,
     Fingerprinter,
@@ -63,6 +64,7 @@ class ResumeCheck:
         self._model = model
         self._optimizers = optimizers
         self._fingerprinter: Fingerprinter | None = None
+        self._variables: dict[str, str] = {}  #: at the last look for a copy of the weights
         self._before_load: dict[str, str] = {}
         self._never_loaded: set[str] | None = None  #: None: nothing has been loaded
 
@@ -99,14 +101,15 @@ class ResumeCheck:
         """
         if self._fingerprinter is not None:
             with _guard():
-                self._fingerprinter.take()
+                before, self._variables = self._variables, self._fingerprinter.take()[VARIABLES]
                 by_variable: dict[str, int] = {}
                 for name, count in self._fingerprinter.changed_elements.items():
-                    if not name.startswith(saved_owners):
+                    is_changing = before.get(name, self._variables[name]) != self._variables[name]
+                    if is_changing and not name.startswith(saved_owners):
                         variable = ".".join(name.partition("[")[0].split(".")[:2])
                         by_variable[variable] = by_variable.get(variable, 0) + count
                 trained = sum(one.numel() for one in self._model.parameters() if one.requires_grad)
-                return next((name for name, count in by_variable.items() if count >= trained > 0), "")
+                return next((name for name, count in by_variable.items() if 2 * count > trained > 0), "")
         return ""
 
     def diverged_weight(self) -> str:

@@ -192,6 +192,7 @@ class Saver:
         with self.guard():
             if not self._size_bytes:
                 self._size_bytes = self._count_bytes()
+                self._look_for_copy_of_weights()  # a later look finds what has changed since
                 if self._rank == 0 and self._setting != "off":
                     say_size(self._size_bytes, 1)
             now_s = time.monotonic()

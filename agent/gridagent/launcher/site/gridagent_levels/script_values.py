@@ -43,7 +43,8 @@ class Values:
 
     Args:
         roots: Where the walk begins. It enters these objects even if their classes are a library's.
-        skipped: The ids of objects that are checked in another way, or that belong to the process.
+        skipped: The ids of objects that are checked in another way or belong to the process, and the
+            addresses of such tensors.
         own_attributes: Attributes that belong to the process, by their owner's id.
     """
 
@@ -96,7 +97,8 @@ class Values:
 
     def _visit_tensor(self, owner: str, name: str, tensor: Any) -> None:
         is_plain = type(tensor) in (torch.Tensor, torch.nn.Parameter)
-        if is_plain and tensor.grad_fn is None and checksums.is_readable(tensor):
+        is_readable = is_plain and tensor.grad_fn is None and checksums.is_readable(tensor)
+        if is_readable and tensor.data_ptr() not in self._seen:
             self._samples[name], self.owners[name] = checksums.sample_of(tensor), owner
             self.elements[name] = tensor.numel() if tensor.is_floating_point() else 0
 
@@ -117,6 +119,9 @@ class Values:
                     yield f".{name}", cell.cell_contents
             return
         yield from _items_of(value)
+        if _is_script(kind.__module__) and id(kind) not in self._seen:  # its attributes, and its closures
+            self._seen.add(id(kind))
+            yield from ((f".{name}", part) for name, part in sorted(vars(kind).items()) if name[:2] != "__")
         own = self._own_attributes.get(id(value), ())
         is_module = issubclass(kind, torch.nn.Module)
         hides_private = is_module and not _is_script(kind.__module__)

@@ -1,0 +1,134 @@
+"""A job that continues is the job that stopped, or it says so: with real launches, kills and stops."""
+
+import json
+import os
+import signal
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from support.fleets.agents import wait_for
+from support.fleets.one_line import Launcher, Workstation, workstation
+from support.marks import first_in_ci, in_full
+
+SCRIPT = Path(__file__).parents[2] / "support" / "jobs" / "continued.py"
+
+
+@pytest.fixture
+def machine(tmp_path) -> Iterator[Workstation]:
+    with workstation(tmp_path / "work") as machine:
+        (machine.folder / "train.py").write_text(SCRIPT.read_text())
+        (machine.folder / "rows.txt").write_text("".join(f"{row}\n" for row in range(60)))
+        yield machine
+
+
+def launch(machine: Workstation, kind: str, *flags: str) -> Launcher:
+    return machine.launch(*flags, command=("python", "train.py", kind))
+
+
+def held(machine: Workstation, launcher: Launcher, step: int) -> int:
+    """Let the job train up to a step, at which it only loops slowly. Return its process."""
+    (machine.folder / "until").write_text(str(step))
+
+    def last():
+        assert launcher.process.poll() is None, launcher.log
+        path = machine.folder / "steps"
+        rows = [line.split() for line in path.read_text().splitlines()] if path.exists() else []
+        return rows and len(rows[-1]) == 2 and int(rows[-1][0]) >= step and int(rows[-1][1])
+
+    return wait_for(f"step {step}", last)
+
+
+def stopped_at(machine: Workstation, kind: str, step: int) -> Launcher:
+    launcher = launch(machine, kind)
+    held(machine, launcher, step)
+    if not kind.startswith("unadapted"):
+        launcher.says("gridctl's checkpoints take")
+    launcher.process.send_signal(signal.SIGTERM)
+    assert launcher.status() == 75, launcher.log
+    (machine.folder / "until").unlink()
+    return launcher
+
+
+def final(machine: Workstation) -> str:
+    return json.loads((machine.folder / "final.json").read_text())
+
+
+def undisturbed(machine: Workstation, kind: str) -> str:
+    folder = machine.folder / "reference"
+    folder.mkdir()
+    (folder / "rows.txt").write_text((machine.folder / "rows.txt").read_text())
+    command = ["python", "../train.py", kind]
+    subprocess.run(command, cwd=folder, env=machine.environ, check=True, capture_output=True)
+    return json.loads((folder / "final.json").read_text())
+
+
+@pytest.mark.parametrize("kind", first_in_ci("llava", "stream", "lightning"))
+def test_one_rank_without_a_process_group_continues_exactly(machine, kind) -> None:
+    stopped_at(machine, kind, 20)
+    launcher = launch(machine, kind)
+    step = int((machine.folder / "steps").read_text().split()[-2])
+    os.kill(held(machine, launcher, step + 3), signal.SIGKILL)
+    (machine.folder / "until").unlink()
+    assert launcher.status() == 0, launcher.log
+    assert final(machine) == undisturbed(machine, kind)
+    assert "may differ" not in launcher.log
+    assert "not bit-identical" not in launcher.log
+
+
+def test_changed_data_ends_the_job_until_its_user_accepts_that(machine) -> None:
+    stopped_at(machine, "session", 10)
+    (machine.folder / "rows.txt").write_text("".join(f"{row}\n" for row in range(100, 160)))
+    refused = launch(machine, "session")
+    assert refused.status() == 75
+    assert "its training data has changed since the job was saved" in refused.log
+    accepted = launch(machine, "session", "--continue=train")
+    assert accepted.status() == 0, accepted.log
+    assert "not bit-identical" in accepted.log
+
+
+@pytest.mark.parametrize("kind", in_full("session with random data", "session with unseeded augmentation"))
+def test_a_job_that_is_random_by_design_is_not_stopped(machine, kind) -> None:
+    stopped_at(machine, kind, 10)
+    launcher = launch(machine, kind)
+    assert launcher.status() == 0, launcher.log
+    assert "not bit-identical" in launcher.log
+
+
+@pytest.mark.matrix
+def test_no_job_goes_on_from_a_save_without_its_place_in_the_data(machine) -> None:
+    first = stopped_at(machine, "session with its own iterator", 10)
+    assert "a recovery could not be exact, since `" in first.log
+    refused = launch(machine, "session with its own iterator")
+    assert refused.status() == 75
+    assert "it lacks the job's place in the data" in refused.log
+
+
+@pytest.mark.matrix
+def test_a_frameworks_save_keeps_the_present_names_of_the_weights(machine) -> None:
+    stopped_at(machine, "unadapted llava", 20)
+    launcher = launch(machine, "unadapted llava")
+    assert launcher.status() == 0, launcher.log
+    assert "Trainer resumes from step" in launcher.log
+    assert final(machine) == undisturbed(machine, "unadapted llava")
+
+
+@pytest.mark.matrix
+def test_a_frameworks_resume_that_loses_the_place_in_a_stream_is_not_trained_on(machine) -> None:
+    stopped_at(machine, "unadapted stream", 20)
+    launcher = launch(machine, "unadapted stream")
+    assert launcher.status() == 0, launcher.log
+    assert "has lost its place in a later pass of the stream" in launcher.log
+    assert final(machine) == undisturbed(machine, "unadapted stream")
+
+
+@pytest.mark.matrix
+def test_the_author_learns_which_weights_the_scripts_own_resume_has_lost(machine) -> None:
+    kind = "llava that resumes"
+    subprocess.run(["python", "train.py", kind], cwd=machine.folder, env=machine.environ, check=True)
+    launcher = launch(machine, kind)
+    assert launcher.status() == 0, launcher.log
+    assert "THE SCRIPT'S OWN resume from out/checkpoint-70 has lost weights: model.model." in launcher.log
+    assert "not bit-identical" in launcher.log

@@ -1,0 +1,131 @@
+"""Jobs for one rank whose frameworks' own resumes are wrong. The argument names the kind.
+
+From the step in the file `until` on, each step takes long, so that a test can strike there.
+"""
+
+import hashlib
+import json
+import os
+import sys
+import time
+from pathlib import Path
+
+import torch
+from torch.utils.data import DataLoader, Dataset, IterableDataset
+
+KIND = sys.argv[1]
+STEPS = 120
+
+
+def step_ended(step):
+    with open("steps", "a") as file:
+        print(step, os.getpid(), file=file)
+    until = Path("until").read_text() if Path("until").exists() else ""
+    time.sleep(0.5 if until and step >= int(until) else 0)
+
+
+def tokens(start):
+    ids = (torch.arange(8) * (1 + start % 3) + start) % 30
+    return {"input_ids": ids, "labels": ids}
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        return map(tokens, range(60))
+
+
+def with_trainer():
+    import transformers
+
+    class Steps(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            step_ended(state.global_step)
+
+    transformers.set_seed(0)
+    small = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
+    text = transformers.LlamaConfig(vocab_size=32, attention_dropout=0.1, **small)
+    if "llava" in KIND:
+        vision = transformers.CLIPVisionConfig(image_size=8, patch_size=4, **small)
+        config = transformers.LlavaConfig(text_config=text, vision_config=vision, image_token_index=31)
+        model, data = transformers.LlavaForConditionalGeneration(config), list(map(tokens, range(200)))
+    else:
+        model, data = transformers.LlamaForCausalLM(text), Stream()
+    arguments = transformers.TrainingArguments(
+        "out",
+        use_cpu=True,
+        max_steps=STEPS,
+        per_device_train_batch_size=4,
+        learning_rate=0.01,
+        save_steps=70,
+        save_strategy="steps" if "resumes" in KIND else "no",
+        disable_tqdm=True,
+        report_to=[],
+        auto_find_batch_size="unadapted" in KIND,
+    )
+    resumed = "out/checkpoint-70" if "resumes" in KIND and os.path.isdir("out/checkpoint-70") else None
+    transformers.Trainer(model, arguments, train_dataset=data, callbacks=[Steps()]).train(resumed)
+    return model
+
+
+class Rows(Dataset):
+    def __init__(self):
+        self.rows = [float(line) for line in Path("rows.txt").read_text().split()]
+        if "random data" in KIND:
+            self.rows = list(map(float, os.urandom(60)))
+
+    def __len__(self):
+        return len(self.rows)
+
+    def __getitem__(self, index):
+        noise = os.urandom(1)[0] if "augmentation" in KIND else 0
+        return torch.tensor([self.rows[index] + noise]) / 100
+
+
+def with_lightning():
+    import lightning
+
+    class Module(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.net = torch.nn.Sequential(torch.nn.Linear(1, 8), torch.nn.Dropout(), torch.nn.Linear(8, 1))
+            self.factor = 1.0
+
+        def training_step(self, batch):
+            self.factor *= 0.99
+            return self.factor * (self.net(batch) - batch).square().mean()
+
+        def on_train_batch_end(self, *_):
+            step_ended(self.global_step)
+
+        def configure_optimizers(self):
+            return torch.optim.AdamW(self.parameters())
+
+    lightning.seed_everything(0)
+    module = Module()
+    trainer = lightning.Trainer(max_steps=STEPS, accelerator="cpu", enable_progress_bar=False)
+    trainer.fit(module, DataLoader(Rows(), 4, shuffle=True))
+    return module
+
+
+def with_session():
+    from gridagent.train import Session
+
+    torch.distributed.init_process_group("gloo")
+    torch.manual_seed(0)
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.AdamW(model.parameters())
+    loader = DataLoader(Rows(), sampler=[index % 60 for index in range(STEPS)])
+    has_own_iterator = "own iterator" in KIND
+    session = Session(model=model, optimizer=optimizer, loader=None if has_own_iterator else loader)
+    for batch in loader if has_own_iterator else session.batches(loader):
+        with session.attempt(end_step=True):
+            optimizer.zero_grad()
+            model(batch).square().mean().backward()
+            optimizer.step()
+        step_ended(session.step)
+    return model
+
+
+trained = with_session() if "session" in KIND else with_lightning() if KIND == "lightning" else with_trainer()
+weights = b"".join(one.numpy().tobytes() for one in trained.state_dict().values())
+Path("final.json").write_text(json.dumps(hashlib.sha256(weights).hexdigest()))

@@ -1,0 +1,219 @@
+"""A fingerprint finds whatever a load has lost, and nothing in a sound job."""
+
+import random
+from dataclasses import replace
+
+import pytest
+import torch
+
+from gridagent.train import StateError
+from gridagent.train.state import inventory
+from support.moves import resume, save_at
+
+# The scripts leave their files open, as scripts do.
+pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")
+
+SCRIPT = """\
+import gzip, itertools, logging, os, queue, random, sys, tempfile, time
+import numpy as np
+import torch
+from gridagent.train import Session
+
+folder = sys.argv[1]
+net = torch.nn.Sequential(torch.nn.Linear(2, 90), torch.nn.BatchNorm1d(90), torch.nn.Linear(90, 100))
+optimizer = torch.optim.AdamW(net.parameters())
+generator = torch.Generator()
+factor = 1.0
+{before}
+session = Session(model=net, optimizer=optimizer, generator=generator)
+session.step = int(os.environ.get("FIRST_STEP", 0))
+for step in session.steps(24):
+    batch = torch.randn(4, 2, generator=generator) + random.random() + np.random.rand() + torch.rand(1)
+{inside}
+    (factor * net(batch)).sin().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+{after}
+    session.end_step()
+"""
+READER = """\
+for part in range(9):
+    with {opener}(f"{{folder}}/{{part}}.txt", "wt") as out:
+        out.write("".join(f"{{part}}.{{line}}\\n" for line in range(4)))
+"""
+
+
+def script(folder, before="", inside="", after=""):
+    def indented(text):
+        return "".join(f"    {line}\n" for line in text.splitlines())
+
+    (path := folder / "train.py").write_text(
+        SCRIPT.format(before=before, inside=indented(inside), after=indented(after))
+    )
+    return path
+
+
+def flipped(name):
+    def damage(state):
+        flat = state[name].data.view(-1).view(torch.uint8)
+        flat[random.Random(name).randrange(len(flat))] ^= 1
+
+    return damage
+
+
+def from_start(*names):
+    """As if the save had missed that these entries have changed."""
+    return lambda state: state.update({name: state["early"][name] for name in names})
+
+
+DAMAGE = {
+    "weights: model.0.bias": flipped("model/0.bias"),
+    "weights: model.2.weight": flipped("model/2.weight"),
+    "optimizer state: optimizer exp_avg of model.2.weight": flipped("optimizer/4/exp_avg"),
+    "optimizer state: optimizer step of model.0.weight": flipped("optimizer/0/step"),
+    "optimizer settings: optimizer group 0 lr": from_start("optimizer#scalars"),
+    "buffers: model.1.running_var": flipped("model/1.running_var"),
+    "random states: torch": from_start("rng/torch"),
+    "random states: random": from_start("rng/python"),
+    "random states: numpy": from_start("rng/numpy"),
+    "random states: generator": from_start("rng/generator"),
+    "requires_grad: model.1.bias": from_start(inventory.VARIABLES),
+    "variables: factor, step, average": from_start(inventory.VARIABLES),
+    "open files: file": from_start(inventory.VARIABLES),
+}
+
+
+@pytest.fixture(scope="module")
+def changing(tmp_path_factory):
+    before = READER.format(opener="open") + 'file = open(f"{folder}/0.txt")\naverage = torch.zeros(3)'
+    after = """\
+if step == 8:
+    factor = float(file.readline()) + 0.5
+    average += 1
+    optimizer.param_groups[0]["lr"] /= 2
+    net[1].bias.requires_grad_(False)"""
+    path = script(tmp_path_factory.mktemp("job"), before, after=after)
+    return path, save_at(path, 6)[1], save_at(path, 12)[1]
+
+
+@pytest.mark.parametrize("found", DAMAGE)
+def test_each_damaged_part_of_a_state_is_named(changing, found) -> None:
+    path, early, late = changing
+    state = {
+        name: entry if isinstance(entry.data, bytes) else replace(entry, data=entry.data.clone())
+        for name, entry in late.items()
+    } | {"early": early}
+    DAMAGE[found](state)
+    del state["early"]
+    if found.startswith(("weights", "optimizer state")):
+        with pytest.raises(StateError, match=found):
+            resume(path, state, 12)
+    else:
+        assert found in resume(path, state, 12)[1]
+
+
+SOUND = {
+    "clocks": ("began = time.time()", "if step == 0:\n    first = time.monotonic()\nnow = time.time()", ""),
+    "own start-up values": ("name = tempfile.mktemp()\nseed = int.from_bytes(os.urandom(4))", "", ""),
+    "late logs": (
+        "",
+        "",
+        "if step == 8:\n    log = logging.getLogger('x')\n    out = open(f'{folder}/log', 'a')",
+    ),
+    "a queue of losses": ("losses = queue.Queue()", "", "losses.put({'loss': torch.tensor(1.0)})"),
+    "a history": ("history = []", "", "history.append({'step': step, 'rows': [step] * 50})"),
+    "readline": (
+        READER.format(opener="open") + 'part, file = 0, open(f"{folder}/0.txt")',
+        'if not (line := file.readline()):\n    part += 1\n    file = open(f"{folder}/{part}.txt")\n'
+        "    line = file.readline()\nbatch += float(line)",
+        "",
+    ),
+    **{
+        f"a generator over {opener}": (
+            READER.format(opener=opener)
+            + f"def lines():\n    for part in range(9):\n        with {opener}(f'{{folder}}/{{part}}.txt', 'rt') as file:"
+            "\n            for line in file:\n                yield float(line)\nreading = lines()",
+            "batch += next(reading)",
+            "",
+        )
+        for opener in ("open", "gzip.open")
+    },
+}
+
+
+@pytest.mark.parametrize("as_checkpoint", [True, False])
+@pytest.mark.parametrize("name", SOUND)
+def test_a_sound_job_continues_exactly_and_without_doubt(tmp_path, name, as_checkpoint) -> None:
+    path = script(tmp_path, *SOUND[name])
+    steps, state, stuck = save_at(path, 14)
+    assert (stuck, resume(path, state, 14, as_checkpoint=as_checkpoint)) == ([], (steps[-1], "", []))
+
+
+LEFT_BEHIND = {
+    "source": (
+        READER.format(opener="open") + "import mmap\nsource = None",
+        'if step % 5 == 0:\n    with open(f"{folder}/{step // 5}.txt") as file:\n'
+        "        source = mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)\nbatch += source.read(1)[0]",
+    ),
+    "pipe": (
+        "import subprocess\npipe = subprocess.Popen(['seq', '99'], stdout=-1).stdout",
+        "batch += int(next(pipe))",
+    ),
+    "ahead": (
+        "ahead = queue.Queue()\nahead.put(torch.ones(2))",
+        "ahead.put(torch.randn(2))\nbatch += ahead.get()",
+    ),
+}
+
+
+@pytest.mark.parametrize("name", LEFT_BEHIND)
+def test_a_place_that_no_save_has_is_named_while_the_job_is_healthy(tmp_path, name) -> None:
+    path = script(tmp_path, *LEFT_BEHIND[name])
+    _, state, stuck = save_at(path, 14)
+    assert [text.split("`")[1] for text in stuck] == [name]
+    assert resume(path, state, 14)[2] == [f"__main__.{name}"]
+
+
+SCHEDULES = {
+    "a number": ("", "factor = 0.1 if step >= 5 else 1.0"),
+    "a text": ("phase = 'early'", "phase = 'late' if step >= 5 else 'early'\nfactor = len(phase)"),
+    "a list": ("held = [1.0]", "held[0] = 0.1 if step >= 5 else 1.0"),
+    "a dict": ("held = {0: 1.0}", "held[0] = 0.1 if step >= 5 else 1.0"),
+    "a tensor": ("held = torch.ones(1)", "if step in (5, 10):\n    held.fill_(0.1)"),
+    "a function": ("choose = min", "choose = max if step >= 5 else min\nfactor = choose(1, 2)"),
+}
+
+
+@pytest.mark.parametrize("name", SCHEDULES)
+def test_a_checkpoint_does_not_depend_on_when_its_writer_has_joined(tmp_path, monkeypatch, name) -> None:
+    before, after = SCHEDULES[name]
+    before = f"held, phase, choose = [1.0], '', min\n{before}"
+    inside = "batch *= held[0] * len(phase or '1') * choose(1, 2)"
+    path = script(tmp_path, before, inside, after)
+    steps, early, _ = save_at(path, 12)
+    with monkeypatch.context() as late_start:
+        late_start.setenv("FIRST_STEP", "10")  # a spare warms up at its rank's step
+        _, late, _ = save_at(path, 16, (early, 12))
+    assert resume(path, late, 16) == (steps[-1], "", [])
+
+
+def test_a_checkpoint_brings_no_start_up_value_of_an_earlier_process(tmp_path, monkeypatch) -> None:
+    """Such as a time limit, which must begin anew."""
+    path = script(tmp_path, "limit = os.environ['LIMIT']", after="open(f'{folder}/seen', 'w').write(limit)")
+    monkeypatch.setenv("LIMIT", "first")
+    early = save_at(path, 12)[1]
+    monkeypatch.setenv("LIMIT", "spare")
+    late = save_at(path, 16, (early, 12))[1]
+    assert (tmp_path / "seen").read_text() == "first"
+    monkeypatch.setenv("LIMIT", "new")
+    assert resume(path, late, 16)[1] == ""
+    assert (tmp_path / "seen").read_text() == "new"
+
+
+def test_what_a_late_first_step_sets_is_in_the_checkpoint(tmp_path, monkeypatch) -> None:
+    """The writer has resumed from the script's own checkpoint, and the next process has not."""
+    path = script(tmp_path, after="factor = 0.1 if step >= 5 else 1.0")
+    with monkeypatch.context() as late_start:
+        late_start.setenv("FIRST_STEP", "10")
+        steps, state, _ = save_at(path, 16)
+    assert resume(path, state, 16) == (steps[-1], "", [])
