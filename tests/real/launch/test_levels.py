@@ -32,7 +32,12 @@ OLD_PYTHON = Path(sys.prefix, "python-3.10", "bin", "python")
 SEGFAULT = "__import__('ctypes').string_at(0)"
 #: A file of gridagent, and the line before which a fault is planted.
 END_STEP = ("train/session.py", "        now_s = time.perf_counter()\n")
-MEETING = ("launcher/site/gridagent_levels/saving.py", "        self._began_s = time.monotonic()\n")
+HANDOVER = ("train/step/attempt.py", "        self._failures = runtime.registry.tolerate_failures()\n")
+#: An error there leaves the saves to the framework.
+WITHOUT_ADAPTER = {
+    "trainer": ("train/frameworks/hf_trainer.py", "        self._starting: list[Any] | None = None\n"),
+    "lightning": ("train/frameworks/lightning.py", "        self._loader = Fetcher("),
+}
 
 
 @pytest.fixture
@@ -137,9 +142,9 @@ def test_by_default_an_unchanged_trainer_is_live_through_a_kill_and_a_swap(machi
     first_in_ci(
         ("session", [(END_STEP, "1 / (self.step - 3)")], "restart"),
         ("session", [(END_STEP, f"self.step == 3 and {SEGFAULT}")], "restart"),
-        ("trainer", [(END_STEP, f"self.step == 3 and {SEGFAULT}")], "checkpoint"),
-        ("lightning", [(END_STEP, "self.step == 3 and os._exit(1)")], "checkpoint"),
-        ("trainer", [(END_STEP, "1 / (self.step - 3)"), (MEETING, SEGFAULT)], "restart"),
+        ("trainer", [(HANDOVER, SEGFAULT)], "checkpoint"),
+        ("lightning", [(END_STEP, "self.step == 3 and CONTEXT.is_live and os._exit(1)")], "checkpoint"),
+        ("trainer", [(END_STEP, "1 / (self.step - 3)")], "restart"),
     ),
 )
 def test_a_crash_in_our_own_code_lowers_the_level_and_is_called_ours(
@@ -147,8 +152,6 @@ def test_a_crash_in_our_own_code_lowers_the_level_and_is_called_ours(
 ):
     training = Training(machine.folder, SCRIPTS[script], 2)
     training.stop_at(30)
-    if len(faults) > 1:
-        save_every(machine, 4)
     plant(machine, *faults)
     launcher = machine.launch("--nproc-per-node=2")
     assert status_after_restarts(launcher) == 0
@@ -160,14 +163,15 @@ def test_a_crash_in_our_own_code_lowers_the_level_and_is_called_ours(
     assert [losses for losses, _ in training.result()] == [losses for losses, _ in reference.result()]
 
 
-def test_a_job_that_steps_down_and_cannot_load_its_checkpoints_is_not_called_recovered(machine) -> None:
+def test_a_job_that_steps_down_keeps_its_state(machine) -> None:
     training = Training(machine.folder, TRAINER, 2)
     training.stop_at(60)
     save_every(machine, 4)
     machine.environ["GRIDCTL_DEMO_SAVE_STEPS"] = "1000"
-    plant(machine, (END_STEP, "1 / (self.step - 40)"))
+    plant(machine, (END_STEP, "CONTEXT.is_live and 1 / (self.step - 40)"))
     assert status_after_restarts(machine.launch("--nproc-per-node=2")) == 0
-    assert machine.data("digest")["faults"][-1]["outcome"] == "began-again"
+    assert machine.data("digest")["faults"][-1]["outcome"] == "recovered"
+    assert [row[0] for row in training.rows(0)].count(0) == 1
     (job,) = machine.data("jobs")
     assert (job["level"], job["step"]) == ("checkpoint", 60)
 
@@ -250,6 +254,7 @@ def test_a_script_starts_as_python_starts_it_and_is_promised_nothing_by_its_word
 def test_a_save_for_gridctl_that_cannot_be_written_does_not_reach_the_script(machine, script) -> None:
     training = Training(machine.folder, SCRIPTS[script], 1)
     source = (machine.folder / "train.py").read_text()
+    plant(machine, (WITHOUT_ADAPTER[script], "1 / 0"))
     limit = "import resource, signal, sys\nsys.dont_write_bytecode = True  # or it would be cut off\n"
     limit += "signal.signal(signal.SIGXFSZ, signal.SIG_IGN)\n"
     limit += "resource.setrlimit(resource.RLIMIT_FSIZE, (100_000, 100_000))\nimport torch.distributed\n"
@@ -259,7 +264,7 @@ def test_a_save_for_gridctl_that_cannot_be_written_does_not_reach_the_script(mac
     save_every(machine, 4)
     launcher = machine.launch()
     assert launcher.status() == 0
-    assert "its ranks report the level checkpoint: a single rank has no peer" in launcher.log
+    assert "its ranks report the level checkpoint" in launcher.log
     assert launcher.log.count("could not be saved for gridctl") == 1
     assert (starts(training), training.step()) == (1, 14)
 
@@ -318,11 +323,7 @@ def test_a_save_that_fails_on_one_rank_leaves_no_other_waiting(machine, line, fi
     ("script", "fault"),
     first_in_ci(
         ("trainer", None),
-        ("trainer", ("train/frameworks/hf_trainer.py", "        self._starting: list[Any] | None = None\n")),
-        (
-            "lightning",
-            ("train/frameworks/lightning.py", "        self._loader = Fetcher("),
-        ),
+        *WITHOUT_ADAPTER.items(),
         ("lightning", ("train/frameworks/lightning.py", "        note_openings(package)\n")),
     ),
 )
