@@ -12,6 +12,7 @@ import pytest
 
 from support.fleets.agents import wait_for
 from support.fleets.one_line import Workstation, workstation
+from support.fleets.planting import without_adapters
 from support.marks import first_in_ci
 
 #: Its validation loss is best early on, and then has the scheduler lower the rate in every epoch.
@@ -89,24 +90,30 @@ def undisturbed(folder: Path, ranks: int) -> dict:
     return result_in(folder)
 
 
-@pytest.mark.parametrize("ranks", first_in_ci(1, 2))
-def test_a_stop_within_an_epoch_changes_neither_the_best_model_nor_the_weights(machine, tmp_path, ranks):
+@pytest.mark.parametrize(("ranks", "has_adapter"), first_in_ci((1, True), (2, True), (1, False), (2, False)))
+def test_a_stop_within_an_epoch_changes_neither_the_best_model_nor_the_weights(
+    machine, tmp_path, ranks, has_adapter
+):
+    if not has_adapter:
+        without_adapters(machine)
     flags = (f"--nproc-per-node={ranks}", "--protect=checkpoint")
     (machine.folder / "slow").touch()
     first = machine.launch(*flags, command=COMMAND)
     wait_for("the fifth epoch", (machine.folder / "is-slow").exists)
+    first.says("gridctl's checkpoints take")
     os.kill(first.process.pid, signal.SIGTERM)
     assert first.status() == 75
     (machine.folder / "slow").unlink()
     again = machine.launch(*flags, command=COMMAND)
     assert again.status() == 0
-    assert "Lightning resumes from step" in again.log
+    assert ("has taken over rank 0" if has_adapter else "Lightning resumes from step") in again.log
     assert result_in(machine.folder) == undisturbed(tmp_path / "reference", ranks)
     assert [job["step"] for job in machine.data("jobs")] == [120]
 
 
 @pytest.mark.parametrize("ranks", first_in_ci(1, 2))
 def test_a_kill_goes_back_no_further_than_the_scripts_last_save(machine, ranks):
+    without_adapters(machine)
     launcher = machine.launch(
         f"--nproc-per-node={ranks}", "--protect=checkpoint", command=COMMAND, DIE_AT="75"
     )

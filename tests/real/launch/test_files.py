@@ -10,6 +10,7 @@ import torch
 from support.fleets.agents import wait_for
 from support.fleets.forkserver import JOBS
 from support.fleets.one_line import COMMAND, TRAINER, Training, Workstation, workstation
+from support.fleets.planting import without_adapters
 from support.manual import page_shows
 from support.marks import first_in_ci, in_full
 
@@ -215,15 +216,14 @@ def test_the_same_line_continues_a_job_whose_start_up_would_harm_it(machine, lev
     first = machine.launch(TWO, f"--protect={level}", **line)
     first.says("gridctl's checkpoints take about")
     training.advances(45)
-    if level == "live":
-        wait_for("a checkpoint", lambda: machine.data("checkpoint", "list"))
+    wait_for("a checkpoint", lambda: machine.data("checkpoint", "list"))
     first.process.send_signal(signal.SIGTERM)
     assert first.status() == 75
     machine.launch(TWO, f"--protect={level}", **line)
     training.advances(25)
     check_careless_result(machine, training)
     manifests = list(training.job().checkpoints.rglob("*.manifest"))
-    assert len(manifests) == (2 if level == "live" else 0), "one for each rank, of the newest checkpoint"
+    assert len(manifests) == 2, "one for each rank, of the newest checkpoint"
 
 
 def test_a_kill_goes_back_no_further_than_the_last_save_and_costs_the_time_until_it_is_back(machine) -> None:
@@ -348,6 +348,7 @@ def test_lightning_continues_a_stream_where_its_own_checkpoint_has_left_it(machi
     training.stop_at(4000)
     (machine.folder / ".gridctl").mkdir(mode=0o700)
     (machine.folder / ".gridctl" / "policy.toml").write_text("[[protect]]\ncheckpoint_space_gb = 1e-8\n")
+    without_adapters(machine)
     first = machine.launch(TWO, "--protect=checkpoint")
     training.advances(22)
     first.process.send_signal(signal.SIGTERM)
@@ -382,21 +383,27 @@ START_HOOKS = {
 }
 
 
-@pytest.mark.parametrize("framework", first_in_ci("Trainer", "Lightning"))
-def test_a_log_that_a_start_hook_opens_continues_at_its_end(machine, framework) -> None:
+@pytest.mark.parametrize(
+    ("framework", "has_adapter"),
+    first_in_ci(("Trainer", True), ("Lightning", True), ("Trainer", False), ("Lightning", False)),
+)
+def test_a_log_that_a_start_hook_opens_continues_at_its_end(machine, framework, has_adapter) -> None:
+    if not has_adapter:
+        without_adapters(machine)
     text, line, hook = START_HOOKS[framework]
     body = "self.file = open('hook' + os.environ['RANK'], 'w'); print('head', file=self.file, flush=True)"
     training = Training(machine.folder, CARELESS, 2)
     (machine.folder / "train.py").write_text(text.replace(line, f"    def {hook}:\n        {body}\n{line}"))
     training.stop_at(4000)
     first = machine.launch(TWO, "--protect=checkpoint")
+    first.says("gridctl's checkpoints take")
     training.advances(10)
     with (machine.folder / "hook0").open("a") as log:
         print("of training", file=log)
     first.process.send_signal(signal.SIGTERM)
     assert first.status() == 75
     again = machine.launch(TWO, "--protect=checkpoint")
-    again.says(f"{framework} resumes from step")
+    again.says("has taken over rank 0" if has_adapter else f"{framework} resumes from step")
     training.advances()
     training.stop_soon()
     assert again.status() == 0
@@ -500,6 +507,7 @@ def test_steps_that_are_repeated_from_a_frameworks_checkpoint_make_their_files_a
     training = Training(machine.folder, PLAIN, 2)
     (machine.folder / "train.py").write_text(ROTATING)
     training.stop_at(4000)
+    without_adapters(machine)
     first = machine.launch(TWO, "--protect=checkpoint")
     training.advances(5)
     first.process.send_signal(signal.SIGTERM)  # which gives the job a checkpoint
@@ -539,6 +547,7 @@ if not os.path.exists("killed"):
 @pytest.mark.parametrize(("epoch_steps", "resumed"), first_in_ci((30, 5), (5, 10)))
 def test_trainer_does_not_begin_again_after_a_kill_that_follows_its_last_save(machine, epoch_steps, resumed):
     (machine.folder / "train.py").write_text(DIES_AT_THE_END.replace("EPOCH_STEPS", str(epoch_steps)))
+    without_adapters(machine)
     launcher = machine.launch("--nproc-per-node=1", "--protect=checkpoint")
     assert launcher.status() == 0
     assert f"Trainer resumes from step {resumed}," in launcher.log
@@ -575,6 +584,7 @@ print("the average has", average["steps"], "steps", flush=True)
 
 def test_a_script_that_adds_state_to_its_checkpoints_continues_from_its_own(machine) -> None:
     (machine.folder / "train.py").write_text(AVERAGES)
+    without_adapters(machine)
     (machine.folder / ".gridctl").mkdir(mode=0o700)
     (machine.folder / ".gridctl" / "policy.toml").write_text("[[protect]]\ncheckpoints = 3\n")
     launcher = machine.launch("--nproc-per-node=1")
@@ -594,8 +604,9 @@ FORGETS_AVERAGE = (
 
 def test_a_script_with_an_average_that_nothing_saves_is_not_resumed_without_it(machine) -> None:
     (machine.folder / "train.py").write_text(FORGETS_AVERAGE)
+    without_adapters(machine)
     launcher = machine.launch("--nproc-per-node=1")
     assert launcher.status() == 0
-    assert "Average keeps a changing copy of the weights" in launcher.log
+    assert "`average` is a changing copy of the weights" in launcher.log
     assert "the average has tensor([30.]) steps" in launcher.log
     assert "began again from nothing" in launcher.log

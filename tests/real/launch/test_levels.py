@@ -21,7 +21,7 @@ from support.fleets.one_line import (
     swap_live,
     workstation,
 )
-from support.fleets.planting import plant, status_after_restarts
+from support.fleets.planting import plant, status_after_restarts, without_adapters
 from support.manual import page_shows
 from support.marks import first_in_ci, in_full
 
@@ -198,7 +198,7 @@ def test_a_script_that_fails_one_level_lower_too_is_blamed_and_keeps_its_level(m
     (machine.folder / "train.py").write_text(BUG)
     launcher = machine.launch("--nproc-per-node=2")
     assert status_after_restarts(launcher) == 1
-    assert "Trainer resumes from step 5" in launcher.log
+    assert "Trainer resumes from step 5" in launcher.log or "taken over rank 0" in launcher.log
     assert "the script of train fails" in launcher.log
     assert "the fault was gridctl's" not in launcher.log
     assert "restart" not in (machine.folder / "starts").read_text()
@@ -254,7 +254,7 @@ def test_a_script_starts_as_python_starts_it_and_is_promised_nothing_by_its_word
 def test_a_save_for_gridctl_that_cannot_be_written_does_not_reach_the_script(machine, script) -> None:
     training = Training(machine.folder, SCRIPTS[script], 1)
     source = (machine.folder / "train.py").read_text()
-    plant(machine, (WITHOUT_ADAPTER[script], "1 / 0"))
+    without_adapters(machine)
     limit = "import resource, signal, sys\nsys.dont_write_bytecode = True  # or it would be cut off\n"
     limit += "signal.signal(signal.SIGXFSZ, signal.SIG_IGN)\n"
     limit += "resource.setrlimit(resource.RLIMIT_FSIZE, (100_000, 100_000))\nimport torch.distributed\n"
@@ -264,7 +264,7 @@ def test_a_save_for_gridctl_that_cannot_be_written_does_not_reach_the_script(mac
     save_every(machine, 4)
     launcher = machine.launch()
     assert launcher.status() == 0
-    assert "its ranks report the level checkpoint" in launcher.log
+    assert "its ranks report the level checkpoint: the self-test fails" in launcher.log
     assert launcher.log.count("could not be saved for gridctl") == 1
     assert (starts(training), training.step()) == (1, 14)
 
@@ -309,7 +309,8 @@ def test_a_save_that_fails_on_one_rank_leaves_no_other_waiting(machine, line, fi
     (machine.folder / "out").mkdir()
     (machine.folder / "stop").write_text("7")
     save_every(machine, 3)
-    more = {"PYTHONPATH": f"{sys.prefix}/deepspeed"} if arguments else {}
+    planted = without_adapters(machine).parent
+    more = {"PYTHONPATH": f"{planted}:{sys.prefix}/deepspeed"} if arguments else {}
     command = ("python", "train.py", *arguments)
     launcher = machine.launch("--nproc-per-node=2", "--protect=checkpoint", command=command, **more)
     assert launcher.status() == 0

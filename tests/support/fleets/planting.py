@@ -20,6 +20,12 @@ def plant(machine: Workstation, *faults: tuple[tuple[str, str], str]) -> Path:
     return copy
 
 
+def without_adapters(machine: Workstation) -> Path:
+    """Have the self-test of the level `checkpoint` fail, so that the frameworks save in their own formats."""
+    line = ("launcher/site/gridagent_levels/choosing.py", "        is_tried = ")
+    return plant(machine, (line, "return Choice(CHECKPOINT, 'the self-test fails', framework_saves=True)"))
+
+
 def status_after_restarts(launcher: Launcher) -> int:
     """A job may start five times at each level, and each start has the usual deadline."""
     launcher.process.wait(10 * DEADLINE_S)
