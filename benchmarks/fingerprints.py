@@ -1,7 +1,7 @@
 """Time what the fingerprint adds to a save and to a load, in a real job of `gridctl launch` with one rank.
 
-Each round stops the job with SIGTERM, which saves, and continues it, which loads. The floor is the rest of the
-same save or load. Figures are medians and ranges.
+Each round stops the job with SIGTERM, which saves, and continues it, which loads. The floor is the rest of
+the same save or load. Figures are medians and ranges.
 
 usage: python benchmarks/fingerprints.py [--megabytes 100 1000] [--rounds 3]
 """

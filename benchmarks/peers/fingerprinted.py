@@ -1,4 +1,4 @@
-"""The job of fingerprints.py: a GPT-2 under Trainer, with so many megabytes of state, that times gridagent."""
+"""The job of fingerprints.py: a GPT-2 under Trainer, with so many megabytes of state."""
 
 import functools
 import json

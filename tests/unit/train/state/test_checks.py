@@ -131,7 +131,8 @@ SOUND = {
     **{
         f"a generator over {opener}": (
             READER.format(opener=opener)
-            + f"def lines():\n    for part in range(9):\n        with {opener}(f'{{folder}}/{{part}}.txt', 'rt') as file:"
+            + f"def lines():\n    for part in range(9):"
+            f"\n        with {opener}(f'{{folder}}/{{part}}.txt', 'rt') as file:"
             "\n            for line in file:\n                yield float(line)\nreading = lines()",
             "batch += next(reading)",
             "",
