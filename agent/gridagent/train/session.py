@@ -258,7 +258,6 @@ class Session:
         elif self.runtime.link is None:
             _log.warning("no gridagent found (GRIDAGENT_SOCKET is not set): training runs without handover")
         else:
-            self._follow_script()
             self.runtime.link.handlers |= {
                 "describe": lambda _args: wire.plain(
                     self.runtime.at_boundary(self._describe, self._patience_s())
@@ -279,6 +278,7 @@ class Session:
                     "probe": resuming.probe,
                     "resume": resuming.resume,
                 }
+            self._follow_script()  # only now: it takes a while, and a command may be on its way
             if CONTEXT.warms_up_for is None:
                 self.runtime.send_hello()
             _report_to_launchers(
