@@ -27,7 +27,13 @@ class Row(NamedTuple):
         """The job with the keys of a fleet's. One that no controller was asked about has no ranks."""
         one = self.summary
         return self.live or Job(
-            name=one.name, world_size=one.world_size, epoch=0, step=one.step or 0, ranks=[], state=one.state
+            name=one.name,
+            world_size=one.world_size,
+            epoch=0,
+            step=one.step or 0,
+            ranks=[],
+            state=one.state,
+            remarks=one.remarks,
         )
 
     def data(self) -> dict[str, Any]:
@@ -62,6 +68,7 @@ COLUMNS = (
     _DIFFERS,
     _of_summary("why"),
     _of_summary("continue_line"),
+    Column("remarks", lambda row: row.summary.remarks.text),
 )
 _MARKS = (
     Column("t_unix_s", lambda mark: mark.t_unix_s, local_time, label="time"),
@@ -78,7 +85,7 @@ def folder_page(rows: Sequence[Row], where: str) -> Page:
     shown = [COLUMNS[0], _STATE, _of_summary("step"), *_FIGURES, *differs]
     below = []
     for summary in (row.summary for row in page.items):
-        facts = [(summary.name, summary.outcome_text)] if summary.why else []
+        facts = [(summary.name, summary.outcome_text)] if summary.note else []
         if is_narrow and summary.differs:
             facts.append(("  differs" if facts else summary.name, summary.differs))
         facts += [("  continue", summary.continue_line)] if summary.continue_line else []

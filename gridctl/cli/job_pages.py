@@ -64,7 +64,10 @@ def jobs_page(found: list[Job], stalled: Collection[str], where: str, output: Fo
     levels = [LEVEL] if output is Format.table and any(job.level for job in found) else []
     ends = [ENDED] if output is Format.table and any(job.ended_why for job in found) else []
     empty = "no jobs: `gridctl launch -- python train.py` starts one"
-    return listing(found, (JOBS[0], state, *JOBS[2:], *levels, *ends), empty, where)
+    page = listing(found, (JOBS[0], state, *JOBS[2:], *levels, *ends), empty, where)
+    remarks = [(job.name, job.remarks.text) for job in page.items if job.remarks]
+    below = [Page(data=None, columns=(), items=(), facts=remarks)] if remarks else []
+    return dataclasses.replace(page, below=below)
 
 
 def ranks_page(client: "Client", job: Job, stalled: Collection[str], where: str, output: Format) -> Page:
@@ -72,6 +75,7 @@ def ranks_page(client: "Client", job: Job, stalled: Collection[str], where: str,
     facts: list[tuple[str, Any]] = [("job", job.name), ("state", shown_state(job, stalled))]
     if job.ended_why:
         facts.append(("first exit", job.ended_why))
+    facts += job.remarks.facts()
     facts += [("generation", job.epoch), ("step", job.step)]
     if job.ranks[0].protection.tenant_by:
         facts.append(("tenant", job.tenant))

@@ -18,8 +18,9 @@ from gridctl.common import job_losses, job_progress, shared_files
 from gridctl.common.job_folder import JOBS, LEADER_SILENT_S, STALE_S, Ending, JobFolder, StopRequest, jobs_in
 from gridctl.common.job_progress import FAULT, Line, Progress
 from gridctl.errors import GridctlError, Refused
-from gridctl.model.display.job_summary import FAILED, FINISHED, LOST, STOPPED, UNKNOWN, JobSummary
+from gridctl.model.display.job_summary import DIVERGED, FAILED, FINISHED, LOST, STOPPED, UNKNOWN, JobSummary
 from gridctl.model.fleet import join_names
+from gridctl.model.recovery.remarks import Remarks
 
 #: The statuses of a job that a person or a scheduler has told to end.
 _STOPS = (
@@ -77,6 +78,7 @@ def summary_of(job: JobFolder, now_unix_s: float) -> JobSummary:
         size_bytes=None if launched.bucket_of(job) else _size_bytes(job.path),
         started_unix_s=job.started_unix_s(),
         words=[*line.variables, *line.options, *line.command],
+        remarks=Remarks(doubts=reported.doubts, diverged=reported.diverged),
     )
     if summary.is_running:
         return summary
@@ -84,7 +86,7 @@ def summary_of(job: JobFolder, now_unix_s: float) -> JobSummary:
         summary,
         step=summary.step if summary.is_printed else reported.steps_done,
         ended_unix_s=job_losses.last_beat_unix_s(job, shared_files.newest(job.starts)) or None,
-        continue_line="" if state == FINISHED else _continue_line(job.name, progress.line),
+        continue_line="" if state in (FINISHED, DIVERGED) else _continue_line(job.name, progress.line),
     )
 
 
@@ -109,7 +111,7 @@ def others_with_faults(job: JobFolder, since_unix_s: float) -> list[str]:
 
 def _outcome_of_end(ending: Ending) -> tuple[str, str]:
     if not ending.status:
-        return FINISHED, ""
+        return DIVERGED if ending.has_diverged else FINISHED, ""
     why = "; ".join(filter(None, (ending.cause or ending.why, ending.unsaved)))
     if ending.status in _STOPS:
         return STOPPED, why or f"it has ended with status {ending.status}"

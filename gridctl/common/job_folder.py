@@ -85,10 +85,17 @@ class Ending(msgspec.Struct, frozen=True, kw_only=True):
     cause: str = ""  #: for `gridctl jobs`, where `why` is empty or says less
     unsaved: str = ""  #: says that a job which was stopped has not saved its last steps
     saved_step: int = 0  #: of the checkpoint with which it has saved them; 0: none is known
+    remarks: str = ""  #: what is known against its result, as `Remarks.text` has it
+    has_diverged: bool = False
+    needs_person: bool = False  #: the same line would end alike, and `why` says what to do instead
 
     @property
     def verdict(self) -> str:
         """What follows the job's name in a sentence."""
+        if self.needs_person:
+            return f"has stopped with status {self.status}, and everything is kept"
+        if self.has_diverged and not self.status:
+            return "has run to its end"
         if self.status in (EXIT_REQUEUE, EXIT_STOPPED, 128 + signal.SIGINT):
             return f"has stopped with status {self.status}, and the same line continues it"
         return f"has ended with status {self.status}" if self.status else "has finished"

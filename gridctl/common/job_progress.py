@@ -52,6 +52,7 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
     t_unix_s: float = 0.0
     state: str = ""  #: as `gridctl jobs` shows it; "": the controller has not seen this start yet
     level: str = ""
+    has_session: bool | None = None  #: `step` is from one. None: an earlier release has written this
     step: int | None = None
     loss: float | None = None
     no_loss: str = ""
@@ -62,11 +63,18 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
     stepped_unix_s: float = 0.0  #: the time of the newest point, by its node's clock
     curve: list[Point] = []
     marks: list[Mark] = []  #: the newest ones, oldest first
+    doubts: list[str] = []  #: as in `Remarks`, over all starts
+    diverged: str = ""  #: likewise
+
+    @property
+    def is_of_session(self) -> bool:
+        """Whether its ranks have a session, and so take gridctl's checkpoints."""
+        return self.level == LIVE if self.has_session is None else self.has_session
 
     @property
     def steps_done(self) -> int | None:
         """The count by which checkpoints are named. A `Session` reports each step's number, from 0."""
-        return self.step + 1 if self.step is not None and self.level == LIVE else self.step
+        return self.step + 1 if self.step is not None and self.is_of_session else self.step
 
 
 def read(job: JobFolder) -> Progress:

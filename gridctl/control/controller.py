@@ -7,6 +7,7 @@ from functools import partial
 from gridagent.journal import Writer
 from gridagent.wire import StreamRecord
 from gridagent.wire.rehearsal import is_rehearsal
+from gridctl.common.skipping import skip_if_refused
 from gridctl.common.tasks import cancel_all
 from gridctl.config.files import detect_policy
 from gridctl.control.archive.signer import JournalSigner
@@ -50,6 +51,7 @@ from gridctl.control.runs.placement import candidates, leaf_switches
 from gridctl.control.runs.planner import Planner
 from gridctl.control.runs.proofs import Prover
 from gridctl.control.runs.protection import Protector
+from gridctl.control.runs.remarks import Remarker
 from gridctl.control.runs.repeated_steps import RepeatedSteps
 from gridctl.control.runs.replicas import ReplicaKeeper
 from gridctl.control.runs.rollout import journal_rollout
@@ -170,6 +172,7 @@ class Controller:
         self.protector = Protector(fleet, self.monitor, self.assessor, planner, self.runs, self.prover.proved)
         self.diverged_jobs = DivergedJobs(fleet, self.monitor, self.runs, self.prover.test_rank)
         self.repeated_steps = RepeatedSteps(fleet, self.monitor, self.runs)
+        self.remarker = Remarker(fleet, self.monitor)
 
     async def start(self) -> None:
         """Start polling the nodes, wait for the first answers, then start the periodic services."""
@@ -231,6 +234,7 @@ class Controller:
             periodic("finding slow ranks", self.slow_jobs, actors),
             periodic("rolling back diverged jobs", self.diverged_jobs, actors),
             periodic("comparing repeated steps", self.repeated_steps, actors),
+            Service("noting doubts and divergences", self.remarker.tick),
             periodic("protecting jobs", self.protector, actors),
             periodic("proving jobs", self.prover, actors),
             periodic("confirming the ends of exposures", self.exposure_watch, helpers),
@@ -245,6 +249,17 @@ class Controller:
             Service("polling after events", None, self.poll_timer.close),
             Service("detecting incidents", None, self.monitor.close, Stage.SINKS),
         )
+
+    async def catch_up(self, *, is_last: bool) -> None:
+        """Bring the verdicts on its jobs up to date now. With `is_last`, their ranks have all exited."""
+        if self.fleet.read_only:
+            return
+        if is_last:
+            await self.fleet.poll.poll_now(set(self.fleet.nodes))
+            self._nodes_changed()
+        with skip_if_refused("journaling the verdicts on jobs", repeats=True):
+            self.repeated_steps.compare(is_last=is_last)
+            await self.remarker.tick()
 
     async def wait_until(self, stop: asyncio.Event) -> None:
         """Wait until `stop` is set. Raises `GridctlError` if the service loop ends first."""

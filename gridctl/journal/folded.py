@@ -20,6 +20,7 @@ from gridctl.journal.keys import RecordKeys
 from gridctl.journal.maintenance import MaintenanceRecords
 from gridctl.journal.proofs import ProofRecords
 from gridctl.journal.recoveries import JobEnds, Recoveries
+from gridctl.journal.remarks import RemarkRecords
 from gridctl.journal.repeats import RepeatRecords
 from gridctl.journal.rollout import RolloutRecords
 from gridctl.journal.run_tables import PlanOutline, PlanTable, RunOutline, RunTable
@@ -152,6 +153,7 @@ class FoldedState:
         self.saved: dict[str, Saved] = {}  #: job -> its newest checkpoint
         self.proofs = ProofRecords(self.saved)
         self.repeats = RepeatRecords()
+        self.remarks = RemarkRecords()
         self.reasons: dict[str, str] = {}  #: run -> why it was confirmed, and by whom
         self.drains = MirroredDrains()
         self.approvals: dict[str, dict[str, Any]] = {}  #: id -> a request for a second person, as it stands
@@ -183,6 +185,7 @@ class FoldedState:
             self.tenants.take(data)
             self.exposures.take(data)
             self.marks.take(data)
+            self.remarks.take(data, t_unix_s)
         if data.key:
             self.journaled_keys.add(tuple(data.key))
         self.job_ends.take(data, t_unix_s)

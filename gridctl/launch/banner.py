@@ -148,7 +148,9 @@ def last_lines(job: str, ending: Ending) -> list[str]:
     """Return how the job has ended, and its digest."""
     if ending.status == EXIT_LEFT and not ending.digest:
         return [ending.why]
-    lines = [f"job {job} {ending.verdict}" + (f": {ending.why}" if ending.why else "")]
+    outcome = f"job {job} {ending.verdict}" + (f": {ending.why}" if ending.why else "")
+    verb = "has" if ending.has_diverged else "is"
+    lines = [outcome + (f", but it {verb} {ending.remarks}" if ending.remarks else "")]
     if ending.unsaved:
         lines.append(ending.unsaved)
     elif ending.saved_step:

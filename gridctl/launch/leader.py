@@ -293,9 +293,11 @@ class Leader:
         status = self.stop.status if self.stop else verdicts.status_of(exits)
         loss = self._record_loss() if status else ""
         why = (self.stop.why if self.stop else "") or (loss if status == EXIT_REQUEUE else "")
+        advice = next((one.advice for one in exits if one.advice), "") if status == EXIT_REQUEUE else ""
+        why = advice or why
         request = self._stop_request() if status else None
         if request:  # also if a preemption came first, whose requeue would undo the person's stop
-            status, why = EXIT_STOPPED, request.text
+            status, why, advice = EXIT_STOPPED, request.text, ""
         elif status == 128 + signal.SIGINT and any(member.signal == signal.SIGINT for member in live):
             with contextlib.suppress(OSError):  # the controller journals it as it does `gridctl jobs stop`
                 shared_files.claim(self._job.stop_file(self._seat.start), StopRequest("a person", "Ctrl-C"))
@@ -309,9 +311,12 @@ class Leader:
             cause=cause,
             unsaved=save.unsaved,
             saved_step=save.saved_step,
+            remarks=self._reporter.remarks.text,
+            has_diverged=bool(self._reporter.remarks.diverged),
+            needs_person=bool(advice),
         )
         # With the batch script gone, only another start can end the Slurm job. It finds the job finished.
-        may_requeue = self._launch.place.started_by.can_requeue and not request
+        may_requeue = self._launch.place.started_by.can_requeue and not (request or advice)
         if may_requeue and (status == EXIT_REQUEUE or self._lost_batch_node()):
             if self._launch.place.shares_log:  # srun passes nothing on after a requeue
                 say(*banner.last_lines(self._job.name, ending))

@@ -158,7 +158,8 @@ def _conclude(launch: Launch, seated: Seated, ending: Ending, signals: Signals) 
         shutil.rmtree(seated.part.saves, ignore_errors=True)
     if not launch.place.shares_log or ending.speaker == seat.node:
         say(*banner.last_lines(seat.job, ending))
-    if launch.place.started_by.can_requeue and ending.status == EXIT_REQUEUE and not seat.position:
+    is_requeued = ending.status == EXIT_REQUEUE and not ending.needs_person
+    if launch.place.started_by.can_requeue and is_requeued and not seat.position:
         was_terminated = signals.ending == signal.SIGTERM
         signals.wait_for_next(launch.place.started_by.outlast_s(was_terminated=was_terminated))
 

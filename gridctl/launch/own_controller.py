@@ -1,6 +1,7 @@
 """The leader's controller, and what the leader asks it. No method raises: it may be down at any moment."""
 
 import contextlib
+import math
 import time
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
@@ -164,7 +165,7 @@ class OwnController:
         Args:
             stopped_job: its name, unless it has finished.
         """
-        from gridctl.client.queries import fetch_digest
+        from gridctl.client import routes
         from gridctl.notify.digest import after_end, lines, with_silences_cut_short
 
         until_s = time.monotonic() + _DIGEST_WAIT_S
@@ -172,7 +173,7 @@ class OwnController:
             time.sleep(0.05)
             self._ask_health()
         with self._client() as client:
-            digest = fetch_digest(client, time.time() - since_unix_s + 1.0)
+            digest = client.request(routes.DIGEST, last_s=math.ceil(time.time() - since_unix_s + 1.0), ended=1)
             digest = with_silences_cut_short(digest, stopped_job) if stopped_job else digest
             summary, _period, *rest = lines(after_end(digest), _DIGEST_ROWS_MAX)
             return [summary, *filter(None, rest)]

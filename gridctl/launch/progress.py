@@ -25,6 +25,7 @@ from gridctl.model.display.digest import (
 from gridctl.model.display.live import shown_state
 from gridctl.model.display.moments import local_time
 from gridctl.model.fleet import ACTIVE_STATES, NOT_FINITE, Job
+from gridctl.model.recovery.remarks import Remarks, doubt_text
 from gridctl.model.runbooks import RESTART
 from gridctl.notify.digest import outcome_text, repeats_text
 
@@ -83,9 +84,11 @@ def advanced(progress: Progress, look: Look) -> Progress:
         lost_s=max(stood_s, sum(one.least_lost_s or 0.0 for one in losses)),
         may_have_lost_more=any(_has_unknown_cost(fault, progress) for fault in look.digest.faults),
     )
+    remarks = next(iter(look.digest.remarks.values()), Remarks())  # its controller has no other job
+    progress = replace(progress, doubts=remarks.doubts, diverged=remarks.diverged)
     if (job := look.job) is None:
         return progress
-    state = shown_state(job, [job.name] if look.is_stalled else [])
+    state = shown_state(replace(job, remarks=Remarks()), [job.name] if look.is_stalled else [])
     # Once all ranks have gone, the dead sessions of an earlier level may be all that the agents still know.
     is_current = any(rank.state in (*ACTIVE_STATES, "finished") for rank in job.ranks)
     level = (job.level if is_current else "") or progress.level or job.level
@@ -93,10 +96,11 @@ def advanced(progress: Progress, look: Look) -> Progress:
     no_loss = next((rank.no_loss for rank in job.ranks if rank.no_loss in NOT_FINITE), "")
     points = [_point(progress, entry) for entry in look.steps if entry.t_unix_s > progress.stepped_unix_s]
     if points:
-        progress = replace(progress, stepped_unix_s=look.steps[-1].t_unix_s)
+        progress = replace(progress, stepped_unix_s=look.steps[-1].t_unix_s, has_session=True)
     elif job.sessionless and job.state == "training" and job.step > 0 and job.step != progress.step:
         loss = next((rank.loss for rank in job.ranks if rank.loss is not None), None)
         points = [Point(round(progress.ran_s, 2), job.step, loss)]  # its runners only report the last step
+        progress = replace(progress, has_session=False)
     return replace(_with_points(progress, points), no_loss=no_loss) if points else progress
 
 
@@ -201,6 +205,7 @@ class News:
             return False
         may_repeat_steps = fault.steps_lost != 0 and look.job is not None and look.job.step > 0
         is_settled = fault.outcome != RECOVERED or fault.lost_s is not None or not may_repeat_steps
+        is_settled = is_settled and not fault.is_comparing
         since_unix_s = self._over_unix_s.setdefault(key, look.t_unix_s)
         if is_over := is_last or is_settled or look.t_unix_s - since_unix_s > _SETTLE_S:
             del self._over_unix_s[key]
@@ -274,6 +279,13 @@ def _result(fault: FaultRecord) -> str:
         costs.append(plural(fault.steps_lost, "step"))
     cost = f"it cost {' and '.join(costs)}" if costs else ""
     return "; ".join(filter(None, (outcome_text(fault), done, cost, repeats_text(fault))))
+
+
+def remark_lines(before: Progress, now: Progress) -> list[str]:
+    """Return a line for each remark on the job's result that is new."""
+    lines = [f"the job is {doubt_text([doubt])}" for doubt in now.doubts if doubt not in before.doubts]
+    has_diverged = now.diverged and not before.diverged
+    return [*lines, *([f"the job has DIVERGED: {now.diverged}"] if has_diverged else [])]
 
 
 def _page_line(waiting: Waiting) -> str:

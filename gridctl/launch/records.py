@@ -122,6 +122,7 @@ class RunnerExit(msgspec.Struct, frozen=True):
     has_finished: bool  #: its rank has run the script to its end
     was_signalled: bool
     never_started: bool = False  #: it was to run a rank, and could not; no controller knows of it
+    advice: str = ""  #: the `why` of an `End` that needs a person
 
 
 class Member(msgspec.Struct, frozen=True, kw_only=True):

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from gridagent.launcher.site.gridagent_levels import saves
-from gridagent.wire.levels import LIVE, RESTART
+from gridagent.wire.levels import RESTART
 from gridctl.common import job_progress, shared_files
 from gridctl.common.job_folder import JobFolder
 from gridctl.common.job_progress import FAULT, Line, Progress
@@ -17,6 +17,7 @@ from gridctl.launch.jobs import has_checkpoint
 from gridctl.launch.notices import say
 from gridctl.launch.own_controller import OwnController
 from gridctl.launch.records import JobRecord, start_file
+from gridctl.model.recovery.remarks import Remarks
 from gridctl.notify.digest import after_end, with_silences_cut_short
 
 _CALM_S, _TROUBLED_S = 5.0, 1.0
@@ -59,6 +60,11 @@ class Reporter:
         return ""
 
     @property
+    def remarks(self) -> Remarks:
+        """What is known against the job's result, also from its earlier starts."""
+        return Remarks(doubts=self._progress.doubts, diverged=self._progress.diverged)
+
+    @property
     def has_open_fault(self) -> bool:
         """Whether the job's log names a fault, and not yet its end."""
         return any(mark.key and not mark.result for mark in self._progress.marks[-3:])
@@ -72,7 +78,7 @@ class Reporter:
         if expected_save and self._progress.level == RESTART:
             return LastSave(unsaved="it was NOT SAVED: at the level restart, only the script itself saves")
         step = self._progress.steps_done
-        if not (self._controller and step and self._progress.level == LIVE):
+        if not (self._controller and step and self._progress.is_of_session):
             return LastSave()
         saved = self._controller.saved_step(self._job.name)
         if saved is None or (not saved and has_checkpoint(self._job)):  # no agent was up yet to list it
@@ -101,10 +107,12 @@ class Reporter:
                     digest = after_end(with_silences_cut_short(look.digest, self._job.name))
                     look = dataclasses.replace(look, digest=digest)
                 advanced = progress.advanced(self._progress, look)
-                if is_last and (step := saves.last_step(str(self._job.saves))):  # no runner is left to say so
-                    advanced = replace(advanced, step=step)
+                has_callback = is_last and not advanced.has_session  # no runner is left to name its step
+                if has_callback and (step := saves.last_step(str(self._job.saves))):
+                    advanced = replace(advanced, step=step, has_session=False)
+                remarks = [] if is_last else progress.remark_lines(self._progress, advanced)
                 self._progress, lines = news.take(advanced, look, is_last=is_last)
-                if lines:
+                if lines := [*lines, *remarks]:
                     say(*lines)
                     self.news = [*self.news, *lines][-_NEWS_MAX:]
                 shared_files.overwrite(self._job.progress_file, self._progress)

@@ -18,6 +18,7 @@ from gridagent.wire.runner import (
     HAS_ROSTER,
     HAS_STARTED,
     LAUNCHED,
+    NEEDS_PERSON,
     REPLACES,
     SAVES,
     STATE_PIPE,
@@ -90,6 +91,7 @@ class _Runner:
         self.attempt = 0  #: in which it has last started a rank
         self.levels: list[LevelStatus] = []  #: that it has reported as rank 0, and nobody has taken yet
         self.notices: list[str] = []  #: of its rank's failures, likewise
+        self.advice = ""  #: why the job ends, if only a person can make it go on
         self._unread = b""
         self.pipe, writer = (end.detach() for end in socket.socketpair())
         os.set_blocking(self.pipe, False)
@@ -124,6 +126,9 @@ class _Runner:
                     continue
                 if line.startswith(HAS_FAILED):
                     self.notices.append(msgspec.json.decode(line.removeprefix(HAS_FAILED), type=str))
+                    continue
+                if line.startswith(NEEDS_PERSON):
+                    self.advice = msgspec.json.decode(line.removeprefix(NEEDS_PERSON), type=str)
                     continue
                 if line.startswith(HAS_LEVEL):
                     self.levels.append(msgspec.json.decode(line.removeprefix(HAS_LEVEL), type=LevelStatus))
@@ -234,7 +239,9 @@ class Runners:
                 continue
             shell_status = 128 - status if status < 0 else status
             has_finished, never_started = runner.state == "finished", not (runner.state or runner.is_spare)
-            self.exits.append(RunnerExit(shell_status, has_finished, runner.was_signalled, never_started))
+            self.exits.append(
+                RunnerExit(shell_status, has_finished, runner.was_signalled, never_started, runner.advice)
+            )
 
     def take_levels(self) -> list[LevelStatus]:
         """Return what rank 0 has reported of its level since the last call, if it runs on this node."""

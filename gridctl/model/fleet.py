@@ -23,6 +23,7 @@ from gridagent.wire.levels import CHECKPOINT, lowest
 from gridagent.wire.protection import mode_of, mode_phrase
 from gridagent.wire.runner import Split
 from gridagent.wire.sizes import Sizes
+from gridctl.model.recovery.remarks import Remarks
 from gridctl.model.recovery.quorum import Quorum, Voice, job_state, quorum_of
 from gridctl.model.security.tenants import UNKNOWN
 
@@ -124,6 +125,12 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     #: Of an incomplete job with no process left, in listings: died, stopped, requeued or finished
     ended: str = ""
     ended_why: str = ""  #: the exit that began its end
+    remarks: Remarks = Remarks()  #: in listings: what the journal has against its result
+
+    @property
+    def reported_doubts(self) -> list[str]:
+        """How the state that its ranks have loaded may differ from the one that was saved."""
+        return list(dict.fromkeys(doubt for rank in self.ranks for doubt in rank.protection.doubts))
 
     @property
     def adoptions(self) -> list[str]:

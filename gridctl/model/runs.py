@@ -13,6 +13,8 @@ from gridctl.model.recovery.proofs import RankProof
 from gridctl.model.recovery.transfers import TransferOutcome
 
 ENDS = ("done", "aborted", "rolled-back", "failed")
+#: The verdict on repeated steps of which some were compared, and were equal.
+PARTLY = "partly"
 
 
 class StepRun(msgspec.Struct, frozen=True, kw_only=True):
@@ -52,10 +54,11 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     #: What shadow steps found: identical, noise, differs or not-checked. "": it has none, or none yet.
     proof: str = ""
     proofs: list[RankProof] = []  #: one for each rank
-    #: What the steps that were computed twice have shown, in the words of `proof`. "": there were none.
+    #: What the steps that were computed twice have shown, as in `proof` or `PARTLY`. "": there were none.
     repeats: str = ""
     repeats_text: str = ""
     repeats_step: int = -1  #: the first of them
+    is_comparing: bool = False  #: the job has yet to repeat some of them
     #: Set if `identity` is unverified for the job's own noise alone: "measured", or only "expected".
     noise: str = ""
     awaits_control: bool = (
@@ -79,7 +82,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
             return "NO" if self.identity == "no" else self.identity
         if self.proof == IDENTICAL:
             return f"proved for {plural(min(proof.steps for proof in self.proofs), 'step')}"
-        if self.repeats == IDENTICAL:
+        if self.repeats in (IDENTICAL, PARTLY):
             return self.repeats_text
         return "expected, not proved by shadow steps"
 

@@ -24,7 +24,9 @@ from gridctl.model.display.digest import (
 )
 from gridctl.model.display.moments import local_time
 from gridctl.model.recovery.divergence import steps_text
+from gridctl.model.recovery.remarks import Remarks
 from gridctl.model.recovery.sizes import SmallerSpan
+from gridctl.model.runs import PARTLY
 from gridctl.notify.config import Config
 from gridctl.notify.messages import Message, one_line
 from gridctl.notify.schedule import DIGEST, Notice, NoticeHistory
@@ -52,9 +54,10 @@ def summary(
     other_faults: Sequence[FaultRecord] = (),
     repairs: Sequence[Repair] = (),
     slowdowns: Sequence[FaultRecord] = (),
+    remarks: Mapping[str, Remarks] | None = None,
 ) -> str:
     """Return the digest in one line."""
-    parts = [] if other_faults else ["no faults"]
+    parts = [] if other_faults or remarks else ["no faults"]
     if faults:
         where = f"{plural(len(faults), 'fault')} in {plural(len({fault.job for fault in faults}), 'job')}"
         parts = [f"{where}, {_outcomes(faults)}", _losses(faults)]
@@ -66,6 +69,7 @@ def summary(
     if swaps:
         undone = sum(swap.outcome != RECOVERED for swap in swaps)
         parts.append(plural(len(swaps), "automatic swap") + (f" ({undone} not done)" if undone else ""))
+    parts += _remarked(remarks or {}, skipped or {})
     for job, steps in (skipped or {}).items():
         parts.append(f"{one_line(job)} has skipped {steps_text(steps)}, and is NOT bit-identical")
     if smaller:
@@ -78,6 +82,18 @@ def summary(
     if repairs:
         parts.append(plural(len(repairs), "node awaits", "nodes await") + " repair")
     return "; ".join(parts)
+
+
+def _remarked(remarks: Mapping[str, Remarks], skipped: Mapping[str, Sequence[int]]) -> Iterator[str]:
+    """The causes are in a section of their own."""
+    diverged = [job for job, found in remarks.items() if found.diverged]
+    doubted = [job for job, found in remarks.items() if found.doubts and job not in skipped]
+    for jobs, one, several in (
+        (diverged, "has diverged", "have diverged"),
+        (doubted, "is not bit-identical", "are not bit-identical"),
+    ):
+        if jobs:
+            yield f"{one_line(jobs[0])} {one}" if len(jobs) == 1 else f"{len(jobs)} jobs {several}"
 
 
 def with_silences_cut_short(digest: Digest, job: str) -> Digest:
@@ -111,6 +127,7 @@ def after_end(digest: Digest) -> Digest:
         digest.other_faults,
         digest.repairs,
         digest.slowdowns,
+        digest.remarks,
     )
     return replace(digest, faults=faults, summary=text)
 
@@ -151,6 +168,7 @@ def sections(digest: Digest) -> Iterator[tuple[str, list[str]]]:
     slowdowns = [[local_time(s.t_unix_s), s.job, units.duration(s.lost_s), s.what] for s in digest.slowdowns]
     words = {RECOVERED: "done", GAVE_UP: "not done"}
     swaps = [_row(swap, words.get(swap.outcome, swap.outcome)) for swap in digest.swaps]
+    remarks = [[job, text] for job, found in digest.remarks.items() for text in found.lines]
     for heading, titles, rows in (
         ("Needs a person now", "SINCE,INCIDENT,SEVERITY,WHAT", waiting),
         (AWAITING_REPAIR, "SINCE,NODE,INCIDENT,WHAT FAILED", repairs),
@@ -160,6 +178,7 @@ def sections(digest: Digest) -> Iterator[tuple[str, list[str]]]:
         ("Automatic swaps", "TIME,JOB,RUNBOOK,PAUSE,STEPS LOST,OUTCOME,WHY", swaps),
         ("Jobs on fewer ranks", "SINCE,JOB,RANKS,FOR,TRAINING LOST", list(map(_size_row, digest.smaller))),
         ("Nodes that are still out", "NODE,STATE,WHY", [[n.node, n.state, n.why] for n in digest.nodes_out]),
+        ("Results in doubt", "JOB,WHY", remarks),
     ):
         if rows:
             cells = [titles.split(","), *([one_line(cell) or "-" for cell in row] for row in rows)]
@@ -184,7 +203,7 @@ def _waiting_text(waiting: Waiting) -> str:
 
 def repeats_text(fault: FaultRecord) -> str:
     """Return what the repeated steps have shown; "" if none was repeated."""
-    if fault.repeats == IDENTICAL:  # the text says how many steps were compared, which may not be all
+    if fault.repeats in (IDENTICAL, PARTLY):  # the text says how many steps were compared
         return fault.repeats_text
     return fault.repeats and f"repeated steps {_REPEATS.get(fault.repeats, fault.repeats)}"
 

@@ -239,7 +239,8 @@ def _no_loss(loss: float | None) -> str:
 def _with_runners_word(protection: Protection, runner: RunnerStatus) -> Protection:
     restarts = Restarts(runner.restarts, runner.restarts_max, runner.attempt, runner.sizes)
     level, why = runner.level.in_effect if runner.level else ("", "")
-    return replace(protection, restarts=restarts, level=protection.level or level, level_why=why)
+    doubts = [*dict.fromkeys([*protection.doubts, *(runner.level.report.doubts if runner.level else ())])]
+    return replace(protection, restarts=restarts, level=protection.level or level, level_why=why, doubts=doubts)
 
 
 def with_restarts(rank: RankStatus, runner: RunnerStatus) -> RankStatus:

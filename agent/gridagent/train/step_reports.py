@@ -9,6 +9,7 @@ import torch
 from gridagent import wire
 from gridagent.train import device
 from gridagent.train.checkpoint.saving import Saver
+from gridagent.train.divergence import WeightWatch, nan_parameter
 from gridagent.train.guard import Guard
 from gridagent.train.process import Context
 from gridagent.train.resizing import Resizing
@@ -37,6 +38,8 @@ class StepReporter:
         # One for each, since a job whose steps are not reported looks hung.
         self._step_guard = Guard("report of the steps")
         self._loss_guard = Guard("watch of the loss")
+        self._weight_guard = Guard("watch of the weights")
+        self._weights = WeightWatch(lambda: nan_parameter(runtime.state))
 
     def step_ended(self, step_s: float, loss: float | None, grad_norm: float | None) -> None:
         """Note a step that has been counted, and report it if this process holds its rank."""
@@ -49,6 +52,9 @@ class StepReporter:
         with self._step_guard:
             entry = self._entry(step_s, loss, grad_norm)
             runtime.agent.step(runtime.job, runtime.rank, runtime.epoch, entry)
+        with self._weight_guard:
+            if self._weights.step_ended(runtime.step - 1, loss):
+                runtime.send_hello()
         if loss is None:
             return
         with self._loss_guard:
@@ -56,6 +62,18 @@ class StepReporter:
             self._losses.take(runtime.step - 1, loss, time.time())
             if self._losses.bad_loss != before:
                 runtime.send_hello()
+
+    def close(self) -> None:
+        """Have the agent keep the rank's last status, with the verdict on its final weights."""
+        runtime = self._runtime
+        if runtime.link is not None and runtime.is_owner and self.step_times_s:
+            self._weights.look()
+            runtime.send_hello()
+
+    @property
+    def diverged(self) -> str:
+        """As in `Protection`."""
+        return self._weights.diverged
 
     def _note_first_steps(self, step_s: float) -> None:
         runtime = self._runtime

@@ -56,6 +56,7 @@ class LevelReport(Message):
     saved_unix_s: float = 0.0
     trouble: str = ""  #: why its last save was not made
     leaving: str = ""  #: as in `RankReport`
+    needs_person: bool = False  #: as in `End`, of which `leaving` is the reason
 
     @property
     def has_session(self) -> bool:

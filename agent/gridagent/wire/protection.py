@@ -162,6 +162,12 @@ class AbortedStep(Message):
     again: list[float]
 
 
+#: Marks each of a restore's notes that names a known difference.
+NOT_IDENTICAL = "NOT bit-identical: "
+#: The doubt about a job that has not resumed from what it had saved.
+BEGAN_AGAIN = "its script has begun again from nothing, without the checkpoint that it had saved"
+
+
 class Protection(Message):
     """What can be done for a job when this rank, or another one, dies."""
 
@@ -208,6 +214,7 @@ class Protection(Message):
     level: str = ""  #: one of `levels.LEVELS`; "": it or its agent is too old to say
     level_why: str = ""  #: set by its agent: why that is not "live", if its runner knows
     doubts: list[str] = []  #: how the state that it has loaded may differ from the one that was saved
+    diverged: str = ""  #: which of its weights is NaN, and since when
     mode: str = ""  #: a `RecoveryMode`; "": no step has ended yet, or a release is too old. See `mode_of`.
     mode_reason: str = ""
 

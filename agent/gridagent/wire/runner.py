@@ -40,6 +40,8 @@ TELLS_FAULTS = "GRIDAGENT_LAUNCHER_TELLS_FAULTS"
 HAS_FAILED = "failure"
 #: The first word of a line in that pipe from rank 0's runner. A `LevelStatus` follows, as JSON.
 HAS_LEVEL = "level"
+#: The first word of a line in that pipe. The `why` of an `End` that needs a person follows, as JSON.
+NEEDS_PERSON = "needs-person"
 #: `gridctl launch` sets these too: a `Routes` as JSON, and 1 if the user has given --max-restarts.
 ROUTES, USES_ALL_RESTARTS = "GRIDAGENT_ROUTES", "GRIDAGENT_USES_ALL_RESTARTS"
 #: torchrun's: where `@record` writes, the seconds until SIGKILL, and the signals that end a job.
@@ -302,3 +304,4 @@ class End(Message):
     status: int
     why: str
     node_ranks: list[int] = []  #: of torchrun: the launchers that are left; []: unknown
+    needs_person: bool = False  #: another start would end alike, and `why` says what to do instead

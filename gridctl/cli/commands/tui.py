@@ -278,15 +278,15 @@ class _FolderConnections:
     def _how_ended(home: Home) -> str:
         """Return "" for a job whose controller the home reaches."""
         from gridctl.client import folder_jobs
-        from gridctl.model.display.job_summary import FAILED, FINISHED
+        from gridctl.model.display.job_summary import DIVERGED, FAILED, FINISHED
 
         if home.context or home.job is None:
             return ""
         summary = folder_jobs.current(home.job)
         step = "" if summary.step is None else f" at step {summary.step}"
-        verb = "has" if summary.state in (FINISHED, FAILED) else "is"
+        verb = "has" if summary.state in (FINISHED, DIVERGED, FAILED) else "is"
         return f"job {summary.name} {verb} {summary.state}{step}" + (
-            f": {summary.why}" if summary.why else ""
+            f": {summary.note}" if summary.note else ""
         )
 
 

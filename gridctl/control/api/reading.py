@@ -68,7 +68,7 @@ def _with_fixes(call: Call[None], incidents: list[Incident]) -> list[Incident]:
 
 _list(routes.NODES, _nodes)
 _list(routes.JUDGED_NODES, lambda call: call.controller.assessor.with_verdicts(_nodes(call)))
-_list(routes.JOBS, lambda call: listed_jobs(_nodes(call)))
+_list(routes.JOBS, lambda call: call.fleet.state.remarks.added_to(listed_jobs(_nodes(call))))
 _list(routes.STALLS, lambda call: list(call.controller.fix_inputs.now().stalls.values()))
 _list(routes.REPAIRS, lambda call: list_repairs(call.fleet))
 _list(routes.SPARES, lambda call: placement.judged_spares(call.fleet, _nodes(call)))
@@ -126,6 +126,8 @@ async def _digest(call: Call[None]) -> Digest:
     if (last_s := call.whole_number("last_s")) <= 0:
         raise Refused("bad-request", "last_s must be the length of the period, in seconds above 0")
     call.fleet.refresh()
+    if call.fleet.home.job:  # its launcher asks, and may end before the next tick
+        await call.controller.catch_up(is_last="ended" in call.request.query)
     now_unix_s, job = time.time(), call.request.query.get("job", "")
     since_unix_s = now_unix_s - min(last_s, now_unix_s)
     return gather(call.fleet, since_unix_s, now_unix_s, now_unix_s, job, call.caller.tenant)

@@ -84,11 +84,14 @@ def gather(
         for one in incidents.handling.slowdowns
         if since_unix_s <= one.t_unix_s < until_unix_s and is_chosen(one)
     ]
+    remarked = fleet.state.remarks.by_job(since_unix_s, tenant)
+    remarks = {name: found for name, found in remarked.items() if job in ("", name)}
     concerned = {name for recovery in recoveries for name in (recovery.node, *recovery.lost_nodes)}
     return Digest(
         since_unix_s=since_unix_s,
         until_unix_s=until_unix_s,
-        summary=summary(faults, swaps, waiting, skipped, smaller, other_faults, repairs, slowdowns),
+        summary=summary(faults, swaps, waiting, skipped, smaller, other_faults, repairs, slowdowns, remarks),
+        remarks=remarks,
         slowdowns=slowdowns,
         smaller=smaller,
         skipped_steps=skipped,

@@ -5,6 +5,7 @@ import re
 import msgspec
 
 from gridctl.model.fleet import join_names
+from gridctl.model.recovery.remarks import Remarks
 from gridctl.model.recovery.sizes import SmallerSpan
 from gridctl.model.runbooks import RESTART
 from gridctl.model.runs import Run
@@ -53,15 +54,18 @@ class FaultRecord(msgspec.Struct, kw_only=True):
     is_node_fault: bool = False  #: the watchdog gave up a node for it, so `gridctl ask mtbf` counts it
     has_first_step: bool = False  #: of a restart: `stalled_s` lasts until the job's first step
     lost_nodes: list[str] = []  #: those that went silent, or whose dead ranks were replaced; sorted
-    repeats: str = ""  #: as in `Run`: identical, noise, differs or not-checked; "": no step was repeated
+    repeats: str = ""  #: as in `Run`; "": no step was repeated
     repeats_text: str = ""
+    is_comparing: bool = False  #: likewise
     is_taken_up: bool = True  #: a recovery has begun. Until then, `what` may lack the cause
 
     def with_repeats(self, run: Run | None) -> "FaultRecord":
         """Return a copy with what the repeated steps of its run have shown, if the run is known."""
         if run is None:
             return self
-        return msgspec.structs.replace(self, repeats=run.repeats, repeats_text=run.repeats_text)
+        return msgspec.structs.replace(
+            self, repeats=run.repeats, repeats_text=run.repeats_text, is_comparing=run.is_comparing
+        )
 
     @property
     def extent(self) -> str:
@@ -132,3 +136,4 @@ class Digest(msgspec.Struct, frozen=True, kw_only=True):
     nodes_out: list[NodeOut] = []
     skipped_steps: dict[str, list[int]] = {}  #: by job, which is thereby not bit-identical
     smaller: list[SmallerSpan] = []  #: by job, and then by time
+    remarks: dict[str, Remarks] = {}  #: by job: its doubtful recoveries, and its divergence

@@ -6,9 +6,12 @@ from msgspec.structs import replace
 from gridctl.model.display import units
 from gridctl.model.display.moments import local_time
 from gridctl.model.fleet import NOT_FINITE, loss_text
+from gridctl.model.recovery.remarks import Remarks
 
 #: The states of a job that does not run. A lost one has fallen silent without an end on record.
 FINISHED, STOPPED, FAILED, LOST = "finished", "stopped", "failed", "lost"
+#: Its script has finished, with weights that are NaN.
+DIVERGED = "diverged"
 #: Its launchers are silent, but not yet for long.
 UNKNOWN = "unknown"
 
@@ -34,11 +37,12 @@ class JobSummary(msgspec.Struct, frozen=True, kw_only=True):
     words: list[str] = []  #: the variables, options and command of its line
     differs: str = ""  #: those of them that some other job of the folder lacks
     continue_line: str = ""
+    remarks: Remarks = Remarks()
 
     @property
     def is_running(self) -> bool:
         """Whether it is not known to have ended."""
-        return self.state not in (FINISHED, STOPPED, FAILED, LOST)
+        return self.state not in (FINISHED, DIVERGED, STOPPED, FAILED, LOST)
 
     @property
     def loss_text(self) -> str:
@@ -52,7 +56,12 @@ class JobSummary(msgspec.Struct, frozen=True, kw_only=True):
     def outcome_text(self) -> str:
         """The state with its time and cause, such as "failed at 01-02 03:14:15: status 1"."""
         when = f" at {self._ended_text}" if self._ended_text else ""
-        return f"{self.state}{when}: {self.why}"
+        return f"{self.state}{when}: {self.note}"
+
+    @property
+    def note(self) -> str:
+        """The cause of its state, and what is known against its result."""
+        return "; ".join(filter(None, (self.why, self.remarks.text)))
 
     @property
     def _ended_text(self) -> str:
@@ -60,7 +69,7 @@ class JobSummary(msgspec.Struct, frozen=True, kw_only=True):
 
     def with_live_state(self, state: str, step: int, loss: float | None, cause: str = "") -> "JobSummary":
         """Return the summary with the state that the job's controller gives now, while the job goes on."""
-        if not self.is_running or self.state == "stopping" or state in (FINISHED, STOPPED):
+        if not self.is_running or self.state == "stopping" or state in (FINISHED, DIVERGED, STOPPED):
             return self
         why = cause or (self.why if state == self.state else "")
         summary = replace(self, state=state, why=why)
@@ -73,6 +82,7 @@ class JobSummary(msgspec.Struct, frozen=True, kw_only=True):
             ("job", self.name),
             ("state", self.state),
             ("why", self.why),
+            *self.remarks.facts(),
             ("ended", self._ended_text),
             ("step", "" if self.step is None else f"{self.step}{source}"),
             ("loss", self.loss_text + source),

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from gridctl.model.fleet import Job, Spare
 from gridctl.model.recovery.fixes import Fix, Stall
 from gridctl.model.recovery.proofs import Proved
+from gridctl.model.recovery.remarks import Remarks
 from gridctl.model.recovery.quorum import Quorum
 from gridctl.model.recovery.rollout import RolloutStatus
 from gridctl.model.runs import Run
@@ -123,10 +124,13 @@ class JobRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     t_step_unix_s: float = 0.0  #: when its newest step ended, by that rank's clock; 0: unknown
     tenant: str = ""  #: "": none is defined
     quorum: Quorum | None = None
+    remarks: Remarks | None = None
 
 
 def shown_state(job: Job | JobRow, stalled: Container[str] = ()) -> str:
     """Return a job's state for people. The ranks of a hung job still report that they train."""
+    if job.remarks and job.remarks.diverged and (job.ended or job.state) == "finished":
+        return "diverged"
     return job.ended or ("stalled" if job.name in stalled or job.state == "standing" else job.state)
 
 

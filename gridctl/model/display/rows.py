@@ -180,6 +180,7 @@ def job_row(job: Job, saved: Saved | None = None, proved: Proved | None = None) 
         saved=saved,
         proved=proved,
         quorum=job.quorum,
+        remarks=job.remarks or None,
         safeguards=_safeguards(working) if working else None,
         t_step_unix_s=newest.t_step_unix_s if newest else 0.0,
     )

@@ -9,6 +9,7 @@ from gridagent.wire import Joined
 from gridagent.wire.proof import DIFFERS, IDENTICAL, NOISE
 from gridctl.model.plans import NOT_PROVEN, Plan
 from gridctl.model.recovery.proofs import RankProof
+from gridctl.model.runs import PARTLY
 from gridctl.runbook.engine.repeats import Repeats
 
 #: A commit needs equal digests at both ends, so this holds for every rank that has moved.
@@ -55,7 +56,7 @@ def noise_of(plan: Plan, proofs: Sequence[RankProof], repeats: Repeats | None) -
     if lines:
         return "measured", lines
     verdicts = [*(proof.verdict for proof in proofs), *([repeats.verdict] if repeats else [])]
-    if plan.is_noisy and IDENTICAL not in verdicts:
+    if plan.is_noisy and {IDENTICAL, PARTLY}.isdisjoint(verdicts):
         return "expected", ["the job's GPU kernels need not be deterministic, and no step was compared"]
     return "", []
 

@@ -188,5 +188,6 @@ def _identity(plan: Plan, progress: Progress, proofs: list[RankProof]) -> dict[s
             "repeats": repeats.verdict,
             "repeats_text": repeats.text,
             "repeats_step": repeats.first_step,
+            "is_comparing": repeats.is_open,
         }
     return {"identity": verdict, **msgspec.structs.asdict(found), **fields}

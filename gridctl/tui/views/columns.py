@@ -31,6 +31,7 @@ TONES = {
         "unreachable",
         "lost",
         "died",
+        "diverged",
         "stalled",
         "failed",
         "held",

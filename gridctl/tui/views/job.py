@@ -213,6 +213,7 @@ def _head(row: JobRow, state: str) -> Iterator[str]:
         ("first exit", row.ended_why),
         ("ranks", f"{row.ranks} of {row.world_size} active"),
         ("missing", " ".join(row.missing[:RANKS_MAX])),
+        *(row.remarks.facts() if row.remarks else ()),
         *(row.quorum.facts() if row.quorum else ()),
         ("without", ", ".join(row.adoptions[:RANKS_MAX])),
         ("generation", str(row.epoch)),

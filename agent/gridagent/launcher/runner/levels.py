@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from gridagent.launcher.site.gridagent_levels import LEVEL_WHY, LOWERED
 from gridagent.wire.levels import LEVEL, LEVELS, RESTART, LevelReport, LevelStatus, Lowering
+from gridagent.wire.protection import BEGAN_AGAIN
 
 
 def level_from(environ: Mapping[str, str]) -> LevelStatus | None:
@@ -36,6 +37,10 @@ def with_report(status: LevelStatus, reports: Iterable[LevelReport]) -> LevelSta
     report = max(reports, key=progress, default=LevelReport())
     report = replace(report, has_begun_again=any(one.has_begun_again for one in reports))
     report = replace(report, has_trained=any(one.has_trained for one in reports))
+    doubts = [doubt for one in reports for doubt in one.doubts]
+    report = replace(report, doubts=[*dict.fromkeys(doubts + [BEGAN_AGAIN] if report.has_begun_again else doubts)])
+    if halted := next((one for one in reports if one.needs_person), None):
+        report = replace(report, leaving=halted.leaving, needs_person=True)
     if status.allowed == RESTART:  # nothing in the process need report that
         report = replace(report, level=RESTART)
     known = report if report.framework else status.report  # a new process has yet to begin its run

@@ -482,7 +482,7 @@ class Runner:
         elif self.was_cancelled:
             self._cancellation.rank_status = status
         elif leaving := report.leaving or self._level_report.leaving:
-            self._finish(End(EXIT_REQUEUE, leaving))
+            self._finish(End(EXIT_REQUEUE, leaving, needs_person=self._level_report.needs_person))
         elif status == EXIT_LEFT and report.session:
             self._enter("idle", rank=-1, process="")
         elif self._asked_to_save:  # some scripts save and exit with 0, which does not mean that they are done
@@ -825,7 +825,9 @@ class Runner:
 
     def _finish(self, order: End) -> None:
         speaks_for_node = TELLS_FAULTS not in os.environ or not self._status.local_rank
-        if order.status and speaks_for_node:
+        if order.needs_person:
+            self._state_pipe.tell_advice(order.why)
+        if order.status and speaks_for_node and not (order.needs_person and TELLS_FAULTS in os.environ):
             self._log(f"exits with status {shell_status(order.status)}: {order.why}")
         self._end = order
         self._terminate(GRACE_S if self._status.grace_s is None else self._status.grace_s)

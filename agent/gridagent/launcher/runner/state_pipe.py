@@ -14,6 +14,7 @@ from gridagent.wire.runner import (
     HAS_LEVEL,
     HAS_ROSTER,
     HAS_STARTED,
+    NEEDS_PERSON,
     SAVES,
     STATE_PIPE,
     SUSPENDED,
@@ -24,6 +25,8 @@ _PR_SET_PDEATHSIG = 1
 
 #: A pipe takes 4,096 bytes whole, and JSON needs up to six for a character.
 _NOTICE_CHARS_MAX = 600
+#: The launcher's end is a socket, which takes more.
+_ADVICE_CHARS_MAX = 4000
 
 
 class StatePipe:
@@ -61,6 +64,10 @@ class StatePipe:
     def tell_failure(self, notice: str) -> None:
         """Leave a notice to the launcher, which knows whether the job's log has the fault already."""
         self._write(f"{HAS_FAILED} {msgspec.json.encode(notice[:_NOTICE_CHARS_MAX]).decode()}")
+
+    def tell_advice(self, why: str) -> None:
+        """Give the launcher the reason for its last line, if only a person can make the job go on."""
+        self._write(f"{NEEDS_PERSON} {msgspec.json.encode(why[:_ADVICE_CHARS_MAX]).decode()}")
 
     def tell_level(self, level: LevelStatus) -> None:
         """Report the level of rank 0, and whether it has had to step down."""

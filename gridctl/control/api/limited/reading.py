@@ -72,7 +72,7 @@ async def _list(call: TenantCall) -> object:
     view, state = call.view, call.fleet.state
     match call.verb:
         case "jobs":
-            return listed_jobs(view.nodes())
+            return state.remarks.added_to(listed_jobs(view.nodes()), view.tenant)
         case "spares":
             return judged_spares(call.fleet, view.nodes())
         case "incidents":

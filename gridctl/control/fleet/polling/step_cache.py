@@ -5,6 +5,7 @@ import math
 from array import array
 from collections.abc import Iterable, Sequence
 from itertools import islice
+from typing import Any
 
 from gridagent.wire import StepEntry, StreamRecord
 
@@ -15,6 +16,22 @@ _ALL_STEPS_MAX, LONG_STEPS_MAX = 2_000_000, 16_384
 LAG_STEPS_MAX = 16
 #: A step is kept as its generation and the numbers of a `StepEntry`. As objects, 20,000 ranks need 3 GB.
 _WIDTH = 6
+
+
+class Steps(Sequence[StepEntry]):
+    """Steps of one rank, as compact as the log has them."""
+
+    def __init__(self, kept: "array[float]") -> None:
+        self._kept = kept
+
+    def __len__(self) -> int:
+        return len(self._kept) // _WIDTH
+
+    def __getitem__(self, index: Any) -> Any:
+        places = range(0, len(self._kept), _WIDTH)[index]
+        if isinstance(places, range):
+            return [_entry(self._kept, at) for at in places]
+        return _entry(self._kept, places)
 
 
 class StepLog:
@@ -63,23 +80,31 @@ class StepLog:
         kept = self._steps[job, min(rank for rank, step in last.items() if step >= furthest - LAG_STEPS_MAX)]
         return [_entry(kept, at) for at in range(0, len(kept), _WIDTH)[-STEPS_MAX:]]
 
-    def after_going_back(self, job: str, rank: int, since_unix_s: float, count: int) -> list[StepEntry]:
-        """Return a rank's first `count` steps after it has last gone back, if that was since then."""
+    def first_after_going_back(self, job: str, rank: int, since_unix_s: float) -> StepEntry | None:
+        """Return a rank's first step after it has last gone back, if that was since then."""
         kept = self._steps.get((job, rank), array("d"))
         for at in reversed(range(_WIDTH, len(kept), _WIDTH)):
             if kept[at + 2] < since_unix_s:
                 break
             if kept[at + 1] <= kept[at + 1 - _WIDTH]:
-                return [_entry(kept, later) for later in range(at, len(kept), _WIDTH)[:count]]
-        return []
+                return _entry(kept, at)
+        return None
 
-    def history(self, job: str, rank: int, since_unix_s: float, until_unix_s: float) -> list[StepEntry]:
-        """Return the steps of that time that led to a rank's last one in it, without those it has undone."""
-        kept, found = self._steps.get((job, rank), array("d")), list[StepEntry]()
+    def onward(self, job: str, rank: int, first_step: int, period_unix_s: tuple[float, float]) -> Steps:
+        """Return the steps of a period that led to a rank's last one in it, from `first_step` on.
+
+        Those that the rank has undone are left out. It is a copy, so it outlasts what the log drops.
+        """
+        kept, places = self._steps.get((job, rank), array("d")), list[int]()
+        since_unix_s, until_unix_s = period_unix_s
         for at in reversed(range(0, len(kept), _WIDTH)):
-            if since_unix_s <= kept[at + 2] < until_unix_s and (not found or kept[at + 1] < found[-1].step):
-                found.append(_entry(kept, at))
-        return found[::-1]
+            if kept[at + 2] >= until_unix_s:
+                continue
+            if kept[at + 2] < since_unix_s or kept[at + 1] < first_step:
+                break
+            if not places or kept[at + 1] < kept[places[-1] + 1]:
+                places.append(at)
+        return Steps(array("d", (value for at in reversed(places) for value in kept[at : at + _WIDTH])))
 
     def _steps_for(self, job: str, rank: int, epoch: int, count: int, *, new: bool) -> list[StepEntry]:
         kept = self._steps.get((job, rank), ())

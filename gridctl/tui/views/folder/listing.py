@@ -48,7 +48,7 @@ _SHOWN: tuple[Column[JobSummary], ...] = (
     Column("size_bytes", "SIZE", attrgetter("size_bytes"), size_text, column_width=8, right=True),
     Column("started_unix_s", "STARTED", attrgetter("started_unix_s"), _day_and_time, column_width=11),
     Column("differs", "DIFFERS IN", attrgetter("differs"), _or_dash, column_width=12, share=2),
-    Column("why", "WHY", attrgetter("why"), _or_dash, column_width=12, share=3),
+    Column("why", "WHY", attrgetter("note"), _or_dash, column_width=12, share=3),
 )
 
 
@@ -124,7 +124,7 @@ class FolderView(FetchedView):
         if job := self.row():
             differs = f" with {job.differs}" if job.differs else ""
             lines.append(f"{job.name}, started {_day_and_time(job.started_unix_s)}{differs}")
-            lines += [job.outcome_text] if job.why else []
+            lines += [job.outcome_text] if job.note else []
             lines += [f"to continue (y copies it): {job.continue_line}"] if job.continue_line else []
         if (text := "\n".join(map(visible, lines))) != self._about.content:
             self._about.update(text)

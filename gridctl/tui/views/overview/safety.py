@@ -115,6 +115,8 @@ def _unproved(job: JobRow, picture: FleetPicture) -> str:
 
 
 def _threat(job: JobRow, picture: FleetPicture) -> str:
+    if job.remarks and job.remarks.diverged:
+        return f"it has diverged: {job.remarks.diverged}"
     if job.no_loss in NOT_FINITE or not math.isfinite(job.loss or 0):
         return f"its loss is {loss_text(job.loss, job.no_loss, '')}"
     rows = filter(None, map(picture.nodes.get, job.nodes))
