@@ -13,6 +13,7 @@ from gridctl.model.records import Audit, Note, RecordData, given
 from gridctl.model.recovery.ladder import (
     FAILED_AGAIN,
     LOWERS,
+    NEEDS_PERSON,
     NO_RUNG,
     RESUMES,
     UNDOES_GROWTH,
@@ -46,6 +47,7 @@ class LadderRecovery:
     lacks_rung: bool = False  #: it was given up only for that reason
     exit_status: int = 0  #: with which its processes are to be ended; 0: they are left to wait
     exit_why: str = ""
+    needs_person: bool = False  #: it was given up with `NEEDS_PERSON`
     resumed: LadderEvent | None = None  #: a run has given the job its ranks, and its progress is awaited
 
     @property
@@ -88,6 +90,7 @@ class LadderRecovery:
         elif event.event == "gave-up":
             self.gave_up, self.lacks_rung = True, event.code == NO_RUNG
             self.exit_status, self.exit_why = event.status, given(note.text)
+            self.needs_person = event.code == NEEDS_PERSON
 
 
 class Recoveries:

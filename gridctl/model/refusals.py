@@ -85,6 +85,7 @@ MEANINGS: dict[str, str] = {
     "job-stands": "a process of the job has died; only an action that replaces it is possible now",
     "state-lost": "a rank died and there is no copy of its own state: the job is requeued",
     "no-checkpoint": "a restart would find no checkpoint to resume from",
+    "gives-up-training": "a restart would give up more than a few minutes of training",
     "not-fenced": "a rank that cannot be reached may not notice that it is replaced",
     "snapshot-too-old": "a checkpoint is far newer than the snapshots, so the ladder tries a restart first",
     "not-identical": "a live recovery is known to differ, so the ladder tries a restart first",

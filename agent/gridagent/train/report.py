@@ -225,7 +225,7 @@ def structure_of(runtime: Runtime) -> str:
     return hashlib.sha256(ascii(parts).encode()).hexdigest()[:12]
 
 
-def build_hello(parts: Parts, portion: int) -> wire.Hello:
+def build_hello(parts: Parts, portion: int, diverged: str) -> wire.Hello:
     """Return the first frame to the agent, also after a reconnect."""
     runtime = parts.runtime
     attempts, follower = parts.attempts, parts.standbys.follower
@@ -280,6 +280,7 @@ def build_hello(parts: Parts, portion: int) -> wire.Hello:
             auto_resume=resumes_by_itself(),
             waits_until_unix_s=runtime.waits_until_unix_s if runtime.aborted else 0.0,
             bad_loss=parts.losses.bad_loss,
+            diverged=diverged,
             skips=runtime.skips,
             must_go_back=attempts.must_go_back if attempts.is_aborted else "",
             mode=mode.value if mode else "",

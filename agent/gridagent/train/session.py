@@ -678,6 +678,8 @@ class Session:
         for part in (self._preemptions, self._skips, self.standbys, self.proofs, self.snapshots, self.saver):
             with closing:
                 part.close()
+        with closing:
+            self._reporter.close()
         self.runtime.saved_files.close()
         if self.runtime.link is not None:
             self.runtime.link.wait_for_commands(_SETTLE_S)
@@ -802,7 +804,7 @@ class Session:
 
     def hello(self) -> wire.Hello:
         """Return the first frame to the agent, also after a reconnect."""
-        return build_hello(self._parts, self.rebalancer.uneven)
+        return build_hello(self._parts, self.rebalancer.uneven, self._reporter.diverged)
 
     def report(self) -> wire.SessionReport:
         """Return what the pre-flight compares. Runs in the training thread, at a boundary."""

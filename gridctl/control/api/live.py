@@ -136,7 +136,7 @@ class PictureBuilder:
         if begun_s < self._jobs_due_s:
             return self._picture.jobs
         saved, prover = self._controller.fleet.state.saved, self._controller.prover
-        listed = self._fleet.state.remarks.added_to(listed_jobs(nodes))
+        listed = self._controller.fleet.state.remarks.added_to(listed_jobs(nodes))
         rows = [job_row(job, saved.get(job.name), prover.proved(job)) for job in listed]
         self._jobs_due_s = begun_s + (time.monotonic() - begun_s) / JOBS_SHARE
         return rows

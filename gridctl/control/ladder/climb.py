@@ -37,11 +37,12 @@ from gridctl.model import topics
 from gridctl.model.fleet import ACTIVE_STATES
 from gridctl.model.plans import PROPOSER, Plan, Request
 from gridctl.model.records import Note
-from gridctl.model.recovery.ladder import NO_RUNG, NOT_RESTORED, UNDOES_GROWTH, Trouble, Way
+from gridctl.model.recovery.ladder import NEEDS_PERSON, NO_RUNG, NOT_RESTORED, UNDOES_GROWTH, Trouble, Way
 from gridctl.model.refusals import PASSING
 from gridctl.model.runbooks import FENCE, RESTART
 from gridctl.model.runs import ENDS
 from gridctl.runbook.engine.calls import to_node
+from gridctl.runbook.restart.giving_up import GIVES_UP_TRAINING
 
 _PAUSE_S = 0.2
 _RETRY_S = 2.0
@@ -67,6 +68,10 @@ _HELD_BACK = (
     "journal",
     "disk-full",
     "no-database",
+)
+_UNLOADABLE = (
+    "another start would fail alike: undo what has changed and run the line with `--continue {job}`, or begin a"
+    " new job with `--fresh`"
 )
 
 
@@ -134,6 +139,7 @@ class Climb:
         self._evicted: set[str] = set()
         self._is_located = False  #: the open recovery needs no more stacks
         self._looked_for_unix_s = 0.0  #: the start of the last recovery that has asked for checkpoints
+        self._loss = ""  #: why the last restart was refused, if that was for the training that it gives up
         self._noted: set[tuple[str, str, str]] = set()  #: incident, rung and code of the refusals so far
 
     async def run(self) -> None:
@@ -192,7 +198,7 @@ class Climb:
             return await self._next_rung(recovery, trouble, observed)
         if trouble.kind == NOT_RESTORED and armed:
             self._fleet.checks.may_start(self._job)
-            self._requeue(recovery, "another restart would fail alike")
+            self._leave_to_person(trouble, _UNLOADABLE.format(job=self._job))
             return True
         return await self._decide(recovery, trouble, observed, armed=armed)
 
@@ -516,6 +522,10 @@ class Climb:
         if observed.has_ending_runner:  # once it has left, a spare may take its rank
             await asyncio.sleep(_RETRY_S)
             return True
+        may_go_on_live = not recovery.lowering and any(rank.state == "standing" for rank in observed.ranks)
+        if self._loss and not (may_go_on_live and time.time() < recovery.began_unix_s + _LAST_CHANCE_S):
+            self._leave_to_person(recovery.trouble, self._loss)
+            return True
         if not recovery.deadline_unix_s:
             text = (
                 f"no rung is possible now; unless one is within {_LAST_CHANCE_S:.0f} s, the job is given up"
@@ -543,6 +553,7 @@ class Climb:
             is_free=trouble.is_outage or recovery.lowering is not None,
             saved=self._state.saved.get(self._job),
         )
+        self._loss = ""
         for way in self._ways(recovery, trouble, observed):
             tried = [self._state.run(run) for rung, run in recovery.tried if rung in way.rungs]
             if is_used_up(way, tried, can_restart=observed.launch is not None):
@@ -553,6 +564,7 @@ class Climb:
                 if error.code in _HELD_BACK:
                     raise
                 self._note_refusal(recovery, way, error)
+                self._loss = error.text if error.code == GIVES_UP_TRAINING else self._loss
                 since_s = self._refused_s.setdefault(way, time.monotonic())
                 refused_s = time.monotonic() - since_s
                 if not _may_pass(error, observed) or refused_s > _PASSING_S:
@@ -615,6 +627,11 @@ class Climb:
         ]
         records.give_up(self._state, self._job, lines, status=EXIT_REQUEUE, code=code)
 
+    def _leave_to_person(self, trouble: Trouble, advice: str) -> None:
+        """End the job with status 75, and with the whole reason as its last line."""
+        lines = [trouble.text, f"{trouble.text.rstrip('.')}; {advice}"]
+        records.give_up(self._state, self._job, lines, status=EXIT_REQUEUE, code=NEEDS_PERSON)
+
     async def _after_giving_up(
         self, recovery: LadderRecovery, trouble: Trouble, observed: JobObservation, *, armed: bool
     ) -> bool:
@@ -636,13 +653,13 @@ class Climb:
                 return True
         if not recovery.exit_status:
             return False
-        why = f"{recovery.exit_why}: {recovery.trouble.text}"
+        why = recovery.exit_why + ("" if recovery.needs_person else f": {recovery.trouble.text}")
         ruling = rule(Action.END, self._evidence_now(trouble))
         if not (ruling.acts or self._has_told_some):
             return False
         journal_ruling(self._state, self._job, ruling, f"end {recovery.began_unix_s}", recovery.incident)
         try:
-            refusals = await end_job(self._ops, self._job, observed, recovery.exit_status, why)
+            refusals = await end_job(self._ops, self._job, observed, recovery.exit_status, why, needs_person=recovery.needs_person)
             self._has_told_some = True
         except Refused as error:
             refusals = [error]

@@ -15,7 +15,7 @@ from gridctl.runbook.engine.calls import to_node
 
 
 async def end_job(
-    ops: Operations, job: str, observed: JobObservation, status: int, why: str
+    ops: Operations, job: str, observed: JobObservation, status: int, why: str, *, needs_person: bool = False
 ) -> list[Refused]:
     """Have the job's runners exit with `status`, and its ranks without a runner with 75.
 
@@ -27,7 +27,7 @@ async def end_job(
     calls: list[Call] = []
     # The first runner checks in at torchrun's exit barrier for the launchers that are gone.
     for runner in sorted(runners, key=lambda runner: (runner.of.node_rank < 0, runner.of.node_rank)):
-        order = plain(End(status, why, [] if calls else node_ranks))
+        order = plain(End(status, why, [] if calls else node_ranks, needs_person))
         calls.append(to_node(runner.node, "runner.end", job, {**order, "session": runner.of.id}, 45.0))
     watched = {runner.of.process for runner in runners}
     for rank in observed.ranks if status else ():

@@ -28,6 +28,7 @@ from gridctl.model.recovery.proofs import STEPS_DIFFER
 from gridctl.model.runbooks import FENCE, RECOVER_NODE, RECOVER_RANK, RESTART
 from gridctl.model.runs import Run
 from gridctl.runbook.engine.calls import to_node
+from gridctl.runbook.restart.giving_up import GIVES_UP_TRAINING
 from gridctl.runbook.swap.owners import park_args
 from gridctl.runbook.swap.spares import standbys_of
 
@@ -153,6 +154,8 @@ class Rungs:
         if plan is None:
             await self._park_for_runners()
             plan = await self._plan(runbook=RESTART, shrink=may_shrink)
+        if plan.blockers and plan.blockers[0].code == GIVES_UP_TRAINING:
+            raise Refused(GIVES_UP_TRAINING, plan.blockers[0].text)
         if plan.blockers:
             raise Refused(plan.blockers[0].code, f"{plan.blockers[0].text}; see `{plan.apply_command}`")
         return plan

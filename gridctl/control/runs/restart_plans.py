@@ -5,8 +5,7 @@ import time
 
 from msgspec.structs import replace
 
-from gridagent.wire import LaunchSpec, Protection
-from gridagent.wire.levels import lowest
+from gridagent.wire import LaunchSpec, Protection, levels
 from gridagent.wire.rulings import PASSING_GROUNDS, Evidence
 from gridagent.wire.runner import runner_of
 from gridctl.control.fleet.known import KnownFleet
@@ -26,7 +25,7 @@ from gridctl.model.runbooks import RESTART
 from gridctl.ports.agents import AgentRefused, Agents
 from gridctl.runbook.drains.proposals import adapt_to_drain
 from gridctl.runbook.engine import gates
-from gridctl.runbook.restart import conversion, resizing
+from gridctl.runbook.restart import conversion, giving_up, resizing
 from gridctl.runbook.restart.lost_work import Resume, resume_before, resume_converted, resume_of
 from gridctl.runbook.restart.placement import Fleet, Placement, place
 from gridctl.runbook.restart.plan import Restart
@@ -71,6 +70,8 @@ async def plan_restart(inputs: Inputs, request: Request) -> Plan:
         resume = resume_of(launch, job, catalog, saved, now_unix_s, waits=not (stalled or request.at_once))
         if job and placement.world_size != launch.world_size and not request.at_once:
             resume = await _from_snapshots(inputs, job, resume, catalog)
+    if recovery and not resume.ours:
+        resume = replace(resume, gives_up=await _why_gives_up(fleet, recovery, launch, job, saved))
     skips = (job and job.skips) or fleet.state.divergences.skips(launch.job, launch.launched_unix_s)
     spec = await _spec(fleet.agents, launch) if placement.spares else None
     known = fleet.state.incidents.open_for(request.node, launch.job) if request.node else None
@@ -133,9 +134,19 @@ async def _loadable(
     return saved, await fleet.catalogs.of(launch.job) if may_have_ours else Catalog([])
 
 
+async def _why_gives_up(
+    fleet: FleetState, recovery: LadderRecovery, launch: Launch, job: Job | None, saved: Saved | None
+) -> str:
+    """Return why a restart that loads none of gridctl's checkpoints is left to a person; or ""."""
+    if recovery.lowering and recovery.lowering.level == levels.RESTART:
+        _, catalog = await _loadable(fleet, launch, job, levels.CHECKPOINT)
+        return giving_up.why_not_step_down(launch, job, catalog)
+    return "" if saved or launch.checkpoint_unix_s else giving_up.why_not_begin_again(launch, job)
+
+
 def _loaded_level(launch: Launch) -> str:
     """Return the level that the job's ranks have chosen, or else the highest that they may."""
-    return lowest(launch.allowed_level, *(level.report.loaded for level in launch.levels))
+    return levels.lowest(launch.allowed_level, *(level.report.loaded for level in launch.levels))
 
 
 async def _from_snapshots(inputs: Inputs, job: Job, resume: Resume, catalog: Catalog) -> Resume:

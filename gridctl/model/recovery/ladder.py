@@ -43,6 +43,8 @@ SCRIPT_FAILED = "script_failed"
 KINDS = (JOB_FAILED, JOB_HUNG, NODE_LOST, SCRIPT_FAILED)
 #: The code of a "gave-up" that holds only for as long as no rung is possible.
 NO_RUNG = "no-rung"
+#: The code of a "gave-up" after which another start would end alike. Its text says what to do instead.
+NEEDS_PERSON = "needs-person"
 #: The kind of trouble of a restarted job that could load none of its checkpoints.
 NOT_RESTORED = "not_restored"
 #: The rule of the finding that lists a hung job's stacks.

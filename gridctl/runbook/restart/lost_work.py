@@ -29,6 +29,7 @@ class Resume(msgspec.Struct, frozen=True, kw_only=True):
     wait_s: float = 0.0  #: for the script's next checkpoint, before the ranks are stopped
     saves: bool = False  #: the ranks write one of ours at a common boundary, and wait there to be stopped
     doubt: str = ""  #: why a person should decide
+    gives_up: str = ""  #: likewise, if that is because of the training that is lost
     conversion: Conversion | None = None  #: the survivors first make that checkpoint from snapshots
 
 

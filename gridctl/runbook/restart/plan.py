@@ -24,6 +24,7 @@ from gridctl.runbook.engine.checks import Check, Context, Problem
 from gridctl.runbook.engine.gates import with_digest
 from gridctl.runbook.engine.references import launch_reference, result_reference
 from gridctl.runbook.restart import resizing
+from gridctl.runbook.restart.giving_up import GIVES_UP_TRAINING
 from gridctl.runbook.restart.lost_work import Resume
 from gridctl.runbook.restart.placement import Placement
 from gridctl.runbook.restart.rosters import Ring, as_peer, is_fenced, on_clock_of
@@ -323,6 +324,8 @@ class Restart:
         yield from skipping.blockers(self._request, self._job, self._resume.step)
         if doubt := self._resume.doubt:
             yield Blocker("no-checkpoint", doubt, fatal=False)
+        if why := self._resume.gives_up:
+            yield Blocker(GIVES_UP_TRAINING, why, fatal=False)
         may_write = (r for r in self._silent if r.of.peers and r.node.name not in self._gone)
         if unfenced := {r.node.name for r in may_write if not is_fenced(r, self._runners)}:
             text = (

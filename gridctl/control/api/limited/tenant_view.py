@@ -152,12 +152,15 @@ def limited_picture(
         if job.saved and share.owns_job(job.name) and job.saved.t_unix_s > share.since_unix_s.get(job.name, 0)
     }
     proved = {job.name: job.proved for job in whole.jobs if share.owns_job(job.name)}
+    remarks = {job.name: job.remarks for job in whole.jobs if job.remarks and job.name in proved}
+    remarks = {name: found for name, found in remarks.items() if name not in share.since_unix_s}
+    listed = [replace(job, remarks=remarks.get(job.name, job.remarks)) for job in listed_jobs(nodes)]
     health = whole.health
     picture = FleetPicture(
         t_unix_s=whole.t_unix_s,
         health=health
         and replace(health, journal_seq=view.seq, rollout=health.rollout and view.rollout(health.rollout)),
-        jobs=[job_row(job, saved.get(job.name), proved.get(job.name)) for job in listed_jobs(nodes)],
+        jobs=[job_row(job, saved.get(job.name), proved.get(job.name)) for job in listed],
         stalls=list(inputs.stalls.values()),
         spares=spares(nodes),
         incidents=[

@@ -1,7 +1,8 @@
 """Watch a script that must load its own checkpoint, in case that it begins again from nothing.
 
 It would then overwrite or remove its earlier checkpoints. So until it has read one of them, each is copied
-aside before it is changed. The script itself sees no difference.
+aside before it is changed. The script itself sees no difference, unless it would give up long training: it is
+then ended before its first save.
 """
 
 from __future__ import annotations
@@ -12,13 +13,15 @@ import re
 import shutil
 import sys
 import time
+import traceback
 from collections.abc import Callable
 from typing import Any
 
-from . import resume_choice, script_checkpoints
+from . import START_FOLDER, lost_training, resume_choice, script_checkpoints
 from .own_files import is_shared
 from .report import say, tell
 from .script_checkpoints import FOLDERS_FILE, NOT_STATE, holds_state, is_state
+from .signals import flush_files
 from .stand_in import standing_in
 from .start_up_times import is_later_start, now_ns
 
@@ -42,6 +45,11 @@ _TORCH_HUB = "/hub/checkpoints/"
 _ONE_SAVE_SHARE = 0.1
 #: These are read by native code, which is not seen.
 _READ_UNSEEN = (".h5", ".keras", ".nemo", ".pdparams")
+#: The user has given --max-restarts, and so has asked for restarts as torchrun makes them.
+_USES_ALL_RESTARTS = "GRIDAGENT_USES_ALL_RESTARTS"
+#: A script may make some steps to warm up, and load its checkpoint afterwards.
+_WARM_UP_S = 10.0
+_EXIT_REQUEUE = 75
 
 
 class PlainLoop:
@@ -74,12 +82,20 @@ class PlainLoop:
         self._unloaded: set[str] = set()  #: those that it has read, without a sign that it has used them
         self._awaiting: contextlib.ExitStack | None = None
         self._kept: dict[str, int] = {}  #: path -> when the script had written it
+        self._may_end = self._is_rank_0 and _USES_ALL_RESTARTS not in os.environ
+        self._may_have_loaded = False  #: it has read a file that may be a checkpoint, whoever has put it there
+        self._began_s = time.monotonic()
+        self._start_up_s = 0.0  #: until its first step
+        self._has_sought_saves = False
 
     @property
     def is_needed(self) -> bool:
         return self._may_begin_again or self._notes_folders
 
     def will_read(self, path: str) -> None:
+        if self._may_begin_again and not self._may_have_loaded and is_state(path):
+            with contextlib.suppress(OSError):
+                self._may_have_loaded = os.stat(path).st_mtime_ns >= self._began_ns
         if not self._may_begin_again or _TORCH_HUB in path or not self._is_earlier(path):
             return
         with contextlib.suppress(OSError):
@@ -136,6 +152,8 @@ class PlainLoop:
             self._has_saved = self._has_saved or not NOT_STATE.search(path)  # its name may be unusual
             if path in self._read:  # a script rewrites the file from which it has resumed
                 self._judge_reads()
+            if self._may_begin_again and self._has_stepped and self._may_end and holds_state(path):
+                self._end_if_save_repeats(path)
             if self._may_begin_again:
                 is_folder = os.path.isdir(path) and not os.path.islink(path)
                 inside = script_checkpoints.scan([path], holds_state) if is_folder else ()
@@ -176,6 +194,9 @@ class PlainLoop:
 
     def step_ended(self) -> None:
         is_first = not self._has_stepped
+        if is_first and _prepares_to_load():
+            return
+        self._start_up_s = self._start_up_s or time.monotonic() - self._began_s
         if self._read:
             self._judge_reads()
         is_due = is_first or (self._has_saved and time.monotonic() > self._noted_step_s + _NOTE_STEP_S)
@@ -192,6 +213,57 @@ class PlainLoop:
         elif self._is_rank_0 and self._has_new_copy and not self._has_said_loss and self._says_loss():
             tell(has_begun_again=True)  # only its save has shown where the earlier ones are
         self._has_new_copy = False
+        if self._may_begin_again and self._may_end and not self._has_sought_saves:
+            with contextlib.suppress(OSError):
+                self._end_if_nothing_was_saved()
+
+    def _end_if_save_repeats(self, path: str) -> None:
+        """End the job if this save proves that the script repeats long training."""
+        self._judge_reads()
+        found = self._checkpoints()
+        if self._is_earlier(path):  # only this save may show where the earlier ones are
+            found.append(script_checkpoints.Checkpoint(os.stat(path).st_mtime_ns, path, 0, [path]))
+        earlier = self._earlier(found)
+        if earlier is None or not self._may_begin_again or self._may_have_loaded:
+            return
+        files = [file for one in found if one.modified_ns < self._began_ns for file in one.files]
+        lost_s = self._ran_ns(earlier[0]) / 1e9 - self._start_up_s
+        if lost_s > lost_training.GIVEN_UP_S_MAX and lost_training.repeats_a_save(path, [*files, *self._kept]):
+            self._put_back()
+            _end(
+                f"its script has begun again from nothing, which would give up the"
+                f" {lost_training.minutes_text(lost_s)} of training in {os.path.relpath(earlier[1])}."
+                f" {self._advice(found)}. `--fresh` begins a new job, and `--max-restarts` lets this one begin"
+                " again"
+            )
+
+    def _end_if_nothing_was_saved(self) -> None:
+        """End a job that gridctl has restarted after long training, of which nothing can have been loaded."""
+        if time.monotonic() - self._began_s < self._start_up_s + _WARM_UP_S:
+            return
+        self._has_sought_saves = True
+        may_have_loaded = self._may_have_loaded or any(map(sys.modules.get, lost_training.UNSEEN_READERS))
+        if may_have_loaded or os.environ.get("GRIDAGENT_ATTEMPT", "0") == "0":
+            return
+        launched_ns = os.stat(os.path.join(os.environ.get(START_FOLDER, ""), "start.json")).st_mtime_ns
+        lost_s = min(self._began_ns - launched_ns, self._ran_ns(self._began_ns - 1)) / 1e9 - self._start_up_s
+        has_saved = self._kept or any(one.modified_ns < self._began_ns for one in self._checkpoints())
+        if lost_s > lost_training.GIVEN_UP_S_MAX and not has_saved:
+            _end(
+                f"its script has loaded no checkpoint after its restart, which gives up"
+                f" {lost_training.minutes_text(lost_s)} of training. The same line begins again; with"
+                " `--max-restarts`, gridctl does so by itself"
+            )
+
+    def _put_back(self) -> None:
+        """Restore the checkpoints that the script has removed or replaced during its start-up."""
+        self._may_begin_again = False  # or these writes would be watched too
+        for path, modified_ns in list(self._kept.items()):
+            copy = self._place_for(path)
+            with contextlib.suppress(OSError):
+                if os.stat(copy).st_mtime_ns == modified_ns and not self._is_earlier(path):
+                    os.makedirs(os.path.dirname(path), exist_ok=True)
+                    shutil.copy2(copy, path)
 
     def _says_loss(self) -> bool:
         """Say so, and return True, if the script has begun again although it had saved."""
@@ -275,13 +347,30 @@ class PlainLoop:
 
     def _trained_ns(self, saved: os.stat_result) -> int:
         """Return for how long the start that has saved a file had run by then."""
+        return self._ran_ns(saved.st_mtime_ns)
+
+    def _ran_ns(self, until_ns: int) -> int:
+        """Return for how long the script had run by then, since it last began from nothing."""
         starts_ns = [self._job_began_ns]
         with (
             contextlib.suppress(OSError, ValueError),
             open(os.path.join(self._folder, _STARTS_FILE), "rb") as file,
         ):
             starts_ns += map(int, file)
-        return saved.st_mtime_ns - max(began_ns for began_ns in starts_ns if began_ns <= saved.st_mtime_ns)
+        return until_ns - max((began_ns for began_ns in starts_ns if began_ns <= until_ns), default=until_ns)
+
+
+def _prepares_to_load() -> bool:
+    """Return whether this is the empty step by which torch gives an optimizer a state to load into."""
+    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
+    return any(frame.f_globals.get("__name__") == "torch.distributed.checkpoint.state_dict" for frame in frames)
+
+
+def _end(why: str) -> None:
+    """End the job for a person to decide. The script's own clean-up may save, so it must not run."""
+    tell(leaving=why, needs_person=True)
+    flush_files()
+    os._exit(_EXIT_REQUEUE)
 
 
 def _resume_option() -> str:
