@@ -64,14 +64,18 @@ class RemarkRecords:
         """Return the remarks on a job. With a tenant, only those from while the job was that tenant's."""
 
         def texts(remarks: list[_Remark]) -> list[str]:
-            return [one.text for one in remarks if one.t_unix_s >= since_unix_s and tenant in ("", one.tenant)]
+            return [
+                one.text for one in remarks if one.t_unix_s >= since_unix_s and tenant in ("", one.tenant)
+            ]
 
         diverged = texts([self._diverged[job]] if job in self._diverged else [])
         return Remarks(doubts=texts(self._doubts.get(job, [])), diverged="".join(diverged))
 
     def added_to(self, jobs: Iterable[Job], tenant: str = "") -> list[Job]:
         """Return the jobs with their remarks."""
-        return [replace(job, remarks=found) if (found := self.of(job.name, 0.0, tenant)) else job for job in jobs]
+        return [
+            replace(job, remarks=found) if (found := self.of(job.name, 0.0, tenant)) else job for job in jobs
+        ]
 
     def by_job(self, since_unix_s: float, tenant: str = "") -> dict[str, Remarks]:
         """Return `of` for each job that has any."""

@@ -173,7 +173,9 @@ class OwnController:
             time.sleep(0.05)
             self._ask_health()
         with self._client() as client:
-            digest = client.request(routes.DIGEST, last_s=math.ceil(time.time() - since_unix_s + 1.0), ended=1)
+            digest = client.request(
+                routes.DIGEST, last_s=math.ceil(time.time() - since_unix_s + 1.0), ended=1
+            )
             digest = with_silences_cut_short(digest, stopped_job) if stopped_job else digest
             summary, _period, *rest = lines(after_end(digest), _DIGEST_ROWS_MAX)
             return [summary, *filter(None, rest)]

@@ -23,8 +23,8 @@ from gridagent.wire.levels import CHECKPOINT, lowest
 from gridagent.wire.protection import mode_of, mode_phrase
 from gridagent.wire.runner import Split
 from gridagent.wire.sizes import Sizes
-from gridctl.model.recovery.remarks import Remarks
 from gridctl.model.recovery.quorum import Quorum, Voice, job_state, quorum_of
+from gridctl.model.recovery.remarks import Remarks
 from gridctl.model.security.tenants import UNKNOWN
 
 

@@ -240,7 +240,9 @@ def _with_runners_word(protection: Protection, runner: RunnerStatus) -> Protecti
     restarts = Restarts(runner.restarts, runner.restarts_max, runner.attempt, runner.sizes)
     level, why = runner.level.in_effect if runner.level else ("", "")
     doubts = [*dict.fromkeys([*protection.doubts, *(runner.level.report.doubts if runner.level else ())])]
-    return replace(protection, restarts=restarts, level=protection.level or level, level_why=why, doubts=doubts)
+    return replace(
+        protection, restarts=restarts, level=protection.level or level, level_why=why, doubts=doubts
+    )
 
 
 def with_restarts(rank: RankStatus, runner: RunnerStatus) -> RankStatus:

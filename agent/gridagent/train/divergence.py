@@ -7,7 +7,7 @@ from collections.abc import Callable
 from gridagent.train.replication.snapshots import diverged_entry
 from gridagent.train.state.inventory import RankState
 
-#: A gradient scaler drops single steps by itself. After so many bad losses in a row, a look is worth its cost.
+#: A gradient scaler drops single steps by itself. After so many bad losses in a row, a look is worthwhile.
 _BAD_STEPS = 3
 #: Without a finite loss to go by, the weights are looked at this often, in at most this share of the time.
 _LOOK_S, _LOOK_SHARE = 10.0, 0.002

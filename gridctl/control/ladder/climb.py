@@ -70,8 +70,8 @@ _HELD_BACK = (
     "no-database",
 )
 _UNLOADABLE = (
-    "another start would fail alike: undo what has changed and run the line with `--continue {job}`, or begin a"
-    " new job with `--fresh`"
+    "another start would fail alike: undo what has changed and run the line with `--continue {job}`, or"
+    " begin a new job with `--fresh`"
 )
 
 
@@ -659,7 +659,9 @@ class Climb:
             return False
         journal_ruling(self._state, self._job, ruling, f"end {recovery.began_unix_s}", recovery.incident)
         try:
-            refusals = await end_job(self._ops, self._job, observed, recovery.exit_status, why, needs_person=recovery.needs_person)
+            refusals = await end_job(
+                self._ops, self._job, observed, recovery.exit_status, why, needs_person=recovery.needs_person
+            )
             self._has_told_some = True
         except Refused as error:
             refusals = [error]

@@ -81,7 +81,9 @@ class Remarker:
         is_recent = moves[-1].started_unix_s > time.time() - _OWED_S
         return self._state.run(moves[-1].id) if is_recent else None
 
-    def _write(self, job: str, doubt: str, run: Run | None, code: str = "", key: list[str] | None = None) -> None:
+    def _write(
+        self, job: str, doubt: str, run: Run | None, code: str = "", key: list[str] | None = None
+    ) -> None:
         note = Note(
             incident=run.incident if run else None,
             run=run.id if run else None,
@@ -114,7 +116,7 @@ class Remarker:
         )
 
     def _note_new_job(self, job: Job) -> None:
-        """In a site's fleet, a job may have the name of an earlier one. `gridctl launch` never repeats one."""
+        """In a site's fleet, a job may have the name of an earlier one. A launched job never has."""
         if job.epoch or job.state != "training" or not self._state.remarks.of(job.name).doubts:
             return
         is_marked = job.reported_doubts or job.skips
@@ -140,7 +142,10 @@ def _doubts_of(run: Run, plan: Plan) -> Iterator[tuple[str, str]]:
     if run.repeats == DIFFERS:
         yield DIFFERS, run.repeats_text
     if plan.resize and run.state == "done":
-        yield "resized", f"it went on with {plural(plan.resize.ranks_to, 'rank')} for {plan.resize.ranks_from}"
+        yield (
+            "resized",
+            f"it went on with {plural(plan.resize.ranks_to, 'rank')} for {plan.resize.ranks_from}",
+        )
     accepted = [text for text in run.differs if text != run.repeats_text and text not in _skips_of(plan)]
     if accepted:
         yield "accepted", "; ".join(accepted)

@@ -78,7 +78,9 @@ class RepeatedSteps:
         for name, plan in self._moves_since(time.time() - _FOLLOWED_S):
             newest.setdefault(plan.job, name)
         jobs = {job.name: job for job in self._monitor.jobs}
-        unsettled = {job: run for job, run in self._newest.items() if job in jobs and self._is_unfinished(run)}
+        unsettled = {
+            job: run for job, run in self._newest.items() if job in jobs and self._is_unfinished(run)
+        }
         self._newest = unsettled | newest
         self._settled &= set(self._newest.values())
         for name, one in list(self._open.items()):
@@ -166,7 +168,9 @@ class RepeatedSteps:
         known_unix_s = max(launch.launched_unix_s if launch else 0.0, resized_unix_s)
         first_step = min(entry.step for entry in firsts.values())
         earlier = {
-            rank: log.onward(job.name, rank, first_step, (known_unix_s, min(known_until_unix_s, one.t_unix_s)))
+            rank: log.onward(
+                job.name, rank, first_step, (known_unix_s, min(known_until_unix_s, one.t_unix_s))
+            )
             for rank, one in firsts.items()
         }
         return _Open(
@@ -201,7 +205,9 @@ class RepeatedSteps:
         """Return when a later run began that may give the job another history."""
         since_unix_s = self._state.run_outlines[run_id].started_unix_s
         moves = (run for run in self._state.runs_of(job) if run.plan.moves_job and run.state not in _UNDONE)
-        return min((run.started_unix_s for run in moves if run.started_unix_s > since_unix_s), default=math.inf)
+        return min(
+            (run.started_unix_s for run in moves if run.started_unix_s > since_unix_s), default=math.inf
+        )
 
     def _conclude(self, run: Run, job: Job | None, found: Repeats) -> None:
         has_agreed = found.verdict in (IDENTICAL, PARTLY, NOISE) and not found.is_open

@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from gridctl.model.fleet import Job, Spare
 from gridctl.model.recovery.fixes import Fix, Stall
 from gridctl.model.recovery.proofs import Proved
-from gridctl.model.recovery.remarks import Remarks
 from gridctl.model.recovery.quorum import Quorum
+from gridctl.model.recovery.remarks import Remarks
 from gridctl.model.recovery.rollout import RolloutStatus
 from gridctl.model.runs import Run
 from gridctl.model.security.team import TeamStatus

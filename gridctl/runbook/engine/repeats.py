@@ -44,7 +44,9 @@ class Comparison:
         may_vary: the job may be one whose kernels are not deterministic.
     """
 
-    def __init__(self, earlier: Mapping[int, Sequence[StepEntry]], first_step: int, *, may_vary: bool) -> None:
+    def __init__(
+        self, earlier: Mapping[int, Sequence[StepEntry]], first_step: int, *, may_vary: bool
+    ) -> None:
         self._earlier = earlier
         self._first_step = first_step
         self._may_vary = may_vary
@@ -117,11 +119,16 @@ class Comparison:
         if self._lack:
             return NOT_CHECKED, f"not checked: {self._lack}"
         if not self._compared:
-            why = "the repeated steps report no loss" if self._paired else "no repeated step has been compared"
+            why = (
+                "the repeated steps report no loss" if self._paired else "no repeated step has been compared"
+            )
             return NOT_CHECKED, f"not checked: {why}"
         share = self._share(sum(step < self._drifting_step for step in self._compared))
         if self._drifting_step < math.inf:
-            return NOISE, f"within the job's noise for {share}; later ones drift apart, as noise can make them"
+            return (
+                NOISE,
+                f"within the job's noise for {share}; later ones drift apart, as noise can make them",
+            )
         if self._noisy_step < math.inf:
             return NOISE, f"within the job's noise for {share}"
         if unseen := sorted(self._earlier.keys() - self._ranks):

@@ -10,7 +10,7 @@ GIVES_UP_TRAINING = "gives-up-training"
 
 
 def why_not_step_down(launch: Launch, job: Job | None, catalog: Catalog) -> str:
-    """Return why the job must not be tried at the level `restart`, which loads nothing of gridctl's; or ""."""
+    """Return why the job must not be tried at the level `restart`, which loads no save of ours; or ""."""
     saved_s = [one.step * one.shards[0].step_s for one in catalog.checkpoints if one.shards]
     saved_s += [one.saved_unix_s - launch.launched_unix_s for one in launch.reports if one.saved_unix_s]
     lost_s = max([*saved_s, _trained_s(job)])

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 from collections.abc import Iterator
 
@@ -37,7 +38,8 @@ def wait_until_it_goes_back(machine: Workstation) -> None:
 
 
 def recoveries(machine: Workstation) -> list[dict]:
-    return [run for run in machine.data("run", "list") if run["identity"] and run["state"] == "done"]
+    runs = (run for run in machine.data("run", "list") if run["identity"] and run["state"] == "done")
+    return [run for run in runs if not run["is_comparing"]]
 
 
 def check_accounts_agree(machine: Workstation) -> None:
@@ -146,5 +148,5 @@ def test_a_restart_is_proved_by_the_steps_since_its_checkpoint(machine) -> None:
     (run,) = wait_for(
         "the verdict", lambda: [run for run in machine.data("run", "list") if run["repeats"] == "identical"]
     )
-    assert "proved for 5 repeated steps" in machine.do("run", "show", run["id"])
+    assert re.search(r"proved for \d+ repeated steps", machine.do("run", "show", run["id"]))
     wait_for_proof_in_sql(machine, run["id"])

@@ -1,6 +1,7 @@
 """A step that cannot be undone goes back to a snapshot, and the repeated steps say whether that was exact."""
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -43,6 +44,10 @@ def protection(machine: Workstation) -> dict:
     return machine.data("jobs", "train")["ranks"][0]["protection"]
 
 
+def is_judged(run: dict) -> bool:
+    return bool(run["identity"]) and run["state"] == "done" and not run["is_comparing"]
+
+
 def killed(machine: Workstation, kind: str, *, votes: bool = True, **policy: str) -> tuple[Training, dict]:
     """Start a job, and have a rank die. Return the job, and the run that has recovered it."""
     training = started(machine, kind, votes=votes, **policy)
@@ -57,9 +62,7 @@ def killed(machine: Workstation, kind: str, *, votes: bool = True, **policy: str
     (machine.folder / "at").rename(machine.folder / "out" / "at")
     run = wait_for(
         "the recovery",
-        lambda: next(
-            (run for run in machine.data("run", "list") if run["identity"] and run["state"] == "done"), None
-        ),
+        lambda: next(filter(is_judged, machine.data("run", "list")), None),
     )
     return training, run
 
@@ -68,6 +71,7 @@ def check_final_state(machine: Workstation, training: Training, kind: str) -> No
     training.stop_soon()
     assert machine.launchers[0].status() == 0
     assert "later losses may differ" not in machine.launchers[0].log
+    assert "not bit-identical" not in machine.launchers[0].log
     reference = Training(machine.folder / "reference", training.script, 2)
     reference.stop_at(int((machine.folder / "stop").read_text()))
     (reference.folder / "out" / "at").write_text((machine.folder / "out" / "at").read_text())
@@ -84,7 +88,7 @@ def check_final_state(machine: Workstation, training: Training, kind: str) -> No
 def test_a_step_that_cannot_be_undone_goes_back_to_a_snapshot_and_is_proved(machine) -> None:
     training, run = killed(machine, "change")
     assert (run["identity"], run["repeats"]) == ("yes", "identical")
-    assert "proved for 5 repeated steps" in machine.do("run", "show", run["id"])
+    assert re.search(r"proved for \d+ repeated steps", machine.do("run", "show", run["id"]))
     check_final_state(machine, training, "change")
     for rank in range(2):
         logged = (machine.folder / "out" / f"log-{rank}").read_text().split()

@@ -309,6 +309,7 @@ def test_a_restart_whose_checkpoint_does_not_load_ends_the_job_and_says_why(mach
     for rank in machine.data("jobs", "train")["ranks"]:
         os.kill(rank["pid"], signal.SIGKILL)
     assert launcher.status() == 75
-    assert "its checkpoint does not load" in launcher.log
+    last_line = launcher.log.rpartition("job train has stopped")[2].splitlines()[0]
+    assert all(text in last_line for text in ("its checkpoint does not load", "model/layers", "--fresh"))
     (waiting,) = machine.data("digest")["waiting"]
     assert "model/layers" in waiting["title"]

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from gridagent.launcher.site.gridagent_levels import plain_loop
+from gridagent.launcher.site.gridagent_levels import lost_training, plain_loop
+from gridagent.wire.runner import USES_ALL_RESTARTS
 
 
 def has_begun_again(
@@ -90,3 +91,53 @@ def test_the_best_checkpoint_may_be_read_only_for_its_score(monkeypatch, capsys,
 def test_a_torn_checkpoint_cannot_have_been_loaded(monkeypatch, capsys, tmp_path):
     torn = b"PK\x03\x04 and half of an archive"
     assert has_begun_again(monkeypatch, capsys, tmp_path, {"last.pt": 60}, ["last.pt"], content=torn)
+
+
+@pytest.mark.parametrize(
+    ("earlier", "written", "repeats"),
+    [
+        ("/out/last.pt", "/out/last.pt", True),
+        ("/out/step-900.pt", "/out/step-100.pt", True),
+        ("/out/checkpoint-900/model.pt", "/out/checkpoint-100/model.pt", True),
+        ("/outputs/2027-01-02/03-04-05/last.pt", "/outputs/2027-01-02/09-14-55/last.pt", True),
+        ("/logs/version_0/epoch-7.pt", "/logs/version_1/epoch-0.pt", True),
+        ("/out/fold1.pt", "/out/fold2.pt", False),
+        ("/out/fold1/step-900.pt", "/out/fold2/step-100.pt", False),
+        ("/out/teacher.pt", "/out/student.pt", False),
+    ],
+)
+def test_only_a_save_at_or_behind_an_earlier_one_proves_that_training_is_repeated(earlier, written, repeats):
+    assert lost_training.repeats_a_save(written, [earlier]) == repeats
+
+
+@pytest.mark.parametrize("case", ["plain", "--max-restarts", "short", "resumed late", "downloaded"])
+def test_a_script_is_ended_only_if_it_gives_up_long_training_unasked(monkeypatch, tmp_path, case):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("sys.argv", ["train.py"])
+    monkeypatch.setenv("GRIDAGENT_ATTEMPT", "1")
+    if case == "--max-restarts":
+        monkeypatch.setenv(USES_ALL_RESTARTS, "1")
+    monkeypatch.setattr(plain_loop, "_end", (ends := []).append)
+    (saved := tmp_path / "last.pt").write_bytes(b"state")
+    os.utime(saved, (time.time() - 10,) * 2)
+    (saves := tmp_path / ".job" / "saves").mkdir(parents=True)
+    ran_s = lost_training.GIVEN_UP_S_MAX + (-30 if case == "short" else 30)
+    loop = plain_loop.PlainLoop(str(saves), int(1e9 * (time.time() - ran_s)), notes_folders=False)
+    loop.step_ended()
+    if case in ("resumed late", "downloaded"):
+        (tmp_path / "fetched.pt").write_bytes(b"state")
+        loop.will_read(str(saved if case == "resumed late" else tmp_path / "fetched.pt"))
+    loop.will_change(str(saved))
+    assert len(ends) == (case == "plain")
+
+
+def test_the_step_by_which_torch_prepares_a_load_is_no_training():
+    from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
+
+    seen = []
+    optimizer = torch.optim.Adam(MODEL.parameters())
+    optimizer.register_step_post_hook(lambda *_: seen.append(plain_loop._prepares_to_load()))
+    MODEL.zero_grad()
+    get_optimizer_state_dict(MODEL, optimizer)
+    optimizer.step()
+    assert seen == [True, False]

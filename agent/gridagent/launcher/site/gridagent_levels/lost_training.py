@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
-#: Rather than give up more training than this, gridctl ends the job with status 75, and leaves it to a person.
+#: Rather than give up more training than this, gridctl ends the job with status 75, for a person to decide.
 GIVEN_UP_S_MAX = 180.0
 #: With these a script can load a checkpoint without opening a file in Python.
 UNSEEN_READERS = (

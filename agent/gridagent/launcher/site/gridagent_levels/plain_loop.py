@@ -83,7 +83,9 @@ class PlainLoop:
         self._awaiting: contextlib.ExitStack | None = None
         self._kept: dict[str, int] = {}  #: path -> when the script had written it
         self._may_end = self._is_rank_0 and _USES_ALL_RESTARTS not in os.environ
-        self._may_have_loaded = False  #: it has read a file that may be a checkpoint, whoever has put it there
+        self._may_have_loaded = (
+            False  #: it has read a file that may be a checkpoint, whoever has put it there
+        )
         self._began_s = time.monotonic()
         self._start_up_s = 0.0  #: until its first step
         self._has_sought_saves = False
@@ -228,13 +230,15 @@ class PlainLoop:
             return
         files = [file for one in found if one.modified_ns < self._began_ns for file in one.files]
         lost_s = self._ran_ns(earlier[0]) / 1e9 - self._start_up_s
-        if lost_s > lost_training.GIVEN_UP_S_MAX and lost_training.repeats_a_save(path, [*files, *self._kept]):
+        if lost_s > lost_training.GIVEN_UP_S_MAX and lost_training.repeats_a_save(
+            path, [*files, *self._kept]
+        ):
             self._put_back()
             _end(
                 f"its script has begun again from nothing, which would give up the"
                 f" {lost_training.minutes_text(lost_s)} of training in {os.path.relpath(earlier[1])}."
-                f" {self._advice(found)}. `--fresh` begins a new job, and `--max-restarts` lets this one begin"
-                " again"
+                f" {self._advice(found)}. `--fresh` begins a new job, and `--max-restarts` lets this one"
+                " begin again"
             )
 
     def _end_if_nothing_was_saved(self) -> None:
@@ -363,7 +367,9 @@ class PlainLoop:
 def _prepares_to_load() -> bool:
     """Return whether this is the empty step by which torch gives an optimizer a state to load into."""
     frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
-    return any(frame.f_globals.get("__name__") == "torch.distributed.checkpoint.state_dict" for frame in frames)
+    return any(
+        frame.f_globals.get("__name__") == "torch.distributed.checkpoint.state_dict" for frame in frames
+    )
 
 
 def _end(why: str) -> None:
