@@ -5,7 +5,6 @@ from collections.abc import Iterable
 import msgspec
 from msgspec.structs import replace
 
-from gridagent.wire.proof import DIFFERS
 from gridagent.wire.protection import NOT_IDENTICAL
 from gridctl.model.fleet import Job
 from gridctl.model.records import Audit, CheckpointRecord, Note, RecordData
@@ -16,7 +15,7 @@ class _Remark(msgspec.Struct, frozen=True):
     t_unix_s: float
     tenant: str
     text: str
-    code: str  #: `DIFFERS`: it rests on repeated steps, so going back to before them undoes it
+    code: str  #: by which a later note may undo it
 
 
 class RemarkRecords:
@@ -46,8 +45,8 @@ class RemarkRecords:
         if note.doubt:
             remark = _Remark(t_unix_s, note.tenant or "", note.doubt, note.code or "")
             self._doubts.setdefault(job, []).append(remark)
-        if note.undoes_difference and job in self._doubts:
-            self._doubts[job] = [one for one in self._doubts[job] if one.code != DIFFERS]
+        if note.undoes and job in self._doubts:
+            self._doubts[job] = [one for one in self._doubts[job] if one.code != note.undoes]
         if note.is_new_job:
             self._doubts.pop(job, None)
             self.restored.pop(job, None)

@@ -25,6 +25,7 @@ from gridctl.launch.reporter import LastSave, Reporter
 from gridctl.launch.space import SpaceCheck
 from gridctl.launch.waiting_room import WaitingRoom, node_name
 from gridctl.model.fleet import join_names
+from gridctl.model.recovery.remarks import Remarks
 
 #: So long after a node's loss, a controller that had seen it has sent the others their rosters.
 _FIRST_ROSTER_S = 30.0
@@ -302,6 +303,8 @@ class Leader:
             with contextlib.suppress(OSError):  # the controller journals it as it does `gridctl jobs stop`
                 shared_files.claim(self._job.stop_file(self._seat.start), StopRequest("a person", "Ctrl-C"))
         digest, states, save = self._close_controller(status)
+        if self._controller is None and (end := next((one.end for one in exits if one.end), None)):
+            self._reporter.keep(Remarks(doubts=end.doubts, diverged=end.diverged))
         cause = why or _signal_of(live) or self._reporter.last_fault
         ending = Ending(
             status=status,

@@ -5,6 +5,7 @@ from pathlib import Path
 import msgspec
 
 from gridagent.wire.rulings import Ruling
+from gridagent.wire.runner import End
 from gridctl.common import shared_files
 from gridctl.common.job_folder import JobFolder
 
@@ -122,7 +123,12 @@ class RunnerExit(msgspec.Struct, frozen=True):
     has_finished: bool  #: its rank has run the script to its end
     was_signalled: bool
     never_started: bool = False  #: it was to run a rank, and could not; no controller knows of it
-    advice: str = ""  #: the `why` of an `End` that needs a person
+    end: End | None = None  #: its order to end, if that has news for the job's last line
+
+    @property
+    def advice(self) -> str:
+        """Why the job has ended and what to do, if only a person can make it go on."""
+        return self.end.why if self.end and self.end.needs_person else ""
 
 
 class Member(msgspec.Struct, frozen=True, kw_only=True):

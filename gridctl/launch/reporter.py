@@ -88,6 +88,12 @@ class Reporter:
         newest = f"gridctl's newest checkpoint is of step {saved}" if saved else "gridctl has no checkpoint"
         return LastSave(unsaved=f"it COULD NOT SAVE step {step}: {newest}")
 
+    def keep(self, remarks: Remarks) -> None:
+        """Keep what a site's controller has told the runners at the job's end. Raises nothing."""
+        self._progress = replace(self._progress, doubts=remarks.doubts, diverged=remarks.diverged)
+        with contextlib.suppress(OSError):
+            shared_files.overwrite(self._job.progress_file, self._progress)
+
     def tend(self, *, has_failure: bool) -> None:
         """Report, if that is due. Raises nothing."""
         step = self._progress.step or 0

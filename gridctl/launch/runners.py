@@ -17,13 +17,14 @@ from gridagent.wire.runner import (
     HAS_LEVEL,
     HAS_ROSTER,
     HAS_STARTED,
+    HAS_VERDICT,
     LAUNCHED,
-    NEEDS_PERSON,
     REPLACES,
     SAVES,
     STATE_PIPE,
     SUSPENDED,
     TELLS_FAULTS,
+    End,
     FolderNews,
 )
 from gridctl.launch.notices import say
@@ -91,7 +92,7 @@ class _Runner:
         self.attempt = 0  #: in which it has last started a rank
         self.levels: list[LevelStatus] = []  #: that it has reported as rank 0, and nobody has taken yet
         self.notices: list[str] = []  #: of its rank's failures, likewise
-        self.advice = ""  #: why the job ends, if only a person can make it go on
+        self.end: End | None = None  #: if that has news for the job's last line
         self._unread = b""
         self.pipe, writer = (end.detach() for end in socket.socketpair())
         os.set_blocking(self.pipe, False)
@@ -127,8 +128,8 @@ class _Runner:
                 if line.startswith(HAS_FAILED):
                     self.notices.append(msgspec.json.decode(line.removeprefix(HAS_FAILED), type=str))
                     continue
-                if line.startswith(NEEDS_PERSON):
-                    self.advice = msgspec.json.decode(line.removeprefix(NEEDS_PERSON), type=str)
+                if line.startswith(HAS_VERDICT):
+                    self.end = msgspec.json.decode(line.removeprefix(HAS_VERDICT), type=End)
                     continue
                 if line.startswith(HAS_LEVEL):
                     self.levels.append(msgspec.json.decode(line.removeprefix(HAS_LEVEL), type=LevelStatus))
@@ -239,8 +240,15 @@ class Runners:
                 continue
             shell_status = 128 - status if status < 0 else status
             has_finished, never_started = runner.state == "finished", not (runner.state or runner.is_spare)
+            is_news = not any(one.end for one in self.exits)  # one in each heartbeat is enough
             self.exits.append(
-                RunnerExit(shell_status, has_finished, runner.was_signalled, never_started, runner.advice)
+                RunnerExit(
+                    shell_status,
+                    has_finished,
+                    runner.was_signalled,
+                    never_started,
+                    runner.end if is_news else None,
+                )
             )
 
     def take_levels(self) -> list[LevelStatus]:

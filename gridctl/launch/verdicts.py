@@ -52,6 +52,8 @@ def why_stop(
     exits = [one for member in live for one in member.exits if not one.was_signalled]
     if sum(one.has_finished for one in exits) >= world_size:
         return Stop(0, "")
+    if advice := next((one.advice for one in exits if one.advice), ""):
+        return stop_for(EXIT_REQUEUE, Ground.EXIT, advice)
     if unstarted := next((one for one in exits if one.never_started and one.status), None):
         return stop_for(unstarted.status, Ground.EXIT, "a rank could not be started")
     if unrecovered := _why_unrecovered(live, gone, world_size, unprotected, may_lack_node=may_lack_node):

@@ -128,6 +128,11 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     remarks: Remarks = Remarks()  #: in listings: what the journal has against its result
 
     @property
+    def reported_divergence(self) -> str:
+        """Which weight is NaN, in the words of the first rank that has one; else ""."""
+        return next((rank.protection.diverged for rank in self.ranks if rank.protection.diverged), "")
+
+    @property
     def reported_doubts(self) -> list[str]:
         """How the state that its ranks have loaded may differ from the one that was saved."""
         return list(dict.fromkeys(doubt for rank in self.ranks for doubt in rank.protection.doubts))

@@ -40,8 +40,8 @@ TELLS_FAULTS = "GRIDAGENT_LAUNCHER_TELLS_FAULTS"
 HAS_FAILED = "failure"
 #: The first word of a line in that pipe from rank 0's runner. A `LevelStatus` follows, as JSON.
 HAS_LEVEL = "level"
-#: The first word of a line in that pipe. The `why` of an `End` that needs a person follows, as JSON.
-NEEDS_PERSON = "needs-person"
+#: The first word of a line in that pipe. An `End` follows, as JSON, which has news for the last line.
+HAS_VERDICT = "verdict"
 #: `gridctl launch` sets these too: a `Routes` as JSON, and 1 if the user has given --max-restarts.
 ROUTES, USES_ALL_RESTARTS = "GRIDAGENT_ROUTES", "GRIDAGENT_USES_ALL_RESTARTS"
 #: torchrun's: where `@record` writes, the seconds until SIGKILL, and the signals that end a job.
@@ -305,3 +305,5 @@ class End(Message):
     why: str
     node_ranks: list[int] = []  #: of torchrun: the launchers that are left; []: unknown
     needs_person: bool = False  #: another start would end alike, and `why` says what to do instead
+    doubts: list[str] = []  #: of a job that has finished: why it is not bit-identical
+    diverged: str = ""  #: likewise, as in `Protection`

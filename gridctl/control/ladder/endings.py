@@ -3,6 +3,8 @@
 import asyncio
 import secrets
 
+from msgspec.structs import replace
+
 from gridagent.wire import plain
 from gridagent.wire.runner import End
 from gridctl.control.fleet.operations import Operations
@@ -11,11 +13,21 @@ from gridctl.errors import Refused
 from gridctl.journal.state import POLICY
 from gridctl.model.fleet import ACTIVE_STATES
 from gridctl.model.plans import Call
+from gridctl.model.recovery.remarks import Remarks
 from gridctl.runbook.engine.calls import to_node
+
+_NO_REMARKS = Remarks()
 
 
 async def end_job(
-    ops: Operations, job: str, observed: JobObservation, status: int, why: str, *, needs_person: bool = False
+    ops: Operations,
+    job: str,
+    observed: JobObservation,
+    status: int,
+    why: str,
+    *,
+    needs_person: bool = False,
+    remarks: Remarks = _NO_REMARKS,
 ) -> list[Refused]:
     """Have the job's runners exit with `status`, and its ranks without a runner with 75.
 
@@ -25,9 +37,10 @@ async def end_job(
     runners = observed.launch.answering if observed.launch else []
     node_ranks = sorted({runner.of.node_rank for runner in runners} - {-1})
     calls: list[Call] = []
+    end = End(status, why, [], needs_person, remarks.doubts, remarks.diverged)
     # The first runner checks in at torchrun's exit barrier for the launchers that are gone.
     for runner in sorted(runners, key=lambda runner: (runner.of.node_rank < 0, runner.of.node_rank)):
-        order = plain(End(status, why, [] if calls else node_ranks, needs_person))
+        order = plain(end if calls else replace(end, node_ranks=node_ranks))
         calls.append(to_node(runner.node, "runner.end", job, {**order, "session": runner.of.id}, 45.0))
     watched = {runner.of.process for runner in runners}
     for rank in observed.ranks if status else ():

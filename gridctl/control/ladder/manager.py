@@ -30,6 +30,7 @@ from gridctl.model.fleet import Node, jobs_on
 from gridctl.model.health.actions import RECOVER
 from gridctl.model.health.findings import Decision
 from gridctl.model.recovery.launches import Launch, Runner
+from gridctl.model.recovery.remarks import Remarks
 from gridctl.runbook.engine.calls import to_node
 from gridctl.runbook.restart import rosters
 
@@ -161,7 +162,7 @@ class Ladder:
         is_saving = (job, "cancel") in self._tasks or _may_yet_save(observed, launch)
         if observed.finished_ranks + len(absent) == launch.world_size:
             resuming.note_finished(self._fleet.state, job, observed)
-            self._spawn(job, "end", lambda: end_job(self._ops, job, observed, 0, "all ranks have finished"))
+            self._spawn(job, "end", lambda: self._end_finished(job, observed))
         elif troubles.is_cancelled(observed) and not is_saving:
             why = "its launcher or scheduler has ended the job"
             self._spawn(job, "end", lambda: end_job(self._ops, job, observed, EXIT_CANCELLED, why))
@@ -169,6 +170,13 @@ class Ladder:
             self._spawn(job, "rosters", lambda: self._send_rosters(job, changes))
         elif starts.awaits_test(observed):
             self._spawn(job, "test", lambda: self._test_and_begin(job, observed))
+
+    async def _end_finished(self, job: str, observed: JobObservation) -> None:
+        """The ranks' last reports may not be in the journal yet."""
+        known, found = self._fleet.state.remarks.of(job), observed.job
+        doubts = list(dict.fromkeys([*known.doubts, *(found.reported_doubts if found else ())]))
+        remarks = Remarks(doubts=doubts, diverged=found.reported_divergence if found else "")
+        await end_job(self._ops, job, observed, 0, "all ranks have finished", remarks=remarks)
 
     async def _test_and_begin(self, job: str, observed: JobObservation) -> None:
         await starts.test_and_begin(self._ops, self._tests, job, observed)

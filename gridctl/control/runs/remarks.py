@@ -8,10 +8,12 @@ from collections.abc import Iterator
 
 from gridagent.common.plural import plural
 from gridagent.wire.proof import DIFFERS
+from gridagent.wire.protection import BEGAN_AGAIN
 from gridagent.wire.rehearsal import is_rehearsal
 from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.journal.run_tables import RunOutline
+from gridctl.model import topics
 from gridctl.model.fleet import NOT_FINITE, Job
 from gridctl.model.plans import Plan
 from gridctl.model.records import Note
@@ -45,6 +47,7 @@ class Remarker:
             self._note_new_job(job)
             self._note_divergence(job)
             self._note_state(job)
+        self._note_halts(jobs)
         verdicts = list(self._state.repeats.verdicts)
         judged = set(verdicts[self._verdicts :])
         for one in list(self._state.run_outlines.values()):
@@ -70,7 +73,18 @@ class Remarker:
         known = self._state.remarks.of(job.name).doubts
         new = [doubt for doubt in dict.fromkeys(doubts) if doubt not in known]
         for doubt in new[: max(0, _DOUBTS_MAX - len(known))]:
-            self._write(job.name, doubt, self._last_move(job))
+            self._write(
+                job.name, doubt, self._last_move(job), topics.BEGAN_AGAIN if doubt == BEGAN_AGAIN else ""
+            )
+
+    def _note_halts(self, jobs: dict[str, Job]) -> None:
+        """A script that began again, but was ended before it saved, has left its checkpoints as they were."""
+        runners = (one for node in self._fleet.nodes.values() if node.status for one in node.status.runners)
+        for name in {one.job for one in runners if one.level and one.level.report.needs_person}:
+            is_reported = name in jobs and BEGAN_AGAIN in jobs[name].reported_doubts
+            if BEGAN_AGAIN in self._state.remarks.of(name).doubts and not is_reported:
+                text = f"{name} was ended before it replaced a checkpoint, so it can still continue exactly"
+                self._state.write(Note(job=name, text=text, undoes=topics.BEGAN_AGAIN))
 
     def _last_move(self, job: Job) -> Run | None:
         """Return the run that has given the job's ranks their state, unless they were launched since."""
@@ -98,7 +112,7 @@ class Remarker:
 
     def _note_divergence(self, job: Job) -> None:
         known_unix_s = self._state.remarks.diverged_unix_s(job.name)
-        found = next((rank.protection.diverged for rank in job.ranks if rank.protection.diverged), "")
+        found = job.reported_divergence
         if found and not known_unix_s:
             text = f"{job.name} has diverged: {found}"
             self._state.write(Note(job=job.name, tenant=self._tenant_of(job.name), text=text, diverged=found))

@@ -215,7 +215,9 @@ class RepeatedSteps:
         text = f"the repeated steps of run {run.id}: {found.text}"
         note = Note(incident=run.incident, run=run.id, job=run.job, text=text)
         undoes = has_agreed and self._is_next_rung(run)
-        self._state.write(replace(note, repeats=msgspec.to_builtins(found), undoes_difference=undoes or None))
+        self._state.write(
+            replace(note, repeats=msgspec.to_builtins(found), undoes=DIFFERS if undoes else None)
+        )
         if undoes:
             close_incident(self._state, run.incident, text)
 

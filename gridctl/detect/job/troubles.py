@@ -38,6 +38,8 @@ def find(observed: JobObservation, hangs: Hangs, *, early: bool = False) -> Trou
     launch, job = observed.launch, observed.job
     if (launch and not launch.id) or (job and job.quorum) or is_ending(observed):
         return None
+    if launch and any(report.needs_person for report in launch.reports):  # its launcher ends it
+        return None
     causes = (
         lost(observed),
         lost_without_trace(observed),

@@ -147,6 +147,7 @@ def test_a_script_that_begins_again_keeps_its_checkpoints_and_is_not_called_reco
     training.stop_soon()
     assert launcher.status() == 0
     assert "1 fault in 1 job, began again from nothing" in launcher.log
+    assert "has finished, but it is not bit-identical: its script has begun again" in launcher.log
     kept = sorted((training.job().path / "earlier-checkpoints" / "out" / "saves").iterdir())
     assert [torch.load(file)["step"] for file in kept] == [10, 20]
     assert all(file.stat().st_mtime < began_unix_s for file in kept)

@@ -92,7 +92,8 @@ def test_a_job_is_unmarked_until_a_late_repeated_step_differs_and_then_stays_mar
     (job,) = machine.data("jobs")
     assert (job["state"], len(job["remarks"]["doubts"])) == ("diverged", 1)
     assert cause in " ".join(machine.do("jobs").split())
-    assert machine.do("events").count("train is not bit-identical") == 1
+    journal = "".join(file.read_text() for file in (training.job().home).rglob("journal/*.jsonl"))
+    assert journal.count("train is not bit-identical") == 1
 
 
 @pytest.mark.matrix
@@ -156,6 +157,8 @@ def test_a_script_that_begins_again_after_long_training_is_ended_before_it_saves
     ):
         assert text in outcome(launcher)
     assert "60 min of training" in machine.data("jobs", "train")["why"]
+    assert "not bit-identical" not in outcome(launcher)
+    assert "runner has exited" not in launcher.log
     died_unix_s = training.rows(0)[24][2]
     saves = sorted((machine.folder / "out" / "saves").iterdir())
     assert [torch.load(file)["step"] for file in saves if file.stat().st_mtime < died_unix_s] == [10, 20]

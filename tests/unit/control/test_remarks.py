@@ -29,7 +29,7 @@ from support.services.nights import Night
 class Site(Night):
     def __init__(self, home: Home) -> None:
         super().__init__(JournalState(home, "test"))
-        nodes = {"n1": SimpleNamespace(skew_s=0.0)}
+        nodes = {"n1": SimpleNamespace(skew_s=0.0, status=None)}
         self.fleet = SimpleNamespace(
             state=self.state, nodes=nodes, policy=Policy(), home=SimpleNamespace(job=None), read_only=False
         )
@@ -92,7 +92,7 @@ def test_going_back_to_before_a_difference_undoes_only_that_doubt(site):
     )
     site.tick(doubts=["x was reset"])
     assert site.state.remarks.of("llm").doubts == ["x was reset", "step 7 differs"]
-    site.note("i-1", "compared", job="llm", undoes_difference=True)
+    site.note("i-1", "compared", job="llm", undoes="differs")
     site.tick()
     assert site.state.remarks.of("llm").doubts == ["x was reset"]
 

@@ -38,10 +38,11 @@ def with_report(status: LevelStatus, reports: Iterable[LevelReport]) -> LevelSta
     report = replace(report, has_begun_again=any(one.has_begun_again for one in reports))
     report = replace(report, has_trained=any(one.has_trained for one in reports))
     doubts = [doubt for one in reports for doubt in one.doubts]
-    doubts += [BEGAN_AGAIN] if report.has_begun_again else []
-    report = replace(report, doubts=list(dict.fromkeys(doubts)))
     if halted := next((one for one in reports if one.needs_person), None):
         report = replace(report, leaving=halted.leaving, needs_person=True)
+    elif report.has_begun_again:
+        doubts.append(BEGAN_AGAIN)
+    report = replace(report, doubts=list(dict.fromkeys(doubts)))
     if status.allowed == RESTART:  # nothing in the process need report that
         report = replace(report, level=RESTART)
     known = report if report.framework else status.report  # a new process has yet to begin its run

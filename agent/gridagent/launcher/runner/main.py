@@ -825,8 +825,7 @@ class Runner:
 
     def _finish(self, order: End) -> None:
         speaks_for_node = TELLS_FAULTS not in os.environ or not self._status.local_rank
-        if order.needs_person:
-            self._state_pipe.tell_advice(order.why)
+        self._state_pipe.tell_verdict(order)
         if order.status and speaks_for_node and not (order.needs_person and TELLS_FAULTS in os.environ):
             self._log(f"exits with status {shell_status(order.status)}: {order.why}")
         self._end = order

@@ -14,10 +14,11 @@ from gridagent.wire.runner import (
     HAS_LEVEL,
     HAS_ROSTER,
     HAS_STARTED,
-    NEEDS_PERSON,
+    HAS_VERDICT,
     SAVES,
     STATE_PIPE,
     SUSPENDED,
+    End,
     FolderNews,
 )
 
@@ -65,9 +66,11 @@ class StatePipe:
         """Leave a notice to the launcher, which knows whether the job's log has the fault already."""
         self._write(f"{HAS_FAILED} {msgspec.json.encode(notice[:_NOTICE_CHARS_MAX]).decode()}")
 
-    def tell_advice(self, why: str) -> None:
-        """Give the launcher the reason for its last line, if only a person can make the job go on."""
-        self._write(f"{NEEDS_PERSON} {msgspec.json.encode(why[:_ADVICE_CHARS_MAX]).decode()}")
+    def tell_verdict(self, end: End) -> None:
+        """Give the launcher what the job's last line must say, if there is anything."""
+        if end.needs_person or end.doubts or end.diverged:
+            short = msgspec.structs.replace(end, why=end.why[:_ADVICE_CHARS_MAX], node_ranks=[])
+            self._write(f"{HAS_VERDICT} {msgspec.json.encode(short).decode()}")
 
     def tell_level(self, level: LevelStatus) -> None:
         """Report the level of rank 0, and whether it has had to step down."""
