@@ -5,6 +5,7 @@ import time
 import msgspec
 
 from gridagent.wire import StreamRecord
+from gridagent.wire.protection import BEGAN_AGAIN
 from gridctl.common import job_losses
 from gridctl.common.skipping import skip_if_refused
 from gridctl.control.fleet.known import KnownFleet
@@ -15,6 +16,7 @@ from gridctl.model.display import units
 from gridctl.model.display.digest import FaultRecord
 from gridctl.model.records import Note
 from gridctl.model.recovery.launches import Launch, launches
+from gridctl.model.recovery.remarks import doubt_text
 
 #: A new controller journals the records that its predecessor had no time for, up to this age.
 _OWED_S = 3600.0
@@ -51,7 +53,7 @@ def note_report(fleet: KnownFleet, launch: Launch) -> None:
         _note_regained(fleet, launch.job, stepped.step, time.time(), 0.0, attempt=launch.attempt)
     elif any(report.has_trained and not report.framework for report in reports):
         _note_first_step(fleet, launch.job, None, time.time(), attempt=launch.attempt)
-    has_begun_again = any(report.has_begun_again for report in reports)
+    has_begun_again = any(report.has_begun_again and not report.needs_person for report in reports)
     if has_begun_again or (stepped and not stepped.first_step and _has_left_checkpoints(fleet, launch)):
         _note_begun_again(fleet, launch)
 
@@ -137,6 +139,10 @@ def _note_begun_again(fleet: KnownFleet, launch: Launch) -> None:
         note = Note(
             incident=last.incident, job=launch.job, topic=topics.BEGAN_AGAIN, text=text, key=list(key)
         )
+        if BEGAN_AGAIN not in fleet.state.remarks.of(launch.job).doubts:  # no rank reports a step down's
+            text = f"{launch.job} is {doubt_text([BEGAN_AGAIN])}"
+            tenant = last.tenant or None
+            note = msgspec.structs.replace(note, text=text, doubt=BEGAN_AGAIN, code=note.topic, tenant=tenant)
         with skip_if_refused(f"journaling that {launch.job} has begun again", repeats=True):
             fleet.state.write(note)
 

@@ -89,11 +89,11 @@ class Remarker:
     def _last_move(self, job: Job) -> Run | None:
         """Return the run that has given the job's ranks their state, unless they were launched since."""
         moves = [one for one in self._state.runs_of(job.name) if _has_moved(one)]
-        restarts = job.ranks[0].protection.restarts
-        if not moves or (moves[-1].plan.traits.restarts and restarts and not restarts.attempt):
+        if not moves:
             return None
-        is_recent = moves[-1].started_unix_s > time.time() - _OWED_S
-        return self._state.run(moves[-1].id) if is_recent else None
+        plan = self._state.plan(moves[-1].plan.id)
+        is_current = self._was_restarted(job) if plan.traits.restarts else job.epoch == plan.epoch_to
+        return self._state.run(moves[-1].id) if is_current else None
 
     def _write(
         self, job: str, doubt: str, run: Run | None, code: str = "", key: list[str] | None = None

@@ -64,6 +64,19 @@ def site() -> Iterator[Site]:
         print(fleet.home.log.read_text(errors="replace")[-3000:])
 
 
+@pytest.mark.matrix
+def test_the_sites_controller_tells_a_job_at_its_end_that_it_has_diverged(site) -> None:
+    training = site.start(COUNTER.with_name("judged.py"), UNATTENDED)
+    launcher = site.launch("--nproc-per-node=2")
+    training.advances()
+    site.knows(launcher, 2)
+    last_step = training.step() + 30
+    (training.folder / "out" / "nan").write_text(str(last_step))
+    training.stop_at(last_step + 1)
+    assert launcher.status() == 0
+    assert "has run to its end, but it has diverged" in launcher.log
+
+
 def test_the_line_joins_the_fleet_and_the_sites_controller_recovers_a_killed_rank(site) -> None:
     training = site.start(COUNTER, UNATTENDED)
     launcher = site.launch("--nproc-per-node=2")

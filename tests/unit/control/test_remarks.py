@@ -11,7 +11,7 @@ from gridagent.sessions.state import sessionless_rank, with_restarts
 from gridagent.train.divergence import WeightWatch
 from gridagent.wire import Protection
 from gridagent.wire.levels import CHECKPOINT, LIVE, LevelReport, LevelStatus
-from gridagent.wire.protection import BEGAN_AGAIN, NOT_IDENTICAL
+from gridagent.wire.protection import BEGAN_AGAIN, NOT_IDENTICAL, Restarts
 from gridagent.wire.runner import RunnerStatus
 from gridctl.common.job_progress import Progress
 from gridctl.control.incidents.digests import gather
@@ -79,7 +79,8 @@ def test_a_recovery_with_a_doubt_is_never_proved(site):
     )
     site.tick()
     assert "proved" in "".join(site.digest())
-    site.tick(doubts=["x was reset"])
+    plan = site.state.plan(site.state.run(name).plan)
+    site.tick(epoch=plan.epoch_to, doubts=["x was reset"], restarts=Restarts(1, 9, 1))
     assert site.state.run(name).repeats == "not-checked"
     assert "proved" not in "".join(site.digest())
 
