@@ -9,9 +9,11 @@ from collections.abc import Iterator
 import pytest
 import torch
 
+from gridctl.launch.jobs import has_checkpoint
 from support.fleets.agents import wait_for
 from support.fleets.forkserver import JOBS
 from support.fleets.one_line import COMMAND, Launcher, Training, Workstation, workstation
+from support.fleets.planting import plant, status_after_restarts
 from support.marks import in_full
 
 SAVE_STEPS = 50
@@ -162,3 +164,32 @@ def test_a_script_that_begins_again_after_long_training_is_ended_before_it_saves
     died_unix_s = training.rows(0)[24][2]
     saves = sorted((machine.folder / "out" / "saves").iterdir())
     assert [torch.load(file)["step"] for file in saves if file.stat().st_mtime < died_unix_s] == [10, 20]
+
+
+@pytest.mark.matrix
+def test_a_script_that_had_saved_nothing_in_long_training_is_ended_after_its_restart(machine) -> None:
+    training = Training(machine.folder, JOBS / "saves_by_itself.py", 2)
+    training.stop_at(10**6)
+    launcher = machine.launch("--nproc-per-node=2", command=(*COMMAND, "--kills", "9"))
+    training.advances(1)
+    os.utime(training.job().start(1) / "start.json", (time.time() - 3600,) * 2)
+    assert status_after_restarts(launcher) == 75
+    assert "has loaded no checkpoint after its restart" in outcome(launcher)
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("fault", ["ours", "a kill"])
+def test_a_session_is_not_restarted_without_the_state_of_its_long_training(machine, fault) -> None:
+    is_ours = fault == "ours"
+    training = judged(machine, 1, "checkpoints = 10" if is_ours else 'checkpoints = "off"')
+    end_step = ("train/session.py", "        now_s = time.perf_counter()\n")
+    agent = plant(machine, *([(end_step, "1 / (self.step - 55)")] if is_ours else []))
+    with open(agent / "launcher/site/gridagent_levels/lost_training.py", "a") as module:
+        module.write("GIVEN_UP_S_MAX = 2.0\n")
+    if not is_ours:
+        set_step(training, "kill", 80)
+    launcher = machine.launch()
+    assert status_after_restarts(launcher) == 75
+    assert ("`--protect restart` does so" if is_ours else "it has no checkpoint") in outcome(launcher)
+    assert [row[0] for row in training.rows(0)].count(0) == 1
+    assert has_checkpoint(training.job()) == is_ours
