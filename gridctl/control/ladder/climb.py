@@ -629,7 +629,8 @@ class Climb:
 
     def _leave_to_person(self, trouble: Trouble, advice: str) -> None:
         """End the job with status 75, and with the whole reason as its last line."""
-        lines = [trouble.text, f"{trouble.text.rstrip('.')}; {advice}"]
+        first = self._state.recoveries.open[self._job].trouble
+        lines = [first.text, advice if trouble.text == first.text else f"{trouble.text}; {advice}"]
         records.give_up(self._state, self._job, lines, status=EXIT_REQUEUE, code=NEEDS_PERSON)
 
     async def _after_giving_up(
@@ -653,7 +654,9 @@ class Climb:
                 return True
         if not recovery.exit_status:
             return False
-        why = recovery.exit_why + ("" if recovery.needs_person else f": {recovery.trouble.text}")
+        why = f"{recovery.exit_why}: {recovery.trouble.text}"
+        if recovery.needs_person:
+            why = f"{recovery.trouble.text.rstrip('.')}; {recovery.exit_why}"
         ruling = rule(Action.END, self._evidence_now(trouble))
         if not (ruling.acts or self._has_told_some):
             return False

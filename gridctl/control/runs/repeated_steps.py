@@ -137,7 +137,7 @@ class RepeatedSteps:
             if opened := self._opened(run, plan, job, may_vary=may_vary):
                 self._open[job.name] = opened
                 self._advance(job.name, job, is_last=is_last)
-        elif not plan.may_differ:
+        elif not plan.may_differ and job.state in ("training", "finished"):
             compared = {rank.rank: rank.protection.aborted_step for rank in job.ranks}
             aborted = {rank: one for rank, one in compared.items() if one and one.epoch == plan.epoch_to}
             if found := repeats.compare_aborted(aborted, may_vary=may_vary):
@@ -155,7 +155,7 @@ class RepeatedSteps:
         log, ranks = self._fleet.steps, [rank.rank for rank in job.ranks]
         found = {rank: log.first_after_going_back(job.name, rank, run.started_unix_s) for rank in ranks}
         firsts = {rank: entry for rank, entry in found.items() if entry}
-        if not firsts:
+        if not firsts or len(ranks) + len(job.absent) < job.world_size:
             return None
         # A rank that died with its last steps unreported does not seem to have gone back.
         since = min(entry.t_unix_s for entry in firsts.values()), math.inf
