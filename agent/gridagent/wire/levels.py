@@ -3,10 +3,12 @@
 from collections.abc import Mapping
 
 from gridagent.launcher.site.gridagent_levels import CHECKPOINT, LEVEL, LEVELS, LIVE, RESTART, SESSION
+from gridagent.launcher.site.gridagent_levels.lost_training import GIVEN_UP_S_MAX, minutes_text
 from gridagent.wire.message import Message
 
 __all__ = [
     "CHECKPOINT",
+    "GIVEN_UP_S_MAX",
     "LEVEL",
     "LEVELS",
     "LIVE",
@@ -17,6 +19,7 @@ __all__ = [
     "Lowering",
     "level_of",
     "lowest",
+    "minutes_text",
 ]
 
 #: Where steps cannot be seen, a job is past its failure once it has run this much longer than twice as long.

@@ -1,6 +1,6 @@
 """Tell whether a restart would give up more training than gridctl may without a person. Pure."""
 
-from gridagent.launcher.site.gridagent_levels.lost_training import GIVEN_UP_S_MAX, minutes_text
+from gridagent.wire.levels import GIVEN_UP_S_MAX, minutes_text
 from gridctl.model.fleet import Job
 from gridctl.model.recovery.checkpoints import Catalog
 from gridctl.model.recovery.launches import Launch

@@ -14,6 +14,7 @@ from support.fleets.agents import wait_for
 from support.fleets.forkserver import JOBS
 from support.fleets.one_line import COMMAND, Launcher, Training, Workstation, workstation
 from support.fleets.planting import plant, status_after_restarts
+from support.fleets.command_line import OnTerminal
 from support.marks import in_full
 
 SAVE_STEPS = 50
@@ -96,6 +97,12 @@ def test_a_job_is_unmarked_until_a_late_repeated_step_differs_and_then_stays_mar
     assert cause in " ".join(machine.do("jobs").split())
     journal = "".join(file.read_text() for file in (training.job().home).rglob("journal/*.jsonl"))
     assert journal.count("train is not bit-identical") == 1
+    console = OnTerminal(machine.folder / ".gridctl", "tui", TERM="xterm")
+    try:
+        console.sees("(?s)diverged at .*not bit-identical")
+    finally:
+        console.kill()
+        console.ends()
 
 
 @pytest.mark.matrix
