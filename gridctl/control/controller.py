@@ -255,7 +255,9 @@ class Controller:
         if self.fleet.read_only:
             return
         if is_last:
-            await self.fleet.poll.poll_now({name for name, node in self.fleet.nodes.items() if node.reachable})
+            await self.fleet.poll.poll_now(
+                {name for name, node in self.fleet.nodes.items() if node.reachable}
+            )
             self._nodes_changed()
         with skip_if_refused("journaling the verdicts on jobs", repeats=True):
             self.repeated_steps.compare(is_last=is_last)

@@ -11,10 +11,10 @@ import torch
 
 from gridctl.launch.jobs import has_checkpoint
 from support.fleets.agents import wait_for
+from support.fleets.command_line import OnTerminal
 from support.fleets.forkserver import JOBS
 from support.fleets.one_line import COMMAND, Launcher, Training, Workstation, workstation
 from support.fleets.planting import plant, status_after_restarts
-from support.fleets.command_line import OnTerminal
 from support.marks import in_full
 
 SAVE_STEPS = 50
