@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from gridctl.model.display import units
 from gridctl.model.display.moments import local_time
 from gridctl.model.fleet import NOT_FINITE, loss_text
-from gridctl.model.recovery.remarks import Remarks
+from gridctl.model.recovery.remarks import Remarks, doubt_text
 
 #: The states of a job that does not run. A lost one has fallen silent without an end on record.
 FINISHED, STOPPED, FAILED, LOST = "finished", "stopped", "failed", "lost"
@@ -61,6 +61,8 @@ class JobSummary(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def note(self) -> str:
         """The cause of its state, and what is known against its result."""
+        if self.state == DIVERGED:  # the state has that word already
+            return "; ".join(filter(None, (self.remarks.diverged, doubt_text(self.remarks.doubts))))
         return "; ".join(filter(None, (self.why, self.remarks.text)))
 
     @property
