@@ -20,7 +20,7 @@ from gridctl.launch.gathering import Launch
 from gridctl.launch.heartbeats import Heartbeats
 from gridctl.launch.notices import any_problem, say
 from gridctl.launch.own_controller import OwnController
-from gridctl.launch.records import JobRecord, Member, Seat, Start, Stop, members_folder
+from gridctl.launch.records import JobRecord, Member, RunnerExit, Seat, Start, Stop, members_folder
 from gridctl.launch.reporter import LastSave, Reporter
 from gridctl.launch.space import SpaceCheck
 from gridctl.launch.waiting_room import WaitingRoom, node_name
@@ -294,7 +294,7 @@ class Leader:
         status = self.stop.status if self.stop else verdicts.status_of(exits)
         loss = self._record_loss() if status else ""
         why = (self.stop.why if self.stop else "") or (loss if status == EXIT_REQUEUE else "")
-        advice = next((one.advice for one in exits if one.advice), "") if status == EXIT_REQUEUE else ""
+        advice = verdicts.advice_of(exits) if status == EXIT_REQUEUE else ""
         why = advice or why
         request = self._stop_request() if status else None
         if request:  # also if a preemption came first, whose requeue would undo the person's stop
@@ -303,8 +303,7 @@ class Leader:
             with contextlib.suppress(OSError):  # the controller journals it as it does `gridctl jobs stop`
                 shared_files.claim(self._job.stop_file(self._seat.start), StopRequest("a person", "Ctrl-C"))
         digest, states, save = self._close_controller(status)
-        if self._controller is None and (end := next((one.end for one in exits if one.end), None)):
-            self._reporter.keep(Remarks(doubts=end.doubts, diverged=end.diverged))
+        self._keep_sites_remarks(exits)
         cause = why or _signal_of(live) or self._reporter.last_fault
         ending = Ending(
             status=status,
@@ -330,6 +329,11 @@ class Leader:
         self._write(ending)
         self.record = replace(self.record, url="", status=status, news=self._reporter.news)
         self.ending = ending
+
+    def _keep_sites_remarks(self, exits: list[RunnerExit]) -> None:
+        """A job without a controller of its own learns them only with its order to end."""
+        if self._controller is None and (end := next((one.end for one in exits if one.end), None)):
+            self._reporter.keep(Remarks(doubts=end.doubts, diverged=end.diverged))
 
     def _close_controller(self, status: int) -> tuple[list[str], dict[str, str], LastSave]:
         """Return its last answers: the digest, the nodes' states, and what was saved."""

@@ -52,7 +52,7 @@ def why_stop(
     exits = [one for member in live for one in member.exits if not one.was_signalled]
     if sum(one.has_finished for one in exits) >= world_size:
         return Stop(0, "")
-    if advice := next((one.advice for one in exits if one.advice), ""):
+    if advice := advice_of(exits):
         return stop_for(EXIT_REQUEUE, Ground.EXIT, advice)
     if unstarted := next((one for one in exits if one.never_started and one.status), None):
         return stop_for(unstarted.status, Ground.EXIT, "a rank could not be started")
@@ -64,6 +64,11 @@ def why_stop(
         return _stop_of_spares(live)
     is_overdue = without_ranks_s > WITHOUT_RANKS_S
     return stop_for(EXIT_REQUEUE, Ground.UNHEARD, "no node that is left has a rank", is_blocked=is_overdue)
+
+
+def advice_of(exits: Sequence[RunnerExit]) -> str:
+    """Return why the job has ended and what to do, if only a person can make it go on; else ""."""
+    return next((one.advice for one in exits if one.advice), "")
 
 
 def _stop_of_spares(live: Sequence[Member]) -> Stop:

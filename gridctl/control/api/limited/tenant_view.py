@@ -20,7 +20,7 @@ from gridctl.journal.incidents import Incidents
 from gridctl.journal.tenant_share import FLEET, TenantShare
 from gridctl.model.display.live import FleetPicture, NodeRow
 from gridctl.model.display.rows import incident_row, job_row, node_why
-from gridctl.model.fleet import WAITING_OR_BARRED, Node, Spare, active_ranks
+from gridctl.model.fleet import WAITING_OR_BARRED, Job, Node, Spare, active_ranks
 from gridctl.model.health.findings import Finding
 from gridctl.model.recovery.rollout import RolloutStatus
 from gridctl.model.runs import Incident
@@ -137,6 +137,13 @@ class TenantView:
         return replace(node, status=shown)
 
 
+def _with_remarks(jobs: list[Job], whole: FleetPicture, share: TenantShare) -> list[Job]:
+    """The remarks on a name that was somebody else's may be about that job."""
+    own = (job for job in whole.jobs if share.owns_job(job.name) and job.name not in share.since_unix_s)
+    remarks = {job.name: job.remarks for job in own if job.remarks}
+    return [replace(job, remarks=remarks.get(job.name, job.remarks)) for job in jobs]
+
+
 def limited_picture(
     whole: FleetPicture,
     view: TenantView,
@@ -152,9 +159,7 @@ def limited_picture(
         if job.saved and share.owns_job(job.name) and job.saved.t_unix_s > share.since_unix_s.get(job.name, 0)
     }
     proved = {job.name: job.proved for job in whole.jobs if share.owns_job(job.name)}
-    remarks = {job.name: job.remarks for job in whole.jobs if job.remarks and job.name in proved}
-    remarks = {name: found for name, found in remarks.items() if name not in share.since_unix_s}
-    listed = [replace(job, remarks=remarks.get(job.name, job.remarks)) for job in listed_jobs(nodes)]
+    listed = _with_remarks(listed_jobs(nodes), whole, share)
     health = whole.health
     picture = FleetPicture(
         t_unix_s=whole.t_unix_s,
