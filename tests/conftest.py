@@ -2,7 +2,6 @@
 
 import gc
 import os
-import shutil
 import signal
 import sys
 from collections.abc import Generator
@@ -17,6 +16,7 @@ from hypothesis import HealthCheck, settings
 from support.ci.areas import Area, area_of, read_areas
 from support.ci.durations import file_of, read_durations
 from support.ci.recorder import Recorder
+from support.programs import Watch
 
 # Hundreds of processes import our modules; without bytecode files each would compile them again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -52,19 +52,6 @@ PASSED = pytest.StashKey[bool]()
 AREAS = pytest.StashKey[dict[str, Area]]()
 #: Assumed for a file or a matrix case without a recorded duration, so that it starts early.
 UNRECORDED_S = 60
-#: Test file -> programs that it needs and a fresh machine lacks. In CI a missing one is a failure.
-NEEDED = {
-    "trust/test_keyring.py": ("gnome-keyring-daemon", "dbus-daemon", "dbus-send"),
-    "agent/test_nvml.py": ("gcc",),
-    "agent/test_nvml_serve.py": ("gcc",),
-    "agent/test_amdsmi.py": ("gcc",),
-    "compatibility/test_cluster.py": ("gcc", "psql"),
-    "compatibility/test_job_folder.py": ("gcc",),
-    "compatibility/test_runbooks.py": ("gcc",),
-    "compatibility/test_stored_data.py": ("gcc",),
-}
-#: The Debian packages that provide them.
-PACKAGES = {"gcc": "gcc libc6-dev", "gnome-keyring-daemon": "gnome-keyring", "psql": "postgresql"}
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -82,6 +69,7 @@ def pytest_configure(config: pytest.Config) -> None:
     # Linux divides the cores among sessions, and each rank has one: in a shared one, workers would starve.
     if hasattr(config, "workerinput"):
         os.setsid()
+    config.pluginmanager.register(Watch())
     config.stash[AREAS] = read_areas(config.rootpath)
     if unknown := sorted(set(config.getoption("--leave-out")) - config.stash[AREAS].keys()):
         raise pytest.UsageError(f".ci/areas.toml has no area {unknown[0]}")
@@ -199,15 +187,3 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         if item.get_closest_marker("matrix") and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(1800))
-    if os.environ.get("CI"):
-        return
-    for item in items:
-        missing = [
-            name
-            for name in NEEDED.get(f"{item.path.parent.name}/{item.path.name}", ())
-            if shutil.which(name) is None
-        ]
-        if missing:
-            packages = sorted({PACKAGES.get(name, "dbus") for name in missing})
-            reason = f"{', '.join(missing)} missing: apt-get install {' '.join(packages)}"
-            item.add_marker(pytest.mark.skip(reason=reason))

@@ -17,6 +17,7 @@ from pathlib import Path
 import httpx
 
 from support import archives
+from support.programs import need
 
 NODES = {"n1": "127.22.0.1", "n2": "127.22.0.2", "n3": "127.22.0.3"}
 PASSPHRASE = "protects nothing\n"
@@ -48,7 +49,7 @@ class Site:
             "CLOCK_OFFSET_S": f"{offset_s:.0f}",
         }
         clock = Path(__file__).with_name("clock.c")
-        subprocess.run(["gcc", "-shared", "-fPIC", "-o", root / "clock.so", clock], check=True)
+        subprocess.run([need("gcc"), "-shared", "-fPIC", "-o", root / "clock.so", clock], check=True)
         (root / "job").mkdir()
         for script in Path(__file__).parent.glob("train*.py"):
             shutil.copy(script, root / "job")

@@ -8,6 +8,7 @@ import pytest
 
 from compatibility.cli_site import JOURNAL, PASSPHRASE, YES, Site, lost, unpack
 from compatibility.releases import having
+from support.programs import need
 from support.services.postgres import postgres
 
 
@@ -36,7 +37,15 @@ def test_the_backup_restores(site):
 def test_a_new_controller_joins_the_database_and_leads(site):
     with postgres() as server:
         url = server.url(server.new_database())
-        load = ["psql", "--no-psqlrc", "--set", "ON_ERROR_STOP=1", "--file", site.root / "database.sql", url]
+        load = [
+            need("psql"),
+            "--no-psqlrc",
+            "--set",
+            "ON_ERROR_STOP=1",
+            "--file",
+            site.root / "database.sql",
+            url,
+        ]
         subprocess.run(load, check=True, stdout=subprocess.DEVNULL)
         invitation = json.loads((site.root / "invitation.json").read_text())
         invitation["database"], invitation["settings"]["history"] = url, str(site.root / "history")

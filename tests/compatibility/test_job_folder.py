@@ -18,6 +18,7 @@ import pytest
 
 from support import archives
 from support.fleets.one_line import SESSION, Training, Workstation, workstation
+from support.programs import need
 
 FIXTURE = Path(__file__).with_name("job_folder") / "1.tar.gz"
 LATER_S = 180 * 86_400
@@ -26,7 +27,7 @@ LATER_S = 180 * 86_400
 @pytest.fixture
 def stored(tmp_path) -> Iterator[tuple[Workstation, Training]]:
     clock = Path(__file__).with_name("clock.c")
-    subprocess.run(["gcc", "-shared", "-fPIC", "-o", tmp_path / "clock.so", clock], check=True)
+    subprocess.run([need("gcc"), "-shared", "-fPIC", "-o", tmp_path / "clock.so", clock], check=True)
     with workstation(tmp_path / "project") as machine:
         training = Training(machine.folder, SESSION, 2)
         archives.unpack(FIXTURE, machine.folder)

@@ -23,7 +23,7 @@ from support.fleets.scripts import YES, Script, ScriptFleet, script
 from support.fleets.swap_fleet import controller_of, kill_controller, swap_fleet, wait_for
 from support.manual import BLOCKS, DOCS, examples_of, match_output, page_shows
 from support.services.notices import served
-from support.services.slurm import Cluster, missing
+from support.services.slurm import Cluster
 
 pytestmark = pytest.mark.costly
 
@@ -107,7 +107,6 @@ def test_two_nodes_and_their_paths():
         compare("deploy/network.md", "gridctl fabric check", done.stdout)
 
 
-@pytest.mark.skipif(bool(missing()) and not os.environ.get("CI"), reason=missing())
 def test_the_switches_come_from_slurm():
     with closing(Cluster()) as cluster:
         cluster.up()

@@ -7,9 +7,8 @@ from pathlib import Path
 import pytest
 
 from support.fleets.agents import Agent, Fleet, fleet, wait_for
-from support.services.prometheus import ask, complaints, needs_prometheus, server, value
+from support.services.prometheus import ask, complaints, server, value
 
-pytestmark = needs_prometheus
 #: DCGM's exporter calls a label "modelName" and a metric ..._COUNTER.
 DCGMS_OWN = ("label names should be written in 'snake_case' not 'camelCase'", "include type 'counter'")
 HEADER = {

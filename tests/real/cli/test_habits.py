@@ -2,7 +2,6 @@
 
 import os
 import pty
-import shutil
 import subprocess
 import tarfile
 import termios
@@ -13,6 +12,7 @@ import pytest
 from gridctl.cli.exits import Exit
 from support.fleets.command_line import COMMAND, data, environment, gridctl
 from support.fleets.swap_fleet import swap_fleet
+from support.programs import need
 
 NOTIFY = """[[receiver]]
 name = "chat"
@@ -78,8 +78,8 @@ def test_another_tools_word_gets_ours(home: Path) -> None:
     assert "`gridctl fleet`" in gridctl(home, "status", expect=Exit.USAGE).stderr
 
 
-@pytest.mark.skipif(not (shutil.which("man") and shutil.which("groff")), reason="needs man and groff")
 def test_man_reads_the_pages(home: Path) -> None:
+    need("man", "groff")
     gridctl(home, "help", "man", str(home))
     shown = subprocess.run(
         ["man", "--warnings", "-M", home, "gridctl-swap-now"], capture_output=True, text=True, check=True

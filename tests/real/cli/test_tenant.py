@@ -24,8 +24,8 @@ from support.fleets.standbys import YES
 from support.fleets.swap_fleet import JOB, parked, swap_fleet, training, wait_for
 from support.fleets.team import laptop
 from support.services.secret_service import secret_service
-from support.services.slurm import Cluster, missing
-from support.services.swtpm import Tpms, needs_swtpm
+from support.services.slurm import Cluster
+from support.services.swtpm import Tpms
 
 ME = f"--user {os.getuid()}"
 
@@ -89,7 +89,6 @@ def test_a_job_rolls_back_to_another_tenants_snapshots_only_if_allowed(crashing:
 
 
 @pytest.mark.matrix
-@needs_swtpm
 def test_a_rank_moves_to_another_tenants_node_once_that_is_allowed_and_patched() -> None:
     with Tpms() as tpms, swap_fleet() as fleet:
 
@@ -122,7 +121,6 @@ def test_a_rank_moves_to_another_tenants_node_once_that_is_allowed_and_patched()
 
 
 @pytest.mark.matrix
-@pytest.mark.skipif(bool(missing()), reason=missing())
 def test_a_rank_keeps_its_slurm_account_on_a_spare_outside_the_job(monkeypatch: pytest.MonkeyPatch) -> None:
     with closing(Cluster()) as slurm, swap_fleet() as fleet:
         slurm.up()

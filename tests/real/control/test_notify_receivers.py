@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import hmac
-import shutil
 import socket
 import ssl
 import subprocess
@@ -28,10 +27,10 @@ from gridctl.notify import send
 from support.fleets.agents import free_port, wait_for
 from support.fleets.command_line import data, gridctl
 from support.fleets.swap_fleet import swap_fleet
+from support.programs import need
 from support.services.notices import NotifierHarness, Web, config, served
 
 PATIENCE_S = 60.0
-ALERTMANAGER = shutil.which("prometheus-alertmanager")
 
 
 def test_a_page_is_sent_even_if_no_action_can_be_recommended(tmp_path: Path) -> None:
@@ -199,13 +198,11 @@ def test_mail(tmp_path: Path) -> None:
 
 @pytest.fixture
 def alertmanager(tmp_path: Path) -> Iterator[str]:
-    if ALERTMANAGER is None:
-        pytest.skip("needs prometheus-alertmanager")
     file = tmp_path / "alertmanager.yml"
     file.write_text("route:\n  receiver: none\nreceivers:\n- name: none\n")
     port = free_port()
     command = [
-        ALERTMANAGER,
+        need("prometheus-alertmanager"),
         f"--config.file={file}",
         f"--storage.path={tmp_path / 'am'}",
         f"--web.listen-address=127.0.0.1:{port}",

@@ -28,7 +28,7 @@ from support.fleets.swap_fleet import (
     wait_for,
 )
 from support.manual import page_shows
-from support.services.swtpm import Tpms, needs_swtpm
+from support.services.swtpm import Tpms
 
 SCRIPT = Path(__file__).parents[2] / "support/jobs/replicated.py"
 YES = ("--yes", "--reason", "a test")
@@ -192,7 +192,6 @@ def test_all_ranks_of_a_sharded_replica_are_replaced(site: Site):
 
 
 @pytest.mark.matrix
-@needs_swtpm
 def test_only_the_attested_key_is_admitted(site: Site):
     with Tpms() as tpms:
         site.fleet.nodes("n9", config=tpms.start("n9", trusted=True).config)

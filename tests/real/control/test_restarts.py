@@ -1,7 +1,6 @@
 """Any command is restarted in place, with real agents, runners and a controller."""
 
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -14,6 +13,7 @@ from gridctl.demo.fleet import address, free_port, read_log
 from gridctl.demo.night import faults
 from gridctl.demo.night.fleet import JOB
 from support.fleets.restarting import LOCKSTEP, RestartFleet, restart_fleet
+from support.programs import need
 
 matrix = pytest.mark.matrix
 RESTARTS = "--max-restarts=9"
@@ -274,8 +274,9 @@ def test_megatron_lms_own_flags_lose_no_iteration_to_a_swap():
 
 
 @matrix
-@pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("nft"), reason="needs root and nftables")
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 def test_a_rank_that_is_cut_off_writes_nothing_once_its_successor_runs():
+    need("nft", "ip")
     path = os.pathsep.join(filter(None, (str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH"))))
     command = ["unshare", "--net", sys.executable, "-m", "support.fleets.cut_off"]
     assert subprocess.run(command, env={**os.environ, "PYTHONPATH": path}, check=False).returncode == 0

@@ -1,7 +1,6 @@
 """Against a real Slurm: commands and REST, ownership of drains, the hooks, and a swap under srun."""
 
 import asyncio
-import os
 import re
 import shlex
 import signal
@@ -22,10 +21,8 @@ from support.fleets.crash_fleet import CrashFleet
 from support.fleets.fleet import JOBS, Job, Run
 from support.fleets.standbys import YES
 from support.fleets.swap_fleet import controller_of
-from support.services.slurm import Cluster, missing, release, state
+from support.services.slurm import Cluster, release, state
 from support.shell import PYTHON
-
-pytestmark = pytest.mark.skipif(bool(missing()) and not os.environ.get("CI"), reason=missing())
 
 
 @pytest.fixture(scope="module")

@@ -16,10 +16,8 @@ from support.fleets.fleet import JOBS, Job, Run
 from support.fleets.forkserver import shared
 from support.fleets.maintenance_site import Site, site_of
 from support.fleets.swap_fleet import wait_for
-from support.services.slurm import Cluster, missing, state
+from support.services.slurm import Cluster, state
 from support.shell import PYTHON
-
-pytestmark = pytest.mark.skipif(bool(missing()) and not os.environ.get("CI"), reason=missing())
 
 AGENT = f"exec {PYTHON} -m gridagent"
 #: srun ends the job 15 s after any task has ended, and at once if it has failed.

@@ -15,12 +15,11 @@ from support.fleets.followed_logs import followed_logs
 from support.fleets.slurm_site import EXPORTS, BatchJob, SlurmSite, slurm_site
 from support.fleets.swap_fleet import wait_for
 from support.marks import in_full
-from support.services.slurm import missing, state
+from support.services.slurm import state
 from support.services.unix_users import ALICE, BOB
 from support.shell import PYTHON
 
 pytestmark = [
-    pytest.mark.skipif(bool(missing()) and not os.environ.get("CI"), reason=missing()),
     pytest.mark.timeout(1200),
 ]
 

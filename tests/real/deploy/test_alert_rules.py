@@ -9,7 +9,7 @@ import yaml
 
 from gridctl.control.api.metrics import METRICS
 from gridctl.deploy.prometheus import RULES_FILE, files
-from support.services.prometheus import needs_prometheus
+from support.programs import need
 
 RULES = files([], Path())[RULES_FILE]
 #: Alert -> a series, its value when all is well ("_": absent), and in the fault.
@@ -55,8 +55,8 @@ def case(series: dict[str, str], *firing: str) -> dict[str, Any]:
     return {"interval": "3m", "input_series": inputs, "promql_expr_test": [check]}
 
 
-@needs_prometheus
 def test_each_fault_fires_its_alert_alone(tmp_path: Path) -> None:
+    need("promtool")
     assert set(re.findall(r"alert: Gridctl(\w+)", RULES)) == {*CASES, "NotScraped"}
     tests = [case(HEALTHY), case({}, "NotScraped")]
     tests += [case(HEALTHY | {series: bad}, name) for name, (series, _, bad) in CASES.items()]

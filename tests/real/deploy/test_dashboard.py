@@ -13,8 +13,8 @@ from gridagent.telemetry.prometheus import _rank_families
 from gridctl.control.api.metrics import METRICS
 from gridctl.deploy.grafana import DASHBOARD_FILE
 from gridctl.deploy.prometheus import files
+from support.programs import need
 from support.samples.runbook_world import rank, status
-from support.services.prometheus import needs_prometheus
 
 DASHBOARD = json.loads(files([], Path())[DASHBOARD_FILE])
 QUERIES = {panel["title"]: target["expr"] for panel in DASHBOARD["panels"] for target in panel["targets"]}
@@ -119,8 +119,8 @@ def case(series, answers, instances=("a",)):
     return {"interval": "1m", "input_series": inputs, "promql_expr_test": checks}
 
 
-@needs_prometheus
 def test_every_query_runs_and_is_silent_without_a_leader(tmp_path):
+    need("promtool")
     well, unwell = ({title: both[at] for title, both in ANSWERS.items()} for at in (0, 1))
     ranks = {
         f'gridagent_rank_{name}{{exported_job="lm",rank="{number}"}}': value

@@ -1,6 +1,5 @@
 """The printed rules in the kernel, between two network namespaces that the test makes."""
 
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -12,6 +11,7 @@ from gridagent.wire import NodeStatus, Owner, RankStatus, SpareStatus
 from gridctl.deploy.firewall import PORTS, rules_for
 from gridctl.errors import Refused, UsageError
 from gridctl.model.fleet import Node
+from support.programs import need
 
 UID = 61001
 LISTEN = f"""
@@ -59,10 +59,8 @@ def inside(pid: int, *command: str, text: str = "") -> str:
     return subprocess.run(words, input=text, text=True, capture_output=True, check=False).stderr
 
 
-@pytest.mark.skipif(
-    not all(map(shutil.which, ("nft", "ip", "unshare"))), reason="needs nftables and iproute2"
-)
 def test_only_the_jobs_nodes_and_spares_reach_its_ports() -> None:
+    need("nft", "ip")
     with namespace(LISTEN) as here, namespace("import sys; print(flush=True); sys.stdin.read()") as there:
         link = f"link add v0 type veth peer name v1 netns {there}\n"
         link += "addr add 192.0.2.1/24 dev v0\nlink set v0 up\n"

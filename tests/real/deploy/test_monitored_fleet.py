@@ -20,9 +20,7 @@ from gridctl.deploy.prometheus import files
 from support.fleets.agents import Client, Refused, free_port, wait_for
 from support.fleets.command_line import gridctl
 from support.fleets.swap_fleet import JOB, parked, swap_fleet, training
-from support.services.prometheus import ask, complaints, needs_prometheus, server, value
-
-pytestmark = needs_prometheus
+from support.services.prometheus import ask, complaints, server, value
 
 
 class Host:

@@ -3,7 +3,6 @@
 import json
 import re
 import shlex
-import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -11,15 +10,10 @@ from typing import Any
 import pytest
 
 from support.fleets.agents import wait_for
+from support.programs import need
 from support.services.systemd import Machine, machine
 
-pytestmark = [
-    pytest.mark.matrix,
-    pytest.mark.skipif(
-        not (shutil.which("pdsh") and shutil.which("ansible-playbook")),
-        reason="apt-get install pdsh ansible-core",
-    ),
-]
+pytestmark = pytest.mark.matrix
 TESTS = Path(__file__).parents[2]
 GUIDE = (TESTS.parent / "docs/deploy/systemd.md").read_text()
 ODD = "a b%n${HOME}'\"\\é"
@@ -38,6 +32,7 @@ def block(language: str) -> str:
 
 @pytest.fixture
 def host() -> Iterator[Machine]:
+    need("pdsh", "ansible-playbook")
     with machine() as made:
         made.environment |= {"HOME": "/srv", "GRIDCTL_HOME": f"/etc/{ODD}", "AGENT": f"/var/lib/{ODD}"}
         yield made

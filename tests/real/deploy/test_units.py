@@ -4,7 +4,6 @@ import os
 import random
 import re
 import shlex
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -14,17 +13,15 @@ import pytest
 from gridctl.deploy import systemd
 from gridctl.home import Home
 from support.fleets.command_line import gridctl
-
-needs_systemd = pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="apt-get install systemd")
+from support.programs import need
 
 
 def verify(folder: Path, level: str = "info") -> str:
-    command = ["systemd-analyze", "verify", *map(str, folder.glob("*.service"))]
+    command = [need("systemd-analyze"), "verify", *map(str, folder.glob("*.service"))]
     environment = {**os.environ, "SYSTEMD_LOG_LEVEL": level}
     return subprocess.check_output(command, env=environment, stderr=subprocess.STDOUT, text=True)
 
 
-@needs_systemd
 @pytest.mark.parametrize("user", ["root", "daemon"])
 def test_systemd_has_no_complaint(tmp_path: Path, user: str) -> None:
     (python := tmp_path / "py 3%n").symlink_to(sys.executable)
@@ -34,7 +31,6 @@ def test_systemd_has_no_complaint(tmp_path: Path, user: str) -> None:
     assert not re.search("grid(ctl|agent)", verify(tmp_path))
 
 
-@needs_systemd
 def test_systemd_reads_any_path_back(tmp_path: Path) -> None:
     pieces, chance = [*" %$\"'\\;#é=:", "%n", "${HOME}", "\\n"], random.Random(1)
     paths = [f"/srv/{''.join(chance.choices(pieces, k=6))}" for _ in range(30)]

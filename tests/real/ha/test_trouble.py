@@ -23,8 +23,9 @@ from support.fleets.command_line import data, gridctl
 from support.fleets.controllers import FAULTS, Pager, controllers
 from support.fleets.standbys import YES
 from support.fleets.swap_fleet import SwapFleet, controller_of, swap_fleet, wait_for
-from support.services.postgres import PGBOUNCER, Link, Postgres, postgres
-from support.services.slurm import Cluster, missing, state
+from support.programs import need
+from support.services.postgres import Link, Postgres, postgres
+from support.services.slurm import Cluster, state
 
 pytestmark = pytest.mark.matrix
 
@@ -108,7 +109,6 @@ def test_a_leader_without_nodes_gives_way_only_to_one_with(fleet: SwapFleet, ser
             assert trio.leader() is not connected
 
 
-@pytest.mark.skipif(bool(missing()), reason=missing())
 @pytest.mark.parametrize("moment", ["before", "after"])
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_drain_is_made_once(
@@ -116,9 +116,7 @@ def test_a_drain_is_made_once(
 ) -> None:
     calls, go, wrapper = fleet.out / "calls", fleet.out / "go", fleet.out / "scontrol"
     hold = f"echo >>{calls}; while [ -e {calls} -a ! -e {go} ]; do sleep 0.1; done"
-    wrapper.write_text(
-        f'#!/bin/sh\n{shutil.which("scontrol")} "$@" || exit\ncase "$*" in *=DRAIN*) {hold};; esac\n'
-    )
+    wrapper.write_text(f'#!/bin/sh\n{need("scontrol")} "$@" || exit\ncase "$*" in *=DRAIN*) {hold};; esac\n')
     wrapper.chmod(0o755)
     with closing(Cluster(2)) as slurm:
         slurm.up()
@@ -224,7 +222,6 @@ def test_a_replica_that_is_away_counts_and_a_plain_proxy_does_not(server: Postgr
         assert "asynchronously" in found[0]
 
 
-@pytest.mark.skipif(not PGBOUNCER, reason="apt-get install pgbouncer")
 @pytest.mark.parametrize("mode", ["session", "transaction"])
 def test_a_pooler_is_reported(fleet: SwapFleet, server: Postgres, mode: str) -> None:
     root = fleet.home.state

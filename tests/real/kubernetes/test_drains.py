@@ -21,7 +21,7 @@ from support.fleets.agents import Agent
 from support.fleets.command_line import data, gridctl
 from support.fleets.swap_fleet import SwapFleet, ended, gate, kill_controller, parked, training, wait_for
 from support.kubernetes.api_server import ApiServer
-from support.kubernetes.programs import program
+from support.programs import need
 
 EXAMPLE = Path(__file__).parents[3] / "docs/examples/kubernetes/job.yaml"
 INDEX = "batch.kubernetes.io/job-completion-index"
@@ -136,7 +136,7 @@ class Site(SwapFleet):
 @pytest.fixture
 def site(api: ApiServer) -> Iterator[Site]:
     options = ("--controllers=disruption", "--leader-elect=false", "--secure-port=0")
-    api.spawn("budgets", program("kube-controller-manager"), "--kubeconfig", api.kubeconfig, *options)
+    api.spawn("budgets", need("kube-controller-manager"), "--kubeconfig", api.kubeconfig, *options)
     with closing(Site(api)) as made:
         yield made
     api.stop("budgets")

@@ -10,9 +10,10 @@ import pytest
 from support.fleets.agents import wait_for
 from support.fleets.command_line import without_error
 from support.kubernetes.api_server import RBAC
-from support.kubernetes.programs import output, program
+from support.kubernetes.programs import output
 from support.kubernetes.release import CHART, Release
 from support.kubernetes.training import Training
+from support.programs import need
 from support.services.postgres import postgres
 
 pytestmark = [pytest.mark.matrix, pytest.mark.timeout(1800)]  # the first test builds the image
@@ -162,7 +163,7 @@ def test_the_first_person_gets_a_context_through_a_forwarded_port(release: Relea
         environment = cluster.environment | {"GRIDCTL_HOME": str(tmp_path / "ann")}
         return output(subprocess.run(argv, env=environment, capture_output=True, text=True))
 
-    cluster.spawn("forward", program("kubectl"), "-n", release.namespace, "port-forward", "gridctl-0", "7440")
+    cluster.spawn("forward", need("kubectl"), "-n", release.namespace, "port-forward", "gridctl-0", "7440")
     try:
         wait_for("the port is open", lambda: "Forwarding" in (cluster.root / "forward.log").read_text())
         token = release.gridctl("team", "invite", "ann", "--role", "admin", "--yes", "--reason", "the first")
@@ -172,9 +173,9 @@ def test_the_first_person_gets_a_context_through_a_forwarded_port(release: Relea
         cluster.stop("forward")
 
 
-@pytest.mark.skipif(not Path("/usr/lib/postgresql").exists(), reason="apt-get install postgresql")
 def test_one_controller_becomes_two_on_postgresql(release: Release) -> None:
     """It comes last: the database ends with it."""
+    need("postgres")
 
     def roles(pod: int = 0) -> list[str]:
         listed = release.run("ha", "status", "-o", "json", pod=pod).stdout

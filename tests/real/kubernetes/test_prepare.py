@@ -77,7 +77,6 @@ def test_an_old_issuer_is_renewed(pod: Pod, tmp_path: Path, monkeypatch: pytest.
     assert keys(home)[1] != issuer
 
 
-@pytest.mark.skipif(not Path("/usr/lib/postgresql").exists(), reason="apt-get install postgresql")
 def test_pods_share_one_fleet_even_if_the_first_loses_its_volume(pod: Pod, tmp_path: Path) -> None:
     first, second, emptied = (Home.at(tmp_path / name) for name in "abc")
     (history := tmp_path / "history").mkdir()

@@ -22,7 +22,6 @@ from gridctl.runbook.scheduling import reason_of
 from support.fleets.agents import wait_for
 from support.fleets.maintenance_site import Site, site_of
 from support.services.schedulers import KubeAdmin, SlurmAdmin, slurm_admin
-from support.services.slurm import missing
 
 Admin = SlurmAdmin | KubeAdmin
 Run = Callable[[Any], Any]
@@ -34,8 +33,6 @@ def started(request: pytest.FixtureRequest) -> Iterator[Admin]:
     if request.param == "kubernetes":
         with closing(KubeAdmin(request.getfixturevalue("api"), 2)) as kubernetes:
             yield kubernetes
-    elif missing():
-        pytest.skip(missing())
     else:
         with slurm_admin(2) as slurm:
             yield slurm

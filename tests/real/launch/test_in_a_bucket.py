@@ -21,10 +21,9 @@ from support.fleets.one_line import (
     workstation,
 )
 from support.marks import in_full
-from support.services.azurite import AZURITE, azurite
-from support.services.seaweedfs import BUCKET, WEED, Server, seaweedfs
+from support.services.azurite import azurite
+from support.services.seaweedfs import BUCKET, Server, seaweedfs
 
-pytestmark = pytest.mark.skipif(not WEED and not os.environ.get("CI"), reason="make .venv/seaweedfs")
 #: A node has its own working directory, $TMPDIR and /dev/shm. Links lead to the files that the test uses.
 OWN_DISKS = """set -e
 mount -t tmpfs none /dev/shm
@@ -42,8 +41,6 @@ TMPDIR=/var/tmp exec "$@"
 @pytest.fixture(scope="module")
 def server(request, tmp_path_factory) -> Iterator[Server]:
     start = getattr(request, "param", seaweedfs)
-    if start is azurite and not AZURITE:
-        pytest.skip("make .venv/azurite")
     with start(tmp_path_factory.mktemp("store") / "data") as made:
         yield made
 

@@ -12,17 +12,14 @@ from support.fleets.batch_job import AGREED, MASTER, BatchJob, InstalledFleet
 from support.fleets.one_line import COUNTER, SESSION
 from support.fleets.resized import ResizedTraining, files_of
 from support.marks import in_full
-from support.services.images import MOUNTED, Image, tool
-from support.services.slurm_nodes import missing, site_cluster
+from support.programs import need
+from support.services.images import MOUNTED, Image
+from support.services.slurm_nodes import site_cluster
 from support.services.unix_users import ALICE, ROOT
 
 pytestmark = [
-    pytest.mark.skipif(bool(missing()) and not os.environ.get("CI"), reason=missing()),
     pytest.mark.timeout(1200),
 ]
-needs_apptainer = pytest.mark.skipif(
-    not (tool("apptainer") or os.environ.get("CI")), reason="apptainer is missing: make .venv/apptainer"
-)
 
 DOCS = Path(__file__).parents[3] / "docs"
 ARGUMENTS = ("train.py", "out", "stop")
@@ -149,9 +146,9 @@ def test_a_lent_spare_runs_in_the_pools_cgroup_or_not_at_all(is_confined) -> Non
             job.training.advances()
 
 
-@needs_apptainer
 @pytest.mark.matrix
 def test_a_job_inside_an_image_gets_no_spare_from_outside_of_it() -> None:
+    need("apptainer")
     with site_cluster(nodes=3) as cluster:
         fleet, image = InstalledFleet(cluster), Image(cluster.root, cluster.shared)
         fleet.hold("n3")
@@ -167,9 +164,9 @@ def test_a_job_inside_an_image_gets_no_spare_from_outside_of_it() -> None:
                 assert spare["why"] in job.gridctl(*words).stderr
 
 
-@needs_apptainer
 @pytest.mark.matrix
 def test_a_missing_mount_or_variable_is_reported_with_its_flag() -> None:
+    need("apptainer")
     with site_cluster(nodes=2) as cluster:
         image, wait = Image(cluster.root, cluster.shared), "python -c 'import time; time.sleep(3)'"
         contained = image.apptainer(f"--containall --pwd={cluster.home()}")

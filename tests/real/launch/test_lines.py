@@ -12,12 +12,12 @@ import pytest
 from support.fleets.agents import wait_for
 from support.fleets.batch_job import MASTER, BatchJob, InstalledFleet
 from support.fleets.one_line import PACE, SESSION, TRAINER
-from support.services.images import MOUNTED, Image, has_image, make_environment, tool
-from support.services.slurm_nodes import SiteCluster, missing, site_cluster
+from support.programs import need
+from support.services.images import MOUNTED, Image, has_image, make_environment
+from support.services.slurm_nodes import SiteCluster, site_cluster
 from support.services.unix_users import ALICE
 
 pytestmark = [
-    pytest.mark.skipif(bool(missing()) and not os.environ.get("CI"), reason=missing()),
     pytest.mark.timeout(1200),
 ]
 
@@ -140,12 +140,9 @@ def filled_in(cluster: SiteCluster, line: Line) -> str:
             f"{home} --contain --ipc --pid --pwd={cluster.home(ALICE)}/project"
         ),
         "pyxis": lambda: image.pyxis(*[AGENT] * bool(line.fleet)),
-        "conda": lambda: tool("conda"),
+        "conda": lambda: need("conda"),
     }
     used = {name: make for name, make in fields.items() if f"{{{name}}}" in line.text}
-    for name in used.keys() - {"pyxis"}:
-        if not (tool(needed := "conda" if name == "conda" else "apptainer") or os.environ.get("CI")):
-            pytest.skip(f"{needed} is missing: make .venv/{needed}")
     text = line.text.format(**{name: make() for name, make in used.items()})
     return MASTER + text if line.fleet else text
 

@@ -3,7 +3,6 @@
 import fcntl
 import os
 import re
-import shutil
 import signal
 import struct
 import subprocess
@@ -19,6 +18,7 @@ import pytest
 from support.fleets.agents import DEADLINE_S, free_port, wait_for
 from support.fleets.one_line import COUNTER, Workstation
 from support.marks import in_full
+from support.programs import need
 
 COMPANIONS = Path(sys.prefix) / "companions"
 MPIRUN = ["mpirun", "--allow-run-as-root", "--oversubscribe", "-n", "2"]
@@ -128,8 +128,8 @@ CASES = [
     ("companion", "way", "variant"), [*IN_CI, *in_full(*(c for c in CASES if c not in IN_CI))]
 )
 def test_losses_files_output_signals_and_status_are_the_same(tmp_path, companion, way, variant) -> None:
-    if companion == "mpi4py" and not (shutil.which("mpirun") or os.environ.get("CI")):
-        pytest.skip("mpirun is missing: apt-get install openmpi-bin")
+    if companion == "mpi4py":
+        need("mpirun")
     (tmp_path / "agent").mkdir()
     (tmp_path / "agent" / "agent.toml").write_text('node = "n1"\nlisten = "127.0.0.1:0"\n')
     bare = run(tmp_path / "bare", [], companion, variant)

@@ -3,7 +3,6 @@
 import json
 import os
 import shlex
-import shutil
 import signal
 import subprocess
 import sys
@@ -13,15 +12,15 @@ import pytest
 
 from support.fleets.agents import wait_for
 from support.fleets.one_line import PACE, SESSION, Training, workstation
-from support.services.images import CHECKOUT, IN_IMAGE, Image, has_image, tool
+from support.programs import need
+from support.services.images import CHECKOUT, IN_IMAGE, Image, has_image
 
 pytestmark = pytest.mark.matrix
 
 
-@pytest.mark.skipif(
-    not shutil.which("podman") or os.geteuid(), reason="needs root, and apt-get install podman runc"
-)
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 def test_in_podman_a_restart_and_sigterm_change_no_loss(tmp_path, record_property) -> None:
+    need("podman", "runc")
     for column in ("restart", "preemption"):
         record_property(
             "launchers", json.dumps({"row": "`podman run IMAGE gridctl launch`", "column": column})
@@ -53,8 +52,8 @@ def test_in_podman_a_restart_and_sigterm_change_no_loss(tmp_path, record_propert
         training.check_against_torchrun(tmp_path / "reference")
 
 
-@pytest.mark.skipif(not tool("apptainer"), reason="apptainer is missing: make .venv/apptainer")
 def test_gridctl_comes_from_a_mounted_folder_and_the_images_packages_stay(tmp_path) -> None:
+    need("apptainer")
     with workstation(tmp_path / "project") as machine:
         training, image = Training(machine.folder, SESSION, 2), Image(tmp_path, machine.folder)
         inside = shlex.split(image.apptainer("--userns"))

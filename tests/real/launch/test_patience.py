@@ -6,7 +6,6 @@ The pauses here are the tests' subject, and outlast every timer that could end t
 import contextlib
 import os
 import resource
-import shutil
 import signal
 import subprocess
 import time
@@ -17,6 +16,7 @@ import pytest
 from support.fleets.agents import wait_for
 from support.fleets.forkserver import JOBS
 from support.fleets.one_line import AGREED, COMMAND, COUNTER, SESSION, Training, Workstation, workstation
+from support.programs import need
 
 pytestmark = pytest.mark.matrix
 TROUBLED, DDP = JOBS / "troubled.py", (*COMMAND, "ddp")
@@ -132,8 +132,9 @@ def test_a_job_trains_on_while_gridctl_cannot_write_and_is_protected_afterwards(
 @contextlib.contextmanager
 def mounted(machine: Workstation, *options: str) -> Iterator[tuple[str, int]]:
     """Yield a FUSE mount without caches, and its server's pid."""
-    if not (shutil.which("bindfs") and os.access("/dev/fuse", os.W_OK)):
-        pytest.skip("needs bindfs and /dev/fuse")
+    need("bindfs")
+    if not os.access("/dev/fuse", os.W_OK):
+        pytest.skip("needs /dev/fuse")
     store, point = machine.folder.with_name("store"), machine.folder.with_name("mount")
     store.mkdir()
     point.mkdir()

@@ -1,6 +1,5 @@
 """`gridctl launch` in an ordinary user's batch script, on a real Slurm with nothing installed by root."""
 
-import os
 import re
 import signal
 
@@ -11,10 +10,8 @@ from support.fleets.batch_job import AGREED, LAUNCH, BatchJob
 from support.fleets.one_line import COUNTER, PLAIN, SESSION, TRAINER
 from support.fleets.resized import ResizedTraining, files_of
 from support.marks import in_full
-from support.services.slurm_nodes import missing, site_cluster
+from support.services.slurm_nodes import site_cluster
 from support.services.unix_users import ALICE, BOB
-
-pytestmark = pytest.mark.skipif(bool(missing()) and not os.environ.get("CI"), reason=missing())
 
 
 @pytest.mark.matrix

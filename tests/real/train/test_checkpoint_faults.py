@@ -4,7 +4,6 @@ import itertools
 import os
 import re
 import resource
-import shutil
 import signal
 import socket
 import subprocess
@@ -61,8 +60,6 @@ runpy.run_module("gridagent.checkpoint", run_name="__main__")
 
 @pytest.fixture(scope="module", params=[moto, *in_full(ceph)])
 def fleet(request: pytest.FixtureRequest) -> Iterator[CheckpointFleet]:
-    if request.param is ceph and not shutil.which("radosgw"):
-        pytest.skip("Ceph is missing: apt-get install ceph-mon ceph-osd radosgw")
     with checkpoint_fleet(request.param) as made:
         yield made
 

@@ -14,6 +14,7 @@ from torch.distributed import TCPStore
 from gridagent.train.quorum import record
 from gridagent.train.quorum.messages import Part
 from support.accelerator import build
+from support.programs import need
 
 SCRIPT = Path(__file__).parents[2] / "support/jobs/gated.py"
 STEPS = 24
@@ -144,6 +145,7 @@ def test_a_disturbed_run_is_replayed(launch, options):
 
 @pytest.mark.matrix
 def test_replicas_on_simulated_gpus_end_equal(launch):
+    need("g++")
     disturbed(launch(3, "gpu", **build.environment()))
 
 

@@ -4,7 +4,6 @@ Whoever takes part, the result must be that of plain torch on the record's sampl
 """
 
 import random
-import shutil
 import subprocess
 import sys
 
@@ -13,6 +12,7 @@ import pytest
 from support.fleets.forkserver import JOBS
 from support.fleets.quorum_trial import trial
 from support.marks import in_full
+from support.programs import need
 
 STEPS_PER_KILL = 15
 
@@ -39,11 +39,9 @@ def test_a_run_with_kills_equals_the_reference_and_its_replay(tmp_path, kind, re
 @pytest.mark.parametrize("split", ["ddp 4 1", "ddp 5 2", "ddp 4 2", "hsdp 3 1"])
 def test_in_a_partition_only_a_majority_trains(tmp_path, split):
     apart = ["unshare", "--map-root-user", "--net"]
-    if (
-        not shutil.which("ip")
-        or subprocess.run([*apart, "nft", "list tables"], capture_output=True).returncode
-    ):
-        pytest.skip("needs iproute2, nftables, and the right to make network namespaces")
+    need("ip", "nft")
+    if subprocess.run([*apart, "nft", "list tables"], capture_output=True).returncode:
+        pytest.skip("needs the right to make network namespaces")
     command = [*apart, sys.executable, "-m", "support.fleets.quorum_partition", tmp_path / "run"]
     done = subprocess.run([*command, *split.split()], cwd=JOBS.parents[1], capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -4,7 +4,6 @@ import base64
 import json
 import os
 import shlex
-import shutil
 import signal
 import sys
 from contextlib import closing
@@ -15,7 +14,8 @@ import pytest
 from gridctl.demo.fleet import address, free_port, read_log
 from support.fleets.launched import c10d, static
 from support.fleets.restarting import PLAIN, restart_fleet
-from support.services.slurm import Cluster, missing, state
+from support.programs import need
+from support.services.slurm import Cluster, state
 from support.shell import PYTHON
 
 pytestmark = pytest.mark.matrix
@@ -64,8 +64,8 @@ def test_torchrun(line):
         ends_identical(fleet, [-9 if node == lost else 0 for node in nodes])
 
 
-@pytest.mark.skipif(not shutil.which("mpirun"), reason="apt-get install openmpi-bin")
 def test_mpirun():
+    need("mpirun")
     with restart_fleet() as fleet:
         mpirun = ["mpirun", "--allow-run-as-root", "--oversubscribe", "-n", "3"]
         meet = {"MASTER_ADDR": address("n1"), "MASTER_PORT": str(free_port())}
@@ -90,7 +90,6 @@ def test_deepspeed():
         ends_identical(fleet, [0])
 
 
-@pytest.mark.skipif(bool(missing()), reason=missing())
 def test_srun_with_a_spare_task_and_an_admins_drain():
     with closing(Cluster()) as cluster, restart_fleet(spares=1) as fleet:
         cluster.up()

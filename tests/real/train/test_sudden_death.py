@@ -1,7 +1,6 @@
 """kill -9 at any moment, several deaths, a frozen process, a partition: no step lost, no hang, no split."""
 
 import random
-import shutil
 import signal
 import subprocess
 import sys
@@ -17,6 +16,7 @@ from support.fleets.fleet import Job
 from support.fleets.forkserver import JOBS
 from support.fleets.swap_fleet import ended, wait_for
 from support.marks import in_full
+from support.programs import need
 
 FOUR = Job("ddp", world=4)
 
@@ -126,8 +126,9 @@ def test_a_device_is_evacuated_within_its_node(crashing: CrashFleet) -> None:
 @pytest.mark.parametrize("who", ["person", *in_full("standby")])
 def test_a_partition_causes_no_split_brain(who: str) -> None:
     apart = ["unshare", "--map-root-user", "--net"]
-    if not shutil.which("ip") or subprocess.run([*apart, "true"], capture_output=True).returncode:
-        pytest.skip("needs iproute2, and the right to make network namespaces")
+    need("ip")
+    if subprocess.run([*apart, "true"], capture_output=True).returncode:
+        pytest.skip("needs the right to make network namespaces")
     command = [*apart, sys.executable, "-m", "support.fleets.partition", who]
     done = subprocess.run(command, cwd=JOBS.parents[1], capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr

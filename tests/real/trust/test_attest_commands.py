@@ -8,7 +8,7 @@ from support.fleets.agents import wait_for
 from support.fleets.command_line import data, gridctl
 from support.fleets.console_person import Person, sit
 from support.fleets.swap_fleet import swap_fleet
-from support.services.swtpm import Tpms, needs_swtpm
+from support.services.swtpm import Tpms
 
 BECAUSE = ("--yes", "--reason", "newly installed")
 
@@ -21,7 +21,6 @@ async def sees_the_failed_node_first(person: Person) -> None:
     assert views["attestation"].row().changed_pcrs == [4]
 
 
-@needs_swtpm
 def test_from_enrolled_nodes_to_an_update_and_a_new_board() -> None:
     with Tpms() as tpms, swap_fleet() as fleet:
         socket = tpms.root / "board"

@@ -25,9 +25,6 @@ from support.fleets.drill import Drill, drill
 from support.fleets.fleet import Job
 from support.fleets.standbys import YES
 from support.fleets.swap_fleet import gate, wait_for
-from support.services.swtpm import needs_swtpm
-
-pytestmark = needs_swtpm
 
 
 @pytest.fixture

@@ -26,7 +26,7 @@ from support.fleets.joining import Site, end, new_site
 from support.fleets.standbys import YES
 from support.fleets.team import laptop
 from support.services.postgres import postgres
-from support.services.slurm import Cluster, missing
+from support.services.slurm import Cluster
 
 _HOSTS = itertools.count(1)
 
@@ -190,7 +190,6 @@ def test_a_node_waits_for_the_controller_and_follows_it() -> None:
 
 
 @pytest.mark.matrix
-@pytest.mark.skipif(bool(missing()), reason=missing())
 def test_names_and_racks_come_from_slurm() -> None:
     with (
         closing(Cluster()) as slurm,

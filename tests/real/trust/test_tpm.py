@@ -18,9 +18,7 @@ from gridctl.trust.tpm.structures import AttestationKey, NotAttested
 from gridctl.trust.tpm.verifier import verify
 from support.fleets.agents import fleet
 from support.marks import in_full
-from support.services.swtpm import INDEXES, Maker, Tpms, measured, needs_swtpm
-
-pytestmark = needs_swtpm
+from support.services.swtpm import INDEXES, Maker, Tpms, measured
 
 
 @pytest.fixture

@@ -4,7 +4,6 @@ import asyncio
 import json
 import os
 import re
-import shutil
 import signal
 import subprocess
 import time
@@ -18,10 +17,10 @@ import pytest
 
 from support.fleets.command_line import COMMAND, environment
 from support.fleets.swap_fleet import SwapFleet, swap_fleet
+from support.programs import need
 
 pytest.importorskip("textual_serve", reason="pip install '.[serve]'")
 PATIENCE_S = 150.0
-CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
 #: The picture in docs is made by this test: GRIDCTL_SNAPSHOTS=write.
 PICTURE = Path(__file__).parents[3] / "docs/pictures/browser.png"
 RECORDING = PICTURE.parents[2] / "recordings/ecc-storm.jsonl.gz"
@@ -168,11 +167,11 @@ class Browser:
         await self.does("Input.dispatchKeyEvent", type="keyUp", key=key)
 
 
-@pytest.mark.skipif(CHROMIUM is None, reason="apt-get install chromium")
 def test_a_browser_shows_it_and_its_keys_arrive(fleet: SwapFleet) -> None:
+    chromium = need("chromium")
     server = Server(fleet, "--replay", str(RECORDING))
     profile = fleet.root / "chromium"
-    words = [str(CHROMIUM), "--headless=new", "--no-sandbox", "--disable-gpu", "--no-first-run"]
+    words = [chromium, "--headless=new", "--no-sandbox", "--disable-gpu", "--no-first-run"]
     words += ["--disable-dev-shm-usage"]  # a container has little of it
     words += ["--disable-background-networking", "--disable-component-update", "--disable-sync"]
     words += [

@@ -16,7 +16,7 @@ from support.fleets.crash_fleet import CrashFleet
 from support.fleets.drill import drill
 from support.fleets.fleet import Job
 from support.fleets.swap_fleet import swap_fleet
-from support.services.slurm import Cluster, missing
+from support.services.slurm import Cluster
 
 
 async def answer(person: Person, **texts: str) -> None:
@@ -108,7 +108,6 @@ def test_a_job_is_protected_and_restored_bit_identically() -> None:
 
 
 @pytest.mark.matrix
-@pytest.mark.skipif(bool(missing()), reason=missing())
 def test_a_node_is_drained_resumed_and_reserved_in_slurm() -> None:
     async def play(person: Person) -> None:
         await person.presses("A")

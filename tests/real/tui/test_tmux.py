@@ -5,7 +5,6 @@ import os
 import pty
 import re
 import shlex
-import shutil
 import signal
 import struct
 import subprocess
@@ -20,9 +19,9 @@ import pytest
 
 from support.fleets.command_line import COMMAND, environment
 from support.fleets.swap_fleet import SwapFleet, swap_fleet
+from support.programs import need
 from support.shell import PYTHON
 
-pytestmark = pytest.mark.skipif(shutil.which("tmux") is None, reason="apt-get install tmux")
 PATIENCE_S = 60.0
 T = TypeVar("T")
 
@@ -57,7 +56,7 @@ class Tmux:
         self.sees(r"ready>")
 
     def __call__(self, *words: str) -> str:
-        command = ["tmux", "-S", self._socket, *words]
+        command = [need("tmux"), "-S", self._socket, *words]
         return subprocess.run(command, env=self._environ, capture_output=True, text=True, check=False).stdout
 
     def keys(self, *keys: str) -> None:

@@ -1,12 +1,12 @@
 """A fleet with a TPM emulator on each node."""
 
 import os
-import shutil
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 
 from support.fleets.agents import Agent
 from support.fleets.crash_fleet import CrashFleet
+from support.programs import need
 from support.services.swtpm import Tpms
 
 #: Keeps each real quote, or answers with a kept one.
@@ -27,7 +27,7 @@ class AttestedFleet(CrashFleet):
     def agent(self, name: str = "n1", config: str = "") -> Agent:
         tpm = self.tpms.start(name, trusted=name != "n5")
         agent, wrapper = super().agent(name, tpm.config + config), tpm.folder / "tpm2_quote"
-        wrapper.write_text(_QUOTE.format(folder=tpm.folder, tool=shutil.which("tpm2_quote")))
+        wrapper.write_text(_QUOTE.format(folder=tpm.folder, tool=need("tpm2_quote")))
         wrapper.chmod(0o755)
         agent.env["PATH"] = f"{tpm.folder}:{os.environ['PATH']}"
         return agent

@@ -3,7 +3,6 @@
 import json
 import os
 import re
-import shutil
 import socket
 import sys
 import threading
@@ -25,6 +24,7 @@ from support.fleets.console_person import Person, sit
 from support.fleets.forkserver import run
 from support.fleets.links import Links, addresses
 from support.fleets.swap_fleet import SwapFleet, wait_for
+from support.programs import need
 
 YES = ("--yes", "--reason", "a test")
 
@@ -219,7 +219,7 @@ def troubled_setup(site: Site) -> None:
 
     def at_last_filters(action: str) -> None:
         case = f'case "$*" in "filter add dev link1"*) {action};; esac'
-        (programs / "tc").write_text(f'#!/bin/sh\n{case}\nexec {shutil.which("tc")} "$@"\n')
+        (programs / "tc").write_text(f'#!/bin/sh\n{case}\nexec {need("tc")} "$@"\n')
         (programs / "tc").chmod(0o755)
 
     def restart() -> None:

@@ -4,7 +4,6 @@ All nodes share one machine's GPUs, so rank r uses GPU r, and spares use the fol
 """
 
 import os
-import shutil
 import sys
 from dataclasses import dataclass, replace
 
@@ -15,6 +14,7 @@ from support.fleets.agents import DEADLINE_S, free_port
 from support.fleets.crash_fleet import CrashFleet
 from support.fleets.forkserver import JOBS, TRAINING, close_shared, shared
 from support.fleets.scripts import ScriptFleet
+from support.programs import need
 
 MODULES = (*TRAINING, "lightning", "pytest")
 
@@ -62,8 +62,7 @@ def find_gpus(config):
         env = {"CUBLAS_WORKSPACE_CONFIG": ":4096:8", "NCCL_ALGO": "Ring", "NCCL_PROTO": "Simple"}
         # The fork server must not initialise the driver.
         return Gpus(env | {"PYTORCH_NVML_BASED_CUDA_CHECK": "1"}, torch.cuda.device_count(), simulated=False)
-    if not shutil.which("g++") and not os.environ.get("CI"):
-        pytest.skip("the simulated accelerator is compiled on first use: apt-get install g++ python3-dev")
+    need("g++")  # the simulated accelerator is compiled on first use
     return Gpus(build.environment(), 8, simulated=True)
 
 

@@ -6,7 +6,6 @@ devices link0 and link1. The module's own namespace holds the switches and the `
 
 import ctypes
 import secrets
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
@@ -15,6 +14,8 @@ from pathlib import Path
 
 import pytest
 
+from support.programs import need
+
 NETS = ("192.0.2", "198.51.100")  # RFC 5737
 APART = ["unshare", "--map-root-user", "--net"]
 
@@ -22,7 +23,7 @@ APART = ["unshare", "--map-root-user", "--net"]
 def _may_enable_mptcp() -> bool:
     """Some kernels lack MPTCP, and some refuse it to a user namespace."""
     command = [*APART, "sh", "-c", "echo 1 > /proc/sys/net/mptcp/enabled"]
-    return bool(shutil.which("unshare")) and not subprocess.run(command, capture_output=True).returncode
+    return not subprocess.run(command, capture_output=True).returncode
 
 
 NEEDS_MPTCP = pytest.mark.skipif(not _may_enable_mptcp(), reason="the kernel gives a user namespace no MPTCP")
@@ -30,18 +31,18 @@ NEEDS_MPTCP = pytest.mark.skipif(not _may_enable_mptcp(), reason="the kernel giv
 
 def run_apart(module: str, *arguments: str) -> str:
     """Run a module of tests/ in a new network namespace, assert that it succeeds, and return its output."""
-    tools = all(map(shutil.which, ("ip", "tc", "nft", "unshare")))
-    if not tools or subprocess.run([*APART, "true"], capture_output=True).returncode:
-        pytest.skip("needs iproute2, nftables, and the right to make network namespaces")
+    need("ip", "tc", "nft")
+    if subprocess.run([*APART, "true"], capture_output=True).returncode:
+        pytest.skip("needs the right to make network namespaces")
     return _run_within(APART, module, arguments)
 
 
 def run_apart_as_root(module: str, *arguments: str) -> str:
     """Like `run_apart`, but without a user namespace, in which nftables may not rewrite packets."""
     name = f"gridctl-{secrets.token_hex(4)}"
-    tools = all(map(shutil.which, ("ip", "tc", "nft", "unshare")))
-    if not tools or subprocess.run(["ip", "netns", "add", name], capture_output=True).returncode:
-        pytest.skip("needs iproute2, nftables, and the right to run `ip netns add`")
+    need("ip", "tc", "nft")
+    if subprocess.run(["ip", "netns", "add", name], capture_output=True).returncode:
+        pytest.skip("needs the right to run `ip netns add`")
     try:
         return _run_within(["ip", "netns", "exec", name], module, arguments)
     finally:

@@ -14,7 +14,8 @@ from typing import Any
 import httpx
 
 from support.fleets.agents import free_port, wait_for
-from support.kubernetes.programs import output, program
+from support.kubernetes.programs import output
+from support.programs import need
 
 PATIENCE_S = 300
 RBAC = "rbac.authorization.k8s.io"
@@ -45,7 +46,7 @@ class ApiServer:
         if "etcd" not in self._processes:
             urls = f"--listen-client-urls {self._etcd} --advertise-client-urls {self._etcd}"
             peers = f"--listen-peer-urls http://127.0.0.1:{free_port()}"
-            self.spawn("etcd", program("etcd"), *f"--data-dir etcd {urls} {peers}".split())
+            self.spawn("etcd", need("etcd"), *f"--data-dir etcd {urls} {peers}".split())
         options = f"""--etcd-servers {self._etcd} --bind-address {self.address} --secure-port {self.port}
             --advertise-address {self.address} --endpoint-reconciler-type none
             --service-cluster-ip-range 10.96.0.0/24 --tls-cert-file api.crt --tls-private-key-file api.key
@@ -55,7 +56,7 @@ class ApiServer:
             --service-account-key-file api.crt --service-account-signing-key-file api.key
             --kubelet-client-certificate api.crt --kubelet-client-key api.key
             --kubelet-preferred-address-types InternalIP"""
-        self.spawn("api", program("kube-apiserver"), *options.split(), *flags)
+        self.spawn("api", need("kube-apiserver"), *options.split(), *flags)
         wait_for("the API server is ready", self._ready)
 
     def stop(self, name: str = "api") -> None:
@@ -100,7 +101,7 @@ class ApiServer:
         return answer.json()
 
     def run(self, name: str, *args: str | Path, stdin: str = "") -> subprocess.CompletedProcess[str]:
-        argv = [*self.enter, program(name), *args]
+        argv = [*self.enter, need(name), *args]
         return subprocess.run(argv, env=self.environment, input=stdin, capture_output=True, text=True)
 
     def kubectl(self, *args: str | Path, stdin: str = "") -> str:
@@ -173,7 +174,7 @@ class ApiServer:
             "-subj /CN=api -keyout api.key -out api.crt -CA ca.crt -CAkey ca.key"
             f" -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:{self.address}",
         ):
-            argv = [program("openssl"), *new.split(), *options.split()]
+            argv = [need("openssl"), *new.split(), *options.split()]
             output(subprocess.run(argv, cwd=self.root, capture_output=True, text=True))
 
     def _ready(self) -> bool:

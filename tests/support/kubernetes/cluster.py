@@ -24,7 +24,8 @@ import pytest
 from support.fleets.agents import wait_for
 from support.kubernetes import dns, images, node
 from support.kubernetes.api_server import ApiServer
-from support.kubernetes.programs import output, program
+from support.kubernetes.programs import output
+from support.programs import need
 
 GATEWAY = "10.80.0.1"
 GPUS = {"nvidia.com/gpu": "1"}  # a number for the scheduler, without a device
@@ -53,8 +54,8 @@ class Cluster(ApiServer):
         self._threads.submit(self._serve_names)
         common = f"--kubeconfig {self.kubeconfig} --secure-port 0 --leader-elect=false".split()
         own = f"--root-ca-file ca.crt --flex-volume-plugin-dir {self.root}/plugins".split()
-        self.spawn("manager", program("kube-controller-manager"), *common, *own)
-        self.spawn("scheduler", program("kube-scheduler"), *common)
+        self.spawn("manager", need("kube-controller-manager"), *common, *own)
+        self.spawn("scheduler", need("kube-scheduler"), *common)
         for number, name in enumerate(self.nodes):
             self._boot_node(name, number)
         archive = images.busybox(self.root / "busybox")
@@ -123,7 +124,7 @@ class Cluster(ApiServer):
         apart = 'exec unshare --pid --kill-child --mount-proc --uts --cgroup bash "$@"'
         options = f"""--config kubelet.json --kubeconfig {self.kubeconfig_with(self._tokens[name])}
             --node-ip {address} --node-labels topology.kubernetes.io/zone=zone{number // 2}"""
-        first = [Path(__file__).with_name("node.sh"), name, folder, program("kubelet"), *options.split()]
+        first = [Path(__file__).with_name("node.sh"), name, folder, need("kubelet"), *options.split()]
         self.spawn(name, *there, "sh", "-ec", join + apart, "sh", *first)
 
     def _new_network(self, name: str) -> list[str]:
@@ -171,10 +172,8 @@ def with_this_python(pod: dict[str, Any]) -> dict[str, Any]:
 
 
 def skip_unless_possible() -> None:
-    for name in "kubelet kube-apiserver kubectl etcd containerd ctr runc busybox buildah ip".split():
-        program(name)
-    if not (node.CNI / "bridge").exists():
-        pytest.skip("the CNI plugins are missing: apt-get install containernetworking-plugins")
+    need("kubelet", "kube-apiserver", "kubectl", "etcd", "ip")
+    need("containerd", "ctr", "runc", "host-local", "busybox", "buildah")
     if os.getuid() or subprocess.run("unshare --net --pid --fork --mount-proc true".split()).returncode:
         pytest.skip("kubelets need root, and the right to make namespaces")
     if not os.access(node.CGROUPS / "memory", os.W_OK):

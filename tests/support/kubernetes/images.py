@@ -9,7 +9,8 @@ import sysconfig
 import tomllib
 from pathlib import Path
 
-from support.kubernetes.programs import REPOSITORY, output, program
+from support.kubernetes.programs import REPOSITORY, output
+from support.programs import need
 
 BUSYBOX = "localhost/busybox:1"
 GRIDCTL = "localhost/gridctl:test"
@@ -51,7 +52,7 @@ def _add_busybox(files: Path) -> None:
     for name in ("bin", "etc", "tmp"):
         (files / name).mkdir(parents=True)
     (files / "tmp").chmod(0o1777)
-    shutil.copy(program("busybox"), files / "bin")
+    shutil.copy(need("busybox"), files / "bin")
     for name in set(_run("busybox", "--list").split()) - {"busybox"}:
         (files / "bin" / name).symlink_to("busybox")
 
@@ -87,7 +88,7 @@ def _archive(folder: Path, name: str) -> Path:
 
 def _buildah(folder: Path, *args: str | Path) -> None:
     storage = ["--root", folder / "store", "--runroot", folder / "run", "--storage-driver", "vfs"]
-    _run(program("buildah"), *storage, *args)
+    _run(need("buildah"), *storage, *args)
 
 
 def _run(*argv: str | Path) -> str:

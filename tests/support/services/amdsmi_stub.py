@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from support.programs import need
 from support.services.nvml_stub import Stub
 
 #: amdsmi looks up every function of the library as it is imported.
@@ -47,7 +48,7 @@ def compiled(folder: Path, *, whole: bool = True) -> Path:
     rest.write_text("".join(f"__attribute__((weak)) int {name}(void) {{ return 2; }}\n" for name in names))
     source = Path(__file__).with_name("amdsmi_stub.c")
     sources = [source, rest] if whole else [source]
-    command = ["gcc", "-O1", "-shared", "-fPIC", "-o", folder / "libamd_smi.so", *sources]
+    command = [need("gcc"), "-O1", "-shared", "-fPIC", "-o", folder / "libamd_smi.so", *sources]
     subprocess.run(command, check=True)
     return folder
 

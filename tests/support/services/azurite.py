@@ -5,18 +5,16 @@ import contextlib
 import email.utils
 import hmac
 import os
-import shutil
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import httpx
 
 from support.fleets.agents import free_port, wait_for
+from support.programs import need
 from support.services.seaweedfs import BUCKET, Server
 
-AZURITE = shutil.which("azurite-blob", path=f"{sys.prefix}/azurite/node_modules/.bin:{os.environ['PATH']}")
 _ACCOUNT, _KEY = "account", b"the key of this test"
 
 
@@ -28,7 +26,7 @@ def azurite(folder: Path) -> Iterator[Server]:
     url = f"http://127.0.0.1:{port}/{_ACCOUNT}"
     key = base64.b64encode(_KEY).decode()
     words = [
-        AZURITE,
+        need("azurite-blob"),
         "--blobHost=127.0.0.1",
         f"--blobPort={port}",
         "--skipApiVersionCheck",

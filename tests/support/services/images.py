@@ -3,7 +3,6 @@
 The image is a root folder of its own, which borrows the machine's /usr and the packages of the tests.
 """
 
-import ctypes
 import os
 import shlex
 import shutil
@@ -12,6 +11,8 @@ import subprocess
 import sys
 import venv
 from pathlib import Path
+
+from support.programs import find, need
 
 CHECKOUT = Path(__file__).parents[3]
 #: Where the image has its environment. No node has this folder.
@@ -30,12 +31,8 @@ _NOT_INSTALLED = (
     "duckdb",
     "textual",
 )
+_ENTER = str(Path(__file__).with_name("enter_image.py"))
 _BORROWED = list(dict.fromkeys(map(str, ("/usr", sys.base_prefix, CHECKOUT, sys.prefix))))
-
-
-def tool(name: str) -> str:
-    """Return the path of a program that the Makefile takes from conda-forge; "" if it is missing."""
-    return shutil.which(name, path=f"{sys.prefix}/{name}/bin:{os.environ['PATH']}") or ""
 
 
 def make_environment(folder: Path) -> Path:
@@ -75,26 +72,29 @@ class Image:
         subprocess.run(["cp", "-a", *borrowed, root / "etc"])
         make_environment(root / IN_IMAGE.relative_to("/"))
         # An image has no Slurm, though the machine's /usr does.
-        self._hidden = [
-            path for name in ("scontrol", "squeue", "sinfo", "srun") if (path := shutil.which(name))
-        ]
+        self._hidden = [path for name in ("scontrol", "squeue", "sinfo", "srun") if (path := find(name))]
         self._apptainer = folder / "apptainer-image"
 
     def apptainer(self, flags: str = "") -> str:
         """Return `apptainer exec IMAGE`, for a shell. The machine's folders stand in for its content."""
         if not self._apptainer.exists():
             (self.root / ".singularity.d/env/10-image.sh").write_text(f"export PATH={self._path}\n")
-            build = [tool("apptainer"), "--quiet", "build", "--sandbox", self._apptainer, self.root]
+            build = [need("apptainer"), "--quiet", "build", "--sandbox", self._apptainer, self.root]
             subprocess.run(build, check=True, capture_output=True)
             self._apptainer.chmod(0o755)
         binds = ",".join([*self._mounts, *(f"/dev/null:{path}" for path in self._hidden)])
-        words = [tool("apptainer"), "--silent", "exec", f"--bind={binds}", *flags.split(), self._apptainer]
+        words = [need("apptainer"), "--silent", "exec", f"--bind={binds}", *flags.split(), self._apptainer]
         return shlex.join(map(str, words))
 
     def podman(self, folder: Path, variables: dict[str, str]) -> list[str]:
         """Return `podman run IMAGE`. Podman keeps its state beside the image."""
         state = self.root.parent
-        words = ["podman", f"--root={state}/storage", "--storage-driver=vfs", "--events-backend=none"]
+        words = [
+            need("podman", "runc"),
+            f"--root={state}/storage",
+            "--storage-driver=vfs",
+            "--events-backend=none",
+        ]
         words += ["--runtime=runc", "--cgroup-manager=cgroupfs"]  # crun refuses a mix of cgroup versions
         words += ["run", "--rm", "--network=host", "--ipc=host"]
         words += ["--ulimit=nofile=4096", "--ulimit=nproc=4096"]  # a sandbox may forbid Podman's higher ones
@@ -109,7 +109,7 @@ class Image:
         processes, network and /dev, and leaves the file /.lock. As pyxis does for an image with PyTorch, it
         sets RANK and LOCAL_RANK, and not WORLD_SIZE.
         """
-        words = ["bwrap", "--unshare-user", "--uid", "0", "--gid", "0", "--unshare-cgroup"]
+        words = [need("bwrap"), "--unshare-user", "--uid", "0", "--gid", "0", "--unshare-cgroup"]
         for entry in self.root.iterdir():
             if entry.is_symlink():
                 words += ["--symlink", os.readlink(entry), f"/{entry.name}"]
@@ -132,33 +132,10 @@ class Image:
         # pyxis enters the container in the task's own process, which bubblewrap would make its child.
         task = 'export RANK=$SLURM_PROCID LOCAL_RANK=$SLURM_LOCALID; exec "$@"'
         return shlex.join(
-            [sys.executable, "-P", __file__, *words, "--setenv", "PATH", self._path, "sh", "-c", task, "sh"]
+            [sys.executable, "-P", _ENTER, *words, "--setenv", "PATH", self._path, "sh", "-c", task, "sh"]
         )
 
 
 def has_image(pid: int) -> bool:
     """Return whether a process runs in an `Image`."""
     return os.path.isdir(f"/proc/{pid}/root{IN_IMAGE}")
-
-
-def _enter(words: list[str]) -> None:
-    """As pyxis does: have a helper set the container up, enter its namespaces, and become the task."""
-    at = words.index("--setenv")
-    helper = subprocess.Popen(
-        [*words[:at], "sh", "-c", "echo $$; read _"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
-    )
-    pid = helper.stdout.readline().strip()
-    held = {kind: os.open(f"/proc/{pid}/ns/{kind}", os.O_RDONLY) for kind in ("user", "cgroup", "mnt")}
-    root, cwd = os.open(f"/proc/{pid}/root", os.O_RDONLY), os.getcwd()
-    helper.communicate("\n")
-    for descriptor in held.values():
-        assert ctypes.CDLL(None).setns(descriptor, 0) == 0
-    os.fchdir(root)
-    os.chroot(".")
-    os.chdir(cwd)
-    os.environ["PATH"] = words[at + 2]
-    os.execvp(words[at + 3], words[at + 3 :])
-
-
-if __name__ == "__main__":
-    _enter(sys.argv[1:])

@@ -5,6 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from support.programs import need
+
 
 class Stub:
     """The folder whose files set the stub's return values."""
@@ -30,7 +32,7 @@ def compiled(folder: Path, *flags: str) -> Path:
     folder.mkdir()
     source = Path(__file__).with_name("nvml_stub.c")
     library = str(folder / "libnvidia-ml.so.1")
-    subprocess.run(["gcc", "-O1", "-shared", "-fPIC", *flags, "-o", library, str(source)], check=True)
+    subprocess.run([need("gcc"), "-O1", "-shared", "-fPIC", *flags, "-o", library, str(source)], check=True)
     return folder
 
 

@@ -16,9 +16,9 @@ from typing import Any
 import psycopg
 
 from support.fleets.agents import DEADLINE_S, free_port, wait_for
+from support.programs import need
 
 PASSWORD = "hunter2-of-the-database"
-PGBOUNCER = shutil.which("pgbouncer", path=f"{os.environ['PATH']}:/usr/sbin")
 
 
 class Postgres:
@@ -26,7 +26,7 @@ class Postgres:
 
     def __init__(self, root: Path, *, fsync: bool) -> None:
         self.port, self._root, self._fsync = free_port(), root, fsync
-        self._bin = max(Path("/usr/lib/postgresql").glob("*/bin"))
+        self._bin = Path(need("initdb")).parent
         self._numbers = itertools.count()
         self._how: dict[str, Any] = {"cwd": root, "stdout": subprocess.DEVNULL}
         if os.getuid() == 0:  # the server refuses to run as root
@@ -84,7 +84,7 @@ class Postgres:
             f"listen_addr = 127.0.0.1\nlisten_port = {(port := free_port())}\nunix_socket_dir =\n"
             "auth_type = scram-sha-256\nauth_file = users\n"
         )
-        with subprocess.Popen([PGBOUNCER, "-q", "pooler.ini"], **self._how) as process:
+        with subprocess.Popen([need("pgbouncer"), "-q", "pooler.ini"], **self._how) as process:
             try:
                 wait_for("it listens", lambda: not socket.create_connection(("127.0.0.1", port)).close())
                 yield port

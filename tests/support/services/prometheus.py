@@ -2,7 +2,6 @@
 
 import contextlib
 import json
-import shutil
 import subprocess
 import urllib.parse
 import urllib.request
@@ -10,19 +9,13 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from support.fleets.agents import free_port
-
-needs_prometheus = pytest.mark.skipif(
-    not (shutil.which("promtool") and shutil.which("prometheus")),
-    reason="promtool and prometheus are missing: apt-get install prometheus",
-)
+from support.programs import need
 
 
 def complaints(text: str) -> tuple[int, list[str]]:
     checked = subprocess.run(
-        ["promtool", "check", "metrics"], input=text, capture_output=True, text=True, check=False
+        [need("promtool"), "check", "metrics"], input=text, capture_output=True, text=True, check=False
     )
     return checked.returncode, (checked.stdout + checked.stderr).splitlines()
 
@@ -43,7 +36,7 @@ def server(folder: Path) -> Iterator[int]:
     """Run Prometheus with the folder's prometheus.yml, and yield its port."""
     port = free_port()
     command = [
-        "prometheus",
+        need("prometheus"),
         f"--config.file={folder / 'prometheus.yml'}",
         f"--storage.tsdb.path={folder / 'data'}",
         f"--web.listen-address=127.0.0.1:{port}",

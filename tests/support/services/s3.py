@@ -11,6 +11,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from support.fleets.agents import DEADLINE_S, free_port, wait_for
+from support.programs import need
 
 SERVE = """
 from moto.server import DomainDispatcherApplication, create_backend_app
@@ -55,6 +56,7 @@ def moto() -> Iterator[tuple[str, int]]:
 @contextmanager
 def ceph() -> Iterator[tuple[str, int]]:
     """Run Ceph's gateway; yield its URL and pid. The access key is "a", the secret "b"."""
+    need("radosgw", "ceph-mon", "ceph-osd")
     with tempfile.TemporaryDirectory() as root, ExitStack() as daemons:
         fsid, osd, port, monitor = uuid.uuid4(), uuid.uuid4(), free_port(), free_port()
         Path(root, "ceph.conf").write_text(CEPH.format(fsid=fsid, root=root, port=port, monitor=monitor))

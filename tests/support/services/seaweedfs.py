@@ -2,10 +2,7 @@
 
 import contextlib
 import json
-import os
-import shutil
 import subprocess
-import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,8 +10,8 @@ from pathlib import Path
 import boto3
 
 from support.fleets.agents import free_port, wait_for
+from support.programs import need
 
-WEED = shutil.which("weed", path=f"{sys.prefix}/seaweedfs/bin:{os.environ['PATH']}")
 BUCKET = "jobs"
 _KEY, _SECRET = "key", "secret"
 
@@ -30,6 +27,7 @@ class Server:
 @contextlib.contextmanager
 def seaweedfs(folder: Path) -> Iterator[Server]:
     """Yield a server with the empty bucket `BUCKET`."""
+    weed = need("weed")
     folder.mkdir()
     user = {"name": "u", "credentials": [{"accessKey": _KEY, "secretKey": _SECRET}], "actions": ["Admin"]}
     (folder / "s3.json").write_text(json.dumps({"identities": [user]}))
@@ -38,7 +36,7 @@ def seaweedfs(folder: Path) -> Iterator[Server]:
         for part in ("master", "volume", "filer", "s3")
         for kind in ("", ".grpc")
     }
-    words = [WEED, "server", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-dir=.", "-s3", "-s3.config=s3.json"]
+    words = [weed, "server", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-dir=.", "-s3", "-s3.config=s3.json"]
     words += [
         "-master.telemetry=false",
         "-master.volumeSizeLimitMB=256",

@@ -1,7 +1,6 @@
 """A real Secret Service (gnome-keyring-daemon) on a private D-Bus, with a private home.
 
-Nothing of the user's session is seen or touched. Where the programs are missing this fails and says
-how to install them: a test of the keyring that skips itself would prove nothing.
+Nothing of the user's session is seen or touched.
 """
 
 import os
@@ -13,8 +12,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from support.programs import need
+
 PASSWORD = b"a login password"
-_PROGRAMS = ("dbus-daemon", "dbus-send", "gnome-keyring-daemon")
 # No <servicedir>: nothing is started by the bus itself, so every process is ours to end.
 _BUS = """<!DOCTYPE busconfig PUBLIC "-//freedesktop//DTD D-Bus Bus Configuration 1.0//EN"
  "http://www.freedesktop.org/standards/dbus/1.0/busconfig.dtd">
@@ -24,18 +24,10 @@ _BUS = """<!DOCTYPE busconfig PUBLIC "-//freedesktop//DTD D-Bus Bus Configuratio
 </busconfig>"""
 
 
-def require() -> None:
-    """Fails with the way to install what is missing."""
-    missing = [program for program in _PROGRAMS if shutil.which(program) is None]
-    assert not missing, (
-        f"{missing} not installed: run `apt-get update && apt-get install -y gnome-keyring dbus`"
-    )
-
-
 @contextmanager
 def secret_service() -> Iterator[dict[str, str]]:
     """Run an unlocked Secret Service; yield the environment in which programs find it."""
-    require()
+    need("gnome-keyring-daemon", "dbus-daemon", "dbus-send")
     folder = Path(tempfile.mkdtemp(prefix="g"))
     processes: list[subprocess.Popen[bytes]] = []
     try:

@@ -12,9 +12,11 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
-from support.fleets.agents import DEADLINE_S, free_port, wait_for
+import pytest
 
-PACKAGES = "slurmctld slurmd slurm-client slurmrestd slurm-wlm-jwt-plugin munge"
+from support.fleets.agents import DEADLINE_S, free_port, wait_for
+from support.programs import need
+
 #: Containers often forbid unshare(2) to an ordinary user.
 NO_UNSHARE = "disable_unshare_sysv,disable_unshare_files"
 FREEZER = Path("/sys/fs/cgroup/freezer")
@@ -45,16 +47,10 @@ PartitionName=train Nodes=ALL Default=YES State=UP
 """
 
 
-def missing() -> str:
-    """Return why Slurm cannot run here, or "" if it can."""
-    ready = os.getuid() == 0 and all(map(shutil.which, ("slurmctld", "slurmd", "slurmrestd", "munged")))
-    return "" if ready else f"a real Slurm takes root, and apt-get install {PACKAGES}"
-
-
 @cache
 def release() -> tuple[int, int]:
     """Return the year and month of the Slurm on the PATH; `.ci/newer-slurm` brings another."""
-    year, month = re.findall(r"\d+", subprocess.check_output(["slurmd", "-V"], text=True))[:2]
+    year, month = re.findall(r"\d+", subprocess.check_output([need("slurmd"), "-V"], text=True))[:2]
     return int(year), int(month)
 
 
@@ -74,6 +70,9 @@ class Cluster:
         Slurm tracks processes by cgroups, as at most sites. Without `cgroups` it does so by their parents,
         and signals all of them. Newer releases need systemd for cgroups.
         """
+        need("slurmctld", "slurmd", "slurmrestd", "munged", "scontrol")
+        if os.getuid():
+            pytest.skip("a real Slurm takes root")
         cgroups = cgroups and os.access(FREEZER / "tasks", os.W_OK) and release() <= (22, 5)
         self.proctrack = "cgroup" if cgroups else "linuxproc"
         self._within, config = within, CONFIG

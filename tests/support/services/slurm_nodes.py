@@ -15,7 +15,10 @@ from pathlib import Path
 from typing import NamedTuple
 from unittest import mock
 
+import pytest
+
 from support.fleets.agents import DEADLINE_S, wait_for
+from support.programs import need
 from support.services import slurm
 from support.services.unix_users import ALICE, BOB, ROOT, User, open_folder
 
@@ -34,15 +37,12 @@ PARTITIONS = """State=UP PriorityTier=1 GraceTime={grace_s}
 PartitionName=urgent Nodes=ALL PriorityTier=9 PreemptMode=OFF"""
 
 
-def missing() -> str:
-    """Return why this cluster cannot run here, or "" if it can."""
-    if reason := slurm.missing():
-        return reason
-    if not all(map(shutil.which, ("ip", "unshare", "nsenter", "setpriv"))):
-        return "nodes of their own take apt-get install iproute2 util-linux"
+def _skip_without_namespaces() -> None:
+    need("ip")
     trial = ["unshare", *NAMESPACES, "--fork", "--mount-proc", "ip", "link", "add", "type", "bridge"]
-    refused = subprocess.run(trial, capture_output=True).returncode
-    return "nodes of their own take the right to make namespaces and a bridge" if refused else ""
+    if subprocess.run(trial, capture_output=True).returncode:
+        end = pytest.fail if os.environ.get("CI") else pytest.skip
+        end("nodes of their own take the right to make namespaces and a bridge")
 
 
 class _Node(NamedTuple):
@@ -56,6 +56,7 @@ class SiteCluster(slurm.Cluster):
     """Four CPUs and two pretended GPUs per node. Calling it runs a command as root on the login node."""
 
     def __init__(self, count: int, grace_s: int, slurmd_timeout_s: int, cgroups: bool) -> None:
+        _skip_without_namespaces()
         settings = {
             "{host}(127.0.0.1)": LOGIN,
             "{nodes}": f"NodeName=n[1-{count}] CPUs=4 RealMemory=16000 Gres=gpu:h200:2",

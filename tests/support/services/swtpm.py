@@ -9,7 +9,6 @@ import tempfile
 from datetime import UTC, datetime
 from pathlib import Path
 
-import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -17,11 +16,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_pem_publ
 
 from gridctl.trust.tpm.endorsement import EK_PURPOSE, TPM_MAKER
 from support.fleets.agents import DEADLINE_S, wait_for
-
-needs_swtpm = pytest.mark.skipif(
-    not all(map(shutil.which, ("swtpm", "swtpm_setup", "tpm2_quote"))),
-    reason="needs swtpm, swtpm-tools and tpm2-tools",
-)
+from support.programs import need
 
 INDEXES = {"rsa": 0x1C00002, "ecc": 0x1C0000A, "ecc384": 0x1C00016, "rsa3072": 0x1C0001C}
 #: What every emulator measures when it boots.
@@ -126,6 +121,7 @@ class Tpms:
     """The emulators of one test, and their maker."""
 
     def __init__(self) -> None:
+        need("swtpm", "swtpm_setup", "tpm2_quote")
         self.root = Path(tempfile.mkdtemp(prefix="tpm"))
         self.maker = Maker("Maker Root")
         self.factory = Maker("Maker Factory", self.maker)

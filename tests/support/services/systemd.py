@@ -3,7 +3,6 @@
 import contextlib
 import os
 import shlex
-import shutil
 import subprocess
 import sys
 import uuid
@@ -13,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from support.fleets.agents import wait_for
+from support.programs import need
 
 SYSTEMD = "/lib/systemd/systemd"
 _BOOT = f"""
@@ -64,10 +64,11 @@ class Machine:
 
 @contextlib.contextmanager
 def machine() -> Iterator[Machine]:
+    need("systemd")
     mounts = [line.split() for line in Path("/proc/mounts").read_text().splitlines()]
     trees = [at for _, at, kind, *_ in mounts if kind == "cgroup2" and os.access(at, os.W_OK)]
-    if os.geteuid() or not trees or not shutil.which(SYSTEMD):
-        pytest.skip("needs root, systemd and a writable cgroup2 tree")
+    if os.geteuid() or not trees:
+        pytest.skip("needs root and a writable cgroup2 tree")
     own = Path("/proc/self/cgroup").read_text().rpartition("0::/")[2].strip()
     group = Path(trees[0], own, f"gridctl-test-{uuid.uuid4().hex}")
     group.mkdir()

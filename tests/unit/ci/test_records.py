@@ -64,7 +64,7 @@ def project(tmp_path) -> Path:
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).write_text(text)
     shutil.copytree(ROOT / "tests/support/ci", root / "tests/support/ci")
-    for name in ("tests/conftest.py", ".ci/plan.py"):
+    for name in ("tests/conftest.py", "tests/support/programs.py", ".ci/plan.py"):
         shutil.copy(ROOT / name, root / name)
     git(root, "init", "-q")
     git(root, "add", "-A")
