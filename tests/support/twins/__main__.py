@@ -1,6 +1,6 @@
 """Run seeds of the twin test: `PYTHONPATH=tests python -m support.twins FIRST LAST`.
 
-A second call leaves out the seeds that have a verdict. The exit status is 1 unless all of them agree.
+A second call leaves out the seeds that have a verdict. The exit status is 1 after a wrong one or an error.
 """
 
 import argparse
@@ -15,14 +15,11 @@ import traceback
 from pathlib import Path
 
 from support.twins import jobs, running, seeds
-from support.twins.options import EXTRA_PACKAGES
+from support.twins.options import EXTRA_PACKAGES, link_peft
 
 #: Imported once, for the forks that try a job.
 _MODULES = {
-    "trainer": [
-        "transformers.trainer",
-        *(f"transformers.models.{name}.modeling_{name}" for name in ("gpt2", "llama", "bert")),
-    ],
+    "trainer": ["transformers.trainer", "transformers.modeling_layers"],
     "lightning": ["lightning.pytorch", "pytorch_lightning", "torch._dynamo"],
     "loop": ["torch._dynamo"],
     "session": ["torch._dynamo"],
@@ -35,7 +32,7 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("last", type=int)
     parser.add_argument("-n", "--at-once", type=int, default=1, help="seeds at a time")
     parser.add_argument("--folder", type=Path, default=Path("build/twins"))
-    parser.add_argument("--faults", action="store_true", help="kill and preempt the jobs; lose no file")
+    parser.add_argument("--faults", action="store_true", help="kill, swap and stop each job, at both levels")
     parser.add_argument(
         "--again",
         choices=("differing", "all"),
@@ -49,27 +46,30 @@ def _verdict(folder: Path, seed: int) -> str:
     return file.read_text() if file.exists() else ""
 
 
-def _agrees(folder: Path, seed: int) -> bool:
-    return _verdict(folder, seed).startswith("same ")
+def _word(folder: Path, seed: int) -> str:
+    return _verdict(folder, seed).partition(" ")[0] or seeds.ERROR
 
 
 def _judge(folder: Path, seed: int, has_faults: bool) -> None:
     try:
-        agrees, line = seeds.judge(seed, folder / str(seed), has_faults=has_faults)
-        word = "same" if agrees else "DIFFERS"
+        judge = seeds.judge_with_faults if has_faults else seeds.judge
+        word, line = judge(seed, folder / str(seed))
     except Exception as error:
         traceback.print_exc()
-        word = "ERROR"
+        word = seeds.ERROR
         line = repr(error)
     verdict = f"{word} {seed}: {line} [{running.children_cpu_s() + time.process_time():.0f} s in all]"
     (folder / f"{seed}.txt").write_text(f"{verdict}\n")
     print(verdict, flush=True)
 
 
-def _prepare_forks(wanted: list[int]) -> None:
+def _prepare_forks(wanted: list[int], folder: Path) -> None:
     os.environ["OMP_NUM_THREADS"] = "1"
     os.environ["HF_HUB_OFFLINE"] = "1"
-    sys.path.append(str(EXTRA_PACKAGES))  # transformers looks for them only once
+    sys.path += [
+        str(EXTRA_PACKAGES),
+        str(link_peft(folder / "packages")),
+    ]  # transformers looks for them only once
     gc.disable()
     for kind in sorted({jobs.kind_of(seed) for seed in wanted}):
         for module in _MODULES[kind]:
@@ -86,13 +86,13 @@ def main() -> int:
     if arguments.again == "all":
         wanted = list(everything)
     elif arguments.again == "differing":
-        wanted = [seed for seed in everything if not _agrees(folder, seed)]
+        wanted = [seed for seed in everything if _word(folder, seed) not in (seeds.EQUAL, seeds.SOUND)]
     else:
         wanted = [seed for seed in everything if not _verdict(folder, seed)]
     for seed in everything:
         if seed not in wanted:
             print(_verdict(folder, seed), end="", flush=True)
-    _prepare_forks(wanted)
+    _prepare_forks(wanted, folder)
     busy: list[multiprocessing.Process] = []
     for seed in wanted:
         while len(busy) >= arguments.at_once:
@@ -104,9 +104,12 @@ def main() -> int:
         busy[-1].start()
     for process in busy:
         process.join()
-    others = [seed for seed in everything if not _agrees(folder, seed)]
-    print(f"{len(everything) - len(others)} of {len(everything)} seeds agree; the others: {others or 'none'}")
-    return 1 if others else 0
+    found = {word: [seed for seed in everything if _word(folder, seed) == word] for word in seeds.VERDICTS}
+    print(f"{len(everything)} seeds: " + ", ".join(f"{len(some)} {word}" for word, some in found.items()))
+    for word in (seeds.REFUSED, seeds.WRONG, seeds.ERROR):
+        if found[word]:
+            print(f"{word}:", *found[word])
+    return 1 if found[seeds.WRONG] or found[seeds.ERROR] else 0
 
 
 if __name__ == "__main__":

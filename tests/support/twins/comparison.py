@@ -25,6 +25,7 @@ _LOG = re.compile(
 )
 #: Lightning begins another such folder whenever it resumes by itself.
 _VERSION = re.compile(r"version_\d+")
+_NUMBERED = re.compile(r"checkpoint-\d|(epoch|step)=\d")
 _TIME_IN_NAME = re.compile(r"\d{13,}")
 #: Lightning's default log if TensorBoard is installed. The rest of the name is time, host and process.
 _EVENTS = "events.out.tfevents"
@@ -48,21 +49,25 @@ def differences(expected: Run, found: Run) -> list[str]:
     return lines + differing_files(expected.work, found.work)
 
 
-def losses_of_files(expected: Run, found: Run, *, is_exact: bool) -> list[str]:
-    """Return what a job with faults has lost: its success, a file, or with `is_exact` a file's content.
+def differences_after_faults(expected: Run, found: Run, *, is_repeatable: bool) -> list[str]:
+    """Return a line for each file that is lost or differs, the final weights first.
 
-    Steps are repeated after a fault, and so are their lines in logs.
+    Steps are repeated after a fault, and so are their lines in logs. A job that is not repeatable has other
+    numbers in each run, which may also decide at which steps it saves.
     """
-    lines = [] if found.status == expected.status else [f"status: {found.status}, not {expected.status}"]
     versions = {_VERSION.sub("", name) for name in _files(found.work)}
+    lines = []
     for line in differing_files(expected.work, found.work):
         name, _, what = line.partition(": ")
-        is_log = bool(_LOG.search(name))
-        if what == "missing" and _VERSION.sub("", name) in versions:
-            continue
-        if what == "missing" or (is_exact and not is_log and what != "not written under torchrun"):
+        if what == "missing":
+            is_wrong = _VERSION.sub("", name) not in versions and (
+                is_repeatable or not _NUMBERED.search(name)
+            )
+        else:
+            is_wrong = is_repeatable and not _LOG.search(name) and what != "not written under torchrun"
+        if is_wrong:
             lines.append(line)
-    return lines
+    return sorted(lines, key=lambda line: not line.startswith("final-"))
 
 
 def differing_files(expected: Path, found: Path) -> list[str]:

@@ -5,19 +5,25 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from support.twins import lightning_jobs, loop_jobs, trainer_jobs
+from support.twins import architectures, lightning_jobs, loop_jobs, trainer_jobs
 from support.twins.options import Dice
 
 _SCRIPTS = Path(__file__).with_name("scripts")
 #: Kind -> what draws its settings, and its files. The first file becomes train.py.
 KINDS = {
-    "trainer": (trainer_jobs, ("with_trainer.py", "common.py")),
-    "lightning": (lightning_jobs, ("with_lightning.py", "common.py", "pieces.py")),
-    "loop": (loop_jobs, ("with_loop.py", "common.py", "pieces.py", "training.py")),
-    "session": (loop_jobs, ("with_session.py", "common.py", "pieces.py", "training.py")),
+    "trainer": (trainer_jobs, ("with_trainer.py", "tiny_models.py")),
+    "lightning": (lightning_jobs, ("with_lightning.py", "pieces.py")),
+    "loop": (loop_jobs, ("with_loop.py", "pieces.py", "training.py")),
+    "session": (loop_jobs, ("with_session.py", "pieces.py", "training.py")),
 }
+#: State that no framework saves (scripts/state.py).
+_STATE = ("keeps_an_average", "counts_steps", "schedules_a_factor", "reads_files")
+#: These look ill, since two runs differ in them, but are sound. gridctl must let such a job finish.
+CONTROLS = ("augments_unseeded", "keeps_a_clock")
 #: Habits of any script.
 HABITS = (
+    *_STATE,
+    *CONTROLS,
     "reads_its_path",
     "reads_its_place",
     "sets_threads",
@@ -32,6 +38,9 @@ HABITS = (
 )
 #: For the habits that hide much else of a job, or take minutes.
 _CHANCES = {"subclass_with_epoch": 0.03, "waits_for_an_evaluation": 0.1, "uploads_at_the_end": 0.1}
+_CHANCES |= dict.fromkeys((*_STATE, "stream"), 0.3) | {"augments_unseeded": 0.1}
+_DATA_FILES = 9
+_LINES_PER_FILE = 17
 #: gridctl begins its snapshots and checkpoints within this time.
 LONG_S = 28.0
 # The output guard can hide what `open` writes, so a spare or a warm-up would not count as a start.
@@ -43,13 +52,21 @@ if __name__ == "__main__":
 """
 
 
+def _data_files() -> dict[str, str]:
+    numbers = iter(range(_DATA_FILES * _LINES_PER_FILE))
+    return {
+        f"weights-{part}.txt": "".join(f"{1 - next(numbers) / 400}\n" for _ in range(_LINES_PER_FILE))
+        for part in range(_DATA_FILES)
+    }
+
+
 @dataclass(frozen=True)
 class Job:
     """A job that may be healthy: only running it shows."""
 
     kind: str
     ranks: int
-    is_long: bool  #: under gridctl its steps wait, so that it trains for `LONG_S`
+    is_long: bool  #: it has more batches; without faults they wait, so that it trains for `LONG_S`
     habits: list[str]
     settings: dict[str, Any]
 
@@ -64,8 +81,9 @@ class Job:
         if self.kind == "lightning":
             text = text.replace("lightning.pytorch", self.settings["package"])
         files = {"train.py": text}
-        files |= {name: (_SCRIPTS / name).read_text() for name in modules}
-        return files | {"job.json": json.dumps(asdict(self), indent=1)}
+        files |= {name: (_SCRIPTS / name).read_text() for name in ("common.py", "state.py", *modules)}
+        files |= _data_files() if "reads_files" in self.habits else {}
+        return files | {"job.json": json.dumps(asdict(self) | {"data_files": _DATA_FILES}, indent=1)}
 
     def write(self, folder: Path) -> None:
         folder.mkdir(parents=True)
@@ -73,8 +91,10 @@ class Job:
             (folder / name).write_text(text)
 
 
-def kind_of(seed: int) -> str:
-    return Dice(str(seed)).weighted("kind", {"trainer": 8, "lightning": 7, "loop": 2, "session": 3})
+def kind_of(seed: int, *, has_faults: bool = False) -> str:
+    """A loop without a `Session` has only the level `restart`, at which no recovery is exact."""
+    kind = Dice(str(seed)).weighted("kind", {"trainer": 8, "lightning": 7, "loop": 2, "session": 3})
+    return "session" if has_faults and kind == "loop" else kind
 
 
 def level_of(seed: int) -> str:
@@ -82,17 +102,22 @@ def level_of(seed: int) -> str:
     return Dice(str(seed)).weighted("protect", {"auto": 6, "checkpoint": 3, "restart": 1})
 
 
-def draw(seed: int, attempt: int = 0) -> Job:
+def draw(seed: int, attempt: int = 0, *, has_faults: bool = False) -> Job:
     """Return a seed's job. If that is not healthy, the next attempt gives one of the same kind."""
     fixed = Dice(str(seed))
     dice = fixed.within(attempt)
-    kind = kind_of(seed)
+    kind = kind_of(seed, has_faults=has_faults)
     source = KINDS[kind][0]
     habits = [habit for habit in (*HABITS, *source.HABITS) if dice.happens(habit, _CHANCES.get(habit, 0.15))]
+    if not has_faults:  # all files of such a job are compared
+        habits = [habit for habit in habits if habit != "augments_unseeded"]
+    settings = source.draw(dice, habits)
+    if kind == "trainer":
+        settings |= architectures.draw(fixed, dice)
     return Job(
         kind=kind,
-        ranks=fixed.weighted("ranks", {2: 5, 1: 1}),
-        is_long=fixed.happens("long", 0.5),
+        ranks=fixed.weighted("ranks", {2: 1, 1: 1} if has_faults else {2: 5, 1: 1}),
+        is_long=has_faults or fixed.happens("long", 0.5),
         habits=habits,
-        settings=source.draw(dice, habits),
+        settings=settings,
     )

@@ -14,15 +14,27 @@ from typing import Any
 
 #: Packages that would change other tests lie beside the environment's own.
 EXTRA_PACKAGES = Path(sys.prefix) / "torchao"
+#: peft lies among packages that take seconds to import.
+_PUBLIC_PACKAGES = Path(sys.prefix) / "public"
 GPU = "needs a GPU or another accelerator"
 NETWORK = "needs the network"
 
 
 def lacks(package: str) -> str:
     """Return why an option that needs this package is left out; "" if the package is there."""
-    if (EXTRA_PACKAGES / package).is_dir() or importlib.util.find_spec(package):
+    folder = _PUBLIC_PACKAGES if package == "peft" else EXTRA_PACKAGES
+    if (folder / package).is_dir() or importlib.util.find_spec(package):
         return ""
     return f"needs the package {package}"
+
+
+def link_peft(folder: Path) -> Path:
+    """Make `folder` a place for `sys.path` that has peft alone, and return it."""
+    folder.mkdir(parents=True, exist_ok=True)
+    for part in _PUBLIC_PACKAGES.glob("peft*"):
+        if not (folder / part.name).is_symlink():
+            (folder / part.name).symlink_to(part)
+    return folder
 
 
 def values_of_type(annotation: Any) -> list[Any]:

@@ -18,11 +18,10 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from gridagent.wire.exits import EXIT_REQUEUE
 from support.fleets.agents import free_port
 from support.fleets.one_line import Launcher
 from support.twins.jobs import Job
-from support.twins.options import EXTRA_PACKAGES
+from support.twins.options import EXTRA_PACKAGES, link_peft
 
 #: A run that takes this long on a loaded machine hangs.
 RUN_S_MAX = 900.0
@@ -85,15 +84,16 @@ def _environ(home: Path) -> dict[str, str]:
     return environ
 
 
-def _environ_of(job: Job, home: Path) -> dict[str, str]:
-    """transformers imports torchao wherever it finds it, which takes seconds."""
+def environ_of(job: Job, home: Path) -> dict[str, str]:
+    """transformers imports what it finds of its optional packages, which takes seconds. So few are shown."""
     optimizer = job.settings.get("optimizer") or job.settings["arguments"].get("optim", "")
-    if optimizer.endswith("bit"):
-        return _environ(home) | {"PYTHONPATH": str(EXTRA_PACKAGES)}
-    return _environ(home)
+    folders = [EXTRA_PACKAGES] if optimizer.endswith("bit") else []
+    if job.settings.get("adapter"):
+        folders.append(link_peft(home / "packages"))
+    return _environ(home) | ({"PYTHONPATH": os.pathsep.join(map(str, folders))} if folders else {})
 
 
-def _run(seed_folder: Path, name: str, start: Path, run_in: Callable[[Path, Path], int]) -> Run:
+def run_in_copy(seed_folder: Path, name: str, start: Path, run_in: Callable[[Path, Path], int]) -> Run:
     """Copy `start`, call `run_in(work, log)`, and move all that it leaves to the folder `name`."""
     run = Run(seed_folder / name)
     work = seed_folder / "work"
@@ -117,7 +117,7 @@ def under_torchrun(job: Job, start: Path, name: str = "torchrun") -> Run:
             process = subprocess.Popen(
                 [*torchrun, f"--nproc-per-node={job.ranks}", "train.py"],
                 cwd=work,
-                env=_environ_of(job, work.parent),
+                env=environ_of(job, work.parent),
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
@@ -130,51 +130,32 @@ def under_torchrun(job: Job, start: Path, name: str = "torchrun") -> Run:
             process.terminate()  # torchrun then ends its ranks
             process.wait()
 
-    return _run(start.parent, name, start, run_in)
+    return run_in_copy(start.parent, name, start, run_in)
 
 
-def under_gridctl(
-    job: Job,
-    start: Path,
-    flags: Sequence[str],
-    pause_s: float,
-    meanwhile: Callable[[Launcher, Path], None] | None = None,
-) -> Run:
-    """Each batch waits `pause_s`. `meanwhile` gets the launcher and the working directory, as for a kill.
-
-    A job that stops with status 75 is continued with the same line.
-    """
+def under_gridctl(job: Job, start: Path, flags: Sequence[str], pause_s: float) -> Run:
+    """Each batch waits `pause_s`."""
 
     def run_in(work: Path, log: Path) -> int:
         words = [f"--nproc-per-node={job.ranks}", *flags, "--", "python", "train.py"]
-        environ = _environ_of(job, work.parent) | {"TWIN_PAUSE_S": str(pause_s)}
-        environ |= {"TWIN_FAULTS": "1"} if meanwhile else {}
-        status = launch(Launcher(work, words, environ, []), work, log, meanwhile)
-        if meanwhile and status == EXIT_REQUEUE:
-            status = launch(Launcher(work, words, environ, []), work, log, None)
-        return status
-
-    def launch(launcher: Launcher, work: Path, log: Path, strike) -> int:
+        launcher = Launcher(work, words, environ_of(job, work.parent) | {"TWIN_PAUSE_S": str(pause_s)}, [])
         try:
-            if strike:
-                strike(launcher, work)
             return launcher.process.wait(RUN_S_MAX)
         except subprocess.TimeoutExpired:
             return HUNG
         finally:
             launcher.lose()
-            with log.open("a") as file:
-                file.write(launcher.log)
+            log.write_text(launcher.log)
             next(work.glob("launch-*.log")).unlink()
 
-    return _run(start.parent, "gridctl", start, run_in)
+    return run_in_copy(start.parent, "gridctl", start, run_in)
 
 
 def in_forks(job: Job, start: Path, **variables: str) -> Run:
     """Run the ranks as forks of this process, which has imported the framework and used none of it."""
 
     def run_in(work: Path, log: Path) -> int:
-        environ = _environ_of(job, work.parent) | variables
+        environ = environ_of(job, work.parent) | variables
         environ |= dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE"), str(job.ranks))
         environ |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "GROUP_RANK": "0"}
         environ["TORCHELASTIC_RUN_ID"] = "forked"
@@ -183,7 +164,7 @@ def in_forks(job: Job, start: Path, **variables: str) -> Run:
         with _running(ranks):
             return _first_failure(ranks)
 
-    return _run(start.parent, "forked", start, run_in)
+    return run_in_copy(start.parent, "forked", start, run_in)
 
 
 @contextlib.contextmanager

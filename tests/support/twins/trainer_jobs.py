@@ -172,5 +172,5 @@ def draw(dice: Dice, habits: list[str]) -> dict[str, Any]:
     if "early_stopping" in habits:
         drawn |= _KEEPS_BEST | {"load_best_model_at_end": True}
     if "stream" in habits:
-        drawn.setdefault("max_steps", 40)
-    return {"model": dice.pick("model", ("gpt2", "llama", "bert")), "arguments": drawn}
+        drawn.setdefault("max_steps", 80)
+    return {"arguments": drawn}

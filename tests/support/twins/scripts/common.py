@@ -2,6 +2,7 @@
 
 import atexit
 import gc
+import io
 import itertools
 import json
 import os
@@ -25,8 +26,9 @@ IS_EARLIER = "TWIN_EARLIER" in os.environ
 _PAUSE_S = float(os.environ.get("TWIN_PAUSE_S", 0))
 _PLACE = "RANK LOCAL_RANK WORLD_SIZE LOCAL_WORLD_SIZE GROUP_RANK GROUP_WORLD_SIZE ROLE_RANK OMP_NUM_THREADS"
 #: Rank 0 waits this long for something outside. Only a paced run waits, since that changes no result.
-_OUTSIDE_S = 130 if _PAUSE_S and RANK == 0 and "TWIN_FAULTS" not in os.environ else 0
+_OUTSIDE_S = 130 if _PAUSE_S and RANK == 0 else 0
 _open_logs = []
+_clock = {}
 _batches = itertools.count(1)
 
 
@@ -39,15 +41,42 @@ def note(name, value):
         print(name, value, file=notes)
 
 
+def noise():
+    """Return a number for an augmentation that no seed decides."""
+    return random.SystemRandom().gauss(0, 0.01) if has("augments_unseeded") else 0.0
+
+
+def _really_in(name):
+    """gridctl's output guard does not cover `FileIO`."""
+    with io.FileIO(name) as file:
+        return file.readall().split()
+
+
+def _wait_at_the_gate():
+    """Count the batch, and hold rank 0 while the test prepares a fault. A warm-up does neither."""
+    pid = str(os.getpid()).encode()
+    with open(f"../pids-{RANK}", "ab") as pids:
+        pids.write(pid + b"\n")
+    if _really_in(f"../pids-{RANK}")[-1:] != [pid]:  # the guard has hidden the line
+        return
+    with io.FileIO(f"../batches-{RANK}", "a") as batches:
+        batches.write(pid + b"\n")
+    count = len(_really_in(f"../batches-{RANK}"))
+    while RANK == 0 and count >= int(_really_in("../gate")[0]):
+        time.sleep(0.02)
+
+
 def record(loss):
     """Note a training batch's loss, and let the batch take its time."""
     with open(f"losses-{RANK}.txt", "a") as losses:
         print(float(loss.detach()).hex(), file=losses)
-    with open(f"../pids-{RANK}", "a") as pids:
-        print(os.getpid(), file=pids)
+    if has("keeps_a_clock"):
+        _clock["last_unix_s"] = time.time()
     for log in _open_logs:
         print("a batch", file=log)
     time.sleep(_PAUSE_S)
+    if "TWIN_FAULTS" in os.environ:
+        _wait_at_the_gate()
     if next(_batches) == 15 and has("waits_for_an_evaluation"):
         time.sleep(_OUTSIDE_S)
 
@@ -76,11 +105,11 @@ def begin(script):
         atexit.register(note, "exit", "reached")
 
 
-def end(model):
+def end(model, kept):
     import numpy as np
     import torch
 
-    torch.save(model.state_dict(), f"final-{RANK}.pt")
+    torch.save({"weights": model.state_dict(), **kept.result()}, f"final-{RANK}.pt")
     note("next random numbers", [random.random(), np.random.rand(), torch.rand(1).item()])
     if has("runs_a_program"):
         note("program", subprocess.check_output([sys.executable, "-c", "print(6 * 7)"]))

@@ -35,14 +35,15 @@ def training_data():
     return Stream() if has("stream") else table(2 * common.SAMPLES, seed=0)
 
 
-def sparse(samples):
+def collate(samples):
     inputs, labels = default_collate(samples)
-    return inputs.to_sparse(), labels
+    inputs = inputs + common.noise()
+    return (inputs.to_sparse() if has("sparse_batches") else inputs), labels
 
 
 def loader(data, batch_size=4, **more):
-    if has("sparse_batches"):
-        more["collate_fn"] = sparse
+    if has("sparse_batches") or has("augments_unseeded"):
+        more["collate_fn"] = collate
     if has("loader_workers"):
         more |= {"num_workers": 1, "persistent_workers": SETTINGS["batch_norm"]}
     return DataLoader(data, batch_size=batch_size, **more)

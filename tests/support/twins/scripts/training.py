@@ -7,6 +7,7 @@ import pieces
 import torch
 import torch.distributed as dist
 from common import SETTINGS, has
+from state import Kept
 from torch import nn
 from torch.utils.data import DistributedSampler
 
@@ -26,6 +27,7 @@ class Training:
         data = pieces.training_data()
         self.sampler = None if has("stream") else DistributedSampler(data)
         self.loader = pieces.loader(data, sampler=self.sampler)
+        self.kept = Kept()
         self.first_epoch = 0
         if os.path.exists("last.pt"):
             saved = torch.load("last.pt", weights_only=False)
@@ -38,27 +40,29 @@ class Training:
         if self.sampler is not None:
             self.sampler.set_epoch(epoch)
 
-    def _gradients(self, inputs, labels):
+    def _gradients(self, inputs, labels, factor):
         self.model.zero_grad()
         parts = 2 if has("accumulates") else 1
         for some_inputs, some_labels in zip(inputs.to_dense().chunk(parts), labels.chunk(parts), strict=True):
             with torch.autocast("cpu", enabled=has("autocast")):
                 loss = nn.functional.cross_entropy(self.model(some_inputs), some_labels) * self.difficulty
-            loss.backward()
+            (factor * loss).backward()
         if has("reduces_by_hand"):
             for parameter in self.model.parameters():
                 dist.all_reduce(parameter.grad)
+        self.kept.scale_gradients(self.model)
         if has("clips"):
             nn.utils.clip_grad_norm_(self.model.parameters(), 0.5)
         return loss
 
-    def step(self, inputs, labels):
+    def step(self, inputs, labels, factor=1.0):
         if SETTINGS["optimizer"] == "LBFGS":
-            loss = self.optimizer.step(lambda: self._gradients(inputs, labels))
+            loss = self.optimizer.step(lambda: self._gradients(inputs, labels, factor))
         else:
-            loss = self._gradients(inputs, labels)
+            loss = self._gradients(inputs, labels, factor)
             self.optimizer.step()
         pieces.step_scheduler(self.scheduler, 1.0)
+        self.kept.end_step(self.network)
         if self.average is not None:
             self.average.update_parameters(self.network)
         return loss
@@ -82,4 +86,4 @@ class Training:
     def end(self):
         if not has("keeps_its_group"):
             dist.destroy_process_group()
-        common.end(self.average or self.network)
+        common.end(self.average or self.network, self.kept)

@@ -6,6 +6,7 @@ import pieces
 import torch
 import torchmetrics
 from common import SETTINGS, has
+from state import Kept, is_kept
 
 
 def training_loader(batch_size):
@@ -115,6 +116,17 @@ for _hook in vars(pl.Callback):
         setattr(Writing, _hook, _tracing(_hook))
 
 
+class Keeping(pl.Callback):
+    def __init__(self):
+        self.kept = Kept()
+
+    def on_before_optimizer_step(self, trainer, module, optimizer):
+        self.kept.scale_gradients(module)
+
+    def on_train_batch_end(self, trainer, module, *_):
+        self.kept.end_step(module)
+
+
 class BaseFinetuning(pl.callbacks.BaseFinetuning):
     def freeze_before_training(self, module):
         self.freeze(module.backbone)
@@ -165,6 +177,8 @@ def make_trainer(**changes):
     if "plugins" in arguments:
         arguments["plugins"] = getattr(pl.plugins, arguments["plugins"])()
     callbacks = [make_callback(*item) for item in SETTINGS["callbacks"].items()]
+    if is_kept():
+        callbacks.append(Keeping())
     if has("writing_callback"):
         callbacks.append(Writing())
     return (OwnTrainer if has("subclass") else pl.Trainer)(callbacks=callbacks, **arguments)
@@ -200,7 +214,7 @@ def main():
     if has("tests_and_predicts") or "BasePredictionWriter" in SETTINGS["callbacks"]:
         common.note("tested", trainer.test(model, datamodule=data))
         trainer.predict(model, datamodule=data)
-    common.end(model)
+    common.end(model, next((one for one in trainer.callbacks if isinstance(one, Keeping)), Keeping()).kept)
 
 
 if __name__ == "__main__":

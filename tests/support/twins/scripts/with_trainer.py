@@ -2,14 +2,14 @@ import os
 from pathlib import Path
 
 import common
+import tiny_models
 import torch
 import transformers
 from common import SETTINGS, has
+from state import Kept, is_kept
+from tiny_models import collate, rows
 from transformers import Trainer, TrainerCallback, TrainingArguments
 from transformers.trainer_utils import get_last_checkpoint
-
-WORDS = 128
-LENGTH = 8
 
 
 @torch.compiler.disable
@@ -19,36 +19,18 @@ def record(model, _inputs, output):
 
 
 def make_model():
-    sizes = {"vocab_size": WORDS, "hidden_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
-    sizes |= {"max_position_embeddings": LENGTH, "bos_token_id": 1, "eos_token_id": 1, "pad_token_id": 0}
-    if SETTINGS["model"] == "gpt2":
-        model = transformers.GPT2LMHeadModel(transformers.GPT2Config(**sizes))
-    elif SETTINGS["model"] == "llama":
-        model = transformers.LlamaForCausalLM(transformers.LlamaConfig(intermediate_size=32, **sizes))
-    else:
-        config = transformers.BertConfig(intermediate_size=32, **sizes)
-        model = transformers.BertForSequenceClassification(config)
+    model = tiny_models.make()
     if has("frozen_layers"):
-        model.get_input_embeddings().requires_grad_(False)
+        next(model.parameters()).requires_grad_(False)
     model.register_forward_hook(record)
     return model
 
 
-def rows(count, seed):
-    generator = torch.Generator().manual_seed(seed)
-    lengths = torch.randint(3, LENGTH + 1, (count,), generator=generator).tolist()
-    return [{"input_ids": torch.randint(2, WORDS, (n,), generator=generator).tolist()} for n in lengths]
-
-
 class Stream(torch.utils.data.IterableDataset):
+    """It is read several times."""
+
     def __iter__(self):
-        yield from rows(common.SAMPLES, seed=0)
-
-
-def collate(samples):
-    ids = torch.tensor([[*one["input_ids"], *[0] * LENGTH][:LENGTH] for one in samples])
-    labels = ids[:, 0] % 2 if SETTINGS["model"] == "bert" else ids.masked_fill(ids == 0, -100)
-    return {"input_ids": ids, "attention_mask": (ids != 0).long(), "labels": labels}
+        yield from rows(44, seed=0)
 
 
 def metrics(prediction, compute_result=True):
@@ -114,6 +96,17 @@ for _event in vars(TrainerCallback):
         setattr(Writing, _event, _tracing(_event))
 
 
+class Keeping(TrainerCallback):
+    def __init__(self):
+        self.kept = Kept()
+
+    def on_pre_optimizer_step(self, args, state, control, model=None, **kwargs):
+        self.kept.scale_gradients(model)
+
+    def on_step_end(self, args, state, control, model=None, **kwargs):
+        self.kept.end_step(model)
+
+
 class Stopping(TrainerCallback):
     def __init__(self, step):
         self.step = step
@@ -131,6 +124,8 @@ def make_trainer(**changes):
         optimizer = torch.optim.SGD(parts["model"].parameters(), lr=0.01, momentum=0.9)
         parts["optimizers"] = optimizer, None
     callbacks = [Writing()] if has("writing_callback") else []
+    if is_kept():
+        callbacks.append(Keeping())
     if has("early_stopping"):
         callbacks.append(transformers.EarlyStoppingCallback(2, 0.01))
     if common.IS_EARLIER or has("stopping_callback"):
@@ -182,7 +177,7 @@ def main():
     if has("predicts"):
         trainer.save_metrics("eval", trainer.evaluate())
         common.note("predicted", trainer.predict(rows(6, seed=2)).metrics["test_loss"])
-    common.end(trainer.model)
+    common.end(trainer.model, (trainer.pop_callback(Keeping) or Keeping()).kept)
 
 
 if __name__ == "__main__":
