@@ -1,5 +1,6 @@
 """The twin test's generator covers the frameworks' lists, and its comparison sees what it must."""
 
+import itertools
 import json
 import os
 import subprocess
@@ -8,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from support.twins import jobs
+from support.twins import faults, jobs, seeds
 from support.twins.comparison import differences, differing_files
 from support.twins.options import Dice, Options
 from support.twins.running import Run
@@ -16,12 +17,12 @@ from support.twins.running import Run
 #: Runs apart, since the frameworks take seconds to import and stay in the process.
 SURVEY = """
 import json
-from support.twins import jobs, lightning_jobs, loop_jobs, trainer_jobs
+from support.twins import architectures, jobs, lightning_jobs, loop_jobs, trainer_jobs
 
 first = [jobs.draw(seed, attempt).files() for seed in range(40) for attempt in range(2)]
 for files in first:
     compile(files["train.py"], "train.py", "exec")
-drawn = [jobs.draw(seed) for seed in range(3000)]
+drawn = [jobs.draw(seed, has_faults=seed >= 2000) for seed in range(3000)]
 never = []
 for kind, source in (("trainer", trainer_jobs), ("lightning", lightning_jobs)):
     options = source.arguments()
@@ -36,7 +37,10 @@ never += set(loop_jobs.schedulers()) - {job.settings.get("scheduler") for job in
 for kind, (source, _) in jobs.KINDS.items():
     habits = {habit for job in drawn if job.kind == kind for habit in job.habits}
     never += {*jobs.HABITS, *source.HABITS} - habits
+never += architectures.FAMILIES.keys() - {job.settings.get("family") for job in drawn}
 print(json.dumps({
+    "models": len({job.settings.get("model") for job in drawn}),
+    "experts": architectures.names_in("experts"),
     "repeats": first[::2] == [job.files() for job in drawn[:40]],
     "distinct": len({files["job.json"] for files in first}),
     "never": never,
@@ -51,6 +55,9 @@ def test_seeds_reach_every_option_and_always_give_the_same_jobs() -> None:
     found = json.loads(subprocess.check_output([sys.executable, "-c", SURVEY], env=environ))
     assert found["never"] == [], "give each new option of a framework values, or a reason to leave it out"
     assert {"adamw_torch", "adafactor", "sgd"} <= set(found["optimizers"])
+    assert found["models"] > 200
+    assert "mixtral" in found["experts"]
+    assert "llama" not in found["experts"]
     assert found["distinct"] == 80
     assert found["repeats"]
 
@@ -111,6 +118,44 @@ def test_status_starts_and_losses_are_compared(tmp_path, change, line) -> None:
     reference = finished(tmp_path / "reference")
     assert differences(reference, finished(tmp_path / "same")) == []
     assert differences(reference, finished(tmp_path / "other", **change))[0] == line
+
+
+def test_each_job_gets_two_or_three_faults_in_every_order() -> None:
+    drawn = {tuple(fault.kind for fault in faults.draw(seed, 2)) for seed in range(1000)}
+    every = itertools.chain(*(itertools.product(("kill", "swap", "SIGTERM"), repeat=n) for n in (2, 3)))
+    assert drawn == {kinds for kinds in every if kinds.count("swap") <= 1}
+
+
+@pytest.mark.parametrize(
+    ("habit", "status", "cause", "files", "struck", "verdict"),
+    [
+        ("", 0, "", {}, 2, "equal"),
+        ("", 0, "", {"losses-0.txt": "1 2 2 3"}, 2, "equal"),
+        ("", 0, "", {"final-0.txt": "other"}, 2, "wrong"),
+        ("", 0, "", {"result.txt": None}, 2, "wrong"),
+        ("", 0, "", {}, 1, "error"),
+        ("", 1, "no state is whole", {}, 2, "wrong"),
+        ("", 75, "no state is whole", {"final-0.txt": None}, 1, "refused"),
+        ("", 75, "not in the log", {}, 1, "wrong"),
+        ("", 75, "", {}, 1, "wrong"),
+        ("keeps_a_clock", 75, "no state is whole", {}, 1, "wrong"),
+        ("keeps_a_clock", 0, "", {"final-0.txt": "other"}, 2, "wrong"),
+        ("augments_unseeded", 0, "", {"final-0.txt": "other"}, 2, "sound"),
+        ("augments_unseeded", 0, "", {"result.txt": None}, 2, "wrong"),
+        ("augments_unseeded", 75, "no state is whole", {}, 1, "wrong"),
+    ],
+)
+def test_verdicts_after_faults(tmp_path, habit, status, cause, files, struck, verdict) -> None:
+    reference = finished(tmp_path / "reference")
+    twin = finished(tmp_path / "twin", status)
+    (twin.folder / "output.log").write_text("gridctl: no state is whole")
+    for run, changes in ((reference, {}), (twin, files)):
+        for name, text in ({"final-0.txt": "weights", "result.txt": "1"} | changes).items():
+            if text is not None:
+                (run.work / name).write_text(text)
+    job = jobs.Job("session", 1, True, [habit], {})
+    found = seeds.verdict_after_faults(job, reference, faults.Struck(twin, ["kill"] * struck, 3, cause), 2)
+    assert found[0] == verdict
 
 
 def test_files_are_compared_by_value_apart_from_times(tmp_path) -> None:

@@ -1,4 +1,4 @@
-"""Healthy jobs that a seed draws come out the same under torchrun and under `gridctl launch`.
+"""Jobs that a seed draws come out the same under torchrun and under `gridctl launch`, also after faults.
 
 `python -m support.twins` runs any range of seeds.
 """
@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from support.marks import in_full
+from support.marks import first_in_ci, in_full
 from support.twins import jobs, running
 from support.twins.comparison import differences
 from support.twins.jobs import Job
@@ -21,6 +21,8 @@ TESTS = Path(__file__).parents[2]
 IN_CI = {"trainer": 1, "lightning": 2, "session": 0}
 #: The first ones, and those that have found a difference.
 SEEDS = (*range(16), 68, 82, 114)
+#: A cheap one, and others for each kind of job and of fault.
+WITH_FAULTS = (6, 10)
 
 
 def check_seed(seed: int, folder: Path, *flags: str) -> None:
@@ -28,10 +30,10 @@ def check_seed(seed: int, folder: Path, *flags: str) -> None:
     command = [sys.executable, "-m", "support.twins", str(seed), str(seed), f"--folder={folder}", *flags]
     environ = {**os.environ, "PYTHONPATH": str(TESTS)}
     done = subprocess.run(command, env=environ, capture_output=True, text=True, check=False)
-    for file in [*folder.glob("*/differences.txt"), *folder.glob("*/gridctl/output.log")]:
-        print(file.read_text(errors="replace")[-6000:])
+    for file in folder.rglob("differences.txt"):
+        print(file.read_text(), file.with_name("output.log").read_text(errors="replace")[-6000:])
     assert done.returncode == 0, done.stdout + done.stderr
-    assert done.stdout.startswith(f"same {seed}: {jobs.kind_of(seed)}")
+    assert done.stdout.startswith(f"equal {seed}: {jobs.kind_of(seed, has_faults=bool(flags))}"), done.stdout
 
 
 @pytest.mark.parametrize(("kind", "seed"), IN_CI.items())
@@ -45,8 +47,8 @@ def test_a_seed_has_an_equal_twin(tmp_path, seed) -> None:
     check_seed(seed, tmp_path)
 
 
-@pytest.mark.parametrize("seed", in_full(300, 301, 302, 603, 631, 701, 788, 804, 851))
-def test_a_twin_that_is_killed_and_preempted_loses_no_file(tmp_path, seed) -> None:
+@pytest.mark.parametrize("seed", first_in_ci(*WITH_FAULTS))
+def test_after_faults_at_each_level_a_twin_is_equal_and_has_lost_no_file(tmp_path, seed) -> None:
     check_seed(seed, tmp_path, "--faults")
 
 
@@ -56,7 +58,10 @@ TRAINER = Job(
     is_long=False,
     habits=[],
     settings={
+        "family": "causal",
+        "auto_class": "AutoModelForCausalLM",
         "model": "gpt2",
+        "adapter": None,
         "arguments": {"output_dir": "out", "use_cpu": True, "per_device_train_batch_size": 4},
     },
 )

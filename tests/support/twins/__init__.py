@@ -1,4 +1,5 @@
-"""The twin test: a healthy job must come out the same under torchrun and under `gridctl launch`.
+"""The twin test: a job must come out the same under torchrun and under `gridctl launch`, also after faults.
 
-`jobs` draws a job from a seed, `running` runs it, `comparison` lists the differences, and `seeds` joins them.
+`jobs` draws a job from a seed, `running` runs it, `faults` strikes it, `comparison` lists the differences,
+and `seeds` gives the verdict.
 """

@@ -33,6 +33,10 @@ _GAP_MIN_BATCHES = 8
 _CRAWL_S = 0.5
 #: A job that has not reached a batch by then hangs, even on a loaded machine.
 _PATIENCE_S = 400.0
+#: A job that takes no checkpoints by then, as one without an adapter, gets its fault all the same.
+_SET_UP_S = 20.0
+_POLL_S = 0.05
+_FIRST_GATE_BATCHES = 6
 _OPEN = 10**9
 
 
@@ -51,7 +55,7 @@ def draw(seed: int, ranks: int) -> list[Fault]:
     for number in range(dice.pick("count", (2, 3))):
         own = dice.within(number)
         kind = own.weighted("kind", kinds)
-        faults.append(Fault(kind, own.pick("share", (0.12, 0.17, 0.22)), own.pick("rank", range(ranks))))
+        faults.append(Fault(kind, own.pick("share", (0.1, 0.14, 0.18)), own.pick("rank", range(ranks))))
         if kind == SWAP:
             del kinds[SWAP]
     return faults
@@ -87,12 +91,12 @@ class _Story:
         """Return the status of the last launch."""
         strike = {KILL: self._kill, SWAP: self._swap, TERM: self._terminate}
         try:
-            self._move_gate(0)
+            self._move_gate(_FIRST_GATE_BATCHES)
             self._launch()
+            self._hold()
             for fault in faults:
                 self._move_gate(self.batches() + max(_GAP_MIN_BATCHES, int(fault.share * batches)))
-                self._wait(lambda: self.batches() >= self._gate)
-                self._crawl(lambda: "ranks report the level" in self._log())
+                self._hold()
                 strike[fault.kind](fault)
             self._move_gate(_OPEN)
             self._wait(lambda: False)
@@ -109,8 +113,17 @@ class _Story:
     def _pids(self, rank: int) -> list[int]:
         return list(map(int, (self._outside / f"batches-{rank}").read_text().split()))
 
-    def _log(self) -> str:
-        return "".join(launcher.log for launcher in self._launchers)
+    def _hold(self) -> None:
+        """Wait for rank 0 at the gate, and for the controller, which a job of a second would outrun."""
+        self._wait(lambda: self.batches() >= self._gate)
+        until_s = time.monotonic() + _SET_UP_S
+        self._crawl(lambda: self._takes_checkpoints() or time.monotonic() > until_s, poll_s=0.5)
+
+    def _takes_checkpoints(self) -> bool:
+        ranks = (self._machine.data("jobs", "train") or {}).get("ranks", ())
+        return bool(ranks) and all(
+            rank["pid"] in self._pids(rank["rank"])[-1:] and rank["protection"].get("saving") for rank in ranks
+        )
 
     def _launch(self) -> None:
         command = ("python", "train.py")
@@ -131,7 +144,7 @@ class _Story:
         (self._outside / "gate.new").write_text(str(batches))
         (self._outside / "gate.new").replace(self._outside / "gate")
 
-    def _wait(self, poll: Callable[[], Any], pause_s: float = 0.05) -> Any:
+    def _wait(self, poll: Callable[[], Any], poll_s: float = _POLL_S) -> Any:
         """Return the first true result. Raises `_Ended` and `_Hung`."""
         until_s = time.monotonic() + _PATIENCE_S
         while not (found := poll()):
@@ -139,10 +152,10 @@ class _Story:
                 raise _Ended
             if time.monotonic() > until_s:
                 raise _Hung
-            time.sleep(pause_s)
+            time.sleep(poll_s)
         return found
 
-    def _crawl(self, poll: Callable[[], Any]) -> None:
+    def _crawl(self, poll: Callable[[], Any], poll_s: float = _POLL_S) -> None:
         """Wait, and let single batches pass: ever more slowly, or a loaded machine would use up all."""
         pause_s = _CRAWL_S
         next_s = time.monotonic() + pause_s
@@ -155,7 +168,7 @@ class _Story:
                 next_s = time.monotonic() + pause_s
             return poll()
 
-        self._wait(step_and_poll)
+        self._wait(step_and_poll, poll_s)
 
     def _kill(self, fault: Fault) -> None:
         os.kill(self._pids(fault.rank)[-1], signal.SIGKILL)
@@ -176,8 +189,9 @@ class _Story:
             applied = user.submit(self._machine.gridctl, "swap", "apply", plan["id"], *AGREED)
             self._crawl(applied.done)
         done = applied.result()
-        (self._outside / "swap.log").write_text(f"{plan}\n{done.stdout}{done.stderr}")
-        self.struck.append(SWAP if done.returncode == Exit.OK else f"{SWAP} (status {done.returncode})")
+        (self._outside / "swap.log").write_text(f"{done.stdout}{done.stderr}")
+        outcome = plan["runbook"] if done.returncode == Exit.OK else f"declined with {done.returncode}"
+        self.struck.append(f"{SWAP} ({outcome})")
 
     def _plan(self) -> dict[str, Any]:
         def is_parked() -> bool:
