@@ -122,7 +122,8 @@ class _Story:
     def _takes_checkpoints(self) -> bool:
         ranks = (self._machine.data("jobs", "train") or {}).get("ranks", ())
         return bool(ranks) and all(
-            rank["pid"] in self._pids(rank["rank"])[-1:] and rank["protection"].get("saving") for rank in ranks
+            rank["pid"] in self._pids(rank["rank"])[-1:] and rank["protection"].get("saving")
+            for rank in ranks
         )
 
     def _launch(self) -> None:
