@@ -9,6 +9,7 @@ import importlib
 import multiprocessing
 import multiprocessing.connection
 import os
+import signal
 import sys
 import time
 import traceback
@@ -51,6 +52,7 @@ def _word(folder: Path, seed: int) -> str:
 
 
 def _judge(folder: Path, seed: int, has_faults: bool) -> None:
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # or its launchers would outlive it
     try:
         judge = seeds.judge_with_faults if has_faults else seeds.judge
         word, line = judge(seed, folder / str(seed))

@@ -17,6 +17,7 @@ from gridagent.wire.exits import EXIT_REQUEUE
 from gridagent.wire.levels import LIVE
 from gridctl.cli.exits import Exit
 from gridctl.common.job_folder import JobFolder
+from support.fleets import forkserver
 from support.fleets.one_line import AGREED, Launcher, Workstation, workstation
 from support.twins import running
 from support.twins.jobs import Job
@@ -80,7 +81,6 @@ class _Story:
     def __init__(self, machine: Workstation, job: Job, level: str, *, has_spare: bool) -> None:
         self.struck: list[str] = []
         self._machine = machine
-        self._level = level
         self._has_spare = has_spare
         self._flags = [f"--nproc-per-node={job.ranks}", f"--protect={level}"]
         self._outside = machine.folder.parent
@@ -119,8 +119,11 @@ class _Story:
         until_s = time.monotonic() + _SET_UP_S
         self._crawl(lambda: self._takes_checkpoints() or time.monotonic() > until_s, poll_s=0.5)
 
+    def _ranks(self) -> list[dict[str, Any]]:
+        return (self._machine.data("jobs", "train") or {}).get("ranks", [])
+
     def _takes_checkpoints(self) -> bool:
-        ranks = (self._machine.data("jobs", "train") or {}).get("ranks", ())
+        ranks = self._ranks()
         return bool(ranks) and all(
             rank["pid"] in self._pids(rank["rank"])[-1:] and rank["protection"].get("saving")
             for rank in ranks
@@ -185,9 +188,13 @@ class _Story:
         self._launch()
 
     def _swap(self, _: Fault) -> None:
+        machine = self._machine
         with ThreadPoolExecutor(1) as user:
             plan = self._plan()
-            applied = user.submit(self._machine.gridctl, "swap", "apply", plan["id"], *AGREED)
+            words = ["swap", "apply", plan["id"], *AGREED]
+            applied = user.submit(
+                forkserver.run, words, machine.environ, "", str(machine.folder), _PATIENCE_S
+            )
             self._crawl(applied.done)
         done = applied.result()
         (self._outside / "swap.log").write_text(f"{done.stdout}{done.stderr}")
@@ -198,9 +205,10 @@ class _Story:
         def is_parked() -> bool:
             return any(spare["state"] == "parked" for spare in self._machine.data("spares") or ())
 
-        if self._level == LIVE:
+        first = self._wait(self._ranks, 2.0)[0]
+        if first["protection"]["level"] == LIVE:
             self._wait(is_parked, 2.0)
-        node = self._machine.data("jobs", "train")["ranks"][0]["node"]
+        node = first["node"]
         return self._wait(lambda: self._machine.data("swap", "plan", node), 2.0)
 
 

@@ -39,6 +39,8 @@ HABITS = (
 #: For the habits that hide much else of a job, or take minutes.
 _CHANCES = {"subclass_with_epoch": 0.03, "waits_for_an_evaluation": 0.1, "uploads_at_the_end": 0.1}
 _CHANCES |= dict.fromkeys((*_STATE, "stream"), 0.3) | {"augments_unseeded": 0.1}
+#: Options that add seconds to each start, of which a job with faults has many.
+_SLOW_STARTS = ("torch_compile", "dataloader_multiprocessing_context")
 _DATA_FILES = 9
 _LINES_PER_FILE = 17
 #: gridctl begins its snapshots and checkpoints within this time.
@@ -112,6 +114,11 @@ def draw(seed: int, attempt: int = 0, *, has_faults: bool = False) -> Job:
     if not has_faults:  # all files of such a job are compared
         habits = [habit for habit in habits if habit != "augments_unseeded"]
     settings = source.draw(dice, habits)
+    if has_faults and "arguments" in settings:
+        arguments = settings["arguments"].items()
+        settings["arguments"] = {
+            name: value for name, value in arguments if not name.startswith(_SLOW_STARTS)
+        }
     if kind == "trainer":
         settings |= architectures.draw(fixed, dice)
     return Job(
