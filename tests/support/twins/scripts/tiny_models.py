@@ -12,7 +12,7 @@ WORDS = 128
 LENGTH = 8
 IMAGE_WORD = WORDS - 1
 PIXELS = 32
-_PARAMETERS_MAX = 1_000_000
+_NUMBERS_MAX = 1_000_000
 #: A pattern for a configuration's numbers -> their limit. The first that matches counts.
 _LIMITS = {
     r"vocab": WORDS,
@@ -90,8 +90,9 @@ def make():
     config = type(default).from_dict(_shrunk(default))
     build = getattr(transformers, SETTINGS["auto_class"]).from_config
     with torch.device("meta"):
-        count = build(config).num_parameters()
-    assert count <= _PARAMETERS_MAX, f"it still has {count} parameters"
+        outline = build(config)
+    count = sum(one.numel() for one in (*outline.parameters(), *outline.buffers()))
+    assert count <= _NUMBERS_MAX, f"its tensors still hold {count} numbers"
     model = build(config)
     if SETTINGS["family"] == "vision-language":
         _image_words[:] = _words_of_an_image(model)
