@@ -36,7 +36,8 @@ never += loop_jobs.optimizers().keys() - {job.settings.get("optimizer") for job 
 never += set(loop_jobs.schedulers()) - {job.settings.get("scheduler") for job in drawn}
 for kind, (source, _) in jobs.KINDS.items():
     habits = {habit for job in drawn if job.kind == kind for habit in job.habits}
-    never += {*jobs.HABITS, *source.HABITS} - habits
+    # A plain loop gets no faults, and so no unseeded augmentation.
+    never += {*jobs.HABITS, *source.HABITS} - habits - ({"augments_unseeded"} if kind == "loop" else set())
 never += architectures.FAMILIES.keys() - {job.settings.get("family") for job in drawn}
 print(json.dumps({
     "models": len({job.settings.get("model") for job in drawn}),
