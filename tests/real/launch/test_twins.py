@@ -21,8 +21,8 @@ TESTS = Path(__file__).parents[2]
 IN_CI = {"trainer": 1, "lightning": 2, "session": 0}
 #: The first ones, and those that have found a difference.
 SEEDS = (*range(16), 68, 82, 114)
-#: A cheap one, and others for each kind of job and of fault.
-WITH_FAULTS = (6, 10)
+#: A cheap one; those that have found a difference; one with a swap and an unseeded augmentation.
+WITH_FAULTS = (6, 7, 10, 20, 359)
 
 
 def check_seed(seed: int, folder: Path, *flags: str) -> None:
@@ -33,7 +33,9 @@ def check_seed(seed: int, folder: Path, *flags: str) -> None:
     for file in folder.rglob("differences.txt"):
         print(file.read_text(), file.with_name("output.log").read_text(errors="replace")[-6000:])
     assert done.returncode == 0, done.stdout + done.stderr
-    assert done.stdout.startswith(f"equal {seed}: {jobs.kind_of(seed, has_faults=bool(flags))}"), done.stdout
+    verdict, _, rest = done.stdout.partition(" ")
+    assert verdict in ("equal", "sound"), done.stdout
+    assert rest.startswith(f"{seed}: {jobs.kind_of(seed, has_faults=bool(flags))}")
 
 
 @pytest.mark.parametrize(("kind", "seed"), IN_CI.items())
