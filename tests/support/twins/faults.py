@@ -45,7 +45,7 @@ _OPEN = 10**9
 class Fault:
     kind: str
     share: float  #: of the job's batches, which it trains between the last fault and this one
-    rank: int  #: that a kill strikes
+    rank: int  #: that is killed, or whose node is swapped
 
 
 def draw(seed: int, ranks: int) -> list[Fault]:
@@ -82,7 +82,8 @@ class _Story:
         self.struck: list[str] = []
         self._machine = machine
         self._has_spare = has_spare
-        self._flags = [f"--nproc-per-node={job.ranks}", f"--protect={level}"]
+        self._rank_count = job.ranks
+        self._protect = f"--protect={level}"
         self._outside = machine.folder.parent
         self._launchers: list[Launcher] = []
         self._gate = 0
@@ -132,10 +133,13 @@ class _Story:
     def _launch(self) -> None:
         command = ("python", "train.py")
         if self._has_spare:
-            flags = ("--nnodes=1", "--spares=1", *self._flags)
-            self._launchers = [self._machine.node(rank, *flags, command=command) for rank in range(2)]
+            # A node for each rank, since a live swap needs a rank that stays.
+            flags = (f"--nnodes={self._rank_count}", "--spares=1", "--nproc-per-node=1", self._protect)
+            nodes = range(self._rank_count + 1)
+            self._launchers = [self._machine.node(rank, *flags, command=command) for rank in nodes]
         else:
-            self._launchers = [self._machine.launch(*self._flags, command=command)]
+            flags = (f"--nproc-per-node={self._rank_count}", self._protect)
+            self._launchers = [self._machine.launch(*flags, command=command)]
 
     def _has_ended(self) -> bool:
         return all(launcher.process.poll() is not None for launcher in self._launchers)
@@ -187,10 +191,10 @@ class _Story:
         self.struck.append(TERM)
         self._launch()
 
-    def _swap(self, _: Fault) -> None:
+    def _swap(self, fault: Fault) -> None:
         machine = self._machine
         with ThreadPoolExecutor(1) as user:
-            plan = self._plan()
+            plan = self._plan(fault.rank)
             words = ["swap", "apply", plan["id"], *AGREED]
             applied = user.submit(
                 forkserver.run, words, machine.environ, "", str(machine.folder), _PATIENCE_S
@@ -201,14 +205,14 @@ class _Story:
         outcome = plan["runbook"] if done.returncode == Exit.OK else f"declined with {done.returncode}"
         self.struck.append(f"{SWAP} ({outcome})")
 
-    def _plan(self) -> dict[str, Any]:
+    def _plan(self, rank: int) -> dict[str, Any]:
         def is_parked() -> bool:
             return any(spare["state"] == "parked" for spare in self._machine.data("spares") or ())
 
-        first = self._wait(self._ranks, 2.0)[0]
-        if first["protection"]["level"] == LIVE:
+        leaving = self._wait(lambda: [one for one in self._ranks() if one["rank"] == rank], 2.0)[0]
+        if self._rank_count > 1 and leaving["protection"]["level"] == LIVE:
             self._wait(is_parked, 2.0)
-        node = first["node"]
+        node = leaving["node"]
         return self._wait(lambda: self._machine.data("swap", "plan", node), 2.0)
 
 
@@ -235,6 +239,8 @@ def run(seed: int, job: Job, start: Path, level: str, batches: int) -> Struck:
             (work / ".gridctl/policy.toml").write_text(f"[[protect]]\ncheckpoints = {steps}\n")
         with workstation(work, is_quiet=True) as machine:
             machine.environ = running.environ_of(job, work.parent) | {"TWIN_FAULTS": "1"}
+            if job.ranks > 1:  # torchrun has set it, but a launcher of a single rank would not
+                machine.environ["OMP_NUM_THREADS"] = "1"
             stories.append(_Story(machine, job, level, has_spare=any(one.kind == SWAP for one in faults)))
             try:
                 return stories[0].play(faults, batches)

@@ -39,8 +39,9 @@ HABITS = (
 #: For the habits that hide much else of a job, or take minutes.
 _CHANCES = {"subclass_with_epoch": 0.03, "waits_for_an_evaluation": 0.1, "uploads_at_the_end": 0.1}
 _CHANCES |= dict.fromkeys((*_STATE, "stream"), 0.3) | {"augments_unseeded": 0.1}
-#: Options that add seconds to each start, of which a job with faults has many.
-_SLOW_STARTS = ("torch_compile", "dataloader_multiprocessing_context")
+#: Options that add seconds to each start, of which a job with faults has many, and one with which its nodes
+#: would write the same files.
+_NOT_WITH_FAULTS = ("torch_compile", "dataloader_multiprocessing_context", "save_on_each_node")
 _DATA_FILES = 9
 _LINES_PER_FILE = 17
 #: gridctl begins its snapshots and checkpoints within this time.
@@ -117,7 +118,7 @@ def draw(seed: int, attempt: int = 0, *, has_faults: bool = False) -> Job:
     if has_faults and "arguments" in settings:
         arguments = settings["arguments"].items()
         settings["arguments"] = {
-            name: value for name, value in arguments if not name.startswith(_SLOW_STARTS)
+            name: value for name, value in arguments if not name.startswith(_NOT_WITH_FAULTS)
         }
     if kind == "trainer":
         settings |= architectures.draw(fixed, dice)

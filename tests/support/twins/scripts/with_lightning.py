@@ -171,7 +171,10 @@ def make_callback(name, arguments):
 
 def make_trainer(**changes):
     arguments = SETTINGS["arguments"] | changes
-    arguments["devices"] = str(common.RANKS) if "devices" in arguments else common.RANKS
+    devices = int(os.environ["LOCAL_WORLD_SIZE"])
+    arguments["devices"] = str(devices) if "devices" in arguments else devices
+    if devices < common.RANKS:
+        arguments["num_nodes"] = common.RANKS // devices
     if isinstance(arguments.get("logger"), str):
         arguments["logger"] = [pl.loggers.CSVLogger("logs", name) for name in ("first", "second")]
     if "plugins" in arguments:
