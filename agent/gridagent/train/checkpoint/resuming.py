@@ -23,7 +23,7 @@ from gridagent.launcher.site.gridagent_levels.leftovers import repeating_s
 from gridagent.launcher.site.gridagent_levels.report import say
 from gridagent.local.environment import hold_s, resumes_by_itself
 from gridagent.train import runs
-from gridagent.train.checkpoint import data_place
+from gridagent.train.checkpoint import acceptance
 from gridagent.train.checkpoint.saving import LIBRARIES, RUN_KEY, Saver, provenance
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.exit import requeue
@@ -103,7 +103,7 @@ class Resuming:
                 )
             self._install(loaded)
             if resumes_by_itself():  # otherwise a person has chosen it, and reads the notes
-                data_place.check(runtime.state, self._feeds, runtime.rank, is_resized=runtime.is_resized)
+                acceptance.check(runtime.state, self._feeds, runtime.rank, is_resized=runtime.is_resized)
             self._loaded = loaded
             return replace(vitals(loaded.entries.values()), notes=self._notes(loaded.shard))
 

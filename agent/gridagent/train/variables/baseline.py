@@ -109,11 +109,15 @@ class Baseline:
         self, node: Node, attributes: Iterable[str], items: Iterable[Any], *, content: bool = False
     ) -> None:
         """Have these parts of an object appear in every snapshot, also while they are as in the baseline."""
+        held: Any
+        keys: Iterable[Any]
         for held, keys in ((node.attributes, attributes), (node.items, items if node.sample is None else ())):
             for key in keys:
-                if isinstance(held, list) or key in held:
+                if isinstance(held, list):
+                    held[key : key + 1] = [_GONE]
+                elif key in held:
                     held[key] = _GONE
-                    self._hot[node] = None
+                self._hot[node] = None
         if content:
             self._hot[node] = None
             if node.kind is kinds.ARRAY:

@@ -11,11 +11,13 @@ from gridagent.launcher.site.gridagent_levels.script_values import is_clock
 from gridagent.train.variables import kinds, process
 from gridagent.train.variables.baseline import Baseline, Node
 from gridagent.train.variables.encoding import Record
-from gridagent.train.variables.scopes import SCALARS, Scope
+from gridagent.train.variables.scopes import SCALARS, Scope, TrainedFlags
 
 #: By the name of an object: attributes that still have the start-up value of the job's first process.
 Inherited = dict[str, list[str]]
 _ABSENT = object()
+#: Begins the names of a framework's own objects, which it sets up for the size and the data of each process.
+_TRAINER = "trainer."
 
 
 class Lineage:
@@ -26,15 +28,23 @@ class Lineage:
         self._inherited: dict[tuple[str, str], Any] = {}
 
     def note_start(self, before: Baseline) -> None:
-        """Keep the script's own objects as they are before the first step."""
-        self._before_first_step = {
-            id(node.value): node for node in before.nodes.values() if _is_scripts(node)
-        }
+        """Keep the objects as they are before the first step."""
+        self._before_first_step = {id(node.value): node for node in before.nodes.values()}
 
     def mark_first_step(self, baseline: Baseline) -> None:
-        """Count the numbers that the first step has set as changed."""
+        """Count as changed what the first step and the start hooks have set in the script and its callbacks.
+
+        The next process may begin at another step, or in another epoch.
+        """
         for node in baseline.nodes.values():
-            if before := self._before_first_step.get(id(node.value)):
+            before = self._before_first_step.get(id(node.value))
+            if before is None or (node.name.startswith(_TRAINER) and "callbacks[" not in node.name):
+                continue
+            if isinstance(node.value, TrainedFlags) and before.attributes != node.attributes:
+                baseline.count_as_changed(node, list(node.attributes), [])
+            elif isinstance(node.items, list) and len(node.items) != len(before.items or ()):
+                baseline.count_as_changed(node, [], [0])
+            elif _is_scripts(node):
                 items = _new_numbers(before.items, node.items) if isinstance(node.items, dict) else []
                 baseline.count_as_changed(node, _new_numbers(before.attributes, node.attributes), items)
         self._before_first_step = {}

@@ -130,8 +130,7 @@ SOUND = {
     ),
     **{
         f"a generator over {opener}": (
-            READER.format(opener=opener)
-            + f"def lines():\n    for part in range(9):"
+            READER.format(opener=opener) + f"def lines():\n    for part in range(9):"
             f"\n        with {opener}(f'{{folder}}/{{part}}.txt', 'rt') as file:"
             "\n            for line in file:\n                yield float(line)\nreading = lines()",
             "batch += next(reading)",
@@ -213,7 +212,8 @@ def test_a_checkpoint_brings_no_start_up_value_of_an_earlier_process(tmp_path, m
 
 def test_what_a_late_first_step_sets_is_in_the_checkpoint(tmp_path, monkeypatch) -> None:
     """The writer has resumed from the script's own checkpoint, and the next process has not."""
-    path = script(tmp_path, after="factor = 0.1 if step >= 5 else 1.0")
+    after = "if step == 10:\n    factor = 0.1\n    stages.append(2)\n    net[0].requires_grad_(False)"
+    path = script(tmp_path, "stages = [1]", "batch *= stages[-1]", after)
     with monkeypatch.context() as late_start:
         late_start.setenv("FIRST_STEP", "10")
         steps, state, _ = save_at(path, 16)

@@ -77,7 +77,7 @@ def _best_on(stack: Stack, allowed: str) -> Choice:
         if not (failure := is_tried and _why_not(CHECKPOINT, stack)):
             return Choice(CHECKPOINT, why)
         why = failure
-    if stack.framework == SESSION:
+    if stack.framework == SESSION and not os.environ.get(FRAMEWORK_SAVES):
         return Choice(RESTART, why)
     if stack.framework in (TRAINER, LIGHTNING) and (failure := _why_not(self_test.FRAMEWORK_SAVE, stack)):
         return Choice(RESTART, failure)

@@ -1,4 +1,4 @@
-"""Refuse a loaded checkpoint with which the job would not go on at its place in the data."""
+"""Refuse a loaded checkpoint with which the job would not go on at its place in the data, or with its layers."""
 
 import contextlib
 import os
@@ -6,7 +6,7 @@ from pathlib import Path
 
 from gridagent.checkpoint.rpc import CheckpointError
 from gridagent.launcher.site.gridagent_levels import ACCEPTS_CHANGES, SAVES_FOLDER, START_FOLDER
-from gridagent.launcher.site.gridagent_levels.fingerprint import DATA, FILES, TRAINING_DATA
+from gridagent.launcher.site.gridagent_levels.fingerprint import DATA, FILES, TRAINED, TRAINING_DATA
 from gridagent.local.environment import ATTEMPT
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.state.inventory import RankState
@@ -19,12 +19,14 @@ _RANDOM = "random"
 
 
 def check(state: RankState, feeds: Feeds, rank: int, *, is_resized: bool) -> None:
-    """Raise `CheckpointError` on proof that the place is lost, unless the user has accepted that.
+    """Raise `CheckpointError` on proof of that, unless the user has accepted that.
 
     A batch that differs is no such proof, since augmentation may be unseeded.
     """
     if os.environ.get(ACCEPTS_CHANGES) or is_resized:
         return
+    if flags := next((one for one in state.checks.differences if one.part == TRAINED), None):
+        raise CheckpointError(f"{flags.text}. {_WAY_ON}")
     # If the script reads through the session, any other iterator is rarely the one that it trains on.
     if not feeds.used and (lost := state.variables.lost_places):
         raise CheckpointError(f"it lacks the job's place in the data: {describe(lost[0])}. {_WAY_ON}")
