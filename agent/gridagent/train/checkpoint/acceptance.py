@@ -1,4 +1,4 @@
-"""Refuse a loaded checkpoint with which the job would not go on at its place in the data, or with its layers."""
+"""Refuse a loaded checkpoint with which the job would train other layers, or on other data."""
 
 import contextlib
 import os
@@ -19,7 +19,7 @@ _RANDOM = "random"
 
 
 def check(state: RankState, feeds: Feeds, rank: int, *, is_resized: bool) -> None:
-    """Raise `CheckpointError` on proof of that, unless the user has accepted that.
+    """Raise `CheckpointError` on proof of that, unless the user has accepted changes.
 
     A batch that differs is no such proof, since augmentation may be unseeded.
     """

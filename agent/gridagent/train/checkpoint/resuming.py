@@ -33,6 +33,7 @@ from gridagent.train.saved_files import LostSteps
 from gridagent.train.step.ddp import bind_bucket_views
 from gridagent.train.variables.restoring import BUILT_DIFFERENTLY
 from gridagent.train.variables.variables import describe
+from gridagent.wire.protection import NOT_IDENTICAL
 from gridagent.wire.runner import SKIP_STEPS
 
 if TYPE_CHECKING:
@@ -215,7 +216,7 @@ class Resuming:
         caveats = [*shard.caveats, *(text for _, text, _ in self._feeds.blockers())]
         missed = self._runtime.state.variables.missed
         caveats += [describe(one) for one in missed if one.why == BUILT_DIFFERENTLY]
-        notes = [f"NOT bit-identical: {text}" for text in caveats]
+        notes = [f"{NOT_IDENTICAL}{text}" for text in caveats]
         changed = {name for name, value in shard.facts.items() if facts.get(name) != value}
         if other := [_change(name, shard.facts, facts) for name in sorted(changed - {RUN_KEY})]:
             notes.append(f"changed since the checkpoint was taken: {', '.join(other)}")

@@ -110,7 +110,7 @@ class Baseline:
     ) -> None:
         """Have these parts of an object appear in every snapshot, also while they are as in the baseline."""
         held: Any
-        keys: Iterable[Any]
+        key: Any
         for held, keys in ((node.attributes, attributes), (node.items, items if node.sample is None else ())):
             for key in keys:
                 if isinstance(held, list):

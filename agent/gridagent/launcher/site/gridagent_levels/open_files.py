@@ -71,13 +71,14 @@ def _open_again(file: Any, place: Place) -> None:
     os.stat(place.path)  # fail before the present file is given up
     with contextlib.suppress(ValueError, AttributeError):
         file.close()
+    initialize: Any = type(file).__init__
     if type(file) is opener:
-        file.__init__(place.path)
+        initialize(file, place.path)
     elif type(file) is io.BufferedReader:
-        file.__init__(opener(place.path))
+        initialize(file, opener(place.path))
     else:
         binary = io.BufferedReader(opener(place.path)) if opener is io.FileIO else opener(place.path)
-        file.__init__(binary, place.encoding, place.errors, place.newline)
+        initialize(file, binary, place.encoding, place.errors, place.newline)
         file.mode = "r"
 
 

@@ -24,6 +24,7 @@ from .fingerprint import (
     Subject,
     of_weights,
 )
+from .lost_training import GIVEN_UP_S_MAX
 from .report import leave, one_line, say, tell
 from .saves import RunSaves
 from .script_checkpoints import job_began_ns
@@ -31,8 +32,6 @@ from .script_checkpoints import job_began_ns
 if TYPE_CHECKING:
     from .fingerprint import Fingerprint
 
-#: A job that has run for longer is not started again from nothing.
-_YOUNG_S = 300.0
 _MODEL = "model"
 #: In a kept fingerprint: why the framework cannot find its place in the data from that save.
 _LOST_PLACE = "lost place"
@@ -124,7 +123,8 @@ class ResumeCheck:
     def after_start(self) -> None:
         """Compare, after the run's start hooks. The process ends if our resume has lost state."""
         self._watching.close()
-        lost, doubts = "", []
+        lost = ""
+        doubts: list[str] = []
         with _guard():
             if self.resumed_path and self._fingerprinter is not None:
                 lost, doubts = self._compare(self._fingerprinter)
@@ -165,7 +165,7 @@ class ResumeCheck:
     def _refuse(self, why: str) -> None:
         """Try the job's next state in a new process. The start counts as one, if little is lost by it."""
         began_ns = job_began_ns()
-        is_young = began_ns is not None and time.time() - began_ns / 1e9 < _YOUNG_S
+        is_young = began_ns is not None and time.time() - began_ns / 1e9 < GIVEN_UP_S_MAX
         with _guard():
             if self._saves.pass_over(self.resumed_path, even_if_last=is_young):
                 print(

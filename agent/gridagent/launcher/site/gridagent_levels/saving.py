@@ -81,7 +81,8 @@ def count_bytes(model: Any, optimizers: Sequence[Any], *, only_trained: bool = F
     state = [
         value for one in slots if isinstance(one, dict) for value in one.values() if hasattr(value, "numel")
     ]
-    return size_bytes + sum(value.numel() * value.element_size() for value in state)
+    size_bytes += sum(value.numel() * value.element_size() for value in state)
+    return size_bytes
 
 
 def _why_not_finite() -> str:
