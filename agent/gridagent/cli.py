@@ -193,6 +193,7 @@ def _exec(arguments: argparse.Namespace) -> int:
     from gridagent.launcher.command import default_job, starts_launcher
     from gridagent.launcher.containers import why_place_is_lost
     from gridagent.launcher.relay import why_sigterm_is_lost
+    from gridagent.launcher.site.gridagent_levels import JOB_ID
     from gridagent.launcher.spec import LaunchError, check_job
     from gridagent.local.environment import resumes_by_itself
     from gridagent.users.guest_home import guest_of, home_of_caller
@@ -218,6 +219,7 @@ def _exec(arguments: argparse.Namespace) -> int:
     argv: list[str] = arguments.argv
     given = {"GRIDAGENT_TENANT": arguments.tenant, "GRIDAGENT_AUTO": "1" if arguments.auto else ""}
     os.environ.update({name: value for name, value in given.items() if value})
+    os.environ.setdefault(JOB_ID, os.urandom(8).hex())  # the rank's spares and restarts inherit it
     exec_args = ["exec", f"--home={home.root}", *(["--resume"] if arguments.resume else [])]
     exec_args += [] if arguments.job is None else [f"--job={arguments.job}"]
     if starts_launcher(argv):

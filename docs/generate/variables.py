@@ -61,6 +61,7 @@ A script may read these. Do not set them.
 | Variable | Meaning |
 |---|---|
 | `GRIDAGENT_JOB` | The job's name. |
+| `GRIDAGENT_JOB_ID` | Tells the job from earlier ones of its name. The ids of its runs in trackers are derived from it. |
 | `GRIDAGENT_ATTEMPT` | The number of restarts so far. |
 | `GRIDAGENT_SKIP_STEPS` | After a restart: the steps whose updates the job skips. |
 | `GRIDAGENT_ROLE` | `spare` in a parked process. |

@@ -11,6 +11,7 @@ from gridagent.launcher.site.gridagent_levels.frameworks import BY_NAME
 from gridagent.wire.levels import CHECKPOINT, LIVE, Lowering
 from gridctl.common import shared_files
 from gridctl.common.job_folder import JobFolder
+from gridctl.launch.job_id import job_id
 from gridctl.launch.records import Start
 from gridctl.model.recovery.protection import AUTO, Interval, Protect
 
@@ -77,6 +78,7 @@ def rank_variables(job: JobFolder, number: int, start: Start, framework: str) ->
         names.LEVEL_WHY: start.level_why,
         names.LOWERED: start.lowering,
         names.FRAMEWORK: framework,
+        names.JOB_ID: job_id(job, start),
         names.START_FOLDER: str(job.start(number)),
         names.SAVES_FOLDER: str(job.saves),
         names.SAVES_ARE_LOCAL: "" if start.shares_folder else "1",

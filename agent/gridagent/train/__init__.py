@@ -4,6 +4,7 @@ import os
 
 from gridagent.common.log_level import set_up_agent_log
 from gridagent.launcher.site.gridagent_levels import workers
+from gridagent.launcher.site.gridagent_levels.effects import EFFECTS
 from gridagent.launcher.site.gridagent_levels.output_guard import hold_outputs_if_resuming
 from gridagent.train.collectives.failures import StepAborted
 from gridagent.train.collectives.group import GroupError
@@ -46,6 +47,8 @@ def _install_groups() -> None:
 set_up_agent_log()
 if CONTEXT.agent_socket and not CONTEXT.takes_quorum_steps:
     workers.install()
+if CONTEXT.agent_socket:
+    EFFECTS.watch()
 if CONTEXT.waits_for_checkpoint:
     hold_outputs_if_resuming()
 if CONTEXT.is_live:

@@ -15,6 +15,7 @@ from gridagent.common.notice import print_notice
 from gridagent.common.redact import redacted_text
 from gridagent.exits import notes
 from gridagent.launcher.pod.reports import report_now
+from gridagent.launcher.site.gridagent_levels.effects import EFFECTS
 from gridagent.launcher.site.gridagent_levels.signals import flush_files
 from gridagent.local.environment import EXIT_REQUEUE, release_exit_status
 from gridagent.local.program import end_wrapper
@@ -40,6 +41,7 @@ def end_process(runtime: Runtime, reason: str, status: int, why: str = "") -> No
         note_end(reason, why, status)
         CONTEXT.link.close(wire.Farewell(reason=reason, step=runtime.step, epoch=runtime.epoch))
     try:
+        EFFECTS.flush()
         sys.stdout.flush()
         sys.stderr.flush()
         report_now()

@@ -3,6 +3,7 @@
 Each run has its own session, and the job's steps are counted on through all of them. A new process runs the
 script from its first line and skips the runs that have ended. In place of each it gets that run's outcome:
 the few values that scripts read afterwards, such as the path of the best checkpoint.
+Its model gets that run's final weights, if they were kept.
 """
 
 import contextlib
@@ -12,11 +13,13 @@ from typing import Any
 
 import msgspec
 import torch
+from torch import nn
 
 from gridagent.common.notice import print_notice
 from gridagent.launcher.site.gridagent_levels.output_guard import OUTPUTS, Protected
 from gridagent.train.collectives.startup import Phase
 from gridagent.train.context import CONTEXT
+from gridagent.train.final_weights import FINAL_WEIGHTS
 from gridagent.train.run_keys import key_of_call, nearest
 from gridagent.train.state.inventory import RankState
 from gridagent.train.state.packing import PackError, pack, unpack_on_host
@@ -35,6 +38,7 @@ def begin(folder: object) -> None:
     """Find out which of the job's runs the script is starting."""
     recording = CONTEXT.registry.recording
     CONTEXT.identity.run_key = key_of_call(folder)
+    FINAL_WEIGHTS.write()
     if has_ended():
         CONTEXT.read_script()
         catch_up(recording.outcomes, recording.present_key)
@@ -69,7 +73,7 @@ def has_ended() -> bool:
 
 
 @contextlib.contextmanager
-def skipping(take_outcome: Callable[[Any], None]) -> Iterator[None]:
+def skipping(take_outcome: Callable[[Any], None], model: nn.Module) -> Iterator[None]:
     """Enclose what a framework does around a run that `has_ended`."""
     recording = CONTEXT.registry.recording
     print_notice(f"this process skips training run {recording.run + 1}, which the job has ended")
@@ -80,7 +84,15 @@ def skipping(take_outcome: Callable[[Any], None]) -> Iterator[None]:
     if packed:
         made = [torch.tensor(values, dtype=dtype_named(dtype)) for dtype, values in tensors]
         take_outcome(unpack_on_host(packed, made))
+    if not FINAL_WEIGHTS.load(recording.run, model):
+        print_notice("that run's weights were not kept: until the next run, ignore what the script computes")
     recording.next_run()
+
+
+def keep_weights(model: nn.Module) -> None:
+    """Call when a run has come to its end, before `note_outcome`."""
+    if not has_ended():
+        FINAL_WEIGHTS.copy(number(), model)
 
 
 def note_outcome(outcome: Any) -> None:

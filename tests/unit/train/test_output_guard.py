@@ -5,13 +5,16 @@ import os
 import random
 import shutil
 import subprocess
+import sys
 import tempfile
 from pathlib import Path
 
 import pytest
+import safetensors.numpy  # noqa: F401  (the start-up hook reports a later import)
 import torch
 from torch.utils.file_baton import FileBaton
 
+from gridagent.launcher.hook import SITE
 from gridagent.launcher.site.gridagent_levels.output_guard import Outputs, Protected
 
 CHANGES = [
@@ -35,6 +38,12 @@ CHANGES = [
     "name = tempfile.mkdtemp(dir='out'); Path(name, 'x').touch(); os.rename(name, 'out/step-1')",
     "os.remove('out/latest'); os.symlink('step-2', 'out/latest')",
     "os.symlink('step-2', 'out/new'); os.rename('out/new', 'out/latest')",
+]
+#: These do not look Python's `open` up when they write.
+BY_OTHER_ROUTES = [
+    "import tarfile; tarfile.open('out/log', 'w').close()",
+    "import bz2; bz2.open('out/log', 'w').close()",
+    "import safetensors.numpy; safetensors.numpy.save_file({'a': torch.ones(1).numpy()}, 'out/log')",
 ]
 COMMANDS = [
     "assert not os.system('rm -rf out'); os.makedirs('out/step-1')",
@@ -86,7 +95,7 @@ def run(code, file="/venv/site-packages/library.py"):
 @pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.parametrize("file", ["/venv/site-packages/library.py", "/home/ann/train.py"])
 @pytest.mark.parametrize("protected", HELD)
-@pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.parametrize("change", CHANGES + BY_OTHER_ROUTES)
 def test_no_file_of_the_job_changes(change, protected, file):
     before = tree()
     with held(protected) as outputs:
@@ -233,3 +242,32 @@ def test_a_folder_outlives_the_untrained_weights_in_it(folder):
         torch.save(1, f"{folder}/teacher.pt")
         outputs.hold(Protected.ALL)
     assert os.listdir(folder) == []
+
+
+def pythons_with_bound_pathlib():
+    """Before 3.11, pathlib keeps the functions of `os` and `io` that it has found at its import."""
+    pyenv = Path(os.environ.get("PYENV_ROOT", Path.home() / ".pyenv"))
+    found = [*Path(sys.prefix).glob("python-3.10/bin/python"), *pyenv.glob("versions/3.*/bin/python")]
+    by_release = {tuple(path.resolve().name.removeprefix("python").split(".")): path for path in found}
+    return [str(by_release["3", minor]) for minor in ("8", "9", "10") if ("3", minor) in by_release]
+
+
+@pytest.mark.parametrize("python", pythons_with_bound_pathlib())
+@pytest.mark.parametrize("protected", HELD)
+def test_nor_through_pathlib_on_an_older_python(python, protected):
+    code = f"""
+from pathlib import Path
+from gridagent_levels.output_guard import OUTPUTS, Protected
+OUTPUTS.hold(Protected.{protected.name})
+log = Path("out/log")
+log.write_text("new"); log.open("a").write("new"); log.unlink(); log.rename("out/a"); log.replace("out/b")
+Path("out/empty").rmdir(); Path("out/empty").mkdir()
+Path("out/latest").unlink(); Path("out/latest").symlink_to("step-2")
+Path("out/new").write_bytes(b"new"); Path("out/new").replace("out/step-1/model.pt")
+OUTPUTS.release()
+assert log.read_text() == "old"
+Path("out/later").write_text("new"); Path("out/later").unlink()
+"""
+    before = tree()
+    subprocess.run([python, "-B", "-c", f"import sys; sys.path.append({str(SITE)!r})\n{code}"], check=True)
+    assert tree() == before

@@ -70,13 +70,11 @@ def install(module: ModuleType) -> None:
     with SetUp("transformers") as set_up:
         require(
             "transformers",
-            (module.Trainer, f"{_METHODS} training_step push_to_hub"),
-            (module, "skip_first_batches CallbackHandler PreTrainedModel TrainOutput"),
+            (module.Trainer, f"{_METHODS} training_step"),
+            (module, "skip_first_batches CallbackHandler TrainOutput"),
         )
         enter = _entrance(inspect.unwrap(module.Trainer._inner_training_loop))
         wrap(module.CallbackHandler, "call_event", _call_event)
-        for owner in (module.Trainer, module.PreTrainedModel):  # a spare's weights are not the job's
-            wrap(owner, "push_to_hub", lambda push, *a, **k: None if is_warming() else push(*a, **k))
         wrap(module.Trainer, "train", _train_without_lost_checkpoint)
         wrap(module.Trainer, "_inner_training_loop", functools.partial(_train, module, enter))
     if set_up.why:
@@ -182,9 +180,10 @@ def _train(
                 output = output or run.run(enter, variables)
             state = {key: value for key, value in vars(trainer.state).items() if key not in _NOT_OUTCOME}
             state["log_history"] = state["log_history"][-_LOGS:]
+            runs.keep_weights(trainer.model)
             run.end({"state": state, "output": [*(output or ())]})
     if not set_up.why and runs.has_ended():
-        with runs.skipping(take):
+        with runs.skipping(take, trainer.model):
             output = output or enter(variables | {"num_train_epochs": 0})
     return output
 

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator
 from types import ModuleType, SimpleNamespace
 from typing import Any
 
+from gridagent.launcher.site.gridagent_levels.effects import EFFECTS
 from gridagent.launcher.site.gridagent_levels.saves import checkpoint_folders, note_own_save
 from gridagent.train import runs
 from gridagent.train.collectives.failures import StepAborted
@@ -99,6 +100,7 @@ class _Adapter:
     def setup(self, setup: Callable[[Any], None], trainer: Any) -> None:
         NOTICES.is_trainer_at_work = True  # a tuner takes steps before `run_stage` gives the notice
         if is_warming() or CONTEXT.waits_for_checkpoint:
+            self._open_held_loggers(trainer)
             self.rank_zero_only.rank = max(1, trainer.global_rank)  # loggers then open and write nothing
         with contextlib.ExitStack() as muted:
             for callback in self._config_savers(trainer) if CONTEXT.warms_up_for else ():
@@ -106,6 +108,14 @@ class _Adapter:
             for callback in self._config_savers(trainer) if CONTEXT.waits_for_checkpoint else ():
                 muted.enter_context(replaced(callback, "overwrite", True))
             setup(trainer)
+
+    def _open_held_loggers(self, trainer: Any) -> None:
+        """Lightning names the folder of checkpoints after their runs, which `effects.py` holds back."""
+        kinds = self.package.loggers
+        self.rank_zero_only.rank = trainer.global_rank
+        for logger in trainer.loggers if EFFECTS.held else ():
+            if isinstance(logger, kinds.WandbLogger | kinds.MLFlowLogger):
+                _ = logger.experiment
 
     def _config_savers(self, trainer: Any) -> list[Any]:
         """LightningCLI's callback fails if its file exists, and the rank has written that."""
@@ -146,9 +156,10 @@ class _Adapter:
             finally:
                 self._run = None
                 run.unwrap()
+            runs.keep_weights(trainer.lightning_module)
             run.end(outcome.state_dict())
         if runs.has_ended():
-            with runs.skipping(outcome.load_state_dict):
+            with runs.skipping(outcome.load_state_dict, trainer.lightning_module):
                 trainer.fit_loop.setup_data()  # the next fit of this trainer finds the loop as the rank does
         return None
 

@@ -39,8 +39,10 @@ SAVE_SPACE = "GRIDAGENT_SAVE_SPACE"
 FRAMEWORK_SAVES = "GRIDAGENT_FRAMEWORK_SAVES"
 #: With "1", the user has accepted with `--continue` that the job may go on differently.
 ACCEPTS_CHANGES = "GRIDAGENT_ACCEPTS_CHANGES"
+#: Tells the job from all others, also of the same name. Its runs in trackers are derived from it.
+JOB_ID = "GRIDAGENT_JOB_ID"
 VARIABLES = (
-    *(LEVEL, LEVEL_WHY, LOWERED, FRAMEWORK, START_FOLDER),
+    *(LEVEL, LEVEL_WHY, LOWERED, FRAMEWORK, START_FOLDER, JOB_ID),
     *(SAVES_FOLDER, SAVE_EVERY, SAVE_SPACE, FRAMEWORK_SAVES, ACCEPTS_CHANGES),
 )
 #: With "1", the process waits for one of gridctl's checkpoints.

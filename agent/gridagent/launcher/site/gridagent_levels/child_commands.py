@@ -2,6 +2,7 @@
 
 While the guard lasts, shells get the folder `commands/` at the front of their PATH. Its programs ask this
 process about each path, so that one rule holds for Python's removals and for theirs.
+A command that uploads is not run at all.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
+from .effects import EFFECTS
 from .guarded_command import MUST_STAY, NO, YES
 from .stand_in import standing_in
 
@@ -29,6 +31,11 @@ _WITH_FOLDER = re.compile(rf"(?<![^\s;&|(])(?:/usr)?/bin/({_NAMES})(?!\S)")
 _SHELL = re.compile("(ba|da|z)?sh")
 #: Other programs, such as compilers and trackers, are started as they are.
 _GUARDED = re.compile(rf"{_NAMES}|{_SHELL.pattern}|xargs|.*\.sh")
+#: A copy is an upload if its last word is an address.
+_UPLOADS = re.compile(
+    r"(?:^|[\s;&|(/])(?:(?:hf|huggingface-cli) upload|git (?:-C \S+ )?push\b|wandb (?:sync|artifact put)"
+    r"|(?:aws s3|gsutil|gcloud storage|rclone|rsync|scp)\s[^;&|]*\s[\w.@-]+:\S*(?:\s+--\S+)*\s*(?:$|[;&|]))"
+)
 _QUESTION_BYTES_MAX = 8192
 _QUESTION_S = 5.0
 _CREDENTIALS = struct.Struct("iII")
@@ -93,12 +100,16 @@ class ChildCommands:
         if options.get("shell"):
             is_known = _SHELL.fullmatch(os.path.basename(os.fsdecode(program or "sh")))
             return [self._guarded_line(first), *rest] if is_known else args
+        if not program and _is_held_upload(" ".join(map(os.fsdecode, [first, *rest]))):
+            return ["true"]
         if program or not _GUARDED.fullmatch(os.path.basename(first := os.fsdecode(first))):
             return args
         return ["/bin/sh", "-c", self._guarded_line('exec "$@"'), "sh", _WITH_FOLDER.sub(r"\1", first), *rest]
 
     def _guarded_line(self, line: Any) -> str:
         text = os.fsdecode(line)
+        if _is_held_upload(text):
+            return "true"
         try:
             guard = shlex.quote(f"{self._listen()} {sys.executable}")
         except (OSError, RuntimeError):  # no socket or no thread is to be had
@@ -131,3 +142,7 @@ class ChildCommands:
         question = link.recv(_QUESTION_BYTES_MAX)
         decide = self._must_stay if question[:1] == MUST_STAY else self._was_spared
         link.send(YES if decide(os.fsdecode(question[1:])) else NO)
+
+
+def _is_held_upload(line: str) -> bool:
+    return EFFECTS.held and bool(_UPLOADS.search(line))

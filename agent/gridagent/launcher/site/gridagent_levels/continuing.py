@@ -26,6 +26,7 @@ from . import (
     SESSION,
     have_one_copy,
 )
+from .effects import EFFECTS
 from .environ_reads import EnvironReads
 from .start_up_times import StartUpTimes, is_later_start, note_start_up, now_ns
 
@@ -76,6 +77,7 @@ class StartUp:
             if os.environ.get(LEVEL) == RESTART:
                 self._watch(folder)
                 return
+            EFFECTS.watch()
             has_session = may_train or os.environ.get(FRAMEWORK) == SESSION
             if has_session and os.environ.get(LEVEL, LIVE) == LIVE:
                 self.reads.begin()

@@ -38,6 +38,8 @@ _OUTPUT_FILES_MAX, _OUTPUT_BYTES_MAX = 50, 1 << 20
 _DATE_DIGITS = 6
 #: The start-ups of libraries look for many files too.
 _ABSENT_MAX = 20_000
+#: These keep a store of their own, in which they must find the job's run.
+_TRACKERS = ("mlflow", "wandb", "tensorboard", "tensorboardX")
 
 
 class FirstStart:
@@ -136,6 +138,8 @@ class FirstStart:
         def call(real: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
             is_path = bool(args) and isinstance(args[0], (str, os.PathLike)) and "dir_fd" not in kwargs
             if not (self._is_on and is_path) or self._is_nested or not (path := _whole(args[0])):
+                return real(*args, **kwargs)
+            if self._is_replay and _is_asked_by_tracker():
                 return real(*args, **kwargs)
             if name in ("glob", "rglob", "iterdir") and owner is pathlib.Path:
                 path = os.path.join(path, str(args[1]) if args[1:] else "*")
@@ -243,6 +247,10 @@ class FirstStart:
             os.symlink(os.path.relpath(os.path.realpath(earlier[0]), os.path.realpath(parent)), path)
             say(f"the output folder {path} is a link to the job's, {earlier[0]}")
         return os.path.realpath(path) == os.path.realpath(earlier[0])
+
+
+def _is_asked_by_tracker() -> bool:
+    return str(asking_frame().f_globals.get("__name__")).partition(".")[0] in _TRACKERS
 
 
 def _asking_line() -> str:

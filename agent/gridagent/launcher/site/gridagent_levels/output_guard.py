@@ -6,6 +6,7 @@ that the process has not created goes to memory, and a removal or renaming of on
 asks. Files that are still open when the process takes the rank over continue at their real ends.
 
 Of native code, only `torch.save` and safetensors are guarded. For child processes, see `child_commands.py`.
+Trackers and uploads are held for as long as files are: see `effects.py`.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ import functools
 import gc
 import io
 import os
+import pathlib
 import re
 import shutil
 import sys
@@ -30,6 +32,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from . import have_one_copy
 from .child_commands import ChildCommands
+from .effects import EFFECTS
 from .leftovers import Leftovers
 from .memfd import memfd_create
 from .own_files import OwnFiles, are_unpacked, is_regular_or_new, path_of
@@ -77,6 +80,19 @@ _REAL = {
     )
     for name in names.split()
 }
+#: Before Python 3.11, pathlib has bound the functions of `os` and `io` at its import, to this object.
+_ACCESSOR = getattr(pathlib, "_normal_accessor", None)
+#: Its name there -> the function.
+_BOUND_BY_PATHLIB = {
+    name: key
+    for name in (dir(_ACCESSOR) if _ACCESSOR else ())
+    for key, real in _REAL.items()
+    if getattr(_ACCESSOR, name) is real and key[0] is not builtins
+}
+#: These have done the same with `open`, under another name.
+_BOUND_OPEN = {"tarfile": "bltn_open", "bz2": "_builtin_open"}
+#: Each has its own name for the native function that writes. Those that are imported later take the first's.
+_SAFETENSORS = ("safetensors", "safetensors.torch", "safetensors.numpy", "safetensors.paddle")
 
 
 class Protected(enum.Enum):
@@ -139,6 +155,8 @@ class Outputs:
         self._put_guards_in_place()
         self._commands.begin()
         self.guard_libraries()
+        if protected is not Protected.NONE:
+            EFFECTS.hold(is_between_runs=protected is Protected.FROM_LIBRARIES)
         if protected is Protected.FROM_LIBRARIES:
             atexit.register(self.remove_own)
         if protected is Protected.ALL:
@@ -164,7 +182,7 @@ class Outputs:
         }
         for (module, name), real in self._unguarded.items():
             guard = self._open_descriptor if (module, name) == (os, "open") else guards[name]
-            setattr(module, name, StandIn(module, name, real, guard))
+            _put(module, name, StandIn(module, name, real, guard))
 
     def excuse(self, leftovers: Leftovers | None) -> None:
         """Let the script's calls pass over these leftovers, whether its writes are held or not."""
@@ -175,7 +193,7 @@ class Outputs:
                 guard = functools.partial(_unless_own_call, guards[name])
                 self._unguarded[module, name] = StandIn(module, name, real, guard)
             if getattr(module, name) is before[module, name]:
-                setattr(module, name, self._unguarded[module, name])
+                _put(module, name, self._unguarded[module, name])
         if self.held:
             self._put_guards_in_place()
 
@@ -218,16 +236,19 @@ class Outputs:
                 vars(reader)["safe_open"] = StandIn(
                     reader, "safe_open", reader.safe_open, self._read_natively
                 )
-        module = sys.modules.get("safetensors.torch")
-        if module is None or (real := vars(module).get("serialize_file")) is None:
-            return
+        for writer in filter(None, map(sys.modules.get, _SAFETENSORS)):
+            real = vars(writer).get("serialize_file")
+            if real is not None and getattr(real, "guard", None) is not self:
+                guarded = StandIn(writer, "serialize_file", real, self._serialize)
+                vars(guarded)["guard"] = self
+                vars(writer)["serialize_file"] = guarded
 
-        def serialize_file(tensors: Any, filename: Any, *args: Any, **kwargs: Any) -> Any:
-            if self.held and self._diverts(path_of(filename), is_result=True):
-                return None
-            return real(tensors, filename, *args, **kwargs)
-
-        vars(module)["serialize_file"] = serialize_file
+    def _serialize(
+        self, real: Callable[..., Any], tensor_dict: Any, filename: Any, *args: Any, **kwargs: Any
+    ) -> Any:
+        if self.held and self._diverts(path_of(filename), is_result=True):
+            return None
+        return real(tensor_dict, filename, *args, **kwargs)
 
     def _read_natively(self, real: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self._note_read(args[0] if args else kwargs.get("filename"))
@@ -256,7 +277,7 @@ class Outputs:
         self._watcher = None
         self._later_saves = None
         for (module, name), real in self._unguarded.items():
-            setattr(module, name, real)
+            _put(module, name, real)
         self._commands.end()
         if self._real_save:
             vars(sys.modules["torch"])["save"] = self._real_save
@@ -266,6 +287,7 @@ class Outputs:
         files, self._files, self._real = self._files, [], []
         self._own = OwnFiles()
         _redirect(files, lambda path: os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o666))
+        EFFECTS.release()
 
     def spared_paths(self) -> list[str]:
         """Return the job's files that this process believes to have changed or removed."""
@@ -296,10 +318,12 @@ class Outputs:
     def suspended(self) -> Iterator[None]:
         """Suspend the diversion: files opened within the block are the real ones."""
         held, self.held = self.held, False
+        were_held, EFFECTS.held = EFFECTS.held, False
         try:
             yield
         finally:
             self.held = held
+            EFFECTS.held = were_held
 
     # ---------------------------------------------------------------------------------- what to do
 
@@ -497,6 +521,17 @@ class Outputs:
         elif (target := path_of(dst, kwargs.get("dir_fd", kwargs.get("dst_dir_fd")))) not in self._own.spared:
             real(src, dst, *args, **kwargs)
             self._note_created(target)
+
+
+def _put(module: Any, name: str, function: Callable[..., Any]) -> None:
+    """Set a function of Python's, also where its own library has bound it."""
+    setattr(module, name, function)
+    for library, bound in _BOUND_OPEN.items() if (module, name) == (builtins, "open") else ():
+        if hasattr(sys.modules.get(library), bound):
+            setattr(sys.modules[library], bound, function)
+    for bound, key in _BOUND_BY_PATHLIB.items():
+        if key == (module, name):
+            setattr(_ACCESSOR, bound, function)
 
 
 def _copy_of(path: str) -> int:

@@ -1,0 +1,30 @@
+"""What a script gets from a call that was left out."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from .effects import EFFECTS
+
+
+class _Nothing(str):
+    """An empty text, as is each of its attributes and results: `log_artifact(...).wait().name` works."""
+
+    __slots__ = ()
+
+    def __getattr__(self, name: str) -> _Nothing:
+        if name.startswith("__"):
+            raise AttributeError(name)
+        return self
+
+    def __call__(self, *_args: Any, **_kwargs: Any) -> _Nothing:
+        return self
+
+
+NOTHING = _Nothing()
+
+
+def drop(real: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Make the call, unless effects are held."""
+    return NOTHING if EFFECTS.held else real(*args, **kwargs)
