@@ -84,7 +84,8 @@ def stop(machine: Workstation, launcher: Launcher) -> None:
     assert launcher.status() != 0
 
 
-@pytest.mark.parametrize("kind", [KINDS[0], *in_full(*KINDS[1:])])
+@pytest.mark.matrix
+@pytest.mark.parametrize("kind", KINDS)
 def test_a_job_is_one_run_through_a_stop_and_a_restart(machine, kind) -> None:
     training = Training(machine.folder, TRACKED, 1)
     first = machine.launch(command=(*COMMAND, kind))
