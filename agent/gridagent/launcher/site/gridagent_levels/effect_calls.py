@@ -145,7 +145,9 @@ def patch(name: str, module: types.ModuleType) -> None:
     """Give the functions of a module their rules."""
     for path, rule in RULES[name].items():
         *owners, attribute = path.split(".")
-        owner: Any = functools.reduce(lambda found, part: getattr(found, part, None), owners, module)
+        owner: Any = module
+        for part in owners:
+            owner = getattr(owner, part, None)
         found = vars(owner).get(attribute) if owner is not None else None
         if isinstance(found, classmethod):
             setattr(owner, attribute, classmethod(_ruled(found.__func__, rule)))
