@@ -250,7 +250,7 @@ class _FitRun(Run):
             *bars,
             trainer.profiler,
             trainer._signal_connector,
-            trainer.strategy.cluster_environment,
+            *filter(None, [getattr(trainer.strategy, "cluster_environment", None)]),  # one device has none
         ]
         attributes = [
             (trainer.lightning_module, _MODULE_INTERNALS),

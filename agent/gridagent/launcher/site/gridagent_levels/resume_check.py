@@ -188,7 +188,9 @@ class ResumeCheck:
             f"optimizer{at or ''}": getattr(one, "optimizer", one)
             for at, one in enumerate(self._optimizers())
         }
-        own = {id(self._model): trainer_parts.SET_BY_LIGHTNING}
+        savers = getattr(self._trainer, "checkpoint_callbacks", ())
+        own: dict[int, tuple[str, ...]] = {id(one): trainer_parts.NOTES_OF_SAVES for one in savers}
+        own[id(self._model)] = trainer_parts.SET_BY_LIGHTNING
         return Subject({_MODEL: self._model}, optimizers, {**roots, "": sys.modules["__main__"]}, (), own)
 
 

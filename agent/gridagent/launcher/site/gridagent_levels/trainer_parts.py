@@ -10,6 +10,8 @@ from .fingerprint import TRAINING_DATA
 _REPORTING = ("transformers.integrations", "callbacks.progress", "utils.notebook")
 #: What Lightning keeps on the script's module while it calls it.
 SET_BY_LIGHTNING = ("_current_fx_name", "_metric_attributes", "_trainer", "training")
+#: Lightning's resume leaves these out of its `ModelCheckpoint`. They do not change the training.
+NOTES_OF_SAVES = ("_last_checkpoint_saved", "_last_global_step_saved", "_last_time_checked", "current_score")
 
 
 def callbacks_of(trainer: Any) -> dict[str, object]:
