@@ -23,7 +23,7 @@ from gridctl.errors import Refused
 from gridctl.model import topics
 from gridctl.model.fleet import Node, join_names
 from gridctl.model.records import Audit, CheckpointRecord, FindingRecord, Note, PlanRecord, RecordData, given
-from gridctl.model.recovery.checkpoints import GOOD, Catalog, Checkpoint, Difference, Removal
+from gridctl.model.recovery.checkpoints import FINAL, GOOD, Catalog, Checkpoint, Difference, Removal
 from gridctl.model.runbooks import CHECKPOINT_NOW
 
 #: Rules whose findings suggest that a job's state is corrupt.
@@ -125,7 +125,9 @@ def assemble(copies: Iterable[Copy], marks: Marks) -> list[Checkpoint]:
 def by_series(checkpoints: Iterable[Checkpoint]) -> list[list[Checkpoint]]:
     """Group checkpoints by series; a job's most recently written series comes last."""
     found = defaultdict(list)
-    for checkpoint in sorted(checkpoints, key=lambda checkpoint: (checkpoint.epoch, checkpoint.step)):
+    for checkpoint in sorted(
+        checkpoints, key=lambda checkpoint: (checkpoint.epoch, checkpoint.step, checkpoint.is_final)
+    ):
         found[checkpoint.job, checkpoint.series].append(checkpoint)
     return sorted(found.values(), key=lambda series: (series[-1].job, series[-1].t_unix_s))
 
@@ -147,7 +149,8 @@ def _checkpoint(name: str, copies: list[Copy], marks: Marks) -> Checkpoint:
         ranks[copy.shard.rank].append(copy)
     shards, first = [group[0].shard for group in ranks.values()], copies[0].shard
     sha256 = hashlib.sha256(" ".join(sorted({copy.sha256 for copy in copies})).encode()).hexdigest()
-    state, why = _state(ranks, marks.tried.get(name, ("written", "")), seen=marks.seen.get(name) == sha256)
+    tried = marks.tried.get(name, (FINAL if first.is_final else "written", ""))
+    state, why = _state(ranks, tried, seen=marks.seen.get(name) == sha256)
     if any(shard.order.escrow in marks.retired for shard in shards):
         state, why = "retired", "stale key: its escrow key was destroyed"
     complete = len(ranks) == first.world_size
@@ -172,6 +175,7 @@ def _checkpoint(name: str, copies: list[Copy], marks: Marks) -> Checkpoint:
         tiers=_complete_tiers([_tiers(group) for group in ranks.values()]) if complete else [],
         needs=sorted(needs),
         pinned=name in marks.pinned,
+        is_final=first.is_final,
         copies=copies,
     )
 
@@ -233,7 +237,7 @@ def _protected(series: Sequence[Checkpoint], marks: Marks) -> Iterator[tuple[str
     Checkpoints that were complete earlier count as well as those complete now: their node may return soon.
     """
     suspicions = sorted(t for t in marks.suspicions.get(series[0].job, []) if t > series[0].t_unix_s)
-    suspect = next((c for c in series if not c.abandoned and (c.state == "rejected" or _diverges(c))), None)
+    suspect = next(filter(_is_suspect, series), None)
     sane = [c for c in series if c.state != "rejected" and not _diverges(c)]
     good = [c for c in sane if c.state in GOOD and not c.abandoned]
     for among in (good, [c for c in sane if c.id in marks.seen]):
@@ -242,6 +246,12 @@ def _protected(series: Sequence[Checkpoint], marks: Marks) -> Iterator[tuple[str
         yield from [(c.id, "newest verified") for c in among if c.id in marks.verified][-1:]
     yield from ((name, "being verified") for name in marks.reading.values())
     yield from ((c.id, "pinned") for c in series if c.pinned)
+
+
+def _is_suspect(checkpoint: Checkpoint) -> bool:
+    if checkpoint.abandoned or checkpoint.is_final:
+        return False
+    return checkpoint.state == "rejected" or _diverges(checkpoint)
 
 
 def _diverges(checkpoint: Checkpoint) -> bool:
@@ -258,6 +268,7 @@ def removals(catalog: Catalog, keep: int = 0) -> list[Removal]:
     """Return what retention removes. Each series and tier keeps its newest `keep` good ones, and all `kept`.
 
     Up to `keep` incomplete or rejected ones newer than those also stay; all do while a source is unreachable.
+    A final one stays until a later one is complete.
     """
     found = []
     for series in by_series(catalog.checkpoints):
@@ -270,9 +281,10 @@ def removals(catalog: Catalog, keep: int = 0) -> list[Removal]:
             parts = [
                 c for c in in_tier[oldest:] if not catalog.blind and c.state in ("incomplete", "rejected")
             ]
+            finals = [c for c in in_tier[oldest:] if c.state == FINAL and tier in c.tiers]
             found += [
                 Removal(c.id, tier, sorted({copy.holder for copy in c.copies if copy.tier == tier}))
-                for c in (*in_tier[:oldest], *parts[:-count])
+                for c in (*in_tier[:oldest], *parts[:-count], *finals[:-1])
                 if not c.kept
             ]
     return found
@@ -282,7 +294,9 @@ def removals(catalog: Catalog, keep: int = 0) -> list[Removal]:
 
 
 def named(catalog: Catalog, name: str) -> list[Checkpoint]:
-    """Return the checkpoint for an id or JOB@STEP; for JOB, its last series, newest first.
+    """Return the checkpoint for an id or JOB@STEP, after that step's final one; for JOB, its last series.
+
+    The newest is first.
 
     Raises `Refused` if the name is unknown or ambiguous.
     """
@@ -294,14 +308,14 @@ def named(catalog: Catalog, name: str) -> list[Checkpoint]:
         )
     if "@" not in name:
         return [c for c in reversed(found) if c.series == found[-1].series]
-    if len(found) > 1:
+    if sum(not c.is_final for c in found) > 1 or len({c.series for c in found}) > 1:
         raise Refused("bad-request", f"{name} is ambiguous: specify one of {join_names(c.id for c in found)}")
-    return found
+    return found[::-1]
 
 
 def how_to_start(job: str, catalog: Catalog, marks: Marks) -> StartAnswer:
     """Return whether a job with --auto-resume has a checkpoint. It starts fresh only if it never had one."""
-    found = [c for c in reversed(catalog.checkpoints) if c.job == job]
+    found = [c for c in reversed(catalog.checkpoints) if c.job == job and not c.is_final]
     if usable := next((c for c in found if not reason_unusable(c, job)), None):
         return StartAnswer([], "resume", f"its newest complete checkpoint is {usable.id}")
     if catalog.blind and (found or job in marks.jobs):
@@ -321,10 +335,14 @@ def how_to_start(job: str, catalog: Catalog, marks: Marks) -> StartAnswer:
 
 
 def reason_unusable(checkpoint: Checkpoint, name: str, *, force: bool = False) -> str:
-    """Return why a checkpoint must not be tried, or "".
+    """Return why no job may continue from a checkpoint, or ""."""
+    if checkpoint.is_final:
+        return "it holds what training has ended with, and can only be exported"
+    return _reason_unreadable(checkpoint, name, force=force)
 
-    A damaged one is tried: tiers with damage in different chunks may add up to a complete copy.
-    """
+
+def _reason_unreadable(checkpoint: Checkpoint, name: str, *, force: bool) -> str:
+    """A damaged one is tried: tiers with damage in different chunks may add up to a complete copy."""
     if checkpoint.state in ("incomplete", "retired") or (
         checkpoint.state in ("rejected", "untrusted") and not force
     ):
@@ -332,18 +350,27 @@ def reason_unusable(checkpoint: Checkpoint, name: str, *, force: bool = False) -
     return "the job was rolled back to an earlier step" if checkpoint.abandoned and "@" not in name else ""
 
 
-def to_export(catalog: Catalog, name: str, *, force: bool) -> Checkpoint:
+def to_export(catalog: Catalog, name: str, *, force: bool, last_step: int = 0) -> Checkpoint:
     """Return the named checkpoint, or a job's newest usable one; its `why` names what was passed over.
 
-    Raises `Refused`.
+    `last_step`: the steps of a job that has finished. Its earlier ones must be named. Raises `Refused`.
     """
     passed: list[str] = []
     for checkpoint in named(catalog, name):
-        if not (why := reason_unusable(checkpoint, name, force=force)):
+        if not (why := _reason_unreadable(checkpoint, name, force=force)):
+            if "@" not in name and checkpoint.step < last_step:
+                raise Refused("not-possible", "; ".join([_not_the_last(checkpoint, last_step), *passed[:1]]))
             blind = [f"newer ones may exist: {text}" for text in catalog.blind[:1] if "@" not in name]
             return replace(checkpoint, why="; ".join(filter(None, (checkpoint.why, *passed[:1], *blind))))
         passed.append(f"{checkpoint.id} cannot be exported ({why})")
     raise Refused("not-possible", "; ".join([passed[0], *catalog.blind[:1]]))
+
+
+def _not_the_last(checkpoint: Checkpoint, last_step: int) -> str:
+    return (
+        f"{checkpoint.job} has finished at step {last_step}, but its newest sound checkpoint is of step"
+        f" {checkpoint.step}. To export that, name it: {checkpoint.job}@{checkpoint.step}"
+    )
 
 
 def may_retry(checkpoint: Checkpoint, marks: Marks) -> bool:
@@ -406,7 +433,7 @@ def slowest_writers(checkpoint: Checkpoint, nodes: Iterable[Node]) -> list[dict[
 
     A rank's time may be that of the checkpoint before: leaving out late reports would leave out the slow.
     """
-    sizes = {copy.shard.rank: sum(copy.shard.bytes.values()) for copy in checkpoint.copies}
+    sizes = {shard.rank: sum(shard.bytes.values()) - shard.frozen_bytes for shard in checkpoint.shards}
     slowest: dict[tuple[str, int], dict[str, Any]] = {}
     for node in nodes:
         times_s = {

@@ -90,12 +90,14 @@ def export(wanted: Exported, grant: Callable[[str], ExportGrant], fetch: Fetch, 
         (scratch / "ca.crt").write_text(granted.ca)
         reader = Reader(_Places(scratch, fetch), granted.release, offers.redeem(granted.release))
         draft.mkdir(0o700)
-        notes = write(reader, draft, wanted.format, module)
+        written = write(reader, draft, wanted.format, module, reader.models())
+        skipped = (f"a copy was skipped: {flaw}" for flaw in reader.flaws.values())
         done = msgspec.structs.replace(
             wanted,
             who=granted.who,
-            bytes=sum(path.stat().st_size for path in draft.iterdir()),
-            notes=[*wanted.notes, *notes, *(f"a copy was skipped: {flaw}" for flaw in reader.flaws.values())],
+            bytes=sum(path.stat().st_size for path in draft.rglob("*") if path.is_file()),
+            notes=[*wanted.notes, *written.notes, *skipped],
+            hints=[hint.replace('"FOLDER', f'"{folder}') for hint in written.hints],
         )
         (draft / "export.json").write_bytes(msgspec.json.format(msgspec.json.encode(done)))
         draft.rename(folder)

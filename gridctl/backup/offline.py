@@ -15,6 +15,7 @@ from gridagent.checkpoint.tiers import chunk_defect
 from gridagent.wire import Copy, Holder
 from gridctl.assess.checkpoints import Marks, assemble, to_export
 from gridctl.backup.contents import unpack
+from gridctl.common import job_progress
 from gridctl.common.job_folder import JobFolder
 from gridctl.errors import Refused, UsageError
 from gridctl.home import Home
@@ -31,6 +32,7 @@ class OfflineSource:
     """Like `ControllerSource`, for the unpacked home of a backup. Raises `Refused` or `OSError`."""
 
     def __init__(self, home: Home, stores: Sequence[Folder | Bucket], given: Sequence[str] = ()) -> None:
+        self.last_step = 0  #: see `to_export`
         self._given = given  #: people's shares
         self._home, self._stores = home, {str(store): store for store in stores}
         self._urls: dict[str, str] = {}  #: holder -> its store
@@ -52,7 +54,7 @@ class OfflineSource:
             there = ", ".join([c.id for c in found[-5:]] or flaws[:1]) or f"no folder {job}/ with manifests"
             text = f"no checkpoint {request.name} is in {', '.join(self._stores)}; found {there}"
             raise Refused("unknown-checkpoint", text)
-        chosen = to_export(Catalog(found), request.name, force=request.force)
+        chosen = to_export(Catalog(found), request.name, force=request.force, last_step=self.last_step)
         escrow = Escrow(self._home.trust, chosen.tenant)
         if any(shard.order.escrow not in escrow.generations for shard in chosen.shards):
             raise Refused("no-key", f"the backup lacks the escrow key of {chosen.id}: use a newer backup")
@@ -110,7 +112,10 @@ def of_ended_job(job: JobFolder, bucket: str, places: Sequence[str] = ()) -> Off
         if bucket
         else [str(one) for one in (job.checkpoints, job.path / "copies") if one.is_dir()]
     )
-    return OfflineSource(Home.at(job.home), stores_at([*own, *places]))
+    source = OfflineSource(Home.at(job.home), stores_at([*own, *places]))
+    if (ending := job.last_ending()) and ending.status == 0:
+        source.last_step = job_progress.read(job).steps_done or 0
+    return source
 
 
 @contextlib.contextmanager

@@ -73,6 +73,7 @@ class Measures(msgspec.Struct, frozen=True, kw_only=True):
     """What advice is based on, besides the job's own status."""
 
     state_bytes: int  #: of one rank
+    checkpoint_bytes: tuple[int, int] | None = None  #: as in `SessionReport`
     mtti_s: float  #: mean time between the job's interruptions
     limit_bytes: float = math.inf  #: the least memory per rank on any of its nodes: a cgroup's, or the host's
     free_bytes: float = math.inf  #: the same for what is free at the job's peak
@@ -81,6 +82,11 @@ class Measures(msgspec.Struct, frozen=True, kw_only=True):
     has_store: bool = False  #: all its nodes have an object store
     has_only_store: bool = False  #: and nothing on those nodes outlasts the job's start
     has_shared: bool = False  #: all its nodes write checkpoints to a shared folder
+
+    @property
+    def frozen_bytes(self) -> int:
+        """A rank's share of the frozen weights, which all of the job's checkpoints have in common."""
+        return self.checkpoint_bytes[1] if self.checkpoint_bytes else 0
 
     @property
     def allowed_bytes(self) -> float:
@@ -233,9 +239,10 @@ def _advised_checkpoints_s(job: Job, measures: Measures, share: float, spends: f
     They come sooner if their writing then takes at most the share `spends`, which is the job's budget.
     """
     saved = [saving for rank in job.ranks if (saving := rank.protection.saving) and saving.step >= 0]
-    guess_s = host_copy_pause_s(job, measures.state_bytes)
+    guess_bytes = measures.checkpoint_bytes[0] if measures.checkpoint_bytes else measures.state_bytes
+    guess_s = host_copy_pause_s(job, guess_bytes)
     stall_s = max((PAUSE_S + saving.stall_s for saving in saved), default=guess_s)
-    part_bytes = max((saving.size_bytes for saving in saved), default=measures.state_bytes)
+    part_bytes = max((saving.size_bytes for saving in saved), default=guess_bytes)
     busy_s = max([ranks_per_node(job) * part_bytes / NODE_BYTES_PER_S, *(saving.write_s for saving in saved)])
     # A job that shrinks goes back to its checkpoint, so that takes the place of the snapshot.
     mtti_s = min(measures.mtti_s, MTTI_MAX_S) if job.sizes else measures.mtti_s
@@ -310,33 +317,46 @@ def staged_bytes(job: Job, state_bytes: int) -> float:
     return state_bytes / len(job.ranks) if _sharers(job) > 1 else state_bytes
 
 
+def _part_bytes(job: Job, measures: Measures) -> float:
+    """Return what a rank stages and writes for each checkpoint. Only an older rank's is guessed."""
+    if measures.checkpoint_bytes is None:
+        return staged_bytes(job, measures.state_bytes)
+    known = (saving.size_bytes for rank in job.ranks if (saving := rank.protection.saving))
+    return max(known, default=0) or measures.checkpoint_bytes[0]
+
+
 def _checkpoints_bytes(job: Job, measures: Measures) -> float:
     """Return the memory per rank that checkpoints take, or are about to. They come before snapshots."""
-    part_bytes = staged_bytes(job, measures.state_bytes)
+    part_bytes = _part_bytes(job, measures)
     if schedules := [setting for setting in in_force(job, CHECKPOINTS) if isinstance(setting, Schedule)]:
         has_buddy = any(schedule.memory_each for schedule in schedules)
-        return (STAGING_COPIES + (BUDDY_COPIES if has_buddy else 0)) * part_bytes
+        return STAGING_COPIES * part_bytes + (_buddy_bytes(job, measures) if has_buddy else 0)
     will_fit = STAGING_COPIES * part_bytes <= measures.allowed_bytes
     return STAGING_COPIES * part_bytes if measures.wants_checkpoints and will_fit else 0.0
 
 
+def _buddy_bytes(job: Job, measures: Measures) -> float:
+    return BUDDY_COPIES * _part_bytes(job, measures) + measures.frozen_bytes
+
+
 def _within_memory(schedule: Schedule, job: Job, measures: Measures) -> Schedule:
-    part_bytes = staged_bytes(job, measures.state_bytes)
-    _check_fits(STAGING_COPIES * part_bytes, measures.allowed_bytes)
+    staging_bytes = STAGING_COPIES * _part_bytes(job, measures)
+    _check_fits(staging_bytes, measures.allowed_bytes)
     copies = snapshot_copies(job, job.replication.cadence) if job.replication else 0
-    if (STAGING_COPIES + BUDDY_COPIES) * part_bytes + copies * measures.state_bytes > measures.allowed_bytes:
+    if staging_bytes + _buddy_bytes(job, measures) + copies * measures.state_bytes > measures.allowed_bytes:
         return replace(schedule, memory_each=0)
     return schedule
 
 
 def _within_space(schedule: Schedule, job: Job, measures: Measures) -> Schedule:
     """Keep fewer checkpoints if they would not fit beside the one that is being written."""
-    each_bytes = max(1.0, len(job.ranks) * staged_bytes(job, measures.state_bytes))
-    fitting = measures.space_bytes / each_bytes
+    each_bytes = max(1.0, len(job.ranks) * _part_bytes(job, measures))
+    frozen_bytes = len(job.ranks) * measures.frozen_bytes
+    fitting = (measures.space_bytes - frozen_bytes) / each_bytes
     if fitting < 2:
         raise Refused(
             "not-possible",
-            f"two of them take {units.size(2 * each_bytes)}, but gridctl takes only"
+            f"two of them take {units.size(2 * each_bytes + frozen_bytes)}, but gridctl takes only"
             f" {units.size(measures.space_bytes)} of the job's folder unasked. Set checkpoint_space_gb in"
             " policy.toml, or launch with another --folder",
         )

@@ -112,7 +112,7 @@ def test_the_training_side_brings_only_torch_msgspec_and_cryptography() -> None:
     ).split()
     modules = (
         "errors common.notice common.plural common.redact common.script common.duration host.fsync"
-        " host.reserve host.open_files host.memory lanes.marks checkpoint.keys"
+        " host.reserve host.open_files host.memory lanes.marks checkpoint.keys checkpoint.hashes"
         " checkpoint.snapshot_file checkpoint.rpc launcher.detect launcher.notices launcher.exit_barrier"
         " launcher.pod.reports launcher.runner.options launcher.runner.borrowed common.log_level"
         " common.log_lines launcher.hook launcher.site.gridagent_hook launcher.containers"

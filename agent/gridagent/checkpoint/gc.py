@@ -3,6 +3,7 @@
 A chunk's name holds the number of the checkpoint since which its writer has used it continuously. So a chunk
 that is older than a manifest in its folder, and is in no retained manifest, cannot be part of a checkpoint in
 progress either. Garbage can thus be removed without a lock, and from a common tier by any node.
+A frozen chunk is shared by all writers of a series, and goes with the last manifest that has it.
 """
 
 import time
@@ -17,6 +18,7 @@ from gridagent.checkpoint.stores import FILE, SharedFolder
 from gridagent.checkpoint.tiers import TierStores, chunk_defect, chunk_path
 from gridagent.checkpoint.writer import COPY_MARK, COPYING
 from gridagent.wire import MEMORY_KEPT, Copy
+from gridagent.wire.checkpoint import FROZEN_KEY
 
 #: A chunk that has no manifest after this long was left by a writer that died.
 ORPHAN_S = 86_400.0
@@ -75,21 +77,22 @@ class Inventory:
     def _remove(self, manifests: set[str]) -> int:
         newest: dict[str, int] = {}
         needed = set(self._marks)
+        released: set[str] = set()
         for path, (content, *_) in self._signed.items():
             newest[content.shard.folder] = max(newest.get(content.shard.folder, 0), content.shard.number)
-            if path not in manifests:
-                needed |= {
-                    chunk_path(content.shard, c, self._tier, self._places.node) for c in content.chunks
-                }
+            chunks = (chunk_path(content.shard, c, self._tier, self._places.node) for c in content.chunks)
+            (released if path in manifests else needed).update(chunks)
         # A damaged manifest's chunks are unknown, and another tier may have an intact copy of it.
         unknown = {_folder(path): _number(path) for path in sorted(self.invalid_manifests, key=_number)}
+        doubtful = set(map(_series, self.invalid_manifests))
+        needed |= {p for p in self._files if _name(_folder(p)) == FROZEN_KEY and _series(p) in doubtful}
         garbage = [
             path
             for path in self._files
             if path not in needed
             and not path.endswith(".manifest")
             and _number(path) > unknown.get(_folder(path), -1)
-            and (_number(path) <= newest.get(_folder(path), -1) or self._is_old(path))
+            and (path in released or _number(path) <= newest.get(_folder(path), -1) or self._is_old(path))
         ]
         for paths in filter(None, (sorted(manifests), garbage)):  # no manifest outlives its chunks
             self._store.remove(paths)
@@ -116,6 +119,10 @@ def _name(path: str) -> str:
 
 def _folder(path: str) -> str:
     return path.rpartition("/")[0]
+
+
+def _series(path: str) -> str:
+    return path.rsplit("/", 3)[0]
 
 
 def _number(path: str) -> int:

@@ -4,6 +4,7 @@ Wrapping is ephemeral X25519, HKDF-SHA256 and AES-256-GCM, modelled on HPKE's ba
 random: a data key serves one process for a day, far below the 2^32 uses of NIST SP 800-38D, 8.3.
 """
 
+import hashlib
 import os
 import time
 
@@ -15,7 +16,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from gridagent.checkpoint.rpc import CheckpointError
-from gridagent.wire import Release, Shard, Terms
+from gridagent.wire import Chunk, Release, Shard, Terms
 from gridagent.wire.protection import SnapshotKey
 
 KEY_BYTES = 32
@@ -46,6 +47,19 @@ def decrypt(key: bytes, ciphertext: Bytes, name: str) -> bytes:
         return AESGCM(key).decrypt(view[:_NONCE_BYTES], view[_NONCE_BYTES:], name.encode())
     except (InvalidTag, ValueError):
         raise CheckpointError("decryption failed: damaged data or wrong key") from None
+
+
+def frozen_key(series: str, plain: Bytes) -> bytes:
+    """Derive a frozen chunk's key from its content, so that any process of the job finds it stored already.
+
+    Only who has the content can derive the key. A chunk's public digest lets them confirm that anyway.
+    """
+    return hashlib.blake2b(plain, digest_size=KEY_BYTES, key=f"gridctl frozen {series}".encode()).digest()
+
+
+def chunk_key(data_key: bytes, chunk: Chunk) -> bytes:
+    """Return the key that encrypts a chunk of a shard. Raises `CheckpointError`."""
+    return decrypt(data_key, bytes.fromhex(chunk.key), chunk.digest) if chunk.key else data_key
 
 
 def public_key_hex(key: X25519PrivateKey) -> str:

@@ -79,5 +79,7 @@ def _settings(value: object) -> object:
     """Return a message without its defaults, so that a field added by an upgrade changes no digest."""
     if isinstance(value, msgspec.Struct):
         found = ((field, getattr(value, field.name)) for field in _fields(type(value)))
-        return {field.name: _settings(got) for field, got in found if got not in (field.default, [], {})}
+        given = {field.name: _settings(got) for field, got in found if got not in (field.default, [], {})}
+        given.pop("format", None)  # it grants nothing, and an older rank drops it
+        return given
     return list(map(_settings, value)) if isinstance(value, list) else value

@@ -51,6 +51,13 @@ class Reader:
         content = self._manifests[rank]
         return keys.decrypt(self._keys[rank], bytes.fromhex(content.launch), content.shard.path)
 
+    def models(self) -> bytes:
+        """Return what the first rank has recorded of its models; nothing in an older checkpoint."""
+        rank, content = min(self._manifests.items())
+        if not content.models:
+            return b""
+        return keys.decrypt(self._keys[rank], bytes.fromhex(content.models), f"{content.shard.path} models")
+
     def chunk(self, rank: int, index: int) -> bytes:
         """Return a decrypted chunk. The caller checks its hash."""
         keys.check_unexpired(self.terms)
@@ -79,11 +86,10 @@ class Reader:
                     list(self._pieces(rank, chunk, tier, []))
 
     def _pieces(self, rank: int, chunk: Chunk, tier: str, tried: list[str]) -> Iterator[bytes]:
+        decrypt = functools.partial(keys.decrypt, keys.chunk_key(self._keys[rank], chunk))
         for holder in self._shards[rank].places.get(tier, []):
             path = chunk_path(self._manifests[rank].shard, chunk, tier, holder.node)
-            yield from self._read(
-                tier, holder, path, functools.partial(keys.decrypt, self._keys[rank]), tried
-            )
+            yield from self._read(tier, holder, path, decrypt, tried)
 
     def _manifest(self, rank: int) -> Manifest:
         wanted, tried = self._shards[rank], list[str]()

@@ -27,10 +27,14 @@ from gridagent.launcher.spec import Launches
 from gridagent.users.claims import flaw_in
 from gridagent.users.rights import is_guest, peer_of
 from gridagent.wire import NEEDS_ALL_SHARDS, Chunk, Holdings, Item, Manifest, Owner, Release, Schedule, Shard
+from gridagent.wire.checkpoint import CHECKPOINT_FORMAT
 from gridagent.wire.lanes import Lane, Pacing, PathChange
 
 _VERBS: dict[str, tuple[Callable[..., Any], Any]] = {}
-_GUEST_VERBS = frozenset({"begin", "put", "commit", "settle", "manifests", "released", "chunk", "launch"})
+_GUEST_VERBS = frozenset(
+    {"format", "begin", "put", "put_frozen", "reuse", "describe", "commit", "settle"}
+    | {"manifests", "released", "chunk", "launch"}
+)
 GUEST_CONNECTIONS_MAX, GUEST_MESSAGE_BYTES_MAX = 64, 32 << 20
 _RETRY_S = 0.1
 
@@ -132,6 +136,10 @@ class _ClientConnection:
     # ------------------------------------------------------------------------------ a rank writes
 
     @_verb
+    def format(self) -> int:
+        return CHECKPOINT_FORMAT
+
+    @_verb
     def begin(self, shard: Shard) -> None:
         if not self._server.orders.allows(self._guest, shard.job, shard.order):
             raise CheckpointError(
@@ -147,6 +155,18 @@ class _ClientConnection:
     @_verb
     def put(self, chunks: list[Chunk]) -> None:
         self._writer.put(chunks)
+
+    @_verb
+    def put_frozen(self, chunk: Chunk, content: bytes) -> None:
+        self._writer.put_frozen(chunk, content)
+
+    @_verb
+    def reuse(self, chunks: list[Chunk]) -> bool:
+        return self._writer.reuse(chunks)
+
+    @_verb
+    def describe(self, models: bytes) -> None:
+        self._writer.models = models
 
     @_verb
     def commit(self, items: list[Item], tiers: list[str]) -> list[str]:

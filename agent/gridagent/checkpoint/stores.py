@@ -1,7 +1,7 @@
 """Stores for checkpoint files: a local or shared folder, another node's, a bucket. All raise `OSError`.
 
 Paths are `JOB/SERIES/NODE/KEY/FILE` in each. A file appears atomically, and is durable once a manifest has
-been put in the same folder.
+been put in the same folder. Frozen chunks have a folder without manifests, and are durable at once.
 """
 
 import contextlib
@@ -25,6 +25,7 @@ from gridagent.common.buckets import allows_http
 from gridagent.host.fsync import sync_folder
 from gridagent.host.memory import MemoryClaim
 from gridagent.lanes.client import RESPONSE_BYTES_MAX, PeerClient, Request
+from gridagent.wire.checkpoint import ANY_NODE, FROZEN_KEY
 
 _NAME = r"(?!\.)[A-Za-z0-9_.:-]{1,64}"
 FOLDER = re.compile(rf"(?P<series>{_NAME}/[0-9a-f]{{8,32}})/(?P<node>{_NAME})/[0-9a-f]{{8,32}}")
@@ -85,7 +86,7 @@ class Folder:
         except OSError:
             draft.unlink(missing_ok=True)
             raise
-        if commits:
+        if commits or target.parent.name == FROZEN_KEY:
             _sync(target.parent)
 
     def prepare(self, folder: str) -> None:
@@ -227,8 +228,9 @@ class SharedFolder(Folder):
         """Delete what one node has written of a job that has ended, and the folders that this empties."""
         self._revalidate(job)
         for series in list((self.root / job).glob("*")):
-            with _unless_gone():
-                shutil.rmtree(series / node)
+            for folder in (node, ANY_NODE):
+                with _unless_gone():
+                    shutil.rmtree(series / folder)
             with contextlib.suppress(OSError):
                 series.rmdir()
         with contextlib.suppress(OSError):

@@ -74,7 +74,8 @@ class StoresInLane:
 def chunk_path(shard: Shard, chunk: Chunk, tier: str, holder: str) -> str:
     """Return the path of this holder's copy or fragment of a chunk. Its encryption is bound to this path."""
     stripe = [member.node for member in shard.order.stripe] if tier == "erasure" else []
-    return f"{shard.folder}/{chunk.name}" + (f".{stripe.index(holder)}" if holder in stripe else "")
+    folder = shard.frozen_folder if chunk.key else shard.folder
+    return f"{folder}/{chunk.name}" + (f".{stripe.index(holder)}" if holder in stripe else "")
 
 
 def chunk_defect(shard: Shard, chunk: Chunk, tier: str, holder: str, files: Mapping[str, FileInfo]) -> str:

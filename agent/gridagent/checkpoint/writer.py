@@ -1,4 +1,7 @@
-"""Write one rank's checkpoints from its shared memory to its first tier, then copy them to the others."""
+"""Write one rank's checkpoints from its shared memory to its first tier, then copy them to the others.
+
+Every chunk is read back before the manifest is written, so retention never counts one that is unreadable.
+"""
 
 import contextlib
 import math
@@ -9,12 +12,14 @@ import threading
 import time
 import weakref
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 
 from msgspec.structs import replace
 
 from gridagent.checkpoint import keys, manifest
+from gridagent.checkpoint.frozen import FrozenChunks
+from gridagent.checkpoint.read_back import check_stored, is_stored
 from gridagent.checkpoint.rpc import CheckpointError
 from gridagent.checkpoint.stores import Store
 from gridagent.checkpoint.tiers import TierStores, chunk_defect, chunk_path, split_for_tier
@@ -84,6 +89,8 @@ class Writer:
         self._copy_errors: dict[str, str] = {}  #: by tier
         self._late: dict[str, tuple[Manifest, bytes]] = {}  #: by tier: the last one, if it was left out
         self._scratch = _Scratch()
+        self._frozen = FrozenChunks(self._disk, KEY_LIFETIME_S)
+        self.models = b""  #: see `Manifest.models`
 
     def begin(self, shard: Shard, memory: memoryview | GuestMemory) -> None:
         """Start a checkpoint. `memory` must not change until `commit` has returned."""
@@ -101,20 +108,48 @@ class Writer:
             shard, self._born, self._copy_errors = replace(shard, key_id=secrets.token_hex(8)), {}, {}
         wrapped = keys.wrap(shard.order.escrow, self._key, keys.key_purpose(shard))
         self._shard, self._memory = replace(shard, wrapped_key=wrapped), memory
+        self._frozen.begin(self._shard)
+        self.models = b""
         self._slots = threading.Semaphore(LARGE_THREADS if len(memory) > LARGE_BYTES else THREADS)
 
     def put(self, chunks: Iterable[Chunk]) -> None:
         """Queue chunks, blocking while all slots are busy, so that a rank hashes at the disk's pace."""
-        shard, slots = self._shard, self._slots
+        shard = self._shard
         assert shard is not None
         for hashed in chunks:
-            chunk = replace(hashed, born=self._born.get(hashed.digest, shard.number))
-            self._chunks.append(chunk)
-            path = chunk_path(shard, chunk, "disk", shard.node)
-            if path not in self._puts:
-                slots.acquire()
-                self._puts[path] = (chunk, put := self._pool.submit(self._put, path, chunk))
-                put.add_done_callback(lambda _: slots.release())
+            chunk = replace(hashed, born=self._born.get(hashed.digest, shard.number), key="")
+            self._queue(chunk, self._put)
+
+    def put_frozen(self, hashed: Chunk, content: bytes) -> None:
+        """Queue a chunk of frozen weights. It is not written if any process of the job has done that."""
+        assert self._shard is not None
+        key = keys.frozen_key(self._shard.order.series, content)
+
+        def put(path: str, chunk: Chunk) -> bool:
+            return self._frozen.put(path, chunk, key, lambda: self._scratch.encrypt(key, content, path))
+
+        self._queue(self._with_key(hashed, key), put)
+
+    def reuse(self, chunks: Sequence[Chunk]) -> bool:
+        """Add frozen chunks that were put before. Return False, and add none, if they must be put again."""
+        found = [key for chunk in chunks if (key := self._frozen.key_if_stored(chunk))]
+        if len(found) < len(chunks):
+            return False
+        self._chunks += map(self._with_key, chunks, found)
+        return True
+
+    def _with_key(self, chunk: Chunk, key: bytes) -> Chunk:
+        return replace(chunk, born=0, key=keys.encrypt(self._key, key, chunk.digest).hex())
+
+    def _queue(self, chunk: Chunk, write: Callable[[str, Chunk], bool]) -> None:
+        shard, slots = self._shard, self._slots
+        assert shard is not None
+        self._chunks.append(chunk)
+        path = chunk_path(shard, chunk, "disk", shard.node)
+        if path not in self._puts:
+            slots.acquire()
+            self._puts[path] = (chunk, put := self._pool.submit(write, path, chunk))
+            put.add_done_callback(lambda _: slots.release())
 
     def commit(self, items: list[Item], launch: bytes, tiers: Sequence[str]) -> list[str]:
         """Finish writing to disk and start the copies. Return the errors of the tiers' previous copies."""
@@ -122,15 +157,21 @@ class Writer:
         try:
             new = _by_part(chunk for chunk, put in self._puts.values() if put.result())
             shard = replace(self._shard, bytes=_by_part(self._chunks), written_bytes=new)
+            shard = replace(shard, frozen_bytes=sum(chunk.bytes for chunk in self._chunks if chunk.key))
             content = Manifest(shard, items, self._chunks, keys.encrypt(self._key, launch, shard.path).hex())
+            if self.models:
+                models = keys.encrypt(self._key, self.models, f"{shard.path} models")
+                content = replace(content, models=models.hex())
             signed = manifest.sign(content, self._places.trust)
             self._disk.put(shard.path, signed)
         except OSError:
             self.abandon()
+            self._frozen.remove_new()
             raise
         finally:
             self._memory = memoryview(b"")  # a rank that is short of memory must be able to free it
-        self._born, self._puts, self._chunks = {c.digest: c.born for c in content.chunks}, {}, []
+        self._born = {chunk.digest: chunk.born for chunk in content.chunks if not chunk.key}
+        self._puts, self._chunks = {}, []
         late = [tier for tier in tiers if not self._start_copy(tier, content, signed)]
         self._late = dict.fromkeys(late, (content, signed))
         return [
@@ -159,10 +200,9 @@ class Writer:
     def abandon(self) -> None:
         """Delete the uncommitted chunks, which frees space on a disk that has filled up."""
         wait([put for _, put in self._puts.values() if not put.cancel()])
+        own = {path: chunk for path, (chunk, _) in self._puts.items() if not chunk.key}
         with contextlib.suppress(OSError):
-            self._disk.remove(
-                [path for path, (chunk, _) in self._puts.items() if chunk.digest not in self._born]
-            )
+            self._disk.remove([path for path, chunk in own.items() if chunk.digest not in self._born])
         self._puts, self._chunks = {}, []
 
     def close(self) -> None:
@@ -178,13 +218,15 @@ class Writer:
     def _put(self, path: str, chunk: Chunk) -> bool:
         """Write a chunk; return False if it is already on disk.
 
-        An existing chunk is read back: one bad bit in a frozen layer would corrupt all checkpoints.
+        An existing chunk is read back: one bad bit in it would corrupt all checkpoints.
         """
-        with contextlib.suppress(OSError, CheckpointError):
-            if chunk.digest in self._born and keys.decrypt(self._key, self._disk.get(path), path):
-                return False
+        assert self._shard is not None
+        algorithm = self._shard.order.hash
+        if chunk.digest in self._born and is_stored(self._disk, path, self._key, chunk, algorithm):
+            return False
         plain = self._memory[chunk.at : chunk.at + chunk.bytes]
         self._disk.put(path, self._scratch.encrypt(self._key, plain, path))
+        check_stored(self._disk, path, self._key, chunk, algorithm)
         return True
 
     def _start_copy(self, tier: str, shard_manifest: Manifest, signed: bytes) -> bool:
@@ -210,6 +252,7 @@ class Writer:
                 reason = _TierCopy(self._places, tier, shard_manifest, key, self._flows[tier]).run(signed)
         except CheckpointError as error:
             reason, self._key_until_s = f"a chunk in {self._disk} is damaged: {error}", 0.0
+            self._frozen.forget()
         except Exception as error:  # a library's too: nothing else would report it
             reason = str(error)
         finally:
@@ -238,6 +281,7 @@ class _TierCopy:
         self, places: TierStores, tier: str, shard_manifest: Manifest, key: bytes, flow: BackgroundFlow
     ) -> None:
         self._flow = flow
+        self._places = places
         self._disk, self._tier, self._manifest, self._key = places.first, tier, shard_manifest, key
         order = shard_manifest.shard.order
         holders = {"memory": order.buddy, "erasure": order.stripe, "object": [Holder(places.node, "")]}[tier]
@@ -253,6 +297,8 @@ class _TierCopy:
         for node, store in self._stores.items():
             try:
                 listing = store.listed(shard.folder)
+                if shard.frozen_bytes:
+                    listing |= store.listed(shard.frozen_folder)
                 self._missing[node] = {
                     n for n, c in chunks.items() if chunk_defect(shard, c, self._tier, node, listing)
                 }
@@ -276,13 +322,24 @@ class _TierCopy:
         if not lacking:
             return
         source = chunk_path(shard, chunk, "disk", shard.node)
-        plain = keys.decrypt(self._key, self._disk.get(source), source)
+        key = keys.chunk_key(self._key, chunk)
+        plain = keys.decrypt(key, self._disk.get(source), source)
         for node, piece in zip(
             self._stores, split_for_tier(plain, self._tier, shard.order.schedule), strict=True
         ):
             if node in lacking:
                 path = chunk_path(shard, chunk, self._tier, node)
-                self._put(node, path, self._scratch.encrypt(self._key, piece, path))
+                self._put(node, path, self._scratch.encrypt(key, piece, path))
+                if self._tier == "object" and node not in self._failed:  # it may be the only lasting copy
+                    self._read_back(node, path, key, chunk)
+
+    def _read_back(self, node: str, path: str, key: bytes, chunk: Chunk) -> None:
+        try:
+            check_stored(self._stores[node], path, key, chunk, self._manifest.shard.order.hash)
+        except OSError as error:
+            self._failed[node] = f"{self._stores[node]}: {error}"
+            with contextlib.suppress(OSError):  # by its size, the next copy would take it for sound
+                self._places.direct_store(self._tier).remove([path])
 
     def _put(self, node: str, path: str, content: keys.Bytes) -> None:
         if self._tier == "object":  # its library keeps the sockets to itself

@@ -41,6 +41,7 @@ from gridagent.wire import (
     Vitals,
     plain,
 )
+from gridagent.wire.checkpoint import FROZEN_KEY
 from gridagent.wire.lanes import Pacing, PathChange
 from gridagent.wire.levels import LEVEL, LIVE
 
@@ -217,7 +218,9 @@ class Checkpoints:
             copies = self._own["memory"]
             with contextlib.suppress(OSError):
                 for folder in copies.glob("*/*/*/*") if copies.in_memory else ():
-                    if time.time() - folder.stat().st_mtime > _EXPIRY_S:
+                    # Frozen chunks are written once, and needed as long as the checkpoints beside them.
+                    users = folder.parent.iterdir() if folder.name == FROZEN_KEY else [folder]
+                    if all(time.time() - one.stat().st_mtime > _EXPIRY_S for one in users):
                         shutil.rmtree(folder)
 
     async def remove_jobs(self, matches: Callable[[str], bool]) -> None:

@@ -52,6 +52,7 @@ def describe(
     blockers = list(_device_blockers(runtime))
     sizes = dict.fromkeys(CATEGORIES, 0)
     inventory = replaced = ""
+    checkpoint_bytes = None
     try:
         found = [*runtime.state.blockers(aborted=parts.attempts.is_aborted), *parts.feeds.blockers()]
         blockers += [wire.Blocker(code=code, text=text, fatal=fatal) for code, text, fatal in found]
@@ -67,6 +68,7 @@ def describe(
         replaced = runtime.state.replaced_tensor()
         for entry in entries:
             sizes[entry.category] += entry.nbytes
+        checkpoint_bytes = parts.saver.count_bytes(entries)
     except StateError as error:
         blockers.append(wire.Blocker(code="state-cannot-move", text=str(error), fatal=True))
     except Exception as error:  # from a registered object's own state_dict
@@ -83,6 +85,7 @@ def describe(
         step=runtime.step,
         pid=os.getpid(),
         state_bytes=sizes,
+        checkpoint_bytes=checkpoint_bytes,
         groups=registry.describe(),
         groups_made=registry.made if runtime.is_live else 0,
         buckets=buckets,

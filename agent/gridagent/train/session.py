@@ -278,6 +278,7 @@ class Session:
                     "probe": resuming.probe,
                     "resume": resuming.resume,
                 }
+            self.saver.note_start()
             self._follow_script()  # only now: it takes a while, and a command may be on its way
             if CONTEXT.warms_up_for is None:
                 self.runtime.send_hello()
@@ -596,6 +597,7 @@ class Session:
             self.proofs.step_ended(loss)
 
     def _take_checkpoint(self, loss: float | None, step_s: float) -> None:
+        self.saver.note_step(loss)
         if self._is_unsaved_run:  # a script that skips finished runs could not load an earlier one's
             self._is_unsaved_run = False
             self.saver.save_now(loss, step_s)
@@ -675,11 +677,12 @@ class Session:
             self.resuming.closing()
         self.handovers.refuse("training has finished")
         closing = Guard("clean-up")
-        for part in (self._preemptions, self._skips, self.standbys, self.proofs, self.snapshots, self.saver):
+        for part in (self._preemptions, self._skips, self.standbys, self.proofs, self.snapshots):
             with closing:
                 part.close()
-        with closing:
-            self._reporter.close()
+        for close in (self._reporter.close, self.saver.save_final, self.saver.close):
+            with closing:
+                close()
         self.runtime.saved_files.close()
         if self.runtime.link is not None:
             self.runtime.link.wait_for_commands(_SETTLE_S)

@@ -20,6 +20,10 @@ PARTS = ("parameters", "optimizer", "transient")
 #: Checkpoints kept per rank in a buddy's memory: other ranks may not have written the newest yet.
 MEMORY_KEPT = 2
 DEFAULT_TENANT = "default"
+#: The version of the format that has frozen chunks, final checkpoints and `Manifest.models`.
+CHECKPOINT_FORMAT = 3
+#: In the path of frozen chunks: in place of a key, and of a node if no other node's agent gets a copy.
+FROZEN_KEY, ANY_NODE = "ffffffff", "-"
 #: In the error of a rank that cannot load from a release of some shards. It is then given all.
 #: It is a code of the wire: controllers of all releases look for these words, so never reword it.
 NEEDS_ALL_SHARDS = "it needs the shards of all ranks"
@@ -66,6 +70,7 @@ class Checkpointing(Message):
     #: (first generation, last generation, step): later steps of those generations were rolled back.
     rewinds: list[tuple[int, int, int]] = []
     hash: Hash = "sha256"  #: of chunks; one for the whole series, so that its digests can be compared
+    format: int = 1  #: the newest version that the controller reads, and so that a rank may write
 
 
 class Saving(Message):
@@ -78,7 +83,9 @@ class Saving(Message):
     waited_s: float = 0.0  #: back-pressure: total time that training has waited for earlier checkpoints
     missed: int = 0  #: checkpoints that were due and not written
     trouble: str = ""
-    size_bytes: int = 0  #: of this rank's part; 0: unknown
+    size_bytes: int = 0  #: of this rank's part, without `frozen_bytes`; 0: unknown
+    frozen_bytes: int = 0  #: of its frozen weights, which are written once and not staged
+    diverged: str = ""  #: the tensor whose NaN or infinity has kept the last state from being stored
 
 
 class Item(Message):
@@ -108,6 +115,7 @@ class Chunk(Message):
     bytes: Count
     digest: Sha256  #: by `Checkpointing.hash`
     born: Count = 0  #: the `Shard.number` since which each of its writer's shards has contained it
+    key: str = ""  #: only of a frozen chunk: its own key, encrypted with the shard's
 
     @property
     def name(self) -> str:
@@ -131,6 +139,9 @@ class Shard(Message):
     step_s: float = 0.0
     replicas: tuple[str, str] = ("", "")  #: digests of which tensors have replicas, and of their checksums
     needs: list[int] | None = None  #: the other ranks that store some of its items; None: not recorded
+    #: It holds what training has ended with. That is no step's boundary, so no job can continue from it.
+    is_final: bool = False
+    is_screened: bool = False  #: it has no NaN or infinity, except in tensors that began with them
     # Added by the node's checkpoint server:
     node: Name = "-"
     key_id: Series = "00000000"
@@ -138,17 +149,25 @@ class Shard(Message):
     number: Count = 0  #: sequence number among the shards with this key
     bytes: dict[str, int] = {}  #: by part
     written_bytes: dict[str, int] = {}  #: by part, counting new chunks only
+    frozen_bytes: int = 0  #: of `bytes`, those in frozen chunks
     owner: Owner | None = None  #: of the rank; None: root or the agent's user
 
     @property
     def checkpoint(self) -> str:
         """The name that all ranks' shards have in common."""
-        return f"{self.job}@{self.step}.{self.epoch}.{self.order.series}"
+        return f"{self.job}@{self.step}.{self.epoch}{'-final' if self.is_final else ''}.{self.order.series}"
 
     @property
     def folder(self) -> str:
         """The folder of its chunks and its manifest, in every tier."""
         return f"{self.job}/{self.order.series}/{self.node}/{self.key_id}"
+
+    @property
+    def frozen_folder(self) -> str:
+        """The folder of its frozen chunks, shared with later processes. A peer takes only a node's own."""
+        schedule = self.order.schedule
+        node = self.node if schedule.memory_each or schedule.erasure_each else ANY_NODE
+        return f"{self.job}/{self.order.series}/{node}/{FROZEN_KEY}"
 
     @property
     def path(self) -> str:
@@ -162,6 +181,7 @@ class Manifest(Message):
     items: list[Item]
     chunks: list[Chunk]
     launch: str = ""  #: the rank's `LaunchSpec`, encrypted
+    models: str = ""  #: of rank 0: what an export must know of Hugging Face's models, encrypted
 
 
 class Copy(Message):

@@ -231,6 +231,8 @@ class SessionReport(Message):
     step: int
     pid: int
     state_bytes: dict[str, int] = {}  #: category (parameters, optimizer, buffers, rng, other) -> bytes
+    #: A rank's even share of a checkpoint: what each one writes, and the frozen weights. None: not counted.
+    checkpoint_bytes: tuple[int, int] | None = None
     groups: list[str] = []  #: "name:rank,rank,..." in creation order
     groups_made: int = 0  #: also those without this rank; torch names the next one by it
     buckets: str = ""  #: DDP's rebuilt bucket layout, "" where there is no DDP

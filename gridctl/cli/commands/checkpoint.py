@@ -265,7 +265,9 @@ def export(
 ) -> None:
     """Write a checkpoint, unencrypted, in a format that needs no gridctl.
 
-    The result is a torch.distributed.checkpoint folder, or the model as safetensors.
+    The result is a torch.distributed.checkpoint folder, or the model as safetensors: for a model of
+    transformers with its config.json, and for one of PEFT as an adapter. A job that has finished gives the
+    weights that it has ended with. If those were not stored, name an earlier step.
     """
     from gridctl.backup import export as exporting
     from gridctl.backup import offline
@@ -315,10 +317,8 @@ def export(
         done = exporting.export(
             wanted, lambda offer: source.grant(replace(request, offer=offer)), source.fetch, module
         )
-    for text in done.notes[len(wanted.notes) :]:
+    for text in (*done.hints, *done.notes[len(wanted.notes) :]):
         print_notice(text)
-    if form is ExportFormat.safetensors:
-        print_notice("These are only weights: for `from_pretrained`, copy your model's config.json there.")
     return change.show(Page(data=to_full_builtins(done), columns=EXPORTED, items=[done], vertical=True))
 
 

@@ -187,7 +187,7 @@ class CheckpointManager:
             return
         may_be_hidden = not catalog.checkpoints and catalog.blind
         found = [] if may_be_hidden else named(catalog, name)
-        complete = [c for c in found if not c.abandoned and (c.id in marks.seen or c.tiers)]
+        complete = [c for c in found if not (c.abandoned or c.is_final) and (c.id in marks.seen or c.tiers)]
         if not complete or reason_unusable(complete[0], name):
             if catalog.blind:
                 self._postpone(name, session, join_names(catalog.blind))
@@ -385,7 +385,11 @@ def _progress_of(nodes: Sequence[Node]) -> tuple[dict[str, set[tuple[str, int]]]
 async def _export(fleet: FleetState, request: CheckpointRequest) -> Checkpoint | ExportGrant:
     """Return the checkpoint that is meant or, with a confirmation, its keys. Raises `Refused`."""
     await fleet.poll.survey(set())
-    checkpoint = to_export(await fleet.catalogs.of(request.name), request.name, force=request.force)
+    job = JobIndex(fleet.nodes.values()).get(request.name)
+    # A rank reports the steps that it has done when it finishes.
+    last_step = job.step if job and job.state == "finished" else 0
+    catalog = await fleet.catalogs.of(request.name)
+    checkpoint = to_export(catalog, request.name, force=request.force, last_step=last_step)
     if (gate := request.gate) is None:
         return checkpoint
     fleet.checks.may_act()

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from gridagent.common.plural import plural
 from gridagent.wire import NEEDS_ALL_SHARDS, OPERATION_S_MAX, Member, Resume, Schedule, Terms, Vitals, plain
+from gridagent.wire.checkpoint import CHECKPOINT_FORMAT
 from gridctl.assess.checkpoints import (
     magnitude,
     may_retry,
@@ -54,9 +55,8 @@ async def verify(fleet: FleetState, request: CheckpointRequest) -> list[Trial]:
     nodes = await fleet.poll.survey({request.other})
     catalog, marks = await fleet.catalogs.of(request.name), fleet.state.marks
     found = named(catalog, request.name)
-    checkpoint = next(
-        (c for c in found if (c.state != "incomplete" or c.id in marks.seen) and not c.abandoned), found[0]
-    )
+    complete = (c for c in found if c.state != "incomplete" or c.id in marks.seen)
+    checkpoint = next((c for c in complete if not (c.abandoned or c.is_final)), found[0])
     if why := reason_unusable(checkpoint, request.name, force=may_retry(checkpoint, marks)):
         return [Trial(checkpoint.id, "failed", why, notes=catalog.blind)]
     restoring.check_verifiable(checkpoint)
@@ -208,7 +208,7 @@ def _check_nothing_is_hidden(
 ) -> None:
     """Refuse to skip a checkpoint that may only be unreachable. The job's end may have cut off the newest."""
     newer = found[: found.index(candidates[0])] if candidates and unreachable else []
-    hidden = [c for c in newer if c.state == "incomplete" and not c.abandoned]
+    hidden = [c for c in newer if c.state == "incomplete" and not (c.abandoned or c.is_final)]
     if len(hidden) > 1 or (hidden and hidden[0].id in fleet.state.marks.seen):
         raise Refused(
             "node-unreachable",
@@ -331,6 +331,7 @@ class _Restore:
                 (checkpoint.epoch + 1, self._epoch - 1, -1),
             ],
             schedule=self._schedule,
+            format=CHECKPOINT_FORMAT,
             escrow=Escrow(self._fleet.home.trust, tenant).public(),
         )
         orders = checkpointing.node_settings(self._names, self._nodes, wanted)
@@ -415,6 +416,8 @@ def _implausibility(fleet: FleetState, checkpoint: Checkpoint, vitals: list[Vita
         for name, value in verified.items()
         if name.endswith(checkpoint.series) and name != checkpoint.id
     ]
+    if all(shard.is_screened for shard in checkpoint.shards):  # its ranks knew which ones belong there
+        vitals = [replace(rank, diverged="") for rank in vitals]
     return sanity_problem(
         vitals,
         before[-1] if before else None,

@@ -6,6 +6,7 @@ import time
 import msgspec
 
 from gridagent.wire import UNREGISTERED_CONTROL, Checkpointing, SessionReport
+from gridagent.wire.checkpoint import CHECKPOINT_FORMAT
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs.plan_inputs import Builder, Inputs, describe, new_id, survey_for
 from gridctl.control.runs.wanted import wanted_for
@@ -116,6 +117,7 @@ def _usable_node(inputs: Inputs, request: Request) -> Node:
 def _settings(inputs: Inputs, request: Request, job: Job, report: SessionReport) -> Checkpointing:
     key = _public_key(inputs, job)
     wanted = Checkpointing(secrets.token_hex(8), job.tenant, key, request.schedule, hash=report.quick_hash)
+    wanted = msgspec.structs.replace(wanted, format=CHECKPOINT_FORMAT)
     # Another home starts its own series, or it would remove checkpoints that the first has pinned.
     before = job.checkpointing
     if before and before.escrow in Escrow(inputs.fleet.home.trust, job.tenant).generations:

@@ -138,6 +138,8 @@ class Protector:
         for job in running.values():
             watch, nodes = self._watch(job), {rank.node for rank in job.ranks}
             advanced, watch.step, watch.seen_s = job.step != watch.step, job.step, now_s
+            if not budget.step_s(job):  # it comes with a later poll, and a short job may make no further step
+                watch.step = -1
             if job.state != "training" or not busy.isdisjoint(nodes) or self._is_frozen(job):
                 continue
             watch.trained_s += passed_s
@@ -353,6 +355,7 @@ class Protector:
             free_bytes.append(report.memory_free_bytes / max(ranks_on.values()))
         return protection.Measures(
             state_bytes=sum(report.state_bytes.values()),
+            checkpoint_bytes=report.checkpoint_bytes,
             mtti_s=_HOUR_S / max(per_day / 24 + last_hour, 1e-9),
             limit_bytes=min(limit_bytes, default=math.inf),
             free_bytes=min(free_bytes, default=math.inf),

@@ -9,6 +9,8 @@ from gridctl.model.plans import Gate
 
 #: States of a checkpoint with no known defect.
 GOOD = ("written", "verified")
+#: The state of a checkpoint that `is_final`, and has no known defect.
+FINAL = "final"
 #: Stands for the node in the terms of keys that are released for an export.
 EXPORTER = "the exporting machine"
 
@@ -16,7 +18,7 @@ EXPORTER = "the exporting machine"
 class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
     """All ranks' state before one step."""
 
-    id: str  #: JOB@STEP.EPOCH.SERIES
+    id: str  #: JOB@STEP.EPOCH.SERIES; a final one has -final after its epoch
     job: str
     series: str
     tenant: str
@@ -29,12 +31,13 @@ class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
     bytes: dict[str, int]  #: by part
     written_bytes: dict[str, int]
     #: written, verified, failed (its last trial), damaged (per a listing), rejected (bad content), untrusted
-    #: (signer), retired (key), incomplete
+    #: (signer), retired (key), incomplete, final
     state: str
     why: str = ""
     tiers: list[str] = []  #: tiers that hold a complete copy
     needs: list[str] = []  #: nodes that hold the only copy of some part
     pinned: bool = False
+    is_final: bool = False  #: it holds what training has ended with, for an export; no job continues from it
     abandoned: bool = False  #: the job was rolled back to an earlier step
     kept: str = ""  #: why retention keeps it regardless of age
     copies: list[Copy] = []
@@ -102,6 +105,7 @@ class Exported(msgspec.Struct, frozen=True, kw_only=True):
     who: str = ""
     bytes: int = 0
     notes: list[str] = []
+    hints: list[str] = []  #: how to load it
 
 
 class Trial(msgspec.Struct, frozen=True):

@@ -224,7 +224,7 @@ def test_the_same_line_continues_a_job_whose_start_up_would_harm_it(machine, lev
     training.advances(25)
     check_careless_result(machine, training)
     manifests = list(training.job().checkpoints.rglob("*.manifest"))
-    assert len(manifests) == 2, "one for each rank, of the newest checkpoint"
+    assert len(manifests) == 4, "two for each rank: of the newest checkpoint, and of the final one"
 
 
 def test_a_kill_goes_back_no_further_than_the_last_save_and_costs_the_time_until_it_is_back(machine) -> None:

@@ -19,8 +19,10 @@ from msgspec.structs import replace
 
 from gridagent.checkpoint import manifest
 from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
+from gridagent.train.checkpoint.frozen import FrozenWeights
 from gridagent.train.state.packing import memory_of
 from gridagent.wire import FURTHER_TIERS, Manifest
+from gridagent.wire.checkpoint import FROZEN_KEY
 from gridctl.errors import Refused
 from gridctl.trust import Authority
 from gridctl.trust.escrow import Escrow
@@ -335,3 +337,13 @@ def test_the_next_save_repairs_a_damaged_frozen_layer_and_junk_files_are_ignored
         file.with_name(name).symlink_to(name)
     rank.save(train=False)
     assert [rank.load(item) for item in rank.catalog()] == ["", ""]
+
+
+def test_every_tier_holds_frozen_weights_once_across_data_keys(rank: Rank) -> None:
+    for _ in range(2):
+        rank.line.close()
+        rank.line, rank.frozen = connect_server(rank.fleet.node(1)), FrozenWeights()
+        item = rank.spread(*FURTHER)
+    assert [rank.load(item, tier) for tier in ("disk", *FURTHER)] == [""] * 4
+    for tier, copies in (("disk", 1), ("memory", 1), ("erasure", 4)):
+        assert sum(path.parent.name == FROZEN_KEY for path in rank.fleet.files(rank.job, tier)) == 2 * copies

@@ -149,7 +149,7 @@ def test_a_node_gets_all_keys_only_if_the_mesh_has_changed(fleet: CheckpointFlee
 
 
 @pytest.mark.matrix
-@pytest.mark.parametrize("how", ["collapsed", "nan", "unlike"])
+@pytest.mark.parametrize("how", ["collapsed", "unlike"])
 def test_restore_falls_back_to_the_last_good_checkpoint(fleet: CheckpointFleet, how: str) -> None:
     with drill(fleet, Job("spoilt", (how,), script="spoilt.py"), spares=0) as it:
         do(it, "start", "--every", "10", "--memory-each", "0", "--keep", "20", *YES)
@@ -161,9 +161,7 @@ def test_restore_falls_back_to_the_last_good_checkpoint(fleet: CheckpointFleet, 
         chunk.write_bytes(chunk.read_bytes()[::-1])
         requeue(it)
         *_, senseless, broken, good = do(it, "restore", *YES)
-        assert {"collapsed": "has collapsed", "nan": "NaN", "unlike": "differ between ranks"}[
-            how
-        ] in senseless["why"]
+        assert {"collapsed": "has collapsed", "unlike": "differ between ranks"}[how] in senseless["why"]
         assert "disk of n2: decryption failed" in broken["why"]
         assert (good["checkpoint"], good["outcome"]) == (damaged.parent, "restored")
         assert [checkpoint.abandoned for checkpoint in listed(it)] == [

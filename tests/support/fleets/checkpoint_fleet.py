@@ -15,6 +15,7 @@ import torch
 
 from gridagent import wire
 from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
+from gridagent.train.checkpoint.frozen import FrozenWeights
 from gridagent.train.checkpoint.loading import LoadedState
 from gridagent.train.checkpoint.reader import CheckpointReader
 from gridagent.train.checkpoint.shards import Placement
@@ -78,6 +79,7 @@ class Rank:
         self.model[0].requires_grad_(False)
         self.optimizer = torch.optim.SGD(self.model[1].parameters(), lr=0.1, momentum=0.9)
         self.state = RankState({"model": self.model, "optimizer": self.optimizer})
+        self.frozen: FrozenWeights | None = None  #: None: the frozen layer is stored like the other
         self.truth: dict[int, dict[str, str]] = {}  #: step -> digests
         self.escrow = Escrow(fleet.authority.trust_dir, self.job)
         holders = [wire.Holder(agent.name, agent.url) for agent in fleet.agents.values()]
@@ -97,7 +99,7 @@ class Rank:
             self.optimizer.step()
         self.step += 1
         self.truth[self.step] = digests(self.state.inventory())
-        stager = Stager(self.state.inventory(), Placement(self.state, 0, 1), overlap=True)
+        stager = Stager(self.state.inventory(), Placement(self.state, 0, 1), overlap=True, frozen=self.frozen)
         stager.buffer = StagingBuffer(stager.size_bytes)
         shard = wire.Shard(self.job, self.order, 0, self.step, 0, 1, time.time())
         writer = CheckpointWriter(lambda: self.line, stager, shard, list(tiers))

@@ -40,7 +40,7 @@ def saved(*ranks: dict[str, Any], change: Any = lambda rank, item: item) -> Any:
 
 
 def as_dcp(source: Any, folder: Path) -> tuple[Any, str]:
-    notes = write(source, folder, "dcp")
+    notes = write(source, folder, "dcp").notes
     dcp_to_torch_save(folder, folder / "all.pt")
     return torch.load(folder / "all.pt", weights_only=False), " ".join(notes)
 

@@ -26,6 +26,7 @@ from gridctl.assess.checkpoints import (
     named,
     removals,
     sanity_problem,
+    to_export,
 )
 from gridctl.errors import Refused
 from gridctl.model.fleet import Node
@@ -218,3 +219,33 @@ def test_a_job_starts_fresh_only_if_it_surely_has_no_checkpoint() -> None:
         parse("checkpoint", {"path": copies(1)[0].shard.checkpoint, "state": "written", "sha256": "0"})
     )
     assert how([]) == how(copies(1, "half")) == "wait"
+
+
+def final(step: int, kind: str = "plain") -> list[Copy]:
+    found = copies(step, kind)
+    return [replace(c, shard=replace(c.shard, is_final=True), sha256=f"{c.sha256}f") for c in found]
+
+
+def test_a_final_checkpoint_is_exported_but_never_resumed_from_nor_kept_in_place_of_another() -> None:
+    marks = Marks()
+    found = copies(1) + copies(5) + final(5)
+    catalog = Catalog(assemble(found, marks))
+    assert [c.state for c in catalog.checkpoints] == ["written", "written", "final"]
+    boundary = catalog.checkpoints[1].id
+    assert [to_export(catalog, name, force=False).is_final for name in ("j", "j@5", boundary)] == [
+        True,
+        True,
+        False,
+    ]
+    assert boundary in how_to_start("j", catalog, marks).why
+    assert how_to_start("j", Catalog(assemble(final(5), marks)), marks).how == "fresh"
+    assert left(found, marks, 1) == copies(5) + final(5)
+    assert left(found + final(9), marks, 1) == copies(5) + final(9)
+    assert left(found + final(9, "half"), marks, 1) == copies(5) + final(5) + final(9, "half")
+
+
+def test_a_finished_job_exports_an_earlier_step_only_by_its_name() -> None:
+    catalog = Catalog(assemble(copies(1) + final(3) + final(9, "half"), Marks()))
+    with pytest.raises(Refused, match=r"finished at step 9.*j@3"):
+        to_export(catalog, "j", force=False, last_step=9)
+    assert to_export(catalog, "j@3", force=False, last_step=9).step == 3

@@ -88,6 +88,24 @@ def test_advice_yields_to_memory() -> None:
             request(what, copies)
 
 
+def test_a_frozen_base_counts_once_for_room_and_not_for_memory_or_time() -> None:
+    def schedule(frozen_bytes: int, space_bytes: float) -> Schedule:
+        measures = Measures(
+            state_bytes=3 * (10**7 + frozen_bytes),
+            checkpoint_bytes=(10**7, frozen_bytes),
+            mtti_s=1e6,
+            limit_bytes=10**9,
+            space_bytes=space_bytes,
+            has_shared=True,
+        )
+        return change(job_with(), CHECKPOINTS, Wanted(ADVISED, "", 0.01), measures).schedule
+
+    assert schedule(10**10, 3.02e10) == schedule(0, 3.02e10)
+    assert schedule(10**10, 3.007e10).keep == 1
+    with pytest.raises(Refused, match="checkpoint_space_gb"):
+        schedule(10**10, 3.005e10)
+
+
 def test_a_shared_folder_needs_no_buddy() -> None:
     measures = Measures(state_bytes=100, mtti_s=1e6, has_shared=True)
     assert change(job_with(), CHECKPOINTS, Wanted(ADVISED, ""), measures).schedule.memory_each == 0

@@ -13,12 +13,15 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
+import msgspec
 import torch
 import torch.distributed.checkpoint as dcp
 from msgspec.structs import replace
 from torch import Tensor
 
 from gridagent.checkpoint.rpc import CheckpointError
+from gridagent.train.checkpoint.export_files import Written, write_module
+from gridagent.train.checkpoint.pretrained import Model
 from gridagent.train.checkpoint.reader import ChunkReader, key_of
 from gridagent.train.checkpoint.shards import Piece, dtype_of, global_shape, plain_name
 from gridagent.train.state.inventory import FINGERPRINT, VARIABLES
@@ -42,15 +45,20 @@ class _Differs(Exception):
     """Ranks have different values under one name."""
 
 
-def write(source: Source, folder: Path, form: str, module: str = "") -> list[str]:
-    """Write "dcp" or "safetensors" into a folder and return notes. Raises `CheckpointError` or `OSError`."""
+def write(source: Source, folder: Path, form: str, module: str = "", models: bytes = b"") -> Written:
+    """Write "dcp" or "safetensors" into a folder. Raises `CheckpointError` or `OSError`.
+
+    `models`: what the checkpoint has recorded of them, if anything.
+    """
     reader, notes = ChunkReader(source.manifests, source.chunk), set[str]()
     manifests = list(reader.manifests.values())
     prefix = f"{_model_name(manifests, module)}/" if form == "safetensors" else ""
     tensors = _assemble(reader, folder, prefix)
     ranks = [_Rank(manifest, tensors, notes) for manifest in manifests]
-    if prefix:
-        _write_safetensors(ranks, prefix[:-1], folder / "model.safetensors", notes)
+    written = Written()
+    if name := prefix[:-1]:
+        inner = [one for one in msgspec.json.decode(models or b"[]", type=list[Model]) if one.module == name]
+        written = write_module(_module_tensors(ranks, name, notes), inner, folder)
     else:
         state = _state_dict(ranks, source.manifests[0].shard.step, notes)
         try:
@@ -60,7 +68,9 @@ def write(source: Source, folder: Path, form: str, module: str = "") -> list[str
                 dcp.save(state, storage_writer=writer, no_dist=True)
         except dcp.CheckpointException as error:
             raise CheckpointError(str(error.failures[0][0])) from error
-    return sorted(notes.union(source.manifests[0].shard.caveats))
+    first = source.manifests[0].shard
+    notes.update(written.notes, () if first.is_final else first.caveats)  # they are about continuing
+    return Written(sorted(notes), written.hints)
 
 
 def _content(item: Item) -> tuple[Any, ...]:
@@ -238,25 +248,12 @@ def _state_dict(ranks: Sequence[_Rank], step: int, notes: set[str]) -> dict[str,
     return state | {"gridctl": {**state.get("gridctl", {}), "step": step, "ranks": own}}
 
 
-def _write_safetensors(ranks: Sequence[_Rank], name: str, path: Path, notes: set[str]) -> None:
-    from safetensors import SafetensorError
-    from safetensors.torch import save_file
-
+def _module_tensors(ranks: Sequence[_Rank], name: str, notes: set[str]) -> dict[str, Tensor]:
     try:
-        model = _whole_module(ranks, name, notes)
+        module = _whole_module(ranks, name, notes)
     except _Differs as error:
         text = f"{name}.{error} differs between ranks, and how its parts fit together is unknown"
         raise CheckpointError(f"{text}: --format dcp exports each rank's part") from None
-    tensors, seen = {}, set()
-    for key, value in model.items():
-        if isinstance(value, Tensor):  # the format has no shared tensors, and a strict load needs every name
-            tensors[key] = value.clone() if id(value) in seen else value
-            seen.add(id(value))
-        else:
-            notes.add(f"{key} is not a tensor and was left out: --format dcp has it")
-    try:
-        save_file(tensors, path, {"format": "pt"})
-    except (SafetensorError, KeyError) as error:
-        raise CheckpointError(f"safetensors cannot write it: {error}") from error
-    with path.open("rb") as file:
-        os.fsync(file.fileno())
+    others = [key for key, value in module.items() if not isinstance(value, Tensor)]
+    notes.update(f"{key} is not a tensor and was left out: --format dcp has it" for key in others)
+    return {key: value for key, value in module.items() if isinstance(value, Tensor)}

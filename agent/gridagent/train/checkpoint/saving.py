@@ -6,6 +6,7 @@ import hashlib
 import importlib
 import logging
 import math
+import os
 import queue
 import select
 import sys
@@ -21,20 +22,26 @@ from msgspec.structs import replace
 from gridagent import wire
 from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
 from gridagent.common.redact import redacted_argv
+from gridagent.launcher.site.gridagent_levels import SAVE_EVERY, SAVES_FOLDER
 from gridagent.launcher.site.gridagent_levels.report import say_size
 from gridagent.local.agent_link import LIVENESS_SOCKETS
+from gridagent.train.checkpoint.finite import DivergedError, FiniteCheck
 from gridagent.train.guard import Guard
 from gridagent.train.job_store import job_store
 from gridagent.train.own_saves import OwnSaves
 from gridagent.train.process import Identity
 from gridagent.train.runtime import Runtime
+from gridagent.train.state.inventory import StateEntry
 from gridagent.train.state.shares import SHARES
+from gridagent.train.step.fsdp import fully_sharded
 from gridagent.train.step.shrink import share_entries
 from gridagent.train.support import version_of
 from gridagent.train.transport import partial
 from gridagent.wire import Schedule
+from gridagent.wire.checkpoint import CHECKPOINT_FORMAT
 
 if TYPE_CHECKING:
+    from gridagent.train.checkpoint.frozen import FrozenWeights
     from gridagent.train.checkpoint.staging import Stager, StagingBuffer
     from gridagent.train.checkpoint.writer import CheckpointWriter
 
@@ -56,6 +63,8 @@ _SHRUNK = (
     "the job had shrunk: an absent rank has its own loader position and RNG, and all else from its adopter"
 )
 _STORE_S = 5.0
+#: A launched job's controller has ordered checkpoints so long after the first step, if it ever does.
+_ORDER_S, _ORDER_POLL_S = 15.0, 0.02
 
 
 def provenance(identity: Identity) -> dict[str, str]:
@@ -67,6 +76,15 @@ def provenance(identity: Identity) -> dict[str, str]:
         | {package: version_of(package) for package in LIBRARIES if package in sys.modules}
         | ({RUN_KEY: identity.run_key} if identity.run_key else {})
     )
+
+
+def _can_start_threads() -> bool:
+    """Each command of the agent needs one, and Python 3.12 starts none while it ends."""
+    try:
+        threading.Thread(daemon=True).start()
+    except RuntimeError:
+        return False
+    return True
 
 
 class Saver:
@@ -93,6 +111,16 @@ class Saver:
         self._stall_s = 0.0
         self._urgent_at = (-1, -1)  #: generation and step
         self._urgent: Future[tuple[str, str]] = Future()
+        self._finite = FiniteCheck()
+        self._frozen: FrozenWeights | None = None
+        self._recording = Guard("record of the model's configuration")
+        self._last_loss: float | None = None
+        self._earlier_error_id = id(sys.exc_info()[1])  #: a script may train within an `except` block
+        self._first_step_s: float | None = None
+        self._is_server_older = False
+        self._is_given_up = False  #: the last checkpoint has not ended in time
+        self._stores_frozen = False  #: the running checkpoint has frozen weights to read, which takes long
+        self._is_retry_wanted = False
         self.total_stall_s = 0.0  #: what all checkpoints have cost the training thread
         #: An error is reported as a missed checkpoint, and the next one is tried all the same.
         self.guard = Guard("checkpoint", lambda text: self._missed(runtime.step, text), logs=False)
@@ -104,7 +132,22 @@ class Saver:
             return None
         every = [own, *filter(None, (saver.status for saver in self._adopted.values()))]
         trouble = next(filter(None, (status.trouble for status in every)), "")
-        return replace(own, missed=max(status.missed for status in every), trouble=trouble)
+        diverged = next(filter(None, (status.diverged for status in every)), "")
+        missed = max(status.missed for status in every)
+        return replace(own, missed=missed, trouble=trouble, diverged=diverged)
+
+    def note_start(self) -> None:
+        """Note the NaNs and infinities that the script has built its model with."""
+        with Guard("look at the first weights", logs=False):  # a checkpoint meets the same error
+            self._finite.allow(self._runtime.state, nan_too=not self._runtime.registry.recording.run)
+
+    def note_step(self, loss: float | None) -> None:
+        """After the first step, note the infinities of callbacks and of the optimizer's new state."""
+        self._last_loss = loss if self._runtime.is_owner else None
+        if self._first_step_s is None:
+            self._first_step_s = time.monotonic()
+            with Guard("look at the first weights", logs=False):
+                self._finite.allow(self._runtime.state, nan_too=False)
 
     def configure(self, args: dict[str, Any]) -> Any:
         """Handle the command `checkpoint`."""
@@ -122,7 +165,9 @@ class Saver:
         status, runtime = self.status, self._runtime
         if status is None or not status.order.schedule.every_steps:
             return
-        is_wanted = self._free.is_set() and self.own_saves.is_due(status.stall_s, time.monotonic())
+        is_wanted = self._free.is_set() and (
+            self._is_retry_wanted or self.own_saves.is_due(status.stall_s, time.monotonic())
+        )
         due = functools.partial(self._clock.due, status.order.schedule, runtime.step, is_wanted=is_wanted)
         self._save(status.order, loss, step_s, due)
 
@@ -131,6 +176,69 @@ class Saver:
         if self.status is not None and self._urgent_at != (now := (self._runtime.epoch, self._runtime.step)):
             self._urgent_at, self._urgent, self._waited = now, Future(), False
             self._save(self.status.order, loss, step_s, lambda: _URGENT)
+
+    def save_final(self) -> None:
+        """Store what training has ended with, for an export. Call it in the training thread, before `close`.
+
+        No job continues from that: the script has run on since the last boundary, and a restart would repeat
+        its last lines on their own result.
+        """
+        runtime = self._runtime
+        if runtime.link is None or not runtime.is_owner or self._first_step_s is None:
+            return
+        # After a notice, the time that is left belongs to the script's own save.
+        if runtime.leaving or runtime.preemption or runtime.aborted or runtime.frozen:
+            return
+        if self._has_failed():
+            return
+        with self.guard:
+            if self._expects_order():
+                self._reshard()
+                self._wait_for_order(self._first_step_s + _ORDER_S)
+            if not (self.status and self.status.order.schedule.every_steps and self._has_present_format()):
+                return
+            self._wait_for_last()
+            self._reshard()
+            shard = replace(self._shard(self.status.order, self._last_loss, 0.0), is_final=True)
+            self._write_final(shard)
+            for rank, saver in self._adopt(shard.order).items():
+                saver._wait_for_last()
+                saver._wait()
+                saver._write_final(replace(shard, rank=rank, loss=""))
+
+    def _has_failed(self) -> bool:
+        """Return whether the script closes its session because of an error, as in a `finally` block."""
+        error = sys.exc_info()[1]
+        if error is None or id(error) == self._earlier_error_id:
+            return False
+        return not isinstance(error, SystemExit) or bool(error.code)
+
+    def _reshard(self) -> None:
+        """An evaluation leaves FSDP2's parameters gathered, perhaps in a lower precision."""
+        for module in fully_sharded(self._runtime.state):
+            module.reshard()
+
+    def _expects_order(self) -> bool:
+        """Return whether this may be a launched job that has ended before its checkpoints were set up."""
+        is_wanted = SAVES_FOLDER in os.environ and os.environ.get(SAVE_EVERY) != "off"
+        is_first_run = not self._runtime.registry.recording.run
+        return is_wanted and is_first_run and self.status is None and _can_start_threads()
+
+    def _wait_for_order(self, until_s: float) -> None:
+        runtime = self._runtime
+        runtime.send_hello()
+        while self.status is None and runtime.preemption is None and time.monotonic() < until_s:
+            runtime.mailbox.run_boundary_jobs()
+            time.sleep(_ORDER_POLL_S)
+
+    def _write_final(self, shard: wire.Shard) -> None:
+        writer = self._writer(self._stager(is_final=True), shard, _URGENT)
+        try:
+            writer.write_now()
+        except DivergedError as error:
+            self._update_status(diverged=error.name)
+            raise
+        self._update_status(trouble="; ".join(writer.tier_errors), diverged="")
 
     def wait_until_stored(self) -> tuple[str, str]:
         """Wait for all copies of `save_now`. Return its name, or "" if it is not on disk, and any trouble."""
@@ -157,11 +265,18 @@ class Saver:
         with self.guard:
             if not self._prepared:
                 self._prepare()
-            if (number := due()) is not None:
+            if (number := due()) is not None and self._is_ready_for(number):
+                self._is_retry_wanted = False
                 self.own_saves.note_caught_up(time.monotonic())
                 self._take(shard := self._shard(order, loss, step_s), number)
                 self._take_adopted(shard, number)
         self.total_stall_s += time.perf_counter() - began_s
+
+    def _is_ready_for(self, number: int) -> bool:
+        """The schedule does not count on frozen weights: while they are stored, only an urgent one waits."""
+        if self._stores_frozen and number == _URGENT:
+            self._free.wait(self._last_s())
+        return number == _URGENT or not self._stores_frozen
 
     def wait_for_staging(self) -> None:
         """Wait until staging has finished, so that the optimizers' state may be written."""
@@ -176,13 +291,21 @@ class Saver:
 
     def close(self) -> None:
         """Wait until the last checkpoint is on disk."""
-        if not self._free.wait(WAIT_TIMEOUT_S):
-            _log.warning("rank %d is waiting for its last checkpoint to be written", self._runtime.rank)
-            self._free.wait(self._last_s())
+        self._wait_for_last()
         self._release()
 
+    def _wait_for_last(self) -> None:
+        if not (self._is_given_up or self._free.wait(WAIT_TIMEOUT_S)):
+            _log.warning("rank %d is waiting for its last checkpoint to be written", self._runtime.rank)
+            self._is_given_up = not self._free.wait(self._last_s())
+
     def _last_s(self) -> float:
-        return _LAST_S + (self.status.size_bytes if self.status else 0) / _LAST_BYTES_PER_S
+        size_bytes = self.status.size_bytes + self.status.frozen_bytes if self.status else 0
+        return _LAST_S + size_bytes / _LAST_BYTES_PER_S
+
+    def _has_present_format(self) -> bool:
+        is_read = self.status is not None and self.status.order.format >= CHECKPOINT_FORMAT
+        return is_read and not self._is_server_older
 
     def _release(self) -> None:
         for saver in self._adopted.values():
@@ -205,27 +328,48 @@ class Saver:
                 self._reserved_by_s = 0.0
                 self._free.set()
 
-        size_bytes = self._stager().size_bytes
-        self._update_status(size_bytes=size_bytes)
+        stager = self._stager()
+        size_bytes = stager.size_bytes
+        self._update_status(size_bytes=size_bytes, frozen_bytes=stager.frozen.size_bytes)
         if self._rank == 0 and self.status and not self._runtime.epoch:
-            say_size(size_bytes * self._runtime.world_size, self.status.order.schedule.keep)
+            self._say_size(self.status.order.schedule.keep)
         self._reserved_by_s = time.monotonic() + size_bytes / _RESERVE_BYTES_PER_S
         thread = threading.Thread(target=reserve, args=(size_bytes,), daemon=True)
         self._free.clear()
         thread.start()
 
-    def _stager(self) -> "Stager":
+    def count_bytes(self, entries: list[StateEntry]) -> tuple[int, int]:
+        """Return `SessionReport.checkpoint_bytes` of the rank's entries."""
+        from gridagent.train.checkpoint.shards import counted_bytes
+
+        return counted_bytes(self._runtime.state, entries, self._rank, self._runtime.world_size)
+
+    def _say_size(self, kept: int) -> None:
+        each_bytes, frozen_bytes = self.count_bytes(partial.live_inventory(self._runtime.state))
+        say_size(each_bytes * self._runtime.world_size, kept, frozen_bytes * self._runtime.world_size)
+
+    def _stager(self, *, is_final: bool = False) -> "Stager":
+        from gridagent.train.checkpoint.frozen import FrozenWeights
         from gridagent.train.checkpoint.shards import Placement
         from gridagent.train.checkpoint.staging import Stager
 
+        runtime, state, rank = self._runtime, self._runtime.state, self._rank
+        entries = state.inventory(loaders=False) if is_final else self._boundary_entries()
+        self._frozen = (self._frozen or FrozenWeights()) if self._has_present_format() else None
+        return Stager(
+            [entry for entry in entries if entry.name != SHARES],
+            Placement(state, rank, runtime.world_size, is_final=is_final),
+            overlap=self._overlap and not is_final,
+            frozen=self._frozen,
+        )
+
+    def _boundary_entries(self) -> list[StateEntry]:
         runtime, state, rank = self._runtime, self._runtime.state, self._rank
         if runtime.is_live:
             state.variables.note_hidden_writes()
         else:  # the steps have not looked
             state.variables.look_closely()
-        entries = partial.saved_inventory(state) if rank == runtime.rank else share_entries(state, rank)
-        placement = Placement(state, rank, runtime.world_size)
-        return Stager([entry for entry in entries if entry.name != SHARES], placement, overlap=self._overlap)
+        return partial.saved_inventory(state) if rank == runtime.rank else share_entries(state, rank)
 
     def _buffer_for(self, size_bytes: int) -> "StagingBuffer":
         from gridagent.train.checkpoint.staging import StagingBuffer
@@ -265,56 +409,97 @@ class Saver:
             raise CheckpointError("the previous checkpoint is still being written")
         self._waited = False
 
-    def _take(self, shard: wire.Shard, number: int) -> None:
+    def _writer(self, stager: "Stager", shard: wire.Shard, number: int) -> "CheckpointWriter":
+        from gridagent.train.checkpoint.pretrained import record_models
         from gridagent.train.checkpoint.writer import CheckpointWriter
 
-        began_s, stager = time.perf_counter(), self._stager()
+        models = b""
+        if shard.rank == 0 and self._has_present_format():
+            with self._recording:
+                models = record_models(self._runtime.state, self._runtime.registry.recording.run)
         stager.buffer = self._buffer_for(stager.size_bytes)
         each = {tier: getattr(shard.order.schedule, f"{tier}_each") for tier in wire.FURTHER_TIERS}
         tiers = [tier for tier, n in each.items() if n and (number == _URGENT or not number % n)]
-        writer = CheckpointWriter(self._connect, stager, shard, tiers, waits_for_copies=number == _URGENT)
+        return CheckpointWriter(
+            self._connect,
+            stager,
+            shard,
+            tiers,
+            waits_for_copies=number == _URGENT,
+            finite=self._finite,
+            models=models,
+        )
+
+    def _take(self, shard: wire.Shard, number: int) -> None:
+        began_s, stager = time.perf_counter(), self._stager()
+        writer = self._writer(stager, shard, number)
         written = writer.start()
+        self._stores_frozen = stager.frozen.is_read_live
+        sizes = {"size_bytes": stager.size_bytes, "frozen_bytes": stager.frozen.size_bytes}
         self._staged, self._stall_s = stager.done, time.perf_counter() - began_s
         self._free.clear()
 
         def finish(done: Future[Any]) -> None:
             with self.guard:
-                self._written(done, shard, writer, began_s)
+                self._written(done, shard, writer, began_s, sizes)
+            self._stores_frozen = False
             self._free.set()
 
         written.add_done_callback(finish)
 
-    def _take_adopted(self, own: wire.Shard, number: int) -> None:
+    def _adopt(self, order: wire.Checkpointing) -> dict[int, "Saver"]:
+        """Return a saver for each absent rank whose share this one has."""
         runtime, before = self._runtime, self._adopted
         self._adopted = {
             rank: before.get(rank) or Saver(runtime, rank) for rank in runtime.state.shares.ended
         }
         for rank in before.keys() - self._adopted.keys():
             threading.Thread(target=before[rank].close, daemon=True).start()  # it may still be writing
-        for rank, saver in self._adopted.items():
-            saver.status, saver.taken = saver.status or wire.Saving(own.order), []
+        for saver in self._adopted.values():
+            saver.status, saver.taken = saver.status or wire.Saving(order), []
+            saver._finite = self._finite
+        return self._adopted
+
+    def _take_adopted(self, own: wire.Shard, number: int) -> None:
+        for rank, saver in self._adopt(own.order).items():
             if number == _URGENT:
                 saver._urgent_at, saver._urgent = self._urgent_at, Future()
             with saver.guard:
+                if not saver._is_ready_for(number):
+                    continue
                 saver._wait()
                 saver._take(replace(own, rank=rank, loss=""), number)
 
     def _written(
-        self, done: Future[Any], shard: wire.Shard, writer: "CheckpointWriter", began_s: float
+        self,
+        done: Future[Any],
+        shard: wire.Shard,
+        writer: "CheckpointWriter",
+        began_s: float,
+        sizes: dict[str, Any],
     ) -> None:
+        from gridagent.train.checkpoint.frozen import ChangedError
         from gridagent.train.checkpoint.staging import TornCopyError
+        from gridagent.train.checkpoint.writer import OlderServerError
 
         if error := done.exception():
             cause = getattr(error, "failures", {0: [error]})[0][0]  # DCP wraps what a writer raises
             self._overlap &= not isinstance(cause, TornCopyError)
+            self._is_server_older |= isinstance(cause, OlderServerError)
+            self._is_retry_wanted = isinstance(cause, ChangedError | OlderServerError)
+            if isinstance(cause, DivergedError):
+                self._update_status(diverged=cause.name)
             # An abandoned server may still be reading that memory.
             if self._connection and self._connection.broken:
                 self._buffer = None
             self._missed(shard.step, str(cause))
         else:
             self.taken.append((shard.step, shard.checkpoint))
-            write_s, trouble = time.perf_counter() - began_s, "; ".join(writer.tier_errors)
-            self._update_status(step=shard.step, stall_s=self._stall_s, write_s=write_s, trouble=trouble)
+            write_s = time.perf_counter() - began_s - writer.frozen_s
+            trouble = "; ".join(writer.tier_errors)
+            self._update_status(
+                step=shard.step, stall_s=self._stall_s, write_s=write_s, trouble=trouble, diverged="", **sizes
+            )
             self._report_urgent(shard.step, shard.checkpoint, trouble)
 
     def _connect(self) -> RpcConnection:

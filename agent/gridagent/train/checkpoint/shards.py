@@ -20,12 +20,16 @@ from gridagent.train.state.hashes import hash_of
 from gridagent.train.state.inventory import RankState, StateEntry, is_sharded
 from gridagent.train.state.modules import unwrap
 from gridagent.train.state.optimizers import indexed, partitioned
+from gridagent.train.state.tensors import PART_MARK
 from gridagent.wire import Hash, Item
 
 #: Where torch.compile, activation checkpointing and FSDP keep the user's module.
 _WRAPPERS = frozenset(("_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module"))
 
 CHUNK_BYTES = 8 << 20
+#: Smaller items share chunks.
+SMALL_BYTES = 256 << 10
+_ALIGN_BYTES = 64
 _Box = tuple[tuple[int, ...], tuple[int, ...], int, Sequence[int]]
 
 
@@ -40,7 +44,7 @@ def recorded_names(state: RankState) -> dict[str, dict[str, Any]]:
     owners: dict[int, tuple[str, str]] = {}
     for name, module in state.modules.items():
         keys = defaultdict(list)
-        for key, tensor in _persistent(module, ""):
+        for key, tensor in state_keys(module, ""):
             keys[id(tensor)].append(key)
             owners.setdefault(id(tensor), (name, key))
         for path, tensor in (*unwrap(module).named_parameters(), *unwrap(module).named_buffers()):
@@ -53,14 +57,15 @@ def recorded_names(state: RankState) -> dict[str, dict[str, Any]]:
     return found
 
 
-def _persistent(module: nn.Module, prefix: str) -> Iterator[tuple[str, Any]]:
+def state_keys(module: nn.Module, prefix: str) -> Iterator[tuple[str, Any]]:
+    """Yield the keys and tensors of a module's `state_dict`, without wrappers."""
     module = unwrap(module)
     for name, tensor in (*module._parameters.items(), *module._buffers.items()):
         if tensor is not None and name not in module._non_persistent_buffers_set:
             yield prefix + name, tensor
     for name, child in module._modules.items():
         if child is not None:
-            yield from _persistent(child, prefix if name in _WRAPPERS else f"{prefix}{name}.")
+            yield from state_keys(child, prefix if name in _WRAPPERS else f"{prefix}{name}.")
 
 
 @dataclass
@@ -99,9 +104,14 @@ def digest_of(hashes: Iterable[str]) -> str:
 
 
 class Placement:
-    """How a rank's tensors are sharded or replicated across ranks. In doubt, a tensor is rank-local."""
+    """How a rank's tensors are sharded or replicated across ranks. In doubt, a tensor is rank-local.
 
-    def __init__(self, state: RankState, rank: int, world_size: int) -> None:
+    `is_final`: the first replica stores the trained parameters, and the others' are not compared with them.
+    After its loop, a script often puts the best or averaged weights into the model on that rank alone.
+    """
+
+    def __init__(self, state: RankState, rank: int, world_size: int, *, is_final: bool = False) -> None:
+        self._is_final = is_final
         self._rank, self._world_size = rank, world_size
         self.needs: set[int] = set()  #: the other ranks that store an entry that was placed
         self._names = recorded_names(state)
@@ -124,6 +134,20 @@ class Placement:
                     self._tensors[f"{name}/{index}/{key}"] = (value, None if own else parameter)
         self._tensors |= {name: (tensor, None) for name, tensor in state.engine_tensors().items()}
 
+    def is_frozen(self, entry: StateEntry) -> bool:
+        """Return whether the entry is of a parameter that gets no gradient."""
+        if entry.category != "parameters" or not entry.nbytes:
+            return False
+        _, parameter = self._tensors.get(entry.name.partition(PART_MARK)[0], (None, None))
+        return parameter is not None and not parameter.requires_grad
+
+    def replicas_of(self, entry: StateEntry) -> int:
+        """Return how many ranks have the same entry. One of them stores it."""
+        tensor, parameter = self._tensors.get(entry.name, (None, None))
+        if box := self._box(tensor):
+            return len(box[3])
+        return self._world_size if id(parameter) in self._replicated and not is_sharded(tensor) else 1
+
     def place(self, entry: StateEntry) -> tuple[Item, bool, bool]:
         """Return the entry's item, whether other ranks have the same, and whether this rank stores it."""
         names = self._names.get(entry.name, {})
@@ -136,6 +160,8 @@ class Placement:
             item, replica, holders = replace(item, whole=item.shape), self._rank, range(self._world_size)
         else:
             return item, False, True
+        if self._is_final and entry.category == "parameters" and not self.is_frozen(entry):
+            return item, False, replica == 0
         if (storer := zlib.crc32(entry.name.encode()) % len(holders)) != replica:
             self.needs.add(holders[storer])
         return item, len(holders) > 1, storer == replica
@@ -156,6 +182,20 @@ class Placement:
         if any(placement.is_partial() for placement in tensor.placements):
             return None
         return _box(tensor.shape, tensor.device_mesh, tensor.placements, self._rank)
+
+
+def counted_bytes(state: RankState, entries: Iterable[StateEntry], rank: int, size: int) -> tuple[int, int]:
+    """Return a rank's even share of a checkpoint: what each one writes, and the frozen weights."""
+    placement = Placement(state, rank, size)
+    sums = {False: 0.0, True: 0.0}
+    for entry in entries:
+        sums[placement.is_frozen(entry)] += entry.nbytes / placement.replicas_of(entry)
+    return round(sums[False]), round(sums[True])
+
+
+def aligned(size_bytes: int) -> int:
+    """Return the room that an item takes in a shard."""
+    return -(-size_bytes // _ALIGN_BYTES) * _ALIGN_BYTES
 
 
 @functools.cache

@@ -2,8 +2,10 @@
 
 Per-parameter optimizer state is copied during the next forward and backward pass: only the optimizer's step
 writes it, and that step waits. All else, which a script may write at any time, is copied at the boundary.
+Frozen weights are not staged: see `frozen.py`.
 """
 
+import contextlib
 import logging
 import mmap
 import os
@@ -21,7 +23,8 @@ from gridagent.checkpoint.rpc import CheckpointError
 from gridagent.host import memory
 from gridagent.host.memory import STEP_BYTES, MemoryClaim
 from gridagent.launcher.site.gridagent_levels.memfd import memfd_create
-from gridagent.train.checkpoint.shards import CHUNK_BYTES, Piece, Placement, dtype_of
+from gridagent.train.checkpoint.frozen import FrozenPart, FrozenWeights
+from gridagent.train.checkpoint.shards import CHUNK_BYTES, SMALL_BYTES, Piece, Placement, aligned, dtype_of
 from gridagent.train.state.fingerprint import checksum
 from gridagent.train.state.host_copy import HostCopy, TornError
 from gridagent.train.state.inventory import StateEntry, flat_bytes
@@ -31,11 +34,8 @@ from gridagent.train.transport.pieces import chunks
 from gridagent.wire import PARTS, Item
 
 _log = logging.getLogger("gridagent.train")
-_ALIGN_BYTES = 64
 #: A script that gathers its state fills a few GB of memory in this time.
 _WATCH_S = 0.5
-#: Smaller items share chunks.
-SMALL_BYTES = 256 << 10
 
 
 class TornCopyError(CheckpointError):
@@ -54,7 +54,8 @@ class StagingBuffer:
         if len(self.view) >= memory.SMALL_BYTES:
             watch = threading.Thread(target=_watch, args=(weakref.ref(self),), name="gridagent-memory")
             watch.daemon = True
-            watch.start()
+            with contextlib.suppress(RuntimeError):  # Python 3.12 starts none while it ends
+                watch.start()
 
     @property
     def view(self) -> memoryview:
@@ -102,7 +103,7 @@ class SharedMemory:
     def tensor(self, item: Item) -> Tensor:
         """Return the item's view of the memory. Padding is zeroed, so that equal items make equal chunks."""
         end = item.at + item.bytes
-        self.view[end : _aligned(end)] = bytes(_aligned(end) - end)
+        self.view[end : aligned(end)] = bytes(aligned(end) - end)
         return self._bytes[item.at : end].view(dtype_of(item)).view(item.shape)
 
 
@@ -112,11 +113,21 @@ def part_of(item: Item) -> str:
 
 
 class Stager:
-    """Stages one checkpoint. Create it at the boundary, and set `buffer` before calling `stage`."""
+    """Stages one checkpoint. Create it at the boundary, and set `buffer` before calling `stage`.
 
-    def __init__(self, entries: list[StateEntry], placement: Placement, *, overlap: bool) -> None:
+    Without `frozen`, frozen weights are staged and stored like all others.
+    """
+
+    def __init__(
+        self,
+        entries: list[StateEntry],
+        placement: Placement,
+        *,
+        overlap: bool,
+        frozen: FrozenWeights | None = None,
+    ) -> None:
         self.items: dict[str, Item] = {}  #: all of the rank's items, whether this rank stores them or not
-        self.size_bytes = 0
+        self.size_bytes = 0  #: of what is staged
         self.done = threading.Event()  #: set once no live tensor is read any more
         self._entries = entries
         self._overlap = overlap
@@ -124,13 +135,27 @@ class Stager:
         self._pieces: dict[str, Any] = {}
         placed = [placement.place(entry) for entry in entries]
         self.needs = sorted(placement.needs)
-        placed.sort(key=lambda placing: (PARTS.index(part_of(placing[0])), placing[0].bytes < SMALL_BYTES))
-        for item, replicated, stored in placed:
-            self.items[item.name] = replace(item, at=self.size_bytes) if stored else item
+        own = (entry for entry, (*_, stored) in zip(entries, placed, strict=True) if stored)
+        self.frozen = FrozenPart(frozen, filter(placement.is_frozen, own if frozen else ()))
+
+        def order(placing: tuple[Item, bool, bool]) -> tuple[bool, int, bool]:
+            item = placing[0]
+            return item.name in self.frozen, PARTS.index(part_of(item)), item.bytes < SMALL_BYTES
+
+        end = 0
+        for item, replicated, stored in sorted(placed, key=order):
+            self.items[item.name] = replace(item, at=end) if stored else item
             if stored:
-                self.size_bytes += _aligned(item.bytes)
+                end += aligned(item.bytes)
+            if item.name not in self.frozen:
+                self.size_bytes = end
             if replicated:
                 self._replicated.add(item.name)
+
+    @property
+    def staged_items(self) -> list[Item]:
+        """The items that are in `buffer`, in their order there."""
+        return [item for item in self.items.values() if item.at >= 0 and item.name not in self.frozen]
 
     @property
     def buffer(self) -> SharedMemory:
@@ -142,12 +167,20 @@ class Stager:
 
     def stage(self, state_dict: dict[str, Any]) -> Future[dict[str, Any]]:
         """Start the copy. Return a future of this rank's pieces, which may fail with `TornCopyError`."""
-        entries = self._entries
-        self._entries = []
-        copy = HostCopy(entries, self._copy, "checkpoints", overlaps=self._overlap)
+        copy = self._begin()
+        self.frozen.copy_unless_large(self.size_bytes)
         staged: Future[dict[str, Any]] = Future()
         threading.Thread(target=self._finish, args=(copy, staged), name="gridagent-staging").start()
         return staged
+
+    def stage_now(self) -> None:
+        """Copy all of it in this thread. Training must stand still until the checkpoint is written."""
+        self._begin().finish()
+
+    def _begin(self) -> HostCopy[None]:
+        entries = self._entries
+        self._entries = []
+        return HostCopy(entries, self._copy, "checkpoints", overlaps=self._overlap)
 
     def synchronize_staging(self) -> None:
         self.done.wait()
@@ -169,8 +202,9 @@ class Stager:
     def _copy(self, entry: StateEntry) -> None:
         item = self.items[entry.name]
         if entry.name in self._replicated and isinstance(entry.data, Tensor):
-            item = self.items[entry.name] = replace(item, checksum=checksum(entry.data))
-        if item.at >= 0:
+            summed = self.frozen.checksums.get(entry.name) or checksum(entry.data)
+            item = self.items[entry.name] = replace(item, checksum=summed)
+        if item.at >= 0 and entry.name not in self.frozen:
             piece = self._pieces[entry.name] = Piece(item, self.buffer.tensor(item))
             if isinstance(entry.data, bytes):
                 memory_of(piece.tensor)[:] = entry.data
@@ -181,7 +215,3 @@ class Stager:
                     for part, view in zip(parts, views, strict=True):
                         target = flat_bytes(piece.tensor)[part.start : part.stop]
                         target.copy_(torch.frombuffer(view, dtype=torch.uint8))
-
-
-def _aligned(count: int) -> int:
-    return -(-count // _ALIGN_BYTES) * _ALIGN_BYTES

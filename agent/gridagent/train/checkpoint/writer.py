@@ -2,14 +2,17 @@
 
 import itertools
 import threading
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 
 from msgspec.structs import replace
+from torch import Tensor
 
 from gridagent.checkpoint.rpc import CheckpointError, RpcConnection, lower_priority
-from gridagent.train.checkpoint.shards import CHUNK_BYTES, digest_of, hashes_of
-from gridagent.train.checkpoint.staging import SMALL_BYTES, Stager, part_of
+from gridagent.train.checkpoint.finite import FiniteCheck
+from gridagent.train.checkpoint.shards import CHUNK_BYTES, SMALL_BYTES, digest_of, hashes_of
+from gridagent.train.checkpoint.staging import Stager, part_of
 from gridagent.train.state.hashes import hash_of
 from gridagent.wire import Chunk, Item, Shard
 
@@ -17,8 +20,19 @@ from gridagent.wire import Chunk, Item, Shard
 _TIMEOUT_S, _TIMEOUT_BYTES_PER_S = 120.0, 5e6
 
 
+class OlderServerError(CheckpointError):
+    """The node's checkpoint server does not know the present format."""
+
+
 class CheckpointWriter:
-    """Writes one shard. `connect` returns the server connection; `tiers` are the targets besides the disk."""
+    """Writes one shard.
+
+    Args:
+        connect: returns the connection to the server.
+        tiers: the targets besides the disk.
+        finite: refuses a state that has diverged.
+        models: for `Manifest.models`.
+    """
 
     def __init__(
         self,
@@ -28,7 +42,12 @@ class CheckpointWriter:
         tiers: list[str],
         *,
         waits_for_copies: bool = False,
+        finite: FiniteCheck | None = None,
+        models: bytes = b"",
     ) -> None:
+        self._finite = finite
+        self._models = models
+        self.frozen_s = 0.0  #: the time for frozen weights that later checkpoints will not take
         self._waits_for_copies = waits_for_copies
         self._connect, self._stager, self._shard, self._tiers = connect, stager, shard, tiers
         self.tier_errors: list[str] = []  #: errors of the other tiers, as the server reports them
@@ -41,6 +60,7 @@ class CheckpointWriter:
         def write() -> None:
             try:
                 staged.result()
+                lower_priority()
                 self._send()
                 self._commit()
             except BaseException as error:  # somebody waits for the future
@@ -51,15 +71,43 @@ class CheckpointWriter:
         threading.Thread(target=write, name="gridagent-checkpoint").start()
         return written
 
+    def write_now(self) -> None:
+        """Save in this thread, since Python may start no other while it ends. Raises `CheckpointError`."""
+        self._stager.stage_now()
+        self._send()
+        self._commit()
+
     def _send(self) -> None:
-        lower_priority()
-        items, self._connection = self._stager.items, self._connect()
+        stager = self._stager
+        for item in stager.staged_items if self._finite else ():
+            self._check(item, stager.buffer.tensor(item))
+        items, self._connection = stager.items, self._connect()
+        if stager.frozen.size_bytes or self._shard.is_final or self._models:
+            self._check_format()
         shared = [item for _, item in sorted(items.items()) if item.checksum]
         replicas = digest_of(f"{i.name} {i.offset}" for i in shared), digest_of(i.checksum for i in shared)
-        shard = replace(self._shard, replicas=replicas, needs=self._stager.needs)
+        shard = replace(self._shard, replicas=replicas, needs=stager.needs, is_screened=bool(self._finite))
         self._connection.call("begin", [shard], type(None), files=[self._stager.buffer.file])
-        for chunk in self._chunks([item for item in items.values() if item.at >= 0]):
+        for chunk in self._chunks(stager.staged_items):
             self._connection.call("put", [[chunk]], type(None))
+        began_s = time.perf_counter()
+        stager.frozen.send(self._connection, items, shard.order.hash, self._check)
+        if stager.frozen.has_sent:
+            self.frozen_s = time.perf_counter() - began_s
+        if self._models:
+            self._connection.call("describe", [self._models], type(None))
+
+    def _check(self, item: Item, tensor: Tensor) -> None:
+        if self._finite:
+            self._finite.check(item, tensor)
+
+    def _check_format(self) -> None:
+        try:
+            self._connection.call("format", [], int)
+        except CheckpointError:
+            if self._connection.broken:
+                raise
+            raise OlderServerError("this node's agent is older than the rank's gridagent") from None
 
     def _commit(self) -> None:
         items, timeout_s = (

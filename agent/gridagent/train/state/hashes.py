@@ -4,23 +4,12 @@ BLAKE3 is used if its package is installed. It comes with gridctl-agent; a train
 """
 
 import functools
-import hashlib
-from typing import Protocol
 
-from gridagent.checkpoint.rpc import CheckpointError
+from gridagent.checkpoint.hashes import Hasher as Hasher
+from gridagent.checkpoint.hashes import HashMissing as HashMissing
+from gridagent.checkpoint.hashes import hash_of as hash_of
+from gridagent.checkpoint.hashes import hasher as hasher
 from gridagent.wire import Hash
-
-
-class Hasher(Protocol):
-    """A hashlib-style hasher with a 256-bit digest."""
-
-    def update(self, content: bytes | memoryview, /) -> object: ...
-
-    def hexdigest(self) -> str: ...
-
-
-class HashMissing(CheckpointError):
-    """A checkpoint uses a hash that this process does not have."""
 
 
 @functools.cache
@@ -41,21 +30,3 @@ def known_hashes() -> tuple[Hash, ...]:
     except HashMissing:
         return builtin
     return ("blake3", *builtin)
-
-
-def hasher(algorithm: Hash) -> Hasher:
-    """Return a new hasher. Raises `HashMissing`."""
-    if algorithm != "blake3":
-        return hashlib.sha256() if algorithm == "sha256" else hashlib.blake2b(digest_size=32)
-    try:
-        from blake3 import blake3
-    except ImportError as error:
-        raise HashMissing("it is hashed with BLAKE3: `pip install blake3` where this rank runs") from error
-    return blake3()
-
-
-def hash_of(content: bytes | memoryview, algorithm: Hash) -> str:
-    """Return the hash as 64 hexadecimal digits. Raises `HashMissing`."""
-    running = hasher(algorithm)
-    running.update(content)
-    return running.hexdigest()

@@ -64,12 +64,14 @@ def size_text(size_bytes: float) -> str:
     return f"{size_bytes / 1e9:.1f} GB" if size_bytes >= 1e9 else f"{size_bytes / 1e6:.1f} MB"
 
 
-def say_size(each_bytes: int, kept: int) -> None:
+def say_size(each_bytes: int, kept: int, frozen_bytes: int = 0) -> None:
     """Say in a job's first start how much of its folder gridctl's checkpoints will take."""
     if SAVES_FOLDER in os.environ and not is_later_start():
+        once = f" beside {size_text(frozen_bytes)} of frozen weights stored once" if frozen_bytes else ""
         say(
-            f"gridctl's checkpoints take about {size_text(each_bytes)} each, and up to"
-            f" {size_text((kept + 1) * each_bytes)} in {os.path.dirname(os.environ[SAVES_FOLDER])}"
+            f"gridctl's checkpoints take about {size_text(each_bytes)} each{once}, and up to"
+            f" {size_text((kept + 1) * each_bytes + frozen_bytes)}"
+            f" in {os.path.dirname(os.environ[SAVES_FOLDER])}"
         )
 
 
