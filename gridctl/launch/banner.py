@@ -83,7 +83,8 @@ def level_lines(status: LevelStatus) -> list[str]:
     head = f"its ranks report the level {level}" + (f": {why}" if why else "")
     if level == RESTART:
         return [head]
-    when = "" if status.report.saves_when_asked else ", after its first checkpoint"
+    is_late = status.report.framework_saves and not status.report.saves_when_asked
+    when = ", after its first checkpoint" if is_late else ""
     crash = "the rank is replaced while the others wait, or else all restart"
     return [
         head,

@@ -44,8 +44,6 @@ def held(machine: Workstation, launcher: Launcher, step: int) -> int:
 def stopped_at(machine: Workstation, kind: str, step: int) -> Launcher:
     launcher = launch(machine, kind)
     held(machine, launcher, step)
-    if not kind.startswith("unadapted"):
-        launcher.says("gridctl's checkpoints take")
     launcher.process.send_signal(signal.SIGTERM)
     assert launcher.status() == 75, launcher.log
     (machine.folder / "until").unlink()
@@ -76,6 +74,10 @@ def test_one_rank_without_a_process_group_continues_exactly(machine, kind) -> No
     assert final(machine) == undisturbed(machine, kind)
     assert "may differ" not in launcher.log
     assert "not bit-identical" not in launcher.log
+
+
+def test_a_sigterm_in_the_first_steps_saves(machine) -> None:
+    assert " is written" in stopped_at(machine, "session", 1).log
 
 
 def test_changed_data_ends_the_job_until_its_user_accepts_that(machine) -> None:

@@ -71,7 +71,8 @@ def survive_kill_swap_and_preemption(machine: Workstation, training: Training, *
     wait_for("a new process trains", lambda: starts(training) == 2)
     training.advances()
     rows = training.rows(0)
-    assert next(row[0] for row in rows if row[3] == training.pid(0)) >= 17
+    # Rows count from 0, and a step's row is written after its checkpoint.
+    assert next(row[0] for row in rows if row[3] == training.pid(0)) >= 16
     assert "level:" in (shown := machine.do("jobs", "train"))
     assert "checkpoint" in shown.partition("level:")[2].splitlines()[0]
 

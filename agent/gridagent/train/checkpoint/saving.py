@@ -194,7 +194,7 @@ class Saver:
         with self.guard:
             if self._expects_order():
                 self._reshard()
-                self._wait_for_order(self._first_step_s + _ORDER_S)
+                self._wait_for_order()
             if not (self.status and self.status.order.schedule.every_steps and self._has_present_format()):
                 return
             self._wait_for_last()
@@ -224,10 +224,15 @@ class Saver:
         is_first_run = not self._runtime.registry.recording.run
         return is_wanted and is_first_run and self.status is None and _can_start_threads()
 
-    def _wait_for_order(self, until_s: float) -> None:
+    def is_order_coming(self) -> bool:
+        """Return whether the job has only just begun to train, so that its checkpoints are being set up."""
+        is_early = self._first_step_s is not None and time.monotonic() < self._first_step_s + _ORDER_S
+        return is_early and self._expects_order()
+
+    def _wait_for_order(self) -> None:
         runtime = self._runtime
         runtime.send_hello()
-        while self.status is None and runtime.preemption is None and time.monotonic() < until_s:
+        while runtime.preemption is None and self.is_order_coming():
             runtime.mailbox.run_boundary_jobs()
             time.sleep(_ORDER_POLL_S)
 

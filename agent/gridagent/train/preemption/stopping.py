@@ -182,6 +182,8 @@ class Preemptions:
             self._number, self._is_ordered = number, self._is_ordered or not number
             runtime.preemption = replace(runtime.preemption or Preemption("", time.time()), stopping=True)
             runtime.send_hello()
+            while self._saver.is_order_coming() and not (self._is_closed or runtime.aborted):
+                time.sleep(_POLL_S)
             if self._takes_checkpoints():
                 until_s = time.monotonic() + hold_s()
                 saved = checkpoint.write(lambda: not self._is_closed and time.monotonic() < until_s)

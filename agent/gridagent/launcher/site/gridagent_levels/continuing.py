@@ -264,9 +264,9 @@ def _has_state(folder: str) -> bool:
 
 def _must_find_checkpoint(folder: str) -> bool:
     """Return whether the job continues from a checkpoint with state that only the script can load."""
-    from .saves import has_script_tensors
+    from .saves import has_script_state
 
-    return os.environ.get(RESUME) != "1" and has_script_tensors(folder)
+    return os.environ.get(RESUME) != "1" and has_script_state(folder)
 
 
 START_UP = StartUp()

@@ -90,8 +90,8 @@ class ResumeCheck:
         with _guard():
             fingerprint = {**self._fingerprinter.take(), _LOST_PLACE: {lost_place: ""} if lost_place else {}}
             del fingerprint[RANDOM_STATES]  # a framework sets them only within its first step
-            has_tensors = any(self._fingerprinter.changed_elements.values())
-            self._saves.keep_fingerprint(path, json.dumps(fingerprint), has_script_tensors=has_tensors)
+            has_state = bool(fingerprint[VARIABLES])
+            self._saves.keep_fingerprint(path, json.dumps(fingerprint), has_script_state=has_state)
 
     def copy_of_weights(self, saved_owners: tuple[str, ...] = ()) -> str:
         """Return the variable that holds a changing copy of the weights, such as an EMA; "" if none does.

@@ -22,8 +22,8 @@ INDEX = "index.json"
 TRAINER_STATE = "trainer_state.json"
 _DIGITS = re.compile("[0-9]+")
 _LINK_TRIES = 3
-#: This file exists once training has changed a tensor in one of the script's variables.
-_SCRIPT_TENSORS = "script-has-tensors"
+#: This file exists once training has changed one of the script's variables.
+_SCRIPT_STATE = "script-has-state"
 _FINGERPRINTS_KEPT = 8
 #: Another rank, or another thread, may finish a save this much later than a rank takes its fingerprint.
 _WRITTEN_LATER_NS = 60 * 10**9
@@ -84,15 +84,15 @@ class RunSaves:
         path = path and os.path.abspath(path)
         self._change(own=Save(step, path, _written_ns(path) if path else 0), folders=list(folders))
 
-    def keep_fingerprint(self, path: str, text: str, *, has_script_tensors: bool) -> None:
+    def keep_fingerprint(self, path: str, text: str, *, has_script_state: bool) -> None:
         """Keep this rank's fingerprint of a save, and drop those of the saves before the last few."""
         file = self._fingerprint_file(path)
         os.makedirs(os.path.dirname(file), exist_ok=True)
         with open(f"{file}.new", "w", encoding="utf-8") as draft:
             draft.write(text)
         os.replace(f"{file}.new", file)
-        if has_script_tensors:
-            with open(os.path.join(self._folder, _SCRIPT_TENSORS), "w", encoding="utf-8"):
+        if has_script_state:
+            with open(os.path.join(self._folder, _SCRIPT_STATE), "w", encoding="utf-8"):
                 pass
         kept = sorted(os.scandir(os.path.dirname(file)), key=lambda entry: entry.stat().st_mtime_ns)
         for entry in kept[:-_FINGERPRINTS_KEPT]:
@@ -108,8 +108,8 @@ class RunSaves:
                 return file.read()
         return ""
 
-    def has_script_tensors(self) -> bool:
-        return has_script_tensors(self._folder)
+    def has_script_state(self) -> bool:
+        return has_script_state(self._folder)
 
     def _fingerprint_file(self, path: str) -> str:
         rank = f"{os.environ.get('RANK', '0')}-of-{os.environ.get('WORLD_SIZE', '1')}"
@@ -260,9 +260,9 @@ def can_resume(folder: str, *, from_own: bool) -> bool:
     return any(save and save.path for save in saves)
 
 
-def has_script_tensors(folder: str) -> bool:
-    """Return whether the script keeps tensors that no framework loads for it."""
-    return os.path.exists(os.path.join(folder, _SCRIPT_TENSORS))
+def has_script_state(folder: str) -> bool:
+    """Return whether the script keeps state that no framework loads for it."""
+    return os.path.exists(os.path.join(folder, _SCRIPT_STATE))
 
 
 def _runs_in(folder: str) -> list[dict[str, Any]]:

@@ -112,10 +112,10 @@ def _newer_than_scripts(trainer: Any, saves: RunSaves, wanted: Any, is_first_run
     ours, own = saves.newest(is_first_run=is_first_run)
     if own and not _can_resume_from(own.path, trainer.args):
         own = None
-    # A script with tensors of its own may add them to its checkpoints, and loads them only from those.
+    # A script with state of its own may add that to its checkpoints, and loads it only from those.
     newest = (
         own
-        if own and wanted and saves.has_script_tensors()
+        if own and wanted and saves.has_script_state()
         else max(filter(None, (ours, own)), key=lambda save: save.step, default=None)
     )
     if newest is None:
