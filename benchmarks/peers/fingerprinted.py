@@ -1,7 +1,7 @@
 """The job of fingerprints.py: a GPT-2 under Trainer, with so many megabytes of state."""
 
 import functools
-import json
+import os
 import sys
 import time
 
@@ -9,47 +9,40 @@ import torch
 import transformers
 
 from gridagent.train import CONTEXT
-from gridagent.train.checkpoint.resuming import Resuming
+from gridagent.train.checkpoint.loading import LoadedState
 from gridagent.train.checkpoint.saving import Saver
 from gridagent.train.state.checks import StateChecks
 
 LAYERS, BYTES_PER_PARAMETER = 12, 12
-spent_s = {}
 
 
-def timed(owner, name, then=lambda: None):
+def timed(owner, name):
+    """Times are printed: a load would restore a variable, and a warm-up writes no file."""
     method = getattr(owner, name)
 
     @functools.wraps(method)
     def call(*args, **kwargs):
         began_s = time.perf_counter()
         result = method(*args, **kwargs)
-        spent_s[name] = spent_s.get(name, 0.0) + time.perf_counter() - began_s
-        then()
+        os.write(2, f"timed {name} {time.perf_counter() - began_s:.6f}\n".encode())
         return result
 
     setattr(owner, name, call)
 
 
-def note(kind, wholes, checks):
-    whole_s, check_s = (sum(spent_s.pop(name, 0.0) for name in names) for names in (wholes, checks))
-    with open("times.jsonl", "a") as file:
-        print(json.dumps({"kind": kind, "whole_s": whole_s, "check_s": check_s}), file=file)
-
-
 class Announce(transformers.TrainerCallback):
     def on_step_end(self, args, state, control, **_):
-        spent_s.pop("take", None)  # of a routine checkpoint
         if CONTEXT.session.is_owner and CONTEXT.session.saver.status:
             print("it trains", flush=True)
 
 
 for method in ("take", "after_load", "after_start_hooks"):
     timed(StateChecks, method)
-timed(Saver, "save_now")
-timed(Saver, "wait_until_stored", lambda: note("save", ("save_now", "wait_until_stored"), ("take",)))
-timed(Resuming, "load")
-timed(Resuming, "resume", lambda: note("load", ("load", "resume"), ("after_load", "after_start_hooks")))
+for method in ("save_now", "wait_until_stored"):
+    timed(Saver, method)
+# Not the command `load` as a whole, which also waits for the warm-up.
+for method in ("__init__", "install"):
+    timed(LoadedState, method)
 
 width = int((int(sys.argv[1]) * 1e6 / BYTES_PER_PARAMETER / LAYERS / 12) ** 0.5) // 4 * 4
 transformers.set_seed(0)
