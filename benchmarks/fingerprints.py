@@ -1,7 +1,7 @@
 """Time what the fingerprint adds to a save and to a load, in a real job of `gridctl launch` with one rank.
 
 Each round stops the job with SIGTERM, which saves, and continues it, which loads. The floor is the rest of
-the same save or load. Figures are medians and ranges.
+the same save, or the reading of the same checkpoint. Figures are medians and ranges.
 
 usage: python benchmarks/fingerprints.py [--megabytes 100 1000] [--rounds 3]
 """
@@ -33,13 +33,12 @@ def split_save(calls: list) -> tuple[float, float]:
 
 
 def split_load(calls: list) -> tuple[float, float]:
-    """Likewise for its load. The check after the start hooks comes on top of it."""
+    """Return the seconds in which it has read and verified its checkpoint, and those of all later checks."""
 
     def total_s(*names: str) -> float:
         return sum(time_s for name, time_s in calls if name in names)
 
-    rest_s = total_s("__init__", "install") - total_s("after_load")
-    return rest_s, total_s("after_load", "after_start_hooks")
+    return total_s("__init__"), total_s("after_load", "after_start_hooks")
 
 
 def measure(megabytes: int, rounds: int) -> None:

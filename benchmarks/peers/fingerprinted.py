@@ -40,9 +40,7 @@ for method in ("take", "after_load", "after_start_hooks"):
     timed(StateChecks, method)
 for method in ("save_now", "wait_until_stored"):
     timed(Saver, method)
-# Not the command `load` as a whole, which also waits for the warm-up.
-for method in ("__init__", "install"):
-    timed(LoadedState, method)
+timed(LoadedState, "__init__")  # the command `load` as a whole also waits for the warm-up
 
 width = int((int(sys.argv[1]) * 1e6 / BYTES_PER_PARAMETER / LAYERS / 12) ** 0.5) // 4 * 4
 transformers.set_seed(0)
