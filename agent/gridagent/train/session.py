@@ -181,6 +181,7 @@ class Session:
         self.feeds = Feeds(self.state, runtime.registry)  #: what the script reads through `batches`
         self.loops = Loops()
         self.doubts = Doubts(runtime, self.feeds)
+        self._is_starting_up = True
         self.state.own_objects.append(self)
         self.state.after_earlier = self.loops.reassign
         self._meter = CostMeter(runtime.send_hello)
@@ -229,6 +230,12 @@ class Session:
 
     def _follow_script(self) -> None:
         self.state.follow_script(installed_too=not self.is_adapted)
+
+    def _end_start_up(self) -> None:
+        """What a script sets between its `Session` and its loop is not the work of training."""
+        if self._is_starting_up and not self.is_adapted:
+            self._is_starting_up = False
+            self.state.note_start()
 
     def _live_handlers(self) -> dict[str, Callable[[dict[str, Any]], Any]]:
         """Return the handlers of the commands that need gridagent's process groups."""
@@ -383,6 +390,7 @@ class Session:
             SessionError: on entering, if another attempt is running.
         """
         if not (self.attempts.used or self.is_adapted):
+            self._end_start_up()
             self.doubts.check_own_resume()
         self.attempts.ends_step = self._end_if_updated if end_step else None
         return self.attempts
@@ -404,6 +412,7 @@ class Session:
             start: the first epoch that is run, such as the one after the script's own checkpoint.
         """
         self.state.trees.setdefault("session.epochs", self.loops)
+        self._end_start_up()
         return self.loops.epochs(start, stop)
 
     def steps(self, stop: int) -> Iterator[int]:
@@ -419,6 +428,7 @@ class Session:
         Args:
             stop: the first step that is not run.
         """
+        self._end_start_up()
         return self.loops.steps(lambda: self.runtime.step, stop)
 
     def batches(self, loader: Any) -> Iterator[Any]:
@@ -429,6 +439,7 @@ class Session:
         Args:
             loader: the loader that was given to the session, or another one, such as an evaluation's.
         """
+        self._end_start_up()
         feed = self.attempts.open(loader)
         try:
             while True:

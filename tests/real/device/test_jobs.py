@@ -6,6 +6,7 @@ import pytest
 
 from gridagent.wire import Cadence
 from gridctl.errors import Refused
+from support.fleets.agents import wait_for
 from support.fleets.drill import drill
 from support.fleets.fleet import Job
 from support.fleets.standbys import MOMENTS, chosen, named
@@ -124,7 +125,9 @@ def test_a_job_whose_kernels_are_not_deterministic_moves_within_its_noise(fleet)
         it.stop_voting(1000)
         it.strike(1, more=9)
         it.wait_stalled()
-        run = it.run_of(it.do(runbook="recover-rank"))
+        plan = it.do(runbook="recover-rank")
+        wait_for("all repeated steps are compared", lambda: not it.run_of(plan).is_comparing)
+        run = it.run_of(plan)
         assert (run.differs, run.repeats in ("noise", "identical")) == ([], True)
         it.park(4)
         assert it.run_of(it.do(node="n3")).proof == "noise"

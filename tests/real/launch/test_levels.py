@@ -60,13 +60,20 @@ def starts(training: Training) -> int:
     return len({row[3] for row in training.rows(0)})
 
 
+def has_saved(machine: Workstation, training: Training) -> bool:
+    listed = machine.data("checkpoint", "list")
+    return any(one["state"] == "written" for one in listed) or any(
+        training.job().saves.glob("*/checkpoint-*")
+    )
+
+
 def survive_kill_swap_and_preemption(machine: Workstation, training: Training, *flags: str, command=COMMAND):
     """Run a job at the level `checkpoint` on two nodes and a spare, and return its first log."""
     save_every(machine, 17)
     size = ("--nnodes=2", "--spares=1", *flags)
     launchers = [machine.node(rank, *size, command=command) for rank in range(3)]
     launchers[0].says("its ranks report the level checkpoint")
-    wait_for("a save", lambda: training.step() > 20)
+    wait_for("a save", lambda: training.step() > 20 and has_saved(machine, training))
     os.kill(training.pid(1), signal.SIGKILL)
     wait_for("a new process trains", lambda: starts(training) == 2)
     training.advances()

@@ -181,6 +181,12 @@ class RankState:
     def follow_script(self, *, installed_too: bool) -> None:
         """Begin to follow the script's variables. Call it before the first step. See `Variables`."""
         self.variables.follow_script(installed_too=installed_too)
+        self.note_start()
+
+    def note_start(self) -> None:
+        """Note the script's present values as those of its start-up, unless it has finished a step."""
+        if not self.variables.is_before_first_step:
+            return
         self.variables.note_start()
         loaders = [unwrapped(loader) for loader in self.loaders.values()]
         self.checks.begin(self._subject, {TRAINING_DATA: loaders, **self.data_sources})

@@ -26,6 +26,7 @@ class Lineage:
     def __init__(self) -> None:
         self._before_first_step: dict[int, Node] = {}
         self._inherited: dict[tuple[str, str], Any] = {}
+        self._of_first_step: dict[tuple[str, str], Any] = {}
 
     def note_start(self, before: Baseline) -> None:
         """Keep the objects as they are before the first step."""
@@ -46,7 +47,9 @@ class Lineage:
                 baseline.count_as_changed(node, [], [0])
             elif _is_scripts(node):
                 items = _new_numbers(before.items, node.items) if isinstance(node.items, dict) else []
-                baseline.count_as_changed(node, _new_numbers(before.attributes, node.attributes), items)
+                attributes = _new_numbers(before.attributes, node.attributes)
+                self._of_first_step |= {(node.name, key): node.attributes[key] for key in attributes}
+                baseline.count_as_changed(node, attributes, items)
         self._before_first_step = {}
 
     def adopt(
@@ -71,11 +74,25 @@ class Lineage:
 
     def inherited_in(self, changes: Mapping[str, Record]) -> Inherited:
         """Return the entries of these changes that only differ between the start-ups of two processes."""
-        found: Inherited = {}
-        for (name, key), value in self._inherited.items():
-            if name in changes and changes[name][2].get(key, _ABSENT) == value:
-                found.setdefault(name, []).append(key)
-        return found
+        return _still_in(changes, self._inherited)
+
+    def of_first_step_in(self, changes: Mapping[str, Record]) -> Inherited:
+        """Return the entries of these changes that are as this process's first step has left them."""
+        return _still_in(changes, self._of_first_step)
+
+    def put_own_first_step(self, changes: Mapping[str, Record], of_first_step: Inherited) -> None:
+        """Keep this process's values for such entries. With other ranks or arguments, they rightly differ."""
+        for (name, key), value in self._of_first_step.items():
+            if key in of_first_step.get(name, ()):
+                changes[name][2][key] = value
+
+
+def _still_in(changes: Mapping[str, Record], values: Mapping[tuple[str, str], Any]) -> Inherited:
+    found: Inherited = {}
+    for (name, key), value in values.items():
+        if name in changes and changes[name][2].get(key, _ABSENT) == value:
+            found.setdefault(name, []).append(key)
+    return found
 
 
 def without(changes: dict[str, Record], inherited: Inherited) -> dict[str, Record]:

@@ -2,6 +2,7 @@
 
 import contextlib
 import logging
+import os
 import re
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -10,6 +11,7 @@ from typing import Any
 import msgspec
 from torch import Tensor, nn
 
+from gridagent.launcher.site.gridagent_levels import ACCEPTS_CHANGES
 from gridagent.train.state.fingerprint import checksum
 from gridagent.train.variables import encoding, kinds, lineage, matching, records
 from gridagent.train.variables.baseline import Baseline, Snapshot, encode
@@ -47,6 +49,8 @@ class Sent(msgspec.Struct, frozen=True, array_like=True):
     sums: dict[str, str] = {}  #: of the large tensors
     changes_only: bool = False  #: it is another rank's, whose start-up values do not apply
     inherited: lineage.Inherited = {}
+    of_first_step: lineage.Inherited = {}  #: changes that no later step has made
+    ranks: str = ""  #: of the sender's job
 
     def records(self) -> dict[str, Record]:
         found: dict[str, Record] = msgspec.msgpack.decode(self.changes)
@@ -108,6 +112,11 @@ class Variables:
         self.roots["(working directory)"] = WorkingDirectory()
         if installed_too:
             self._around.stack.adopt_caller()
+
+    @property
+    def is_before_first_step(self) -> bool:
+        """Whether the script is followed, and has not finished a step in this process."""
+        return self._follows_script and not self._steps
 
     def note_start(self) -> None:
         """Note the script's values before its first step."""
@@ -315,7 +324,9 @@ class Variables:
         sums = {name: checksum(tensor) for name, tensor in snapshot.large.items()} if with_sums else {}
         blobs = {**snapshot.blobs, digest: start}
         inherited = self._lineage.inherited_in(snapshot.changes)
-        return Sent(digest, encode(snapshot.changes), blobs, sums, changes_only, inherited)
+        of_first_step = self._lineage.of_first_step_in(snapshot.changes)
+        changes = encode(snapshot.changes)
+        return Sent(digest, changes, blobs, sums, changes_only, inherited, of_first_step, _ranks())
 
     def reset(self) -> None:
         """Go back to the first step."""
@@ -338,6 +349,8 @@ class Variables:
         is_partial = changes_only or sent.changes_only
         all_arrays = self._has_trained_before and not sent.changes_only
         changes = lineage.without(sent.records(), sent.inherited) if changes_only else sent.records()
+        if changes_only and (sent.ranks != _ranks() or os.environ.get(ACCEPTS_CHANGES)):
+            self._lineage.put_own_first_step(changes, sent.of_first_step)
         wanted = Wanted(start, changes, large, blobs | sent.blobs, {}, origin, is_partial, all_arrays)
         wanted.overwritten = self._overwritten
         wanted.is_after_hooks = is_after_hooks
@@ -413,3 +426,7 @@ def describe(stuck: Stuck) -> str:
     else:
         remedy = "If training depends on it, keep it in tensors and plain values, or compute it from the step"
     return f"{what} does not move with the rank: {stuck.why}. {remedy}"
+
+
+def _ranks() -> str:
+    return os.environ.get("WORLD_SIZE", "")

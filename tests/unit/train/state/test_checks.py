@@ -218,3 +218,24 @@ def test_what_a_late_first_step_sets_is_in_the_checkpoint(tmp_path, monkeypatch)
         late_start.setenv("FIRST_STEP", "10")
         steps, state, _ = save_at(path, 16)
     assert resume(path, state, 16) == (steps[-1], "", [])
+
+
+def seen_after_resume(path, monkeypatch, variable) -> str:
+    """Save with a variable at 1, and continue with it at 2."""
+    monkeypatch.setenv(variable, "1")
+    state = save_at(path, 12)[1]
+    monkeypatch.setenv(variable, "2")
+    resume(path, state, 12)
+    return (path.parent / "seen").read_text()
+
+
+def test_what_a_script_sets_between_its_session_and_its_loop_is_start_up(tmp_path, monkeypatch) -> None:
+    path = script(tmp_path, after="open(f'{folder}/seen', 'w').write(str(limit))")
+    path.write_text(path.read_text().replace("for step in", "limit = int(os.environ['LIMIT'])\nfor step in"))
+    assert seen_after_resume(path, monkeypatch, "LIMIT") == "2"
+
+
+def test_a_job_of_another_size_keeps_what_its_own_first_step_has_derived(tmp_path, monkeypatch) -> None:
+    inside = "if step == 0:\n    share = int(os.environ['WORLD_SIZE'])"
+    path = script(tmp_path, "", inside, "open(f'{folder}/seen', 'w').write(str(share))")
+    assert seen_after_resume(path, monkeypatch, "WORLD_SIZE") == "2"
