@@ -213,7 +213,8 @@ class News:
 
     def _pages(self, digest: Digest) -> list[str]:
         """Return a line for each suspicion, and each critical incident, that is newly left to a person."""
-        waiting = digest.waiting
+        # What an earlier start has left to a person, this start may well settle.
+        waiting = [one for one in digest.waiting if one.t_unix_s >= self._began_unix_s]
         pages = {
             (one.incident, one.is_suspicion): _page_line(one)
             for one in waiting

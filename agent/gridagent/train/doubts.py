@@ -7,7 +7,13 @@ import msgspec
 
 from gridagent.common.notice import print_notice
 from gridagent.launcher.site.gridagent_levels import SAVES_FOLDER
-from gridagent.launcher.site.gridagent_levels.fingerprint import WEIGHTS, Difference, of_weights
+from gridagent.launcher.site.gridagent_levels.fingerprint import (
+    DATA,
+    TRAINING_DATA,
+    WEIGHTS,
+    Difference,
+    of_weights,
+)
 from gridagent.launcher.site.gridagent_levels.report import say
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.runtime import Runtime
@@ -71,11 +77,13 @@ class Doubts:
         self.has_loaded = False
         runtime = self._runtime
         variables = runtime.state.variables
+        differences = runtime.state.checks.differences
+        has_other_data = any(one.part == DATA and TRAINING_DATA in one.names for one in differences)
         found = [
-            *(one.text for one in runtime.state.checks.differences),
+            *(one.text for one in differences),
             *variables.missed_lines(),
             *map(describe, variables.left_behind),
-            *self._feeds.findings().differs,
+            *([] if has_other_data else self._feeds.findings().differs),  # that explains another batch
         ]
         new = [text for text in dict.fromkeys(found) if text not in runtime.doubts][:MISSED_MAX]
         for text in new:

@@ -10,7 +10,6 @@ import typer
 from msgspec.structs import replace
 
 from gridagent.wire import COMMON_TIERS
-from gridagent.wire.levels import LIVE
 from gridctl.actions import checkpoints
 from gridctl.cli.commands import checkpoint_schedule
 from gridctl.cli.commands.backup import PassphraseFile, read_passphrase
@@ -90,11 +89,16 @@ class ExportFormat(enum.StrEnum):
 
 
 def _framework_save(job: JobFolder | None) -> str:
-    """Return where a job below the level `live` has its state; "" if that is not known."""
-    saves = list(job.saves.glob("*/checkpoint-*")) if job else []
-    if job and not saves and (level := job_progress.read(job).level) not in ("", LIVE):
-        return f"{job.name} ran at the level {level}, so its weights are in the script's own output"
-    if not (job and saves):
+    """Return why a job's last weights are in no checkpoint of gridctl's; "" if that is not known."""
+    if job is None:
+        return ""
+    progress = job_progress.read(job)
+    if not (saves := list(job.saves.glob("*/checkpoint-*"))):
+        if progress.diverged:
+            return f"{job.name} has diverged, so its last weights are not finite, and were not stored"
+        if progress.level and not progress.is_of_session:
+            level = progress.level
+            return f"{job.name} ran at the level {level}, so its weights are in the script's own output"
         return ""
     newest = max(saves, key=lambda path: path.stat().st_mtime)
     return f"{job.name} is saved in its framework's own format, which needs no export: copy {newest}"
@@ -102,12 +106,12 @@ def _framework_save(job: JobFolder | None) -> str:
 
 def _later_steps(job: JobFolder | None, step: int) -> str:
     """Return a warning if the job has trained beyond a checkpoint's step; else ""."""
-    if job is None or (job_progress.read(job).steps_done or 0) <= step:
+    if job is None or ((progress := job_progress.read(job)).steps_done or 0) <= step:
         return ""
-    return (
-        f"these are NOT the last weights of {job.name}, which has trained on after step {step}."
-        " Later ones are in the script's own output, if it saves any"
-    )
+    head = f"these are NOT the last weights of {job.name}, which has trained on after step {step}"
+    if progress.diverged:
+        return f"{head}, and has diverged"
+    return f"{head}. Later ones are in the script's own output, if it saves any"
 
 
 def _ended_job(home: Home) -> JobFolder | None:

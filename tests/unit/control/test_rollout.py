@@ -213,7 +213,9 @@ def test_no_checkpoint_is_restored_while_disarmed(
 
     monkeypatch.setattr(checkpoints.restore, "restore", restore)
     shards = [SimpleNamespace(order=SimpleNamespace(escrow=""))]
-    stored = SimpleNamespace(id="c", abandoned=False, tiers=[1], tenant="default", shards=shards)
+    stored = SimpleNamespace(
+        id="c", abandoned=False, is_final=False, tiers=[1], tenant="default", shards=shards
+    )
     tripped.home = SimpleNamespace(trust=tmp_path)
     monkeypatch.setattr(checkpoints, "named", lambda *_: [stored])
     monkeypatch.setattr(checkpoints, "reason_unusable", lambda *_: "")

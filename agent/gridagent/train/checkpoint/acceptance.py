@@ -13,7 +13,7 @@ from gridagent.train.state.inventory import RankState
 from gridagent.train.variables.variables import describe
 from gridagent.wire.checkpoint import NEEDS_SECOND_START
 
-_WAY_ON = "Launch with `--continue JOB` to go on all the same, or with `--fresh` to begin again"
+_WAY_ON = "(`--continue` accepts that)"
 #: In a rank's note, in place of a checksum: two starts have shown that its data is random.
 _RANDOM = "random"
 
@@ -26,16 +26,16 @@ def check(state: RankState, feeds: Feeds, rank: int, *, is_resized: bool) -> Non
     if os.environ.get(ACCEPTS_CHANGES) or is_resized:
         return
     if flags := next((one for one in state.checks.differences if one.part == TRAINED), None):
-        raise CheckpointError(f"{flags.text}. {_WAY_ON}")
+        raise CheckpointError(f"{flags.text} {_WAY_ON}")
     # If the script reads through the session, any other iterator is rarely the one that it trains on.
     if not feeds.used and (lost := state.variables.lost_places):
-        raise CheckpointError(f"it lacks the job's place in the data: {describe(lost[0])}. {_WAY_ON}")
+        raise CheckpointError(f"it lacks the job's place in the data: {describe(lost[0])} {_WAY_ON}")
     if (changed := _changed_data(state, feeds)) and state.checks.fingerprinter:
         is_random = _is_random(state.checks.fingerprinter.checksum_of_data(), rank)
         if is_random is None:
             raise CheckpointError(f"{changed} is not what the job was reading; {NEEDS_SECOND_START}")
         if not is_random:
-            raise CheckpointError(f"{changed} has changed since the job was saved. Put it back. {_WAY_ON}")
+            raise CheckpointError(f"{changed} has changed since the job was saved {_WAY_ON}")
 
 
 def _changed_data(state: RankState, feeds: Feeds) -> str:

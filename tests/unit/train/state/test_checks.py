@@ -1,5 +1,7 @@
 """A fingerprint finds whatever a load has lost, and nothing in a sound job."""
 
+import gc
+import io
 import random
 from dataclasses import replace
 
@@ -12,6 +14,23 @@ from support.moves import resume, save_at
 
 # The scripts leave their files open, as scripts do.
 pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")
+
+
+def open_files() -> set:
+    gc.unfreeze()
+    kinds = (io.BufferedReader, io.BufferedWriter)
+    return {one for one in gc.get_objects() if type(one) in kinds and one.raw and not one.closed}
+
+
+@pytest.fixture(scope="module", autouse=True)
+def files_are_closed(tmp_path_factory):
+    """A closed session keeps them, and their warnings would fail a test of another module."""
+    before = open_files()
+    yield
+    for file in open_files() - before:
+        if file.readable() or str(file.name).startswith(str(tmp_path_factory.getbasetemp())):
+            file.close()
+
 
 SCRIPT = """\
 import gzip, itertools, logging, os, queue, random, sys, tempfile, time
