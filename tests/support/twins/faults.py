@@ -163,7 +163,7 @@ class _Story:
             time.sleep(poll_s)
         return found
 
-    def _crawl(self, poll: Callable[[], Any], poll_s: float = _POLL_S) -> None:
+    def _crawl(self, poll: Callable[[], Any], poll_s: float = _POLL_S) -> Any:
         """Wait, and let single batches pass: ever more slowly, or a loaded machine would use up all."""
         pause_s = _CRAWL_S
         next_s = time.monotonic() + pause_s
@@ -176,7 +176,7 @@ class _Story:
                 next_s = time.monotonic() + pause_s
             return poll()
 
-        self._wait(step_and_poll, poll_s)
+        return self._wait(step_and_poll, poll_s)
 
     def _kill(self, fault: Fault) -> None:
         os.kill(self._pids(fault.rank)[-1], signal.SIGKILL)
@@ -211,9 +211,12 @@ class _Story:
 
         leaving = self._wait(lambda: [one for one in self._ranks() if one["rank"] == rank], 2.0)[0]
         if self._rank_count > 1 and leaving["protection"]["level"] == LIVE:
-            self._wait(is_parked, 2.0)
+            self._crawl(is_parked, 2.0)
         node = leaving["node"]
-        return self._wait(lambda: self._machine.data("swap", "plan", node), 2.0)
+        with ThreadPoolExecutor(1) as user:  # a rank answers the plan's questions between two steps
+            planned = user.submit(self._wait, lambda: self._machine.data("swap", "plan", node), 2.0)
+            self._crawl(planned.done)
+        return planned.result()
 
 
 @dataclass(frozen=True)
