@@ -55,19 +55,22 @@ def differences_after_faults(expected: Run, found: Run, *, is_repeatable: bool) 
     Steps are repeated after a fault, and so are their lines in logs. A job that is not repeatable has other
     numbers in each run, which may also decide at which steps it saves.
     """
-    versions = {_VERSION.sub("", name) for name in _files(found.work)}
+    versions = {_without_place(name) for name in _files(found.work)}
     lines = []
     for line in differing_files(expected.work, found.work):
         name, _, what = line.partition(": ")
         if what == "missing":
-            is_wrong = _VERSION.sub("", name) not in versions and (
-                is_repeatable or not _NUMBERED.search(name)
-            )
+            is_wrong = _without_place(name) not in versions and (is_repeatable or not _NUMBERED.search(name))
         else:
             is_wrong = is_repeatable and not _LOG.search(name) and what != "not written under torchrun"
         if is_wrong:
             lines.append(line)
     return sorted(lines, key=lambda line: not line.startswith("final-"))
+
+
+def _without_place(name: str) -> str:
+    """Lightning names a profiler's report by the local rank, and a swapped job has a node for each rank."""
+    return re.sub(r"/fit-[0-9]+-", "/fit-", _VERSION.sub("", name))
 
 
 def differing_files(expected: Path, found: Path) -> list[str]:
