@@ -126,6 +126,9 @@ class RankState:
         self.earlier_entries: dict[str, Callable[[Any], None]] = {}
         self.after_earlier: Callable[[], None] = lambda: None  #: called once a state of theirs is loaded
         self._first_members: dict[str, list[list[Tensor]]] = {}
+        #: By optimizer: its groups differ from those of the job's first process, as a loaded state has shown.
+        #: A process whose script has resumed by itself begins with the later ones.
+        self._is_regrouped: dict[str, bool] = {}
         self._drifting: set[int] = set()
         self._applied: Snapshot | None = None
         self._first_layout: set[tuple[str, torch.dtype, torch.Size]] | None = None
@@ -320,7 +323,8 @@ class RankState:
     def _changed_members(self, name: str) -> list[list[int | str]]:
         """Name the parameters of each group, if the script has added or removed any. Raises `StateError`."""
         now, first = _members(self.optimizers[name]), self._first_members[name]
-        if [list(map(id, group)) for group in now] == [list(map(id, group)) for group in first]:
+        is_as_at_first = [list(map(id, group)) for group in now] == [list(map(id, group)) for group in first]
+        if is_as_at_first and not self._is_regrouped.get(name):
             return []
         names: dict[int, int | str] = {id(p): at for at, p in enumerate(chain.from_iterable(first))}
         names |= self._parameter_names()
@@ -467,6 +471,7 @@ class RankState:
         """Run the part of `apply` that affects an optimizer's step. Raises whatever the objects raise."""
         for name, optimizer in self.optimizers.items():
             scalars = received_tree(f"{name}#scalars", received)
+            self._is_regrouped[name] = "members" in scalars
             if "members" in scalars or self._changed_members(name):
                 set_members(optimizer, self._find_members(name, scalars.get("members")))
             set_extra_state(optimizer, received_tree(f"{name}#further", received))

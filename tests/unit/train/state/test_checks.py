@@ -258,3 +258,14 @@ def test_a_job_of_another_size_keeps_what_its_own_first_step_has_derived(tmp_pat
     inside = "if step == 0:\n    share = int(os.environ['WORLD_SIZE'])"
     path = script(tmp_path, "", inside, "open(f'{folder}/seen', 'w').write(str(share))")
     assert seen_after_resume(path, monkeypatch, "WORLD_SIZE") == "2"
+
+
+def test_a_process_may_begin_with_the_groups_that_training_has_added(tmp_path, monkeypatch) -> None:
+    """Its script has resumed by itself, from a later step."""
+    add = "optimizer.add_param_group({'params': net[2].parameters()})"
+    before = f"optimizer = torch.optim.AdamW(net[:2].parameters())\nif 'RESUMED' in os.environ:\n    {add}"
+    after = f"net.zero_grad()\nif step == 6 and len(optimizer.param_groups) == 1:\n    {add}"
+    path = script(tmp_path, before, after=after)
+    steps, state, _ = save_at(path, 12)
+    monkeypatch.setenv("RESUMED", "1")
+    assert resume(path, state, 12) == (steps[-1], "", [])
