@@ -794,7 +794,7 @@ class Session:
             self.starting()
             self.state.checks.after_start_hooks()
             self.doubts.note_load()  # only now: the start hooks make some variables
-            self.state.variables.forget_loaded()
+            self.state.variables.end_takeover()
             if not self.runtime.repeats_effects:  # otherwise released when the next step begins
                 OUTPUTS.release()
             with OUTPUTS.suspended():

@@ -38,7 +38,14 @@ def with_trainer():
     import transformers
 
     class Steps(transformers.TrainerCallback):
-        def on_step_end(self, args, state, control, **_):
+        def on_train_begin(self, args, state, control, model, **_):
+            if "anchored" in KIND:
+                self.first = {name: one.detach().clone() for name, one in model.named_parameters()}
+                model.lm_head.weight.register_hook(lambda gradient: gradient / 2)
+
+        def on_step_end(self, args, state, control, model, **_):
+            for name, one in model.named_parameters() if "anchored" in KIND else ():
+                one.data.lerp_(self.first[name], 0.1)
             step_ended(state.global_step)
 
     transformers.set_seed(0)
@@ -60,6 +67,7 @@ def with_trainer():
         save_strategy="steps" if "resumes" in KIND else "no",
         disable_tqdm=True,
         report_to=[],
+        enable_jit_checkpoint="just in time" in KIND,
         auto_find_batch_size="unadapted" in KIND,
     )
     resumed = "out/checkpoint-70" if "resumes" in KIND and os.path.isdir("out/checkpoint-70") else None
@@ -98,11 +106,26 @@ def with_lightning():
             step_ended(self.global_step)
 
         def configure_optimizers(self):
-            return torch.optim.AdamW(self.parameters())
+            optimizer = torch.optim.AdamW(self.parameters())
+            scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)
+            return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+
+    class Anchor(lightning.Callback):
+        """Pulls towards the first weights, which its hook would not find again in a later process."""
+
+        def on_train_start(self, _trainer, module):
+            self.first = [one.detach().clone() for one in module.parameters()]
+
+        def on_before_optimizer_step(self, _trainer, module, _optimizer):
+            for one, first in zip(module.parameters(), self.first, strict=True):
+                one.grad += one.detach() - first
 
     lightning.seed_everything(0)
     module = Module()
-    trainer = lightning.Trainer(max_steps=STEPS, accelerator="cpu", enable_progress_bar=False)
+    averaging = lightning.pytorch.callbacks.StochasticWeightAveraging(0.01, 1, annealing_epochs=4)
+    trainer = lightning.Trainer(
+        max_epochs=STEPS // 15, accelerator="cpu", enable_progress_bar=False, callbacks=[Anchor(), averaging]
+    )
     trainer.fit(module, DataLoader(Rows(), 4, shuffle=True))
     return module
 

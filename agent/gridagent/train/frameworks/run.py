@@ -169,6 +169,10 @@ class _AdaptedSession(Session):
     def _follow_script(self) -> None:
         trainer = self.state.variables.roots.get("trainer")
         self.state.checked_objects = trainer_parts.callbacks_of(trainer)
+        self.state.variables.hooked = [
+            *self.state.checked_objects.values(),
+            *trainer_parts.hooked_in(trainer),
+        ]
         self.state.data_sources = trainer_parts.data_of(trainer)
         super()._follow_script()
 

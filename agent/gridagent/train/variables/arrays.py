@@ -1,6 +1,7 @@
 """The content of tensors and numpy arrays."""
 
 import hashlib
+import os
 import sys
 from typing import Any, NamedTuple
 
@@ -49,6 +50,28 @@ def _numpy_memory(array: Any) -> Tensor | None:
         return torch.from_numpy(array)
     except (TypeError, ValueError):  # strings, objects, negative strides
         return None
+
+
+def place_in_file(value: Any) -> list[Any] | None:
+    """Return the arguments of `mapped` for a read-only `numpy.memmap`, or for a part of one."""
+    if type(value).__name__ != "memmap" or value.filename is None or value.dtype.fields:
+        return None
+    whole = value
+    while type(whole.base) is type(value):
+        whole = whole.base
+    offset_bytes = whole.offset + value.ctypes.data - whole.ctypes.data
+    return [os.fsencode(value.filename), offset_bytes, value.dtype.str, value.shape, value.strides]
+
+
+def mapped(path: bytes, offset_bytes: int, dtype: str, shape: list[int], strides: list[int]) -> Any:
+    """Map a part of a file for reading. Raises `OSError`, `TypeError` and `ValueError`."""
+    numpy = sys.modules["numpy"]
+    if numpy.dtype(dtype).hasobject:
+        raise TypeError("a file cannot hold objects")
+    file = numpy.memmap(os.fsdecode(path), mode="r")
+    part = numpy.ndarray.__new__(numpy.memmap, shape, dtype, file, offset_bytes, strides)
+    part.__array_finalize__(file)
+    return part
 
 
 def layout_of(value: Any, data: Tensor) -> Layout:

@@ -10,6 +10,7 @@ import io
 import types
 from collections import deque
 from collections.abc import Iterable
+from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -21,6 +22,7 @@ from torch.utils.data import Dataset
 from gridagent.train import device
 from gridagent.train.variables import arrays, handles, kinds, process, values
 from gridagent.train.variables.chunks import Chunks
+from gridagent.train.variables.handle_watch import HiddenChange
 from gridagent.train.variables.kinds import Kind, Leaf, Surroundings
 from gridagent.train.variables.scopes import SCALARS
 
@@ -29,6 +31,7 @@ Record = list[Any]
 NODE, REGISTERED, GROUP, KEPT, STUCK, DELETED = "node", "registered", "group", "kept", "stuck", "deleted"
 TUPLE, FROZENSET, SLICE, METHOD, PARTIAL = "tuple", "frozenset", "slice", "method", "partial"
 CODE, ID, CHUNK = "code", "id", "chunk"
+MAPPED = "mapped"
 #: Tags of an array's values. LARGE: they travel apart. DIGEST: they have not changed, and do not travel.
 INLINE, LARGE, DIGEST, VIEW = "inline", "large", "digest", "view"
 #: Begins the reason of a STUCK record. Snapshots store it and readers look for it, so never reword it.
@@ -240,6 +243,9 @@ class Encoder:
             return (TUPLE, kinds.name_of(kind), *self._parts(tuple.__iter__(value), name))
         if kind is frozenset:
             return (KEPT,) if len(value) > _OBJECTS_MAX else (FROZENSET, "", *self._parts(value, name))
+        if kind is HiddenChange:
+            changed = f"training has changed this {value.type_name}"
+            return (STUCK, f"{HIDDEN_POSITION} ({value.type_name})" if value.is_place else changed)
         if kind is slice:
             return (SLICE, "", *self._parts((value.start, value.stop, value.step), name))
         if kind is functools.partial:
@@ -257,7 +263,7 @@ class Encoder:
     def _object(self, value: Any, name: str) -> tuple[Any, ...]:
         kind = Leaf.HANDLE if self._note_stream(value) else kinds.kind_of(value, self._around.stack)
         if kind is Leaf.HANDLE:
-            return self._handle(value)
+            return self._handle(value, name)
         if kind is Leaf.CODE:
             self._index.code.setdefault(code := kinds.name_of(value), value)
             return (CODE, code)
@@ -278,16 +284,21 @@ class Encoder:
         while name in self._index.taken or name in self.objects:
             name += "'"
         self._names[id(value)], self.objects[name] = name, value
+        if kind is kinds.QUEUE and self._is_start:
+            self._around.handle_watch.add(name, value)
         self._queue.append((name, value, kind, self._in_dataset))
         return (NODE, name)
 
-    def _handle(self, value: Any) -> tuple[Any, ...]:
+    def _handle(self, value: Any, name: str) -> tuple[Any, ...]:
         """A new process makes the handles of its start-up itself, and those of a data set as it reads."""
-        if self._in_dataset or handles.is_harmless(value):
+        if self._in_dataset:
             return (KEPT,)
-        if self._is_start and not isinstance(value, io.IOBase):
+        is_harmless = handles.is_harmless(value)
+        if self._is_start and not (is_harmless or isinstance(value, io.IOBase | Future)):
             self._index.handles[id(value)] = value
-        if id(value) in self._index.handles:
+        if is_harmless or id(value) in self._index.handles:
+            if self._is_start:
+                self._around.handle_watch.add(name, value)
             return (KEPT,)
         if handles.is_reader(value):
             return (STUCK, f"{HIDDEN_POSITION} ({type(value).__name__})")
@@ -304,6 +315,8 @@ class Encoder:
 
     def _refuse_array(self, value: Any) -> tuple[Any, ...] | None:
         if (data := arrays.memory(value)) is None:
+            if not self._is_start and (place := arrays.place_in_file(value)):
+                return (MAPPED, place)
             return self._cannot_move(f"such a {type(value).__name__} cannot be sent")
         if data.data_ptr() in self._around.registered.moved_memory:
             return (KEPT,)

@@ -3,8 +3,12 @@
 An object has attributes, items, and content. The first two hold values, which the walk follows.
 """
 
+import array
+import csv
+import ctypes
 import dis
 import enum
+import gc
 import inspect
 import io
 import queue
@@ -29,6 +33,7 @@ from gridagent.train import device
 from gridagent.train.state.packing import memory_of, pack, unpack
 from gridagent.train.state.tensors import is_wrapper, shard_of
 from gridagent.train.variables import handles, interpreter, process
+from gridagent.train.variables.handle_watch import HandleWatch
 from gridagent.train.variables.scopes import LOOP, SCALARS, Scope, Stack, UnreadableLoop, frame_slots
 
 #: How the name of an attribute begins that cannot be set, such as an object's class.
@@ -38,6 +43,10 @@ _PLAIN_LIBRARY_CLASSES = (types.SimpleNamespace, Namespace, UserDict, UserList, 
 _MODULE_INTERNALS = frozenset(vars(nn.Module())) - {"training", "_modules", "_parameters", "_buffers"}
 #: Set by torch, schedulers and scalers, or moved by `state/inventory.py`.
 _OPTIMIZER_INTERNALS = frozenset(("step", "_opt_called", "grad_scale", "found_inf", "_warned_capturable"))
+
+_CSV_READER = type(csv.reader(()))
+#: A larger block of shared memory holds data, or a cache of it.
+_NUMBERS_BYTES_MAX = 64 << 10
 
 _T = TypeVar("_T")
 
@@ -68,6 +77,7 @@ class Surroundings:
 
     stack: Stack = field(default_factory=Stack)
     registered: Registered = field(default_factory=Registered)
+    handle_watch: HandleWatch = field(default_factory=HandleWatch)
     #: By a module's id: FSDP swaps the entries of `_parameters` in every step.
     parameters: dict[int, tuple[nn.Module, dict[str, Any]]] = field(default_factory=dict)
 
@@ -532,6 +542,40 @@ class Bytes(Kind):
         value[:] = content
 
 
+class Numbers(Kind):
+    """A small `array.array`, or a value that the script shares with its loader's workers."""
+
+    tag, is_tied = "numbers", True
+
+    def content(self, value: Any) -> Any:
+        return bytes(_numbers_of(value))
+
+    def set_content(self, value: Any, content: Any) -> None:
+        if isinstance(value, array.array):
+            value[:] = array.array(value.typecode, content)
+        else:
+            memoryview(_numbers_of(value)).cast("B")[:] = content
+
+
+def _numbers_of(value: Any) -> Any:
+    """Return what has the memory of one of `Numbers`; None for any other value."""
+    kind = type(value)
+    if kind.__module__ == "multiprocessing.sharedctypes" and "_obj" in getattr(value, "__dict__", ()):
+        return value._obj
+    is_shared = issubclass(kind, ctypes.Array | ctypes._SimpleCData) and "_wrapper" in vars(value)
+    return value if is_shared or kind is array.array else None
+
+
+class Rows(Kind):
+    """A reader of `csv`. Between two rows, its place is that of its source."""
+
+    tag, is_tied = "rows", True
+
+    def attributes(self, value: Any, around: Surroundings) -> dict[str, Any]:
+        (source,) = (part for part in gc.get_referents(value) if hasattr(type(part), "__next__"))
+        return {"(source 0)": source}
+
+
 class File(Kind):
     """A file that the script is reading. Its content is its `open_files.Place`."""
 
@@ -596,6 +640,8 @@ INSTANCE, MODULE, OPTIMIZER, VALUES, GLOBALS, IMPORT = (
 CLASS, FUNCTION, CELL, GENERATOR, ITERATOR = Class(), Function(), Cell(), Generator(), Iterator()
 RANDOM, BYTES, ARRAY = Random(), Bytes(), Array()
 WRAPPER, FILE, QUEUE = Wrapper(), File(), Queue()
+NUMBERS = Numbers()
+ROWS = Rows()
 BY_TAG: dict[str, Kind] = {kind.tag: kind for kind in list(globals().values()) if isinstance(kind, Kind)}
 _EXACT: dict[type, Kind] = {
     types.CellType: CELL,
@@ -603,6 +649,9 @@ _EXACT: dict[type, Kind] = {
     torch.Generator: RANDOM,
     random.Random: RANDOM,
     queue.Queue: QUEUE,
+    queue.SimpleQueue: QUEUE,
+    _CSV_READER: ROWS,
+    csv.DictReader: INSTANCE,
     **dict.fromkeys((list, set, deque, OrderedDict, defaultdict, *_PLAIN_LIBRARY_CLASSES), INSTANCE),
 }
 
@@ -629,6 +678,8 @@ def kind_of(value: Any, stack: Stack) -> Kind | Leaf:
         return WRAPPER
     if issubclass(kind, io.IOBase) and open_files.is_being_read(value) and open_files.place_of(value):
         return FILE
+    if (numbers := _numbers_of(value)) is not None and memoryview(numbers).nbytes <= _NUMBERS_BYTES_MAX:
+        return NUMBERS
     return kind_of_class(kind)
 
 

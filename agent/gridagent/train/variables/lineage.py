@@ -4,13 +4,14 @@ A checkpoint restores only that, since the script's start-up may rightly give a 
 baseline alone cannot tell it: it has what this process's first step has set, which may be a late step.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from gridagent.launcher.site.gridagent_levels.script_values import is_clock
 from gridagent.train.variables import kinds, process
 from gridagent.train.variables.baseline import Baseline, Node
-from gridagent.train.variables.encoding import Record
+from gridagent.train.variables.encoding import KEPT, Record
+from gridagent.train.variables.records import tagged_values
 from gridagent.train.variables.scopes import SCALARS, Scope, TrainedFlags
 
 #: By the name of an object: attributes that still have the start-up value of the job's first process.
@@ -32,25 +33,62 @@ class Lineage:
         """Keep the objects as they are before the first step."""
         self._before_first_step = {id(node.value): node for node in before.nodes.values()}
 
-    def mark_first_step(self, baseline: Baseline) -> None:
+    def mark_first_step(self, baseline: Baseline, hooked: Iterable[Any]) -> None:
         """Count as changed what the first step and the start hooks have set in the script and its callbacks.
 
         The next process may begin at another step, or in another epoch.
+
+        Args:
+            baseline: Of the first step's end.
+            hooked: The objects in which a framework's start hooks keep their state.
         """
+        owners = [node.name for node in map(baseline.node_of, hooked) if node is not None]
         for node in baseline.nodes.values():
             before = self._before_first_step.get(id(node.value))
-            if before is None or (node.name.startswith(_TRAINER) and "callbacks[" not in node.name):
-                continue
-            if isinstance(node.value, TrainedFlags) and before.attributes != node.attributes:
-                baseline.count_as_changed(node, list(node.attributes), [])
-            elif isinstance(node.items, list) and len(node.items) != len(before.items or ()):
-                baseline.count_as_changed(node, [], [0])
-            elif _is_scripts(node):
-                items = _new_numbers(before.items, node.items) if isinstance(node.items, dict) else []
-                attributes = _new_numbers(before.attributes, node.attributes)
-                self._of_first_step |= {(node.name, key): node.attributes[key] for key in attributes}
-                baseline.count_as_changed(node, attributes, items)
+            if any(_is_part_of(node.name, owner) for owner in owners):
+                self._mark_hooked(baseline, node, before)
+            elif before is not None and not node.name.startswith(_TRAINER):
+                self._mark_scripts(baseline, node, before)
         self._before_first_step = {}
+
+    def _mark_scripts(self, baseline: Baseline, node: Node, before: Node) -> None:
+        if isinstance(node.value, TrainedFlags) and before.attributes != node.attributes:
+            baseline.count_as_changed(node, list(node.attributes), [])
+        elif isinstance(node.items, list) and len(node.items) != len(before.items or ()):
+            baseline.count_as_changed(node, [], [0])
+        elif _is_scripts(node):
+            self._mark_numbers(baseline, node, before)
+
+    def _mark_hooked(self, baseline: Baseline, node: Node, before: Node | None) -> None:
+        """A new process runs the hooks on the loaded state, where they may make other objects, or none."""
+        if node.kind is kinds.ARRAY:
+            baseline.count_as_changed(node, [], [], content=before is None or before.content != node.content)
+        elif isinstance(node.items, list):
+            if list(map(id, node.items)) != list(map(id, (before and before.items) or ())):
+                baseline.count_as_changed(node, [], [0])
+        elif before is not None:
+            self._mark_numbers(baseline, node, before)
+            made = [
+                key
+                for key, value in node.attributes.items()
+                if baseline.node_of(value) and id(value) not in self._before_first_step
+                if _is_replaceable(value) or type(before.attributes.get(key)) in (bool, int, float, str)
+            ]
+            baseline.count_as_changed(node, [key for key in made if not kinds.is_fixed(key)], [])
+        elif not _holds_handle(baseline.records[node.name]):
+            items = _new_numbers(None, node.items) if node.items else []
+            made = [
+                key
+                for key, value in node.attributes.items()
+                if _is_replaceable(value) and not is_clock(value)
+            ]
+            baseline.count_as_changed(node, [key for key in made if not kinds.is_fixed(key)], items)
+
+    def _mark_numbers(self, baseline: Baseline, node: Node, before: Node) -> None:
+        items = _new_numbers(before.items, node.items) if isinstance(node.items, dict) else []
+        attributes = _new_numbers(before.attributes, node.attributes)
+        self._of_first_step |= {(node.name, key): node.attributes[key] for key in attributes}
+        baseline.count_as_changed(node, attributes, items)
 
     def adopt(
         self,
@@ -103,6 +141,12 @@ def without(changes: dict[str, Record], inherited: Inherited) -> dict[str, Recor
     return changes
 
 
+def _is_part_of(name: str, owner: str) -> bool:
+    """The layers of a model have no hooks of a framework's, and each process builds their caches itself."""
+    rest = name.removeprefix(owner)
+    return name.startswith(owner) and rest[:1] in ("", ".", "[") and not rest.startswith("._modules")
+
+
 def _is_scripts(node: Node) -> bool:
     kind = type(node.value)
     is_holder = kind is dict or issubclass(kind, Scope) or node.kind in (kinds.CELL, kinds.CLASS)
@@ -119,13 +163,20 @@ def _new_numbers(before: Mapping[Any, Any] | None, after: Mapping[Any, Any]) -> 
     ]
 
 
+def _is_replaceable(value: Any) -> bool:
+    """A container or an array is not, since it is paired with another process's by an unchanged way."""
+    return type(value) not in (list, dict, set) and kinds.kind_of_class(type(value)) is not kinds.ARRAY
+
+
+def _holds_handle(record: Record) -> bool:
+    """Such an object is a writer or a client, which each process makes for itself."""
+    return any(encoded[0] == KEPT for _, encoded in tagged_values(record))
+
+
 def _count_as_changed(baseline: Baseline, node: Node, keys: set[str], change: Record) -> None:
-    """A container or an array is left out, since it is paired with another process's by an unchanged way."""
-
-    def is_replaceable(value: Any) -> bool:
-        return type(value) not in (list, dict, set) and kinds.kind_of_class(type(value)) is not kinds.ARRAY
-
-    attributes = [key for key in keys if not kinds.is_fixed(key) and is_replaceable(node.attributes.get(key))]
+    attributes = [
+        key for key in keys if not kinds.is_fixed(key) and _is_replaceable(node.attributes.get(key))
+    ]
     items: list[Any] = []
     if isinstance(change[3], dict) and isinstance(node.items, dict):
         items = [key for key in change[3] if type(node.items.get(key, _ABSENT)) in SCALARS]

@@ -262,6 +262,8 @@ class Restoring:
         tag, name = encoded
         if tag == encoding.ID:
             return _KEEP if (found := self._value(name, ABSENT, place)) is _KEEP else id(found)
+        if tag == encoding.MAPPED:
+            return arrays.mapped(*name)
         if tag == encoding.REGISTERED:
             return self._around.registered.objects[name]
         if tag == encoding.GROUP:

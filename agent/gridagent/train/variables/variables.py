@@ -13,14 +13,16 @@ from torch import Tensor, nn
 
 from gridagent.launcher.site.gridagent_levels import ACCEPTS_CHANGES
 from gridagent.train.state.fingerprint import checksum
-from gridagent.train.variables import encoding, kinds, lineage, matching, records
+from gridagent.train.variables import encoding, hooks, kinds, lineage, matching, records
 from gridagent.train.variables.baseline import Baseline, Snapshot, encode
 from gridagent.train.variables.encoding import Record
+from gridagent.train.variables.handle_watch import WATCH
 from gridagent.train.variables.kinds import Registered, Surroundings
 from gridagent.train.variables.process import Process
 from gridagent.train.variables.records import ROOT, Stuck
 from gridagent.train.variables.restoring import BUILT_DIFFERENTLY, Restoring, Wanted
 from gridagent.train.variables.scopes import Scope, WorkingDirectory
+from gridagent.train.variables.settings import TorchSettings
 
 #: A close look may take this share of the time, and comes at least once in so many steps if it does not.
 _LOOK_SHARE, _LOOK_STEPS_MAX = 0.005, 256
@@ -34,10 +36,6 @@ _ALL = "all variables"
 _HAVE_PLACE = (kinds.GENERATOR.tag, kinds.FILE.tag)
 _UNREAD = Stuck(_ALL, "the rank could not read them")
 _log = logging.getLogger("gridagent.train")
-_MODULE_HOOKS = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks")
-#: A second one changes nothing. transformers adds one whenever gradient checkpointing is switched on again.
-_IDEMPOTENT_HOOKS = ("PreTrainedModel.enable_input_require_grads.<locals>.make_inputs_require_grads",)
-_OPTIMIZER_HOOKS = ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
 
 
 class Sent(msgspec.Struct, frozen=True, array_like=True):
@@ -88,6 +86,7 @@ class Variables:
 
     def __init__(self, registered: Callable[[], Registered]) -> None:
         self.roots: dict[str, Any] = {}  #: by names that are equal in all processes
+        self.hooked: list[Any] = []  #: the objects in which a framework's start hooks keep their state
         self.missed: list[Stuck] = []  #: what the last `load` could not set
         self.left_behind: list[Stuck] = []  #: what the state of the last `load` lacked
         self.lost_places: list[Stuck] = []  #: those of both that are a place in an iterator or a file
@@ -110,6 +109,8 @@ class Variables:
         """Walk from the script's frames too. `installed_too`: the caller's package counts as the script."""
         self._follows_script, self._has_own_loop = True, installed_too
         self.roots["(working directory)"] = WorkingDirectory()
+        self.roots["(torch)"] = TorchSettings()
+        self.roots[WATCH] = self._around.handle_watch
         if installed_too:
             self._around.stack.adopt_caller()
 
@@ -151,6 +152,7 @@ class Variables:
     def release(self) -> None:
         """Let go of the script's frames and objects, so that Python finalizes them as it would without us."""
         self._baseline, self._hooks, self._follows_script = None, {}, False
+        self._around.handle_watch.clear()
         self._around, self._root = Surroundings(), _Roots(self.roots)
 
     def step_ended(self, *, looks: bool = True) -> bool:
@@ -171,7 +173,7 @@ class Variables:
         return has_looked
 
     def _begin(self, baseline: Baseline) -> Snapshot:
-        self._lineage.mark_first_step(baseline)
+        self._lineage.mark_first_step(baseline, self.hooked)
         return baseline.capture(encoding.EACH_STEP)
 
     def _look_if_due(self) -> None:
@@ -237,6 +239,7 @@ class Variables:
 
     def _find_changes(self, baseline: Baseline) -> Snapshot:
         self._around.registered = self._registered()
+        self._around.handle_watch.look()
         return baseline.look_closely()
 
     def _walk(self, walk: Callable[[Baseline], Snapshot]) -> Snapshot:
@@ -254,6 +257,7 @@ class Variables:
         try:
             if self._baseline is None:
                 self._around.registered, self._around.parameters = self._registered(), {}
+                self._around.handle_watch.clear()
                 self._baseline = Baseline(self._root, self._around)
                 if self._has_trained_before:
                     self._baseline.send_parameters()
@@ -282,13 +286,11 @@ class Variables:
         """Return what a new process would lack."""
         if snapshot.failure or self._baseline is None:
             return [Stuck(_ALL, snapshot.failure)]
-        found, hooks = (
-            records.stuck_in(records.reachable(self._baseline.records, snapshot.changes)),
-            self._read_hooks(),
-        )
+        found = _each_once(records.stuck_in(records.reachable(self._baseline.records, snapshot.changes)))
         for loop in self._around.stack.library_loops() if self._has_own_loop else ():
             found.append(Stuck("", "it is in an installed library", loop))
-        added = (name for name in hooks | self._hooks if hooks.get(name) != self._hooks.get(name))
+        now = self._read_hooks()
+        added = (name for name in now | self._hooks if now.get(name) != self._hooks.get(name))
         return found + [Stuck(name, "its hooks have changed since the first step") for name in added]
 
     def holds(self, value: Any) -> bool:
@@ -302,17 +304,9 @@ class Variables:
             return {name: node.value for name, node in baseline.nodes.items()}
 
     def _read_hooks(self) -> dict[str, list[Any]]:
-        """Return the hooks of modules and optimizers. torch numbers them by a counter of the process."""
         assert self._baseline is not None
-        found = {}
-        for name, node in self._baseline.nodes.items():
-            if node.kind.tag in ("module", "optimizer"):
-                tables = _MODULE_HOOKS if isinstance(node.value, nn.Module) else _OPTIMIZER_HOOKS
-                hooks = [hook for table in tables for hook in vars(node.value).get(table, {}).values()]
-                hooks += [hook for hook, _ in vars(node.value).get("_comm_hooks", ())]
-                foreign = [hook for hook in hooks if not _is_ours(hook)]
-                found[name] = list(_hook_identities(foreign))
-        return {name: hooks for name, hooks in found.items() if hooks}
+        owners = (node for node in self._baseline.nodes.values() if node.kind.tag in ("module", "optimizer"))
+        return {node.name: found for node in owners if (found := hooks.of(node.value))}
 
     # ------------------------------------------------------------------------------- between processes
 
@@ -362,7 +356,7 @@ class Variables:
                 baseline.scan()
                 self._lineage.adopt(baseline, done.objects, changes, sent.inherited)
         self.missed = list(dict.fromkeys(done.missed))
-        self.left_behind = records.stuck_in(done.records)
+        self.left_behind = _each_once(records.stuck_in(done.records))
         self.lost_places = [
             *(one for one in self.left_behind if one.why.startswith(encoding.HIDDEN_POSITION)),
             *(one for one in self.missed if done.records.get(one.name, [""])[0] in _HAVE_PLACE),
@@ -387,20 +381,17 @@ class Variables:
                 if isinstance(value, int) and earlier.get(key) != value:
                     self._overwritten.add((id(nodes[name].value), key))
 
-    def forget_loaded(self) -> None:
-        """Free what `load_again` holds."""
+    def end_takeover(self) -> None:
+        """Free what `load_again` holds, and count the hooks that the start hooks have added as start-up."""
         self.load_again = None
         self._overwritten = set()
+        if self._baseline is not None:
+            self._hooks = self._read_hooks()
 
 
-def _hook_identities(hooks: list[Any]) -> Iterator[object]:
-    names = [getattr(hook, "__qualname__", "") for hook in hooks]
-    yield from (name for name in _IDEMPOTENT_HOOKS if name in names)
-    yield from (id(hook) for hook, name in zip(hooks, names, strict=True) if name not in _IDEMPOTENT_HOOKS)
-
-
-def _is_ours(hook: Any) -> bool:
-    return str(getattr(hook, "__module__", "")).startswith("gridagent.")
+def _each_once(stuck: list[Stuck]) -> list[Stuck]:
+    """The script may have read a handle of its start-up, and then have put another in its place."""
+    return list({describe(one): one for one in stuck}.values())
 
 
 def is_same(one: Snapshot, other: Snapshot) -> bool:
@@ -410,7 +401,9 @@ def is_same(one: Snapshot, other: Snapshot) -> bool:
 
 def plain_name(name: str) -> str:
     """Return a variable's name as the script's author knows it."""
-    return re.sub(r"^.*\(closure (\w+)\)", r"\1", name.removeprefix("__main__.").rstrip("'"))
+    return re.sub(
+        r"^.*\(closure (\w+)\)", r"\1", name.removeprefix(f"{WATCH}.").removeprefix("__main__.").rstrip("'")
+    )
 
 
 def describe(stuck: Stuck) -> str:

@@ -10,6 +10,7 @@ import torch
 
 from gridagent.train import StateError
 from gridagent.train.state import inventory
+from gridagent.train.variables.variables import plain_name
 from support.moves import resume, save_at
 
 # The scripts leave their files open, as scripts do.
@@ -59,6 +60,20 @@ READER = """\
 for part in range(9):
     with {opener}(f"{{folder}}/{{part}}.txt", "wt") as out:
         out.write("".join(f"{{part}}.{{line}}\\n" for line in range(4)))
+"""
+MAP = """\
+import mmap
+with open(f"{folder}/a", "w+b", 0) as out:
+    out.write(bytes(range(99)))
+    mapped = mmap.mmap(out.fileno(), 0, prot=mmap.PROT_READ)
+"""
+ARCHIVE = """\
+import io, tarfile
+with tarfile.open(f"{folder}/a.tar", "w") as out:
+    for number in range(40):
+        member = tarfile.TarInfo(str(number))
+        member.size = 1
+        out.addfile(member, io.BytesIO(bytes([number])))
 """
 
 
@@ -141,6 +156,45 @@ SOUND = {
     ),
     "a queue of losses": ("losses = queue.Queue()", "", "losses.put({'loss': torch.tensor(1.0)})"),
     "a history": ("history = []", "", "history.append({'step': step, 'rows': [step] * 50})"),
+    "a buffer for a log": ("import io\nlog = io.StringIO()", "", "print(step, file=log)"),
+    "a save in a thread": (
+        "from concurrent.futures import ThreadPoolExecutor\npool, saving = ThreadPoolExecutor(1), None",
+        "saving and saving.result()",
+        "saving = pool.submit(torch.save, net.state_dict(), f'{folder}/last.pt')",
+    ),
+    "slices of a map": (
+        MAP,
+        "batch += mapped[step]",
+        "",
+    ),
+    "members of an archive by name": (
+        f"{ARCHIVE}archive = tarfile.open(f'{{folder}}/a.tar')",
+        "batch += archive.extractfile(str(step)).read()[0]",
+        "",
+    ),
+    "rows of one file after another": (
+        READER.format(opener="open")
+        + 'import csv\npart, rows = 0, csv.DictReader(open(f"{folder}/0.txt"), "x")',
+        'if step % 4 == 0:\n    rows = csv.DictReader(open(f"{folder}/{step // 4}.txt"), "x")\n'
+        "batch += float(next(rows)['x'])",
+        "",
+    ),
+    "one mapped shard after another": (
+        "for part in range(9):\n    np.save(f'{folder}/{part}.npy', np.arange(18).reshape(9, 2) + part)",
+        "if step % 5 == 0:\n    shard = np.load(f'{folder}/{step // 5}.npy', mmap_mode='r')[2:, 1]\n"
+        "batch += int(shard[step % 5])",
+        "",
+    ),
+    "numbers that are shared": (
+        "import array, multiprocessing\nepoch, sums = multiprocessing.Value('i'), array.array('f', [0])",
+        "batch += epoch.value + sums[0]",
+        "epoch.value = step // 6\nsums[0] += 1",
+    ),
+    "a later precision": (
+        "torch.set_float32_matmul_precision('highest')",
+        "batch *= len(torch.get_float32_matmul_precision())",
+        "if step in (8, 23):\n    torch.set_float32_matmul_precision('high' if step == 8 else 'highest')",
+    ),
     "readline": (
         READER.format(opener="open") + 'part, file = 0, open(f"{folder}/0.txt")',
         'if not (line := file.readline()):\n    part += 1\n    file = open(f"{folder}/{part}.txt")\n'
@@ -182,6 +236,21 @@ LEFT_BEHIND = {
         "ahead = queue.Queue()\nahead.put(torch.ones(2))",
         "ahead.put(torch.randn(2))\nbatch += ahead.get()",
     ),
+    "tokens": (
+        "tokens = queue.SimpleQueue()\ntokens.put([0] * 9)",
+        "tokens.put([step] * 9)\nbatch += tokens.get()[0]",
+    ),
+    "fetched": (
+        "from concurrent.futures import ThreadPoolExecutor\npool = ThreadPoolExecutor(1)\n"
+        "fetched = pool.submit(torch.ones, 2)",
+        "batch += fetched.result()\nfetched = pool.submit(torch.full, (2,), step)\nfetched.result()",
+    ),
+    "mapped": (
+        MAP,
+        "batch += mapped.read(1)[0]",
+    ),
+    "buffer": ("import io\nbuffer = io.BytesIO(bytes(range(99)))", "batch += buffer.read(1)[0]"),
+    "archive": (f"{ARCHIVE}archive = tarfile.open(f'{{folder}}/a.tar')", "batch += int(archive.next().name)"),
 }
 
 
@@ -190,7 +259,33 @@ def test_a_place_that_no_save_has_is_named_while_the_job_is_healthy(tmp_path, na
     path = script(tmp_path, *LEFT_BEHIND[name])
     _, state, stuck = save_at(path, 14)
     assert [text.split("`")[1] for text in stuck] == [name]
-    assert resume(path, state, 14)[2] == [f"__main__.{name}"]
+    assert [plain_name(place) for place in resume(path, state, 14)[2]] == [name]
+
+
+CHANGED_INSIDE = {
+    "settings": (
+        "import configparser\nsettings = configparser.ConfigParser()\nsettings['loss'] = {'factor': 1}",
+        "settings['loss']['factor'] = str(step // 8)",
+    ),
+    "own": ("import threading\nown = threading.local()\nown.count = 0", "own.count += 1"),
+    "work": ("work = queue.Queue()\nlist(map(work.put, range(99)))", "work.get()"),
+}
+
+
+@pytest.mark.parametrize("name", CHANGED_INSIDE)
+def test_a_change_inside_a_handle_is_named_while_the_job_is_healthy(tmp_path, name) -> None:
+    _, state, stuck = save_at(script(tmp_path, *CHANGED_INSIDE[name]), 14)
+    assert [text.split("`")[1] for text in stuck] == [name]
+    assert [plain_name(one.name) for one in inventory.received_variables(state)[0].stuck()] == [name]
+
+
+def test_a_late_hook_on_a_gradient_is_named_at_the_save_and_at_the_load(tmp_path) -> None:
+    path = script(
+        tmp_path, after="if step == 8:\n    net[0].weight.register_hook(lambda gradient: 0 * gradient)"
+    )
+    _, state, stuck = save_at(path, 14)
+    assert "its hooks have changed" in stuck[0]
+    assert "variables: model.0(hooks)" in resume(path, state, 14)[1]
 
 
 SCHEDULES = {

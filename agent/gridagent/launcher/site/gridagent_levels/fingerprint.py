@@ -75,14 +75,8 @@ class Fingerprinter:
         self._subject = subject
         values = _values_of(subject())
         self._at_start = values.plain
-        self._data: dict[str, str] = {}
-        self.add_data({**values.data, **data})
+        self._data = {name: checksum_of_data(source) for name, source in {**values.data, **data}.items()}
         self.changed_elements: dict[str, int] = {}  #: of the changed tensors in the last `take`
-
-    def add_data(self, sources: Mapping[str, object]) -> None:
-        """Note loaders or data sets as they are now, unless their names are known."""
-        new = (name for name in sources if name not in self._data)
-        self._data.update({name: checksum_of_data(sources[name]) for name in new})
 
     def take(self) -> Fingerprint:
         """Return the fingerprint of the present state."""

@@ -35,6 +35,8 @@ _PATH_MAX = 1024
 _CLOCK_S_MIN = 100.0
 _YEAR_S = 365 * 86_400.0
 _OF_MODULES = frozenset(vars(torch.nn.Module())) - {"training", "_modules", "_parameters", "_buffers"}
+_MODULE_HOOKS = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks")
+_TENSOR_HOOKS = ("_backward_hooks", "_post_accumulate_grad_hooks")
 _LIBRARIES = ("gridagent", "gridagent_levels", "torch", "transformers", "lightning", "pytorch_lightning")
 
 
@@ -125,6 +127,8 @@ class Values:
         own = self._own_attributes.get(id(value), ())
         is_module = issubclass(kind, torch.nn.Module)
         hides_private = is_module and not _is_script(kind.__module__)
+        if is_module:
+            yield "(hooks)", _hooks_of(value)
         for name, part in sorted(_attributes_of(value).items()):
             if is_module and name in ("_modules", "_parameters", "_buffers"):
                 yield from ((f".{key}", item) for key, item in part.items())
@@ -194,6 +198,17 @@ def _items_of(value: Any) -> Iterator[tuple[str, Any]]:
         yield from ((f"[{at}]", base.__getitem__(value, at)) for at in _spread(count))
     elif type(value) is set:
         yield "(length)", len(value)
+
+
+def _hooks_of(module: Any) -> str:
+    """Return the names of the script's hooks on a module and on its own parameters."""
+    attributes = _attributes_of(module)
+    tables = [attributes.get(name) for name in _MODULE_HOOKS]
+    for parameter in attributes.get("_parameters", {}).values():
+        tables += [getattr(parameter, name, None) for name in _TENSOR_HOOKS]
+    hooks = (hook for table in filter(None, tables) for hook in list(table.values()))
+    functions = (hook for hook in hooks if type(hook) in (types.FunctionType, types.MethodType))
+    return " ".join(one.__name__ for one in functions if _is_script(str(one.__module__)))
 
 
 def _attributes_of(value: Any) -> dict[str, Any]:

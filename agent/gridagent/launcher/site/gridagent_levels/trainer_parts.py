@@ -30,6 +30,13 @@ def callbacks_of(trainer: Any) -> dict[str, object]:
     return found
 
 
+def hooked_in(trainer: Any) -> list[object]:
+    """Return what Lightning's start hooks change besides their callbacks."""
+    return [
+        getattr(trainer, name, None) for name in ("lightning_module", "datamodule", "lr_scheduler_configs")
+    ]
+
+
 def data_of(trainer: Any) -> dict[str, object]:
     """Return where it takes its data for training and for evaluation from."""
     if loop := getattr(trainer, "fit_loop", None):
