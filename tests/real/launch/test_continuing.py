@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import subprocess
 from collections.abc import Iterator
@@ -11,7 +12,7 @@ import pytest
 
 from support.fleets.agents import wait_for
 from support.fleets.one_line import Launcher, Workstation, workstation
-from support.marks import first_in_ci, in_full
+from support.marks import in_full
 
 SCRIPT = Path(__file__).parents[2] / "support" / "jobs" / "continued.py"
 
@@ -63,7 +64,7 @@ def undisturbed(machine: Workstation, kind: str) -> str:
     return json.loads((folder / "final.json").read_text())
 
 
-@pytest.mark.parametrize("kind", first_in_ci("llava", "stream", "lightning"))
+@pytest.mark.parametrize("kind", ["llava", "lightning", *in_full("stream", "anchored", "just in time")])
 def test_one_rank_without_a_process_group_continues_exactly(machine, kind) -> None:
     stopped_at(machine, kind, 20)
     launcher = launch(machine, kind)
@@ -108,13 +109,13 @@ def test_no_job_goes_on_from_a_save_without_its_place_in_the_data(machine) -> No
     assert "it lacks the job's place in the data" in refused.log
 
 
-@pytest.mark.matrix
-def test_a_frameworks_save_keeps_the_present_names_of_the_weights(machine) -> None:
-    stopped_at(machine, "unadapted llava", 20)
-    launcher = launch(machine, "unadapted llava")
+@pytest.mark.parametrize("kind", in_full("unadapted llava", "unadapted llava just in time"))
+def test_a_frameworks_save_at_a_sigterm_keeps_the_present_names_of_the_weights(machine, kind) -> None:
+    step = re.search(r"SIGTERM; step (\d+) is saved", stopped_at(machine, kind, 20).log)[1]
+    launcher = launch(machine, kind)
     assert launcher.status() == 0, launcher.log
-    assert "Trainer resumes from step" in launcher.log
-    assert final(machine) == undisturbed(machine, "unadapted llava")
+    assert f"Trainer resumes from step {step}," in launcher.log
+    assert final(machine) == undisturbed(machine, kind)
 
 
 @pytest.mark.matrix
@@ -133,4 +134,28 @@ def test_the_author_learns_which_weights_the_scripts_own_resume_has_lost(machine
     launcher = launch(machine, kind)
     assert launcher.status() == 0, launcher.log
     assert "THE SCRIPT'S OWN resume from out/checkpoint-70 has lost weights: model.model." in launcher.log
+    assert "not bit-identical" in launcher.log
+
+
+SAVES_ONLY_ITS_BODY = """\
+import os, signal, torch
+model = torch.nn.ModuleDict({"body": torch.nn.Linear(1, 4), "head": torch.nn.Linear(4, 1)})
+optimizer = torch.optim.SGD(model.parameters())
+is_resumed = os.path.exists("last.pt")
+if is_resumed:
+    model["body"].load_state_dict(torch.load("last.pt"))
+model["head"](model["body"](torch.ones(1))).sum().backward()
+optimizer.step()
+if not is_resumed:
+    torch.save(model["body"].state_dict(), "last.pt")
+    os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+def test_the_author_of_a_plain_loop_learns_that_too(machine) -> None:
+    (machine.folder / "train.py").write_text(SAVES_ONLY_ITS_BODY)
+    launcher = launch(machine, "plain")
+    assert launcher.status() == 0, launcher.log
+    lost = "has not restored these weights: ModuleDict.head.bias, ModuleDict.head.weight"
+    assert f"THE SCRIPT'S OWN resume from last.pt {lost}" in launcher.log
     assert "not bit-identical" in launcher.log

@@ -15,7 +15,7 @@ import sys
 import time
 import traceback
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from . import START_FOLDER, lost_training, resume_choice, script_checkpoints
 from .own_files import is_shared
@@ -24,6 +24,9 @@ from .script_checkpoints import FOLDERS_FILE, NOT_STATE, holds_state, is_state
 from .signals import flush_files
 from .stand_in import standing_in
 from .start_up_times import is_later_start, now_ns
+
+if TYPE_CHECKING:
+    from .own_resume import OwnResume
 
 #: Beside the job's folder for saves.
 KEPT_FOLDER = "earlier-checkpoints"
@@ -50,6 +53,7 @@ _USES_ALL_RESTARTS = "GRIDAGENT_USES_ALL_RESTARTS"
 #: A script may make some steps to warm up, and load its checkpoint afterwards.
 _WARM_UP_S = 10.0
 _EXIT_REQUEUE = 75
+_TRAINERS = ("transformers.trainer", "lightning.pytorch.trainer.trainer", "pytorch_lightning.trainer.trainer")
 
 
 class PlainLoop:
@@ -89,12 +93,15 @@ class PlainLoop:
         self._began_s = time.monotonic()
         self._start_up_s = 0.0  #: until its first step
         self._has_sought_saves = False
+        self._own_resume: OwnResume | None = None
 
     @property
     def is_needed(self) -> bool:
         return self._may_begin_again or self._notes_folders
 
     def will_read(self, path: str) -> None:
+        if self._is_rank_0 and not self._has_stepped and _TORCH_HUB not in path and self._is_earlier(path):
+            self._check_resume_from(path)
         if self._may_begin_again and not self._may_have_loaded and is_state(path):
             with contextlib.suppress(OSError):
                 self._may_have_loaded = os.stat(path).st_mtime_ns >= self._began_ns
@@ -104,13 +111,26 @@ class PlainLoop:
             if script_checkpoints.has_its_end(path) is False:  # a script may catch the error, and go on
                 self._unloaded.add(path)
                 return
-        if _BEST.search(os.path.basename(path)) and "torch.optim" in sys.modules:
+        if _is_best(path) and "torch.optim" in sys.modules:
             self._unloaded.add(path)
             self._await_load()
         elif _NAMED_TO_RESUME.search(os.path.basename(path)):
             self._may_begin_again = False
         elif path not in self._judged:
             self._read.add(path)
+
+    def _check_resume_from(self, path: str) -> None:
+        """A framework's resume has a check of its own."""
+        if self._own_resume is not None:
+            self._own_resume.will_read(path)
+        elif "torch.optim" in sys.modules and not (_is_best(path) or _is_called_by_trainer()):
+            from .own_resume import OwnResume
+
+            self._own_resume = OwnResume(path, self._has_resumed)
+
+    def _has_resumed(self) -> bool:
+        self._judge_reads()
+        return not self._may_begin_again
 
     def _await_load(self) -> None:
         """Take the script for resumed as soon as it gives a module or an optimizer a state."""
@@ -198,6 +218,8 @@ class PlainLoop:
         is_first = not self._has_stepped
         if is_first and _prepares_to_load():
             return
+        if self._own_resume is not None:
+            self._own_resume.end_start_up()
         self._start_up_s = self._start_up_s or time.monotonic() - self._began_s
         if self._read:
             self._judge_reads()
@@ -362,6 +384,15 @@ class PlainLoop:
         ):
             starts_ns += map(int, file)
         return until_ns - max((began_ns for began_ns in starts_ns if began_ns <= until_ns), default=until_ns)
+
+
+def _is_best(path: str) -> bool:
+    return _BEST.search(os.path.basename(path)) is not None
+
+
+def _is_called_by_trainer() -> bool:
+    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
+    return any(frame.f_globals.get("__name__") in _TRAINERS for frame in frames)
 
 
 def _prepares_to_load() -> bool:
