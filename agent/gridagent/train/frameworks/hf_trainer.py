@@ -62,6 +62,8 @@ _SELECTED = "_gridagent_selected"
 _OWN_STATE = ("is_local_process_zero", "is_world_process_zero")
 #: A run's outcome has Trainer's state without these, and with so many of the last entries of its log.
 _NOT_OUTCOME, _LOGS = (*_OWN_STATE, "stateful_callbacks"), 256
+#: From these Trainer counts its averages. A script that resumes by itself gives each process other ones.
+_ORIGINS = ("_initial_global_step", "_initial_num_input_tokens_seen", "_globalstep_last_logged")
 _TRACKERS = "transformers.integrations"
 
 
@@ -320,13 +322,13 @@ class _TrainerRun(Run):
         self._in_step = self._reentered = self._has_epoch_begun = self._has_epoch_ended = False
         self._saved_best: dict[str, Any] = {}  #: of the save that is being repeated
         self._starting: list[Any] | None = None
-        counters = {"state": trainer.state, "position": self._position}
+        counters = {"state": trainer.state, "position": self._position, "trainer": trainer}
         objects = {
             "optimizer": getattr(trainer.optimizer, "optimizer", trainer.optimizer),
             "scheduler": trainer.lr_scheduler,
             "scaler": trainer.accelerator.scaler,
             "loader": self._loader,
-            "counters": Counters(counters, skip=_OWN_STATE),
+            "counters": Counters(counters, skip=_OWN_STATE, only={"trainer": _ORIGINS}),
             "trainer": trainer,
             "step": self._step,
         }

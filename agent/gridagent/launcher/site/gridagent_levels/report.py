@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from typing import NoReturn
 
 EXIT_REQUEUE = 75
+#: Less than this would be printed as 0.0 kB.
+_NOTABLE_BYTES = 100
 #: What the runner has yet to get. Its socket queues only about ten messages, so a busy runner may miss one.
 _unsent: dict[str, object] = {}
 
@@ -67,7 +69,8 @@ def size_text(size_bytes: float) -> str:
 def say_size(each_bytes: int, kept: int, frozen_bytes: int = 0) -> None:
     """Say in a job's first start how much of its folder gridctl's checkpoints will take."""
     if SAVES_FOLDER in os.environ and not is_later_start():
-        once = f" beside {size_text(frozen_bytes)} of frozen weights stored once" if frozen_bytes else ""
+        is_notable = frozen_bytes >= _NOTABLE_BYTES
+        once = f" beside {size_text(frozen_bytes)} of frozen weights stored once" if is_notable else ""
         say(
             f"gridctl's checkpoints take about {size_text(each_bytes)} each{once}, and up to"
             f" {size_text((kept + 1) * each_bytes + frozen_bytes)}"
