@@ -322,13 +322,13 @@ class _TrainerRun(Run):
         self._in_step = self._reentered = self._has_epoch_begun = self._has_epoch_ended = False
         self._saved_best: dict[str, Any] = {}  #: of the save that is being repeated
         self._starting: list[Any] | None = None
-        counters = {"state": trainer.state, "position": self._position, "trainer": trainer}
+        counters = {"state": trainer.state, "position": self._position}
         objects = {
             "optimizer": getattr(trainer.optimizer, "optimizer", trainer.optimizer),
             "scheduler": trainer.lr_scheduler,
             "scaler": trainer.accelerator.scaler,
             "loader": self._loader,
-            "counters": Counters(counters, skip=_OWN_STATE, only={"trainer": _ORIGINS}),
+            "counters": Counters(counters, skip=_OWN_STATE),
             "trainer": trainer,
             "step": self._step,
         }
@@ -442,9 +442,13 @@ class _TrainerRun(Run):
         self._position.learning_rate = variables.get("learning_rate")
         if "tr_loss" in variables:
             self._step.tr_loss = variables["tr_loss"]
+        if self.session.is_owner:  # a state without them must not get those of a warm-up
+            own = vars(self._trainer)
+            self._step.origins = tuple((name, own[name]) for name in _ORIGINS if name in own)
 
     def _after_restore(self) -> None:
         """Run what follows a step's end."""
+        vars(self._trainer).update(getattr(self._step, "origins", ()))
         self._event("on_step_end")
         values = {**self._variables, "epoch": self._position.epoch}
         loss = self._step.tr_loss if hasattr(self._step, "tr_loss") else self._trainer._tr_loss

@@ -139,22 +139,10 @@ def uses_tracker(callback: Any) -> bool:
 
 
 class Counters:
-    """All numbers, flags and strings of several objects, as one registered object: a loop's position.
+    """All numbers, flags and strings of several objects, as one registered object: a loop's position."""
 
-    Args:
-        skip: attributes that are left out of all objects.
-        only: by an object's name, the attributes to which it is limited.
-    """
-
-    def __init__(
-        self,
-        objects: Mapping[str, Any],
-        skip: Collection[str] = (),
-        only: Mapping[str, Collection[str]] | None = None,
-    ) -> None:
-        self._objects = objects
-        self._skip = skip
-        self._only = only or {}
+    def __init__(self, objects: Mapping[str, Any], skip: Collection[str] = ()) -> None:
+        self._objects, self._skip = objects, skip
 
     def state_dict(self) -> dict[str, dict[str, Any]]:
         return {
@@ -162,7 +150,6 @@ class Counters:
                 key: value
                 for key, value in sorted(vars(owner).items())
                 if (type(value) in SCALARS or isinstance(value, float)) and key not in self._skip
-                if name not in self._only or key in self._only[name]
             }
             for name, owner in self._objects.items()
         }
