@@ -14,7 +14,7 @@ import msgspec
 
 from gridagent.wire.exits import EXIT_REQUEUE
 from gridctl.client import launched, printed_progress
-from gridctl.common import job_losses, job_progress, shared_files
+from gridctl.common import job_losses, job_progress, shared_files, shell_words
 from gridctl.common.job_folder import JOBS, LEADER_SILENT_S, STALE_S, Ending, JobFolder, StopRequest, jobs_in
 from gridctl.common.job_progress import FAULT, Line, Progress
 from gridctl.errors import GridctlError, Refused
@@ -154,19 +154,19 @@ def _size_bytes(folder: Path) -> int:
 def _continue_line(name: str, line: Line | None) -> str:
     if line is None:
         return f"the line that started it, with --continue {shlex.quote(name)}"
-    variables = [
-        f"{key}={shlex.quote(value)}" for key, _, value in (v.partition("=") for v in line.variables)
-    ]
-    words = [*line.launcher, "gridctl", "launch", *line.options, f"--continue={name}", "--", *line.command]
-    text = " ".join([*variables, shlex.join(words)])
+    quoted = str if line.is_quoted else shell_words.quoted
+    variables = [f"{key}={quoted(value)}" for key, _, value in (v.partition("=") for v in line.variables)]
+    launcher = shlex.join([*line.launcher, "gridctl", "launch"])
+    options = [*map(quoted, line.options), shlex.quote(f"--continue={name}")]
+    text = " ".join([*variables, launcher, *options, "--", *map(quoted, line.command)])
     with contextlib.suppress(OSError):
         if os.getcwd() == line.directory:
             return text + _remark(line)
-    return f"cd {shlex.quote(line.directory)} && {text}{_remark(line)}"
+    return f"cd {shell_words.quoted(line.directory)} && {text}{_remark(line)}"
 
 
 def _remark(line: Line) -> str:
-    return "  # on each node, with that node's own flags" if line.is_for_each_node else ""
+    return "  # on each node, with its own --node-rank if it had one" if line.is_for_each_node else ""
 
 
 def _with_differences(found: list[JobSummary]) -> list[JobSummary]:

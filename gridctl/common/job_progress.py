@@ -42,6 +42,7 @@ class Line(msgspec.Struct, frozen=True, kw_only=True):
     options: list[str] = []
     command: list[str] = []
     is_for_each_node: bool = False
+    is_quoted: bool = False  #: its variables, options and command are words of a shell. 0.4.0 kept them bare
 
 
 class Progress(msgspec.Struct, frozen=True, kw_only=True):

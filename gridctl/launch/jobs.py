@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from gridagent.common.redact import is_secret, redacted_text
+from gridagent.common.redact import redacted_argv, resembles_secret
 from gridctl.common import shared_files
 from gridctl.common.job_folder import BEAT_S, JOBS, LEADER_SILENT_S, STALE_S, JobFolder, jobs_in
 from gridctl.errors import UsageError
@@ -103,15 +103,15 @@ def prepare_folder(top: Path) -> None:
 def describe(script: Script, wish: Wish, world_size: int, *, in_site_fleet: bool) -> JobRecord:
     """Return the record of a job that would run this script."""
     words = script.command
-    hidden = [before.startswith("-") and is_secret(before.lstrip("-")) for before in ["", *words]]
     return JobRecord(
         base=wish.name or script.name,
-        command=["***" if hide else redacted_text(word) for word, hide in zip(words, hidden, strict=False)],
+        command=redacted_argv(words),
         arguments=hashlib.sha256(ascii(words[1:] or words).encode()).hexdigest()[:16],
         files=script.files,
         settings=script.settings,
         variables=script.variables,
         read_variables=script.read_variables,
+        has_all_variables=True,
         world_size=world_size,
         in_site_fleet=in_site_fleet,
         created_unix_s=time.time(),
@@ -130,7 +130,8 @@ def difference(old: JobRecord, new: JobRecord, *, is_same_launch: bool = False) 
         )
     variables = sorted({name for name, _ in old.variables.items() ^ new.variables.items()})
     if not (is_same_launch or old.read_variables is None or new.read_variables is None):
-        variables += sorted({name for name, _ in old.read_variables.items() ^ new.read_variables.items()})
+        names = {name for name, _ in old.read_variables.items() ^ new.read_variables.items()}
+        variables += sorted(name for name in names if old.has_all_variables or not resembles_secret(name))
     if old.arguments != new.arguments:
         return "the arguments differ"
     if changed:

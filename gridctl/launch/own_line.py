@@ -1,9 +1,11 @@
 """Keep a launch's command line, so that `gridctl jobs` can print the one that continues the job."""
 
 import os
-from collections.abc import Mapping
+import re
+from collections.abc import Mapping, Sequence
 
 from gridagent.common.redact import REDACTED, redacted_argv
+from gridctl.common import shell_words
 from gridctl.common.job_progress import Line
 from gridctl.errors import UsageError
 from gridctl.launch import torchrun_line
@@ -12,39 +14,53 @@ from gridctl.launch.script import Script
 
 #: These choose a job, which `--continue` does in their place.
 _CHOOSING = ("--job", "--fresh", "--continue")
+_OF_ONE_NODE = ("--node-rank", "--local-addr")
 
 
 def to_keep(given: torchrun_line.Line, script: Script, place: Place, environ: Mapping[str, str]) -> Line:
-    """Return the line without its secrets."""
+    """Return the line as words of a shell, with a variable in the place of each secret."""
     extras = [name if name in torchrun_line.SWITCHES else f"{name}={v}" for name, v in given.extras.items()]
-    options = [word for word in (*given.options, *extras) if word.partition("=")[0] not in _CHOOSING]
+    options = [word for word in (*given.options, *extras) if _name(word) not in (*_CHOOSING, *_OF_ONE_NODE)]
     names = sorted(script.read_variables.keys() & environ.keys())
     return Line(
-        directory=_text(os.getcwd()),
-        variables=_without_secrets([f"{name}={environ[name]}" for name in names]),
+        directory=os.fsencode(os.getcwd()).decode(errors="replace"),
+        variables=[f"{name}={shell_words.quoted(environ[name])}" for name in names],
         launcher=place.started_by.prefix() if place.shares_log else [],
-        options=_without_secrets([_without_webhook(word) for word in options]),
-        command=_without_secrets(given.command),
+        options=for_shell(options, environ),
+        command=for_shell(given.command, environ),
         is_for_each_node=place.total > 1 and not place.shares_log,
+        is_quoted=True,
     )
 
 
+def for_shell(words: Sequence[str], environ: Mapping[str, str]) -> list[str]:
+    """Quote the words. A secret becomes the variable that has it, or else one that is named by its option."""
+    holders = {value: name for name, value in environ.items() if re.fullmatch(r"[A-Za-z]\w*", name, re.ASCII)}
+    found = []
+    for before, word, shown in zip(["", *words], words, redacted_argv(words), strict=False):
+        option, equals, value = word.partition("=")
+        if shown == word and not (option == "--notify" and "://" in value):
+            found.append(shell_words.quoted(word))
+        elif equals and shown.startswith(f"{option}=") and word not in holders:
+            name = holders.get(value) or _variable_for(option)
+            found.append(shell_words.quoted(f"{option}=") + shell_words.variable(name))
+        else:
+            name = holders.get(word) or _variable_for(before if before.startswith("-") else "")
+            found.append(shell_words.variable(name))
+    return found
+
+
 def check_is_filled_in(words: list[str], environ: Mapping[str, str]) -> None:
-    """Raise `UsageError` for a line that still has a gap in place of a secret."""
+    """Raise `UsageError` for a line that an earlier release has kept, with a gap in place of a secret."""
     gaps = [word for word in words if REDACTED in word]
     gaps += [f"{name}={REDACTED}" for name, value in environ.items() if REDACTED in value]
     if gaps:
         raise UsageError(f"gridctl keeps no secrets, so this line has {gaps[0][:80]!a}: put the secret there")
 
 
-def _without_webhook(option: str) -> str:
-    return f"--notify={REDACTED}" if option.startswith("--notify=") and "://" in option else option
+def _name(option: str) -> str:
+    return option.partition("=")[0]
 
 
-def _without_secrets(words: list[str]) -> list[str]:
-    return redacted_argv([_text(word) for word in words])
-
-
-def _text(word: str) -> str:
-    """JSON cannot hold the bytes of a name that is not UTF-8."""
-    return os.fsencode(word).decode(errors="replace")
+def _variable_for(option: str) -> str:
+    return re.sub(r"[^A-Z0-9]+", "_", option.upper()).strip("_").lstrip("0123456789") or "SECRET"

@@ -20,6 +20,8 @@ class JobRecord(msgspec.Struct, frozen=True, kw_only=True):
     variables: dict[str, str] = {}
     #: Digests of the variables that its own code reads. None: an earlier release has created the job.
     read_variables: dict[str, str] | None = None
+    #: Those include settings such as MAX_TOKENS, which 0.4.0 took for secrets.
+    has_all_variables: bool = False
     settings: dict[str, str] = {}  #: as `files`, of those that only its code names
     world_size: int = 0
     in_site_fleet: bool = False

@@ -1,12 +1,15 @@
-"""Redact secrets from data that leaves the node. Pure and linear-time, since the input may be hostile.
+"""Redact secrets from text before it is stored. Linear-time, since the input may be hostile.
 
-Secrets are recognized by name: the value of any option, variable or member whose name matches `SECRET_NAMES`
-is replaced. So are logins in URLs, private keys, Authorization headers and tokens of known formats. It errs
-toward redacting too much.
+The value of any option, variable or member whose name matches `SECRET_NAMES` is replaced. The values that
+this process has been given under such names are replaced wherever they stand. So are logins in URLs, private
+keys, Authorization headers and tokens of known formats. It errs toward redacting too much.
 """
 
+import functools
+import os
 import re
-from collections.abc import Iterator, Sequence
+import sys
+from collections.abc import Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Any
 
@@ -19,6 +22,15 @@ _VALUE_CHARS = 1 << 12
 #: The most lines that a private key logged line by line is assumed to have.
 _KEY_LINES_MAX = 512
 
+#: A shorter value would be found in harmless text.
+_SECRET_CHARS_MIN = 8
+#: Words of training's settings in which one of `SECRET_NAMES` stands by chance.
+_SETTING_WORDS = re.compile(
+    r"TOKENI[SZ]|(?<!API_)(?<!ACCESS_)(?<!HF_)TOKENS|TOKEN_(?:IDS?|TYPE|LEN|LENGTH|COUNT|LEVEL|DROP|BUDGET|LIMIT)"
+    r"|(?:^|_)(?:PAD|BOS|EOS|EOT|UNK|SEP|CLS|MASK|STOP|START|END|PLACEHOLDER|INITIALIZER|PER)_TOKEN"
+    r"|(?:^|_)(?:TEXT|INPUT|OUTPUT|LABEL|PROMPT|RESPONSE|CHOSEN|REJECTED|IMAGE|CAPTION|JSON|METRIC|SORT)_KEY"
+    r"|KEYPOINT|KEYWORD|KEYFRAME|KEY_VALUE|KEY_DIM|MONKEY|BYPASS|PASSES|PASSAGE|PASS_AT|AUTHOR(?!I)"
+)
 #: What follows a word in names that are common in a training's log, and hold no secret.
 _HARMLESS = {
     "KEY": r"(?!Error:)",
@@ -72,11 +84,41 @@ _SPLIT_POINT = re.compile(rf"{_WORD}|://|Bearer|Basic", re.IGNORECASE)
 
 def is_secret(name: str) -> bool:
     """Return whether the name of a variable, option or member looks like a secret's."""
+    return resembles_secret(name) and resembles_secret(
+        _SETTING_WORDS.sub("_", name.upper().replace("-", "_"))
+    )
+
+
+def resembles_secret(name: str) -> bool:
+    """Like `is_secret`, but also for a setting such as `max_new_tokens`."""
     return any(fnmatchcase(name.upper(), pattern) for pattern in SECRET_NAMES)
+
+
+def secrets_in(environ: Mapping[str, str], argv: Sequence[str]) -> list[str]:
+    """Return the secrets among a process's variables and arguments, line by line, the longest first."""
+    named = list(environ.items())
+    for before, word in zip(["", *argv], argv, strict=False):
+        name, equals, value = word.partition("=")
+        if equals and " " not in name:
+            named.append((name, value))
+        if before.startswith("-") and "=" not in before and not word.startswith("--"):
+            named.append((before, word))
+    values = (value for name, value in named if is_secret(name) and not os.path.exists(value))
+    lines = {line.strip() for value in values for line in value.splitlines()}
+    long = (line for line in lines if len(line) >= _SECRET_CHARS_MIN and not line.startswith("-----"))
+    return sorted(long, key=len, reverse=True)
+
+
+@functools.cache
+def own_secrets() -> list[str]:
+    """Return the secrets that this process has been given."""
+    return secrets_in(os.environ, sys.argv)
 
 
 def redacted_text(text: str) -> str:
     """Return the text without secret values, logins in URLs and private keys."""
+    for secret in own_secrets():
+        text = text.replace(secret, REDACTED)
     text = _PRIVATE.sub(rf"\1{REDACTED}", _redact_truncated_key(text))
     return "".join(_redact_lines(block) for block in _blocks(text))
 
@@ -158,12 +200,12 @@ def redacted_argv(argv: Sequence[str]) -> list[str]:
     found: list[str] = []
     hide = False
     for word in argv:
-        name, equals, _ = word.partition("=")
+        name, equals, value = word.partition("=")
         option = word.startswith("-")
         if hide and not word.startswith("--"):
             found.append(REDACTED)
-        elif equals and " " not in name and is_secret(name):
-            found.append(f"{name}={REDACTED}")
+        elif equals and " " not in name and resembles_secret(name):
+            found.append(f"{name}={REDACTED if is_secret(name) else redacted_text(value)}")
         else:
             found.append(redacted_text(word))
         hide = option and not equals and is_secret(word)

@@ -12,6 +12,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
+from gridagent.common.redact import own_secrets
 from gridagent.output.recorder import FLUSH, copy_size
 from gridagent.wire.rehearsal import is_rehearsal
 
@@ -113,7 +114,8 @@ def _start(folder: Path, opened: contextlib.ExitStack) -> None:
         ["/bin/sh", "-c", script, "sh", *recorder, str(says_ready), "3", *map(str, second)],
         stdin=channels[0][0],
         pass_fds=[says_ready, *second],
-        env={key: os.environ[key] for key in ("PATH", "LD_LIBRARY_PATH") if key in os.environ},
+        env={key: os.environ[key] for key in ("PATH", "LD_LIBRARY_PATH") if key in os.environ}
+        | {f"SECRET_{number}": secret for number, secret in enumerate(own_secrets())},  # to redact them
         cwd="/",
         start_new_session=True,
         check=False,

@@ -179,7 +179,9 @@ def test_every_job_of_a_folder_says_how_it_ended(machine) -> None:
     assert "its launchers were killed" in machine.gridctl("fix", "train").stdout
     assert "ValueError: the rate 0.2 is too high" in jobs["fail"]["why"]
     assert jobs["fail"]["continue_line"].startswith("RATE=0.2 gridctl launch ")
-    with_gap = machine.gridctl(*shlex.split(jobs["fail"]["continue_line"])[2:])
+    assert jobs["fail"]["continue_line"].endswith(' -- python fail.py --api-key "${API_KEY:?}"')
+    assert ' --notify="${NOTIFY:?}" ' in jobs["fail"]["continue_line"]
+    with_gap = machine.gridctl("launch", "--continue=fail", "--", "python", "fail.py", "[redacted]")
     assert (with_gap.returncode, "put the secret there" in with_gap.stderr) == (Exit.USAGE, True)
     assert "RATE=0.2" in jobs["fail"]["differs"]
     assert [job["name"] for job in machine.data("jobs", "--where", "state=failed")] == ["fail"]
