@@ -92,14 +92,13 @@ class Heartbeats:
         """The live ones whose heartbeat says what they do now; none while the leader's own stands still."""
         return [m for m in self.live if self._is_fresh(m.name)] if self._is_fresh(self._own) else []
 
-    @property
-    def told_alone(self) -> list[str]:
-        """The nodes that have got a signal, and after which another has been heard to go on without one."""
+    def told_alone(self, beats: int = _ALONE_BEATS) -> list[str]:
+        """Return the nodes with a signal, after which another has gone on for more beats without one."""
         going_on = [member for member in self.fresh if not (member.signal or member.is_done)]
         return [
             name
             for name, before in sorted(self._at_signal.items())
-            if any(m.name in before and m.beat > before[m.name].beat + _ALONE_BEATS for m in going_on)
+            if any(m.name in before and m.beat > before[m.name].beat + beats for m in going_on)
         ]
 
     @property

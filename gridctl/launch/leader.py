@@ -33,6 +33,8 @@ _FIRST_ROSTER_S = 30.0
 _BATCH_LOST_S, _BATCH_RECOVERY_S = 30.0, 150.0
 #: A leader that reaches less than half of the live nodes for this long lets another lead.
 _CUT_OFF_S = 8.0
+#: After so many heartbeats without a signal, a node is taken to have no part in another's notice.
+_NOTICE_BEATS = 1
 #: For so long after a change, the leader looks more often.
 _EAGER_S, _EAGER_PAUSE_S = 3.0, 0.1
 
@@ -144,7 +146,7 @@ class Leader:
             news=self._reporter.news,
             has_told_fault=self._reporter.has_open_fault,
             is_ending=is_ending,
-            told_alone=[] if is_ending else self._beats.told_alone,
+            told_alone=[] if is_ending else self._beats.told_alone(),
             stop=(self.stop.status, self.stop.why) if self.stop else None,
             ruling=self.stop.ruling if self.stop else None,
         )
@@ -237,7 +239,20 @@ class Leader:
             return Stop(EXIT_STOPPED, request.text)
         if any(member.signal and member.name == self._start.host for member in live):
             stop = stop or self._why_host_stops(live)
+        stop = stop or self._why_notice_stops(live)
         return stop or self._why_never_protected(live) or self._why_batch_node_stops(live)
+
+    def _why_notice_stops(self, live: list[Member]) -> Stop | None:
+        """Kubernetes replaces a pod, and a site's fleet may lend a spare."""
+        place = self._launch.place
+        if (
+            place.started_by.replaces_launchers
+            or self._start.in_site_fleet
+            or not self._reporter.saves_at_stop
+        ):
+            return None
+        nodes_min = place.sizes.nodes_min if place.sizes else place.nodes
+        return verdicts.why_notice_stops(live, self._beats.told_alone(_NOTICE_BEATS), nodes_min)
 
     def _has_unheard_ranks(self) -> bool:
         """Return whether a node with ranks has lost the folder, but is still heard over the network."""

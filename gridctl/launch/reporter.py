@@ -69,6 +69,11 @@ class Reporter:
         """Whether the job's log names a fault, and not yet its end."""
         return any(mark.key and not mark.result for mark in self._progress.marks[-3:])
 
+    @property
+    def saves_at_stop(self) -> bool:
+        """Whether the ranks have reported a level at which SIGTERM makes them write a checkpoint."""
+        return self._progress.level not in ("", RESTART)
+
     def last_save(self, *, expected_save: bool) -> LastSave:
         """Say whether a job that has stopped has a checkpoint of its last step.
 

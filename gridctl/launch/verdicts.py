@@ -138,6 +138,14 @@ def _requeued_if_rank_is_lost(stop: Stop, live: Sequence[Member], world_size: in
     return replace(stop, status=EXIT_REQUEUE) if ranks < world_size else stop
 
 
+def why_notice_stops(live: Sequence[Member], told_alone: Sequence[str], nodes_min: int) -> Stop | None:
+    """Return the order to save while all ranks are still there, if too few nodes would be left for them."""
+    leaving = [member.name for member in live if member.name in told_alone and member.busy]
+    if not leaving or sum(not member.signal for member in live) >= nodes_min:
+        return None
+    return Stop(EXIT_REQUEUE, f"{leaving[0]} was told to end, and no spare can take its ranks")
+
+
 def why_never_protected(live: Sequence[Member], lost: Sequence[Member]) -> Stop | None:
     """Return the order for a job that has lost ranks before any controller had seen them all.
 

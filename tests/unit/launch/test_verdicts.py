@@ -7,7 +7,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gridctl.launch.records import Member, RunnerExit
-from gridctl.launch.verdicts import WITHOUT_RANKS_S, status_of, why_never_protected, why_stop
+from gridctl.launch.verdicts import (
+    WITHOUT_RANKS_S,
+    status_of,
+    why_never_protected,
+    why_notice_stops,
+    why_stop,
+)
 
 FINISHED, TERMINATED = RunnerExit(0, True, False), RunnerExit(75, False, True)
 EXITS = st.builds(RunnerExit, st.sampled_from([0, 1, 75, 76, 137]), st.booleans(), st.booleans())
@@ -76,3 +82,20 @@ def test_only_a_stalled_job_that_no_controller_has_seen_ends_for_a_lost_node() -
     assert why_never_protected([node(busy=1)], lost) is None
     assert why_never_protected([node(idle=1, has_roster=True)], lost) is None
     assert why_never_protected([node(busy=1, failure=(1.0, 1))], [node(idle=1)]) is None
+
+
+@pytest.mark.parametrize(
+    ("told", "others", "nodes_min", "stops"),
+    [
+        ({"busy": 1}, 1, 2, True),
+        ({"busy": 1}, 2, 2, False),
+        ({"busy": 1}, 1, 1, False),
+        ({"idle": 1}, 1, 2, False),
+    ],
+    ids=["no spare", "a spare", "it can shrink", "it has no rank"],
+)
+def test_a_notice_to_one_node_stops_the_job_only_if_too_few_are_left(told, others, nodes_min, stops) -> None:
+    live = [Member(name="told", position=9, signal=signal.SIGTERM, **told), *[node(busy=1)] * others]
+    assert why_notice_stops(live, [], nodes_min) is None
+    stop = why_notice_stops(live, ["told"], nodes_min)
+    assert (stop and stop.status) == (75 if stops else None)
