@@ -2,6 +2,7 @@
 
 log/NUMBER          an `Entry`. It is created by a conditional put, and never changed
 checkpoints/        the tier `object`, which the nodes write themselves
+output/             see `bucket_output.py`
 policy.toml, notify.toml
 
 Whoever has created the newest entry is the host. So one put is the election, the heartbeat and the fence: a
@@ -9,6 +10,7 @@ host that was replaced finds its next number taken.
 """
 
 import contextlib
+import importlib.util
 import os
 import re
 import secrets
@@ -17,10 +19,11 @@ from collections.abc import Container, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
-from gridagent.common.buckets import allows_http
+from gridagent.common.buckets import answer_in, delete_all, open_bucket
 from gridctl.errors import UsageError
 
 #: In a copy of such a folder: the bucket's URL.
@@ -35,6 +38,10 @@ _BEATING = re.compile(r"/terms/|(?P<starts>.*/starts/)(?P<start>[0-9]+)/nodes/")
 
 class BucketError(OSError):
     """The bucket does not answer, or refuses."""
+
+
+class Contended(BucketError):
+    """A put has met another of the same name, and neither is known to have won."""
 
 
 class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -79,27 +86,7 @@ class FolderLog:
 
     def __init__(self, url: str) -> None:
         self.url = url.rstrip("/")
-        scheme, _, rest = self.url.partition("://")
-        if scheme not in _SCHEMES or not rest:
-            raise UsageError(f"{url[:200]!a} is no bucket: write s3://, gs:// or az:// and BUCKET/PREFIX")
-        try:
-            from obstore.store import from_url
-        except ImportError as error:
-            raise UsageError("a folder in a bucket needs obstore: run `pip install obstore`") from error
-
-        try:
-            with self._errors():
-                self._store = from_url(
-                    self.url,
-                    client_options={
-                        "timeout": timedelta(seconds=_TIMEOUT_S),
-                        "connect_timeout": timedelta(seconds=_CONNECT_S),
-                        "allow_http": allows_http(url),
-                    },
-                    retry_config={"max_retries": 2, "retry_timeout": timedelta(seconds=_CONNECT_S)},
-                )
-        except BucketError as error:
-            raise UsageError(str(error)) from error
+        self._store = open_folder_bucket(self.url)
 
     def check(self) -> None:
         """Find out that the bucket can be written, and has conditional puts."""
@@ -108,7 +95,7 @@ class FolderLog:
             if not self._create(name, b"first") or self._create(name, b"second"):
                 raise BucketError(f"{self.url} lacks conditional puts, so two nodes could lead the job")
         finally:
-            with contextlib.suppress(BucketError), self._errors():
+            with contextlib.suppress(BucketError), bucket_errors(self.url):
                 self._store.delete(name)
 
     def newest(self) -> tuple[int, Entry | None]:
@@ -122,8 +109,8 @@ class FolderLog:
 
     def prune(self, before: int) -> None:
         if old := [_name(number) for number in self._numbers() if number < before]:
-            with self._errors():
-                self._store.delete(old)
+            with bucket_errors(self.url):
+                delete_all(self._store, old)
 
     def download(self, top: Path, number: int, entry: Entry | None) -> None:
         """Write the folder, as of this entry, into `top`. Also raises `OSError`."""
@@ -145,7 +132,7 @@ class FolderLog:
             _write(top, name, content, t_unix_s)
 
     def _numbers(self) -> list[int]:
-        with self._errors():
+        with bucket_errors(self.url):
             names = [found["path"].rpartition("/")[2] for batch in self._store.list("log") for found in batch]
         return [int(name) for name in names if name.isascii() and name.isdecimal()]
 
@@ -159,7 +146,7 @@ class FolderLog:
         return entry
 
     def _read(self, name: str) -> bytes:
-        with self._errors(may_be_missing=True):
+        with bucket_errors(self.url, may_be_missing=True):
             return bytes(self._store.get(name).bytes())
 
     def _read_if_there(self, name: str) -> bytes:
@@ -170,30 +157,56 @@ class FolderLog:
     def _create(self, name: str, content: bytes) -> bool:
         from obstore.exceptions import AlreadyExistsError
 
-        with self._errors(), contextlib.suppress(AlreadyExistsError):
+        with bucket_errors(self.url), contextlib.suppress(AlreadyExistsError):
             self._store.put(name, content, mode="create", use_multipart=False)
             return True
-        with contextlib.suppress(FileNotFoundError):  # S3 also refuses the loser of a race that is not over
-            return self._read(name) == content  # the answer to an earlier try may have been lost
-        return False
-
-    @contextlib.contextmanager
-    def _errors(self, *, may_be_missing: bool = False) -> Iterator[None]:
         try:
-            yield
-        except Exception as error:  # obstore has many types, each with a very long message
-            if may_be_missing and isinstance(error, FileNotFoundError):
-                raise
-            raise BucketError(f"cannot use {self.url}: {_why(error)}") from error
+            return self._read(name) == content  # the answer to an earlier try may have been lost
+        except FileNotFoundError:  # S3 refuses a put during another, which may yet fail, with 409
+            raise Contended(f"{self.url} asks for another try") from None
+
+
+def open_folder_bucket(url: str, timeout_s: float = _TIMEOUT_S) -> Any:
+    """Return obstore's store for a job's folder. Raises `UsageError`."""
+    scheme, _, rest = url.partition("://")
+    if scheme not in _SCHEMES or not rest:
+        raise UsageError(f"{url[:200]!a} is no bucket: write s3://, gs:// or az:// and BUCKET/PREFIX")
+    if importlib.util.find_spec("obstore") is None:
+        raise UsageError("a folder in a bucket needs obstore: run `pip install obstore`")
+    connect = timedelta(seconds=_CONNECT_S)
+    try:
+        with bucket_errors(url):
+            return open_bucket(
+                url,
+                {"timeout": timedelta(seconds=timeout_s), "connect_timeout": connect},
+                retry_config={"max_retries": 2, "retry_timeout": connect},
+            )
+    except BucketError as error:
+        raise UsageError(str(error)) from error
+
+
+@contextlib.contextmanager
+def bucket_errors(url: str, *, may_be_missing: bool = False) -> Iterator[None]:
+    """Raise `BucketError` for any of obstore's many errors, whose messages are very long."""
+    try:
+        yield
+    except Exception as error:
+        if may_be_missing and isinstance(error, FileNotFoundError):
+            raise
+        raise BucketError(f"cannot use {url}: {_why(error)}") from error
 
 
 def _why(error: Exception) -> str:
     from obstore.exceptions import PermissionDeniedError, UnauthenticatedError
 
+    answer = answer_in(error)
     if isinstance(error, PermissionDeniedError | UnauthenticatedError):
-        return "access is denied. Check the credentials, such as AWS_ACCESS_KEY_ID, and their rights"
+        denied = f"access is denied ({answer})" if answer else "access is denied"
+        return f"{denied}. Check the credentials, such as AWS_ACCESS_KEY_ID, and their rights"
     if isinstance(error, FileNotFoundError):
         return "there is no such bucket. Create it, or correct its name"
+    if answer:
+        return f"it has answered {answer}"
     said = str(error).partition("\n")[0][:300]
     return f"{said}. Check its address, such as AWS_ENDPOINT_URL and AWS_REGION"
 

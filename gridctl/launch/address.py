@@ -33,6 +33,12 @@ def is_own(name: str) -> bool:
     return False
 
 
+def is_private(address: str) -> bool:
+    """Return whether a peer's address is of no public network. Tailscale's and carriers' are not public."""
+    found = ipaddress.ip_address(address.partition("%")[0])
+    return not (getattr(found, "ipv4_mapped", None) or found).is_global
+
+
 def own_address(peers: Sequence[str]) -> str:
     """Return this machine's address towards the first of `peers` that resolves, or else its usual one."""
     for peer in peers:

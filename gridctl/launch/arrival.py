@@ -17,7 +17,7 @@ from gridctl.launch.hosting.meeting import Found, Meeting
 from gridctl.launch.jobs import node_trust
 from gridctl.launch.node import Seated
 from gridctl.launch.notices import LaunchFailed
-from gridctl.launch.records import Applicant, Seat, Start, start_file
+from gridctl.launch.records import Applicant, JobRecord, Seat, Start, start_file
 from gridctl.launch.request import Master
 
 if TYPE_CHECKING:  # most launches need no TLS here
@@ -111,7 +111,8 @@ class Arrival:
             return seated
         bucket.seat = seated.seat
         if not bucket.guest:  # a host's copy of the folder is replaced whenever it takes over again
-            part = own_part(launch.top, seated.seat, seated.start, "host")
+            record = shared_files.read(seated.job.record_file, JobRecord) or JobRecord(base="")
+            part = own_part(launch.top, seated.seat, seated.start, f"{record.created_unix_s:.0f}")
             trust = node_trust(seated.job, seated.seat.node, seated.address)
             seated = dataclasses.replace(seated, part=part, trust=trust)
         return dataclasses.replace(seated, contact=bucket)

@@ -13,11 +13,14 @@ from gridagent.launcher.relay import NOTICES, Witness
 from gridagent.launcher.runner.tree import descendants
 from gridagent.wire.exits import EXIT_LEFT, EXIT_REQUEUE
 from gridagent.wire.levels import RESTART
+from gridctl.common.bucket_output import BucketOutput
 from gridctl.common.job_folder import EXIT_STOPPED, Ending, JobFolder
 from gridctl.launch import banner, levels, parts, verdicts
 from gridctl.launch.contact import Contact
 from gridctl.launch.election import Silence
 from gridctl.launch.gathering import Launch
+from gridctl.launch.job_id import job_id
+from gridctl.launch.kept_checkpoints import KeptCheckpoints
 from gridctl.launch.leader import Leader
 from gridctl.launch.membership import Membership
 from gridctl.launch.notices import say
@@ -77,19 +80,26 @@ class Node:
         self._inherited = descendants()  #: the user's own processes, which are not ours to end
         self._scratch: Scratch | None = None
         self._agent: parts.Agent | None = None
+        self._kept_checkpoints: KeptCheckpoints | None = None
         if not start.in_site_fleet:
             self._scratch = Scratch()
             keys: dict[str, object] = (
                 {"check": ["/bin/sh", "-c", launch.node_check]} if launch.node_check else {}
             )
             keys |= {"checkpoint_object": f"{start.bucket}/checkpoints"} if start.bucket else {}
+            own_disk = None if start.shares_folder else seated.part.path
+            if start.bucket:
+                self._kept_checkpoints = KeptCheckpoints(
+                    self._scratch.disk.parent, start.bucket, job_id(seated.part, start)
+                )
+                own_disk = self._kept_checkpoints.path
             self._agent = parts.Agent(
                 seated.part,
                 self._scratch,
                 seat.node,
                 seated.address,
                 keys,
-                is_shared=start.shares_folder,
+                own_disk=own_disk,
                 trust=seated.trust,
             )
         program = [*line.program, *([f"--home={self._agent.home}"] if self._agent else [])]
@@ -119,10 +129,14 @@ class Node:
         with contextlib.ExitStack() as stack:
             if self._scratch:
                 stack.callback(self._scratch.remove)
+            if self._kept_checkpoints:
+                stack.callback(self._kept_checkpoints.close)
             if self._scratch and agent:
                 target = self._part.output / self._seat.node
                 self._scratch.keep_if_killed(agent.home / "output", target)
-                stack.callback(OutputCopy(agent.home / "output", agent.log, target, self._seat.start).close)
+                bucket = BucketOutput(self._start.bucket, self._seat.job) if self._start.bucket else None
+                copy = OutputCopy(agent.home / "output", agent.log, target, self._seat.start, bucket)
+                stack.callback(copy.close)
             janitors = [self._scratch.janitor_pid] if self._scratch else []
             kept = [*self._inherited, *janitors]
             stack.callback(end_descendants, kept)

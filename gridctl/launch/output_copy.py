@@ -7,6 +7,7 @@ import threading
 from pathlib import Path
 
 from gridagent.output.recorder import open_folder, prune
+from gridctl.common.bucket_output import BucketOutput
 
 _PERIOD_S = 5.0
 _LAST_COPY_S = 10.0
@@ -16,7 +17,10 @@ _AGENT_LOG_BYTES_MAX = 4 << 20
 class OutputCopy:
     """Copies in a thread of its own. The files only grow, so each round adds what is new. Never raises."""
 
-    def __init__(self, output: Path, agent_log: Path, target: Path, start: int) -> None:
+    def __init__(
+        self, output: Path, agent_log: Path, target: Path, start: int, bucket: BucketOutput | None = None
+    ) -> None:
+        self._bucket = bucket
         self._output = output
         self._agent_log = agent_log
         self._target = target
@@ -39,6 +43,8 @@ class OutputCopy:
             is_last = self._is_closing.wait(_PERIOD_S)
             with contextlib.suppress(OSError):  # the next round tries again
                 self._copy_all()
+                if self._bucket:
+                    self._bucket.upload(self._target)
 
     def _copy_all(self) -> None:
         sources = {path.name: path for path in self._output.glob("*")}

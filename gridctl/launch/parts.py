@@ -11,6 +11,7 @@ from gridctl.common.job_folder import JobFolder
 from gridctl.errors import GridctlError
 from gridctl.home import Home
 from gridctl.launch.address import with_port
+from gridctl.launch.kept_checkpoints import COPIES
 from gridctl.launch.scratch import Scratch
 from gridctl.launch.settings import toml
 
@@ -76,7 +77,7 @@ class Agent(SupervisedDaemon):
 
     Args:
         keys: further keys of agent.toml.
-        is_shared: all nodes mount `job`. Otherwise each has its own, with copies for the others.
+        own_disk: the node's folder for its checkpoints and for copies of the others'. None: all mount `job`.
         trust: the files of its trust folder, if `job` has no authority that could make them.
     """
 
@@ -89,7 +90,7 @@ class Agent(SupervisedDaemon):
         keys: Mapping[str, object] | None = None,
         environ: Mapping[str, str] = os.environ,
         *,
-        is_shared: bool = True,
+        own_disk: Path | None = None,
         trust: Mapping[str, bytes] | None = None,
     ) -> None:
         super().__init__(self._start_daemon)
@@ -106,10 +107,10 @@ class Agent(SupervisedDaemon):
             "listen": with_port(address, 0),
             "snapshot_memory": str(scratch.memory),
         }
-        if is_shared:
+        if own_disk is None:
             own["checkpoint_shared"] = str(job.checkpoints)
         else:
-            own |= {"snapshot_disk": str(job.path), "checkpoint_buddy": str(job.path / "copies")}
+            own |= {"snapshot_disk": str(own_disk), "checkpoint_buddy": str(own_disk / COPIES)}
         for name, content in (trust or {}).items():
             (self.home / "trust").mkdir(mode=0o700, exist_ok=True)
             file = self.home / "trust" / Path(name).name

@@ -350,8 +350,11 @@ def _within_memory(schedule: Schedule, job: Job, measures: Measures) -> Schedule
 
 def _within_space(schedule: Schedule, job: Job, measures: Measures) -> Schedule:
     """Keep fewer checkpoints if they would not fit beside the one that is being written."""
-    each_bytes = max(1.0, len(job.ranks) * _part_bytes(job, measures))
-    frozen_bytes = len(job.ranks) * measures.frozen_bytes
+    parts = len(job.ranks)
+    if measures.has_store and measures.has_only_store:  # a node's disk has its own parts, and its buddy's
+        parts = min(parts, 2 * max(Counter(rank.node for rank in job.ranks).values()))
+    each_bytes = max(1.0, parts * _part_bytes(job, measures))
+    frozen_bytes = parts * measures.frozen_bytes
     fitting = (measures.space_bytes - frozen_bytes) / each_bytes
     if fitting < 2:
         raise Refused(

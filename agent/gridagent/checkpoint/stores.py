@@ -7,6 +7,7 @@ been put in the same folder. Frozen chunks have a folder without manifests, and 
 import contextlib
 import errno
 import fcntl
+import importlib.util
 import mmap
 import os
 import re
@@ -21,7 +22,7 @@ import msgspec
 
 from gridagent.checkpoint.keys import Bytes
 from gridagent.checkpoint.shared_parent import is_safe, reclaim
-from gridagent.common.buckets import allows_http
+from gridagent.common.buckets import answer_in, delete_all, open_bucket
 from gridagent.host.fsync import sync_folder
 from gridagent.host.memory import MemoryClaim
 from gridagent.lanes.client import RESPONSE_BYTES_MAX, PeerClient, Request
@@ -321,17 +322,12 @@ class Bucket:
         self._url = url
         if not url:
             raise OSError("this node has no object store: set checkpoint_object in agent.toml")
-        try:
-            from obstore.store import from_url
-        except ImportError as error:
-            raise OSError("object storage needs `pip install './agent[checkpoints]'` in a clone") from error
+        if importlib.util.find_spec("obstore") is None:
+            raise OSError("object storage needs `pip install './agent[checkpoints]'` in a clone")
         timeout = timedelta(seconds=timeout_s)
         with _translate_errors():
-            self._store = from_url(
-                url,
-                client_options={"timeout": timeout, "allow_http": allows_http(url)},
-                retry_config={"max_retries": 3, "retry_timeout": timeout},
-            )
+            retries = {"max_retries": 3, "retry_timeout": timeout}
+            self._store = open_bucket(url, {"timeout": timeout}, retry_config=retries)
 
     def __str__(self) -> str:
         return self._url
@@ -361,7 +357,7 @@ class Bucket:
     def remove(self, paths: Sequence[str]) -> None:
         """Delete objects; missing ones are ignored."""
         with _translate_errors():
-            self._store.delete(list(paths))
+            delete_all(self._store, paths)
 
 
 @contextlib.contextmanager
@@ -371,4 +367,4 @@ def _translate_errors() -> Iterator[None]:
     except FileNotFoundError:
         raise FileNotFoundError("file not found") from None
     except Exception as error:  # obstore has many error types, each with a very long message
-        raise ConnectionError(str(error).partition("\n")[0][:400]) from None
+        raise ConnectionError(answer_in(error) or str(error).partition("\n")[0][:400]) from None

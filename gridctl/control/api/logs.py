@@ -1,6 +1,7 @@
 """Serve a rank's output. It stays on the nodes, so this costs nothing until somebody asks."""
 
 import asyncio
+import contextlib
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -12,12 +13,15 @@ from gridagent.output.store import read_copy
 from gridagent.wire import job_of, uid_in
 from gridagent.wire.output import LINES_MAX, OutputQuery, OutputSegment
 from gridctl.common import shared_files
+from gridctl.common.bucket_output import BucketOutput
+from gridctl.common.folder_log import ORIGIN
+from gridctl.common.job_folder import JobFolder
 from gridctl.common.visible import visible
 from gridctl.control.api.call import Call, shielded
 from gridctl.control.api.limited.tenant_view import BATCH, TENANT_VIEW, TenantView
 from gridctl.control.fleet.guarded_agents import GuardedAgents
 from gridctl.control.fleet.known import KnownFleet
-from gridctl.errors import Refused
+from gridctl.errors import Refused, UsageError
 from gridctl.model.display.logs import LogLine, LogQuery, Logs
 from gridctl.model.fleet import JobIndex, join_names
 from gridctl.model.records import FactsRecord
@@ -81,6 +85,8 @@ class LogReader:
         await shielded(self._catch_up())
         if query.cursor is None:
             await self._fleet.poll.survey(set())
+            if job := self._fleet.home.job:
+                await asyncio.to_thread(_fetch_from_bucket, job, query.rank)
         view = call.request.get(TENANT_VIEW)
         return await _Stream(self._fleet, self._agents, call.name, query, self._stays.by_job, view).gather()
 
@@ -92,6 +98,13 @@ class LogReader:
                 for record in batch:
                     self._stays.take(record)
                 await asyncio.sleep(0)
+
+
+def _fetch_from_bucket(job: JobFolder, rank: int) -> None:
+    """Without it, the nodes that answer still give their output, and the others show as gaps."""
+    with contextlib.suppress(OSError, UsageError):
+        url = (job.top / ORIGIN).read_text(encoding="utf-8")
+        BucketOutput(url, job.name).download(job.output, f"{job.name}@{rank}@")
 
 
 class _Stream:

@@ -10,7 +10,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from gridctl.common import shared_files
-from gridctl.common.folder_log import Entry, FolderLog, HostRecord
+from gridctl.common.folder_log import Contended, Entry, FolderLog, HostRecord
 from gridctl.common.job_folder import JOBS, STALE_S, Ending, JobFolder, Term, jobs_in
 from gridctl.errors import UsageError
 from gridctl.launch import jobs
@@ -140,7 +140,10 @@ class InBucket:
         mirror = Mirror(self._log, self._top, record, lambda: host.misses_guest)
         with contextlib.ExitStack() as unless_won:
             unless_won.callback(host.close)
-            if not mirror.claim(number):
+            try:
+                if not mirror.claim(number):
+                    return False
+            except Contended:
                 return False
             unless_won.pop_all()
         self._hosting = host, mirror

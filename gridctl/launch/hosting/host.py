@@ -17,6 +17,7 @@ from gridctl.launch import address
 from gridctl.launch.hosting.channel import Channel, Identity, Listener
 from gridctl.launch.hosting.messages import (
     FULL,
+    NOT_PRIVATE,
     OTHER_JOB,
     SECRET,
     STARTED,
@@ -124,7 +125,9 @@ class Host:
 
     def _answer_knock(self, channel: Channel) -> None:
         knock = channel.receive(Knock)
-        if knock.job != self._job:
+        if not (self._secret or address.is_private(channel.addresses[1])):
+            channel.send(Welcome(refusal=NOT_PRIVATE))
+        elif knock.job != self._job:
             channel.send(Welcome(refusal=OTHER_JOB))
         elif not hmac.compare_digest(knock.proof, self._proofs["guest"]):
             channel.send(Welcome(refusal=WRONG_SECRET))

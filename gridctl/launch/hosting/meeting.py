@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from gridctl.common import shared_files
 from gridctl.common.job_folder import PARTS
 from gridctl.launch import address
-from gridctl.launch.hosting.messages import FULL, OTHER_JOB, SECRET, STARTED, WRONG_SECRET
+from gridctl.launch.hosting.messages import FULL, NOT_PRIVATE, OTHER_JOB, SECRET, STARTED, WRONG_SECRET
 from gridctl.launch.request import Master, Place
 
 if TYPE_CHECKING:  # most launches need no TLS here
@@ -32,6 +32,7 @@ _REFUSALS = {
     OTHER_JOB: "waits for another job: compare the script's name, --nnodes, --spares and --rdzv-id",
     FULL: "has all the nodes that it expects",
     STARTED: f"has started its job without this node. To let nodes join late, set {SECRET} on all of them",
+    NOT_PRIVATE: f"admits a node with a public address only if {SECRET} is set on all nodes",
     WRONG_SECRET: f"has another {SECRET} than this node: set the same on all nodes, or on none",
 }
 

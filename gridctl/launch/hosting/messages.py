@@ -13,6 +13,7 @@ SECRET = "GRIDCTL_JOB_SECRET"
 SECRET_CHARS_MIN = 16
 #: Why a host does not admit a node. Only the first means that it belongs to another job.
 OTHER_JOB, WRONG_SECRET, FULL, STARTED = "other-job", "wrong-secret", "full", "started"
+NOT_PRIVATE = "not-private"
 
 
 class Knock(msgspec.Struct, frozen=True, kw_only=True):

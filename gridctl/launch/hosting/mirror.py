@@ -14,7 +14,7 @@ from gridctl.common.folder_log import Entry, FolderLog, HostRecord, Piece
 from gridctl.common.job_folder import JOBS, jobs_in
 from gridctl.launch.notices import say
 
-#: What a successor needs of each job. Telemetry and the ranks' output stay on their nodes.
+#: What a successor needs of each job. Telemetry stays on its nodes.
 _KEPT = (
     *("job.json", "lowering.json", "progress.json", "terms/[0-9]*", "starts/*/*.json", "starts/*/nodes/*"),
     *("controller/fleet.toml", "controller/notify.toml", "controller/holder", "controller/trust/**/*"),

@@ -2,8 +2,10 @@
 
 import os
 import signal
+import tempfile
 import time
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from safetensors.torch import load_file
@@ -156,3 +158,50 @@ def test_a_wrong_credential_bucket_or_address_gets_one_message(machine, wrong, t
     (line,) = launcher.log.splitlines()
     assert text in line
     assert training.rows(0) == []
+
+
+def test_a_notice_to_one_node_saves_the_job_although_its_credentials_have_expired(machine, tmp_path) -> None:
+    """The nodes keep their disks, and have their keys from a profile."""
+    credentials = tmp_path / "credentials"
+    sound = f"[default]\naws_access_key_id={machine.environ['AWS_ACCESS_KEY_ID']}\naws_secret_access_key="
+    credentials.write_text(sound + machine.environ["AWS_SECRET_ACCESS_KEY"])
+    machine.within = []
+    with tempfile.TemporaryDirectory(dir="/tmp") as disk:
+        own = {"AWS_ACCESS_KEY_ID": "", "AWS_SHARED_CREDENTIALS_FILE": str(credentials), "TMPDIR": disk}
+        training = Training(machine.folder, SESSION, 2)
+        first = [node(machine, "--nnodes=2", **own) for _ in range(2)]
+        training.advances()
+        wait_for("a checkpoint is in the bucket", lambda: stored_step(machine))
+        credentials.write_text(f"{sound}expired")
+        wait_for("the store's answer", lambda: "(SignatureDoesNotMatch: " in host_of(machine).log)
+        next(one for one in first if one is not host_of(machine)).process.terminate()
+        assert [launcher.status() for launcher in first] == [75, 75]
+        assert all("the last checkpoint STAYS in" in launcher.log for launcher in first)
+
+        credentials.write_text(sound + machine.environ["AWS_SECRET_ACCESS_KEY"])
+        reached = training.step()
+        logged = len(training.rows(0))
+        again = [node(machine, "--nnodes=2", **own) for _ in range(2)]
+        training.advances()
+        training.stop_soon()
+        assert [launcher.status() for launcher in again] == [0, 0]
+        assert training.rows(0)[logged][0] >= reached
+        assert not list(Path(disk).glob("gridctl-kept-*"))
+    training.check_against_torchrun(tmp_path / "reference")
+
+
+def test_the_output_reaches_the_bucket_and_a_secret_does_not(machine) -> None:
+    secret = "0123456789abcdef-made-up"
+    text = "no login with {os.environ['WANDB_API_KEY']} or {sys.argv[2]}"
+    (machine.folder / "train.py").write_text(f'import os, sys\nraise RuntimeError(f"{text}")\n')
+    command = ("python", "train.py", "--hub_token", secret[::-1])
+    flags = (f"--folder={machine.environ['GRIDCTL_HOME']}", "--max-restarts=0")
+    assert machine.launch(*flags, command=command, WANDB_API_KEY=secret).status() == 1
+    assert "RuntimeError: no login with [redacted] or [redacted]" in machine.do("logs", "train")
+    log = FolderLog(machine.environ["GRIDCTL_HOME"])
+    (copy := machine.folder / "copy").mkdir()
+    log.download(copy, *log.newest())
+    stored = b"".join(file.read_bytes() for file in copy.rglob("*") if file.is_file())
+    assert b"no login with [redacted] or [redacted]" in stored
+    assert secret.encode() not in stored
+    assert secret[::-1].encode() not in stored

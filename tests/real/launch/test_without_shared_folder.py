@@ -179,7 +179,7 @@ def test_a_platforms_line_trains_one_job(machine, name) -> None:
         )
         variables = {key: str(value) for key, value in platform_variables(name, node, machine.port).items()}
         # The launcher's own words follow the line, which ignores them.
-        shell = ["bash", "-c", f"exec {lines[PLATFORMS.index(name)]}"]
+        shell = ["bash", "-c", f"exec {lines[PLATFORMS.index(name)].removeprefix('exec ')}"]
         nodes.append(Launcher(folder, [], machine.environ | variables, shell))
     machine.launchers += nodes
     assert [launcher.status() for launcher in nodes] == [0, 0]

@@ -97,7 +97,7 @@ def _replace_network(machines: dict[str, Machine]) -> None:
         Thread(answer, [serve, own.peer], process).start()
         return channel.Channel(own)
 
-    host.address = SimpleNamespace(bound_everywhere=bind)
+    host.address = SimpleNamespace(bound_everywhere=bind, is_private=lambda _: True)
     host.Identity = lambda: SimpleNamespace(certificate=random.randbytes(16))
     host.Listener = listen
     channel.Channel.to = connect

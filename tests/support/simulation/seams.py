@@ -246,6 +246,7 @@ def _replace_in_launcher(world: World) -> None:
 
     node.Scratch = make_scratch
     node.OutputCopy = _stub(close=_nothing)
+    node.KeptCheckpoints = lambda parent, *_: SimpleNamespace(path=parent, close=_nothing)
     node.Witness = runner.Witness = _stub(close=_nothing, pids=[], has_seen_notice=lambda: False)
     node.descendants = node.left_by_ranks = list
     node.end_descendants = _nothing  # they die with the launcher

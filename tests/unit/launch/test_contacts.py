@@ -5,21 +5,25 @@ import secrets
 import tempfile
 import urllib.request
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from obstore.exceptions import AlreadyExistsError
+from obstore.store import LocalStore
 
+from gridagent.common.buckets import delete_all
 from gridctl.common import shared_files
-from gridctl.common.folder_log import BucketError, Entry, FolderLog, HostRecord, Piece
+from gridctl.common.folder_log import BucketError, Contended, Entry, FolderLog, HostRecord, Piece
 from gridctl.common.job_folder import Ending, JobFolder, Term
-from gridctl.launch import jobs
+from gridctl.launch import address, jobs
 from gridctl.launch.contact import FolderContact
 from gridctl.launch.hosting import bucket
 from gridctl.launch.hosting.bucket import InBucket
 from gridctl.launch.hosting.guest import Guest
 from gridctl.launch.hosting.host import Host
-from gridctl.launch.hosting.messages import FULL, OTHER_JOB, WRONG_SECRET
+from gridctl.launch.hosting.messages import FULL, NOT_PRIVATE, OTHER_JOB, WRONG_SECRET
 from gridctl.launch.hosting.mirror import Changes, Mirror
 from gridctl.launch.records import JobRecord, Member, Seat, members_folder
 from gridctl.launch.request import Place
@@ -181,6 +185,38 @@ def test_the_heartbeats_of_128_nodes_are_not_sent_to_the_store(tmp_path) -> None
         changes.commit()
     assert found[0] >= 128
     assert found[1:] == [0, 0]
+
+
+def test_a_put_that_has_met_another_is_tried_again(log, monkeypatch) -> None:
+    def conflict(*_, **__):
+        raise AlreadyExistsError("409 Conflict")
+
+    monkeypatch.setattr(log, "_store", SimpleNamespace(put=conflict, get=log._store.get))
+    with pytest.raises(Contended):
+        log.append(1, Entry(host=HOST, t_unix_s=0.0, base=1))
+
+
+def test_a_missing_object_keeps_no_other_from_being_deleted(tmp_path) -> None:
+    """A folder raises for one, as GCS and Azure do."""
+    (tmp_path / "last").touch()
+    delete_all(LocalStore(tmp_path), [*map(str, range(50)), "last"])
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize(
+    "peer", ["10.0.0.7", "172.16.0.1", "100.64.0.1", "fd00::1", "fe80::1%eth0", "::ffff:10.0.0.7"]
+)
+def test_private_addresses_are_told_from_public_ones(peer) -> None:
+    assert address.is_private(peer)
+    assert not any(map(address.is_private, ("8.8.8.8", "172.32.0.1", "2600::1", "::ffff:8.8.8.8")))
+
+
+def test_a_public_address_gets_in_only_with_a_secret(tmp_path, held, monkeypatch) -> None:
+    monkeypatch.setattr(address, "is_private", lambda peer: not peer.endswith(LOCAL))
+    for secret, refusal in (("", NOT_PRIVATE), ("secret", "")):
+        host = Host(new_job(tmp_path / f"top{secret}").top, "g", "job", 0, secret, 1)
+        held.callback(host.close)
+        assert Guest(LOCAL, host.port, "job", secret).welcome.refusal == refusal
 
 
 def test_a_store_without_conditional_puts_is_refused(log, monkeypatch) -> None:
