@@ -105,7 +105,7 @@ class _Profile:
         return self._provider()
 
     def _read(self) -> None:
-        import boto3
+        import boto3  # type: ignore[import-untyped]
         from obstore.auth.boto3 import Boto3CredentialProvider
 
         files = _aws_files()
