@@ -7,6 +7,7 @@ Records refer to each other by name, so aliases and cycles survive.
 import functools
 import hashlib
 import io
+import re
 import types
 from collections import deque
 from collections.abc import Iterable
@@ -22,7 +23,7 @@ from torch.utils.data import Dataset
 from gridagent.train import device
 from gridagent.train.variables import arrays, handles, kinds, process, values
 from gridagent.train.variables.chunks import Chunks
-from gridagent.train.variables.handle_watch import HiddenChange
+from gridagent.train.variables.handle_watch import Descriptor, HiddenChange
 from gridagent.train.variables.kinds import Kind, Leaf, Surroundings
 from gridagent.train.variables.scopes import SCALARS
 
@@ -39,6 +40,7 @@ HIDDEN_POSITION = "an iterator's position cannot be read"
 #: A container with more at start-up is data: it is sampled, and sent only once it has changed.
 _ITEMS_MAX, _OBJECTS_MAX, _DATASET_ITEMS_MAX = 4096, 512, 64
 _SAMPLES = 32
+_DESCRIPTOR = re.compile(r"(^|_)(fd|fileno|descriptor)$")
 #: Addresses are larger, and counters rarely.
 _ID_MIN = 1 << 40
 
@@ -181,6 +183,8 @@ class Encoder:
         """Encode an attribute's value."""
         if self._is_start and process.may_be_secret(key, value):
             return (KEPT,)
+        if self._is_start and type(value) is int and _DESCRIPTOR.search(key) and not self._in_dataset:
+            self._around.handle_watch.add(part_name(owner, key), Descriptor(value))
         return self.value(value, "" if type(value) in SCALARS else part_name(owner, key))
 
     def items(self, name: str, container: Any) -> Any:

@@ -5,8 +5,10 @@ A new process makes such a handle itself. That is enough only as long as trainin
 
 import contextlib
 import contextvars
+import fcntl
 import gc
 import io
+import os
 import queue
 import threading
 from collections.abc import Mapping
@@ -30,6 +32,15 @@ class HiddenChange:
     def __init__(self, handle: Any, *, is_place: bool) -> None:
         self.type_name = type(handle).__name__
         self.is_place = is_place  #: how far the script has read its data
+
+
+class Descriptor(NamedTuple):
+    """A number that the script has from `os.open`."""
+
+    number: int
+
+    def fileno(self) -> int:
+        return self.number
 
 
 class _Reading(NamedTuple):
@@ -70,7 +81,7 @@ class HandleWatch(Scope):
 
 def _read(handle: Any) -> _Reading | None:
     with contextlib.suppress(Exception):  # the script may have closed it, or a thread may be changing it
-        return _read_place(handle) or _read_values(handle)
+        return _read_place(handle) or _read_offset(handle) or _read_values(handle)
     return None
 
 
@@ -86,6 +97,16 @@ def _read_place(handle: Any) -> _Reading | None:
         methods = (getattr(part, "__self__", None) for part in gc.get_referents(handle))
         return _Reading(next(one for one in methods if isinstance(one, io.IOBase)).tell(), is_place=True)
     return None
+
+
+def _read_offset(handle: Any) -> _Reading | None:
+    """Such a file may be read by index, or rewritten in place. So its offset is not proved to be a place."""
+    if type(handle) not in (Descriptor, io.BufferedRandom):
+        return None
+    number = handle.fileno()
+    offset_bytes = os.lseek(number, 0, os.SEEK_CUR) if type(handle) is Descriptor else handle.tell()
+    is_readable = fcntl.fcntl(number, fcntl.F_GETFL) & os.O_ACCMODE != os.O_WRONLY
+    return _Reading(offset_bytes if is_readable and 0 < offset_bytes < os.fstat(number).st_size else None)
 
 
 def _read_values(handle: Any) -> _Reading | None:

@@ -156,6 +156,11 @@ SOUND = {
     ),
     "a queue of losses": ("losses = queue.Queue()", "", "losses.put({'loss': torch.tensor(1.0)})"),
     "a history": ("history = []", "", "history.append({'step': step, 'rows': [step] * 50})"),
+    "a file for a status": (
+        "status = open(f'{folder}/status', 'w+b')\nfd = os.open(f'{folder}/log', os.O_CREAT | os.O_RDWR)",
+        "",
+        "status.seek(0)\nstatus.write(b'%d' % step)\nos.write(fd, b'a line')",
+    ),
     "a buffer for a log": ("import io\nlog = io.StringIO()", "", "print(step, file=log)"),
     "a save in a thread": (
         "from concurrent.futures import ThreadPoolExecutor\npool, saving = ThreadPoolExecutor(1), None",
@@ -268,6 +273,8 @@ CHANGED_INSIDE = {
         "settings['loss']['factor'] = str(step // 8)",
     ),
     "own": ("import threading\nown = threading.local()\nown.count = 0", "own.count += 1"),
+    "fd": (MAP + "fd = os.open(f'{folder}/a', os.O_RDONLY)", "batch += os.read(fd, 1)[0]"),
+    "both": (MAP + "both = open(f'{folder}/a', 'r+b')", "batch += both.read(1)[0]"),
     "work": ("work = queue.Queue()\nlist(map(work.put, range(99)))", "work.get()"),
 }
 
