@@ -59,6 +59,7 @@ def undisturbed(machine: Workstation, kind: str) -> str:
     folder = machine.folder / "reference"
     folder.mkdir()
     (folder / "rows.txt").write_text((machine.folder / "rows.txt").read_text())
+    (folder / "died").touch()
     command = ["python", "../train.py", kind]
     subprocess.run(command, cwd=folder, env=machine.environ, check=True, capture_output=True)
     return json.loads((folder / "final.json").read_text())
@@ -74,6 +75,17 @@ def test_one_rank_without_a_process_group_continues_exactly(machine, kind) -> No
     assert launcher.status() == 0, launcher.log
     assert final(machine) == undisturbed(machine, kind)
     assert "may differ" not in launcher.log
+    assert "not bit-identical" not in launcher.log
+
+
+@pytest.mark.matrix
+def test_a_kill_before_gridctls_first_checkpoint_costs_no_variable(machine) -> None:
+    (machine.folder / ".gridctl").mkdir(mode=0o700)
+    (machine.folder / ".gridctl/policy.toml").write_text("[[protect]]\ncheckpoints = 50\n")
+    launcher = launch(machine, "dies early")
+    assert launcher.status() == 0, launcher.log
+    assert "has lost variables: Steps.factor; the job starts again without that save" in launcher.log
+    assert final(machine) == undisturbed(machine, "dies early")
     assert "not bit-identical" not in launcher.log
 
 

@@ -6,6 +6,7 @@ From the step in the file `until` on, each step takes long, so that a test can s
 import hashlib
 import json
 import os
+import signal
 import sys
 import time
 from pathlib import Path
@@ -38,6 +39,8 @@ def with_trainer():
     import transformers
 
     class Steps(transformers.TrainerCallback):
+        factor = 1.0
+
         def on_train_begin(self, args, state, control, model, **_):
             if "anchored" in KIND:
                 self.first = {name: one.detach().clone() for name, one in model.named_parameters()}
@@ -47,6 +50,12 @@ def with_trainer():
             for name, one in model.named_parameters() if "anchored" in KIND else ():
                 one.data.lerp_(self.first[name], 0.1)
             step_ended(state.global_step)
+            if "dies early" in KIND:
+                self.factor *= 0.99
+                model.lm_head.weight.data *= self.factor
+            if "dies early" in KIND and state.global_step == 3 and not os.path.exists("died"):
+                Path("died").touch()
+                os.kill(os.getpid(), signal.SIGKILL)
 
     transformers.set_seed(0)
     small = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
@@ -63,8 +72,8 @@ def with_trainer():
         max_steps=STEPS,
         per_device_train_batch_size=4,
         learning_rate=0.01,
-        save_steps=70,
-        save_strategy="steps" if "resumes" in KIND else "no",
+        save_steps=2 if "dies early" in KIND else 70,
+        save_strategy="steps" if "resumes" in KIND or "dies early" in KIND else "no",
         disable_tqdm=True,
         report_to=[],
         enable_jit_checkpoint="just in time" in KIND,

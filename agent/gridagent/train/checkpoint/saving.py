@@ -552,9 +552,11 @@ class CheckpointTimer:
     def due(self, schedule: Schedule, step: int, *, is_wanted: bool = False) -> int | None:
         """Return the due checkpoint's number, which decides its tiers, or None. Raises `CheckpointError`.
 
-        With a schedule in seconds, one that `is_wanted` comes early.
+        With a schedule in seconds, one that `is_wanted` comes early. So does a job's first one: until then, a
+        restart has only the framework's resume.
         """
-        if step % schedule.every_steps:
+        is_early = bool(schedule.every_s) and step < schedule.every_steps and step.bit_count() == 1
+        if step % schedule.every_steps and not is_early:
             return None
         if not schedule.every_s:
             return step // schedule.every_steps

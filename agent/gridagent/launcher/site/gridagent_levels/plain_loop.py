@@ -17,7 +17,7 @@ import traceback
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from . import START_FOLDER, lost_training, resume_choice, script_checkpoints
+from . import START_FOLDER, USES_ALL_RESTARTS, lost_training, resume_choice, script_checkpoints
 from .own_files import is_shared
 from .report import say, tell
 from .script_checkpoints import FOLDERS_FILE, NOT_STATE, holds_state, is_state
@@ -48,8 +48,6 @@ _TORCH_HUB = "/hub/checkpoints/"
 _ONE_SAVE_SHARE = 0.1
 #: These are read by native code, which is not seen.
 _READ_UNSEEN = (".h5", ".keras", ".nemo", ".pdparams")
-#: The user has given --max-restarts, and so has asked for restarts as torchrun makes them.
-_USES_ALL_RESTARTS = "GRIDAGENT_USES_ALL_RESTARTS"
 #: A script may make some steps to warm up, and load its checkpoint afterwards.
 _WARM_UP_S = 10.0
 _EXIT_REQUEUE = 75
@@ -86,7 +84,7 @@ class PlainLoop:
         self._unloaded: set[str] = set()  #: those that it has read, without a sign that it has used them
         self._awaiting: contextlib.ExitStack | None = None
         self._kept: dict[str, int] = {}  #: path -> when the script had written it
-        self._may_end = self._is_rank_0 and _USES_ALL_RESTARTS not in os.environ
+        self._may_end = self._is_rank_0 and USES_ALL_RESTARTS not in os.environ
         self._may_have_loaded = (
             False  #: it has read a file that may be a checkpoint, whoever has put it there
         )

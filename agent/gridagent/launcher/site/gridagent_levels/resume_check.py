@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from . import ACCEPTS_CHANGES, RESUME, trainer_parts
+from . import ACCEPTS_CHANGES, FRAMEWORK_SAVES, RESUME, SAVE_EVERY, USES_ALL_RESTARTS, trainer_parts
 from .checksums import is_readable
 from .fingerprint import (
     OPTIMIZER_STATE,
@@ -160,14 +160,14 @@ class ResumeCheck:
             or _listed(OPTIMIZER_STATE, [name for name in saved[OPTIMIZER_STATE] if name not in present])
             or next(iter(saved[_LOST_PLACE]), "")
         )
+        if not lost and self.is_our_resume and _can_begin_again():
+            lost = _listed(VARIABLES, names.get(VARIABLES, []))
         return lost, [one.text for one in differences if not (lost and one.part == WEIGHTS)]
 
     def _refuse(self, why: str) -> None:
         """Try the job's next state in a new process. The start counts as one, if little is lost by it."""
-        began_ns = job_began_ns()
-        is_young = began_ns is not None and time.time() - began_ns / 1e9 < GIVEN_UP_S_MAX
         with _guard():
-            if self._saves.pass_over(self.resumed_path, even_if_last=is_young):
+            if self._saves.pass_over(self.resumed_path, even_if_last=_is_young()):
                 print(
                     f"gridagent: {why}; the job starts again without that save", file=sys.stderr, flush=True
                 )
@@ -192,6 +192,17 @@ class ResumeCheck:
         own: dict[int, tuple[str, ...]] = {id(one): trainer_parts.NOTES_OF_SAVES for one in savers}
         own[id(self._model)] = trainer_parts.SET_BY_LIGHTNING
         return Subject({_MODEL: self._model}, optimizers, {**roots, "": sys.modules["__main__"]}, (), own)
+
+
+def _is_young() -> bool:
+    began_ns = job_began_ns()
+    return began_ns is not None and time.time() - began_ns / 1e9 < GIVEN_UP_S_MAX
+
+
+def _can_begin_again() -> bool:
+    """Return whether a job that has failed before gridctl's first checkpoint can cheaply be exact again."""
+    will_have_checkpoints = not os.environ.get(FRAMEWORK_SAVES) and os.environ.get(SAVE_EVERY) != "off"
+    return will_have_checkpoints and USES_ALL_RESTARTS not in os.environ and _is_young()
 
 
 def _listed(part: str, names: list[str]) -> str:
