@@ -40,7 +40,7 @@ class Doubts:
         for one in stuck:
             if one not in self._named and len(self._named) < MISSED_MAX:
                 self._named.add(one)
-                say(f"WARNING: a recovery could not be exact, since {describe(one)}")
+                say(f"WARNING: a later recovery would not be exact, since {describe(one)}")
 
     def note_own_save(self) -> None:
         """Keep the weights' checksums of a step that the script has saved by itself."""

@@ -115,7 +115,7 @@ def test_a_job_that_is_random_by_design_is_not_stopped(machine, kind) -> None:
 @pytest.mark.matrix
 def test_no_job_goes_on_from_a_save_without_its_place_in_the_data(machine) -> None:
     first = stopped_at(machine, "session with its own iterator", 10)
-    assert "a recovery could not be exact, since train.py:" in first.log
+    assert "a later recovery would not be exact, since train.py:" in first.log
     refused = launch(machine, "session with its own iterator")
     assert refused.status() == 75
     assert "it lacks the job's place in the data" in refused.log

@@ -36,6 +36,8 @@ _CRAWL_S = 0.5
 _PATIENCE_S = 400.0
 #: A job that takes no checkpoints by then, as one without an adapter, gets its fault all the same.
 _SET_UP_S = 20.0
+#: As a scheduler's. Lightning's own handler of SIGTERM may block for good, as it does under torchrun.
+_GRACE_S = 60
 _POLL_S = 0.05
 _FIRST_GATE_BATCHES = 6
 _OPEN = 10**9
@@ -83,7 +85,7 @@ class _Story:
         self._machine = machine
         self._has_spare = has_spare
         self._rank_count = job.ranks
-        self._protect = f"--protect={level}"
+        self._flags = (f"--protect={level}", f"--shutdown-timeout={_GRACE_S}")
         self._outside = machine.folder.parent
         self._launchers: list[Launcher] = []
         self._gate = 0
@@ -134,11 +136,11 @@ class _Story:
         command = ("python", "train.py")
         if self._has_spare:
             # A node for each rank, since a live swap needs a rank that stays.
-            flags = (f"--nnodes={self._rank_count}", "--spares=1", "--nproc-per-node=1", self._protect)
+            flags = (f"--nnodes={self._rank_count}", "--spares=1", "--nproc-per-node=1", *self._flags)
             nodes = range(self._rank_count + 1)
             self._launchers = [self._machine.node(rank, *flags, command=command) for rank in nodes]
         else:
-            flags = (f"--nproc-per-node={self._rank_count}", self._protect)
+            flags = (f"--nproc-per-node={self._rank_count}", *self._flags)
             self._launchers = [self._machine.launch(*flags, command=command)]
 
     def _has_ended(self) -> bool:

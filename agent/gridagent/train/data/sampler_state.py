@@ -1,21 +1,25 @@
-"""What a sampler changes in itself as it begins a pass: a generator, a counter, or a list that it shuffles.
+"""What a sampler or a stream changes in itself as it begins a pass: a generator, a counter, a shuffled list.
 
-The order of such a sampler depends on all its earlier passes. So a replay needs those values as they were.
+Its order then depends on all its earlier passes. So a replay needs those values as they were.
 """
 
 import contextlib
 import random
 import sys
 from collections.abc import Iterable, Iterator, Mapping
+from pathlib import PurePath
 from typing import Any
 
 import torch
+from torch.utils.data import IterableDataset
 
 from gridagent.train.data.parts import EPOCH_NAMES, parts_of
 from gridagent.train.state.packing import PackError, memory_of, pack, unpack
 
 #: A longer list or array is not copied. A replay then gives other batches, and says so.
 _ITEMS_MAX = 4_000_000
+#: A stream's longer list is its data, and not the names of its files.
+_STREAM_ITEMS_MAX = 20_000
 _DATA = ("dataset", "data_source")
 
 
@@ -60,6 +64,18 @@ def _attributes(roots: list[Any]) -> Iterator[tuple[str, dict[str, Any], str]]:
         elif path.endswith("sampler.dataset"):  # Lightning's wrapper hides the script's sampler there
             inner = getattr(held.get("_sampler"), "__dict__", {})
             yield from ((f"{path}._sampler.{key}", inner, key) for key in list(inner) if key not in _DATA)
+        elif isinstance(part, IterableDataset) and not hasattr(type(part), "state_dict"):
+            yield from ((f"{path}.{key}", held, key) for key in _keys_of_stream(part))
+
+
+def _keys_of_stream(stream: Any) -> list[str]:
+    kept_elsewhere = {*_DATA, *(EPOCH_NAMES if hasattr(type(stream), "set_epoch") else ())}
+    return [
+        key
+        for key, value in getattr(stream, "__dict__", {}).items()
+        if key not in kept_elsewhere and not (key == "generator" and isinstance(value, torch.Generator))
+        if type(value) is not list or len(value) <= _STREAM_ITEMS_MAX
+    ]
 
 
 def _encode(value: Any) -> bytes:
@@ -74,6 +90,8 @@ def _encode(value: Any) -> bytes:
 def _state_of(value: Any) -> Any:
     if type(value) is int:
         return value
+    if type(value) is list and _are_names(value):
+        return list(map(str, value))
     if type(value) is list:
         return value if len(value) <= _ITEMS_MAX and all(map(_is_indices, value)) else None
     if type(value) is random.Random:
@@ -89,6 +107,10 @@ def _state_of(value: Any) -> Any:
         return value.get_state()
     is_indices = type(value) is numpy.ndarray and value.dtype.kind in "iu" and value.size <= _ITEMS_MAX
     return value if is_indices else None
+
+
+def _are_names(items: list[Any]) -> bool:
+    return 0 < len(items) <= _STREAM_ITEMS_MAX and all(isinstance(item, str | PurePath) for item in items)
 
 
 def _is_indices(item: Any) -> bool:
@@ -107,6 +129,9 @@ def _decode_into(value: Any, state: Any) -> Any:
         value.bit_generator.state = state
     elif hasattr(value, "set_state"):
         value.set_state(state)
+    elif type(value) is list and _are_names(value):
+        paths = {str(item): item for item in value}
+        value[:] = [paths.get(name, name) for name in state]
     elif type(value) is type(state) and getattr(value, "shape", ()) == getattr(state, "shape", ()):
         value[:] = state
     return value

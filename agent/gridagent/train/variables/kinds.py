@@ -47,6 +47,7 @@ _OPTIMIZER_INTERNALS = frozenset(("step", "_opt_called", "grad_scale", "found_in
 _CSV_READER = type(csv.reader(()))
 #: A larger block of shared memory holds data, or a cache of it.
 _NUMBERS_BYTES_MAX = 64 << 10
+_BUFFER_BYTES_MAX = 1 << 20
 
 _T = TypeVar("_T")
 
@@ -542,6 +543,34 @@ class Bytes(Kind):
         value[:] = content
 
 
+class Buffer(Kind):
+    """A small `StringIO` or `BytesIO`. One that is closed, or has grown large, stays with its process."""
+
+    tag = "buffer"
+
+    def content(self, value: Any) -> Any:
+        if not _is_small_buffer(value):
+            return None
+        held, *rest, _ = value.__getstate__()
+        return [held.encode(errors="surrogatepass") if isinstance(held, str) else held, *rest]
+
+    def make(self, kind: type, content: Any) -> Any:
+        if kind not in (io.StringIO, io.BytesIO):
+            raise TypeError(f"{kind.__name__} is no buffer")
+        return kind()
+
+    def set_content(self, value: Any, content: Any) -> None:
+        if content is not None:
+            held, *rest = content
+            is_text = type(value) is io.StringIO
+            value.__setstate__((held.decode(errors="surrogatepass") if is_text else held, *rest, None))
+
+
+def _is_small_buffer(value: Any) -> bool:
+    is_open = type(value) in (io.StringIO, io.BytesIO) and not value.closed
+    return is_open and value.tell() <= _BUFFER_BYTES_MAX and len(value.getvalue()) <= _BUFFER_BYTES_MAX
+
+
 class Numbers(Kind):
     """A small `array.array`, or a value that the script shares with its loader's workers."""
 
@@ -640,6 +669,7 @@ INSTANCE, MODULE, OPTIMIZER, VALUES, GLOBALS, IMPORT = (
 CLASS, FUNCTION, CELL, GENERATOR, ITERATOR = Class(), Function(), Cell(), Generator(), Iterator()
 RANDOM, BYTES, ARRAY = Random(), Bytes(), Array()
 WRAPPER, FILE, QUEUE = Wrapper(), File(), Queue()
+BUFFER = Buffer()
 NUMBERS = Numbers()
 ROWS = Rows()
 BY_TAG: dict[str, Kind] = {kind.tag: kind for kind in list(globals().values()) if isinstance(kind, Kind)}
@@ -678,9 +708,13 @@ def kind_of(value: Any, stack: Stack) -> Kind | Leaf:
         return WRAPPER
     if issubclass(kind, io.IOBase) and open_files.is_being_read(value) and open_files.place_of(value):
         return FILE
+    return _kind_if_small(value) or kind_of_class(kind)
+
+
+def _kind_if_small(value: Any) -> Kind | None:
     if (numbers := _numbers_of(value)) is not None and memoryview(numbers).nbytes <= _NUMBERS_BYTES_MAX:
         return NUMBERS
-    return kind_of_class(kind)
+    return BUFFER if _is_small_buffer(value) else None
 
 
 def _generator_kind(value: Any) -> Kind | Leaf:

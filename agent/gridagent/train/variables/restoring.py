@@ -29,7 +29,7 @@ from gridagent.train.variables.scopes import LOOP, SCALARS, Frame
 BUILT_DIFFERENTLY = "it is large, and the script built it differently in this process"
 #: What a value is decoded to if the process keeps its own.
 _KEEP: Any = object()
-_ERRORS = (OSError, LookupError, TypeError, ValueError, AttributeError, RuntimeError)
+_ERRORS = (OSError, LookupError, TypeError, ValueError, AttributeError, RuntimeError, BufferError)
 
 
 @dataclass
@@ -326,7 +326,8 @@ class Restoring:
             if tag == kinds.CELL.tag
             else values.find_class(type_name, self._baseline.index.classes)
         )
-        if tag != kinds.FILE.tag and kinds.kind_of_class(kind) is not kinds.BY_TAG[tag]:
+        is_told_by_class = tag not in (kinds.FILE.tag, kinds.BUFFER.tag)
+        if is_told_by_class and kinds.kind_of_class(kind) is not kinds.BY_TAG[tag]:
             raise TypeError(f"{type_name} is another kind of class here")
         return kinds.BY_TAG[tag].make(kind, content)
 

@@ -161,7 +161,16 @@ SOUND = {
         "",
         "status.seek(0)\nstatus.write(b'%d' % step)\nos.write(fd, b'a line')",
     ),
-    "a buffer for a log": ("import io\nlog = io.StringIO()", "", "print(step, file=log)"),
+    "a buffer for a log": (
+        "import io\nlog = io.StringIO()",
+        "batch += len(log.getvalue())",
+        "print(step, 'é', file=log)",
+    ),
+    "one buffer after another": (
+        "import io",
+        "if step % 5 == 0:\n    piece = io.BytesIO(bytes(range(step, 99)))\nbatch += piece.read(1)[0]",
+        "",
+    ),
     "a save in a thread": (
         "from concurrent.futures import ThreadPoolExecutor\npool, saving = ThreadPoolExecutor(1), None",
         "saving and saving.result()",
@@ -254,7 +263,7 @@ LEFT_BEHIND = {
         MAP,
         "batch += mapped.read(1)[0]",
     ),
-    "buffer": ("import io\nbuffer = io.BytesIO(bytes(range(99)))", "batch += buffer.read(1)[0]"),
+    "buffer": ("import io\nbuffer = io.BytesIO(bytes(range(99)) * 20_000)", "batch += buffer.read(1)[0]"),
     "archive": (f"{ARCHIVE}archive = tarfile.open(f'{{folder}}/a.tar')", "batch += int(archive.next().name)"),
 }
 
@@ -371,3 +380,39 @@ def test_a_process_may_begin_with_the_groups_that_training_has_added(tmp_path, m
     steps, state, _ = save_at(path, 12)
     monkeypatch.setenv("RESUMED", "1")
     assert resume(path, state, 12) == (steps[-1], "", [])
+
+
+SHUFFLING_STREAM = """\
+import pathlib, random, torch
+from gridagent.train import Session
+
+class Rows(torch.utils.data.IterableDataset):
+    def __init__(self):
+        self.files = [pathlib.Path(str(part)) for part in range(5)]
+        self.chance, self.passes = random.Random(0), 0
+    def __iter__(self):
+        self.passes += 1
+        self.chance.shuffle(self.files)
+        waiting = []
+        for file in self.files:
+            waiting += [torch.tensor([int(file.name), row * self.passes]).float() for row in range(4)]
+            while len(waiting) > 3:
+                yield waiting.pop(self.chance.randrange(len(waiting)))
+
+net, loader = torch.nn.Linear(2, 1), torch.utils.data.DataLoader(Rows(), 2)
+optimizer = torch.optim.AdamW(net.parameters())
+session = Session(model=net, optimizer=optimizer, loader=loader)
+for epoch in session.epochs(4):
+    for batch in session.batches(loader):
+        net(batch).sin().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        session.end_step()
+"""
+
+
+@pytest.mark.parametrize("step", [5, 9, 14, 19])
+def test_a_stream_that_shuffles_by_its_own_generator_continues_in_any_pass(tmp_path, step) -> None:
+    (path := tmp_path / "train.py").write_text(SHUFFLING_STREAM)
+    steps, state, stuck = save_at(path, step)
+    assert (stuck, resume(path, state, step)) == ([], (steps[-1], "", []))
