@@ -67,6 +67,7 @@ def install(module: ModuleType) -> None:
             check = resume_check.ResumeCheck(saves, trainer, arguments["model"], lambda: trainer.optimizers)
             if (path := arguments.get("ckpt_path")) and os.path.exists(path):
                 check.resumed_path = os.fspath(path)
+            check.may_choose_path = not check.resumed_path
             check.is_our_resume = path != wanted
             return check
 

@@ -57,6 +57,7 @@ class ResumeCheck:
         self, saves: RunSaves, trainer: Any, model: torch.nn.Module, optimizers: Callable[[], list[Any]]
     ) -> None:
         self.resumed_path = ""  #: what the run resumes from, if that is known
+        self.may_choose_path = False  #: Lightning may find a checkpoint by itself, as for "last"
         self.is_our_resume = False  #: gridctl has chosen that, and not the script
         self._saves = saves
         self._trainer = trainer
@@ -126,6 +127,9 @@ class ResumeCheck:
         lost = ""
         doubts: list[str] = []
         with _guard():
+            if self.may_choose_path:
+                self.may_choose_path = False  # a tuner starts again, from a checkpoint of its own
+                self.resumed_path = os.fspath(self._trainer.ckpt_path or "")
             if self.resumed_path and self._fingerprinter is not None:
                 lost, doubts = self._compare(self._fingerprinter)
         if lost and self.is_our_resume and not os.environ.get(ACCEPTS_CHANGES):

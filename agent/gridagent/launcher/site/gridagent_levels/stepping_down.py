@@ -107,6 +107,7 @@ def _checking(
     check = make_check(RunSaves(folder, output))
     if os.environ.get("GRIDAGENT_ROLE") == "spare":
         check.resumed_path = ""
+        check.may_choose_path = False
 
     def call_and_check(*args: object, **kwargs: object) -> object:
         result = call_hooks(*args, **kwargs)
