@@ -133,12 +133,16 @@ def _still_in(changes: Mapping[str, Record], values: Mapping[tuple[str, str], An
     return found
 
 
-def without(changes: dict[str, Record], inherited: Inherited) -> dict[str, Record]:
-    """Return the changes that training has made."""
+def move_to_start(inherited: Inherited, changes: Mapping[str, Record], start: Mapping[str, Record]) -> None:
+    """Leave in `changes` what training has changed, and give `start` the job's own start-up values.
+
+    The start of a process that has joined later lacks what the start hooks have set, since it runs them last.
+    """
     for name, keys in inherited.items():
         for key in keys:
-            del changes[name][2][key]
-    return changes
+            value = changes[name][2].pop(key)
+            if name in start:
+                start[name][2][key] = value
 
 
 def _is_part_of(name: str, owner: str) -> bool:

@@ -342,7 +342,9 @@ class Variables:
         origin, start, blobs = _read_start(sent.blobs[sent.start])
         is_partial = changes_only or sent.changes_only
         all_arrays = self._has_trained_before and not sent.changes_only
-        changes = lineage.without(sent.records(), sent.inherited) if changes_only else sent.records()
+        changes = sent.records()
+        if changes_only:
+            lineage.move_to_start(sent.inherited, changes, start)
         if changes_only and (sent.ranks != _ranks() or os.environ.get(ACCEPTS_CHANGES)):
             self._lineage.put_own_first_step(changes, sent.of_first_step)
         wanted = Wanted(start, changes, large, blobs | sent.blobs, {}, origin, is_partial, all_arrays)
