@@ -126,3 +126,22 @@ def test_the_author_is_told_what_the_scripts_own_resume_has_lost(
         check.after_start()
     said = capsys.readouterr().err
     assert f"THE SCRIPT'S OWN resume from {path} has lost {lost}" in said if lost else said == ""
+
+
+@pytest.mark.parametrize("has_found_one", [True, False])
+def test_a_checkpoint_that_lightning_finds_by_itself_is_checked_too(tmp_path, capsys, has_found_one):
+    trained, first_optimizer = built()
+    (path := tmp_path / "last.ckpt").touch()
+    with (check := check_of(tmp_path, trained, first_optimizer)).running():
+        trained(torch.ones(3)).sum().backward()
+        first_optimizer.step()
+        check.keep(str(path))
+    model, optimizer = built()
+    trainer = SimpleNamespace(callbacks=(), ckpt_path=path if has_found_one else None)
+    check = resume_check.ResumeCheck(RunSaves(str(tmp_path), "out"), trainer, model, lambda: [optimizer])
+    check.may_choose_path = True
+    with check.running():
+        model.load_state_dict(trained.state_dict())
+        check.after_start()
+    said = capsys.readouterr().err
+    assert f"resume from {path} has lost optimizer state" in said if has_found_one else said == ""
