@@ -42,8 +42,6 @@ _CHANCES |= dict.fromkeys((*_STATE, "stream"), 0.3) | {"augments_unseeded": 0.1}
 #: Options that add seconds to each start, of which a job with faults has many, and one with which its nodes
 #: would write the same files.
 _NOT_WITH_FAULTS = ("torch_compile", "dataloader_multiprocessing_context", "save_on_each_node")
-#: With these a job has only the level `restart`, at which no recovery is exact.
-_TUNERS = ("LearningRateFinder", "BatchSizeFinder")
 _DATA_FILES = 9
 _LINES_PER_FILE = 17
 #: gridctl begins its snapshots and checkpoints within this time.
@@ -122,9 +120,6 @@ def draw(seed: int, attempt: int = 0, *, has_faults: bool = False) -> Job:
         settings["arguments"] = {
             name: value for name, value in arguments if not name.startswith(_NOT_WITH_FAULTS)
         }
-    if has_faults and kind == "lightning":
-        callbacks = settings["callbacks"].items()
-        settings["callbacks"] = {name: value for name, value in callbacks if name not in _TUNERS}
     if kind == "trainer":
         settings |= architectures.draw(fixed, dice)
     return Job(
