@@ -273,7 +273,8 @@ def test_a_place_that_no_save_has_is_named_while_the_job_is_healthy(tmp_path, na
     path = script(tmp_path, *LEFT_BEHIND[name])
     _, state, stuck = save_at(path, 14)
     assert [text.split("`")[1] for text in stuck] == [name]
-    assert [plain_name(place) for place in resume(path, state, 14)[2]] == [name]
+    root = "(handles)." if name in ("mapped", "archive") else ""  # read in place since the start-up
+    assert resume(path, state, 14)[2] == [f"{root}__main__.{name}"]
 
 
 CHANGED_INSIDE = {
