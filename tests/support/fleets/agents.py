@@ -32,6 +32,8 @@ from support.fleets.forkserver import DEADLINE_S, PROGRAMS, Process, shared
 
 #: The usual deadline only ends a test that is stuck. It is stretched at most so much for other tests' load.
 _STRETCH_MAX = 3.0
+_CLAIMS_MAX = 64
+_claims: list[socket.socket] = []
 
 
 def _stretch() -> float:
@@ -60,12 +62,25 @@ def pause_s(began_s: float) -> float:
 
 
 def free_port() -> int:
-    """Return a free port outside the ephemeral range, for a server that binds it later."""
+    """Return a free port outside the ephemeral range, for a server that binds it later.
+
+    No process of the tests gets it a second time, as long as it is among this one's latest.
+    """
     lowest = int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0])
     while True:
         port = random.SystemRandom().randrange(10_000, lowest)  # a test may have seeded `random`
-        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
-            return port
+        claim = socket.socket(socket.AF_UNIX)
+        try:
+            claim.bind(f"\0gridctl-tests-port-{port}")
+            with socket.socket() as probe:
+                probe.bind(("", port))  # as slurmd will; a server on any loopback address is in its way
+        except OSError:
+            claim.close()
+            continue
+        _claims.append(claim)
+        if len(_claims) > _CLAIMS_MAX:
+            _claims.pop(0).close()
+        return port
 
 
 class Refused(Exception):

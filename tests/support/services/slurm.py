@@ -7,7 +7,7 @@ import signal
 import socket
 import subprocess
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -125,7 +125,14 @@ class Cluster:
         wait_for("munge listens", (self.root / "munge.sock").exists)
         for name in ("slurmctld", *self.names, "slurmrestd"):
             self.start(name)
-        self.idle()
+
+        def has_started() -> bool:
+            # On a busy machine, a daemon may give up on one that has started before it.
+            for name in [name for name, daemon in self.daemons.items() if daemon.poll() is not None]:
+                self.start(name)
+            return self._is_idle()
+
+        self._wait_for_idle(has_started)
 
     def start(self, name: str, *options: str) -> None:
         root, how = self.root, {"env": self.environment}
@@ -197,7 +204,18 @@ class Cluster:
         return self("scontrol", "token", f"lifespan={life_s}").partition("=")[2]
 
     def idle(self) -> None:
-        wait_for("all nodes are idle", lambda: set(self("sinfo", "-hNo", "%T").split()) == {"idle"})
+        self._wait_for_idle(self._is_idle)
+
+    def _wait_for_idle(self, poll: Callable[[], bool]) -> None:
+        try:
+            wait_for("all nodes are idle", poll)
+        except AssertionError as error:
+            logs = {name: (self.root / f"{name}.log").read_text()[-600:] for name in self.daemons}
+            error.add_note("\n".join(f"{name}: {text}" for name, text in logs.items()))
+            raise
+
+    def _is_idle(self) -> bool:
+        return set(self("sinfo", "-hNo", "%T").split()) == {"idle"}
 
     def kill_jobs(self) -> None:
         with suppress(OSError):
