@@ -27,6 +27,8 @@ from gridagent.train.variables.values import dtype_named
 
 #: The name under which the outcomes are part of a rank's state, and so of its checkpoints.
 EARLIER_RUNS = "earlier_runs"
+#: The outcome of a run that has failed, and after which the framework has started again, has only this key.
+ERROR = "error"
 _log = logging.getLogger("gridagent.train")
 
 
@@ -74,16 +76,20 @@ def has_ended() -> bool:
 
 @contextlib.contextmanager
 def skipping(take_outcome: Callable[[Any], None], model: nn.Module) -> Iterator[None]:
-    """Enclose what a framework does around a run that `has_ended`."""
+    """Enclose what a framework does around a run that `has_ended`. If that has failed, raise its error."""
     recording = CONTEXT.registry.recording
     print_notice(f"this process skips training run {recording.run + 1}, which the job has ended")
     CONTEXT.is_catching_up, recording.phase = True, Phase.TRAINING
     OUTPUTS.hold(Protected.FROM_LIBRARIES)
-    yield
     _, packed, tensors = msgspec.msgpack.decode(recording.outcomes[recording.run])
+    made = [torch.tensor(values, dtype=dtype_named(dtype)) for dtype, values in tensors]
+    outcome = unpack_on_host(packed, made) if packed else None
+    if isinstance(outcome, dict) and outcome.keys() == {ERROR}:
+        recording.next_run()
+        raise RuntimeError(outcome[ERROR])
+    yield
     if packed:
-        made = [torch.tensor(values, dtype=dtype_named(dtype)) for dtype, values in tensors]
-        take_outcome(unpack_on_host(packed, made))
+        take_outcome(outcome)
     if not FINAL_WEIGHTS.load(recording.run, model):
         print_notice("that run's weights were not kept: until the next run, ignore what the script computes")
     recording.next_run()

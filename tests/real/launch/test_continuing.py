@@ -65,7 +65,15 @@ def undisturbed(machine: Workstation, kind: str) -> str:
     return json.loads((folder / "final.json").read_text())
 
 
-@pytest.mark.parametrize("kind", ["llava", "lightning", *in_full("stream", "anchored", "just in time")])
+@pytest.mark.parametrize(
+    "kind",
+    [
+        "llava",
+        "lightning",
+        "out of memory",
+        *in_full("stream", "anchored", "just in time", "ignores data", "lightning with a tuner"),
+    ],
+)
 def test_one_rank_without_a_process_group_continues_exactly(machine, kind) -> None:
     stopped_at(machine, kind, 20)
     launcher = launch(machine, kind)

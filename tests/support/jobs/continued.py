@@ -57,6 +57,16 @@ def with_trainer():
                 Path("died").touch()
                 os.kill(os.getpid(), signal.SIGKILL)
 
+    class Trainer(transformers.Trainer):
+        if "unadapted" in KIND:
+            _run_epoch = transformers.Trainer._run_epoch
+
+        def training_step(self, model, inputs, *rest):
+            """Stand for a GPU that has no room for four rows, and from step 8 on none for three."""
+            if "memory" in KIND and len(inputs["input_ids"]) > (3 if self.state.global_step < 8 else 2):
+                raise torch.OutOfMemoryError("CUDA out of memory.")
+            return super().training_step(model, inputs, *rest)
+
     transformers.set_seed(0)
     small = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
     text = transformers.LlamaConfig(vocab_size=32, attention_dropout=0.1, **small)
@@ -77,10 +87,11 @@ def with_trainer():
         disable_tqdm=True,
         report_to=[],
         enable_jit_checkpoint="just in time" in KIND,
-        auto_find_batch_size="unadapted" in KIND,
+        auto_find_batch_size="memory" in KIND,
+        ignore_data_skip="ignores data" in KIND,
     )
     resumed = "out/checkpoint-70" if "resumes" in KIND and os.path.isdir("out/checkpoint-70") else None
-    transformers.Trainer(model, arguments, train_dataset=data, callbacks=[Steps()]).train(resumed)
+    Trainer(model, arguments, train_dataset=data, callbacks=[Steps()]).train(resumed)
     return model
 
 
@@ -106,6 +117,7 @@ def with_lightning():
             super().__init__()
             self.net = torch.nn.Sequential(torch.nn.Linear(1, 8), torch.nn.Dropout(), torch.nn.Linear(8, 1))
             self.factor = 1.0
+            self.lr = 0.001
 
         def training_step(self, batch):
             self.factor *= 0.99
@@ -115,7 +127,7 @@ def with_lightning():
             step_ended(self.global_step)
 
         def configure_optimizers(self):
-            optimizer = torch.optim.AdamW(self.parameters())
+            optimizer = torch.optim.AdamW(self.parameters(), self.lr)
             scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)
             return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
@@ -132,8 +144,11 @@ def with_lightning():
     lightning.seed_everything(0)
     module = Module()
     averaging = lightning.pytorch.callbacks.StochasticWeightAveraging(0.01, 1, annealing_epochs=4)
+    callbacks = [Anchor(), averaging]
+    if "tuner" in KIND:
+        callbacks = [lightning.pytorch.callbacks.LearningRateFinder(1e-5, 0.1, num_training_steps=15)]
     trainer = lightning.Trainer(
-        max_epochs=STEPS // 15, accelerator="cpu", enable_progress_bar=False, callbacks=[Anchor(), averaging]
+        max_epochs=STEPS // 15, accelerator="cpu", enable_progress_bar=False, callbacks=callbacks
     )
     trainer.fit(module, DataLoader(Rows(), 4, shuffle=True))
     return module
@@ -158,6 +173,6 @@ def with_session():
     return model
 
 
-trained = with_session() if "session" in KIND else with_lightning() if KIND == "lightning" else with_trainer()
+trained = with_session() if "session" in KIND else with_lightning() if "lightning" in KIND else with_trainer()
 weights = b"".join(one.numpy().tobytes() for one in trained.state_dict().values())
 Path("final.json").write_text(json.dumps(hashlib.sha256(weights).hexdigest()))

@@ -62,6 +62,7 @@ class Resuming:
         self._probed: queue.SimpleQueue[str] = queue.SimpleQueue()
         self._command_lock = threading.Lock()
         self._loop_finished = False  #: the script has left its loop
+        self._is_run_failing = False
 
     def step_ended(self, loss: float | None) -> None:
         """Count a finished step, and wait for commands after the warm-up. Runs in the training thread."""
@@ -83,6 +84,11 @@ class Resuming:
         self._loop_finished = True
         self._wait("")
 
+    def wait_for_later_run(self) -> None:
+        """Wait for commands when this run cannot be tried. Raises `SkipRun` if the job has ended it."""
+        self._is_run_failing = True
+        self._wait("")
+
     def load(self, args: dict[str, Any]) -> Any:
         """Load a checkpoint and return its `Vitals`. Another one may be loaded afterwards."""
         from gridagent.train.checkpoint.loading import LoadedState, outcomes_in, vitals
@@ -97,6 +103,8 @@ class Resuming:
                 reader = CheckpointReader(connection, args["offer"], tenant, verb)
                 if self._is_of_later_run(outcomes_in(reader), reader.manifests[0].shard):
                     return None
+                if self._is_run_failing:
+                    raise CheckpointError("this process runs out of memory at the job's batch size")
                 loaded = LoadedState(reader, runtime.state, runtime.rank, runtime.world_size)
             if self._loop_finished and loaded.shard.step != before:
                 raise CheckpointError(

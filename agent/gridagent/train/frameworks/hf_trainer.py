@@ -35,6 +35,7 @@ from gridagent.train.frameworks.run import (
     train_without_handover,
     uses_tracker,
     warn_on_train,
+    without_moves,
 )
 from gridagent.train.frameworks.set_up import SetUp, Unsupported, require
 from gridagent.train.frameworks.start_hooks import observing
@@ -178,7 +179,7 @@ def _train(
         with contextlib.suppress(Restart):
             output = loop(trainer, *args, **kwargs)
         for run in begun:
-            with contextlib.suppress(runs.SkipRun):
+            with contextlib.suppress(runs.SkipRun), _ending_if_too_large(run, trainer):
                 output = output or run.run(enter, variables)
             state = {key: value for key, value in vars(trainer.state).items() if key not in _NOT_OUTCOME}
             state["log_history"] = state["log_history"][-_LOGS:]
@@ -188,6 +189,19 @@ def _train(
         with runs.skipping(take, trainer.model):
             output = output or enter(variables | {"num_train_epochs": 0})
     return output
+
+
+@contextlib.contextmanager
+def _ending_if_too_large(run: Run, trainer: Any) -> Iterator[None]:
+    """With `auto_find_batch_size`, a lack of memory ends the run, and the next one has smaller batches."""
+    from accelerate.utils.memory import should_reduce_batch_size
+
+    try:
+        yield
+    except RuntimeError as error:
+        if trainer.args.auto_find_batch_size and should_reduce_batch_size(error):
+            run.end_in_error(error)
+        raise
 
 
 @contextlib.contextmanager
@@ -236,14 +250,14 @@ def _own_call_event_held_back(module: ModuleType, handler: Any) -> contextlib.Ab
 
 
 def _unsupported(module: ModuleType, trainer: Any) -> str:
-    if trainer.args.auto_find_batch_size:
-        return "ranks cannot move with auto_find_batch_size, which may start the training several times"
     if trainer.hp_search_backend is not None:
         return "a hyperparameter search starts the training several times"
-    if trainer.args.ignore_data_skip:
-        return "with ignore_data_skip Trainer cannot continue in the middle of an epoch"
     if _replaces(type(trainer), module.Trainer, "_run_epoch"):  # it would find the loop's loader empty
         return f"{type(trainer).__name__} has a _run_epoch of its own"
+    if trainer.args.auto_find_batch_size:
+        return without_moves(
+            "ranks cannot move with auto_find_batch_size, which may start the training again"
+        )
     return ""
 
 
@@ -394,7 +408,10 @@ class _TrainerRun(Run):
             with contextlib.suppress(Restart, StepAborted), self._attempt:
                 if restored:
                     self._after_restore()
-                return enter(self._variables | self._place())
+                place = self._place()
+                if place.get("steps_trained_in_current_epoch"):  # until `_skip_batches`
+                    self._attempt.enter_context(replaced(self._trainer.args, "ignore_data_skip", False))
+                return enter(self._variables | place)
             self._reentered = self._has_epoch_begun = True
             self._in_step = self._has_epoch_ended = False
             self._no_batches.target, restored = None, self.was_restored()
@@ -427,6 +444,7 @@ class _TrainerRun(Run):
         return control
 
     def _skip_batches(self, _skip: Callable[..., Any], loader: Any, batches: int) -> Any:
+        self._attempt.close()
         if not self._reentered:
             self._loader.leave_out(batches)
             self._no_batches.target = self._loader.wrapped

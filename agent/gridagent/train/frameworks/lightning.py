@@ -29,6 +29,7 @@ from gridagent.train.frameworks.run import (
     Counters,
     Restart,
     Run,
+    gets_state_from_gridctl,
     is_lost,
     is_shadowing,
     is_warming,
@@ -36,11 +37,13 @@ from gridagent.train.frameworks.run import (
     train_without_handover,
     uses_tracker,
     warn_on_train,
+    without_moves,
 )
 from gridagent.train.frameworks.set_up import SetUp, Unsupported, require
 from gridagent.train.frameworks.start_hooks import observing
 from gridagent.train.state import earlier
 from gridagent.train.support import NOTICES
+from gridagent.train.variables.process import package_of
 from gridagent.train.wrapping import replaced, wrap
 
 #: What Lightning keeps on the script's module while it calls it.
@@ -54,6 +57,7 @@ _LOOP_METHODS = {
     "_AutomaticOptimization": "_make_closure",
 }
 _KEYWORDS_FOR_PATHS = ("best", "last", "hpc", "registry")
+_TUNER_RUNS = "ranks cannot move after Lightning's tuner, whose search a spare cannot repeat"
 _START_HOOKS = ("on_fit_start", "on_train_start", "on_train_epoch_start")
 
 
@@ -67,6 +71,7 @@ def install(package: ModuleType) -> None:
             name,
             (package.Trainer, "_run_stage"),
             (hooks, "_call_setup_hook _call_callback_hooks _call_lightning_module_hook"),
+            (hooks, "_call_callbacks_load_state_dict"),
             *((loops, loop) for loop in _LOOP_METHODS),
             *((getattr(loops, loop, None), methods) for loop, methods in _LOOP_METHODS.items()),
         )
@@ -75,6 +80,7 @@ def install(package: ModuleType) -> None:
         lightning_sizes.install(package)
         wrap(hooks, "_call_setup_hook", adapter.setup)
         wrap(hooks, "_call_callback_hooks", adapter.call_callbacks)
+        wrap(hooks, "_call_callbacks_load_state_dict", _load_callbacks)
         wrap(package.Trainer, "fit", _fit_without_lost_checkpoint)
         wrap(package.Trainer, "_run_stage", adapter.run_stage)
     if set_up.why:
@@ -85,6 +91,12 @@ def _fit_without_lost_checkpoint(fit: Callable[..., Any], *args: Any, **kwargs: 
     if is_lost(kwargs.get("ckpt_path")) and kwargs["ckpt_path"] not in _KEYWORDS_FOR_PATHS:
         kwargs["ckpt_path"] = None
     return fit(*args, **kwargs)
+
+
+def _load_callbacks(load: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+    """Lightning resumes unasked from what `OnExceptionCheckpoint` has saved, and not every callback can."""
+    with contextlib.suppress(Exception) if gets_state_from_gridctl() else contextlib.nullcontext():
+        load(*args, **kwargs)
 
 
 class _Adapter:
@@ -99,7 +111,9 @@ class _Adapter:
 
     def setup(self, setup: Callable[[Any], None], trainer: Any) -> None:
         NOTICES.is_trainer_at_work = True  # a tuner takes steps before `run_stage` gives the notice
-        if is_warming() or CONTEXT.waits_for_checkpoint:
+        if self.tuners(trainer) and trainer.state.fn == "fit":
+            without_moves(_TUNER_RUNS)
+        if gets_state_from_gridctl():
             self._open_held_loggers(trainer)
             self.rank_zero_only.rank = max(1, trainer.global_rank)  # loggers then open and write nothing
         with contextlib.ExitStack() as muted:
@@ -108,6 +122,15 @@ class _Adapter:
             for callback in self._config_savers(trainer) if CONTEXT.waits_for_checkpoint else ():
                 muted.enter_context(replaced(callback, "overwrite", True))
             setup(trainer)
+
+    def tuners(self, trainer: Any) -> list[Any]:
+        """Return the callbacks that search for a setting. They do so in `on_fit_start`, before the run."""
+        kinds = self.package.callbacks
+        return [
+            one
+            for one in trainer.callbacks
+            if isinstance(one, kinds.LearningRateFinder | kinds.BatchSizeFinder)
+        ]
 
     def _open_held_loggers(self, trainer: Any) -> None:
         """Lightning names the folder of checkpoints after their runs, which `effects.py` holds back."""
@@ -164,7 +187,7 @@ class _Adapter:
         return None
 
     def _unsupported(self, trainer: Any) -> str:
-        strategies, callbacks = self.package.strategies, self.package.callbacks
+        strategies = self.package.strategies
         strategy = trainer.strategy
         names = ("DDPStrategy", "FSDPStrategy", "ModelParallelStrategy")
         is_alone = isinstance(strategy, strategies.SingleDeviceStrategy) and not CONTEXT.is_live
@@ -172,11 +195,11 @@ class _Adapter:
             return f"{type(strategy).__name__} is not supported; use {', '.join(names)} or DeepSpeedStrategy"
         if getattr(strategy, "_start_method", "popen") != "popen":
             return "ddp_spawn and ddp_fork start their ranks themselves; use strategy='ddp'"
-        if any(
-            isinstance(callback, callbacks.LearningRateFinder | callbacks.BatchSizeFinder)
-            for callback in trainer.callbacks
-        ):
-            return "the tuner starts the training several times"
+        for tuner in self.tuners(trainer):
+            if CONTEXT.is_live:
+                return _TUNER_RUNS
+            if _has_training_hooks(tuner, self.package.Callback):
+                return f"{type(tuner).__name__} may start its search in the middle of the training"
         signature = importlib.import_module(f"{self.package.__name__}.utilities.signature_utils")
         if signature.is_param_in_hook_signature(
             trainer.lightning_module.training_step, "dataloader_iter", True
@@ -503,6 +526,8 @@ class _FitRun(Run):
             self._eval_workers.note()
             self._eval_workers.start_inherited()
         with self.only_callbacks(reporting=reporting):
+            tuners = self._adapter.tuners(self._trainer)  # this process has had its search
+            self._trainer.callbacks = [one for one in self._trainer.callbacks if one not in tuners]
             for hook in _START_HOOKS:
                 self._adapter.call_hooks(self._trainer, hook)
 
@@ -513,6 +538,14 @@ class _FitRun(Run):
                 if isinstance(logger, self._adapter.package.loggers.CSVLogger):
                     _continue_csv(logger)
         super().unmute()
+
+
+def _has_training_hooks(callback: Any, base: type) -> bool:
+    """Return whether a callback has a hook of its own that Lightning's tuners lack."""
+    own = (
+        kind for kind in type(callback).__mro__ if package_of(kind.__module__) != package_of(base.__module__)
+    )
+    return any(name.startswith("on_") and name != "on_fit_start" for kind in own for name in vars(kind))
 
 
 def _pass_for_method(step: Any) -> None:

@@ -77,14 +77,18 @@ def is_warming() -> bool:
     return CONTEXT.is_catching_up or CONTEXT.registry.fake_group_factory is not None
 
 
+def gets_state_from_gridctl() -> bool:
+    """Return whether whatever this process loads now will be replaced by a rank's state."""
+    return is_warming() or CONTEXT.waits_for_checkpoint
+
+
 def is_lost(checkpoint: object) -> bool:
     """Return whether the script resumes from a path that has gone, and that this process can do without.
 
     The job may have rotated it away long ago. A process that gets its state from gridctl does not need it.
     """
-    needs_none = is_warming() or CONTEXT.waits_for_checkpoint
     is_local = isinstance(checkpoint, str | os.PathLike) and ":" not in os.fspath(checkpoint)
-    return needs_none and is_local and not os.path.exists(str(checkpoint))
+    return gets_state_from_gridctl() and is_local and not os.path.exists(str(checkpoint))
 
 
 def session_blocker() -> str:
@@ -101,11 +105,11 @@ def session_blocker() -> str:
         return "the job has shrunk in an earlier training run"
     if dist.is_initialized():
         is_ours = isinstance(dist.group.WORLD, ForwardingGroup)
-        return "" if is_ours else _without_moves(_FOREIGN_GROUP)
-    return _without_moves(_NO_GROUP) if os.environ.get("WORLD_SIZE", "1") == "1" else _NO_GROUP
+        return "" if is_ours else without_moves(_FOREIGN_GROUP)
+    return without_moves(_NO_GROUP) if os.environ.get("WORLD_SIZE", "1") == "1" else _NO_GROUP
 
 
-def _without_moves(why: str) -> str:
+def without_moves(why: str) -> str:
     """Go on at the level `checkpoint`, if this process's launcher has levels. Otherwise return `why`."""
     if CONTEXT.is_live and (LEVEL not in os.environ or CONTEXT.spare):
         return why
@@ -245,6 +249,15 @@ class Run:
         self.session.end_run()
         if self.session.is_owner:
             runs.note_outcome(outcome)
+
+    def end_in_error(self, error: Exception) -> None:
+        """Like `end`, after an error on which the framework starts the training again.
+
+        Raises `SkipRun` in a process that has met the error in its warm-up, as the job had before it.
+        """
+        if self.session.resuming is not None:
+            self.session.resuming.wait_for_later_run()
+        self.end({runs.ERROR: str(error)})
 
     @contextlib.contextmanager
     def without_effects(self) -> Iterator[None]:
