@@ -85,7 +85,7 @@ def measure(folder: Path, megabytes: int) -> None:
     store = from_url(url)
     with workstation(folder, is_quiet=True) as machine:
         (folder / "train.py").write_text(SCRIPT)
-        machine.environ["GRIDCTL_HOME"] = url
+        machine.environ |= {"GRIDCTL_HOME": url, "GRIDCTL_JOB_SECRET": "the secret of this benchmark"}
         machine.launch(f"--folder={url}", "--no-keep-warm", command=("python", "train.py", str(megabytes)))
         wait_for("the first checkpoint", lambda: any(path.endswith(".manifest") for path in sizes_in(store)))
         shares = []

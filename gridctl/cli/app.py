@@ -217,6 +217,8 @@ def _job_home(context: typer.Context, context_name: str) -> Home | None:
     is_about_all = context.invoked_subcommand in (None, "jobs", "tui")
     if len(jobs) > 1 and not (context_name or is_about_all or launched.named_by(jobs, words)):
         print_notice(f"showing the job {job.name}; `gridctl jobs` lists this folder's others")
+    if not launched.has_keys(job):
+        print_notice("without GRIDCTL_JOB_SECRET, only the job's history and output can be read")
     return launched.home_of(job)
 
 

@@ -17,6 +17,7 @@ from urllib.parse import urlsplit
 from gridctl.common import contexts, job_folder, job_losses, shared_files
 from gridctl.common.folder_log import ORIGIN, FolderLog, is_url
 from gridctl.common.job_folder import DEFAULT_FOLDER, JOBS, STALE_S, JobFolder
+from gridctl.common.sealing import secret_in
 from gridctl.errors import GridctlError, UsageError
 from gridctl.home import Home
 
@@ -56,7 +57,7 @@ def _jobs_in_bucket(url: str) -> list[JobFolder]:
     """Copy the folder for as long as this process lives."""
     top = Path(tempfile.mkdtemp(prefix="gridctl-"))
     atexit.register(shutil.rmtree, top, ignore_errors=True)
-    log = FolderLog(url)
+    log = FolderLog(url, secret_in(os.environ))
     try:
         log.download(top, *log.newest())
         found = job_folder.jobs_in(top)
@@ -71,6 +72,11 @@ def bucket_of(job: JobFolder) -> str:
     """Return the URL of the bucket of which this folder is a copy, or ""."""
     file = job.top / ORIGIN
     return file.read_text(encoding="utf-8") if file.exists() else ""
+
+
+def has_keys(job: JobFolder) -> bool:
+    """Return False for the copy of a bucket's folder that was read without the job's secret."""
+    return not bucket_of(job) or any((job.home / "trust").glob("*.key"))
 
 
 def is_unfinished(job: JobFolder) -> bool:
@@ -122,7 +128,7 @@ def folder_time_unix_s(top: Path) -> float:
 
 def home_of(job: JobFolder, *, wait_s: float = _CONTROLLER_S) -> Home:
     """Return a home that reaches the running job's controller, or reads the history of one that ended."""
-    url = _await_controller(job, wait_s)
+    url = _await_controller(job, wait_s) if has_keys(job) else None
     if url is None:
         return reader_home(job)
     context = contexts.Context(job.name, job.name, "", "admin", (url,), math.inf)

@@ -7,6 +7,9 @@ policy.toml, notify.toml
 
 Whoever has created the newest entry is the host. So one put is the election, the heartbeat and the fence: a
 host that was replaced finds its next number taken.
+
+Whoever can read the bucket can read the job's history. All that would let them act, or decrypt a checkpoint,
+is sealed with the job's secret. Entries of version 1 have no seal.
 """
 
 import contextlib
@@ -22,8 +25,10 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from gridagent.common.buckets import answer_in, delete_all, open_bucket
+from gridctl.common.sealing import SECRET, Seal, WrongSecret
 from gridctl.errors import UsageError
 
 #: In a copy of such a folder: the bucket's URL.
@@ -32,6 +37,9 @@ _SCHEMES = ("s3", "s3a", "gs", "az", "azure", "abfs", "abfss")
 _SETTINGS = ("policy.toml", "notify.toml")
 _TIMEOUT_S, _CONNECT_S = 30.0, 3.0
 _READERS = 16
+_PLAIN, _SEALED = 1, 2  #: versions of an entry
+#: Of the controller's home, only what a reader of the history needs stays outside the seal.
+_PRIVATE = re.compile(r"jobs/[^/]+/controller/(?!journal/|fleet\.toml$|trust/[^/]+\.crt$|trust/crl\.pem$)")
 #: A heartbeat is stored only when it has news, but each entry shows that it goes on.
 _BEATING = re.compile(r"/terms/|(?P<starts>.*/starts/)(?P<start>[0-9]+)/nodes/")
 
@@ -45,7 +53,7 @@ class Contended(BucketError):
 
 
 class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """Where the other nodes reach the host. Whoever can read it may join the job."""
+    """Where the other nodes reach the host. Whoever has its `secret` may join the job."""
 
     address: str
     port: int
@@ -70,7 +78,8 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
     base: int  #: the last entry that has all files
     pieces: list[Piece] = []
     removed: list[str] = []
-    version: int = 1
+    version: int = _PLAIN
+    sealed: bytes = b""  #: the host's secret and the private pieces; empty once they are in their places
 
 
 def is_url(text: str) -> bool:
@@ -81,11 +90,14 @@ def is_url(text: str) -> bool:
 class FolderLog:
     """Endpoint and credentials come from the environment. Methods raise `BucketError`.
 
-    The constructor raises `UsageError`.
+    The constructor raises `UsageError`, and so does a read with the wrong secret.
     """
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, secret: str = "") -> None:
         self.url = url.rstrip("/")
+        self.has_secret = bool(secret)
+        self._seal = Seal(secret) if secret else None
+        self._last_put: tuple[int, Entry, bytes] | None = None
         self._store = open_folder_bucket(self.url)
 
     def check(self) -> None:
@@ -105,7 +117,11 @@ class FolderLog:
 
     def append(self, number: int, entry: Entry) -> bool:
         """Create an entry, and return True; or False if somebody else has created one of that number."""
-        return self._create(_name(number), zlib.compress(msgspec.msgpack.encode(entry), 1))
+        # A second try must put the same bytes, to know them as its own.
+        if not (self._last_put and self._last_put[:2] == (number, entry)):
+            stored = _sealed(entry, self._seal, _name(number)) if self._seal else entry
+            self._last_put = number, entry, zlib.compress(msgspec.msgpack.encode(stored), 1)
+        return self._create(_name(number), self._last_put[2])
 
     def prune(self, before: int) -> None:
         if old := [_name(number) for number in self._numbers() if number < before]:
@@ -141,9 +157,14 @@ class FolderLog:
             entry = msgspec.msgpack.decode(zlib.decompress(self._read(_name(number))), type=Entry)
         except (msgspec.MsgspecError, zlib.error, FileNotFoundError) as error:
             raise BucketError(f"{self.url}/{_name(number)} is missing, or is not gridctl's") from error
-        if entry.version != 1:
+        if entry.version not in (_PLAIN, _SEALED):
             raise BucketError(f"a newer release of gridctl has written {self.url}: use that one")
-        return entry
+        try:
+            return _opened(entry, self._seal, _name(number)) if entry.sealed and self._seal else entry
+        except WrongSecret:
+            raise UsageError(
+                f"{self.url} was written with another {SECRET}: set that one, or use another prefix"
+            ) from None
 
     def _read(self, name: str) -> bytes:
         with bucket_errors(self.url, may_be_missing=True):
@@ -164,6 +185,22 @@ class FolderLog:
             return self._read(name) == content  # the answer to an earlier try may have been lost
         except FileNotFoundError:  # S3 refuses a put during another, which may yet fail, with 409
             raise Contended(f"{self.url} asks for another try") from None
+
+
+def _sealed(entry: Entry, seal: Seal, name: str) -> Entry:
+    private = [piece for piece in entry.pieces if _PRIVATE.match(piece.path)]
+    return replace(
+        entry,
+        host=replace(entry.host, secret=""),
+        pieces=[piece for piece in entry.pieces if not _PRIVATE.match(piece.path)],
+        version=_SEALED,
+        sealed=seal.close(msgspec.msgpack.encode((entry.host.secret, private)), name),
+    )
+
+
+def _opened(entry: Entry, seal: Seal, name: str) -> Entry:
+    secret, private = msgspec.msgpack.decode(seal.open(entry.sealed, name), type=tuple[str, list[Piece]])
+    return replace(entry, host=replace(entry.host, secret=secret), pieces=entry.pieces + private, sealed=b"")
 
 
 def open_folder_bucket(url: str, timeout_s: float = _TIMEOUT_S) -> Any:

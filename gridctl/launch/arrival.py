@@ -40,6 +40,7 @@ class Arrival:
         self._own = own
         self._is_cancelled = is_cancelled
         self._master = master
+        self._secret = secret
         self._bucket: InBucket | None = None
         self._meeting = (
             Meeting(launch.top, launch.place, master, secret) if master and not launch.bucket else None
@@ -92,14 +93,17 @@ class Arrival:
         return self._as_guest(guest)
 
     def _in_bucket(self) -> Seated | Seat | None:
-        from gridctl.launch.hosting.bucket import InBucket
+        from gridctl.launch.hosting.bucket import NEEDS_SECRET, InBucket
         from gridctl.launch.hosting.guest import own_part
 
-        launch, place = self.launch, self.launch.place
+        wish = dataclasses.replace(self.launch.wish, why_no_new_job="" if self._secret else NEEDS_SECRET)
+        launch = self.launch = dataclasses.replace(self.launch, wish=wish)
+        place = launch.place
         # Jobs with the same flags and master cannot run at once, so only without one must the commands agree.
         alike = (self._master or launch.script.digest, place.nodes, place.spares, place.allocation)
         job = hashlib.sha256(ascii(alike).encode()).hexdigest()
-        bucket = self._bucket = InBucket(FolderLog(launch.bucket), launch.top, place, job, self._own.address)
+        log = FolderLog(launch.bucket, self._secret)
+        bucket = self._bucket = InBucket(log, launch.top, place, job, self._own.address)
         bucket.arrive(self._is_cancelled)
         if self._is_cancelled():
             return None

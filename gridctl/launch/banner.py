@@ -6,8 +6,8 @@ from gridagent.common.plural import plural
 from gridagent.wire.exits import EXIT_LEFT
 from gridagent.wire.levels import LIVE, RESTART, LevelStatus, Lowering
 from gridctl.common.job_folder import Ending
+from gridctl.common.sealing import SECRET
 from gridctl.launch.gathering import Launch
-from gridctl.launch.hosting.messages import SECRET
 from gridctl.launch.records import Start
 
 

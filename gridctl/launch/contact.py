@@ -1,10 +1,14 @@
 """How a launcher reaches its job's folder: directly, through its host, or through a bucket."""
 
+import math
 from typing import Protocol
 
 from gridctl.common import shared_files
 from gridctl.common.job_folder import Ending, JobFolder, Term
 from gridctl.launch.records import Member, Seat, members_folder
+
+#: By then some node has taken over from the bucket, unless that or this node is cut off.
+NO_HOST_S = 180.0
 
 
 class Contact(Protocol):
@@ -13,6 +17,10 @@ class Contact(Protocol):
     @property
     def may_lead(self) -> bool:
         """Whether this node has the folder itself now, and so could run the controller."""
+
+    @property
+    def confirmed_s(self) -> float:
+        """Since when another node may be keeping the folder, unknown to this one; infinity if none can."""
 
     def write_heartbeat(self, member: Member) -> None:
         """Call it first in each round: the other methods may answer as of this moment."""
@@ -26,6 +34,8 @@ class Contact(Protocol):
 
 class FolderContact:
     """The `Contact` of a node that mounts the folder."""
+
+    confirmed_s = math.inf
 
     def __init__(self, job: JobFolder, seat: Seat, host: str = "") -> None:
         self.may_lead = host in ("", seat.node)

@@ -8,7 +8,7 @@ import secrets
 import tempfile
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import msgspec
@@ -43,6 +43,7 @@ class Wish:
     name: str = ""  #: --job
     continues: str = ""  #: --continue
     is_fresh: bool = False
+    why_no_new_job: str = field(default="", repr=False)  #: the launch may only continue one
 
 
 @dataclass(frozen=True)
@@ -188,6 +189,8 @@ def choose(top: Path, wanted: JobRecord, wish: Wish, place: Place) -> Choice:
         name = other.job.name
         why = difference(other.record, wanted)
         note = f"it does not continue {name}, since {why}; `--continue {name}` would"
+    if wish.why_no_new_job:
+        raise UsageError(wish.why_no_new_job)
     job = create(top, wanted)
     return Choice(job, 1, True, f"it is a new job: {note}" if note else "it is a new job")
 

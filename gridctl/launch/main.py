@@ -22,6 +22,7 @@ from gridagent.wire.levels import CHECKPOINT, LEVELS, LIVE, SESSION
 from gridagent.wire.runner import USES_ALL_RESTARTS
 from gridctl.common.job_folder import Ending
 from gridctl.common.job_progress import Line
+from gridctl.common.sealing import SECRET, secret_in
 from gridctl.errors import UsageError
 from gridctl.launch import (
     address,
@@ -38,7 +39,6 @@ from gridctl.launch import (
 from gridctl.launch import script as scripts
 from gridctl.launch.arrival import Arrival
 from gridctl.launch.gathering import Launch
-from gridctl.launch.hosting.messages import SECRET, SECRET_CHARS_MIN
 from gridctl.launch.node import Node, RankLine, Seated
 from gridctl.launch.notices import LaunchFailed, folder_problem, say
 from gridctl.launch.processes import Signals, adopt_orphans
@@ -166,9 +166,8 @@ def _conclude(launch: Launch, seated: Seated, ending: Ending, signals: Signals) 
 
 def _take_secret() -> str:
     """Return the job's secret, which no rank needs. Raises `UsageError`."""
-    secret = os.environ.pop(SECRET, "").strip()
-    if 0 < len(secret) < SECRET_CHARS_MIN:
-        raise UsageError(f"{SECRET} needs at least {SECRET_CHARS_MIN} characters: try `openssl rand -hex 16`")
+    secret = secret_in(os.environ)
+    os.environ.pop(SECRET, None)
     return secret
 
 

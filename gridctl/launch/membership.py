@@ -15,7 +15,7 @@ from gridagent.wire.rulings import Ground
 from gridagent.wire.runner import FolderNews
 from gridctl.common.job_folder import BEAT_S, Ending, JobFolder, Term
 from gridctl.launch import verdicts
-from gridctl.launch.contact import Contact
+from gridctl.launch.contact import NO_HOST_S, Contact
 from gridctl.launch.election import Election, Silence, turn_of
 from gridctl.launch.heartbeats import LOST_S
 from gridctl.launch.leader import Leader
@@ -26,8 +26,6 @@ _EAGER_PAUSE_S = 0.1
 _LEAVE_S = 20.0
 #: A node without ranks cannot see whether the job trains on.
 _HOST_LOST_FOR_SPARE_S = 45.0
-#: By then some node has taken over from the bucket, unless that or this node is cut off.
-_NO_HOST_S = 180.0
 #: A leader that has given way because it was cut off does not do so again for this long.
 _GIVE_WAY_AGAIN_S = 600.0
 
@@ -141,7 +139,7 @@ class Membership:
         is_steady = self._blocked.observe(self._own.is_blocked) > 2 * BEAT_S
         patience_s = LOST_S if self._own.busy else _HOST_LOST_FOR_SPARE_S
         if self._start.bucket:
-            patience_s = _NO_HOST_S
+            patience_s = NO_HOST_S
         if self._start.shares_folder or self._contact.may_lead or silent_s < patience_s or self.has_lost_host:
             return
         why = f"it has lost {self._start.host or 'the node'}, which kept its folder"
@@ -178,7 +176,7 @@ class Membership:
             self.stop = self.stop or self._order_in(record)
             if record != before:
                 self.heard_s = time.monotonic()
-            self._note_folder_news(record, began_s)
+            self._note_folder_news(record, min(began_s, contact.confirmed_s))
             if ending is None and record.status is not None and self._accepts(record.status):
                 # The disk may have had no room for more than the status.
                 ending = contact.ending() or Ending(status=record.status)

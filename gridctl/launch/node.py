@@ -178,7 +178,7 @@ class Node:
         while True:
             self._pass_signals_on(membership)
             self._runners.poll()
-            if self._start.shares_folder and self._launch.place.total > 1:
+            if self._launch.place.total > 1:
                 self._runners.tell(membership.folder_news)
             self._wait_for_save(membership)
             self._announce_long_grace()

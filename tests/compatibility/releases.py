@@ -23,3 +23,12 @@ def unpack_code(commit: str, folder: Path) -> Path:
     folder.mkdir(exist_ok=True)
     subprocess.run(["tar", "-x"], cwd=folder, input=archive.stdout, check=True)
     return folder
+
+
+def as_users_code(release: Path, script: str, folder: Path) -> Path:
+    """Copy a script of the demo with its modules, which the upgrade must not change. Returns the script."""
+    (folder / "own").mkdir(parents=True)
+    for name in (script, "model", "record", "trouble"):
+        source = (release / "gridctl" / "demo" / f"{name}.py").read_text()
+        (folder / "own" / f"{name}.py").write_text(source.replace("gridctl.demo", "own"))
+    return folder / "own" / f"{script}.py"

@@ -1,11 +1,10 @@
 """A job that a release's `gridctl launch` has stopped continues under today's, from the same line."""
 
 import shutil
-from pathlib import Path
 
 import pytest
 
-from compatibility.releases import RELEASES, unpack_code
+from compatibility.releases import RELEASES, as_users_code, unpack_code
 from support.fleets.one_line import Training, workstation
 from support.marks import first_in_ci
 
@@ -15,15 +14,6 @@ pytestmark = pytest.mark.timeout(900)
 WITH_LAUNCH = RELEASES[RELEASES.index("dc8c3c4d") :]
 #: A job of one rank ran at the level `live` in 0.3.0, and would get `checkpoint` if it began today.
 JOBS = [(script, ranks) for ranks in (2, 1) for script in ("train", "train_trainer", "train_lightning")]
-
-
-def as_users_code(release: Path, script: str, folder: Path) -> Path:
-    """Copy a script of the demo with its modules, which the upgrade must not change. Returns the script."""
-    (folder / "own").mkdir(parents=True)
-    for name in (script, "model", "record", "trouble"):
-        source = (release / "gridctl" / "demo" / f"{name}.py").read_text()
-        (folder / "own" / f"{name}.py").write_text(source.replace("gridctl.demo", "own"))
-    return folder / "own" / f"{script}.py"
 
 
 @pytest.mark.parametrize(

@@ -155,6 +155,13 @@ def test_seeds_without_a_shared_folder(keeper, seeds) -> None:
     assert "FAILS" not in play("--minutes=10", f"--keeper={keeper}", *seeds.split())
 
 
+@pytest.mark.costly
+@pytest.mark.parametrize("keeper", ["node", "bucket"])
+def test_the_only_node_never_trains_beside_its_successor(keeper) -> None:
+    names = [name for name in KNOWN if name.startswith("only-node")]
+    assert f"{len(names)} of {len(names)} stories pass" in play(f"--keeper={keeper}", *names)
+
+
 @pytest.mark.parametrize("keeper", in_full("folder", "node", "bucket"))
 def test_seeds_that_repeat_their_faults(keeper) -> None:
     assert "10 of 10 stories pass" in play("--minutes=25", f"--keeper={keeper}", "1000000-1000009")

@@ -65,7 +65,7 @@ class Routes(Message):
 
 
 class FolderNews(Message):
-    """What `gridctl launch` answers in that pipe, if its nodes share a folder: a line of JSON each second."""
+    """What `gridctl launch` answers in that pipe, in a job of several nodes: a line of JSON each second."""
 
     heard_s: float  #: when the folder last showed that the node counts as alive, by its monotonic clock
     attempt: int  #: the newest in which any node has started a rank

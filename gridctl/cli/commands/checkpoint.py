@@ -23,6 +23,7 @@ from gridctl.cli.runner import Change, changes
 from gridctl.client import launched, routes
 from gridctl.common import job_progress
 from gridctl.common.job_folder import JobFolder
+from gridctl.common.sealing import SECRET
 from gridctl.errors import Refused, UsageError
 from gridctl.home import Home
 from gridctl.model.display.units import size
@@ -290,6 +291,8 @@ def export(
             source = cleanup.enter_context(
                 offline.opened(backup, read_passphrase(passphrase_file), stores, given)
             )
+        elif ended and not launched.has_keys(ended):
+            raise UsageError(f"the checkpoints of {ended.name} are encrypted: set {SECRET} as at its start")
         elif ended:
             source = offline.of_ended_job(ended, launched.bucket_of(ended), places or ())
         else:

@@ -1,6 +1,7 @@
 """A launcher whose job has its folder in a bucket. Any of the job's nodes can be the host."""
 
 import contextlib
+import math
 import secrets
 import shutil
 import time
@@ -12,9 +13,10 @@ from msgspec.structs import replace
 from gridctl.common import shared_files
 from gridctl.common.folder_log import Contended, Entry, FolderLog, HostRecord
 from gridctl.common.job_folder import JOBS, STALE_S, Ending, JobFolder, Term, jobs_in
+from gridctl.common.sealing import HOW_TO_MAKE, SECRET
 from gridctl.errors import UsageError
 from gridctl.launch import jobs
-from gridctl.launch.contact import FolderContact
+from gridctl.launch.contact import NO_HOST_S, FolderContact
 from gridctl.launch.election import Silence
 from gridctl.launch.hosting.channel import TIMEOUT_S
 from gridctl.launch.hosting.guest import Guest
@@ -28,6 +30,10 @@ from gridctl.launch.request import Place
 #: A node without a seat leaves a silent host's place to the nodes that still run the job.
 _NEWCOMER_S = 20.0
 _LOOK_S = 0.5
+NEEDS_SECRET = (
+    f"a job in a bucket needs {SECRET}, so that nobody who can read the bucket can decrypt its checkpoints or"
+    f" join it. Give all nodes the same value, and keep that for as long as the checkpoints: {HOW_TO_MAKE}"
+)
 
 
 class InBucket:
@@ -56,6 +62,8 @@ class InBucket:
     def arrive(self, is_cancelled: Callable[[], bool]) -> None:
         """Become the host or a guest, unless it is cancelled first. Raises `GridctlError` or `OSError`."""
         self._log.check()
+        if not self._log.has_secret:
+            self._check_is_unsealed()
         began_s = time.monotonic()
         has_said = False
         while not (is_cancelled() or (why := self._find_host(_NEWCOMER_S)) == ""):
@@ -73,6 +81,15 @@ class InBucket:
         for part in hosting or ():
             part.close()
 
+    @property
+    def confirmed_s(self) -> float:
+        if self._hosting is None:
+            return math.inf
+        host, mirror = self._hosting
+        # A guest that was long silent when the bucket last answered has given up by now.
+        may_be_replaced = host.misses_guest_heard_after(mirror.stored_s - NO_HOST_S - _NEWCOMER_S)
+        return mirror.stored_s if may_be_replaced else math.inf
+
     def write_heartbeat(self, member: Member) -> None:
         """Raises `OSError`."""
         if not self.may_lead:
@@ -88,6 +105,15 @@ class InBucket:
 
     def ending(self) -> Ending | None:
         return self._contact().ending()
+
+    def _check_is_unsealed(self) -> None:
+        """Only a job that began without a secret can go on without one."""
+        _, entry = self._log.newest()
+        if entry is None:
+            raise UsageError(NEEDS_SECRET)
+        if entry.sealed:
+            raise UsageError(f"the keys in {self._log.url} are encrypted: set {SECRET} as at the job's start")
+        say(f"WHOEVER CAN READ {self._log.url} can join this job and decrypt it. {SECRET} protects a new one")
 
     def _contact(self) -> FolderContact | Guest:
         assert self.seat is not None

@@ -1,6 +1,7 @@
 """The side of a node that does not see the master's folder."""
 
 import hmac
+import math
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -28,6 +29,7 @@ class Guest:
     """
 
     may_lead = False
+    confirmed_s = math.inf
 
     def __init__(self, host: str, port: int, job: str, secret: str, seat: Seat | None = None) -> None:
         self.name = host

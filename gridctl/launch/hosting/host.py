@@ -2,6 +2,7 @@
 
 import contextlib
 import hmac
+import math
 import secrets
 import threading
 import time
@@ -12,6 +13,7 @@ from msgspec.structs import replace
 
 from gridctl.common import shared_files
 from gridctl.common.job_folder import JOBS, JobFolder
+from gridctl.common.sealing import SECRET
 from gridctl.errors import GridctlError
 from gridctl.launch import address
 from gridctl.launch.hosting.channel import Channel, Identity, Listener
@@ -19,7 +21,6 @@ from gridctl.launch.hosting.messages import (
     FULL,
     NOT_PRIVATE,
     OTHER_JOB,
-    SECRET,
     STARTED,
     WRONG_SECRET,
     Admission,
@@ -86,8 +87,13 @@ class Host:
     @property
     def misses_guest(self) -> bool:
         """Whether a node has become silent without saying that it leaves, and has not been replaced."""
+        return self.misses_guest_heard_after(-math.inf)
+
+    def misses_guest_heard_after(self, earliest_s: float) -> bool:
+        """Like `misses_guest`, without the nodes that have been silent since before `earliest_s`."""
         since_s = time.monotonic() - _FAREWELL_S
-        guests = [guest for guest in list(self._guests.values()) if guest.admission and not guest.knows_end]
+        staying = [guest for guest in list(self._guests.values()) if guest.admission and not guest.knows_end]
+        guests = [guest for guest in staying if guest.heard_s > earliest_s]
         heard = sum(guest.heard_s > since_s for guest in guests)
         return heard < min(len(guests), self._guests_max)
 

@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING
 
 from gridctl.common import shared_files
 from gridctl.common.job_folder import PARTS
+from gridctl.common.sealing import SECRET
 from gridctl.launch import address
-from gridctl.launch.hosting.messages import FULL, NOT_PRIVATE, OTHER_JOB, SECRET, STARTED, WRONG_SECRET
+from gridctl.launch.hosting.messages import FULL, NOT_PRIVATE, OTHER_JOB, STARTED, WRONG_SECRET
 from gridctl.launch.request import Master, Place
 
 if TYPE_CHECKING:  # most launches need no TLS here

@@ -8,9 +8,6 @@ import msgspec
 from gridctl.common.job_folder import Ending, Term
 from gridctl.launch.records import Applicant, Member, Seat, Start
 
-#: With this variable, only nodes that know its value get in, and they may also come late.
-SECRET = "GRIDCTL_JOB_SECRET"
-SECRET_CHARS_MIN = 16
 #: Why a host does not admit a node. Only the first means that it belongs to another job.
 OTHER_JOB, WRONG_SECRET, FULL, STARTED = "other-job", "wrong-secret", "full", "started"
 NOT_PRIVATE = "not-private"

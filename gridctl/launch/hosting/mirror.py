@@ -92,6 +92,11 @@ class Mirror:
         self._is_closing = threading.Event()
         self._threads = [threading.Thread(target=work, daemon=True) for work in (self._run, self._guard)]
 
+    @property
+    def stored_s(self) -> float:
+        """When the bucket last took an entry of this host's."""
+        return time.monotonic() - self._silent_s()
+
     def claim(self, number: int) -> bool:
         """Become the host with the entry after `number`, unless another node has. Raises `OSError`."""
         self._number = number

@@ -1,6 +1,7 @@
 """A job whose folder is in a bucket outlives all its machines. Each node has temporary folders of its own."""
 
 import os
+import shutil
 import signal
 import tempfile
 import time
@@ -10,6 +11,7 @@ from pathlib import Path
 import pytest
 from safetensors.torch import load_file
 
+from compatibility.releases import as_users_code, unpack_code
 from gridctl.common.folder_log import FolderLog
 from support.fleets.agents import free_port, wait_for
 from support.fleets.one_line import (
@@ -55,6 +57,7 @@ def machine(tmp_path, server, monkeypatch) -> Iterator[Workstation]:
         made.within = ["unshare", "--map-root-user", "--mount", "sh", "-c", OWN_DISKS, "sh"]
         scheme = "s3" if "AWS_ENDPOINT_URL" in server.environ else "az"
         made.environ["GRIDCTL_HOME"] = f"{scheme}://{BUCKET}/{tmp_path.name}"
+        made.environ["GRIDCTL_JOB_SECRET"] = "the secret of this test"
         yield made
 
 
@@ -119,6 +122,12 @@ def test_a_job_loses_a_rank_its_leader_and_all_nodes_and_has_torchruns_losses(
     assert "SIGKILL" in machine.do("incident", "report", faults[0]["incident"])
     machine.do("checkpoint", "export", "train", "weights", "--format=safetensors", *AGREED)
     assert load_file(next((machine.folder / "weights").glob("*.safetensors")))
+
+    del machine.environ["GRIDCTL_JOB_SECRET"]
+    assert len(machine.data("digest")["faults"]) == 3
+    refused = machine.gridctl("checkpoint", "export", "train", "stolen", *AGREED)
+    assert refused.returncode == 2
+    assert "are encrypted: set GRIDCTL_JOB_SECRET" in refused.stderr
 
 
 def test_a_bucket_that_hangs_stops_neither_training_nor_a_recovery_and_holds_one_job(machine, server) -> None:
@@ -205,3 +214,29 @@ def test_the_output_reaches_the_bucket_and_a_secret_does_not(machine) -> None:
     assert b"no login with [redacted] or [redacted]" in stored
     assert secret.encode() not in stored
     assert secret[::-1].encode() not in stored
+    assert b"PRIVATE KEY" not in stored
+
+
+def test_only_a_job_of_an_earlier_release_goes_on_without_a_secret(machine, tmp_path) -> None:
+    installed, modules = unpack_code("1532bebf", tmp_path / "installed"), tmp_path / "modules"
+    machine.environ["PYTHONPATH"] = f"{modules}:{installed}:{installed / 'agent'}"
+    secret = machine.environ.pop("GRIDCTL_JOB_SECRET")
+    training = Training(machine.folder, as_users_code(installed, "train", modules), 2)
+
+    def train_and_stop(**environ: str) -> Launcher:
+        launcher = node(machine, "--nproc-per-node=2", **environ)
+        training.advances(25)
+        launcher.process.terminate()
+        assert launcher.status() == 75
+        return launcher
+
+    train_and_stop()
+    shutil.rmtree(installed)
+    refused = node(machine, "--nproc-per-node=2", "--fresh")
+    assert refused.status() == 2
+    assert "a job in a bucket needs GRIDCTL_JOB_SECRET" in refused.log
+    assert "WHOEVER CAN READ" in train_and_stop().log
+    training.stop_soon()
+    assert node(machine, "--nproc-per-node=2", GRIDCTL_JOB_SECRET=secret).status() == 0
+    assert len(training.rows(0)) == len({row[0] for row in training.rows(0)}), "no step was repeated"
+    training.check_against_torchrun(tmp_path / "reference", PYTHONPATH=str(modules))

@@ -8,7 +8,6 @@ from collections.abc import Iterator
 
 from gridagent import journal
 from gridagent.wire.exits import EXIT_LEFT, EXIT_REQUEUE
-from gridagent.wire.rulings import blocked_after_s
 from gridctl.common import shared_files
 from gridctl.control.in_folder import HistoryReader
 from gridctl.control.incidents import digests
@@ -229,45 +228,19 @@ def one_acts_and_one_owns(job: Job, episodes: list[Episode]) -> Iterator[str]:
         for record in machine.agent.spool.records if machine.agent else ():
             if record.kind == "op" and record.v["kind"] == "runner.stop" and record.v["run"] not in runs:
                 yield f"{machine.name} was stopped by a run that is not in the journal"
-    writes = [one for one in training.writes if not _cannot_know_successor(job, *one, episodes)]
-    stepped = [one for one in training.stepped if not _cannot_know_successor(job, *one[:2], episodes)]
-    for t_s, attempt in writes:
+    for t_s, attempt in training.writes:
         if any(rank.attempt > attempt and rank.began_s < t_s for rank in training.ranks):
             yield f"attempt {attempt} wrote a checkpoint after its successor had started"
     for (rank, attempt), count in _count((one.rank, one.attempt) for one in training.ranks).items():
         if count > 1:
             yield f"rank {rank} was started twice in attempt {attempt}"
-    for (_, before, _), (_, attempt, _) in itertools.pairwise(stepped):
+    for (_, before, _), (_, attempt, _) in itertools.pairwise(training.stepped):
         if attempt < before:
             yield f"attempt {attempt} trained beside attempt {before}"
     if (terms := shared_files.newest(job.folder.terms) - job.earlier_terms) > 1 + _provocations(
         job, episodes
     ):
         yield f"the leader changed unprovoked: there were {terms} terms"
-
-
-def _cannot_know_successor(job: Job, t_s: float, attempt: int, episodes: list[Episode]) -> bool:
-    """A job of one node is not stopped while it makes progress, although that node is cut off.
-
-    With a bucket, its files are on its own disk. With a folder, it learns the truth once that answers.
-    """
-    if job.nodes > 1:
-        return False
-    if job.bucket:
-        return any(one.name == "cut_node" and one.began_s < t_s < one.ended_s + _LEARN_S for one in episodes)
-    training = job.world.training
-    stepped_s = max((at_s for at_s, of, _ in training.stepped if of == attempt and at_s < t_s), default=0.0)
-    suspensions = [one for one in episodes if one.name == "suspend_job"]
-    suspended_s = sum(max(0.0, min(t_s, one.ended_s) - max(stepped_s, one.began_s)) for one in suspensions)
-    was_blocked = t_s - stepped_s - suspended_s > blocked_after_s(training.script.step_s) + _READ_S
-    stalls = [one for one in episodes if one.name in ("stall_mount", "stall_mounts")]
-    return not was_blocked and any(one.began_s < t_s < _read_by_s(one, suspensions) for one in stalls)
-
-
-def _read_by_s(stall: Episode, suspensions: list[Episode]) -> float:
-    """Return by when a node has read its folder after a stall. While it is suspended, it reads nothing."""
-    ends_s = [one.ended_s for one in suspensions if one.began_s < stall.ended_s + _READ_S]
-    return max([stall.ended_s, *ends_s]) + _READ_S
 
 
 def _runs_that_miss_bucket(job: Job, episodes: list[Episode]) -> set[str]:

@@ -24,6 +24,7 @@ from support.simulation.machine import LOG, Machine, Volume
 from support.simulation.script import SESSION, Script, Training
 
 #: The default of `gridctl launch`.
+_SECRET = "known to all nodes"
 _RESTARTS_MAX = "100"
 
 
@@ -54,7 +55,7 @@ class Job:
 
     def read_bucket(self) -> None:
         """Make `folder` what a laptop would find in the job's bucket now."""
-        log = FolderLog(keeping.URL)
+        log = FolderLog(keeping.URL, _SECRET)
         top = self._top_of("laptop")
         top.mkdir()
         log.download(top, *log.newest())
@@ -133,7 +134,7 @@ class Job:
         options = main.Options(command=words, folder=launch.top, restarts={"--max-restarts": _RESTARTS_MAX})
         signals = seams.Signals()
         master = Master("n0", 29500, True, "job") if group and self.keeper == NODE else None
-        secret = "known to all nodes" if master else ""
+        secret = _SECRET if master or launch.bucket else ""
         arrival = Arrival(launch, own, master, secret, lambda: bool(signals.ending) or self.has_ended)
         with contextlib.closing(arrival):
             return self._run(machine, options, arrival, signals)

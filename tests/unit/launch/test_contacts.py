@@ -17,6 +17,7 @@ from gridagent.common.buckets import delete_all
 from gridctl.common import shared_files
 from gridctl.common.folder_log import BucketError, Contended, Entry, FolderLog, HostRecord, Piece
 from gridctl.common.job_folder import Ending, JobFolder, Term
+from gridctl.errors import UsageError
 from gridctl.launch import address, jobs
 from gridctl.launch.contact import FolderContact
 from gridctl.launch.hosting import bucket
@@ -54,7 +55,7 @@ def log(endpoint, monkeypatch) -> FolderLog:
     }
     for name, value in variables.items():
         monkeypatch.setenv(f"AWS_{name}", value)
-    return FolderLog(f"s3://jobs/{secrets.token_hex(4)}")
+    return FolderLog(f"s3://jobs/{secrets.token_hex(4)}", "the secret of this test")
 
 
 @pytest.fixture
@@ -154,6 +155,40 @@ def test_a_node_takes_over_with_the_folder_and_the_old_host_is_held_back(
     assert (tmp_path / "second/jobs/train/controller/journal/1.jsonl").read_text() == "whole\n"
     wait_for("the old host may not act", job.hold_file.exists)
     assert old.is_deposed
+
+
+def test_a_reader_without_the_secret_gets_the_history_and_nothing_to_act_with(log, tmp_path, held) -> None:
+    node = in_bucket(log, tmp_path / "host", held)
+    node.arrive(bool)
+    job = new_job(tmp_path / "host")
+    jobs.prepare_keys(job)
+    (job.home / "notify.toml").write_text("a webhook")
+    (job.home / "journal").mkdir()
+    (job.home / "journal" / "1.jsonl").write_text("a record\n")
+    node.close()
+
+    def read(name: str, reader: FolderLog) -> dict[str, bytes]:
+        (top := tmp_path / name).mkdir()
+        reader.download(top, *reader.newest())
+        return {file.name: file.read_bytes() for file in top.glob("jobs/*/controller/**/*") if file.is_file()}
+
+    assert {"issuer.key", "notify.toml"} < read("owner", log).keys()
+    assert log.newest()[1].host.secret
+    found = read("stranger", FolderLog(log.url))
+    assert found.keys() == {"ca.crt", "issuer.crt", "operator.crt", "crl.pem", "1.jsonl"}
+    assert not any(b"PRIVATE" in content for content in found.values())
+    assert not FolderLog(log.url).newest()[1].host.secret
+    with pytest.raises(UsageError, match="another GRIDCTL_JOB_SECRET"):
+        FolderLog(log.url, "another secret than theirs").newest()
+    with pytest.raises(UsageError, match="set GRIDCTL_JOB_SECRET as at"):
+        in_bucket(FolderLog(log.url), tmp_path / "node", held).arrive(bool)
+
+
+def test_a_second_try_of_a_put_knows_its_own_entry(log) -> None:
+    entry = Entry(host=HOST, t_unix_s=1.0, base=1)
+    assert log.append(1, entry)
+    assert log.append(1, entry)
+    assert not log.append(1, Entry(host=HOST, t_unix_s=2.0, base=1))
 
 
 def test_a_log_cannot_write_outside_of_its_folder(log, tmp_path) -> None:

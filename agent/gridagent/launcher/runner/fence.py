@@ -23,7 +23,7 @@ class Standing(NamedTuple):
 def standing(
     own: View, contacts: Sequence[Contact], news: FolderNews | None, now_s: float, *, is_at_home: bool
 ) -> Standing:
-    """`news` is None without a shared folder. `is_at_home`: this node has all ranks."""
+    """`news` is None outside `gridctl launch`. `is_at_home`: this node has all ranks."""
     ahead = [contact for contact in contacts if contact.is_ahead(own)]
     if (news and news.attempt > own.attempt) or any(now_s - one.vouched_s > FENCE_S for one in ahead):
         return Standing(is_replaced=True)

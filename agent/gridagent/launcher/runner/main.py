@@ -617,12 +617,15 @@ class Runner:
         if self._status.suspended:
             self._suspend(not standing.is_vouched_for)
         else:
-            self._suspend(bool(standing.unheard) and self._may_suspend(standing.unheard))
+            self._suspend(bool(standing.unheard) and self._may_suspend(standing))
         self._timers.count_suspended(self._status.suspended and not standing.waits_for_folder)
 
-    def _may_suspend(self, unheard: str) -> bool:
-        text = f"blocked and cut off from {unheard}, it may have been replaced"
-        is_blocked = self._child is not None and self._blocked_in_s() < 0
+    def _may_suspend(self, standing: fence.Standing) -> bool:
+        """Nobody else sees the progress of a job's only node, so its spares take the job for blocked."""
+        is_only_node = standing.waits_for_folder
+        state = "cut off" if is_only_node else "blocked and cut off"
+        text = f"{state} from {standing.unheard}, it may have been replaced"
+        is_blocked = self._child is not None and (is_only_node or self._blocked_in_s() < 0)
         return self._may(Action.SUSPEND, Evidence(Ground.UNHEARD, text, is_blocked=is_blocked))
 
     def _blocked_in_s(self) -> float:
