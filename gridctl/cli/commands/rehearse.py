@@ -111,7 +111,7 @@ def rehearse(
     report: Annotated[
         Path | None,
         typer.Option(
-            metavar="FILE", help="Write a redacted report for a bug here; with GPUs, by default to ID.json."
+            metavar="FILE", help="Write a redacted report here; with --local or GPUs, by default to ID.json."
         ),
     ] = None,
     dry_run: DryRun = False,
@@ -251,7 +251,7 @@ def report_of(rehearsal: Rehearsal) -> dict[str, Any]:
 
 
 def _write_report(rehearsal: Rehearsal, path: Path | None) -> None:
-    if not (path or rehearsal.assumptions or any(one.gpu_model for one in rehearsal.combinations)):
+    if not (path or rehearsal.local or any(one.gpu_model for one in rehearsal.combinations)):
         return
     path = path or Path(f"{rehearsal.id}.json")
     try:

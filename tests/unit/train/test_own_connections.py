@@ -22,6 +22,16 @@ def test_deep_ep_counts_once_it_has_a_buffer(monkeypatch):
     assert library_in_use([]) == "DeepEP"
 
 
+@pytest.mark.parametrize("name", ["trl.generation.vllm_client", "vllm_client"])
+def test_vllm_counts_once_it_has_a_client(monkeypatch, name):
+    module = types.ModuleType(name)
+    module.VLLMClient = type("VLLMClient", (), {})
+    monkeypatch.setitem(sys.modules, name, module)
+    assert library_in_use([]) == ""
+    _client = module.VLLMClient()
+    assert library_in_use([]) == "vLLM"
+
+
 @pytest.mark.parametrize(("chosen", "seen"), [(None, "1"), ("0", "0")])
 def test_fp8_state_is_allowed_only_during_our_own_call(monkeypatch, chosen, seen):
     class Layer(nn.Module):

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import ast
 import atexit
+import builtins
 import contextlib
 import gc
 import importlib
@@ -26,12 +27,12 @@ import sysconfig
 import time
 import types
 import zipfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 #: The first optimizer and the first checkpoint import these, which takes seconds.
 _LATER = ("torch._dynamo", "torch.distributed.checkpoint")
-#: The exit status if the script cannot be kept warm: an import has taken memory on a GPU where a rank trains,
+#: The exit status if the script cannot be kept warm: an import would use a GPU on which a rank trains,
 #: or would join MPI's job as that rank.
 EXIT_NOT_WARM = 3
 #: With these, MPI_Init joins the job.
@@ -185,12 +186,40 @@ def _may_keep_variable(reader: types.FrameType) -> bool:
     return reader.f_code.co_name != "__iter__" and caller != "gridagent.launcher.detect"
 
 
-def _has_gpu_context() -> bool:
-    torch = sys.modules.get("torch")
-    with contextlib.suppress(AttributeError, RuntimeError):
-        if torch and torch.cuda.is_initialized():
-            return any(map(torch._C._cuda_hasPrimaryContext, range(torch.cuda.device_count())))
-    return False
+@contextlib.contextmanager
+def _without_gpus() -> Iterator[None]:
+    """End this process before an import uses a GPU: torch calls its device module's `_lazy_init` first."""
+    import_module = builtins.__import__
+    trapped: dict[types.ModuleType, Callable[[], None]] = {}
+    is_active = True  # a library may keep either function
+
+    def set_trap(module: types.ModuleType) -> None:
+        initialise = trapped[module] = module._lazy_init
+        vars(module)["_lazy_init"] = lambda: os._exit(EXIT_NOT_WARM) if is_active else initialise()
+
+    def import_and_trap(*args: Any, **kwargs: Any) -> Any:
+        imported = import_module(*args, **kwargs)
+        for module in _device_modules() if is_active else ():
+            if module not in trapped:
+                set_trap(module)
+        return imported
+
+    builtins.__import__ = import_and_trap
+    try:
+        yield
+    finally:
+        is_active = False
+        if builtins.__import__ is import_and_trap:
+            builtins.__import__ = import_module
+        for module, initialise in trapped.items():
+            vars(module)["_lazy_init"] = initialise
+
+
+def _device_modules() -> list[types.ModuleType]:
+    """Return torch's modules for GPUs, as far as they are loaded."""
+    vendor = getattr(sys.modules.get("torch._C"), "_get_privateuse1_backend_name", str)()
+    modules = (sys.modules.get(f"torch.{name}") for name in ("cuda", "xpu", vendor))
+    return [module for module in modules if module and "_lazy_init" in vars(module)]
 
 
 def _await_store(host: str, port: int) -> None:
@@ -269,10 +298,8 @@ def _warm_up(orders: int) -> tuple[dict[str, Any], set[str]]:
             continuing.START_UP.guard_imports()
         gc.disable()  # collections would take a fifth of the time of the imports
         # After an error in an import, the script meets the same one, and may handle it.
-        with contextlib.suppress(Exception), _outside_of_mpi(), _noting_variables(read):
+        with contextlib.suppress(Exception), _outside_of_mpi(), _without_gpus(), _noting_variables(read):
             _preload(list(sys.argv))
-        if _has_gpu_context():
-            os._exit(EXIT_NOT_WARM)
         gc.freeze()
         atexit.register(gc.unfreeze)  # or libraries such as triton report leaks, in dozens of lines
         gc.enable()

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from gridagent.train.state.engine import Engine
 from gridagent.train.state.instances import instances
 
+_VLLM_CHANNEL = ("vllm.distributed.device_communicators.pynccl", "PyNcclCommunicator")
 _noted: list[str] = []
 
 
@@ -21,7 +22,18 @@ def library_in_use(engines: Iterable[Engine]) -> str:
         return name
     if _noted:
         return _noted[0]
+    if _talks_to_vllm():
+        return "vLLM"
     return "DeepEP" if _has_deep_ep_buffer() else ""
+
+
+def _talks_to_vllm() -> bool:
+    """A second process for this rank would send its own weights to the job's server.
+
+    TRL imports its client in any case, and many programs have a copy of that module.
+    """
+    clients = [(name, "VLLMClient") for name in list(sys.modules) if name.endswith("vllm_client")]
+    return any(instances(*kind) for kind in (*clients, _VLLM_CHANNEL))
 
 
 def _has_deep_ep_buffer() -> bool:

@@ -254,6 +254,8 @@ def _unsupported(module: ModuleType, trainer: Any) -> str:
         return "a hyperparameter search starts the training several times"
     if _replaces(type(trainer), module.Trainer, "_run_epoch"):  # it would find the loop's loader empty
         return f"{type(trainer).__name__} has a _run_epoch of its own"
+    if getattr(trainer.args, "use_vllm", False) and getattr(trainer.args, "vllm_mode", "server") == "server":
+        return without_moves("a spare would send its own weights to the job's vLLM server")
     if trainer.args.auto_find_batch_size:
         return without_moves(
             "ranks cannot move with auto_find_batch_size, which may start the training again"

@@ -23,9 +23,12 @@ from .stack import Stack
 
 #: A trial takes seconds. The rest is for a first import of torch from a slow file system.
 _DEADLINE_S = 180.0
-#: A busy GPU or a full disk also fails a trial, so a failure is tried again after this long.
+#: A trial may also fail for reasons outside the stack, so a failure is tried again after this long.
 _FAILURE_KEPT_S = 86_400.0
 _POLL_S = 0.05
+_LOADED_UNIX_S = time.time()
+#: A trial's status if its GPU or its disk has no room for it.
+EXIT_BUSY = 75
 #: A trial is a job of its own: it must not take the place of this rank, in any launcher or framework.
 _OF_THIS_JOB = re.compile(
     r"(GRIDAGENT|SLURM|TORCHELASTIC|PET|OMPI|PMIX?|ACCELERATE|FSDP|MASTER|GROUP|ROLE|LOCAL|PL)_.*"
@@ -36,6 +39,10 @@ _LENDING = ("python_tag", "folders")
 FRAMEWORK_SAVE = "framework-save"
 
 
+class _Inconclusive(Exception):
+    """The trial has said nothing about the stack."""
+
+
 def subject_of(level: str) -> str:
     """Return what a trial is about, for a message."""
     return "the framework's own save" if level == FRAMEWORK_SAVE else f"level {level}"
@@ -44,13 +51,18 @@ def subject_of(level: str) -> str:
 def failure_at(level: str, stack: Stack) -> str:
     """Return how the trial of a level has failed on this stack; "" if it has passed."""
     path = os.path.join(_cache_folder(), f"{_key(level, stack)}.json")
-    with _first_of_node(path):
+    of_node = f"{path}.{socket.gethostname()}"
+    with _first_of_node(f"{of_node}.lock"):
         if (known := _remembered(path)) is not None:
             return known
+        if shared := _failure_meanwhile(f"{of_node}.inconclusive"):
+            return shared
         say(f"testing {subject_of(level)} with {stack.text}; this is done once")
         try:
             failure = _run_trial(level, stack)
-        except (OSError, TimeoutError) as error:  # this says nothing about the stack
+        except (OSError, _Inconclusive) as error:
+            with contextlib.suppress(OSError), open(f"{of_node}.inconclusive", "w", encoding="utf-8") as file:
+                json.dump([time.time(), str(error)], file)
             return str(error)
         with contextlib.suppress(OSError), open(path, "w", encoding="utf-8") as file:
             json.dump({"level": level, "stack": stack._asdict(), "failure": failure}, file)
@@ -83,7 +95,7 @@ def _first_of_node(path: str) -> Iterator[None]:
     """Have the node's ranks take turns, so that only the first runs the trial."""
     with contextlib.ExitStack() as stack:
         with contextlib.suppress(OSError):
-            lock = stack.enter_context(open(f"{path}.{socket.gethostname()}.lock", "a"))
+            lock = stack.enter_context(open(path, "a"))
             fcntl.flock(lock, fcntl.LOCK_EX)
         yield
 
@@ -96,12 +108,23 @@ def _remembered(path: str) -> str | None:
     return None
 
 
+def _failure_meanwhile(path: str) -> str:
+    """Return why a trial was inconclusive while this rank waited for it. A later job tries again."""
+    with contextlib.suppress(OSError, ValueError, TypeError), open(path, encoding="utf-8") as file:
+        ended_unix_s, failure = json.load(file)
+        if ended_unix_s >= _LOADED_UNIX_S:
+            return str(failure)
+    return ""
+
+
 def _run_trial(level: str, stack: Stack) -> str:
-    """Return the last words of the first rank that fails; "" if none does. Raises `TimeoutError`."""
-    has_one_gpu = bool(stack.gpu) and _count_gpus() == 1
-    ranks = 2 if level == LIVE and not has_one_gpu else 1
+    """Return the last words of the first rank that fails; "" if none does. Raises `_Inconclusive`."""
+    ranks = 2 if level == LIVE else 1
+    gpus = _gpus_of_job()[:ranks] if stack.gpu else []
+    ranks = len(gpus) or ranks
     with tempfile.TemporaryDirectory(prefix="gridctl-self-test-") as folder, contextlib.ExitStack() as ends:
         environ = _trial_environment(level, folder, ranks)
+        environ.update({"CUDA_VISIBLE_DEVICES": ",".join(gpus)} if gpus else {})
         command = [sys.executable, "-m", "gridagent_levels.trial", level, stack.framework]
         processes = {}
         for rank in range(ranks):
@@ -124,12 +147,14 @@ def _first_failure(processes: dict[str, subprocess.Popen[bytes]]) -> str:
     while time.monotonic() < until_s:
         statuses = {log: process.poll() for log, process in processes.items()}
         for log, status in statuses.items():
+            if status in (EXIT_BUSY, -signal.SIGKILL):
+                raise _Inconclusive(f"the machine is busy: {_last_error(log) if status > 0 else 'SIGKILL'}")
             if status:
                 return signal.Signals(-status).name if status < 0 else _last_error(log)
         if None not in statuses.values():
             return ""
         time.sleep(_POLL_S)
-    raise TimeoutError(f"it has not ended within {_DEADLINE_S:.0f} s")
+    raise _Inconclusive(f"it has not ended within {_DEADLINE_S:.0f} s")
 
 
 def _last_error(log: str) -> str:
@@ -140,9 +165,14 @@ def _last_error(log: str) -> str:
     return lines[-1][:200]
 
 
-def _count_gpus() -> int:
-    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
-    return len(visible.split(",")) if visible else len(glob.glob("/dev/nvidia[0-9]*"))
+def _gpus_of_job() -> list[str]:
+    """Return the GPUs of the job's ranks on this node, this rank's first. The others may be another job's."""
+    ranks = int(os.environ.get("LOCAL_WORLD_SIZE") or 1)
+    own = int(os.environ.get("LOCAL_RANK") or 0)
+    count = len(glob.glob("/dev/nvidia[0-9]*")) or max(ranks, own + 1)
+    listed = os.environ.get("CUDA_VISIBLE_DEVICES")
+    visible = listed.split(",") if listed else [str(index) for index in range(count)]
+    return list(dict.fromkeys(visible[rank % len(visible)] for rank in (own, *range(ranks))))
 
 
 def _trial_environment(level: str, folder: str, ranks: int) -> dict[str, str]:

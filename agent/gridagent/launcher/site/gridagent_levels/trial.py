@@ -10,10 +10,12 @@ It trains a tiny model for a few steps, with the framework if that has a trainer
 
 from __future__ import annotations
 
+import errno
 import importlib
 import importlib.util
 import os
 import sys
+import traceback
 from typing import Any
 
 import torch
@@ -21,8 +23,11 @@ import torch.distributed as dist
 from torch import nn
 
 from . import CHECKPOINT, FRAMEWORK_SAVES, LIGHTNING, LIVE, SAVE_EVERY, SAVES_FOLDER, TRAINER, saving
+from .self_test import EXIT_BUSY
 
 _STEPS, _SAVE_STEPS, _WIDTH, _SAMPLES = 6, 4, 8, 64
+#: A context and a communicator take about this much of a GPU.
+_ROOM_BYTES = 1 << 30
 _sessions: list[Any] = []  #: that the steps have run in
 _steps_run: list[None] = []
 
@@ -38,6 +43,13 @@ class _Model(nn.Module):
         if library := sys.modules.get("gridagent.train"):
             _sessions.append(library.CONTEXT.session)
         return {"loss": nn.functional.mse_loss(self.layers(inputs), inputs.sin())}
+
+
+def _device() -> torch.device:
+    accelerator = getattr(torch, "accelerator", None)  # from torch 2.6 on
+    if accelerator and accelerator.is_available():
+        return torch.device(accelerator.current_accelerator().type, int(os.environ["LOCAL_RANK"]))
+    return torch.device(f"cuda:{os.environ['LOCAL_RANK']}" if torch.cuda.is_available() else "cpu")
 
 
 def _samples() -> Any:
@@ -87,10 +99,10 @@ def _with_lightning() -> nn.Module:
 def _with_session() -> nn.Module:
     from gridagent.train import Session
 
-    has_gpu = torch.cuda.is_available()
-    device = torch.device("cuda", int(os.environ["LOCAL_RANK"])) if has_gpu else torch.device("cpu")
+    device = _device()
+    has_gpu = device.type != "cpu"
     if has_gpu:
-        torch.cuda.set_device(device)
+        getattr(torch, device.type).set_device(device)
     dist.init_process_group("nccl" if has_gpu else "gloo")
     model = nn.parallel.DistributedDataParallel(_Model().to(device))
     optimizer = torch.optim.AdamW(model.parameters())
@@ -148,7 +160,24 @@ def _try_framework_save(framework: str) -> None:
     _expect(torch.allclose(undisturbed, resumed), "the resumed run ends with other weights")
 
 
+def _try(level: str, framework: str) -> int:
+    """Return the exit status. What fails with torch alone, or for lack of room, is no fault of the level."""
+    has_gpu_room = False
+    try:
+        if (device := _device()).type != "cpu":
+            torch.empty(_ROOM_BYTES, dtype=torch.uint8, device=device)
+            getattr(torch, device.type).empty_cache()
+        has_gpu_room = True
+        {LIVE: _try_live, CHECKPOINT: _try_checkpoint}.get(level, _try_framework_save)(framework)
+    except Exception as error:
+        traceback.print_exc()
+        is_full = isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT)
+        lacks_memory = isinstance(error, (torch.cuda.OutOfMemoryError, MemoryError))
+        return EXIT_BUSY if is_full or lacks_memory or not has_gpu_room else 1
+    return 0
+
+
 if __name__ == "__main__":
-    {LIVE: _try_live, CHECKPOINT: _try_checkpoint}.get(sys.argv[1], _try_framework_save)(sys.argv[2])
+    status = _try(*sys.argv[1:3])
     sys.stderr.flush()
-    os._exit(0)  # torch's own clean-up may abort, which says nothing about the level
+    os._exit(status)  # torch's own clean-up may abort, which says nothing about the level
