@@ -66,6 +66,7 @@ from gridagent.sessions.peers import Meetings
 from gridagent.sessions.server import Sessions
 from gridagent.sessions.state import Session
 from gridagent.signals.recent import RecentDevices
+from gridagent.signals.redaction import LogRedactor
 from gridagent.telemetry import Reading, Source
 from gridagent.telemetry.coverage import Coverage
 from gridagent.telemetry.gpu.worker import Processes
@@ -73,9 +74,11 @@ from gridagent.telemetry.host.polled import Polled
 from gridagent.telemetry.prometheus import Samples
 from gridagent.telemetry.spool import Spool
 from gridagent.tpm.device import Tpm
-from gridagent.users.folders import open_home
+from gridagent.users.folders import open_home, publish_settings
+from gridagent.users.job_folders import job_folders, show_to_jobs
 from gridagent.wire import Ask, DeviceReport, GpuProcess, NodeStatus
 
+_NEW_JOBS_S = 0.2
 HOUSEKEEPING_S = 1.0
 #: Interval between checks whether the certificate must be renewed.
 RENEWAL_S = 900.0
@@ -153,7 +156,7 @@ class Daemon:
         self._client_tls = identity.client_context(home.trust)
         self.meetings = Meetings(self._client_tls, home.trust, self.handovers)
         self._orders, store = Orders(home), SnapshotStore(home, config)
-        self.snapshot_keys = snapshot_keys.SnapshotKeys(store, config.node)
+        self.snapshot_keys = snapshot_keys.SnapshotKeys(store, config.node, home.trust)
         self.snapshots = Snapshots(
             store, self._orders, config.node, self.spool, config.all_addresses, home.trust
         )
@@ -276,6 +279,7 @@ class Daemon:
             resets=[name for name, command in commands.items() if command],
             power_caps=list(self._caps.caps.values()),
             series=sorted(self.snapshots.snapshot_store.series),
+            signs_snapshots=True,
             object_store=config.checkpoint_object,
             shared_store=config.checkpoint_shared,
             pacing=self._traffic.pacing,
@@ -314,6 +318,7 @@ class Daemon:
             self.spool.run(),
             self._reset.wait_for_earlier_command(),  # before any source reads
             self.sessions.sweep(),
+            self._serve_jobs(),
             self._housekeeping(),
             self._rehearsal.sweep(),
             self._disk.run(),
@@ -381,8 +386,11 @@ class Daemon:
 
     async def _read_source(self, name: str, source: Source) -> None:
         """Append a source's readings to the spool. If it fails, note that there and stop reading it."""
+        redactor = LogRedactor()
         try:
             async for reading in source:
+                if reading.kind == "log" and isinstance(line := reading.v.get("line"), str):
+                    reading.v["line"] = redactor.redacted(line)
                 self.spool.append(reading.kind, reading.v)
                 self._recent.take(reading.kind, reading.v, time.time())
                 if reading.kind == "sample":
@@ -392,12 +400,25 @@ class Daemon:
             self.spool.append("note", {"text": text})
             self._coverage.ended[name] = f"{text}; restart the agent"
 
+    async def _serve_jobs(self) -> None:
+        """Prepare each folder that the kubelet has made for a Job, before its pods need that."""
+        while self.home.pods.is_dir():
+            for folder in job_folders(self.home.pods):
+                if not self.sessions.listens_in(folder):
+                    with contextlib.suppress(OSError):  # the disk may be full for now
+                        (folder / self.home.handovers.name).mkdir(mode=0o700, exist_ok=True)
+                        publish_settings(folder, self._config)
+                        show_to_jobs(self.home.cordon_flag)
+                        await self.sessions.listen_in(folder)
+            await asyncio.sleep(_NEW_JOBS_S)
+
     async def _housekeeping(self) -> None:
         renew_at_s = 0.0
         while True:
             self._park.reap()
             self._loans.sweep()
             open_home(self.home, self._config)
+            self.sessions.leave_abandoned_folders()
             self._coverage.remember()
             self._maintenance.sweep()
             self.freezes.save()

@@ -4,14 +4,18 @@ import functools
 import hashlib
 import os
 from collections.abc import Mapping
+from typing import TYPE_CHECKING
 
 from gridctl.errors import UsageError
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 #: Only nodes that know this variable's value get in, and only with it can the keys in a bucket be read.
 SECRET = "GRIDCTL_JOB_SECRET"
 SECRET_CHARS_MIN = 16
 HOW_TO_MAKE = "try `openssl rand -hex 16`"
-_SALT_BYTES = 16
+_SALT_BYTES, _NONCE_BYTES = 16, 12
 
 
 class WrongSecret(Exception):
@@ -27,32 +31,34 @@ def secret_in(environ: Mapping[str, str]) -> str:
 
 
 class Seal:
-    """Sealed bytes are scrypt's salt, and then the output of AES-GCM. `name` says where they are kept."""
+    """Sealed bytes are scrypt's salt, a nonce, and the output of AES-GCM. `name` says where they are kept."""
 
     def __init__(self, secret: str) -> None:
         self._secret = secret
         self._salt = os.urandom(_SALT_BYTES)
 
     def close(self, plain: bytes, name: str) -> bytes:
-        from gridagent.checkpoint.keys import encrypt
-
-        return self._salt + encrypt(_key(self._secret, self._salt), plain, name)
+        nonce = os.urandom(_NONCE_BYTES)
+        return self._salt + nonce + _cipher(self._secret, self._salt).encrypt(nonce, plain, name.encode())
 
     def open(self, sealed: bytes, name: str) -> bytes:
         """Raises `WrongSecret`."""
-        from gridagent.checkpoint.keys import decrypt
-        from gridagent.checkpoint.rpc import CheckpointError
+        from cryptography.exceptions import InvalidTag
 
-        salt = sealed[:_SALT_BYTES]
+        salt, rest = sealed[:_SALT_BYTES], sealed[_SALT_BYTES:]
         try:
-            plain = decrypt(_key(self._secret, salt), sealed[_SALT_BYTES:], name)
-        except CheckpointError:
+            plain = _cipher(self._secret, salt).decrypt(
+                rest[:_NONCE_BYTES], rest[_NONCE_BYTES:], name.encode()
+            )
+        except (InvalidTag, ValueError):
             raise WrongSecret from None
         self._salt = salt  # so that a reader derives one key for all hosts
         return plain
 
 
 @functools.lru_cache(maxsize=8)
-def _key(secret: str, salt: bytes) -> bytes:
+def _cipher(secret: str, salt: bytes) -> "AESGCM":
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
     password = secret.encode(errors="surrogateescape")
-    return hashlib.scrypt(password, salt=salt, n=1 << 14, r=8, p=1, dklen=32)
+    return AESGCM(hashlib.scrypt(password, salt=salt, n=1 << 14, r=8, p=1, dklen=32))

@@ -60,6 +60,7 @@ class Launch:
     node_check: str = ""  #: a shell command
     protect: str = ""  #: a level, or "auto"; "": as the policy says
     bucket: str = ""  #: the URL of the folder, of which `top` is then only this node's copy
+    full_folder: str = ""  #: the job's, which has no room; `top` is then a temporary one
     line: Line = field(default_factory=Line)
     has_resume_args: bool = False
 
@@ -334,7 +335,9 @@ def _seat_all(launch: Launch, chosen: Sequence[Applicant], folder_lack: str, hos
     )
     try:
         start = _with_level(start, launch, job, table_for(tables, job.name), is_continued=not choice.is_new)
-        if folder_lack and not in_site_fleet:
+        if launch.full_folder and not in_site_fleet:
+            start = _unprotected(start, f"there is no space left in {launch.full_folder}")
+        elif folder_lack and not in_site_fleet:
             start = _unprotected(start, f"{launch.top} {folder_lack}")
         elif not in_site_fleet:
             jobs.prepare_keys(job)

@@ -1,6 +1,7 @@
 """Choose the job of the folder that a launch continues, or create one. Functions raise `OSError`."""
 
 import contextlib
+import errno
 import hashlib
 import itertools
 import os
@@ -23,6 +24,7 @@ from gridctl.launch.request import Place
 from gridctl.launch.script import Script
 
 _POLL_S = 0.2
+_ROOM_BYTES = 256 << 10
 #: An issuer lasts 90 days. With a new one at each start, so can each start.
 _RENEW_AFTER_S = 86_400.0
 _POLICY = """\
@@ -99,6 +101,17 @@ def prepare_folder(top: Path) -> None:
             descriptor = os.open(top / name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
             with open(descriptor, "w", encoding="utf-8") as file:
                 file.write(text)
+
+
+def is_too_full(top: Path) -> bool:
+    """Return whether a folder has no room for a job's keys, and no state that a new job would pass over."""
+    try:
+        with tempfile.TemporaryFile(dir=top if top.is_dir() else top.parent) as file:
+            os.posix_fallocate(file.fileno(), 0, _ROOM_BYTES)
+    except OSError as error:
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            return not (top / JOBS).is_dir() or all(known.has_finished for known in _known(top, None))
+    return False
 
 
 def describe(script: Script, wish: Wish, world_size: int, *, in_site_fleet: bool) -> JobRecord:

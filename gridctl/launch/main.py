@@ -118,6 +118,10 @@ def run(options: Options) -> int:
             scratch = Scratch()
             held.callback(scratch.remove)
             launch = replace(launch, top=scratch.disk / "folder")
+        elif jobs.is_too_full(launch.top):
+            scratch = Scratch()
+            held.callback(scratch.remove)
+            launch = replace(launch, top=scratch.disk / "folder", full_folder=str(launch.top))
         port = held.enter_context(address.reserve_port(0 if launch.place.index else launch.master_port))
         own = Applicant(
             token=secrets.token_hex(8),

@@ -4,6 +4,7 @@ import hashlib
 import os
 import socket
 import sys
+import time
 from collections.abc import Mapping, Sequence
 from typing import NoReturn
 
@@ -12,6 +13,9 @@ from gridagent.home import DEFAULT_HOME, Home
 from gridagent.wire.levels import LEVEL, LEVELS
 from gridctl.launch.gathering import Launch
 from gridctl.launch.notices import NOTIFY_IGNORED, say
+
+#: By then the agent listens in the folder that the kubelet has just made for this pod's Job.
+_NEW_FOLDER_S = 5.0
 
 
 def _root() -> str:
@@ -43,7 +47,12 @@ def has_agent() -> bool:
 
 def has_pod_mount() -> bool:
     """Return whether this pod mounts the socket of its node's agent."""
-    return os.path.isdir(Home(_root()).pods) and _is_listening()
+    if not os.path.isdir(Home(_root()).pods):
+        return False
+    until_s = time.monotonic() + _NEW_FOLDER_S
+    while not _is_listening() and time.monotonic() < until_s:
+        time.sleep(0.1)
+    return _is_listening()
 
 
 def _pod_job(launch: Launch, environ: Mapping[str, str]) -> str:

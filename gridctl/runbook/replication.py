@@ -130,6 +130,9 @@ def build(
     before = job.replication or Replication(series, Cadence())
     wanted = _with_key(replace(before, cadence=cadence), job.tenant, "" if older else escrow, series)
     encrypted = bool(wanted.escrow) and not older
+    if wanted.series == series:  # a new one, without earlier snapshots
+        all_sign = all(node.status.signs_snapshots for node in nodes.values() if node.status)
+        wanted = replace(wanted, is_signed=encrypted and all_sign)
     buddy = buddies(names, nodes, tenant_domain.barred(job.tenant, names, nodes, encrypted=encrypted))
     near = sum(not other or nodes[other].rack == nodes[name].rack for name, other in buddy.items())
     notes = [

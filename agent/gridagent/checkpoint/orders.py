@@ -80,6 +80,7 @@ def _settings(value: object) -> object:
     if isinstance(value, msgspec.Struct):
         found = ((field, getattr(value, field.name)) for field in _fields(type(value)))
         given = {field.name: _settings(got) for field, got in found if got not in (field.default, [], {})}
-        given.pop("format", None)  # it grants nothing, and an older rank drops it
+        for name in ("format", "is_signed"):  # they grant nothing, and an older rank drops them
+            given.pop(name, None)
         return given
     return list(map(_settings, value)) if isinstance(value, list) else value

@@ -1,6 +1,7 @@
 """The encrypted snapshot file: `MAGIC`, then length-prefixed records: a `Header`, and segments.
 
 Each file has a key of its own. A segment is AES-256-GCM, bound to the snapshot's name and its position.
+The agent appends its signature: see `snapshot_signature.py`.
 A file without `MAGIC` is an unencrypted snapshot, as older processes write them.
 """
 

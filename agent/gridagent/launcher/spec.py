@@ -66,18 +66,21 @@ class Launches:
         """Register a rank. Raises `LaunchError` for an invalid job name, or `OSError`."""
         self._write(self._rank_file(spec.job, spec.rank), spec)
 
-    def adopt(self, folder: Path, job: str, rank: int, owner: Owner) -> None:
-        """Move here the spec that a guest has left in its `folder`. Raises `LaunchError` or `OSError`."""
+    def adopt(self, folder: Path, job: str, rank: int, owner: Owner | None) -> None:
+        """Move here the spec that a guest, or a Job's pod without an `owner`, has left in its `folder`.
+
+        Raises `LaunchError` or `OSError`.
+        """
         path = folder / self._rank_file(job, rank).name
         try:
-            with open_file(path, owner.uid) as file:
+            with open_file(path, owner.uid if owner else None) as file:
                 spec = msgspec.json.decode(file.read(_GUEST_SPEC_BYTES_MAX), type=LaunchSpec)
         except FileNotFoundError:
             return
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             self.drop(job, rank)  # that of an earlier run
             raise LaunchError(f"{path} is damaged or too large: {error}") from None
-        if flaw := flaw_in(msgspec.structs.replace(spec, argv=[], env={}), owner.uid):
+        if owner and (flaw := flaw_in(msgspec.structs.replace(spec, argv=[], env={}), owner.uid)):
             raise LaunchError(f"{path} is damaged: {flaw}")
         self.put(msgspec.structs.replace(spec, job=job, rank=rank, owner=owner))
         path.unlink()

@@ -26,6 +26,7 @@ from gridagent.home import AgentConfig, Home
 from gridagent.identity import write_file
 from gridagent.ops import arguments
 from gridagent.sessions.server import Sessions
+from gridagent.users.job_folders import show_to_jobs
 from gridagent.users.rights import child_environment, child_options, is_guest
 from gridagent.wire import (
     COMMON_TIERS,
@@ -116,6 +117,7 @@ class Checkpoints:
                     pass_fds=[listener.fileno()],
                     process_group=0,
                 )
+        show_to_jobs(self._home.checkpoint_socket)
         return path
 
     def close(self) -> None:

@@ -11,6 +11,7 @@ from gridagent.home import Home
 from gridagent.host.reserve import with_reserve
 from gridagent.identity import write_file
 from gridagent.ops import arguments
+from gridagent.users.job_folders import show_to_jobs
 from gridagent.wire import OpRequest
 
 GRIDCTL = "gridctl"
@@ -57,6 +58,7 @@ class Cordons:
                 flag.touch(exist_ok=False)
             else:
                 flag.unlink()
+        show_to_jobs(flag)
 
     def set(self, state: CordonState) -> dict[str, Any]:
         """Apply a state; return it with the previous one, which an undo needs. Raises `OSError`."""

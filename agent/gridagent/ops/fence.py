@@ -41,7 +41,7 @@ class KillRank:
     async def run(self, request: OpRequest) -> Any:
         """Send SIGKILL, which also ends a stopped process."""
         session = target_session(request, self._sessions)
-        exits = self._sessions.accounts.of(session.guest).exits
+        exits = self._sessions.account_of(session).exits
         exits.note(session.id, Note("stop", time.time(), f"fenced by {request.who}"))
         send_signal(session.pid, session.guest, signal.SIGKILL)
         return {}

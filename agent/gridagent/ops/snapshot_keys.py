@@ -2,11 +2,12 @@
 
 import time
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from gridagent.checkpoint import keys, snapshot_file
+from gridagent.checkpoint import keys, snapshot_file, snapshot_signature
 from gridagent.checkpoint.rpc import CheckpointError
 from gridagent.errors import OpFailed
 from gridagent.ops import arguments
@@ -18,6 +19,7 @@ from gridagent.wire.protection import SnapshotOffer
 
 class _Offer(msgspec.Struct):
     snapshot: Snapshot
+    is_signed: bool = False  #: as in `Replication`
 
 
 class _Unlock(msgspec.Struct):
@@ -39,7 +41,8 @@ class _Released:
 class SnapshotKeys:
     """The `Effect` of all `KINDS`."""
 
-    def __init__(self, store: SnapshotStore, node: str) -> None:
+    def __init__(self, store: SnapshotStore, node: str, trust: Path) -> None:
+        self._trust = trust
         self._store, self._offers = store, keys.Offers(node)
         self._released: dict[str, _Released] = {}  #: by `Snapshot.name`
 
@@ -51,10 +54,13 @@ class SnapshotKeys:
         """Run the operation: offer returns a `SnapshotOffer`, or {} if the snapshot is not encrypted."""
         try:
             match arguments(request, KINDS[request.kind]):
-                case _Offer(snapshot):
+                case _Offer(snapshot, is_signed):
                     with self._store.path(snapshot, wanted=True).open("rb") as file:
-                        if header := snapshot_file.read_header(file):
-                            return plain(SnapshotOffer(self._offers.make(), header.key))
+                        header = snapshot_file.read_header(file)
+                        if is_signed:
+                            snapshot_signature.check(file, snapshot.name, header, self._trust)
+                    if header:
+                        return plain(SnapshotOffer(self._offers.make(), header.key))
                 case _Unlock(release):
                     terms, key = release.terms, b"".join(self._offers.redeem(release))
                     self._released[terms.checkpoint] = _Released(key, request.run, terms)

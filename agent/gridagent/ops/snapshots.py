@@ -12,7 +12,9 @@ from typing import Any, BinaryIO
 import msgspec
 
 from gridagent import identity
+from gridagent.checkpoint import snapshot_signature
 from gridagent.checkpoint.orders import Orders
+from gridagent.checkpoint.rpc import CheckpointError
 from gridagent.errors import OpFailed, Refused
 from gridagent.host.memory import MemoryClaim, pressure
 from gridagent.lanes.client import PeerClient
@@ -134,7 +136,7 @@ class Snapshots:
                 await asyncio.to_thread(self.snapshot_store.prune, snapshot, MEMORY_KEPT - 1)
             else:
                 await self._accept_snapshot(session, snapshot)
-        except (OSError, msgspec.ValidationError) as error:
+        except (OSError, CheckpointError, msgspec.ValidationError) as error:
             raise OpFailed(str(error)) from error
         return {}
 
@@ -264,7 +266,8 @@ class Snapshots:
         path, cadence = self.snapshot_store.take_draft(taken, session.owner), replication.cadence
         try:
             self._check_relief()
-        except OSError:
+            snapshot_signature.append(path, taken.name, self._trust)
+        except (OSError, CheckpointError):
             path.unlink(missing_ok=True)
             raise
         taken = msgspec.structs.replace(taken, bytes=path.stat().st_size)

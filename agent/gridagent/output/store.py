@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import fcntl
+import itertools
 import os
 import re
 import stat
@@ -13,6 +14,7 @@ from gridagent.common.redact import SplitSecrets, redacted_text
 from gridagent.output.capture import FOLDER
 from gridagent.output.recorder import LINE_BYTES_MAX, files_of, last_drawn, open_folder, prune
 from gridagent.users.folders import guest_folder
+from gridagent.users.job_folders import job_folders
 from gridagent.users.names import USERS_FOLDER, uid_in
 from gridagent.users.untrusted import files_in
 from gridagent.wire.output import LINES_MAX, OutputQuery, OutputSegment
@@ -47,8 +49,8 @@ class OutputStore:
     def read(self, query: OutputQuery) -> list[OutputSegment]:
         """Return a rank's segments, oldest first. A guest's folder counts only for that guest's jobs."""
         found: list[OutputSegment] = []
-        for uid in {None, uid_in(query.job)}:
-            base = self._socket.parent if uid is None else guest_folder(self._socket, uid)
+        for socket, uid in itertools.product(self._sockets(), {None, uid_in(query.job)}):
+            base = socket.parent if uid is None else guest_folder(socket, uid)
             with contextlib.suppress(FileNotFoundError, NotADirectoryError), _opened(base / FOLDER) as folder:
                 found += _Reader(folder, uid, query).segments()
         return sorted(found, key=lambda segment: segment.started_unix_s)
@@ -59,9 +61,13 @@ class OutputStore:
             await asyncio.to_thread(self.prune)
             await asyncio.sleep(_SWEEP_S)
 
+    def _sockets(self) -> list[Path]:
+        return [self._socket, *(folder / self._socket.name for folder in job_folders(self._socket.parent))]
+
     def _folders(self) -> list[Path]:
-        bases = [self._socket.parent, *files_in(self._socket.parent / USERS_FOLDER, None)]
-        return [base / FOLDER for base in bases if not base.is_symlink() or base == bases[0]]
+        bases = [socket.parent for socket in self._sockets()]
+        of_guests = [path for base in bases for path in files_in(base / USERS_FOLDER, None)]
+        return [base / FOLDER for base in (*bases, *(path for path in of_guests if not path.is_symlink()))]
 
     def prune(self) -> None:
         """Delete the oldest files beyond the limits."""

@@ -6,9 +6,11 @@ lost once its process is gone, or after `RECONNECT_S` without a connection.
 
 import asyncio
 import contextlib
+import functools
 import os
 import socket
 import time
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from io import FileIO
 from pathlib import Path
@@ -29,6 +31,7 @@ from gridagent.telemetry.spool import Spool
 from gridagent.users import allowance
 from gridagent.users.accounts import Account, Accounts
 from gridagent.users.claims import flaw_in
+from gridagent.users.job_folders import remove_if_abandoned
 from gridagent.users.rights import guest_uid, peer_of
 from gridagent.wire import (
     WIRE_VERSION,
@@ -94,7 +97,7 @@ class Sessions(SessionTable):
         self._spool = spool
         self._launches = launches
         self._on_request = on_request
-        self._server: asyncio.Server | None = None
+        self._servers: dict[Path, asyncio.Server] = {}  #: by the folder of their socket
         self._complete_at_s = time.monotonic() + RECONNECT_S if successor else 0.0
         # Not from 1: a late reply to a dead agent must not match a command of its successor.
         self._next_id = time.time_ns()
@@ -105,27 +108,47 @@ class Sessions(SessionTable):
         self._warned_s: dict[int, float] = {}  #: by guest
 
     async def start(self) -> None:
-        """Delete stale marks and listen: for all users if the agent is root, else only for its own."""
+        """Delete stale marks, and listen."""
         self.marks()
-        mask = os.umask(0o177)
-        try:
-            self._server = await asyncio.start_unix_server(self._serve, self._path)
-        finally:
-            os.umask(mask)
+        await self.listen_in(self._path.parent)
+
+    async def listen_in(self, folder: Path) -> None:
+        """Listen for all users if the agent is root, else only for its own. Raises `OSError`."""
+        path = folder / self._path.name
+        self.accounts.find_at(path)
+        path.unlink(missing_ok=True)  # a killed agent's
+        with contextlib.ExitStack() as unless_served:
+            listener = unless_served.enter_context(socket.socket(socket.AF_UNIX))
+            os.fchmod(listener.fileno(), 0o600)
+            listener.bind(str(path))
+            serve = functools.partial(self._serve, path)
+            self._servers[folder] = await asyncio.start_unix_server(serve, sock=listener)
+            unless_served.pop_all()
         if os.geteuid() == 0:
-            self._path.chmod(0o666)
+            path.chmod(0o666)
+
+    def listens_in(self, folder: Path) -> bool:
+        return folder in self._servers
+
+    def leave_abandoned_folders(self) -> None:
+        """Remove the folders of Kubernetes Jobs that have long ended."""
+        in_use = {account.socket.parent for account in self.accounts}
+        for folder in self._servers.keys() - in_use:
+            if remove_if_abandoned(folder):
+                self._servers.pop(folder).close()
 
     async def stop(self) -> None:
         """Close all connections. The processes keep running and reconnect to the next agent."""
-        if self._server:
-            self._server.close()
+        for server in self._servers.values():
+            server.close()
         for session in self._by_id.values():
             if session.writer:
                 session.writer.close()
         for task in list(self._tasks):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        self._path.unlink(missing_ok=True)
+        for folder in self._servers:
+            (folder / self._path.name).unlink(missing_ok=True)
 
     @property
     def complete(self) -> bool:
@@ -216,13 +239,13 @@ class Sessions(SessionTable):
 
     def _follow(self, session: Session) -> None:
         if session.role == "rank" and not is_rehearsal(session.job):  # whose end is no job's death
-            self.accounts.of(session.guest).exits.see(session.as_rank())
+            self.account_of(session).exits.see(session.as_rank())
 
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _serve(self, path: Path, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         guest = None
         try:
             pid, owner = peer_of(writer.get_extra_info("socket"))
-            account = self._account_for(guest := guest_uid(owner))
+            account = self._account_for(guest := guest_uid(owner), path)
             account.allowance.connections += 1
             try:
                 await self._read(reader, writer, pid, owner, account)
@@ -239,18 +262,21 @@ class Sessions(SessionTable):
         finally:
             writer.transport.abort()  # `close` would wait for a peer that does not read
 
-    def _account_for(self, guest: int | None) -> Account:
+    def _account_for(self, guest: int | None, path: Path) -> Account:
         """Return the account of a user who may open another connection. Raises `WireError` or `OSError`."""
         if guest is None:
-            return self.accounts.of(None)
+            return self.accounts.of(None, path)
         if os.geteuid() != 0:
             raise WireError("only an agent that runs as root serves other users")
-        used = {account.uid: account.allowance.connections for account in self.accounts if account.uid}
-        if used.get(guest, 0) >= allowance.CONNECTIONS_MAX:
+        used = Counter[int]()
+        for account in self.accounts:
+            if account.uid:
+                used[account.uid] += account.allowance.connections
+        if used[guest] >= allowance.CONNECTIONS_MAX:
             raise WireError(f"this user has {allowance.CONNECTIONS_MAX} connections: end some processes")
         if sum(used.values()) >= allowance.ALL_CONNECTIONS_MAX:
             raise WireError(f"users have {allowance.ALL_CONNECTIONS_MAX} connections: end some processes")
-        return self.accounts.open(guest)
+        return self.accounts.open(guest, path)
 
     async def _read(
         self,
@@ -276,7 +302,7 @@ class Sessions(SessionTable):
                             continue
                         async with _turn(account):
                             checked = _checked(message, account.uid)
-                            session = self._admit(session, checked, pid, owner, writer)
+                            session = self._admit(session, checked, pid, owner, writer, account)
                             hello_timeout.reschedule(None)
                             # The script's next run may have said hello on another connection already.
                             if session.writer is writer or not isinstance(checked, Farewell):
@@ -297,7 +323,7 @@ class Sessions(SessionTable):
         return Answer(ask.id, True, await slurm_commands.run_for(owner, ask.args))
 
     def _status_for(self, account: Account) -> dict[str, Any]:
-        own = self._sessions_of(account.uid)
+        own = [session for session in self._sessions_of(account.uid) if session.socket == account.socket]
         return {
             **self._about_node(),
             "guest": account.uid,  # a container may map the caller's uid to another
@@ -317,7 +343,13 @@ class Sessions(SessionTable):
             print_notice(ascii(text)[1:-1])
 
     def _admit(
-        self, session: Session | None, message: Message, pid: int, owner: Owner, writer: asyncio.StreamWriter
+        self,
+        session: Session | None,
+        message: Message,
+        pid: int,
+        owner: Owner,
+        writer: asyncio.StreamWriter,
+        account: Account,
     ) -> Session:
         """Return this connection's session. Raises `WireError` without a valid `Hello`."""
         if not isinstance(message, Hello):
@@ -340,16 +372,22 @@ class Sessions(SessionTable):
             raise WireError(f"process {pid} claims the session of process {known.pid}")
         if (guest := guest_uid(owner)) is not None:
             live = {other.id for other in self._sessions_of(guest) if not other.ended}
-            if not self.accounts.of(guest).admit(message.session, pid, live):
+            if not account.admit(message.session, pid, live):
                 raise WireError(f"this user has {allowance.CONNECTIONS_MAX} sessions: end some processes")
-        return self._attach(known, message, pid, owner, writer)
+        return self._attach(known, message, pid, owner, writer, account.socket)
 
     def _attach(
-        self, known: Session | None, hello: Hello, pid: int, owner: Owner, writer: asyncio.StreamWriter
+        self,
+        known: Session | None,
+        hello: Hello,
+        pid: int,
+        owner: Owner,
+        writer: asyncio.StreamWriter,
+        path: Path,
     ) -> Session:
         before = known.runner if known and known.writer is writer else None
         if known is None or known.ended:
-            session = self._by_id[hello.session] = Session(hello, pid, owner)
+            session = self._by_id[hello.session] = Session(hello, pid, owner, path)
             session.gpus = session.gpus or (known.gpus if known else [])
             if session.role == "spare" and self._launches.is_assigned(session.id):
                 session.state = "specialising"  # an earlier agent gave it a rank
@@ -389,7 +427,7 @@ class Sessions(SessionTable):
                 if waiting and waiting[0] == session.id and not waiting[2].done():
                     waiting[2].set_result(message)
             case Ask():
-                used = self.accounts.of(session.guest).allowance
+                used = self.account_of(session).allowance
                 if session.guest is not None and used.requests >= allowance.REQUESTS_MAX:
                     raise WireError(f"this user has {allowance.REQUESTS_MAX} unanswered requests")
                 used.requests += 1
@@ -418,9 +456,11 @@ class Sessions(SessionTable):
     def _register_launch(self, session: Session) -> None:
         """Register the rank's launch spec on this node, including that of a former spare."""
         try:
-            if session.owner and session.guest is not None:
-                folder = self.accounts.of(session.guest).launch_folder
-                self._launches.adopt(folder, session.job, session.rank, session.owner)
+            if session.guest is not None or session.socket not in (None, self._path):
+                folder = self.account_of(session).launch_folder
+                self._launches.adopt(
+                    folder, session.job, session.rank, None if session.guest is None else session.owner
+                )
             spec = self._launches.take(session.id, session.gpus) or self._launches.get(
                 session.job, session.rank
             )
@@ -437,7 +477,7 @@ class Sessions(SessionTable):
         session.epoch, session.digests = message.epoch or session.epoch, message.digests
         session.step = message.step or session.step
         self._follow(session)
-        self.accounts.of(session.guest).exits.note(session.id, Note(message.reason, time.time()))
+        self.account_of(session).exits.note(session.id, Note(message.reason, time.time()))
         self._end(session, "lost" if message.reason == "failed" else "finished", message.reason)
         if message.reason in ("released", "retired"):  # it holds no rank any more
             self._by_id.pop(session.id, None)

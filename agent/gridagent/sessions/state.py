@@ -6,6 +6,7 @@ import statistics
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import Any
 
 from msgspec.structs import replace
@@ -13,7 +14,7 @@ from msgspec.structs import replace
 from gridagent.errors import SessionLost
 from gridagent.exits.process import lineage
 from gridagent.launcher.hook import root_folder
-from gridagent.users.accounts import Accounts
+from gridagent.users.accounts import Account, Accounts
 from gridagent.users.rights import guest_uid
 from gridagent.wire import Gpu, Hello, Owner, Progress, Protection, RankStatus, SpareStatus, StepEntry
 from gridagent.wire.levels import LevelReport
@@ -28,8 +29,11 @@ GONE_RUNNER_S = 900.0
 class Session:
     """One training process or parked spare."""
 
-    def __init__(self, hello: Hello, pid: int, owner: Owner | None = None) -> None:
+    def __init__(
+        self, hello: Hello, pid: int, owner: Owner | None = None, socket: Path | None = None
+    ) -> None:
         self.owner = owner
+        self.socket = socket  #: to which it has connected
         self.guest = guest_uid(owner)  #: its uid, unless that is root's or the agent's
         self.id = hello.session
         self.pid = pid
@@ -160,7 +164,7 @@ class SessionTable:
     def ranks(self) -> list[RankStatus]:
         """Return this node's live and ended ranks, sorted by job and rank."""
         found = [
-            session.as_rank() if session.connected else self._with_mark(session.as_rank())
+            session.as_rank() if session.connected else self._with_mark(session)
             for session in self._by_id.values()
             if session.role == "rank"
         ]
@@ -178,8 +182,11 @@ class SessionTable:
         found = (s for s in self._by_id.values() if s.role == "runner")
         return [s.as_runner() for s in found if s.connected or s.lost_since_s > since_s]
 
-    def _with_mark(self, rank: RankStatus) -> RankStatus:
-        return replace(rank, mark=self.accounts.of(guest_uid(rank.owner)).mark(rank.session))
+    def account_of(self, session: Session) -> Account:
+        return self.accounts.of(session.guest, session.socket)
+
+    def _with_mark(self, session: Session) -> RankStatus:
+        return replace(session.as_rank(), mark=self.account_of(session).mark(session.id))
 
     def marks(self) -> dict[str, str]:
         """Return session -> last fingerprint for the newest sessions that this agent does not know."""

@@ -30,7 +30,7 @@ class Account:
 
     def __init__(self, socket: Path, uid: int | None) -> None:
         folder = socket.parent if uid is None else guest_folder(socket, uid)
-        self.uid, self.allowance = uid, Allowance()
+        self.socket, self.uid, self.allowance = socket, uid, Allowance()
         self.launch_folder, self.marks_folder = folder / "launch", folder / "marks"
         self._notes = folder_of(folder / socket.name)
         self._records = self._notes if uid is None else folder / RECORDS_FOLDER
@@ -73,8 +73,8 @@ class Account:
         return supervisors_in(self.launch_folder, self.uid)
 
     def is_idle(self) -> bool:
-        """Return whether this is a guest of whom nothing is left to report."""
-        if self.uid is None or self.allowance.connections:
+        """Return whether nothing is left to report of it."""
+        if self.allowance.connections:
             return False
         with contextlib.suppress(OSError):
             if any(time.time() - folder.stat().st_mtime < KEPT_S for folder in (self._records, self._notes)):
@@ -83,33 +83,40 @@ class Account:
 
 
 class Accounts:
-    """The accounts at the agent that listens on `socket`."""
+    """The accounts at the agent that listens on `socket`. The socket in a Job's folder has further ones."""
 
     def __init__(self, socket: Path) -> None:
         self._socket = socket
+        self._accounts: dict[tuple[Path, int | None], Account] = {}
+        self.find_at(socket)
+
+    def find_at(self, socket: Path) -> None:
+        """Add the accounts that have a folder beside this socket."""
         names = (path.name for path in files_in(socket.parent / USERS_FOLDER, None))
-        self._by_uid = {uid: Account(socket, uid) for uid in (None, *map(int, filter(str.isdecimal, names)))}
+        for uid in (None, *map(int, filter(str.isdecimal, names))):
+            self.of(uid, socket)
 
     def __iter__(self) -> Iterator[Account]:
-        return iter(list(self._by_uid.values()))
+        return iter(list(self._accounts.values()))
 
-    def of(self, uid: int | None) -> Account:
-        if uid not in self._by_uid:
-            self._by_uid[uid] = Account(self._socket, uid)
-        return self._by_uid[uid]
+    def of(self, uid: int | None, socket: Path | None = None) -> Account:
+        key = socket or self._socket, uid
+        if key not in self._accounts:
+            self._accounts[key] = Account(*key)
+        return self._accounts[key]
 
-    def open(self, uid: int | None) -> Account:
+    def open(self, uid: int | None, socket: Path | None = None) -> Account:
         """Return the account of a user who has connected, with its folder. Raises `OSError`."""
         if uid is not None:
-            make_guest_folder(self._socket, uid)
-        return self.of(uid)
+            make_guest_folder(socket or self._socket, uid)
+        return self.of(uid, socket)
 
     def sweep(self, sessions: Collection[str]) -> None:
         """Judge the processes that have ended, and stop reading the folders of users who have long left."""
         for account in self:
             account.exits.sweep(sessions)
-            if account.is_idle():
-                del self._by_uid[account.uid]
+            if (key := (account.socket, account.uid)) != (self._socket, None) and account.is_idle():
+                del self._accounts[key]
 
     def exits(self) -> list[RankExit]:
         """Return each user's newest exits, oldest first."""

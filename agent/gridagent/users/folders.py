@@ -47,15 +47,20 @@ def open_home(home: Home, config: AgentConfig) -> None:
     """Let all users reach the socket and their folders if the agent is root. Repeat it: files come and go."""
     if os.geteuid() != 0:
         return
-    users = home.socket.parent / USERS_FOLDER
-    published = ("node", "listen", "addresses", "env_allow")
-    settings = msgspec.json.encode({key: getattr(config, key) for key in published})
     with contextlib.suppress(OSError):  # a full disk must not stop the agent
         for folder in dict.fromkeys((home.socket.parent, home.root)):
-            _open_passage(folder, keep=(home.pods, users))
-        if read_start(users / SETTINGS_FILE, None, len(settings) + 1) != settings:
-            _make_passable(users)
-            write_file(users / SETTINGS_FILE, settings, 0o644)
+            _open_passage(folder, keep=(home.pods, home.socket.parent / USERS_FOLDER))
+        publish_settings(home.socket.parent, config)
+
+
+def publish_settings(folder: Path, config: AgentConfig) -> None:
+    """Write what guests need of agent.toml below a folder with a socket. Raises `OSError`."""
+    users = folder / USERS_FOLDER
+    published = ("node", "listen", "addresses", "env_allow")
+    settings = msgspec.json.encode({key: getattr(config, key) for key in published})
+    if read_start(users / SETTINGS_FILE, None, len(settings) + 1) != settings:
+        _make_passable(users)
+        write_file(users / SETTINGS_FILE, settings, 0o644)
 
 
 def _open_passage(folder: Path, keep: tuple[Path, ...]) -> None:

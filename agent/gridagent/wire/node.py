@@ -138,6 +138,7 @@ class NodeStatus(Message):
     resets: list[str] = []  #: what agent.toml has a command for: "gpu", "reboot", "renew"
     power_caps: list[PowerCap] = []
     series: list[str] = []  #: the series whose snapshots it may keep
+    signs_snapshots: bool = False
     object_store: str = ""  #: where it can put checkpoints
     stream_seq: int = 0
     wire: int = WIRE_VERSION

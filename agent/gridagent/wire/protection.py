@@ -78,6 +78,7 @@ class Replication(Message):
     tenant: str = DEFAULT_TENANT
     escrow: str = ""  #: the tenant's public X25519 key, to which keys are wrapped; "": not encrypted
     former_escrows: list[str] = []  #: those of the series' earlier snapshots
+    is_signed: bool = False  #: its agents sign all of the series' snapshots, so no other may be loaded
 
 
 class Snapshot(Message):

@@ -50,10 +50,10 @@ spec:
           resources:
             limits: {nvidia.com/gpu: 8}
           volumeMounts:
-            - {name: gridagent, mountPath: /var/lib/gridagent/pods}
+            - {name: gridagent, mountPath: /var/lib/gridagent/pods, subPathExpr: jobs/$(POD_JOB_UID)}
             - {name: shm, mountPath: /dev/shm}
       volumes:
-        - name: gridagent  # the agent's sockets, without the node's key
+        - name: gridagent  # the agent's sockets; the pod sees only its own Job's folder
           hostPath: {path: /var/lib/gridagent/pods, type: Directory}
-        - name: shm  # snapshots pass through it, and outlive the pod
-          hostPath: {path: /dev/shm, type: Directory}
+        - name: shm  # a container's own has only 64 MB
+          emptyDir: {medium: Memory}

@@ -51,7 +51,7 @@ def report(
 
     Covers the findings, the decision and rejected alternatives, the actions, the cost and the follow-ups.
     Times are in UTC and local time. The HTML format is one file that opens offline; it has plots, or says
-    that no telemetry of that time is stored. Node logs are not redacted.
+    that no telemetry of that time is stored.
     """
     from gridctl.history.report import ticket
     from gridctl.history.report.document import document

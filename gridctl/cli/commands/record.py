@@ -38,7 +38,7 @@ def record(
 ) -> None:
     """Record the nodes' telemetry from now until Ctrl-C.
 
-    `gridctl replay` reads the file. Log lines are not redacted, so only you can read it.
+    `gridctl replay` reads the file. Secrets are redacted, and only you can read it.
     """
     from gridctl.ports.recording.writer import check_name
 

@@ -12,6 +12,7 @@ from typing import BinaryIO
 
 import msgspec
 
+from gridagent.common.redact import redacted
 from gridagent.wire import StreamRecord
 from gridctl.errors import ConfigError
 from gridctl.ports.recording.reader import Header
@@ -20,6 +21,8 @@ from gridctl.ports.recording.reader import Header
 FLUSH_S = 2.0
 #: A larger backward step of a clock is recorded as a jump; a smaller one is clamped to keep the node's order.
 SET_BACK_S = 30.0
+#: These kinds of records hold no text of a user's.
+_NUMBERS = ("sample", "progress")
 _OWN = ("t", "node", "kind")
 
 _encode = msgspec.json.Encoder().encode
@@ -72,7 +75,8 @@ class Recorder:
             t_s = last_s
         self._last_s[record.node] = t_s
         own = {"t": t_s, "node": record.node, "kind": record.kind}
-        fields = {f"{record.kind}_{key}" if key in _OWN else key: value for key, value in record.v.items()}
+        values = record.v if record.kind in _NUMBERS else redacted(record.v)
+        fields = {f"{record.kind}_{key}" if key in _OWN else key: value for key, value in values.items()}
         self._file.write(_encode({**own, **fields}) + b"\n")
         self.records += 1
 

@@ -41,7 +41,7 @@ def _unlock(job: Job, readers: Sequence[tuple[Member, Copy]], nodes: Mapping[str
     for reader, copy in readers:
         snapshot = copy.snapshot
         if reader.role == "target" or (snapshot.rank, snapshot.epoch) != (reader.rank, job.epoch):
-            args = {"snapshot": plain(snapshot), "tenant": settings.tenant}
+            args = {"snapshot": plain(snapshot), "tenant": settings.tenant, "is_signed": settings.is_signed}
             calls.append(to_node(nodes[reader.node], "snapshot.unlock", job.name, args))
     text = "release the key of each snapshot that another process may have written"
     return [Step(name="unlock", text=text, calls=calls)] if calls else []

@@ -81,6 +81,16 @@ def test_files_become_records_and_a_restart_repeats_no_line(world: Fleet, tmp_pa
     assert log_lines(more) == ["while nobody listened", "and after"]
 
 
+def test_a_secret_in_a_log_does_not_reach_the_spool(world: Fleet, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setenv("WANDB_API_KEY", "0123456789abcdef-made-up")
+    node_of(tmp_path)
+    append_kmsg(tmp_path, 1, "no login with 0123456789abcdef-made-up, password=also-made-up")
+    agent = world.agent(config=f'sources = ["kmsg"]\nsysroot = {json.dumps(str(tmp_path))}\n').start()
+    found = until(agent, 0, lambda seen: bool(log_lines(seen)))
+    assert log_lines(found) == ["no login with [redacted], password=[redacted]"]
+    assert not any(b"made-up" in file.read_bytes() for file in (agent.home / "spool").iterdir())
+
+
 def test_a_file_that_hangs_silences_one_source_only(world: Fleet, tmp_path: Path) -> None:
     node_of(tmp_path)
     state = tmp_path / "sys/class/net/eth5/operstate"

@@ -2,6 +2,7 @@
 
 import hashlib
 import os
+import re
 import secrets
 import selectors
 import socket
@@ -133,8 +134,20 @@ def test_a_snapshot_and_its_key_reach_only_the_process_that_the_operator_names(a
     stored = op("snapshot.list", {"series": order.series}).value[0]
     op("snapshot.fetch", {"snapshot": stored, "node": "n1", "url": agent.url})
 
+    offer = {"snapshot": stored, "is_signed": True}
+    (wanted,) = agent.fleet.root.glob(f"**/{order.series}/0.wanted")
+    genuine = wanted.read_bytes()
+    planted = agent.fleet.root / "planted"
+    with planted.open("wb") as file, WriterKeys().encrypting(file, about) as content:
+        content.write(WEIGHTS)
+    signature = genuine[planted.stat().st_size :]
+    for forged in (WEIGHTS, planted.read_bytes(), planted.read_bytes() + signature):
+        wanted.write_bytes(forged)
+        assert re.search("not signed by this fleet|of another snapshot", op("snapshot.offer", offer).error)
+    wanted.write_bytes(genuine)
+
     def unlock_and_join() -> None:
-        asked = msgspec.convert(op("snapshot.offer", {"snapshot": stored}).value, SnapshotOffer)
+        asked = msgspec.convert(op("snapshot.offer", offer).value, SnapshotOffer)
         terms = wire.Terms(asked.offer, "n1", "red", taken.name, time.time() + 600, "not_attested")
         release = {"release": wire.plain(wire.Release(terms, escrow.release([asked.key], terms), []))}
         assert op("snapshot.unlock", release).error == ""

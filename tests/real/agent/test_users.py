@@ -244,6 +244,43 @@ def test_a_pod_runs_under_its_own_user(agent: Agent) -> None:
     assert launcher.returncode == 0
 
 
+@pytest.mark.parametrize("user", [ROOT, ALICE], ids=["root", "guest"])
+def test_a_pod_that_mounts_its_jobs_folder_is_served_and_sees_no_other_job(agent: Agent, user: User) -> None:
+    node = agent.fleet.agent(f"of-jobs-{user.uid}", "sources = []")
+    (pods := node.home / "pods").mkdir(mode=0o755)
+    node.start()
+    script = RANK.replace("sys.stdin", "print(os.environ['GRIDAGENT_JOB'], 'speaks', flush=True)\nsys.stdin")
+
+    def start_pod(name: str) -> subprocess.Popen[bytes]:
+        (folder := pods / "jobs" / name).mkdir(parents=True)  # as the kubelet does for a subPath
+        pod = {"POD_NAME": f"{name}-0", "POD_NAMESPACE": "team", "POD_UID": name, "POD_JOB_UID": name}
+        pod |= {"POD_IP": node.address, "JOB_COMPLETION_INDEX": "0", "MASTER_ADDR": f"{name}-0.localhost"}
+        pod |= {"MASTER_PORT": str(free_port() + 1)}
+        mount = ["unshare", "--mount", "sh", "-c", f'mount --bind {folder} {pods} && exec "$@"', "sh"]
+        words = ["pod", f"--home={node.home}", "--pods=1", "--ranks-per-pod=1"]
+        argv = [*mount, *user.prefix, sys.executable, "-m", "gridagent", *words, "--", sys.executable]
+        wait_for("the agent listens there", (folder / "agent.sock").exists)
+        return subprocess.Popen([*argv, "-c", script], env=os.environ | pod, cwd="/", stdin=subprocess.PIPE)
+
+    def seen_by(pod: subprocess.Popen[bytes]) -> bytes:
+        files = [path for path in Path(f"/proc/{pod.pid}/root{pods}").rglob("*") if path.is_file()]
+        return b"".join(os.fsencode(path) + path.read_bytes() for path in files)
+
+    with start_pod("first") as first, start_pod("second") as second:
+        wait_for("both ranks", lambda: len(node.client().status().ranks) == 2)
+        job = min(rank.job for rank in node.client().status().ranks)
+        assert len(node.client().status().supervisors) == 2
+        assert node.client().get(f"/v1/launch?job={job}&rank=0")["job"] == job
+        query = {"job": job, "rank": 0}
+        wait_for("its output", lambda: f"{job} speaks" in str(node.client().post("/v1/output", query)))
+        assert b"team.first" in seen_by(first)
+        assert b"team.first" not in seen_by(second)
+        operate(node, "node.cordon", reason="a test")
+        assert (pods / "jobs/second/cordoned").exists()
+    assert (first.returncode, second.returncode) == (0, 0)
+    wait_for("both exits", lambda: len(node.client().status().exits) == 2)
+
+
 def test_an_agent_that_is_not_root_serves_nobody_else(agent: Agent) -> None:
     hers = agent.fleet.agent("hers", "sources = []")
     for path in (hers.home, *hers.home.rglob("*")):

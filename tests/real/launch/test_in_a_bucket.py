@@ -5,6 +5,7 @@ import shutil
 import signal
 import tempfile
 import time
+import zlib
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,7 +13,7 @@ import pytest
 from safetensors.torch import load_file
 
 from compatibility.releases import as_users_code, unpack_code
-from gridctl.common.folder_log import FolderLog
+from gridctl.common.folder_log import FolderLog, open_folder_bucket
 from support.fleets.agents import free_port, wait_for
 from support.fleets.one_line import (
     AGREED,
@@ -28,6 +29,7 @@ from support.marks import in_full
 from support.services.azurite import azurite
 from support.services.seaweedfs import BUCKET, Server, seaweedfs
 
+GRACE_S = 30.0
 #: A node has its own working directory, $TMPDIR and /dev/shm. Links lead to the files that the test uses.
 OWN_DISKS = """set -e
 mount -t tmpfs none /dev/shm
@@ -197,6 +199,57 @@ def test_a_notice_to_one_node_saves_the_job_although_its_credentials_have_expire
         assert training.rows(0)[logged][0] >= reached
         assert not list(Path(disk).glob("gridctl-kept-*"))
     training.check_against_torchrun(tmp_path / "reference")
+
+
+@pytest.mark.timeout(1500)
+@pytest.mark.parametrize("level", in_full("live", "checkpoint"))
+def test_a_job_on_rented_machines_outlives_a_notice_its_credentials_and_all_machines(
+    machine, tmp_path, level
+) -> None:
+    credentials = tmp_path / "credentials"
+    profile = f"[default]\naws_access_key_id={machine.environ['AWS_ACCESS_KEY_ID']}\naws_secret_access_key="
+    credentials.write_text(profile + machine.environ["AWS_SECRET_ACCESS_KEY"])
+    own = {"AWS_ACCESS_KEY_ID": "", "AWS_SHARED_CREDENTIALS_FILE": str(credentials)}
+    own |= {"GRIDCTL_DEMO_SAVE_STEPS": "100000", "WANDB_API_KEY": "0123456789abcdef-made-up"}
+    training = Training(machine.folder, TRAINER, 2)
+
+    def new_machines() -> list[Launcher]:
+        launchers = [node(machine, "--nnodes=2", f"--protect={level}", **own) for _ in range(2)]
+        training.advances()
+        return launchers
+
+    first = new_machines()
+    noticed = next(one for one in first if one is not host_of(machine))
+    noticed.process.terminate()
+    assert noticed.process.wait(GRACE_S) == 75
+    assert [launcher.status() for launcher in first] == [75, 75]
+
+    second = new_machines()
+    steps = [row[0] for row in training.rows(0)]
+    assert len(steps) - len(set(steps)) <= 1, "only the hook that logs the saved step runs again"
+    credentials.write_text(f"{profile}expired")
+    wait_for("the store's answer", lambda: any("(SignatureDoesNotMatch: " in one.log for one in second))
+    reached = training.step()
+    credentials.write_text(profile + machine.environ["AWS_SECRET_ACCESS_KEY"])
+    wait_for("a later checkpoint is in the bucket", lambda: stored_step(machine) > reached)
+    for launcher in second:
+        launcher.lose()
+
+    logged = len(training.rows(0))
+    third = new_machines()
+    training.stop_soon()
+    assert [launcher.status() for launcher in third] == [0, 0]
+    assert training.rows(0)[logged][0] >= reached
+    training.check_against_torchrun(tmp_path / "reference")
+
+    store = open_folder_bucket(machine.environ["GRIDCTL_HOME"])
+    written = [launcher.log.encode() for launcher in machine.launchers]
+    for path in (found["path"] for batch in store.list() for found in batch):
+        content = bytes(store.get(path).bytes())
+        written.append(zlib.decompress(content) if path.startswith("log/") else content)
+    given = machine.environ | own
+    planted = [given[name] for name in ("WANDB_API_KEY", "GRIDCTL_JOB_SECRET", "AWS_SECRET_ACCESS_KEY")]
+    assert [text for text in (*planted, "PRIVATE KEY") if any(text.encode() in one for one in written)] == []
 
 
 def test_the_output_reaches_the_bucket_and_a_secret_does_not(machine) -> None:

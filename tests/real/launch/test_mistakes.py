@@ -90,10 +90,20 @@ def fill(disk: Path) -> None:
             file.write(bytes(4096))
 
 
-def test_a_disk_that_is_full_at_the_start_is_named(machine, small_disk) -> None:
-    Training(machine.folder, COUNTER, 1)
+def test_a_full_disk_runs_a_new_job_unprotected_and_passes_over_no_stopped_one(machine, small_disk) -> None:
+    (machine.folder / "train.py").write_text("import sys\nprint('it trains')\nsys.exit(int(sys.argv[1]))")
+
+    def launch(folder: str, status: int):
+        flags = (f"--folder={small_disk}/{folder}", "--max-restarts=0")
+        return machine.launch(*flags, command=("python", "train.py", str(status)))
+
+    assert launch("used", 3).status()
     fill(small_disk)
-    assert "there is no space left in" in message(machine.launch(f"--folder={small_disk}/jobs"), 1)
+    assert "there is no space left in" in message(launch("used", 3), 1)
+    new = launch("new", 0)
+    assert new.status() == 0
+    assert "it is UNPROTECTED, and runs as under torchrun: there is no space left in" in new.log
+    assert "it trains" in new.log
 
 
 @pytest.mark.matrix

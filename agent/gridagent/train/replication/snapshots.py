@@ -366,6 +366,8 @@ class Snapshots:
 
     def _decrypting(self, file: BinaryIO) -> BinaryIO:
         if (header := snapshot_file.read_header(file)) is None:
+            if self.replication and self.replication.is_signed:
+                raise CheckpointError("it is not encrypted, so this job has not written it")
             return file
         key = self._keys.key_of(header) or bytes.fromhex(
             self._runtime.agent.request("snapshot_key", {}, _TIMEOUT_S)
