@@ -1,9 +1,9 @@
-"""How fast a launched job uploads a checkpoint to its bucket, beside a bare client.
+"""How long a launched job takes from a notice to a safe state in its bucket, beside a bare upload.
 
 usage: python benchmarks/uploads.py [--megabytes 100 1000]
 
-The bucket is SeaweedFS on loopback (`make .venv/seaweedfs`). gridctl's time runs from a checkpoint's first
-object to its manifest. The bare client is obstore, which puts objects of the same sizes from eight threads.
+The bucket is SeaweedFS on loopback (`make .venv/seaweedfs`). gridctl's time runs from SIGTERM to the
+checkpoint's manifest. The bare client is obstore, which puts objects of the same sizes from eight threads.
 """
 
 import argparse
@@ -19,8 +19,9 @@ from obstore.store import S3Store, from_url
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 
+from gridagent.wire.exits import EXIT_REQUEUE
 from support.fleets.agents import wait_for
-from support.fleets.one_line import AGREED, Workstation, workstation
+from support.fleets.one_line import Launcher, workstation
 from support.services.seaweedfs import BUCKET, seaweedfs
 
 SCRIPT = """\
@@ -45,21 +46,16 @@ def sizes_in(store: S3Store) -> dict[str, int]:
     return {found["path"]: found["size"] for batch in store.list("checkpoints") for found in batch}
 
 
-def upload(machine: Workstation, store: S3Store) -> tuple[float, list[int]]:
-    """Return the time of one checkpoint's upload, and the sizes of the objects that came in that time."""
+def save_at_notice(launcher: Launcher, store: S3Store) -> tuple[float, list[int]]:
+    """Return the time from SIGTERM to the manifest, and the sizes of the objects that came in that time."""
     known = sizes_in(store)
-    first: dict[str, int] = {}
-    began_s = 0.0
-    with ThreadPoolExecutor(1) as pool:
-        pool.submit(machine.do, "checkpoint", "now", "train", *AGREED)
-        while True:
-            new = {path: size for path, size in sizes_in(store).items() if path not in known}
-            if new and not first:
-                first = new
-                began_s = time.monotonic()
-            if any(path.endswith(".manifest") for path in new):
-                return time.monotonic() - began_s, [size for path, size in new.items() if path not in first]
-            time.sleep(POLL_S)
+    began_s = time.monotonic()
+    launcher.process.terminate()
+    while True:
+        new = {path: size for path, size in sizes_in(store).items() if path not in known}
+        if any(path.endswith(".manifest") for path in new):
+            return time.monotonic() - began_s, list(new.values())
+        time.sleep(POLL_S)
 
 
 def bare_s(store: S3Store, sizes: list[int]) -> float:
@@ -80,21 +76,30 @@ def bare_s(store: S3Store, sizes: list[int]) -> float:
     return took_s
 
 
-def measure(folder: Path, megabytes: int) -> None:
-    url = f"s3://{BUCKET}/{megabytes}"
+def one_round(folder: Path, megabytes: int) -> tuple[float, float]:
+    """Return gridctl's time and the bare client's."""
+    url = f"s3://{BUCKET}/{folder.name}"
     store = from_url(url)
     with workstation(folder, is_quiet=True) as machine:
         (folder / "train.py").write_text(SCRIPT)
-        machine.environ |= {"GRIDCTL_HOME": url, "GRIDCTL_JOB_SECRET": "the secret of this benchmark"}
-        machine.launch(f"--folder={url}", "--no-keep-warm", command=("python", "train.py", str(megabytes)))
+        machine.environ["GRIDCTL_JOB_SECRET"] = "the secret of this benchmark"
+        launcher = machine.launch(f"--folder={url}", command=("python", "train.py", str(megabytes)))
         wait_for("the first checkpoint", lambda: any(path.endswith(".manifest") for path in sizes_in(store)))
-        shares = []
-        for _ in range(ROUNDS):
-            time.sleep(3)  # in which the state changes
-            took_s, sizes = upload(machine, store)
-            shares.append(bare_s(store, sizes) / took_s)
-    spread = f"{min(shares):.2f} to {max(shares):.2f}"
-    print(f"{megabytes} MB: {statistics.median(shares):.2f} of the bare client's rate ({spread})", flush=True)
+        time.sleep(5)  # in which the state changes
+        took_s, sizes = save_at_notice(launcher, store)
+        assert launcher.status() == EXIT_REQUEUE
+    store.delete(list(sizes_in(store)))
+    return took_s, bare_s(store, sizes)
+
+
+def measure(folder: Path, megabytes: int) -> None:
+    times_s = [one_round(folder / f"{megabytes}-{number}", megabytes) for number in range(ROUNDS)]
+    ratios = [own_s / floor_s for own_s, floor_s in times_s]
+    own_s, floor_s = map(statistics.median, zip(*times_s, strict=True))
+    spread = f"{min(ratios):.2f} to {max(ratios):.2f}"
+    print(
+        f"{megabytes} MB: {statistics.median(ratios):.2f} ({spread}); {own_s:.2f} s against {floor_s:.2f} s"
+    )
 
 
 def main() -> None:
@@ -104,7 +109,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder, seaweedfs(Path(folder, "s3")) as server:
         os.environ.update(server.environ)
         for megabytes in options.megabytes:
-            measure(Path(folder, str(megabytes)), megabytes)
+            measure(Path(folder), megabytes)
 
 
 if __name__ == "__main__":

@@ -71,7 +71,6 @@ def install(package: ModuleType) -> None:
             name,
             (package.Trainer, "_run_stage"),
             (hooks, "_call_setup_hook _call_callback_hooks _call_lightning_module_hook"),
-            (hooks, "_call_callbacks_load_state_dict"),
             *((loops, loop) for loop in _LOOP_METHODS),
             *((getattr(loops, loop, None), methods) for loop, methods in _LOOP_METHODS.items()),
         )
@@ -80,7 +79,6 @@ def install(package: ModuleType) -> None:
         lightning_sizes.install(package)
         wrap(hooks, "_call_setup_hook", adapter.setup)
         wrap(hooks, "_call_callback_hooks", adapter.call_callbacks)
-        wrap(hooks, "_call_callbacks_load_state_dict", _load_callbacks)
         wrap(package.Trainer, "fit", _fit_without_lost_checkpoint)
         wrap(package.Trainer, "_run_stage", adapter.run_stage)
     if set_up.why:
@@ -91,12 +89,6 @@ def _fit_without_lost_checkpoint(fit: Callable[..., Any], *args: Any, **kwargs: 
     if is_lost(kwargs.get("ckpt_path")) and kwargs["ckpt_path"] not in _KEYWORDS_FOR_PATHS:
         kwargs["ckpt_path"] = None
     return fit(*args, **kwargs)
-
-
-def _load_callbacks(load: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-    """Lightning resumes unasked from what `OnExceptionCheckpoint` has saved, and not every callback can."""
-    with contextlib.suppress(Exception) if gets_state_from_gridctl() else contextlib.nullcontext():
-        load(*args, **kwargs)
 
 
 class _Adapter:

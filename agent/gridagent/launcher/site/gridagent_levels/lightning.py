@@ -24,6 +24,7 @@ from torch.utils.data import DataLoader
 
 from . import LIGHTNING, epoch_averages, resume_check, stepping_down, streams, workers
 from .continuing import START_UP
+from .lightning_start import as_at_first
 from .report import say, tell
 from .saves import RunSaves, checkpoint_folders, lead_to
 from .saving import Saver, Unprotected, count_bytes
@@ -79,7 +80,7 @@ def install(module: ModuleType) -> None:
             (trainer.fit_loop, "on_run_start"),
             make_check,
         )
-        with contextlib.ExitStack() as ends, run:
+        with contextlib.ExitStack() as ends, run, as_at_first(trainer):
             return fit(trainer, *args, **kwargs)
 
     save = module.Trainer.save_checkpoint

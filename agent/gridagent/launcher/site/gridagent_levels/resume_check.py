@@ -171,7 +171,7 @@ class ResumeCheck:
     def _refuse(self, why: str) -> None:
         """Try the job's next state in a new process. The start counts as one, if little is lost by it."""
         with _guard():
-            if self._saves.pass_over(self.resumed_path, even_if_last=_is_young()):
+            if self._saves.pass_over(self.resumed_path, even_if_last=is_young()):
                 print(
                     f"gridagent: {why}; the job starts again without that save", file=sys.stderr, flush=True
                 )
@@ -198,7 +198,7 @@ class ResumeCheck:
         return Subject({_MODEL: self._model}, optimizers, {**roots, "": sys.modules["__main__"]}, (), own)
 
 
-def _is_young() -> bool:
+def is_young() -> bool:
     began_ns = job_began_ns()
     return began_ns is not None and time.time() - began_ns / 1e9 < GIVEN_UP_S_MAX
 
@@ -206,7 +206,7 @@ def _is_young() -> bool:
 def _can_begin_again() -> bool:
     """Return whether a job that has failed before gridctl's first checkpoint can cheaply be exact again."""
     will_have_checkpoints = not os.environ.get(FRAMEWORK_SAVES) and os.environ.get(SAVE_EVERY) != "off"
-    return will_have_checkpoints and USES_ALL_RESTARTS not in os.environ and _is_young()
+    return will_have_checkpoints and USES_ALL_RESTARTS not in os.environ and is_young()
 
 
 def _listed(part: str, names: list[str]) -> str:
