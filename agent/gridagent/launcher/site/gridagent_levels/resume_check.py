@@ -199,6 +199,7 @@ class ResumeCheck:
 
 
 def is_young() -> bool:
+    """Return whether the job would lose little by beginning again."""
     began_ns = job_began_ns()
     return began_ns is not None and time.time() - began_ns / 1e9 < GIVEN_UP_S_MAX
 
