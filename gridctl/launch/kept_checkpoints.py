@@ -33,10 +33,10 @@ class KeptCheckpoints:
                 break
         self._earlier = self._manifests()  #: any checkpoint of this start replaces these
 
-    def close(self) -> None:
+    def close(self, why_needed: str = "") -> None:
         """Remove the folder, unless it may have the only copy of a checkpoint. Never raises."""
         try:
-            why = self._why_needed()
+            why = why_needed or self._why_needed()
         except (OSError, UsageError) as error:
             why = str(error)
         if why:

@@ -5,6 +5,7 @@ The ranks may lower it further, once they know their stack (`gridagent_levels/ch
 
 import contextlib
 from dataclasses import dataclass
+from pathlib import Path
 
 from gridagent.launcher.site import gridagent_levels as names
 from gridagent.launcher.site.gridagent_levels.frameworks import BY_NAME
@@ -87,6 +88,15 @@ def rank_variables(job: JobFolder, number: int, start: Start, framework: str) ->
         names.FRAMEWORK_SAVES: "1" if start.framework_saves else "",
         names.ACCEPTS_CHANGES: "1" if start.accepts_changes else "",
     }
+
+
+def carried_saves_variables(folder: Path, *, has_save: bool) -> dict[str, str]:
+    """Return what replaces some of `rank_variables` if a bucket carries the framework's saves."""
+    variables = {names.SAVES_FOLDER: str(folder), names.SAVES_ARE_CARRIED: "1"}
+    if has_save:
+        why = "it continues from a save of its framework"
+        variables |= {names.FRAMEWORK_SAVES: "1", names.LEVEL: CHECKPOINT, names.LEVEL_WHY: why}
+    return variables
 
 
 def kept_lowering(job: JobFolder) -> Lowering | None:

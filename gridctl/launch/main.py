@@ -144,7 +144,7 @@ def run(options: Options) -> int:
                 if not (launch.place.shares_log and seated.position):
                     say(seated.why)
                 return seated.status
-            node = _prepare(options, arrival.launch, seated, signals, cpus, has_secret=bool(secret))
+            node = _prepare(options, arrival.launch, seated, signals, cpus, secret=secret)
         except OSError as error:
             raise LaunchFailed(folder_problem(launch.top, error)) from error
         if seated.seat.position:
@@ -239,7 +239,7 @@ def _prepare(
     signals: Signals,
     cpus: Sequence[Sequence[int]] = (),
     *,
-    has_secret: bool = False,
+    secret: str = "",
 ) -> Node:
     """Print the first lines, and return the node. Raises `OSError` or `LaunchFailed`."""
     seat, start = seated.seat, seated.start
@@ -250,7 +250,7 @@ def _prepare(
         notifies = bool(launch.notify) or (launch.top / "notify.toml").exists()
         say(
             *banner.first_lines(
-                launch, seat.job, start, restarts_max=restarts_max, notifies=notifies, has_secret=has_secret
+                launch, seat.job, start, restarts_max=restarts_max, notifies=notifies, has_secret=bool(secret)
             )
         )
     program = [launch.script.python, "-P", "-m", "gridagent", "exec", f"--job={seat.job}"]
@@ -273,4 +273,4 @@ def _prepare(
     if log_folder and not options.extras.log_dir:
         say(f"the ranks' output is written to {log_folder}")
     own = own_ranks.OwnRanks(options.extras, log_folder, cpus)
-    return Node(launch, seated, RankLine(program=program, environ=environ, own=own), signals)
+    return Node(launch, seated, RankLine(program=program, environ=environ, own=own), signals, secret)

@@ -16,6 +16,7 @@ from gridagent.wire.levels import RESTART
 from gridctl.common.bucket_output import BucketOutput
 from gridctl.common.job_folder import EXIT_STOPPED, Ending, JobFolder
 from gridctl.launch import banner, levels, parts, verdicts
+from gridctl.launch.bucket_saves import BucketSaves
 from gridctl.launch.contact import Contact
 from gridctl.launch.election import Silence
 from gridctl.launch.gathering import Launch
@@ -64,10 +65,19 @@ class RankLine:
     own: OwnRanks
 
 
+def _with_saves(line: RankLine, saves: BucketSaves) -> RankLine:
+    """A job that has a save of its framework loads no checkpoint of gridctl's."""
+    variables = levels.carried_saves_variables(saves.folder, has_save=saves.has_save)
+    program = [*line.program, *(["--fresh"] if saves.has_save else [])]
+    return replace(line, program=program, environ={**line.environ, **variables})
+
+
 class Node:
     """Raises `OSError` or `LaunchFailed` before any rank has started, and never afterwards."""
 
-    def __init__(self, launch: Launch, seated: Seated, line: RankLine, signals: Signals) -> None:
+    def __init__(
+        self, launch: Launch, seated: Seated, line: RankLine, signals: Signals, secret: str = ""
+    ) -> None:
         job, seat, start = seated.job, seated.seat, seated.start
         self._part = seated.part
         self._contact = seated.contact
@@ -81,6 +91,8 @@ class Node:
         self._scratch: Scratch | None = None
         self._agent: parts.Agent | None = None
         self._kept_checkpoints: KeptCheckpoints | None = None
+        self._saves: BucketSaves | None = None
+        self._has_finished = False
         if not start.in_site_fleet:
             self._scratch = Scratch()
             keys: dict[str, object] = (
@@ -93,6 +105,10 @@ class Node:
                     self._scratch.disk.parent, start.bucket, job_id(seated.part, start)
                 )
                 own_disk = self._kept_checkpoints.path
+                if secret and launch.place.total == 1 and start.level != RESTART:
+                    name = job_id(seated.part, start)
+                    self._saves = BucketSaves(start.bucket, name, secret, own_disk / "saves")
+                    line = _with_saves(line, self._saves)
             self._agent = parts.Agent(
                 seated.part,
                 self._scratch,
@@ -129,8 +145,9 @@ class Node:
         with contextlib.ExitStack() as stack:
             if self._scratch:
                 stack.callback(self._scratch.remove)
-            if self._kept_checkpoints:
-                stack.callback(self._kept_checkpoints.close)
+            if self._saves:
+                self._saves.start()
+            stack.callback(self._leave_last_state)
             if self._scratch and agent:
                 target = self._part.output / self._seat.node
                 self._scratch.keep_if_killed(agent.home / "output", target)
@@ -160,11 +177,17 @@ class Node:
             )
             stack.callback(membership.close)
             ending = self._loop(membership)
-            if ending.status == 0:
+            self._has_finished = ending.status == 0
+            if self._has_finished:
                 kept += left_by_ranks()
             else:
                 pass_error_on(self._own.log_folder, os.environ)
             return ending
+
+    def _leave_last_state(self) -> None:
+        why_needed = self._saves.close(has_finished=self._has_finished) if self._saves else ""
+        if self._kept_checkpoints:
+            self._kept_checkpoints.close(why_needed)
 
     def _lead(self, term: int, lost: list[str], may_give_way: bool) -> Leader:
         controller = None

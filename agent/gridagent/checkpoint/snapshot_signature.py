@@ -26,8 +26,8 @@ def append(path: Path, name: str, trust: Path) -> None:
             file.write(signed + len(signed).to_bytes(_LENGTH_BYTES))
 
 
-def check(file: BinaryIO, name: str, header: snapshot_file.Header | None, trust: Path) -> None:
-    """Raise `CheckpointError` unless a node of the fleet has signed this snapshot. Also raises `OSError`."""
+def signer_of(file: BinaryIO, name: str, header: snapshot_file.Header | None, trust: Path) -> identity.Peer:
+    """Return the node of the fleet that has signed this snapshot. Raises `CheckpointError` or `OSError`."""
     end = file.seek(max(0, file.seek(0, io.SEEK_END) - _LENGTH_BYTES))
     file.seek(start := max(0, end - int.from_bytes(file.read())))
     try:
@@ -36,8 +36,7 @@ def check(file: BinaryIO, name: str, header: snapshot_file.Header | None, trust:
         raise CheckpointError("it is damaged, or not signed by this fleet") from None
     if header is None or body != _body(name, header) or signer.role != "node":
         raise CheckpointError(f"its signature by {signer} is that of another snapshot")
-    if identity.is_revoked(signer, trust):
-        raise CheckpointError(f"{signer} has signed it, and is revoked")
+    return signer
 
 
 def _body(name: str, header: snapshot_file.Header) -> bytes:

@@ -1,6 +1,7 @@
 """Write one rank's checkpoints from its shared memory to its first tier, then copy them to the others.
 
 Every chunk is read back before the manifest is written, so retention never counts one that is unreadable.
+Only when the node is about to go does a bucket get the manifest first.
 """
 
 import contextlib
@@ -88,6 +89,7 @@ class Writer:
         self._began_s, self._gap_s = -math.inf, math.inf
         self._copy_errors: dict[str, str] = {}  #: by tier
         self._late: dict[str, tuple[Manifest, bytes]] = {}  #: by tier: the last one, if it was left out
+        self._is_last = threading.Event()  #: the node may go at any moment
         self._scratch = _Scratch()
         self._frozen = FrozenChunks(self._disk, KEY_LIFETIME_S)
         self.models = b""  #: see `Manifest.models`
@@ -95,6 +97,7 @@ class Writer:
     def begin(self, shard: Shard, memory: memoryview | GuestMemory) -> None:
         """Start a checkpoint. `memory` must not change until `commit` has returned."""
         self.abandon()
+        self._is_last.clear()
         self._gap_s, self._began_s = time.monotonic() - self._began_s, time.monotonic()
         for tier, flow in self._flows.items():
             if getattr(shard.order.schedule, f"{tier}_each", 1) <= 1:
@@ -192,6 +195,7 @@ class Writer:
         return [error for tier in tiers if (error := self._copy_errors.get(tier))]
 
     def _hurry(self) -> None:
+        self._is_last.set()
         for flow in self._flows.values():
             flow.promote("last checkpoint")
         for copy in self._copies.values():
@@ -249,7 +253,8 @@ class Writer:
     def _copy(self, tier: str, shard_manifest: Manifest, signed: bytes, key: bytes) -> None:
         try:
             with self._marked(shard_manifest.shard, tier):
-                reason = _TierCopy(self._places, tier, shard_manifest, key, self._flows[tier]).run(signed)
+                copy = _TierCopy(self._places, tier, shard_manifest, key, self._flows[tier], self._is_last)
+                reason = copy.run(signed)
         except CheckpointError as error:
             reason, self._key_until_s = f"a chunk in {self._disk} is damaged: {error}", 0.0
             self._frozen.forget()
@@ -278,8 +283,16 @@ class _TierCopy:
     """Copies one shard to the holders of one tier. A holder that fails is skipped; the others go on."""
 
     def __init__(
-        self, places: TierStores, tier: str, shard_manifest: Manifest, key: bytes, flow: BackgroundFlow
+        self,
+        places: TierStores,
+        tier: str,
+        shard_manifest: Manifest,
+        key: bytes,
+        flow: BackgroundFlow,
+        is_last: threading.Event,
     ) -> None:
+        self._is_last = is_last
+        self._unread: list[tuple[str, str, bytes, Chunk]] = []  #: arguments of `_read_back`
         self._flow = flow
         self._places = places
         self._disk, self._tier, self._manifest, self._key = places.first, tier, shard_manifest, key
@@ -312,8 +325,9 @@ class _TierCopy:
         ) // (shard.order.schedule.data if self._tier == "erasure" else 1)
         with ThreadPoolExecutor(THREADS) as pool:
             list(pool.map(self._chunk, chunks.values()))
-        for node in self._stores.keys() - self._failed.keys():
-            self._put(node, shard.path, signed)
+            for node in self._stores.keys() - self._failed.keys():
+                self._put(node, shard.path, signed)
+            list(pool.map(lambda unread: self._read_back(*unread), self._unread))
         return "; ".join(self._failed.values()) if self._stores else "the job has too few nodes"
 
     def _chunk(self, chunk: Chunk) -> None:
@@ -330,16 +344,22 @@ class _TierCopy:
             if node in lacking:
                 path = chunk_path(shard, chunk, self._tier, node)
                 self._put(node, path, self._scratch.encrypt(key, piece, path))
-                if self._tier == "object" and node not in self._failed:  # it may be the only lasting copy
+                if self._tier != "object" or node in self._failed:
+                    continue
+                if self._is_last.is_set():
+                    self._unread.append((node, path, key, chunk))
+                else:  # it may be the only lasting copy
                     self._read_back(node, path, key, chunk)
 
     def _read_back(self, node: str, path: str, key: bytes, chunk: Chunk) -> None:
         try:
             check_stored(self._stores[node], path, key, chunk, self._manifest.shard.order.hash)
         except OSError as error:
+            if isinstance(error, ConnectionError) and self._is_last.is_set():
+                return  # that proves no damage, and no later copy will come
             self._failed[node] = f"{self._stores[node]}: {error}"
             with contextlib.suppress(OSError):  # by its size, the next copy would take it for sound
-                self._places.direct_store(self._tier).remove([path])
+                self._places.direct_store(self._tier).remove([self._manifest.shard.path, path])
 
     def _put(self, node: str, path: str, content: keys.Bytes) -> None:
         if self._tier == "object":  # its library keeps the sockets to itself

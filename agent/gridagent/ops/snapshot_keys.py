@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 
+from gridagent import identity
 from gridagent.checkpoint import keys, snapshot_file, snapshot_signature
 from gridagent.checkpoint.rpc import CheckpointError
 from gridagent.errors import OpFailed
@@ -58,7 +59,9 @@ class SnapshotKeys:
                     with self._store.path(snapshot, wanted=True).open("rb") as file:
                         header = snapshot_file.read_header(file)
                         if is_signed:
-                            snapshot_signature.check(file, snapshot.name, header, self._trust)
+                            signer = snapshot_signature.signer_of(file, snapshot.name, header, self._trust)
+                            if identity.is_revoked(signer, self._trust):
+                                raise CheckpointError(f"{signer} has signed it, and is revoked")
                     if header:
                         return plain(SnapshotOffer(self._offers.make(), header.key))
                 case _Unlock(release):

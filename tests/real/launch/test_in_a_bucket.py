@@ -1,6 +1,7 @@
 """A job whose folder is in a bucket outlives all its machines. Each node has temporary folders of its own."""
 
 import os
+import re
 import shutil
 import signal
 import tempfile
@@ -250,6 +251,31 @@ def test_a_job_on_rented_machines_outlives_a_notice_its_credentials_and_all_mach
     given = machine.environ | own
     planted = [given[name] for name in ("WANDB_API_KEY", "GRIDCTL_JOB_SECRET", "AWS_SECRET_ACCESS_KEY")]
     assert [text for text in (*planted, "PRIVATE KEY") if any(text.encode() in one for one in written)] == []
+
+
+def test_a_frameworks_own_save_reaches_a_new_machine_encrypted(machine, tmp_path) -> None:
+    training = Training(machine.folder, TRAINER, 2)
+    script = machine.folder / "train.py"
+    own = 'type("Own", (transformers.Trainer,), {"_run_epoch": transformers.Trainer._run_epoch})('
+    script.write_text(script.read_text().replace("= transformers.Trainer(", f"= {own}"))
+    quiet = {"GRIDCTL_DEMO_SAVE_STEPS": "100000"}
+    first = node(machine, "--nproc-per-node=2", **quiet)
+    training.advances(10)
+    first.process.terminate()
+    assert first.status() == 75
+    store = open_folder_bucket(machine.environ["GRIDCTL_HOME"])
+    stored = [bytes(store.get(found["path"]).bytes()) for batch in store.list("saves") for found in batch]
+    assert stored
+    assert not any(b"global_step" in content for content in stored)
+
+    reached = training.step()
+    second = node(machine, "--nproc-per-node=2", **quiet)
+    training.advances()
+    training.stop_soon()
+    assert second.status() == 0
+    assert int(re.search(r"Trainer resumes from step (\d+)", second.log)[1]) >= reached
+    assert not [found for batch in store.list("saves") for found in batch]
+    training.check_against_torchrun(tmp_path / "reference")
 
 
 def test_the_output_reaches_the_bucket_and_a_secret_does_not(machine) -> None:

@@ -151,7 +151,9 @@ class Job:
                     term = self.folder.term_file(shared_files.newest(self.folder.terms) + 1)
                     shared_files.claim(term, Term(start=seat.start, node=seat.node))
                 return 1
-            node = main._prepare(options, arrival.launch, seated, signals, has_secret=self.keeper == NODE)
+            node = main._prepare(
+                options, arrival.launch, seated, signals, secret=_SECRET * (self.keeper == NODE)
+            )
         except (OSError, LaunchFailed) as error:
             LOG.note(f"cannot join: {error}")
             return 1

@@ -49,6 +49,8 @@ VARIABLES = (
 RESUME = "GRIDAGENT_RESUME"
 #: With "1", each node has a `SAVES_FOLDER` of its own, so no rank could load what another has saved there.
 SAVES_ARE_LOCAL = "GRIDAGENT_SAVES_ARE_LOCAL"
+#: If set, the launcher carries such saves to the job's next machine.
+SAVES_ARE_CARRIED = "GRIDAGENT_SAVES_ARE_CARRIED"
 #: The user has given --max-restarts, and so has asked for restarts as torchrun makes them.
 USES_ALL_RESTARTS = "GRIDAGENT_USES_ALL_RESTARTS"
 #: The value of `--resume-args`.

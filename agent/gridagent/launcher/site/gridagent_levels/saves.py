@@ -24,6 +24,7 @@ _DIGITS = re.compile("[0-9]+")
 _LINK_TRIES = 3
 #: This file exists once training has changed one of the script's variables.
 _SCRIPT_STATE = "script-has-state"
+_FINGERPRINTS = "fingerprints"
 _FINGERPRINTS_KEPT = 8
 #: Another rank, or another thread, may finish a save this much later than a rank takes its fingerprint.
 _WRITTEN_LATER_NS = 60 * 10**9
@@ -113,8 +114,10 @@ class RunSaves:
 
     def _fingerprint_file(self, path: str) -> str:
         rank = f"{os.environ.get('RANK', '0')}-of-{os.environ.get('WORLD_SIZE', '1')}"
-        name = hashlib.sha256(os.fsencode(os.path.realpath(path))).hexdigest()[:16]
-        return os.path.join(self._folder, "fingerprints", rank, f"{name}.json")
+        real, inside = os.path.realpath(path), os.path.realpath(self._folder) + os.sep
+        place = real[len(inside) :] if real.startswith(inside) else real  # a bucket may move the folder
+        name = hashlib.sha256(os.fsencode(place)).hexdigest()[:16]
+        return os.path.join(self._folder, _FINGERPRINTS, rank, f"{name}.json")
 
     def pass_over(self, path: str, *, even_if_last: bool) -> bool:
         """Have no later process resume from a save, if another is left. Return whether none will."""
@@ -263,6 +266,24 @@ def can_resume(folder: str, *, from_own: bool) -> bool:
 def has_script_state(folder: str) -> bool:
     """Return whether the script keeps state that no framework loads for it."""
     return os.path.exists(os.path.join(folder, _SCRIPT_STATE))
+
+
+def needed_to_resume(folder: str, index: bytes) -> list[str]:
+    """Return the files and folders that another machine needs beside this content of the index."""
+    beside = [os.path.join(folder, name) for name in (_FINGERPRINTS, _SCRIPT_STATE)]
+    ours = [Save(*run["ours"]).path for run in json.loads(index).values() if run.get("ours")]
+    return [*ours, *filter(os.path.exists, beside)]
+
+
+def write_moved_index(folder: str, index: bytes, earlier_folder: str) -> None:
+    """Write an index whose saves have been moved into this folder."""
+    runs = json.loads(index)
+    for run in runs.values():
+        if run.get("ours"):
+            save = Save(*run["ours"])
+            run["ours"] = save._replace(path=os.path.join(folder, os.path.relpath(save.path, earlier_folder)))
+    with open(os.path.join(folder, INDEX), "w", encoding="utf-8") as file:
+        json.dump(runs, file)
 
 
 def _runs_in(folder: str) -> list[dict[str, Any]]:

@@ -24,6 +24,7 @@ from . import (
     SAVE_EVERY,
     SAVE_SIGNAL,
     SAVE_SPACE,
+    SAVES_ARE_CARRIED,
     SAVES_ARE_LOCAL,
     SAVES_FOLDER,
     pace,
@@ -57,7 +58,7 @@ def begin_run(output: str) -> tuple[RunSaves, bool]:
         raise Unprotected(
             "only a job of `gridctl launch` with a folder of its own has a place for checkpoints"
         )
-    if os.environ.get(SAVES_ARE_LOCAL):
+    if os.environ.get(SAVES_ARE_LOCAL) and not os.environ.get(SAVES_ARE_CARRIED):
         raise Unprotected("its nodes share no folder for the framework's checkpoints")
     if not os.access(folder, os.W_OK):
         raise Unprotected(f"its ranks cannot write to {folder}")
