@@ -51,9 +51,9 @@ spec:
             limits: {nvidia.com/gpu: 8}
           volumeMounts:
             - {name: gridagent, mountPath: /var/lib/gridagent/pods, subPathExpr: jobs/$(POD_JOB_UID)}
-            - {name: shm, mountPath: /dev/shm}
+            - {name: shm, mountPath: /dev/shm, subPathExpr: job-$(POD_JOB_UID)}
       volumes:
         - name: gridagent  # the agent's sockets; the pod sees only its own Job's folder
           hostPath: {path: /var/lib/gridagent/pods, type: Directory}
-        - name: shm  # a container's own has only 64 MB
-          emptyDir: {medium: Memory}
+        - name: shm  # a container's own has only 64 MB, and an emptyDir would block `kubectl drain`
+          hostPath: {path: /dev/shm, type: Directory}

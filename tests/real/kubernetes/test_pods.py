@@ -33,9 +33,9 @@ def test_the_ranks_of_index_0_move_and_the_job_completes_without_their_node(clus
     with Training(cluster, tmp_path, "move", ranks_per_pod=2) as job:
         ready(client, job)
         (pod, node), others = job.place(0), [job.place(1), job.place(2)]
-        visible = cluster.kubectl("exec", pod, "--", "find", DEFAULT_HOME)
+        visible = cluster.kubectl("exec", pod, "--", "find", DEFAULT_HOME, "/dev/shm")
         assert "agent.sock" in visible
-        assert not re.search(r"trust|\.key|\.pem", visible)
+        assert not re.search(r"trust|\.key|\.pem|/jobs|/dev/shm/(job-|tmp)", visible)
         plan = client.plan(Request(node=node))
         assert [move.rank for move in plan.moves] == [0, 1]
         assert not [note for note in plan.notes if "Job" in note]

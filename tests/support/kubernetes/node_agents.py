@@ -23,7 +23,7 @@ YES = {"who": "ann", "reason": "a test", "yes": True}
 
 @contextmanager
 def node_agents(cluster: Cluster, memory: Path, policy: str = "") -> Iterator[Client]:
-    """`memory` is an empty folder for snapshots, which pods can write only below /dev/shm."""
+    """`memory` is an empty folder for snapshots."""
     with swap_fleet() as fleet:
         for name, address in cluster.nodes.items():
             cluster.kubectl("uncordon", name)

@@ -13,7 +13,7 @@ from support.fleets.agents import free_port, wait_for
 from support.programs import need
 
 BUCKET = "jobs"
-_KEY, _SECRET = "key", "secret"
+_KEY, _SECRET = "key", "made-up-password-of-the-store"
 
 
 @dataclass(frozen=True)
