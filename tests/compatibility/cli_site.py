@@ -33,6 +33,19 @@ QUERIES = (
     " team list; attest status; fabric paths; policy status; config show; controller status"
 ).split("; ")
 
+#: Stored snapshots are put into a running series. That must be one without signatures, as each of theirs was.
+EARLIER_AGENT = """\
+import runpy
+from msgspec.structs import replace
+from gridagent.daemon import Daemon
+status = Daemon.status
+def unsigned(self):
+    found = status(self)
+    return replace(found, signs_snapshots=False) if hasattr(found, "signs_snapshots") else found
+Daemon.status = unsigned
+runpy.run_module("gridagent", run_name="__main__")
+"""
+
 
 class Site:
     def __init__(self, root: Path, day: str) -> None:
@@ -51,6 +64,7 @@ class Site:
         clock = Path(__file__).with_name("clock.c")
         subprocess.run([need("gcc"), "-shared", "-fPIC", "-o", root / "clock.so", clock], check=True)
         (root / "job").mkdir()
+        (root / "job/earlier_agent.py").write_text(EARLIER_AGENT)
         for script in Path(__file__).parent.glob("train*.py"):
             shutil.copy(script, root / "job")
 
@@ -104,7 +118,7 @@ class Site:
 
     def serve(self):
         for node in NODES:
-            self.start("gridagent", "serve", "--home", self.root / node)
+            self.start("earlier_agent", "serve", "--home", self.root / node)
         self.until(lambda: all(node["status"] for node in self.data("nodes")))
 
     def train(self, job, port, *flags, nodes=("n1", "n2"), script=("train.py",)):

@@ -9,6 +9,7 @@ from gridagent.launcher.site.gridagent_levels.output_guard import hold_outputs_i
 from gridagent.train.collectives.failures import StepAborted
 from gridagent.train.collectives.group import GroupError
 from gridagent.train.context import CONTEXT
+from gridagent.train.data import worker_rng
 from gridagent.train.errors import SessionError
 from gridagent.train.frameworks import enable
 from gridagent.train.frameworks.accelerate import AccelerateSession
@@ -49,6 +50,7 @@ if CONTEXT.agent_socket and not CONTEXT.takes_quorum_steps:
     workers.install()
 if CONTEXT.agent_socket:
     EFFECTS.watch()
+    worker_rng.install()
 if CONTEXT.waits_for_checkpoint:
     hold_outputs_if_resuming()
 if CONTEXT.is_live:

@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from gridagent.launcher.runner.options import read_sizes
 from gridagent.train.costs import GUARD_TIME
-from gridagent.train.data import sampler_state
+from gridagent.train.data import sampler_state, worker_rng
 from gridagent.train.data.batch import Sample
 from gridagent.train.data.full_size import sharding_of
 from gridagent.train.data.parts import EPOCH_NAMES, parts_of
@@ -239,6 +239,8 @@ class ReplayedLoader:
             with sampler_state.noting_changes(self.roots()) as changed:
                 batch = next(self._iterator, _END)
             first = with_samplers(settings, changed)
+            if any(workers := [worker_rng.read(part) for part in self._torch_loaders()]):
+                first["workers"] = workers
         if batch is _END:
             self.close()
             self._position = {"batches": -1, "exhausted": True}
@@ -338,6 +340,10 @@ class ReplayedLoader:
                 part._iterator = None  # new workers draw a seed, and old ones do not
             elif reused and part._iterator is None:
                 iter(part)
+        for part, states in zip(
+            self._torch_loaders(), state.get("first", {}).get("workers", ()), strict=False
+        ):
+            worker_rng.give(part, states)
         self._apply(opened)
         _restore_rng(opened["rng"])
         with self._skipping(jump):

@@ -56,6 +56,11 @@ class Rng:
             tensors[f"rng/{name}"] = generator.get_state()
         return cls(generators, tensors, random.getstate(), _numpy_state())
 
+    @classmethod
+    def read_on_host(cls) -> "Rng":
+        """Read those that a loader's worker has. It must not touch its rank's GPU."""
+        return cls({}, {"rng/torch": torch.get_rng_state()}, random.getstate(), _numpy_state())
+
     def same(self, other: "Rng") -> bool:
         """Return whether no random number was drawn between the two."""
         return (
@@ -68,7 +73,7 @@ class Rng:
     def put_back(self) -> None:
         """Restore every random state of the process."""
         torch.set_rng_state(self.tensors["rng/torch"])
-        if (own := device.current()) and DEVICE_RNG in self.tensors:
+        if DEVICE_RNG in self.tensors and (own := device.current()):
             torch.get_device_module(own).set_rng_state(self.tensors[DEVICE_RNG], own)
         for name, generator in self.generators.items():
             generator.set_state(self.tensors[f"rng/{name}"])

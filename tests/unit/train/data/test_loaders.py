@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
-from gridagent.train.data import loaders
+from gridagent.train.data import loaders, worker_rng
 from gridagent.train.data.batch import Sample
 from gridagent.train.data.loaders import adapt
 from gridagent.train.state.packing import pack, unpack
@@ -61,6 +61,7 @@ KINDS = {
 WITH_WORKERS = {
     "augmented": lambda: DataLoader(augmented(), 2, shuffle=True, num_workers=2),
     "persistent": lambda: DataLoader(Numbers(), 2, shuffle=True, num_workers=2, persistent_workers=True),
+    "both": lambda: DataLoader(augmented(), 2, shuffle=True, num_workers=2, persistent_workers=True),
 }
 
 
@@ -106,6 +107,7 @@ def test_a_loader_resumes_at_any_batch_of_any_epoch(kind, epoch, position):
 @pytest.mark.parametrize("kind", WITH_WORKERS)
 @pytest.mark.parametrize(("epoch", "position"), [(0, 3), (1, 25), (2, 30)])
 def test_workers_draw_the_same_numbers(kind, epoch, position):
+    worker_rng.install()
     wanted, found, second = moved(WITH_WORKERS[kind], epoch, position)
     assert (found, second.differs, second.unverified) == (wanted, "", "")
 
