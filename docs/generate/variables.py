@@ -17,7 +17,7 @@ _PAGE = """\
 | Variable | Default | Meaning |
 |---|---|---|
 | `GRIDCTL_HOME` | `gridctl` in `$XDG_CONFIG_HOME` and `$XDG_STATE_HOME` | One folder for all configuration and state, or the folder or bucket of `gridctl launch`. |
-| `GRIDCTL_JOB_SECRET` | unset | Nodes that share no folder must all know it, and may then join late. |
+| `GRIDCTL_JOB_SECRET` | unset | Nodes that share no folder must all know it, and may then join late. A bucket requires it, and it encrypts the keys there. |
 | `GRIDCTL_CONTEXT` | the context in use | The controller to talk to, as with `--context`. |
 | `GRIDCTL_READ_ONLY` | off | `1` refuses all changes, as with `--read-only`. |
 | `GRIDCTL_PAGER` | `$PAGER`, then `less` | Shows a table that is taller than the terminal. If empty, there is no pager. |

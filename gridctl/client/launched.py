@@ -24,6 +24,7 @@ from gridctl.home import Home
 #: How long a command waits for a controller that is starting, or for the next leader's.
 _CONTROLLER_S = 20.0
 _CONNECT_S, _POLL_S = 1.0, 0.2
+_WITHOUT_KEYS = "without-keys"
 _ID = re.compile(r"\b[a-z]{1,2}-[0-9a-f]{8,16}\b")
 
 
@@ -59,13 +60,25 @@ def _jobs_in_bucket(url: str) -> list[JobFolder]:
     atexit.register(shutil.rmtree, top, ignore_errors=True)
     log = FolderLog(url, secret_in(os.environ))
     try:
-        log.download(top, *log.newest())
+        number, entry = log.newest()
+        log.download(top, number, entry)
         found = job_folder.jobs_in(top)
+        for job in found if entry and entry.sealed else ():
+            _give_other_keys(job)
     except OSError as error:
         raise GridctlError(str(error)) from error
     if not found:
         raise UsageError(f"GRIDCTL_HOME: {url} holds no job. Give it the --folder of `gridctl launch`")
     return found
+
+
+def _give_other_keys(job: JobFolder) -> None:
+    """The reader of a history needs an identity, although it calls nobody."""
+    from gridctl.trust import Authority
+
+    shutil.rmtree(job.home / "trust", ignore_errors=True)
+    Authority.for_job(job.home / "trust", "reader")
+    (job.top / _WITHOUT_KEYS).touch()
 
 
 def bucket_of(job: JobFolder) -> str:
@@ -76,7 +89,7 @@ def bucket_of(job: JobFolder) -> str:
 
 def has_keys(job: JobFolder) -> bool:
     """Return False for the copy of a bucket's folder that was read without the job's secret."""
-    return not bucket_of(job) or any((job.home / "trust").glob("*.key"))
+    return not (job.top / _WITHOUT_KEYS).exists()
 
 
 def is_unfinished(job: JobFolder) -> bool:

@@ -39,7 +39,7 @@ _TIMEOUT_S, _CONNECT_S = 30.0, 3.0
 _READERS = 16
 _PLAIN, _SEALED = 1, 2  #: versions of an entry
 #: Of the controller's home, only what a reader of the history needs stays outside the seal.
-_PRIVATE = re.compile(r"jobs/[^/]+/controller/(?!journal/|fleet\.toml$|trust/[^/]+\.crt$|trust/crl\.pem$)")
+_PRIVATE = re.compile(r"jobs/[^/]+/controller/(?!journal/|fleet\.toml$)")
 #: A heartbeat is stored only when it has news, but each entry shows that it goes on.
 _BEATING = re.compile(r"/terms/|(?P<starts>.*/starts/)(?P<start>[0-9]+)/nodes/")
 

@@ -118,7 +118,7 @@ def run(options: Options) -> int:
             scratch = Scratch()
             held.callback(scratch.remove)
             launch = replace(launch, top=scratch.disk / "folder")
-        elif jobs.is_too_full(launch.top):
+        elif (master or launch.place.total == 1) and jobs.is_too_full(launch.top):
             scratch = Scratch()
             held.callback(scratch.remove)
             launch = replace(launch, top=scratch.disk / "folder", full_folder=str(launch.top))

@@ -117,6 +117,8 @@ def _later_steps(job: JobFolder | None, step: int) -> str:
 
 def _ended_job(home: Home) -> JobFolder | None:
     """Return the home's launched job if no controller of it is within reach, so that its files are read."""
+    if home.job and not launched.has_keys(home.job):
+        raise UsageError(f"the checkpoints of {home.job.name} are encrypted: set {SECRET} as at its start")
     return None if home.context else home.job
 
 
@@ -291,8 +293,6 @@ def export(
             source = cleanup.enter_context(
                 offline.opened(backup, read_passphrase(passphrase_file), stores, given)
             )
-        elif ended and not launched.has_keys(ended):
-            raise UsageError(f"the checkpoints of {ended.name} are encrypted: set {SECRET} as at its start")
         elif ended:
             source = offline.of_ended_job(ended, launched.bucket_of(ended), places or ())
         else:

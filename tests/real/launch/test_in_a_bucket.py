@@ -285,6 +285,8 @@ def test_the_output_reaches_the_bucket_and_a_secret_does_not(machine) -> None:
     command = ("python", "train.py", "--hub_token", secret[::-1])
     flags = (f"--folder={machine.environ['GRIDCTL_HOME']}", "--max-restarts=0")
     assert machine.launch(*flags, command=command, WANDB_API_KEY=secret).status() == 1
+    assert "[redacted]" in machine.do("logs", "train")
+    del machine.environ["GRIDCTL_JOB_SECRET"]
     assert "RuntimeError: no login with [redacted] or [redacted]" in machine.do("logs", "train")
     log = FolderLog(machine.environ["GRIDCTL_HOME"])
     (copy := machine.folder / "copy").mkdir()

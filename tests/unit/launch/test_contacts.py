@@ -175,8 +175,7 @@ def test_a_reader_without_the_secret_gets_the_history_and_nothing_to_act_with(lo
     assert {"issuer.key", "notify.toml"} < read("owner", log).keys()
     assert log.newest()[1].host.secret
     found = read("stranger", FolderLog(log.url))
-    assert found.keys() == {"ca.crt", "issuer.crt", "operator.crt", "crl.pem", "1.jsonl"}
-    assert not any(b"PRIVATE" in content for content in found.values())
+    assert found.keys() == {"1.jsonl"}
     assert not FolderLog(log.url).newest()[1].host.secret
     with pytest.raises(UsageError, match="another GRIDCTL_JOB_SECRET"):
         FolderLog(log.url, "another secret than theirs").newest()
