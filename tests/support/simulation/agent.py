@@ -308,7 +308,8 @@ class Link:
         if not self.connected.is_set():
             return False
         sessions = self._agent.sessions
-        self._session = sessions._admit(self._session, message, self.process.pid, wire.Owner(0, 0), self)
+        caller = self.process.pid, wire.Owner(0, 0), self, sessions.accounts.of(None)
+        self._session = sessions._admit(self._session, message, *caller)
         sessions._handle_message(self._session, message)
         return True
 
