@@ -39,9 +39,9 @@ class NoAccounts:
     """Takes the place of the files in which an agent keeps its users' exits and marks."""
 
     def __init__(self, _path) -> None:
-        self._account = SimpleNamespace(exits=_NOTHING, mark=lambda _: "")
+        self._account = SimpleNamespace(exits=_NOTHING, mark=lambda _: "", socket=None)
 
-    def of(self, _guest):
+    def of(self, _guest, _socket=None):
         return self._account
 
 
