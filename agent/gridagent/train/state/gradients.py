@@ -4,7 +4,7 @@ Gradients do not move with a rank. That is harmless if `zero_grad` is called at 
 """
 
 import weakref
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from functools import partial
 from typing import Any
 
@@ -42,12 +42,18 @@ class GradientWatch:
                 self._left.append((parameter, weakref.ref(parameter.grad)))
                 self._hooks.append(parameter.register_hook(partial(self._before_accumulation, parameter)))
 
-    def carried(self, module: nn.Module) -> str:
+    def carried(self, module: nn.Module, besides: Container[str] = ()) -> str:
         """Return a parameter whose gradient the next step would add to; "" if there is none."""
         for name, parameter in module.named_parameters():
+            if name in besides:
+                continue
             if (id(parameter) in self._accumulated or not self._cleared) and _has_gradient(parameter):
                 return name
         return ""
+
+    def was_added_to(self, parameter: Tensor) -> bool:
+        """Return whether a step has added to the gradient that the step before had left. Reads no tensor."""
+        return id(parameter) in self._accumulated
 
     def _before_accumulation(self, parameter: Tensor, _gradient: Tensor) -> None:
         if id(parameter) not in self._seen:

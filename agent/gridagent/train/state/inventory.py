@@ -345,14 +345,33 @@ class RankState:
         """
         found: list[tuple[str, str, bool]] = []
         for name, module in self.modules.items():
-            if not aborted and (left := self.gradients.carried(unwrap(module))):
+            if not aborted and (left := self.gradients.carried(unwrap(module), self._untrained(module))):
                 text = f"{name}/{left} keeps its gradient from step to step: call zero_grad() in each step"
                 found.append(("gradient-at-boundary", text, True))
+        found += [("gradient-at-boundary", text, False) for text in self._idle_gradients()]
         return found + self._unregistered() + self._loader_blockers()
+
+    def _untrained(self, module: nn.Module) -> dict[str, nn.Parameter]:
+        """Return the parameters that get gradients, although no optimizer updates or clears them."""
+        if self.engines or not self.optimizers:  # an engine's optimizer has parameters of its own
+            return {}
+        trained = {id(p) for one in self.optimizers.values() for group in _members(one) for p in group}
+        named = unwrap(module).named_parameters()
+        return {name: one for name, one in named if one.requires_grad and id(one) not in trained}
+
+    def _idle_gradients(self) -> list[str]:
+        """Such a gradient matters only if the script reads it, as a clipping of all gradients does."""
+        return [
+            f"{name}/{own} is in no optimizer, and its growing gradient is not saved: freeze it"
+            for name, module in self.modules.items()
+            for own, parameter in self._untrained(module).items()
+            if self.gradients.was_added_to(parameter)
+        ][:1]
 
     def caveats(self) -> list[str]:
         """Return what no copy of the state includes. Reads no tensor."""
-        return [*map(describe, self.variables.stuck), *(text for _, text, _ in self._loader_blockers())]
+        of_loaders = (text for _, text, _ in self._loader_blockers())
+        return [*map(describe, self.variables.stuck), *of_loaders, *self._idle_gradients()]
 
     def is_training_data(self, stuck: Stuck) -> bool:
         """Return whether it is an iterator that a new process is known to read differently."""

@@ -221,3 +221,18 @@ def test_a_sparse_moment_is_refused_by_name() -> None:
     optimizer.zero_grad()
     with pytest.raises(StateError, match=r"layout torch\.sparse_coo, which cannot be moved"):
         state.inventory()
+
+
+def test_a_gradient_that_no_optimizer_uses_is_a_caveat_and_forbids_no_checkpoint():
+    model = nn.Linear(2, 2)
+    optimizer = torch.optim.SGD([model.weight])
+    state = RankState()
+    state.register("model", model)
+    state.register("optimizer", optimizer)
+    for _ in range(3):
+        optimizer.zero_grad()
+        model(torch.ones(1, 2)).sum().backward()
+        state.gradients.step_ended([model])
+    ((_, text, is_fatal),) = (one for one in state.blockers() if one[0] == "gradient-at-boundary")
+    assert (text.startswith("model/bias is in no optimizer"), is_fatal) == (True, False)
+    assert state.caveats() == [text]
