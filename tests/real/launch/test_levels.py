@@ -341,13 +341,14 @@ def test_a_run_that_its_adapter_cannot_serve_gets_the_level_checkpoint(machine, 
     if fault:
         plant(machine, (fault, "1 / 0"))
     else:
-        source = TRAINER.read_text().replace("use_cpu=True,", "use_cpu=True, auto_find_batch_size=True,")
+        own = 'type("Own", (transformers.Trainer,), {"_run_epoch": transformers.Trainer._run_epoch})('
+        source = TRAINER.read_text().replace("= transformers.Trainer(", f"= {own}")
         (machine.folder / "train.py").write_text(source)
     save_every(machine, 17)
     launcher = machine.launch("--nproc-per-node=2", "--keep-warm")  # which may still choose `live`
     launcher.says("its ranks report the level checkpoint")
     wait_for("a save", lambda: training.step() > 20)
-    why = "ZeroDivisionError" if fault else "auto_find_batch_size"
+    why = "ZeroDivisionError" if fault else "_run_epoch"
     wait_for("`jobs` gives the reason", lambda: why in machine.do("jobs", "train"))
     os.kill(training.pid(1), signal.SIGKILL)
     wait_for("a new process trains", lambda: starts(training) == 2)
