@@ -130,9 +130,7 @@ def build(
     before = job.replication or Replication(series, Cadence())
     wanted = _with_key(replace(before, cadence=cadence), job.tenant, "" if older else escrow, series)
     encrypted = bool(wanted.escrow) and not older
-    if wanted.series == series:  # a new one, without earlier snapshots
-        all_sign = all(node.status.signs_snapshots for node in nodes.values() if node.status)
-        wanted = replace(wanted, is_signed=encrypted and all_sign)
+    wanted = _signed_if_new(wanted, series, nodes)
     buddy = buddies(names, nodes, tenant_domain.barred(job.tenant, names, nodes, encrypted=encrypted))
     near = sum(not other or nodes[other].rack == nodes[name].rack for name, other in buddy.items())
     notes = [
@@ -182,6 +180,15 @@ def _with_key(settings: Replication, tenant: str, escrow: str, new_series: str) 
         settings = Replication(new_series, settings.cadence)
     former = [key for key in (*settings.former_escrows, settings.escrow) if key not in ("", escrow)]
     return replace(settings, tenant=tenant, escrow=escrow, former_escrows=former)
+
+
+def _signed_if_new(settings: Replication, new_series: str, nodes: Mapping[str, Node]) -> Replication:
+    """An older series may have snapshots without a signature, which must stay usable."""
+    if settings.series != new_series or not settings.escrow:
+        return settings
+    return replace(
+        settings, is_signed=all(one.status.signs_snapshots for one in nodes.values() if one.status)
+    )
 
 
 def _stop(job: Job, members: list[Member], nodes: Mapping[str, Node]) -> JobCommand:
