@@ -225,6 +225,15 @@ def test_a_checkpoint_that_is_noticed_late_still_counts_as_progress(saved_s, is_
     assert bool(repeats.script_failure(last, earlier)) == is_blamed
 
 
+@pytest.mark.parametrize(
+    ("steps", "is_blamed"),
+    [((20, 20, 20), True), ((20, 20, 19), True), ((20, 0, 0), True), ((40, 30, 28), False)],
+)
+def test_kills_are_the_scripts_unless_it_has_outlived_their_steps(steps, is_blamed):
+    *earlier, last = (trouble("signal", 10 * at, step, status=-9) for at, step in enumerate(steps))
+    assert bool(repeats.script_failure(last, earlier)) == is_blamed
+
+
 def test_what_the_survivors_of_a_failure_save_is_no_progress():
     *earlier, last = (
         trouble("status", 10 * at, -1, attempt=at, ran_s=5, checkpoint_unix_s=10 * at - 9) for at in (1, 2, 3)

@@ -10,6 +10,8 @@ from gridctl.model.recovery.ladder import Trouble
 #: After this long with progress, an error is taken for a passing one, and tried again.
 _PASSING_S = 3600.0
 _FAILURES_WITHOUT_PROGRESS = 3
+#: A killed rank may not have reported its last steps.
+_SAME_STEP_SLACK = 1
 #: These say nothing about the script.
 _OUTSIDE = ("lost", "stopped", "interrupted", "device", "storage", "network")
 #: The pause before an attempt doubles with each failure that has brought no progress.
@@ -82,7 +84,10 @@ def _counts_for(trouble: Trouble, before: Trouble) -> bool:
     """Return whether an earlier failure says anything of this one. At a higher level it may be ours.
 
     Kills may all be for the script's memory, but they say nothing of its errors, nor these of them.
+    Nor does a kill follow from the script if the job has outlived that step before.
     """
+    if trouble.is_kill and before.is_kill and 0 < trouble.step < before.step - _SAME_STEP_SLACK:
+        return False
     is_alike = (before.kind, before.signature, before.status) == (
         trouble.kind,
         trouble.signature,

@@ -22,7 +22,7 @@ IN_CI = {"trainer": 1, "lightning": 2, "session": 0}
 #: The first ones, and those that have found a difference.
 SEEDS = (*range(16), 68, 82, 114)
 #: A cheap one; those that have found a difference; one with a swap and an unseeded augmentation.
-WITH_FAULTS = (6, 7, 10, 20, 1012, 2006, 2023, 2048, 2049, 2050, 2096, 2118, 359)
+WITH_FAULTS = (6, 7, 10, 20, 1012, 2006, 2023, 2048, 2049, 2050, 2096, 2099, 2118, 359)
 
 
 def check_seed(seed: int, folder: Path, *flags: str) -> None:
