@@ -160,7 +160,7 @@ def _continue_line(name: str, line: Line | None) -> str:
     options = [*map(quoted, line.options), shlex.quote(f"--continue={name}")]
     text = " ".join([*variables, launcher, *options, "--", *map(quoted, line.command)])
     with contextlib.suppress(OSError):
-        if os.getcwd() == line.directory:
+        if not line.directory or os.getcwd() == line.directory:
             return text + _remark(line)
     return f"cd {shell_words.quoted(line.directory)} && {text}{_remark(line)}"
 

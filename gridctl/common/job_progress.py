@@ -36,7 +36,7 @@ class Mark(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 class Line(msgspec.Struct, frozen=True, kw_only=True):
     """The command line of the job's last start, without secrets or the options that choose a job."""
 
-    directory: str = ""
+    directory: str = ""  #: "": the job is in a bucket, and its next machines have directories of their own
     variables: list[str] = []  #: NAME=VALUE, for those that the job's code reads
     launcher: list[str] = []  #: what starts `gridctl`, such as srun
     options: list[str] = []

@@ -120,6 +120,7 @@ class JobController(Controller):
                 records.end_by_stop(self.fleet.state, self._job.name)
             if record and record.is_ending:
                 self.ladder.end_silence(self._job.name)
+                self.drain_manager.end_notices()
         with suppress(GridctlError):
             await self.notifier.tick()
         await super().close()

@@ -196,6 +196,9 @@ def _resolve(options: Options) -> Launch:
     top = options.folder.expanduser().absolute()
     if not top.parent.is_dir():
         raise UsageError(f"--folder: {top.parent} does not exist on {socket.gethostname()}: is it mounted?")
+    line = Line()
+    if options.given:
+        line = own_line.to_keep(options.given, script, place, os.environ, is_in_bucket=bool(options.bucket))
     return Launch(
         top=top,
         place=place,
@@ -208,7 +211,7 @@ def _resolve(options: Options) -> Launch:
         bucket=options.bucket.rstrip("/"),
         node_check=options.node_check,
         protect=options.protect or (LIVE if options.framework else ""),
-        line=own_line.to_keep(options.given, script, place, os.environ) if options.given else Line(),
+        line=line,
         has_resume_args="--resume-args" in options.restarts,
     )
 

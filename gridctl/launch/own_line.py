@@ -17,13 +17,15 @@ _CHOOSING = ("--job", "--fresh", "--continue")
 _OF_ONE_NODE = ("--node-rank", "--local-addr")
 
 
-def to_keep(given: torchrun_line.Line, script: Script, place: Place, environ: Mapping[str, str]) -> Line:
+def to_keep(
+    given: torchrun_line.Line, script: Script, place: Place, environ: Mapping[str, str], *, is_in_bucket: bool
+) -> Line:
     """Return the line as words of a shell, with a variable in the place of each secret."""
     extras = [name if name in torchrun_line.SWITCHES else f"{name}={v}" for name, v in given.extras.items()]
     options = [word for word in (*given.options, *extras) if _name(word) not in (*_CHOOSING, *_OF_ONE_NODE)]
     names = sorted(script.read_variables.keys() & environ.keys())
     return Line(
-        directory=os.fsencode(os.getcwd()).decode(errors="replace"),
+        directory="" if is_in_bucket else os.fsencode(os.getcwd()).decode(errors="replace"),
         variables=[f"{name}={shell_words.quoted(environ[name])}" for name in names],
         launcher=place.started_by.prefix() if place.shares_log else [],
         options=for_shell(options, environ),

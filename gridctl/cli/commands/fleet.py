@@ -76,9 +76,9 @@ _WIDE = (
 )
 
 
-def nodes_page(found: Sequence[NodeRanks], where: str = "") -> Page:
+def nodes_page(found: Sequence[NodeRanks], where: str = "", *, is_of_job: bool = False) -> Page:
     """Return a page of the nodes that match `where`. Raises `WhereError`."""
-    empty = "no nodes: `gridctl enroll NODE` adds one"
+    empty = "no nodes: the job is not running" if is_of_job else "no nodes: `gridctl enroll NODE` adds one"
     # Hide columns that are irrelevant for every node, to leave room for the reasons.
     relevant = {
         "frozen": any(entry.node.status and entry.node.status.frozen for entry in found),
@@ -250,7 +250,8 @@ def nodes(
         found, lag_s = fetched
         facts = [("warning", lag_warning(lag_s))] if lag_s else []
         facts += [("last test", entry.node.tested) for entry in found if name and entry.node.tested]
-        return dataclasses.replace(nodes_page(found, where), facts=facts)
+        listed = nodes_page(found, where, is_of_job=console.home.job is not None)
+        return dataclasses.replace(listed, facts=facts)
 
     fetch_and_present(lambda: (fetch(), console.controller.health().get("lag_s", 0.0)), page, output, watch)
 

@@ -16,7 +16,7 @@ from gridctl.control.runs.manager import RunManager
 from gridctl.control.scheduler.manager import Schedulers
 from gridctl.control.services import Service, run_forever
 from gridctl.model.cluster.drains import NODE_DRAINED, Drain
-from gridctl.model.cluster.scheduler import KUBERNETES, SchedulerNode
+from gridctl.model.cluster.scheduler import KUBERNETES, NOTICE, SchedulerNode
 from gridctl.model.fleet import Job
 from gridctl.ports.kubernetes import reports
 from gridctl.runbook import lifetimes
@@ -112,6 +112,13 @@ class DrainManager:
             is_ready = job.state == "training" and lifetimes.takes_checkpoints(job)
             if drain.expired and requeues and is_armed and is_ready and not fleet.read_only:
                 self._notices.stop(job, f"its batch script must leave {drain.node}, which is being drained")
+
+    def end_notices(self) -> None:
+        """End the drains of a job that has ended. No controller is left to see its ranks go."""
+        state = self._fleet.state
+        for drain in list(state.waiting_drains.by_node.values()):
+            if drain.scheduler == NOTICE:
+                enter(state, drain, "vacated", describe(drain, "vacated", 0.0))
 
     async def close(self) -> None:
         await end_tasks(*self._tasks)

@@ -85,7 +85,7 @@ def ended(fleet: SwapFleet, name: str) -> Rehearsal:
 def report(home: Path, *arguments: str, expect: int = 0, **variables: str) -> dict[str, Any]:
     argv = [*COMMAND, "rehearse", *YES, "-o", "json", *arguments]
     done = subprocess.run(
-        argv, env=environment(home, **variables), capture_output=True, text=True, check=False
+        argv, env=environment(home, **variables), cwd=home, capture_output=True, text=True, check=False
     )
     assert done.returncode == expect, done.stdout + done.stderr
     return json.loads(done.stdout)
@@ -331,4 +331,5 @@ def test_a_local_rehearsal_of_fsdp_is_journaled(fleet: SwapFleet) -> None:
     assert "hot standby" in found["trials"][4]["text"]
     assert "CPU with gloo" in found["notes"][0]
     assert data(fleet.root, "rehearsals")[-1] == found
+    assert json.loads((fleet.root / f"{found['id']}.json").read_text())["state"] == "passed"
     assert processes(fleet.out, "GRIDCTL_DEMO") == list(fleet.out.glob("gridctl-*")) == []

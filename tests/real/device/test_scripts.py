@@ -5,9 +5,10 @@ from statistics import median
 
 import pytest
 
+from support.fleets.command_line import data, gridctl
 from support.fleets.forkserver import JOBS
 from support.fleets.gpu_fleet import GpuScriptFleet
-from support.fleets.scripts import Script, script
+from support.fleets.scripts import YES, Script, script
 
 pytestmark = pytest.mark.device
 DDP, FSDP = (Script(JOBS / "gpu_loop.py", (kind,)) for kind in ("ddp", "fsdp"))
@@ -43,6 +44,22 @@ def test_the_job_resumes_from_a_checkpoint(fleet, which):
     with script(fleet, which) as it:
         it.restore()
         it.assert_continued()
+
+
+def test_no_proof_runs_beside_a_job_that_talks_to_a_vllm_server(fleet, tmp_path):
+    client = "module = sys.modules['vllm_client'] = type(sys)('vllm_client')\n"
+    client += "module.VLLMClient = type('VLLMClient', (), {})\n"
+    client += "client = module.VLLMClient()\n"
+    (path := tmp_path / "train.py").write_text(
+        DDP.path.read_text().replace("session = ", f"{client}session = ")
+    )
+    with script(fleet, Script(path, DDP.args, world=2)) as it:
+        it.spare()
+        it.run.pace(0.2)
+        it.run.limit(10**6)
+        done = gridctl(it.home.state, "prove", it.run.name, *YES, expect=3)
+        assert "vLLM has connections of its own" in done.stderr
+        assert data(it.home.state, "sql", "SELECT * FROM proofs") == []
 
 
 @pytest.mark.matrix

@@ -224,6 +224,8 @@ def test_a_job_on_rented_machines_outlives_a_notice_its_credentials_and_all_mach
     noticed.process.terminate()
     assert noticed.process.wait(GRACE_S) == 75
     assert [launcher.status() for launcher in first] == [75, 75]
+    assert machine.data("incidents", "--where=state=open") == []
+    assert "continue: gridctl launch " in machine.do("jobs")
 
     second = new_machines()
     steps = [row[0] for row in training.rows(0)]

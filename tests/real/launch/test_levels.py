@@ -356,3 +356,20 @@ def test_a_run_that_its_adapter_cannot_serve_gets_the_level_checkpoint(machine, 
     training.stop_soon()
     assert launcher.status() == 0
     training.check_against_torchrun(tmp_path / "reference")
+
+
+@pytest.mark.matrix
+def test_a_trainer_with_a_vllm_server_keeps_its_state_and_gets_no_second_process(machine, tmp_path):
+    training = Training(machine.folder, TRAINER, 2)
+    uses_server = "transformers.TrainingArguments.use_vllm = True\n"
+    source = TRAINER.read_text().replace("import transformers\n", f"import transformers\n{uses_server}", 1)
+    (machine.folder / "train.py").write_text(source)
+    launcher = machine.launch("--nproc-per-node=2")
+    launcher.says("the job's vLLM server")
+    wait_for("a checkpoint", lambda: machine.data("checkpoint", "list"))
+    assert [job["level"] for job in machine.data("jobs")] == ["checkpoint"]
+    os.kill(training.pid(1), signal.SIGKILL)
+    launcher.says("all ranks were restarted")
+    training.stop_soon()
+    assert launcher.status() == 0
+    training.check_against_torchrun(tmp_path / "reference")

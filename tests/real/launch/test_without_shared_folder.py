@@ -79,6 +79,7 @@ def test_a_job_outlives_a_rank_a_node_and_a_stop_with_torchruns_losses(machine, 
 
     host.process.send_signal(signal.SIGTERM)
     assert [host.status(), guest.status()] == [75, 75]
+    assert job.data("incidents", "--where=state=open") == []
     reached = len(training.rows(0))
     shutil.rmtree(machine.folder / "disk-1")
     again = [job.node(rank, "--nnodes=2") for rank in range(2)]

@@ -54,6 +54,8 @@ class Site:
         self.root = root
         self.shared = root / "shared"
         self.shared.mkdir(parents=True)
+        self.bucket = root / "bucket"
+        self.bucket.mkdir()
         trust = Home.at(root / "home").trust
         self._authority = Authority.ephemeral(trust, "fleet")
         schedule = wire.Schedule(1, memory_each=0)
@@ -68,7 +70,7 @@ class Site:
         home = AgentHome(self.root / node)
         home.root.mkdir()
         settings = f'node = "{node}"\nlisten = "127.0.0.1:0"\ncheckpoint_shared = "{self.shared}"\n'
-        home.config_file.write_text(settings)
+        home.config_file.write_text(f'{settings}checkpoint_object = "{self.bucket.as_uri()}"\n')
         self._authority.write_identity(home.trust, "node", node, ["127.0.0.1"])
         self._servers.append(server := CheckpointServer(home))
         with tempfile.TemporaryDirectory() as short, socket.socket(socket.AF_UNIX) as listener:
@@ -103,8 +105,8 @@ class Process:
         self._finite = FiniteCheck()
         self._finite.allow(state, nan_too=True)
 
-    def writer(self, *, is_final: bool = False) -> CheckpointWriter:
-        """Return the writer of a checkpoint of this boundary."""
+    def writer(self, *, is_final: bool = False, is_for_bucket: bool = False) -> CheckpointWriter:
+        """Return the writer of a checkpoint of this boundary. With `is_for_bucket`, as after a notice."""
         placement = Placement(self._state, 0, 1, is_final=is_final)
         self.stager = Stager(self._state.inventory(), placement, overlap=False, frozen=self._frozen)
         self.stager.buffer = StagingBuffer(self.stager.size_bytes)
@@ -113,7 +115,13 @@ class Process:
         )
         models = record_models(self._state, 0)
         return CheckpointWriter(
-            lambda: self._connection, self.stager, shard, [], finite=self._finite, models=models
+            lambda: self._connection,
+            self.stager,
+            shard,
+            ["object"] if is_for_bucket else [],
+            waits_for_copies=is_for_bucket,
+            finite=self._finite,
+            models=models,
         )
 
     def save(self) -> None:

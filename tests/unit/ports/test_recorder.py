@@ -63,6 +63,15 @@ def test_what_is_written_is_read_again(tmp_path: Path, name: str) -> None:
     assert (tmp_path / name).stat().st_mode & 0o777 == 0o600
 
 
+def test_a_secret_is_not_recorded(tmp_path: Path) -> None:
+    with Recorder(tmp_path / "a.jsonl", HEADER, START_UNIX_S) as recorder:
+        recorder.write(record(1.0, line="train.py: login with HF_TOKEN=made-up-0123456789 has failed"))
+        recorder.write(record(2.0, kind="op", password="made-up-9876543210"))
+    values = [v for *_, v in read(tmp_path / "a.jsonl")[1]]
+    assert "made-up" not in str(values)
+    assert values[0]["line"].startswith("train.py: login with HF_TOKEN=[redacted]")
+
+
 def test_a_node_keeps_its_order_unless_its_clock_jumps(tmp_path: Path) -> None:
     with Recorder(tmp_path / "a.jsonl", HEADER, START_UNIX_S) as recorder:
         for t_s, node in ((5.0, "n1"), (4.5, "n1"), (1.0, "n2"), (6.0, "n1"), (-500.0, "n1"), (-499.0, "n1")):

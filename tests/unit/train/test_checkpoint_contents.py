@@ -1,6 +1,7 @@
 """What reaches the store: frozen weights once, and nothing that has diverged or reads back wrong."""
 
 import random
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -11,6 +12,7 @@ from torch import nn
 
 from gridagent.checkpoint import stores
 from gridagent.checkpoint.rpc import CheckpointError
+from gridagent.checkpoint.writer import Writer
 from gridagent.train.checkpoint.finite import DivergedError
 from gridagent.train.checkpoint.frozen import ChangedError
 from gridagent.wire.checkpoint import FROZEN_KEY
@@ -118,6 +120,31 @@ def test_a_chunk_that_reads_back_wrong_fails_its_checkpoint(site, monkeypatch, w
     assert site.checkpoints() == site.chunks() == []
     process.save()
     assert [one.state for one in site.checkpoints()] == ["written"]
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_a_last_upload_that_reads_back_wrong_loses_its_manifest(site, monkeypatch, is_damaged) -> None:
+    put, hurry, is_hurried = stores.Bucket.put, Writer._hurry, threading.Event()
+
+    def put_late(bucket, path, content) -> None:
+        assert is_hurried.wait(60)
+        is_hit = is_damaged and not path.endswith(".manifest")
+        put(bucket, path, bytes(content)[::-1] if is_hit else content)
+        stored.append(path)
+
+    def note_hurry(writer) -> None:
+        writer._is_last.set()
+        is_hurried.set()
+        hurry(writer)
+
+    stored = []
+    monkeypatch.setattr(stores.Bucket, "put", put_late)
+    monkeypatch.setattr(Writer, "_hurry", note_hurry)
+    writer = site.process(model=nn.Linear(30, 30)).writer(is_for_bucket=True)
+    writer.start().result()
+    assert stored[-1].endswith(".manifest")
+    assert bool(list(site.bucket.rglob("*.manifest"))) != is_damaged
+    assert ("is incomplete in object" in " ".join(writer.tier_errors)) == is_damaged
 
 
 @pytest.mark.parametrize("seed", range(12))
