@@ -48,6 +48,8 @@ REAL = (
     "tests/compatibility/",
     "tests/scenarios/incidents/test_fleet_day.py",
 )
+#: These start first. One that began with the unit tests would run on alone for minutes.
+LEADING = (*REAL, "tests/matrix/", "tests/scenarios/test_simulated_jobs.py")
 PASSED = pytest.StashKey[bool]()
 AREAS = pytest.StashKey[dict[str, Area]]()
 #: Assumed for a file or a matrix case without a recorded duration, so that it starts early.
@@ -162,7 +164,7 @@ def longest_first(items: list[pytest.Item], durations: dict[str, int]) -> list[p
 
     def place(item: pytest.Item) -> tuple[bool, float]:
         file = file_of(item.nodeid)
-        return not file.startswith((*REAL, "tests/matrix/")), -files_s[file]
+        return not file.startswith(LEADING), -files_s[file]
 
     return sorted(items, key=place)
 
