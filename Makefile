@@ -157,7 +157,7 @@ clean:
 # What `make demo` needs: no framework and no test tool.
 .venv/with-demo: pyproject.toml constraints.txt | .venv/pyvenv.cfg
 	@echo "installing into .venv: the first time takes a few minutes" >&2
-	$(INSTALL) -e '.[demo,nvml]'
+	$(INSTALL) -e '.[demo]'
 	@touch $@
 
 $(FRAMEWORKS:%=.venv/with-%): .venv/with-%: .venv/with-demo
@@ -167,7 +167,7 @@ $(FRAMEWORKS:%=.venv/with-%): .venv/with-%: .venv/with-demo
 # What every other target needs: the demo's packages, the frameworks and the test tools.
 .venv/ready: pyproject.toml constraints.txt | .venv/pyvenv.cfg
 	@echo "installing the test tools and frameworks into .venv: the first time takes a few minutes" >&2
-	$(INSTALL) --no-compile -e '.[demo,nvml,$(subst $() ,$(comma),$(FRAMEWORKS)),dev]'
+	$(INSTALL) --no-compile -e '.[demo,$(subst $() ,$(comma),$(FRAMEWORKS)),dev]'
 	@touch .venv/with-demo $(FRAMEWORKS:%=.venv/with-%) $@
 
 .venv/with-torchtitan: .venv/ready

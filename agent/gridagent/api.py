@@ -213,7 +213,6 @@ class Service:
         content_type, chunks = "application/jsonl", self._node.spool.follow(after)
         if CONTENT_TYPE in request.headers.get("Accept", ""):
             hold_s, thin_until = _number(request, "hold_s", 0.0), _number(request, "thin_until", 0)
-            chunks = self._node.spool.follow(_number(request, "events_after", after))
             content_type, chunks = CONTENT_TYPE, batches(chunks, self._node.status, hold_s, thin_until)
         response = web.StreamResponse(headers={"Content-Type": content_type})
         task = asyncio.current_task()

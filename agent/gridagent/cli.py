@@ -60,7 +60,7 @@ def _parser() -> argparse.ArgumentParser:
     commands = parser.add_subparsers(required=True, metavar="COMMAND")
 
     def add(name: str, command: Callable[[argparse.Namespace], int], text: str) -> argparse.ArgumentParser:
-        sub = commands.add_parser(name, help=text, description=text)
+        sub = commands.add_parser(name, help=text, description=text, allow_abbrev=False)
         sub.set_defaults(command=command)
         if name not in ("version", "outcome"):
             home = os.environ.get("GRIDAGENT_HOME", DEFAULT_HOME)
@@ -98,7 +98,6 @@ def _parser() -> argparse.ArgumentParser:
             action="store_true",
             help="support an unchanged transformers.Trainer, Lightning or torchtitan script",
         )
-        sub.add_argument("--auto", action="store_true", help=argparse.SUPPRESS)  # its earlier name
         restart_options.add_options(sub)
         quorum_options.add_options(sub)
         sub.add_argument("argv", nargs="+", metavar="-- PROGRAM ARGS")
@@ -326,7 +325,7 @@ def _pod(arguments: argparse.Namespace) -> int:
     if arguments.resume:
         options.append("--resume")
     if arguments.auto:
-        options.append("--auto")
+        options.append("--framework")
     return PodLauncher(home, layout, ["exec", *options, "--", *arguments.argv]).run(restarts=bool(restarts))
 
 

@@ -119,12 +119,11 @@ restarted agent is still waiting for its sessions, or does not yet know the hand
 
 With `Accept: {batches}`, each line of `/v1/stream` is a `wire.batches.Batch`.
 A sample then holds only the metrics that have changed, and every 2 s a batch has the changed fields of
-`NodeStatus`. An older agent ignores the header and these parameters, and sends plain lines.
+`NodeStatus`.
 
 | Parameter | Meaning |
 |---|---|
 | `hold_s` | Beats and routine samples may wait this long, 2 s at most. All else is sent at once. |
-| `events_after` | Replaces `after`. |
 | `thin_until` | Up to this `seq`, leave out beats, routine samples and the steps of all ranks but 0. |
 
 A sample is routine unless it has a new metric, a metric's first change in 5 minutes, or the change after it.

@@ -247,14 +247,6 @@ LISTED_IN = {
     "tenant": "tenants",
     "approval": "approvals",
 }
-#: What a command was called in an earlier release -> its name now. Both work; only the new one is shown.
-EARLIER_NAMES = {
-    ("audit", "checkpoint"): ("audit", "sign"),
-    ("checkpoint", "ls"): ("checkpoint", "list"),
-    ("checkpoint", "retire"): ("keys", "retire"),
-    ("checkpoint", "rotate"): ("keys", "rotate"),
-    ("replicate",): ("snapshot",),
-}
 #: Commands that a view stands for, besides those that it names.
 SHOWN_BY = {
     "runbook": "run attach, recover apply, swap now",

@@ -52,8 +52,6 @@ def find_fixes(client: "Client", subject: str) -> list[Fix]:
     """Return at least one fix for NAME or KIND/NAME, most pressing first. Raises `GridctlError`."""
     jobs = {job.name: job for job in client.view("jobs", Job)}
     stalls, incidents = stalls_of(client), client.view("open-incidents", Incident)
-    if any(incident.fix is None for incident in incidents):
-        raise Refused("not-possible", "the controller is too old for `gridctl fix`: upgrade and restart it")
     by_name = {node.name: node for node in client.view("judged-nodes", Node)}
     known = {
         "incident": {incident.id for incident in incidents},

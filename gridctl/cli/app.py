@@ -12,7 +12,7 @@ from typer.core import TyperGroup
 
 import gridctl
 from gridagent.common.log_lines import GRIDCTL_LOG_LEVEL
-from gridctl.actions.catalog import EARLIER_NAMES, FIRST, TASKS
+from gridctl.actions.catalog import FIRST, TASKS
 from gridctl.cli import pager
 from gridctl.cli.context import READ_ONLY, Console
 from gridctl.cli.exits import Exit, code_for
@@ -110,7 +110,7 @@ class _Root(TyperGroup):
     def resolve_command(self, context: Any, args: list[str]) -> Any:
         if args[0] in _SUGGESTIONS and not context.resilient_parsing:
             context.fail(f"No such command {args[0]!r}. Did you mean `gridctl {_SUGGESTIONS[args[0]]}`?")
-        return super().resolve_command(context, _with_present_name(args))
+        return super().resolve_command(context, args)
 
     def format_commands(self, _context: Any, formatter: Any) -> None:
         for task, commands in TASKS.items():
@@ -119,14 +119,6 @@ class _Root(TyperGroup):
     def format_options(self, context: Any, formatter: Any) -> None:
         _write_commands(formatter, "Start here", [name for name in FIRST if name in _COMMANDS])
         super().format_options(context, formatter)
-
-
-def _with_present_name(words: list[str]) -> list[str]:
-    """Replace a command's earlier name at the start of a command line."""
-    for earlier, present in EARLIER_NAMES.items():
-        if tuple(words[: len(earlier)]) == earlier:
-            return [*present, *words[len(earlier) :]]
-    return words
 
 
 def _write_commands(formatter: Any, title: str, names: Iterable[str]) -> None:

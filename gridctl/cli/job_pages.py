@@ -94,7 +94,7 @@ def ranks_page(client: "Client", job: Job, stalled: Collection[str], where: str,
 
 def _protection(job: Job) -> list[tuple[str, str]]:
     facts = [("running without", text) for text in job.adoptions]
-    if job.absent and job.state == "training" and not job.shrunk_for_good:
+    if job.absent and job.state == "training":
         facts.append(("to grow again", f"park a spare, then run `gridctl grow {job.name}`"))
     facts += job.quorum.facts() if job.quorum else ()
     if uneven := {rank.rank: count for rank in job.ranks if (count := rank.protection.portion)}:

@@ -1,10 +1,9 @@
-"""Queries that the CLI and the console share, and that a controller of an earlier release may not serve."""
+"""Queries that the CLI and the console share."""
 
 from math import ceil
 from typing import TYPE_CHECKING
 
 from gridctl.client import routes
-from gridctl.errors import Refused
 from gridctl.model.display.digest import Digest, Repair
 from gridctl.model.display.logs import LogQuery, Logs
 from gridctl.model.recovery.fixes import Stall
@@ -25,36 +24,22 @@ def fetch_digest(client: "Client", last_s: float = NIGHT_S, job: str = "") -> Di
 
 def fetch_logs(client: "Client", job: str, query: LogQuery) -> Logs:
     """Return a rank's output. Raises `GridctlError`."""
-    try:
-        return client.request(routes.LOGS, query, job)
-    except Refused as refused:
-        if refused.code == "bad-request" and refused.text.endswith("Not Found"):
-            raise Refused("version-skew", "this controller serves no logs: upgrade and restart it") from None
-        raise
+    return client.request(routes.LOGS, query, job)
 
 
 def protection_of(client: "Client", job: str = "", *, compare: bool = False) -> list[JobProtection]:
-    """Return the protection of one running job, or of all; none from a controller that is too old.
+    """Return the protection of one running job, or of all.
 
     With `compare`, wait a few seconds for ranks that have not been compared with the spares yet.
     """
-    try:
-        return client.request(routes.PROTECTION, job=job, compare=[1] if compare else [])
-    except Refused:
-        return []
+    return client.request(routes.PROTECTION, job=job, compare=[1] if compare else [])
 
 
 def repairs_of(client: "Client") -> list[Repair]:
-    """Return the nodes that await repair; none from a controller that is too old."""
-    try:
-        return client.view("repairs", Repair)
-    except Refused:
-        return []
+    """Return the nodes that await repair."""
+    return client.view("repairs", Repair)
 
 
 def stalls_of(client: "Client") -> list[Stall]:
-    """Return the stalled jobs, the one that exits first in front; none from a controller that is too old."""
-    try:
-        return client.view("stalls", Stall)
-    except Refused:
-        return []
+    """Return the stalled jobs, the one that exits first in front."""
+    return client.view("stalls", Stall)

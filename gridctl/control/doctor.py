@@ -49,14 +49,12 @@ def _live(home: Home) -> Iterator[Check]:
         yield Check(what="controller", state="ok" if same else "warn", text=text)
         if warning := lag_warning(health.get("lag_s", 0.0)):
             yield Check(what="controller lag", state="warn", text=warning)
-        with contextlib.suppress(Refused):  # an older controller has no rollout
-            yield from _rollout(controller.request(routes.ROLLOUT))
-        with contextlib.suppress(Refused):  # an older controller knows no Kubernetes
+        yield from _rollout(controller.request(routes.ROLLOUT))
+        with contextlib.suppress(Refused):  # a tenant's people may not ask
             for state, text in controller.request(routes.KUBE_CHECKS):
                 yield Check(what="kubernetes", state=state, text=text)
-        with contextlib.suppress(Refused):  # nor attestation
-            yield from _attestation(controller.request(routes.ATTESTATIONS, Selection()))
-        with contextlib.suppress(Refused):  # an older controller splits no keys
+        yield from _attestation(controller.request(routes.ATTESTATIONS, Selection()))
+        with contextlib.suppress(Refused):  # only the leader answers, and not to a tenant's people
             for key in controller.request(routes.KEYS):
                 if key.todo:
                     state = "fail" if key.state in ("locked", "unreadable") else "warn"
@@ -171,8 +169,6 @@ def _monitoring(node: Node, status: NodeStatus) -> Iterator[tuple[str, str]]:
     """Yield the state and text of each gap in a node's monitoring."""
     if why := unmonitored(node):
         yield "warn", why
-    elif status.sources is None:
-        yield "unknown", "its agent is too old to report whether its sources work: upgrade gridctl-agent"
     for source in status.sources or ():
         if source.state == "failed" and source.why not in why:
             yield "warn", f"source {source.name} does not work: {source.why}"

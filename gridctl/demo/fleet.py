@@ -172,7 +172,7 @@ class DemoFleet:
             argv = [*_gridagent("exec"), "--home", str(self.root / node), "--job", job.name, *job.options]
             # The control run of an unchanged script loads no gridctl code.
             if job.framework in ("trainer", "lightning") and bool(job.damaged):
-                argv.append("--auto")
+                argv.append("--framework")
             module = f"gridctl.demo.train_{job.framework}" if job.framework else "gridctl.demo.train"
             argv += ["--", sys.executable, "-m", module, str(folder), str(folder / "stop")]
             environ = {

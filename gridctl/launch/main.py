@@ -229,7 +229,7 @@ def _address(options: Options, launch: Launch) -> str:
 def _runner_options(options: Options, launch: Launch) -> list[str]:
     words = ["--auto-resume", *(f"{option}={value}" for option, value in options.restarts.items())]
     if launch.script.framework:
-        words.append("--auto")
+        words.append("--framework")
     if sizes := launch.place.sizes:
         words += [f"--nnodes={sizes.text}", f"--any-size={'yes' if sizes.any_size else 'no'}"]
     return words

@@ -144,12 +144,6 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
         return [f"rank {absent}{by.get(absent, '')}" for absent in self.absent]
 
     @property
-    def shrunk_for_good(self) -> bool:
-        """Whether it shrank with a process or an agent too old to move shares, so no handover can follow."""
-        live = (rank for rank in self.ranks if rank.state in ACTIVE_STATES)
-        return bool(self.absent) and not all(rank.protection.moves_shares for rank in live)
-
-    @property
     def replication(self) -> Replication | None:
         """Return the series and cadence of the job's snapshots."""
         found = filter(None, (r.protection.replication for r in self.ranks if r.state in ACTIVE_STATES))

@@ -24,12 +24,10 @@ from gridagent.wire import (
     OpRequest,
     OpStatus,
     Refusal,
-    StreamRecord,
 )
-from gridagent.wire.batches import CONTENT_TYPE, Shedder, Unpacked, Unpacker
+from gridagent.wire.batches import CONTENT_TYPE, Unpacked, Unpacker
 from gridagent.wire.output import OutputQuery, OutputSegment
 from gridctl.errors import GridctlError
-from gridctl.model.agent_codes import holding_run
 from gridctl.ports.lines import Lines
 
 if TYPE_CHECKING:
@@ -52,14 +50,11 @@ _RECHECKS_PER_S = 25.0
 #: asyncio gives every TLS connection a buffer of 256 KiB, which makes 1.3 GB for 2,500 nodes.
 _BUFFER_BYTES = 16 << 10
 
-_decode_record = msgspec.json.Decoder(StreamRecord).decode
-
 
 class Position(NamedTuple):
-    """Where to start a stream. An older agent knows only `after`."""
+    """Where to start a stream."""
 
     after: int
-    events_after: int  #: replaces `after` for an agent that can thin its records
     thin_until: int = 0
 
 
@@ -126,7 +121,7 @@ class Agents:
         return await self._call("POST", f"{url}/v1/lease", LeaseReply, body=request)
 
     async def get_crl(self, url: str) -> bytes:
-        """Return the agent's revocation list. An agent of an earlier release refuses."""
+        """Return the agent's revocation list."""
         return await self._request("GET", f"{url}/v1/crl")
 
     async def checkpoint_file(self, url: str, tier: str, path: str) -> bytes:
@@ -185,24 +180,20 @@ class Agents:
 
         The agent may hold routine samples back for `hold_s`. Most of them are left out while `sheds()`.
         """
-        target, lines, unpacker, shedder = f"{url}/v1/stream", Lines(), Unpacker(node), Shedder()
+        target, lines, unpacker = f"{url}/v1/stream", Lines(), Unpacker(node)
         params, headers = {**position._asdict(), "hold_s": hold_s}, {"Accept": CONTENT_TYPE}
         self._streams += 1
         try:
             async with self._open_response(
                 "GET", target, STREAM_SILENCE_S, params=params, headers=headers
             ) as response:
-                batched, checked_s = response.content_type == CONTENT_TYPE, time.monotonic()
+                checked_s = time.monotonic()
                 while chunk := await response.content.read(_BUFFER_BYTES):
                     if time.monotonic() - checked_s > self._streams / _RECHECKS_PER_S:
                         checked_s = time.monotonic()
                         self._check_peer(url, response.tls)
-                    complete = filter(None, lines.feed(chunk))
-                    if batched:
-                        for line in complete:
-                            yield unpacker.unpack(line, shed=sheds())
-                    elif records := [_record_of(node, line) for line in complete]:
-                        yield shedder.batch(records, shed=sheds())
+                    for line in filter(None, lines.feed(chunk)):
+                        yield unpacker.unpack(line, shed=sheds())
                     if len(chunk) == _BUFFER_BYTES:  # a backlog: the other nodes get their turn
                         await asyncio.sleep(0)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
@@ -296,14 +287,9 @@ def _new_session(context: ssl.SSLContext) -> "aiohttp.ClientSession":
     )
 
 
-def _record_of(node: str, line: bytes) -> StreamRecord:
-    """Decode an older agent's line. The connection is trusted for the node's name, not the record."""
-    return msgspec.structs.replace(_decode_record(line), node=node)
-
-
 def _refusal(url: str, status: int, content: bytes) -> AgentRefused:
     try:
         refusal = msgspec.json.decode(content, type=Refusal)
     except msgspec.MsgspecError:
         return AgentRefused("bad-answer", f"{url} answered {status} without a reason", status)
-    return AgentRefused(refusal.code, refusal.text, status, held_by=holding_run(refusal))
+    return AgentRefused(refusal.code, refusal.text, status, held_by=refusal.held_by)

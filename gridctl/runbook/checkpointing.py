@@ -181,11 +181,9 @@ def build_now(
 ) -> JobCommand:
     """Build the command for one checkpoint. `new` is for a job that has no settings. Raises `Refused`."""
     members = members_of(job, nodes)
-    if old := [rank for rank in job.ranks if not rank.protection.stops]:
+    if unable := [rank for rank in job.ranks if not rank.protection.stops]:
         raise Refused(
-            "not-possible",
-            f"rank {old[0].rank} of {job.name}, or its agent, is too old for that: use `gridctl checkpoint"
-            " start`",
+            "not-possible", f"rank {unable[0].rank} of {job.name} has no session that could save now"
         )
     first, schedule = [], job.checkpointing.schedule if job.checkpointing else new.schedule
     names = {member.node for member in members}

@@ -9,7 +9,7 @@ from gridagent.common.plural import plural
 from gridagent.wire import TIERS, Cadence, Member, Replication, SessionReport, plain
 from gridctl.errors import Refused
 from gridctl.model.display import units
-from gridctl.model.fleet import Job, Node, join_names
+from gridctl.model.fleet import Job, Node
 from gridctl.model.plans import Call, Step
 from gridctl.runbook import budget, protection, tenant_domain
 from gridctl.runbook.engine.calls import GONE, to_node, to_session
@@ -109,7 +109,7 @@ def build(
     nodes: Mapping[str, Node],
     report: SessionReport,
     series: str,
-    escrow: str = "",
+    escrow: str,
 ) -> JobCommand:
     """Build the job command. `report` is any rank's; `series` is for a job without one.
 
@@ -126,12 +126,10 @@ def build(
     kept_bytes = int(protection.snapshot_copies(job, cadence) * size_bytes)
     protection.check_host_memory(job, nodes, kept_bytes, "snapshots")
     names = {member.node for member in members}
-    older = sorted({rank.node for rank in job.ranks if not rank.protection.encrypts})
     before = job.replication or Replication(series, Cadence())
-    wanted = _with_key(replace(before, cadence=cadence), job.tenant, "" if older else escrow, series)
-    encrypted = bool(wanted.escrow) and not older
+    wanted = _with_key(replace(before, cadence=cadence), job.tenant, escrow, series)
     wanted = _signed_if_new(wanted, series, nodes)
-    buddy = buddies(names, nodes, tenant_domain.barred(job.tenant, names, nodes, encrypted=encrypted))
+    buddy = buddies(names, nodes, tenant_domain.barred(job.tenant, names, nodes))
     near = sum(not other or nodes[other].rack == nodes[name].rack for name, other in buddy.items())
     notes = [
         _what_a_death_costs(cadence),
@@ -139,11 +137,9 @@ def build(
         f" sends as much; a node keeps up to {units.size(kept_bytes)} per rank in memory, of its own"
         " snapshots and another node's",
         f"snapshots are encrypted under the escrow key of tenant {job.tenant}: a recovery from them needs"
-        " this home, or its backup"
-        if encrypted
-        else f"snapshots are NOT encrypted: the agents or ranks on {join_names(older)} are too old",
+        " this home, or its backup",
     ]
-    notes += tenant_domain.holder_notes("snapshots", job.tenant, names, nodes, encrypted=encrypted)
+    notes += tenant_domain.holder_notes("snapshots", job.tenant, names, nodes)
     if not cadence.overlaps and (why := protection.why_pause_harms(job, size_bytes)):
         notes.append(f"{why}: prefer `gridctl checkpoint start`")
     if near:
@@ -173,9 +169,7 @@ def _what_a_death_costs(cadence: Cadence) -> str:
 
 
 def _with_key(settings: Replication, tenant: str, escrow: str, new_series: str) -> Replication:
-    """Return the settings under this escrow key, if any. A series has the keys of one tenant only."""
-    if not escrow:
-        return settings
+    """Return the settings under this escrow key. A series has the keys of one tenant only."""
     if settings.escrow and settings.tenant != tenant:
         settings = Replication(new_series, settings.cadence)
     former = [key for key in (*settings.former_escrows, settings.escrow) if key not in ("", escrow)]

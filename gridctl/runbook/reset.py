@@ -12,7 +12,6 @@ import msgspec
 from gridagent.common.plural import plural
 from gridagent.wire import Blocker, NodeStatus, ResetReport
 from gridctl.errors import Refused
-from gridctl.model.agent_codes import has_begun
 from gridctl.model.fleet import Node, Sample, jobs
 from gridctl.model.plans import Call, Plan, Request, Step
 from gridctl.model.policy import Policy
@@ -265,7 +264,7 @@ def _command_succeeded(context: Context) -> Problem | None:
     report = msgspec.convert(context.values[0], ResetReport)
     if report.status in (0, None) or _has_booted(context):
         return None
-    known = " Its effect is unknown, so the node stays cordoned" if has_begun(report) else ""
+    known = " Its effect is unknown, so the node stays cordoned" if report.begun is not False else ""
     ended = f"ended by signal {-report.status}" if report.status < 0 else f"ended with status {report.status}"
     text = f"the command on {context.plan.node} {ended}: {report.text or 'no output'}.{known}"
     return Problem("reset-failed", text, final=report.status > 0 or bool(context.plan.devices))

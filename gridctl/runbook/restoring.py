@@ -33,7 +33,7 @@ class Shares:
 
     def of(self, node: Node, ranks: Collection[int]) -> Checkpoint:
         """Return it with the copies of these ranks, of those that store their items, and of rank 0."""
-        if not (self._may_cut and status_of(node).reads_some_shards):
+        if not self._may_cut:
             return self._checkpoint
         needed = {0, *ranks}
         needed |= {other for rank in ranks for c in self._copies[rank][:1] for other in c.shard.needs or ()}

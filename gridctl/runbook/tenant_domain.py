@@ -108,12 +108,10 @@ def spare_notes(tenant: str, chosen: Sequence[Spare], nodes: Mapping[str, Node])
         )
 
 
-def holder_notes(
-    what: str, tenant: str, names: Iterable[str], nodes: Mapping[str, Node], *, encrypted: bool = True
-) -> Iterator[str]:
+def holder_notes(what: str, tenant: str, names: Iterable[str], nodes: Mapping[str, Node]) -> Iterator[str]:
     """Yield which of a job's nodes keep no copies of `what`, and which do so outside the domain."""
     foreign = {name for name in names if is_foreign(tenant, nodes[name])}
-    reasons = barred(tenant, foreign, nodes, encrypted=encrypted)
+    reasons = barred(tenant, foreign, nodes)
     yield from _grouped(f"no {what} of other nodes are kept", reasons)
     if allowed := foreign - reasons.keys():
         yield f"allow_cross_tenant lets encrypted {what} go to {join_names(allowed)}, of another tenant"

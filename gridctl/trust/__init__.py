@@ -21,7 +21,7 @@ from gridctl.trust.errors import (
     TokenRefused,
     TrustError,
 )
-from gridctl.trust.health import attestation_state, skew_warning, version_warnings
+from gridctl.trust.health import skew_warning, version_warnings
 from gridctl.trust.join_server import serve_join
 
 __all__ = [
@@ -33,7 +33,6 @@ __all__ = [
     "NotUsable",
     "TokenRefused",
     "TrustError",
-    "attestation_state",
     "client_context",
     "expiries",
     "expiry_warnings",

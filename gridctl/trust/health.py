@@ -29,11 +29,3 @@ def version_warnings(local: str, remote: Mapping[str, str]) -> list[str]:
         for node, version in sorted(remote.items())
         if version != local
     ]
-
-
-def attestation_state(node: str) -> str:
-    """Return "not_attested", the state of a node without a verdict.
-
-    Kept for compatibility. Only a controller has verdicts: see `gridctl attest status`.
-    """
-    return "not_attested"

@@ -27,7 +27,7 @@ CHECKPOINT_STEP, SNAPSHOT_STEP, LAST_STEP = 20, 45, 70
 #: Each is run with `-o json`, while the job `kept` trains and a spare is parked.
 QUERIES = (
     "fleet; nodes; nodes n1; jobs; jobs kept; spares; topology; incidents --all; incident show {incident};"
-    " risk; risk n1; version; run list; run show {run}; standby list; checkpoint ls kept;"
+    " risk; risk n1; version; run list; run show {run}; standby list; checkpoint list kept;"
     " checkpoint show kept@20; maintain list; quarantine list; journal verify; audit verify; audit show;"
     " notify status; history stats; policy list; ask swaps; ask mttr; swap plan n1; keys status; tenant list;"
     " team list; attest status; fabric paths; policy status; config show; controller status"

@@ -6,13 +6,12 @@ To pin a release, add its commit to `RELEASES` in releases.py, run these, and co
     python -m pytest tests/compatibility
     python -m pytest tests/real/control/test_ingest.py -k earlier_release    # its agents, today's controller
 
-  surface   offered.txt, routes.txt: commands, flags, exit codes, Python names, keys and routes
   homes     homes.tar.gz, facts.json: the homes of a controller and three agents, and the JSON keys of queries
   runbooks  runbooks.tar.gz: a plan and a run of every runbook, a maintenance, a quarantine, a quorum's record
   cluster   cluster.tar.gz: a home with a tenant and a split key, as a backup and as a dump of PostgreSQL
 
 Recording needs gcc and PostgreSQL, and fails until record_runbooks.py runs each of the release's runbooks.
-9a4530d has only the first two parts. The folders 355ced88, 8353acba and d4f620e2 hold single files in the
+9a4530d has only the first part. The folders 355ced88, 8353acba and d4f620e2 hold single files in the
 formats of dbd376b4, written by those earlier commits. The fixtures' keys are made here and protect nothing.
 """
 
@@ -87,9 +86,9 @@ def store_state(site):
     site.reach(3)
     site.run("gridctl", "checkpoint", "start", "kept", "--every", CHECKPOINT_STEP, *YES)
     site.reach(CHECKPOINT_STEP + 2)
-    site.until(lambda: [one for one in site.data("checkpoint", "ls", "kept") if one["state"] == "written"])
+    site.until(lambda: [one for one in site.data("checkpoint", "list", "kept") if one["state"] == "written"])
     site.run("gridctl", "checkpoint", "stop", "kept", *YES)
-    site.run("gridctl", "replicate", "kept", "--every", SNAPSHOT_STEP, "--disk-every", SNAPSHOT_STEP, *YES)
+    site.run("gridctl", "snapshot", "kept", "--every", SNAPSHOT_STEP, "--disk-every", SNAPSHOT_STEP, *YES)
     site.reach(LAST_STEP)
     site.until(lambda: len(list(site.root.glob("n?/snapshots/*/*.snapshot"))) == 2)
     site.run("gridctl", "history", "compact")
@@ -108,12 +107,6 @@ def pack(site, path, *names):
 
 def write_facts(path, facts):
     path.write_text(json.dumps({"day": DAY, **facts}, indent=0) + "\n")
-
-
-def surface(site, out):
-    for name in ("offered", "routes"):
-        listed = subprocess.check_output([sys.executable, HERE / f"{name}.py"], cwd=site.root)
-        (out / f"{name}.txt").write_bytes(listed)
 
 
 def homes(site, out):
@@ -185,7 +178,7 @@ def cluster(site, out):
     pack(site, out / "cluster.tar.gz", *names)
 
 
-PARTS = {part.__name__: part for part in (surface, homes, runbooks, cluster)}
+PARTS = {part.__name__: part for part in (homes, runbooks, cluster)}
 
 
 def main(commit, *parts):

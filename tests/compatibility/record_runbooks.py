@@ -78,7 +78,7 @@ def keep_state(site):
     job = Job(site, "slowed", 7512, "portion")
     job.do("degrade", "shares", "slowed", "--rank", 1, "--speed", 0.5)
     job.do("checkpoint", "start", "slowed", "--every", 20)
-    job.do("replicate", "slowed", "--every", 10)
+    job.do("snapshot", "slowed", "--every", 10)
     job.steps(25)
     job.recover("rollback", "slowed")
     os.killpg(job.ranks[1].pid, signal.SIGSTOP)

@@ -1,22 +1,23 @@
-"""Today's code reads the homes that a release wrote: history, trust, routes, checkpoints, snapshots."""
+"""Today's code reads the homes that a release wrote: history, trust, checkpoints, snapshots."""
 
 import io
 import json
 import re
-import ssl
 from contextlib import closing
 
-import httpx
 import pytest
 
-from compatibility.cli_site import CHECKPOINT_STEP, LAST_STEP, NODES, SNAPSHOT_STEP, YES, Site, unpack
+from compatibility.cli_site import CHECKPOINT_STEP, LAST_STEP, SNAPSHOT_STEP, YES, Site, unpack
 from compatibility.releases import having
 from gridagent.checkpoint import keys, snapshot_file
 from gridagent.wire import Release, Terms
 from gridctl.trust.escrow import Escrow
+from support.marks import in_full
+
+OLDEST, *BETWEEN, NEWEST = having("homes.tar.gz")
 
 
-@pytest.fixture(scope="module", params=having("homes.tar.gz"), ids=lambda path: path.name)
+@pytest.fixture(scope="module", params=[OLDEST, *in_full(*BETWEEN), NEWEST], ids=lambda path: path.name)
 def release(request):
     return request.param
 
@@ -65,40 +66,10 @@ def test_the_journal_and_the_history_are_complete(site, facts):
     assert site.data("run", "show", facts["ids"]["run"])["state"] == "done"
 
 
-def is_unrouted(answer):
-    return answer.status_code == 405 or (answer.status_code == 404 and b"Not Found" in answer.read())
-
-
-def test_no_route_is_gone(site, release):
-    """A route that exists refuses the malformed body by itself, and not by the router's 404 or 405."""
-    trust = site.root / "operator/trust"
-    # This process is on today's clock, so it cannot check the stored certificates.
-    tls = ssl.create_default_context()
-    tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
-    tls.load_cert_chain(trust / "operator.crt", trust / "operator.key")
-    socket = httpx.HTTPTransport(uds=str(site.root / "operator/controller.sock"))
-    with (
-        httpx.Client(transport=socket, base_url="http://controller") as controller,
-        httpx.Client(verify=tls, trust_env=False, base_url=f"https://{NODES['n1']}:7443") as agent,
-        httpx.Client(verify=tls, trust_env=False, base_url="https://127.22.0.9:7440") as join,
-    ):
-        for line in (release / "routes.txt").read_text().splitlines():
-            server, method, path = line.split()
-            client = {"controller": controller, "agent": agent, "join": join}[server]
-            if path == "/v1/stop":
-                assert client.options(path).status_code == 405
-                continue
-            with client.stream(method, path, content=b"?" * (method != "GET"), timeout=120) as answer:
-                assert answer.status_code == 200 or not path.startswith("/v1/view/"), line
-                assert answer.status_code == 200 or not is_unrouted(answer), line
-        assert is_unrouted(controller.get("/v1/none"))
-        assert is_unrouted(agent.get("/v1/none"))
-
-
 def test_the_job_resumes_from_the_checkpoint_and_the_snapshot(site, facts):
     assert site.restore["outcome"] == "restored"
     site.run("gridctl", "checkpoint", "stop", "kept", *YES)
-    site.run("gridctl", "replicate", "kept", "--every", SNAPSHOT_STEP, "--disk-every", SNAPSHOT_STEP, *YES)
+    site.run("gridctl", "snapshot", "kept", "--every", SNAPSHOT_STEP, "--disk-every", SNAPSHOT_STEP, *YES)
     before = set(site.root.glob("n?/snapshots/*/*.snapshot"))
     site.reach(SNAPSHOT_STEP + 5)
     site.until(lambda: len(set(site.root.glob("n?/snapshots/*/*.snapshot")) - before) == 2)

@@ -21,7 +21,7 @@ def test_the_written_pages_can_be_read_in_an_evening():
 
 
 def test_the_reference_is_current_and_describes_every_key(tmp_path):
-    subprocess.run([sys.executable, "-m", "gridctl.cli.docs", tmp_path], cwd=ROOT, check=True)
+    subprocess.run([sys.executable, "docs/generate", tmp_path], cwd=ROOT, check=True)
     made = {page.name: page.read_bytes() for page in tmp_path.iterdir()}
     kept = {page.name: page.read_bytes() for page in (DOCS / "reference").iterdir()}
     assert kept.keys() - made.keys() == {"crash-matrix.md", "detection-results.md", "frameworks.md"}

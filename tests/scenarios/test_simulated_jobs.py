@@ -45,7 +45,7 @@ def test_a_seed_replays_exactly() -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("first", range(0, 100, 20))
+@pytest.mark.parametrize("first", [0, 20, *in_full(40, 60, 80)])
 def test_seeds_of_five_minutes(first) -> None:
     assert "20 of 20 stories pass" in play("--minutes=5", f"{first}-{first + 19}")
 

@@ -124,7 +124,7 @@ class RehearsedProcesses:
             }
             words = ["exec", f"--job={order.job}", "--tenant=rehearsal"]
             if program.auto:
-                words.append("--auto")
+                words.append("--framework")
             if order.resume:
                 words.append("--resume")
             words += ["--", sys.executable, *(script_args(program.argv) or _BUILT_IN)]

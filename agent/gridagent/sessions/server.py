@@ -360,6 +360,8 @@ class Sessions(SessionTable):
             return session
         if message.wire != WIRE_VERSION:
             raise WireError(f"process {pid} uses wire version {message.wire}, this agent uses {WIRE_VERSION}")
+        if message.role == "rank" and "torch" in message.facts and not message.protection.level:
+            raise WireError(f"process {pid} runs a gridagent before 0.4.0: start its job again with this one")
         known = self._by_id.get(message.session)
         roles = ("runner",) if message.runner else ("rank", "spare")
         if message.role not in roles or (session and session is not known):

@@ -1,4 +1,4 @@
-"""Run a script in a process that has started already: a spare, or `python -m gridagent.train.auto SCRIPT`."""
+"""Run a script in a process that has started already, as a spare does."""
 
 import os
 import sys
@@ -13,12 +13,3 @@ def run_script(words: list[str]) -> None:
         enable()
     sys.path.insert(0, os.getcwd() if words[0] == "-m" else os.path.dirname(os.path.realpath(words[0])))
     run_as_main(words)
-
-
-if __name__ == "__main__":
-    if len(sys.argv) < 2:
-        sys.exit("usage: gridagent exec --framework -- python SCRIPT [ARGS]")
-    os.environ["GRIDAGENT_AUTO"] = "1"
-    if not sys.flags.safe_path:
-        del sys.path[0]  # `python -m` has put the working directory there, `python SCRIPT` would not
-    run_script(sys.argv[1:])

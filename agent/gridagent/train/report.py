@@ -263,7 +263,7 @@ def build_hello(parts: Parts, portion: int, diverged: str) -> wire.Hello:
             absent=runtime.absent,
             adopted=parts.sharing.ranks,
             adopted_epoch=parts.sharing.since_epoch,
-            moves_shares=not runtime.shrunk_for_good,
+            moves_shares=True,
             replication=parts.snapshots.replication,
             trouble=parts.snapshots.last_error,
             given_up=parts.standbys.dropped_sessions,

@@ -79,7 +79,6 @@ class Runtime:
         self.aborted = False  #: the training thread is blocked in an aborted step
         self.waits_until_unix_s = 0.0  #: when it then gives up
         self.absent: list[int] = []  #: ranks that the job continues without
-        self.shrunk_for_good = False  #: with a process or an agent that is too old to move shares
         self.preemption: Preemption | None = None
         self.untested = ""  #: a library and its release, of which only a proof can tell that it moves
         self.leaving = ""  #: why all ranks have stopped to be started again, however the script ends

@@ -319,11 +319,6 @@ class Session:
         return self.runtime.epoch
 
     @property
-    def epoch(self) -> int:
-        """The earlier name of `generation`. It is not the data's epoch."""
-        return self.generation
-
-    @property
     def first_epoch(self) -> int:
         """The generation in which all processes of the job started this run together."""
         return self.runtime.first_epoch
@@ -881,7 +876,7 @@ def _watch_for_mismatches() -> None:
     def position() -> tuple[int, int, bool]:
         if (session := CONTEXT.session) is None:
             raise LookupError("training has ended")
-        return session.epoch, session.step, session.attempts.is_voting
+        return session.generation, session.step, session.attempts.is_voting
 
     def found(text: str) -> None:
         if (session := CONTEXT.session) is not None:

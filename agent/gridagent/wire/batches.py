@@ -136,7 +136,7 @@ class Unpacked(msgspec.Struct, gc=False):
 
     records: list[StreamRecord]
     seq: int
-    sent_s: float | None = None  #: None: from an older agent
+    sent_s: float | None = None  #: by the sender's monotonic clock
     status: NodeStatus | None = None
     shed: int = 0  #: samples left out of `records`
     routine: bool = False  #: nothing but beats, steps, and samples without news
@@ -200,31 +200,6 @@ class Unpacker:
             fields = {name: decoders[name].decode(raw) for name, raw in changes.items() if name in decoders}
             self._status = msgspec.structs.replace(self._status, **fields)
         return self._status
-
-
-class Shedder:
-    """Sheds like an `Unpacker`, for an older agent, which sends plain records and marks no news."""
-
-    def __init__(self) -> None:
-        self._boot: str | None = None
-        self._changes = _Changes()
-        self._taken_unix_s: dict[tuple[str, ...], float] = {}
-
-    def batch(self, records: list[StreamRecord], *, shed: bool) -> Unpacked:
-        if not shed:
-            self._boot = None  # changes are followed only while shedding; at first all are news
-        kept = [record for record in records if self._keeps(record)] if shed else records
-        return Unpacked(kept, records[-1].seq, shed=len(records) - len(kept))
-
-    def _keeps(self, record: StreamRecord) -> bool:
-        if record.boot != self._boot:
-            self._boot, self._changes, self._taken_unix_s = record.boot, _Changes(), {}
-        if form := _form_of(record, self._taken_unix_s):
-            since_s = record.t_unix_s - self._taken_unix_s.get(form, -math.inf)
-            if not self._changes.is_news(record) and 0 <= since_s < SHED_S:
-                return False
-            self._taken_unix_s[form] = record.t_unix_s
-        return True
 
 
 @cache

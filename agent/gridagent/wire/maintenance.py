@@ -50,7 +50,7 @@ class Seat(Message):
     launcher: Launcher | None = None
     gpu: Gpu | None = None
     pod: PodRef | None = None
-    keyed_store: bool = False  #: the process and its agent are new enough for `HandoverOpen.keyed`
+    keyed_store: bool = False  #: always set, or a controller of 0.4.0 would not authenticate the store
     home: str = ""  #: of a rank: the Slurm job, or the UID of the Kubernetes Job, that its job was started in
     requeues: int = 0  #: how often Slurm had started `home` before
     borrowed: bool = False  #: it was parked outside its job, so neither launcher nor scheduler ends it

@@ -88,7 +88,7 @@ class SourceStatus(Message):
     name: str
     state: str  #: working, starting, absent (the node has no such hardware), failed
     why: str = ""  #: why it does not work, and what to do about it
-    code: str = ""  #: of a source of GPUs that does not work: no-package or no-reading; "" before 0.3.0
+    code: str = ""  #: of a source of GPUs that does not work: no-package or no-reading
 
 
 class DiskStatus(Message):
@@ -145,19 +145,19 @@ class NodeStatus(Message):
     supervisors: list[SupervisorStatus] = []
     parking: list[str] = []  #: the job of each task of `exec --spares` whose spare is still starting
     gpu_serials: list[str] = []  #: by the GPU's number; "" where the driver reports none
-    sources: list[SourceStatus] | None = None  #: None: an older agent, which does not report them
+    sources: list[SourceStatus] | None = None  #: None: unknown, as in a replay
     unmonitored: str = ""  #: why no source watches the node or its GPUs, and the remedy; "": one does
     disk: DiskStatus | None = None
     config_warnings: list[str] = []  #: the first few about its agent.toml
     rehearsal: RehearsalStatus | None = None
-    addresses: list[str] = []  #: the one of `url` first; []: an older agent
-    pacing: Pacing | None = None  #: None: no checkpoint server runs, or an older agent
+    addresses: list[str] = []  #: the one of `url` first
+    pacing: Pacing | None = None  #: None: no checkpoint server runs
     runners: list[RunnerStatus] = []
     preemption: Preemption | None = None
     starting: dict[str, str] = {}  #: token -> job, of processes that wait for a `StartAnswer`
-    memory_bytes: int = 0  #: of the host; 0: an older agent
+    memory_bytes: int = 0  #: of the host; 0: unknown
     request_bytes_max: int = 1 << 20
-    reads_some_shards: bool = False  #: it knows `Release.ranks`
+    reads_some_shards: bool = False  #: always set, for controllers of 0.4.0
     shared_store: str = ""  #: the shared folder to which it writes checkpoints; "": to its own disk
 
 
@@ -231,7 +231,7 @@ class ResetReport(Message):
     status: int | None = None  #: its exit status; None: unknown, the node has rebooted since
     text: str = ""  #: its output, truncated and without secrets, or why it did not start
     t_unix_s: float = 0.0  #: when it ended, by the node's clock
-    begun: bool | None = None  #: whether the command was started; None: unknown, or an agent before 0.3.0
+    begun: bool | None = None  #: whether the command was started; None: unknown
 
 
 class EvidenceItem(Message):

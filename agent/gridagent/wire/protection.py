@@ -186,37 +186,37 @@ class Protection(Message):
     tenant: str = DEFAULT_TENANT
     portion: int = 0  #: its micro-batches per step, while they are split unevenly
     guest: bool = False  #: set by its agent: it runs neither as root nor as the agent's user
-    encrypts: bool = False  #: it and its agent can encrypt snapshots
-    short_join: bool = False  #: it and its agent take a short `HandoverJoin.members`, or coordinate with them
+    #: A session always sets these four, or a controller of 0.4.0 would store snapshots in the clear.
+    encrypts: bool = False
+    short_join: bool = False
+    moves_shares: bool = False
+    converts: bool = False
     tenant_by: str = ""  #: what the controller has told `tenant` from; "": it is the process's own word
     quorum: QuorumStatus | None = None  #: None: its steps are synchronous
     adopted: list[int] = []  #: the absent ranks whose batches it computes
     adopted_epoch: int = 0  #: the generation in which it got the last of them; earlier snapshots lack that
-    moves_shares: bool = False  #: it and its agent follow `Member.shares`
     sessionless: bool = False  #: its runner reports it, since it has no `Session`, or none yet
     restarts: Restarts | None = None  #: set by its agent; None: it has no runner
-    #: Digest of its script, arguments, groups and trained parameters. "": it or its agent has no shadow
-    #: steps.
+    #: Digest of its script, arguments, groups and trained parameters. "": it has no shadow steps.
     structure: str = ""
     late_groups: list[str] = []  #: made after its first step; its donor may be in none of them
     proving: bool | None = None  #: a proof needs more of its steps, as of its last hello; None: unknown
-    stops: bool = False  #: it and its agent follow `Preempt` and `Seal`
+    stops: bool = False  #: it follows `Preempt` and `Seal`, unlike a rank without a session or with a quorum
     preemption: Preemption | None = None
     auto_resume: bool = False  #: the job's next start restores its newest checkpoint by itself
     waits_until_unix_s: float = 0.0  #: while it is blocked in an aborted step: when it gives up and exits
     bad_loss: BadLoss | None = None
-    skips: list[int] | None = None  #: steps whose update it drops; None: it or its agent is too old to
+    skips: list[int] | None = None  #: steps whose update it drops; None: it cannot drop any
     must_go_back: str = ""  #: while it is blocked in an aborted step: why only a snapshot can recover the job
     goes_back: bool = False  #: for older readers: `mode` is snapshot
     sends_once: bool = False  #: for older readers: `mode` is snapshot or replica_else_snapshot
     aborted_step: AbortedStep | None = None  #: the last that it could compare
-    costs: Costs | None = None  #: None: it or its agent is too old to follow a budget
-    converts: bool = False  #: it and its agent can write a snapshot as a checkpoint's shard
-    level: str = ""  #: one of `levels.LEVELS`; "": it or its agent is too old to say
+    costs: Costs | None = None  #: None: it follows no budget
+    level: str = ""  #: one of `levels.LEVELS`; "": it has no session
     level_why: str = ""  #: set by its agent: why that is not "live", if its runner knows
     doubts: list[str] = []  #: how the state that it has loaded may differ from the one that was saved
     diverged: str = ""  #: which of its weights is NaN, and since when
-    mode: str = ""  #: a `RecoveryMode`; "": no step has ended yet, or a release is too old. See `mode_of`.
+    mode: str = ""  #: a `RecoveryMode`; "": no step has ended yet. See `mode_of`.
     mode_reason: str = ""
 
     @property

@@ -359,7 +359,7 @@ class HandoverOpen(Message):
     epoch_to: int
     members: list[Member]
     ttl_s: float = 120.0  #: whatever was prepared is dropped automatically after this
-    keyed: bool = False  #: all members have `Seat.keyed_store`
+    keyed: bool = False  #: always set, for ranks of 0.4.0
 
 
 class ChairOffer(Message):
@@ -368,10 +368,11 @@ class ChairOffer(Message):
     store_host: str
     store_port: int
     nonce: str
-    takes_timings: bool = False  #: members may say when they blocked; an older coordinator would reject it
-    extends: bool = False  #: members may say that they can wait longer, and report progress; likewise
-    collects: bool = False  #: the coordinator reads the members' keys in the store for all of them
-    keyed: bool = False  #: its entries are authenticated; members get the key over their encrypted channels
+    #: A coordinator always sets these four, for members of 0.4.0.
+    takes_timings: bool = False
+    extends: bool = False
+    collects: bool = False
+    keyed: bool = False
 
 
 class HandoverJoin(Message):
@@ -383,7 +384,7 @@ class HandoverJoin(Message):
     epoch_to: int
     me: Member
     chair: Member
-    #: With `Protection.short_join`, the other survivors may be left out, except donors and adopters.
+    #: The other survivors may be left out, except donors and adopters.
     members: list[Member]
     store: ChairOffer
     ttl_s: float = 120.0

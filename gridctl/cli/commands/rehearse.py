@@ -91,7 +91,7 @@ def rehearse(
     ] = "",
     local: Annotated[bool, typer.Option("--local", help="Use this machine's GPUs, or else its CPU.")] = False,
     auto: Annotated[
-        bool, typer.Option("--framework", "--auto", help="Run an unchanged Trainer or Lightning script.")
+        bool, typer.Option("--framework", help="Run an unchanged Trainer or Lightning script.")
     ] = False,
     env: Annotated[
         list[str] | None, typer.Option(metavar="NAME=VALUE", help="Set a variable, e.g. NCCL_ALGO=Ring.")

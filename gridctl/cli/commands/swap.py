@@ -87,7 +87,6 @@ Shadow = Annotated[
     bool | None,
     typer.Option(
         "--via-standby/--no-via-standby",
-        "--shadow/--no-shadow",
         help="Make the spare a hot standby first. No state then moves during the pause."
         " Default: whichever delays the job less.",
     ),

@@ -204,11 +204,7 @@ class _Stream:
             async with limit, asyncio.timeout(ANSWER_S):
                 segments = await self._agents.output(node.url, asked)
         except (AgentError, TimeoutError) as error:
-            why = "cannot be reached"
-            if isinstance(error, AgentRefused):
-                older = error.code == "not-found"
-                why = "has an agent that keeps no output (upgrade it)" if older else f"refused ({error})"
-            self._gap(name, why)
+            self._gap(name, f"refused ({error})" if isinstance(error, AgentRefused) else "cannot be reached")
             return []
         held = {segment.id for segment in segments}
         segments = [*(segment for segment in copied if segment.id not in held), *segments]

@@ -31,7 +31,7 @@ from gridctl.model.health.device_cache import DeviceLog
 from gridctl.model.health.devices import NodeDevices, with_found_xids
 from gridctl.model.recovery.protection import JobProtection
 from gridctl.model.runs import Incident
-from gridctl.ports.agents import AgentError, AgentRefused
+from gridctl.ports.agents import AgentError
 from gridctl.trust import people
 
 T = TypeVar("T")
@@ -189,8 +189,7 @@ async def _device_report(agents: GuardedAgents, devices: DeviceLog, node: Node) 
     except TimeoutError:
         problem = f"its agent did not answer within {DEVICES_S:g} s"
     except AgentError as error:
-        older = isinstance(error, AgentRefused) and error.code == "not-found"
-        problem = "its agent keeps no recent readings; upgrade it" if older else str(error)
+        problem = str(error)
     newest = RecentDevices()
     for device, sample in devices.samples_for(node.name).items():
         newest.take("sample", {"device": device, "v": sample.values, **sample.about}, sample.t_unix_s)

@@ -416,9 +416,6 @@ async def _relay_file(fleet: FleetState, request: CheckpointRequest) -> bytes:
     except AgentUnreachable as error:
         raise Refused("node-unreachable", str(error)) from error
     except AgentRefused as error:
-        if error.code == "forbidden":
-            text = f"{error.text}; upgrade the agent, or export with --backup and --from"
-            raise Refused("version-skew", text) from None
         raise Refused(
             "unknown-checkpoint" if error.code == "not-found" else error.code, error.text
         ) from error

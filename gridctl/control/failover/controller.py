@@ -222,6 +222,6 @@ class _Addresses:
 
     async def _send(self, agent: str, urls: list[str]) -> None:
         with suppress(AgentUnreachable):
-            with suppress(AgentRefused):  # an older agent
+            with suppress(AgentRefused):  # asking again would not help
                 await self._fleet.agents.put_controllers(agent, urls)
             self._sent[agent] = urls

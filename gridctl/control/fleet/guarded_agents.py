@@ -45,20 +45,20 @@ class GuardedAgents(Agents):
         await self._call("PUT", f"{url}/v1/controllers", dict[str, Any], content=msgspec.json.encode(urls))
 
     async def devices(self, url: str) -> DeviceReport:
-        """Return the node's recent readings. An agent of an earlier release refuses."""
+        """Return the node's recent readings."""
         return await self._call("GET", f"{url}/v1/devices", DeviceReport)
 
     async def tpm(self, url: str, what: str, request: TpmRequest, answer: type[T]) -> T:
-        """Ask the node's TPM, which changes nothing. An agent of an earlier release refuses."""
+        """Ask the node's TPM, which changes nothing."""
         read_s = request.timeout_s + READ_S
         return await self._call("POST", f"{url}/v1/tpm/{what}", answer, body=request, read_s=read_s)
 
     async def gone(self, url: str, inquiry: Inquiry) -> list[Gone]:
-        """Return what the node confirms to be gone. An agent of an earlier release refuses."""
+        """Return what the node confirms to be gone."""
         return await self._call("POST", f"{url}/v1/gone", list[Gone], content=msgspec.json.encode(inquiry))
 
     async def fabric(self, url: str, what: str, request: msgspec.Struct, answer: type[T]) -> T:
-        """Have the node probe its paths, or describe a set-up. An agent of an earlier release refuses."""
+        """Have the node probe its paths, or describe a set-up."""
         return await self._call("POST", f"{url}/v1/fabric/{what}", answer, body=request, read_s=PROBE_S_MAX)
 
     def _check_leads(self) -> None:

@@ -71,7 +71,7 @@ class FleetState(KnownFleet):
         self.devices = DeviceLog()
         self.paths = PathLog()
         self.kubernetes = Cluster(lambda: self.config.kubernetes, home.config)
-        self.poll = Poll(self.agents, self.devices, self.kubernetes)
+        self.poll = Poll(self.agents, self.kubernetes)
         self.poll.patience_s = self.lease.patience_s = self._patience_s
         self.ops = Operations(self.agents, self.lease, self.poll, self.role, self.checks)
         self.catalogs = Catalogs(self.agents, self.poll, self.state)

@@ -98,10 +98,6 @@ async def _request_evidence(fleet: FleetState, node: str, name: str, incident: s
     try:
         return _parse_evidence(node, await fleet.agents.operate(fleet.files.urls[node], request))
     except AgentRefused as error:
-        if error.code == "unknown-op":
-            raise Refused(
-                "version-skew", f"{node}'s agent is too old to collect evidence: upgrade it"
-            ) from None
         raise Refused(error.code, f"{node}: {error.text}") from error
     except AgentUnreachable as error:
         text = f"{error}: the evidence may still have been collected; repeat the command to retry"

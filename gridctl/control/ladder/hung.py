@@ -35,9 +35,7 @@ async def locate(
     async def ask(rank: int, runner: Runner) -> None:
         call = to_node(runner.node, "runner.stacks", job, {"session": runner.of.id}, _ANSWER_S)
         async with asking:
-            with contextlib.suppress(
-                GridctlError, msgspec.ValidationError
-            ):  # an older agent has no such call
+            with contextlib.suppress(GridctlError, msgspec.ValidationError):
                 found[rank] = msgspec.convert(await ops.run(call, POLICY), list[Stack])
 
     running = {rank: r for rank, r in observed.holders.items() if r.is_running}

@@ -107,12 +107,7 @@ class RehearsalManager:
             note = f"GPUs of {join_names(unchecked)} are unmonitored: it is unknown whether they are idle"
             rehearsal = replace(rehearsal, notes=[note, *rehearsal.notes])
         check = Begin(_new_id(), request.program, request.deadline_s)
-        try:
-            await fleet.ops.run_all([call(node, "check", check) for node in nodes], "planner")
-        except Refused as error:
-            if error.code != "unknown-op":
-                raise
-            raise Refused("version-skew", f"{error.text}: upgrade it") from None
+        await fleet.ops.run_all([call(node, "check", check) for node in nodes], "planner")
         return Preview(rehearsal, dry_calls(rehearsal, fleet.files.urls))
 
     def _why_busy(self, node: Node, scheduling: SchedulerView) -> Iterator[str]:

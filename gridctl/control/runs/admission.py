@@ -17,7 +17,7 @@ from gridctl.journal.trust import verdict_record
 from gridctl.model.plans import Call
 from gridctl.model.records import JUDGED
 from gridctl.model.security.attestation import ATTESTATION_FAILED, NOT_ATTESTED, REFUSAL, Attestation
-from gridctl.ports.agents import AgentRefused, AgentUnreachable
+from gridctl.ports.agents import AgentUnreachable
 from gridctl.runbook.attestation import KEY_S, Order, refusal_text
 from gridctl.runbook.engine.calls import to_session
 
@@ -77,10 +77,6 @@ async def _bind(fleet: FleetState, call: Call, order: Order, send: Send) -> Quot
             if status.state == "done":
                 return msgspec.convert(status.value, answer)
             why = status.error
-        except AgentRefused as error:
-            if error.code != "unknown-op":
-                raise
-            why = "its gridagent is too old: upgrade it"
         except (AgentUnreachable, msgspec.ValidationError) as error:
             why = str(error)
         raise _NotBound(f"the {member.role} on {member.node} cannot tie the transfer to a key: {why}")

@@ -140,9 +140,8 @@ def _begins_saving(request: Request) -> bool:
 
 async def _saving_report(inputs: Inputs, job: Job, *, begins: bool, needs_tenant: bool) -> SessionReport:
     """Return a rank's report. Raises `Refused` unless the job's way of saving can be changed."""
-    if job.state != "training" or (job.shrunk_for_good and begins):
-        state = "shrunk" if job.shrunk_for_good else job.state
-        raise Refused("not-now", f"{job.name} is {state}: all its ranks must be training")
+    if job.state != "training":
+        raise Refused("not-now", f"{job.name} is {job.state}: all its ranks must be training")
     if needs_tenant:
         refuse_if_fatal(list(tenant_domain.job_blockers(job)))
     report = await describe(inputs.fleet, members_of(job, inputs.nodes)[0])

@@ -19,7 +19,12 @@ from gridctl.model.fleet import Job, Spare
 JOB = "night"
 NODES = ("n1", "n2", "n3", "n4", "n5")
 #: Script -> the framework whose demo script it is, and its options.
-SCRIPTS = {"ddp": ("", ()), "fsdp": ("", ()), "trainer": ("trainer", ("--auto",)), "plain": ("plain", ())}
+SCRIPTS = {
+    "ddp": ("", ()),
+    "fsdp": ("", ()),
+    "trainer": ("trainer", ("--framework",)),
+    "plain": ("plain", ()),
+}
 #: Months of faults come within minutes here, which would rightly trip the breaker and quarantine every node.
 POLICY = 'auto = "unattended"\ncaps = {rack_hour = 32, fleet_hour_min = 32}\nquarantine.faults_30d = 1000\n'
 #: Steps are so short that a hang need not last five minutes.

@@ -9,8 +9,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from gridagent.wire import NodeStatus
-from gridctl.model.agent_codes import lacks_package
+from gridagent.wire import NO_PACKAGE, NodeStatus
 from gridctl.model.health.findings import Finding, Output, Verdict
 
 DISK_FULL = "disk_full"
@@ -104,4 +103,4 @@ class Conditions:
 def has_broken_driver(status: NodeStatus) -> bool:
     """Return whether the node has GPUs and the library to read them, and gets nothing from their driver."""
     failed = (s for s in status.sources or () if s.name in ("nvml", "amdsmi") and s.state == "failed")
-    return bool(status.gpus and status.unmonitored) and any(not lacks_package(s) for s in failed)
+    return bool(status.gpus and status.unmonitored) and any(s.code != NO_PACKAGE for s in failed)

@@ -68,7 +68,7 @@ def choose(
 
 def _can_convert(rank: Rank) -> bool:
     is_waiting = rank.state == "standing" and not rank.stopped_unix_s
-    return is_waiting and rank.protection.converts and rank.protection.saving is not None
+    return is_waiting and rank.protection.saving is not None
 
 
 def _rounds(

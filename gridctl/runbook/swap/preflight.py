@@ -47,18 +47,12 @@ def node_blockers(node: Node, job: str, policy: Policy) -> Iterator[Blocker]:
         )
     if scope := next((scope for scope in status.frozen if scope in ("fleet", job)), ""):
         what = "the fleet" if scope == "fleet" else f"job {scope}"
-        by = f" by {who}" if (who := status.frozen_by.get(scope)) else ""  # older agents omit it
+        by = f" by {who}" if (who := status.frozen_by.get(scope)) else ""
         yield fatal("frozen", f"{what} is frozen on {node.name}{by}: run `gridctl thaw` once it is safe")
 
 
 def job_blockers(job: Job) -> Iterator[Blocker]:
     """Yield what forbids a swap in a job. Every rank must be known and, unless the job stalls, training."""
-    if job.shrunk_for_good:
-        yield fatal(
-            "shrunk",
-            f"{job.name} has shrunk under an older gridagent: requeue it to restore all ranks",
-        )
-        return
     if job.quorum:  # it needs only some of its ranks: see `quorum/selection.py`
         return
     if job.state == "resuming":
@@ -330,7 +324,7 @@ def _agent_code(source: SessionReport, there: str, spare_node: str) -> Iterator[
         yield fatal(
             "agent-code-differs",
             f"the spare on {spare_node} runs different gridctl-agent code than rank {source.rank}"
-            f" ({there or 'an older version'} and {here or 'an older version'}): their protocols would not"
+            f" ({there} and {here}): their protocols would not"
             " match. A process keeps the code it started with: install the rank's version on"
             f" {spare_node}, then stop the spare and park it again",
         )

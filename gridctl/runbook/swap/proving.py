@@ -40,7 +40,7 @@ _CONTROL = (
     " identical,"
     " the node is declared faulty"
 )
-_OLDER = "its gridagent is older than 0.2.0, or it has not ended a step yet"
+_NO_STEP = "it has not ended a step yet"
 
 
 def with_shadow_steps(
@@ -93,7 +93,7 @@ def select_for_proof(
     if not here:
         raise Refused("nothing-to-move", f"rank {request.rank} of {job.name} does not run on {request.node}")
     if job.state == "training" and not here[0].protection.structure:
-        why = f"{job.why_not_live}, so that only a restart can recover it" if job.why_not_live else _OLDER
+        why = f"{job.why_not_live}, so that only a restart can recover it" if job.why_not_live else _NO_STEP
         raise Refused("not-possible", f"{job.name} has no shadow steps: {why}")
     request = replace(request, rank=here[0].rank)
     first = select(request, _parked_only(nodes), policy, claims, None, known)

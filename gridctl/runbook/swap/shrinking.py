@@ -50,10 +50,9 @@ def with_shares(job: Job, survivors: Sequence[Member], staying: Sequence[Rank]) 
     dead = {rank.rank for rank in job.ranks if rank.state in GIVEN_UP}
     wards = {rank.rank: rank.ward if rank.ward in dead else -1 for rank in staying}
     held = {rank.rank: list(rank.protection.adopted) for rank in staying}
-    if all(rank.protection.moves_shares for rank in staying):
-        for orphan in sorted(dead.union(job.absent).difference(*held.values())):
-            *_, adopter = min((len(held[rank]), wards[rank] != orphan, rank) for rank in held)
-            held[adopter].append(orphan)
+    for orphan in sorted(dead.union(job.absent).difference(*held.values())):
+        *_, adopter = min((len(held[rank]), wards[rank] != orphan, rank) for rank in held)
+        held[adopter].append(orphan)
     return [replace(m, adopts=wards[m.rank], shares=sorted(held[m.rank])) for m in survivors]
 
 
@@ -73,9 +72,6 @@ def consequences(job: Job, survivors: Sequence[Member], policy: Policy) -> Block
     most = max(len(member.shares) for member in survivors)
     outlook = (
         f"It keeps {plural(len(survivors), 'rank')} of {job.world_size}; its floor is {floor(job, policy)}"
-        if most
-        else "A rank or an agent is too old to move shares: until it is requeued, the job can neither be"
-        " handed over nor survive the loss of another rank"
     )
     return Blocker(
         code="shrunk",

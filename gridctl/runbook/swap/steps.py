@@ -20,7 +20,6 @@ from gridagent.wire import (
     plain,
 )
 from gridagent.wire.proof import STEPS_MIN, Prove
-from gridctl.model.cluster.hostlist import compress
 from gridctl.model.fleet import Node
 from gridctl.model.plans import NOT_TAKEN, Call, Cost, Move, Step
 from gridctl.model.policy import Policy
@@ -288,17 +287,8 @@ class Steps:
     def _new_members(self) -> list[Member]:
         return [member for member in self.selection.members if member.role != "source"]
 
-    def _without_keyed_store(self) -> list[str]:
-        """Return the nodes on which a member, or its agent, cannot authenticate the store."""
-        members = self.selection.processes
-        statuses = [status for name in {m.node for m in members} if (status := self.nodes[name].status)]
-        able = {rank.session for status in statuses for rank in status.ranks if rank.seat.keyed_store}
-        able |= {spare.session for status in statuses for spare in status.spares if spare.seat.keyed_store}
-        return sorted({member.node for member in members if member.session not in able})
-
     def _open(self) -> Step:
         coordinator = self.selection.chair
-        older = self._without_keyed_store()
         order = HandoverOpen(
             handover=self.handover,
             job=self.selection.job.name,
@@ -306,13 +296,12 @@ class Steps:
             epoch_to=self.epoch + 1,
             members=self.selection.members,
             ttl_s=self._ttl_s(),
-            keyed=not older,
+            keyed=True,
         )
         return Step(
             name="open",
             text=f"rank {coordinator.rank} on {coordinator.node} coordinates"
-            " and hosts the new generation's store"
-            + (f", unauthenticated: older gridagent on {compress(older)}" if older else ""),
+            " and hosts the new generation's store",
             calls=[self._call(coordinator, "handover.open", plain(order))],
             inverse=[
                 msgspec.structs.replace(
@@ -331,9 +320,7 @@ class Steps:
 
     def _join(self) -> Step:
         selection = self.selection
-        short = {rank.session for rank in selection.job.ranks if rank.protection.short_join}
-        if selection.chair.session not in short:
-            short.clear()
+        short = {rank.session for rank in selection.job.ranks}
         short -= key_sessions(selection.members, selection.chair)
         calls = []
         skips = self._skips()  # once, because it reads every rank

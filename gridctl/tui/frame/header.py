@@ -72,7 +72,7 @@ def fleet_summary(picture: FleetPicture) -> list[Item]:
 
 
 def stall_line(picture: FleetPicture, now_unix_s: float, width: int) -> Content | None:
-    """Return a banner for the stalled job that exits first. An older controller gives no countdown."""
+    """Return a banner for the stalled job that exits first. A replay has no countdown."""
     names = [stall.job for stall in picture.stalls] or [j.name for j in picture.jobs if j.state == "standing"]
     if not names:
         return None

@@ -48,6 +48,7 @@ GARBAGE = {
     "deeply nested": (100_000).to_bytes(4, "big") + b"\x91" * 100_000,
     "no hello first": framing.frame(wire.Farewell(reason="finished")),
     "newer wire": hello(wire=99),
+    "a rank before 0.4.0": hello(role="rank", job="lm", rank=0, world_size=1, facts={"torch": "2.9"}),
     "unknown role": hello(role="root"),
     "a path as its id": hello(session="../../etc/passwd"),
     "another session later": hello() + hello(session="t"),

@@ -87,7 +87,7 @@ def test_the_keyrings_keys_reach_another_machine_through_a_backup_from_cron(tmp_
         on(desktop, "old", "init", "lab")
         with Journal(old.journal) as journal:
             journal.append("note", "ann", {"text": "first"})
-        on(desktop, "old", "audit", "checkpoint")
+        on(desktop, "old", "audit", "sign")
         on(desktop, "old", "history", "compact")
         assert "no backup" in on(desktop, "old", "doctor")
         assert "no backup" in problems(old)[0], "the console shows these"
@@ -99,7 +99,7 @@ def test_the_keyrings_keys_reach_another_machine_through_a_backup_from_cron(tmp_
     with secret_service() as other:
         assert "the audit key" in on(other, "new", "backup", "verify", nightly, *STDIN)
         on(other, "new", "backup", "restore", nightly, *STDIN)
-        on(other, "new", "audit", "checkpoint")
+        on(other, "new", "audit", "sign")
         on(other, "new", "audit", "verify")
         assert list((tmp_path / "new" / "history").glob("records/*.parquet"))
         assert "first" in on(other, "new", "sql", "FROM records", "-o", "json")

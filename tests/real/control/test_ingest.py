@@ -145,8 +145,20 @@ def test_a_restart_loses_no_event_and_forgets_no_fault_however_old() -> None:
         assert before.count("decision gpu_lost") == 1
 
 
+def test_an_agent_before_0_4_0_is_refused(tmp_path: Path) -> None:
+    unpack_code("dc8c3c4d", tmp_path)
+    with swap_fleet() as fleet:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("PYTHONPATH", str(tmp_path / "agent"))
+            add_node(fleet, "n1")
+        client = fleet.controller()
+        (node,) = wait_for("it is polled", lambda: [one for one in client.view("nodes", Node) if one.error])
+        assert not node.reachable
+        assert node.error == "its agent has version 0.3.0: upgrade gridctl-agent to 0.4.0 or newer"
+
+
 @pytest.mark.matrix
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", RELEASES[RELEASES.index("8e324db7") :])
 def test_agents_of_an_earlier_release_report_a_fault_and_swap(release: str, tmp_path: Path) -> None:
     unpack_code(release, tmp_path)
     with swap_fleet(execute=True) as fleet:

@@ -126,7 +126,7 @@ def test_a_spare_replaces_a_dead_replica_without_a_person(site: Site):
 @pytest.mark.matrix
 def test_a_live_replica_is_swapped_and_the_other_verbs_refuse(site: Site):
     site.start()
-    for words in ("standby add lm 1", "replicate lm --every 5", "checkpoint start lm --every 5", "grow lm"):
+    for words in ("standby add lm 1", "snapshot lm --every 5", "checkpoint start lm --every 5", "grow lm"):
         assert "takes quorum steps" in gridctl(site.home, *words.split(), *YES, expect=Exit.REFUSED).stderr
     assert "not be bit-identical" in gridctl(site.home, "swap", "n2", *YES, expect=Exit.REFUSED).stderr
     plan = data(site.home, "swap", "plan", "n2")["id"]

@@ -158,9 +158,9 @@ def test_the_audit_key_is_shared_and_a_lost_database_is_replaced(fleet: SwapFlee
     with controllers(server, fleet.home) as trio:
         first, second, _ = (member.home for member in trio.members)
         with secret_service() as keyring:
-            done = run(["audit", "checkpoint"], {**keyring, "GRIDCTL_HOME": str(first.state)}, "")
+            done = run(["audit", "sign"], {**keyring, "GRIDCTL_HOME": str(first.state)}, "")
             assert done.returncode == 0, done.stderr
-        gridctl(second.state, "audit", "checkpoint")
+        gridctl(second.state, "audit", "sign")
         wait_for("both have arrived", lambda: first.checkpoints.read_text().count("\n") >= 2)
         assert len({json.loads(line)["key"] for line in first.checkpoints.read_text().splitlines()}) == 1
         terms = trio.sql("SELECT max(term) FROM gridctl.journal")

@@ -65,10 +65,10 @@ def test_signed_and_verified_on_another_machine(keyring: dict[str, str], tmp_pat
     home, there = tmp_path / "home", tmp_path / "there"
     fill(home / "journal", 10)
     gridctl(keyring, home, "audit", "key", expect=2)
-    gridctl(keyring, home, "audit", "checkpoint")
+    gridctl(keyring, home, "audit", "sign")
     public = gridctl(keyring, home, "audit", "key").strip()
     fill(home / "journal", 5)
-    gridctl(keyring, home, "audit", "checkpoint")
+    gridctl(keyring, home, "audit", "sign")
     assert gridctl(keyring, home, "audit", "key").strip() == public, "the key is created once"
     shutil.copytree(home / "journal", there / "journal")
     shutil.copy(home / "checkpoints.jsonl", there / "given.jsonl")
@@ -102,7 +102,7 @@ def test_doctor_reports_whether_the_chain_is_signed(keyring: dict[str, str], tmp
     assert "signed" not in doctor(), "there is no journal"
     fill(tmp_path / "journal", 3)
     assert doctor()["signed"] == ("warn", "the journal has never been signed: run `gridctl audit sign`")
-    gridctl(keyring, tmp_path, "audit", "checkpoint")
+    gridctl(keyring, tmp_path, "audit", "sign")
     assert doctor()["signed"] == ("ok", "up to record 3, 0.0 h ago")
     fill(tmp_path / "journal", 5)
     assert doctor()["signed"][0] == "ok", "a controller signs every hour"

@@ -100,7 +100,7 @@ def site() -> Iterator[Site]:
         made.run(made.zoe, "swap apply {plan} !", Exit.NOT_FOUND)
         made.names["run"] = made.data(made.ann, "swap apply {plan} !")["id"]
         made.names["own"] = made.data(made.ann, "checkpoint start {job} --every 20 !")["incident"]
-        wait_for("it has a checkpoint", lambda: "written" in made.run(made.ann, "checkpoint ls"))
+        wait_for("it has a checkpoint", lambda: "written" in made.run(made.ann, "checkpoint list"))
         made.run(made.ann, "checkpoint stop {job} !")
         yield made
 

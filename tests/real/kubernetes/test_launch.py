@@ -280,7 +280,7 @@ def test_without_room_for_a_pod_the_job_goes_on_two_and_returns_to_four(job, tmp
     job.container["resources"] = {}  # the cluster has fewer nodes than that
     job.submit()
     training.trains_on(4, 15)
-    wait_for("a checkpoint", lambda: job.gridctl(job.pod(0), "checkpoint", "ls"))
+    wait_for("a checkpoint", lambda: job.gridctl(job.pod(0), "checkpoint", "list"))
     job.cluster.kubectl("cordon", *job.cluster.nodes)
     try:
         job.kubectl("delete", "pod", job.pod(1), "--wait=false")

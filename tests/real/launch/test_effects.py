@@ -79,7 +79,7 @@ def check_one_run(machine: Workstation, training: Training, *, killed: int) -> N
 
 
 def stop(machine: Workstation, launcher: Launcher) -> None:
-    wait_for("a checkpoint", lambda: machine.data("checkpoint", "ls"))
+    wait_for("a checkpoint", lambda: machine.data("checkpoint", "list"))
     launcher.process.send_signal(signal.SIGTERM)
     assert launcher.status() != 0
 

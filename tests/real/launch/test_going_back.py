@@ -194,7 +194,7 @@ def test_an_aborted_step_that_differs_takes_the_job_down_the_ladder(machine) -> 
     wait_for("the end", lambda: "last rung" in machine.do("incident", "show", waiting["incident"]))
     assert protection(machine)["restarts"]["attempt"] == 1
     training.advances(200)
-    kept = [one for one in machine.data("checkpoint", "ls") if one["kept"]]
+    kept = [one for one in machine.data("checkpoint", "list") if one["kept"]]
     assert "last before a suspect step" in [one["kept"] for one in kept]
     assert min(one["step"] for one in kept) <= first["repeats_step"]
 

@@ -39,7 +39,7 @@ def training_of(script: str, machine: Workstation, monkeypatch) -> ResizedTraini
 
 
 def has_checkpoint(machine: Workstation) -> None:
-    wait_for("a checkpoint", lambda: machine.data("checkpoint", "ls"))
+    wait_for("a checkpoint", lambda: machine.data("checkpoint", "list"))
 
 
 @pytest.mark.parametrize(
@@ -101,7 +101,7 @@ def test_lightning_counts_its_batches_for_the_size_at_which_it_continues(machine
 def is_far_past_its_checkpoint(machine: Workstation, training: ResizedTraining) -> int:
     """Wait until repeating the steps would take longer than a conversion. Return the checkpoint's step."""
     has_checkpoint(machine)
-    (checkpoint,) = machine.data("checkpoint", "ls")
+    (checkpoint,) = machine.data("checkpoint", "list")
 
     def is_far() -> bool:
         ranks = machine.data("jobs", "train")["ranks"]

@@ -134,7 +134,7 @@ def test_without_a_spare_the_job_goes_on_two_nodes_and_returns_to_four(tmp_path,
     ):
         training = ResizedTraining(job.folder, name, *arguments)
         training.trains_on(4, 15)
-        wait_for("a checkpoint", lambda: job.data("checkpoint", "ls"))
+        wait_for("a checkpoint", lambda: job.data("checkpoint", "list"))
         cluster.cut("n2")
         training.trains_on(2, 15)
         cluster.reconnect("n2")

@@ -86,7 +86,7 @@ def test_kill(crashing: CrashFleet, kind: str, cell: Record) -> None:
     cell("kill", "" if kind in REPLICATED else "from a snapshot")
     with drill(crashing, job_of(kind), "late:1") as it:
         if kind not in REPLICATED:
-            gridctl(it.home.state, "replicate", it.run.name, "--every", str(EVERY), *YES)
+            gridctl(it.home.state, "snapshot", it.run.name, "--every", str(EVERY), *YES)
         it.strike(1, more=EVERY + 2)
         it.wait_stalled()
         plan = it.do(runbook="recover-rank")

@@ -76,7 +76,7 @@ def test_what_cannot_be_turned_on_is_reported_until_an_operator_does_without(cra
         (incident,) = wait_for("the loss is reported", lambda: losses(it, "open"))
         assert "has no snapshots" in incident.title
         assert "requires attestation" in incident.title
-        gridctl(it.home.state, "replicate", it.run.name, "--every", "0", *YES)
+        gridctl(it.home.state, "snapshot", it.run.name, "--every", "0", *YES)
         wait_for("it closes by itself", lambda: losses(it, "closed"))
 
 

@@ -62,7 +62,7 @@ def test_hsdp_has_a_replica_and_loses_nothing(crashing: CrashFleet, moment: str)
 def test_fsdp_rolls_back_to_the_buddys_memory_twice(crashing: CrashFleet, moment: str) -> None:
     """First a whole node is lost. The second recovery is automatic."""
     with drill(crashing, Job("fsdp"), f"{moment}:0", spares=2) as it:
-        gridctl(it.home.state, "replicate", it.run.name, "--every", str(EVERY), *YES)
+        gridctl(it.home.state, "snapshot", it.run.name, "--every", str(EVERY), *YES)
         it.strike(0, more=EVERY + 2)
         it.wait_stalled()
         crashing.agents["n1"].end(signal.SIGKILL)

@@ -171,7 +171,7 @@ def test_other_parallelisms_lose_a_rank_in_both_ways(fleet, titan, degree):
 
 def test_saving_in_the_background_warns_and_trains_on(fleet, titan):
     which = titan("--checkpoint.async_mode async --training.steps 3")
-    job = Job(str(which.path), which.args, which.world, script="steered.py", options=("--auto",))
+    job = Job(str(which.path), which.args, which.world, script="steered.py", options=("--framework",))
     run = fleet.start(job, hold=10)
     end(run)
     assert "without handover: a rank could leave while it saves in the background" in run.logs()

@@ -157,7 +157,7 @@ class Handover:
             zip(self.ranks, self.fleet.all([partial(one, rank) for rank in self.ranks]), strict=True)
         )
 
-    def open(self, *, keyed: bool = True) -> None:
+    def open(self) -> None:
         """Open the handover on the coordinator."""
         self.members = [self._member("survivor", rank, self.run.ranks[rank]) for rank in self.survivors]
         self.members += [self._member("source", rank, self.run.ranks[rank]) for rank in self.ranks]
@@ -169,7 +169,7 @@ class Handover:
             epoch_to=self.run.epoch + 1,
             members=self.members,
             ttl_s=self.deadlines.get("ttl_s", 120.0),
-            keyed=keyed,
+            keyed=True,
         )
         value = self.op(self.run.ranks[self.chair], "handover.open", order)
         self.offer = msgspec.convert(value, wire.ChairOffer)

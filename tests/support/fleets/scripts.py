@@ -117,7 +117,7 @@ def written(run: Run) -> dict[str, list[str]]:
 class ScriptDrill(Drill):
     def __init__(self, fleet: ScriptFleet, script: Script, policy: str = "") -> None:
         self.fleet, self.script, self.dead = fleet, script, []
-        options = ("--auto",) * script.auto + script.options
+        options = ("--framework",) * script.auto + script.options
         self.job = Job(
             "script", script.args, script.world, env=script.env, script="steered.py", options=options
         )
@@ -222,7 +222,7 @@ class ScriptDrill(Drill):
         )
         wait_for(
             "it is whole",
-            lambda: [c for c in data(home, "checkpoint", "ls", name) if "disk" in json.dumps(c)],
+            lambda: [c for c in data(home, "checkpoint", "list", name) if "disk" in json.dumps(c)],
         )
 
     def restore(self) -> None:

@@ -44,8 +44,8 @@ def strike(moment, step):
 
 
 def may_go(session):
-    if session.epoch != seen["generation"]:
-        seen.update(generation=session.epoch, until=session.step + WATCHED_STEPS)
+    if session.generation != seen["generation"]:
+        seen.update(generation=session.generation, until=session.step + WATCHED_STEPS)
     leader, wanted = session.standbys.leader, FOLDER / f"wanted-{session.step}"
     is_proving = hasattr(session, "proofs") and session.proofs.is_leading  # 0.1.0 has none
     if session.attention or is_proving or (leader and not leader.settled.is_set()):

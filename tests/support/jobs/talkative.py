@@ -69,7 +69,7 @@ record.seed(100 + rank)
 
 
 def write() -> None:
-    (record.FOLDER / f"received-{rank}-{session.epoch}.json").write_text(json.dumps(received))
+    (record.FOLDER / f"received-{rank}-{session.generation}.json").write_text(json.dumps(received))
 
 
 session.on_takeover(write)

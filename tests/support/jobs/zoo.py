@@ -456,7 +456,7 @@ def takeover() -> Training:
         told.append(True)
         session.on_takeover(fails)
         path = record.FOLDER / f"owner-{session.rank}"
-        session.on_takeover(lambda: path.write_text(f"{os.getpid()} {session.is_owner} {session.epoch}"))
+        session.on_takeover(lambda: path.write_text(f"{os.getpid()} {session.is_owner} {session.generation}"))
 
     return Training(model, adamw(model), before_step=before_step)
 

@@ -55,7 +55,7 @@ def status(name: str, **more: Any) -> NodeStatus:
         "url": f"https://10.0.0.{number}:7000",
         "serial": f"SN{number}",
         "boot_id": f"boot{number}",
-        "version": "0.1.0",
+        "version": "0.4.0",
         "now_unix_s": NOW,
         "rack": "r1",
         "driver": "555",

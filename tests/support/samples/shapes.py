@@ -59,7 +59,7 @@ def on_gpus(processes, name):
 
 
 def fleet_of(shape, dead=-1, **protected):
-    protection = Protection(attempts=True, short_join=True, structure="s", **protected)
+    protection = Protection(attempts=True, structure="s", **protected)
     nodes = large_fleet(shape.gpus, dead, protection=protection, step_s_median=shape.step_s)
     for name, node in nodes.items():
         ranks, spares = on_gpus(node.status.ranks, name), on_gpus(node.status.spares, name)

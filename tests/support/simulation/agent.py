@@ -251,7 +251,7 @@ class Network:
         agent = await self._connect(url)
         own = CLOCK.process.machine
         loop = asyncio.get_running_loop()
-        seq = max(position.after, position.events_after)
+        seq = position.after
         heard_s = time.monotonic()
         while agent.process.status is None or agent.machine.is_silent:
             if own.reaches(agent.machine, AGENT) and not agent.process.is_stopped:

@@ -23,7 +23,7 @@ from gridagent.local.environment import EXIT_REQUEUE, JOB_VARIABLES
         ("--quorum=2 --quorum-staleness=1.5", "a whole number"),
         ("--quorum-timeout=3", "add `--quorum majority`"),
         ("--quorum=2 --resume", "omit --resume"),
-        ("--quorum=2 --auto", "omit --framework"),
+        ("--quorum=2 --framework", "omit --framework"),
     ],
 )
 def test_bad_options_start_nothing(tmp_path, monkeypatch, capsys, command, options, words):

@@ -180,19 +180,3 @@ def test_a_closed_stdout_pipe_exits_quietly(tmp_path: Path) -> None:
     )
     os.close(write)
     assert (done.returncode, done.stderr) == (Exit.BROKEN_PIPE, "")
-
-
-@pytest.mark.parametrize(
-    ("name", "earlier"),
-    [
-        ("snapshot", "replicate"),
-        ("checkpoint list", "checkpoint ls"),
-        ("keys rotate", "checkpoint rotate"),
-        ("keys retire", "checkpoint retire"),
-        ("audit sign", "audit checkpoint"),
-    ],
-)
-def test_a_renamed_command_keeps_its_earlier_name(name: str, earlier: str, tmp_path: Path) -> None:
-    new, old = (gridctl(*words.split(), "--help", home=tmp_path) for words in (name, earlier))
-    assert (new.returncode, old.returncode) == (0, 0)
-    assert new.stdout.strip().partition("\n")[2] == old.stdout.strip().partition("\n")[2] != ""

@@ -55,7 +55,7 @@ def test_facts_are_written_once_and_when_they_change(home: Home) -> None:
             "gpus": 8,
             "serial": "SN1",
             "boot_id": "boot1",
-            "version": "0.1.0",
+            "version": "0.4.0",
             "spare": False,
             "jobs": {"lm": [0, 1]},
             "devices": {},

@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from gridagent.wire import StreamRecord
-from gridagent.wire.batches import Packer, Shedder, Unpacked, Unpacker
+from gridagent.wire.batches import Packer, Unpacked, Unpacker
 from gridctl.config.files import FleetNode
 from gridctl.control.fleet.polling.cursors import Cursor, CursorFile, first_position, load_cursors
 from gridctl.control.fleet.polling.lag import TICK_S, TURNS, Lag
@@ -59,11 +59,7 @@ def test_batches_change_no_record_and_thinning_loses_no_event(seed: int) -> None
         v = {"device": pick(["gpu:0", "gpu:1"]), "v": values} | about
         records.append(record(seq, pick(["sample"] * 5 + ["log", "beat", ""]), f"b{seq // 150}", **v))
     assert msgspec.json.encode(through(records)) == msgspec.json.encode(records)
-    for fewer in (
-        through(records, 300),
-        through(records, shed=True),
-        Shedder().batch(records, shed=True).records,
-    ):
+    for fewer in (through(records, 300), through(records, shed=True)):
         assert len(fewer) < len(records)
         assert all(one == records[one.seq - 1] for one in fewer)
         assert [r for r in fewer if r.kind == "log"] == [r for r in records if r.kind == "log"]
@@ -73,15 +69,6 @@ def test_a_steady_metric_that_changes_is_never_left_out_nor_its_return() -> None
     records = [sample(seq, temp_c=seq, lost=int(seq == 55)) for seq in range(1, 100)]
     assert [r.seq for r in through(records, 100)] == [1, 2, 3, 55, 56]
     assert {55, 56} < {r.seq for r in through(records, shed=True)}
-
-
-def test_an_older_agent_is_shed_like_a_newer_one() -> None:
-    records, shedder = [sample(seq, temp_c=seq, lost=int(seq == 55)) for seq in range(1, 100)], Shedder()
-    for _ in range(2):
-        batch = shedder.batch(records, shed=True)
-        assert batch.records == through(records, shed=True)
-        assert (batch.seq, batch.shed) == (99, 99 - len(batch.records))
-        assert shedder.batch(records, shed=False).records == records
 
 
 def test_a_status_is_sent_as_its_changes() -> None:
@@ -148,7 +135,7 @@ def test_a_cursor_stays_before_a_record_that_could_not_be_journaled() -> None:
 @pytest.mark.parametrize("newest", [10**6, 10**8])
 def test_a_start_reads_all_events_since_the_cursor_and_few_samples(newest: int) -> None:
     position = first_position(Cursor(10**6, 0.0, Standing()), newest, nodes=2500)
-    assert position.events_after < position.after < 10**6
+    assert position.after < 10**6
     assert 0 < newest - position.thin_until <= 2000
 
 

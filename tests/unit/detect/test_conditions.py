@@ -75,8 +75,12 @@ def test_what_an_unmonitored_node_cannot_know_is_unverified_and_blocks_no_swap()
     assert [blocker.code for blocker in _mismatch_blockers(known, other, Policy())] == ["spare-size"]
 
 
-def unread(why: str = "Driver Not Loaded", name: str = "nvml") -> dict[str, Any]:
-    return {"gpus": 8, "unmonitored": why, "sources": [SourceStatus(name=name, state="failed", why=why)]}
+def unread(why: str = "Driver Not Loaded", name: str = "nvml", code: str = "") -> dict[str, Any]:
+    return {
+        "gpus": 8,
+        "unmonitored": why,
+        "sources": [SourceStatus(name=name, state="failed", why=why, code=code)],
+    }
 
 
 @pytest.mark.parametrize("name", ["nvml", "amdsmi"])
@@ -92,7 +96,7 @@ def test_a_driver_that_has_never_worked_is_reported_once_it_had_time_to_load(nam
 @pytest.mark.parametrize(
     "fields",
     [
-        unread("missing: pip install it"),
+        unread("missing: pip install it", code="no-package"),
         unread(name="kmsg"),
         unread() | {"gpus": 0},
         unread() | {"cordoned": True},
@@ -108,12 +112,9 @@ def test_an_agents_set_up_and_a_node_under_repair_page_nobody(fields: dict[str, 
     [
         ("get the package", "no-package", False),
         ("the driver fails, and pip install will not help", "no-reading", True),
-        ("nvidia-ml-py is missing: pip install it", "", False),
         ("Driver Not Loaded", "", True),
     ],
 )
-def test_a_sources_code_says_if_the_driver_is_broken_or_else_an_old_agents_text(
-    why: str, code: str, is_broken: bool
-) -> None:
+def test_a_sources_code_says_if_the_driver_is_broken(why: str, code: str, is_broken: bool) -> None:
     source = SourceStatus(name="nvml", state="failed", why=why, code=code)
     assert has_broken_driver(status("n1", gpus=8, unmonitored=why, sources=[source])) == is_broken

@@ -11,7 +11,7 @@ from gridctl.runbook.swap.sources import Copy
 from support.samples.runbook_world import fleet, rank
 
 SAVING = Saving(Checkpointing("ab" * 8, "default", "0" * 64, Schedule()), write_s=10.0)
-ABLE = Protection(converts=True, saving=SAVING, waits_until_unix_s=1e6)
+ABLE = Protection(saving=SAVING, waits_until_unix_s=1e6)
 
 
 def conversion(survivors, *, protection=ABLE, stored=range(8), checkpoint_step=0):
@@ -46,5 +46,4 @@ def test_the_checkpoint_is_used_if_a_conversion_is_impossible_or_slower():
     assert conversion(survivors, checkpoint_step=479).step == 500
     assert conversion(survivors, checkpoint_step=480) is None
     assert conversion(survivors, stored=range(7)) is None
-    assert conversion(survivors, protection=replace(ABLE, converts=False)) is None
     assert conversion(survivors, protection=replace(ABLE, waits_until_unix_s=100.0)) is None

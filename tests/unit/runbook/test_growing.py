@@ -20,7 +20,7 @@ from support.samples.runbook_world import JOB, NOW, fleet, launch, node, rank, r
 
 
 def survivor(number: int, adopted: list[int], absent: list[int], **more: Any) -> Any:
-    protection = Protection(attempts=True, absent=absent, adopted=adopted, moves_shares=True)
+    protection = Protection(attempts=True, absent=absent, adopted=adopted)
     return rank(number, **{"epoch": 1, "protection": protection, **more})
 
 
@@ -89,7 +89,6 @@ def test_a_command_line_unlike_the_adopters_is_pointed_out_but_not_shown() -> No
         (shrunk(n1={"ranks": [survivor(0, [], [1])], "frozen": [JOB]}), {}, "frozen"),
         (shrunk(n1={"ranks": [survivor(0, [], [1], state="standing")]}), {}, "job-stands"),
         (shrunk(n3={"ranks": [survivor(2, [], [1])]}), {}, "not-now"),
-        (shrunk(n3={"ranks": [rank(2, epoch=1, protection=Protection(absent=[1]))]}), {}, "shrunk"),
     ],
 )
 def test_refusals(nodes: dict[str, Node], fields: dict[str, Any], code: str) -> None:

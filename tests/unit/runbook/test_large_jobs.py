@@ -48,7 +48,7 @@ def command(runbook: str, ranks: int) -> Plan:
     request, (job,) = Request(runbook=runbook, node="n2", job=JOB, rank=9, speed=0.5), jobs(nodes.values())
     saving = Checkpointing(SERIES, "t", "0" * 64, Schedule(every_steps=10))
     commands = {
-        "replicate": replication.build(job, Cadence(10), nodes, first, SERIES),
+        "replicate": replication.build(job, Cadence(10), nodes, first, SERIES, "cd" * 32),
         "checkpoint": checkpointing.build(job, saving, nodes, first, "escrow"),
         "shares": degrade.shares(request, members_of(job, nodes), first, first),
         "fence": fence.build(request, job, nodes),
@@ -70,13 +70,11 @@ def test_a_plan_and_its_dry_run_are_linear(runbook: str) -> None:
     assert large < 4.2 * medium
 
 
-def test_older_ranks_get_all_members_and_newer_survivors_a_short_list() -> None:
-    older = joins(plan_for(large_fleet(1024)))
-    assert {len(join["members"]) for join in older} == {1032}
-    assert len(msgspec.json.encode(older[0])) < BODY_BYTES_MAX / 4
-    assert msgspec.convert(older[0], HandoverJoin).join_deadline_s > 300
-    newer = joins(plan_for(large_fleet(1024, protection=Protection(short_join=True))))
-    for join in newer:
+def test_plain_survivors_get_a_short_list_of_members() -> None:
+    found = joins(plan_for(large_fleet(1024)))
+    assert max(len(msgspec.json.encode(join)) for join in found) < BODY_BYTES_MAX / 4
+    assert msgspec.convert(found[0], HandoverJoin).join_deadline_s > 300
+    for join in found:
         plain = join["me"]["role"] == "survivor" and join["me"] != join["chair"]
         assert len(join["members"]) == (17 if plain else 1032)
 
@@ -93,7 +91,8 @@ def test_an_earlier_plan_keeps_its_digest_and_resumes_with_the_same_calls() -> N
     plan = plan_for(fleet())
     stored = msgspec.json.decode(msgspec.json.encode(as_before(plan)), type=Plan)
     assert digest(stored) == stored.digest != plan.digest
-    assert joins(stored) == joins(plan)
+    everyone = max((join["members"] for join in joins(plan)), key=len)  # an earlier plan has no short lists
+    assert joins(stored) == [join | {"members": everyone} for join in joins(plan)]
     world = FakeFleet(stored, crash_after=12)
     assert world.drive_to_end() == "running"
     world.crash_after = 1000

@@ -110,11 +110,11 @@ def test_a_command_that_cannot_fit_is_refused_and_a_long_pause_is_named():
 
     job = job_of(SHAPES[0])
     with pytest.raises(Refused, match=r"2\.6 TB of memory on n1, which has 2\.0 TB"):
-        replication.build(job, Cadence(10), *about(80, 2000), "ab" * 8)
+        replication.build(job, Cadence(10), *about(80, 2000), "ab" * 8, "cd" * 32)
     with pytest.raises(Refused, match=r"a restore would take 640\.0 GB"):
         checkpointing.build(job, ORDER, *about(80, 512), "escrow")
     assert checkpointing.build(job, ORDER, *about(80, 2000), "escrow").steps
-    notes = replication.build(job, Cadence(10), *about(12, 2000), "ab" * 8).notes
+    notes = replication.build(job, Cadence(10), *about(12, 2000), "ab" * 8, "cd" * 32).notes
     assert "may pause the job for 2 m 36 s" in " ".join(notes)
 
 
@@ -129,11 +129,11 @@ def test_a_release_does_not_grow_with_the_job_and_its_deadline_covers_a_slow_rea
     assert restoring.read_s(checkpoint_of(shape)) > RANKS_PER_NODE * size_of(shape) / 200e6
 
 
-def test_another_world_size_or_an_older_agent_gets_all_shards_if_they_fit():
-    for found in (release(SHAPES[4], 512), release(SHAPES[4], 1024, reads_some_shards=False)):
-        assert (found.ranks, len(found.shards)) == ([], 1024)
+def test_another_world_size_gets_all_shards_if_they_fit():
+    found = release(SHAPES[4], 512)
+    assert (found.ranks, len(found.shards)) == ([], 1024)
     with pytest.raises(Refused, match="restore on as many ranks"):
-        release(LARGEST, LARGEST.gpus, reads_some_shards=False, request_bytes_max=1 << 20)
+        release(LARGEST, LARGEST.gpus // 2, request_bytes_max=1 << 20)
 
 
 def test_a_verification_that_cannot_end_in_time_is_refused():

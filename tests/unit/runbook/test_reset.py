@@ -258,8 +258,7 @@ def test_a_command_that_fails_ends_the_run_and_the_node_stays_cordoned(
     [
         ({"text": "it could not start", "begun": False}, False),
         ({"text": "not begun: printed by the command itself", "begun": True}, True),
-        ({"text": "not begun: from an agent before 0.3.0"}, False),
-        ({"text": "from an agent before 0.3.0"}, True),
+        ({"text": "the agent has restarted meanwhile"}, True),
     ],
 )
 def test_only_a_command_that_has_begun_has_an_unknown_effect(reply: dict[str, Any], has_begun: bool) -> None:

@@ -24,7 +24,7 @@ RECOVER, SHRINK = (Request(runbook="recover-rank", job=JOB, shrink=shrink) for s
 def stalled(size: int, held: dict[int, list[int]], dead: int, **more: Any) -> dict[str, Node]:
     """`held`: each present rank's adopted shares, which it got in generation 2. There is one spare."""
     absent, statuses = sorted(set(range(size)) - held.keys()), [status("n99", spares=[spare()])]
-    common = {"attempts": True, "shrinks": True, "moves_shares": True, "absent": absent, **more}
+    common = {"attempts": True, "shrinks": True, "absent": absent, **more}
     for number, adopted in held.items():
         process = rank(
             number,
@@ -64,14 +64,6 @@ def test_buddies_are_on_other_nodes_unless_one_node_has_most_ranks(present: set[
         assert found.buddy != number == ring[found.buddy].peer
         if 2 * max(map(homes.count, homes)) <= len(present):
             assert found.buddy // on_node != number // on_node
-
-
-def test_older_ranks_shrink_once() -> None:
-    found = select(SHRINK, stalled(3, {0: [], 1: [], 2: []}, 0, moves_shares=False), Policy())
-    assert [(m.adopts, m.shares) for m in found.members] == [(0, []), (-1, [])]
-    assert "too old" in found.blockers[-1].text
-    with pytest.raises(Refused, match="older gridagent"):
-        select(RECOVER, stalled(3, {1: [], 2: []}, 1, moves_shares=False), Policy())
 
 
 def test_a_spare_gets_the_dead_adopters_shares_and_none_is_dropped() -> None:

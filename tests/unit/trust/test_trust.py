@@ -388,4 +388,3 @@ def test_clocks_and_versions() -> None:
     assert trust.version_warnings("0.1", {"a": "0.1", "b": "0.2"}) == [
         "node b runs gridagent 0.2, this gridctl is 0.1: install the same version on both"
     ]
-    assert trust.attestation_state("n1") == "not_attested"

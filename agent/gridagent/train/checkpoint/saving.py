@@ -386,8 +386,6 @@ class Saver:
 
     def _shard(self, order: wire.Checkpointing, loss: float | None, step_s: float) -> wire.Shard:
         runtime = self._runtime
-        if runtime.shrunk_for_good:
-            raise CheckpointError("a job that shrank under an older gridagent cannot take checkpoints")
         self._wait()
         self.taken = [taken for taken in self.taken if taken[0] < runtime.step][-_PARENTS_MAX:]
         caveats = runtime.state.caveats()[:_CAVEATS_MAX]

@@ -58,7 +58,7 @@ class Channels:
         self._open = True
         #: If not empty, the coordinator sends this secret to each member as the first frame.
         self.store_secret = b""
-        self.keyed = False  #: this process is a member that expects `store_secret`
+        self.expects_secret = False  #: this process is a member, and gets `store_secret`
         self._given_up = False
         self._listener: Listener | None = None
         self._exchanged_keys: dict[bytes, str] = {}  #: public key -> purpose and party
@@ -128,7 +128,7 @@ class Channels:
             reply.addresses,
             try_mptcp=reply.mptcp,
         )
-        if purpose == "star" and self.keyed:
+        if purpose == "star" and self.expects_secret:
             channel.settimeout(MEET_TIMEOUT_S)
             self.store_secret = bytes(channel.receive())
             channel.settimeout(None)
@@ -202,7 +202,7 @@ class Channels:
                 time.sleep(_RETRY_S)  # without file descriptors, the loop would spin beside training
                 continue
             purpose, _, party = self._exchanged_keys.pop(key).partition(" ")
-            if purpose == "star" and self.store_secret and not self.keyed:
+            if purpose == "star" and self.store_secret and not self.expects_secret:
                 with suppress(ChannelError):  # the star reports the loss
                     channel.send(self.store_secret)
             self._add(purpose, party, channel)

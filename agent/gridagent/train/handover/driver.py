@@ -12,8 +12,6 @@ import threading
 import time
 from typing import Any, Protocol
 
-from msgspec.structs import replace
-
 from gridagent import wire
 from gridagent.local import command_progress
 from gridagent.train import trace
@@ -24,7 +22,6 @@ from gridagent.train.handover.channels import Channels
 from gridagent.train.handover.events import (
     COORDINATOR,
     Cancel,
-    CannotExtend,
     CaptureDone,
     CaptureFailed,
     ContinueNew,
@@ -183,14 +180,14 @@ class Driver:
 
     # --------------------------------------------------------------------------------- preparation
 
-    def open_as_coordinator(self, *, keyed: bool) -> wire.ChairOffer:
+    def open_as_coordinator(self) -> wire.ChairOffer:
         """As coordinator, listen for the members and host the next generation's store."""
         self._make_room(len(self.members))
         folder = os.environ.get("GRIDAGENT_HANDOVERS") or "."
         self._records = RecordFile(folder, self.handover)
-        self._channels.store_secret = new_secret() if keyed else b""
+        self._channels.store_secret = new_secret()
         self._channels.listen()
-        return replace(self._next.host(self._channels.store_secret), extends=True)
+        return self._next.host(self._channels.store_secret)
 
     def _make_room(self, coordinated: int) -> None:
         if why := make_room_for_handover(self._runtime, coordinated):
@@ -220,14 +217,13 @@ class Driver:
         coordinates = order.me.session == order.chair.session
         if not coordinates:
             self._make_room(0)
-            self._channels.keyed = order.store.keyed
+            self._channels.expects_secret = True
             self._channels.call(link, order.chair, "star", order.me)
             self._next.connect(order.store, self._channels.store_secret)
         for dead_source in dead_sources(order.me, order.members):
             self._act_for_dead_source(order, plan, dead_source)
         store = self._next.store(order.epoch_to)
-        collects = coordinates or not order.store.collects
-        rendezvous = Rendezvous(store, self._runtime.world_size, collects, self._join_error)
+        rendezvous = Rendezvous(store, self._runtime.world_size, coordinates, self._join_error)
         if order.standing and me.role == "target":
             publish_standby_vote(self._runtime, self._parts.standbys.follower, store)
         elif order.standing:
@@ -329,14 +325,12 @@ class Driver:
             self._log.measured(body["metrics"])
             return
         self._log.member_blocked(body.pop("blocked_after_s", {}))
-        can_wait = body.pop("extends", False)
+        body.pop("extends", None)
         try:
             message = from_wire(body)
         except TransactionError:
             self._on_lost(party)
             return
-        if isinstance(message, Armed) and not can_wait:
-            self.post("chair", CannotExtend())
         self._log.received(message)
         self.post(self._machine_for(party), Received(message, party))
 
@@ -477,10 +471,7 @@ class Driver:
                 runtime.mailbox.jobs.put(lambda: self._capture(name))
             case StartRestore():
                 runtime.mailbox.jobs.put(self._restore)
-                if self._terms.store.extends:  # an older coordinator cannot extend the deadline
-                    threading.Thread(
-                        target=self._report_arrivals, name="gridagent-arrivals", daemon=True
-                    ).start()
+                threading.Thread(target=self._report_arrivals, name="gridagent-arrivals", daemon=True).start()
             case StartGather(epoch):
                 runtime.mailbox.jobs.put(lambda: self._gather(epoch))
             case ContinueOld():
@@ -528,9 +519,9 @@ class Driver:
         else:
             channel = name if name in self._dead_sources else party
             body = to_wire(msg)
-            if name == "member" and self._terms.store.takes_timings:
+            if name == "member":
                 body["blocked_after_s"] = self._log.blocked_after_s()
-            if isinstance(msg, Armed) and self._terms.store.extends:
+            if isinstance(msg, Armed):  # else a coordinator of 0.4.0 extends no deadline
                 body["extends"] = True
             try:
                 self._channels.send(channel, body)

@@ -68,11 +68,6 @@ class Recorded:
 
 
 @dataclass(frozen=True, slots=True)
-class CannotExtend:
-    """Coordinator: a member is of an older version, and would not wait beyond the first deadline."""
-
-
-@dataclass(frozen=True, slots=True)
 class Cancel:
     """Coordinator: the operator requests an abort. Ignored once an outcome was decided."""
 
@@ -145,7 +140,7 @@ class Refuse:
     why: str
 
 
-CoordinatorEvent: TypeAlias = Start | Received | Lost | Recorded | CannotExtend | Cancel | Tick
+CoordinatorEvent: TypeAlias = Start | Received | Lost | Recorded | Cancel | Tick
 MemberEvent: TypeAlias = (
     Received
     | Lost

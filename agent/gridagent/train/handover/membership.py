@@ -6,7 +6,7 @@ from typing import Any
 
 import torch
 from msgspec.structs import replace
-from torch.distributed import PrefixStore, Store, TCPStore
+from torch.distributed import Store, TCPStore
 
 from gridagent import wire
 from gridagent.host.open_files import make_room
@@ -46,24 +46,21 @@ class NextGeneration:
         self._inners: dict[str, Any] = {}
         self._before: dict[str, Any] = {}
         self._old_store: Any = None
-        self._broadcasts = False
 
     def host(self, secret: bytes) -> wire.ChairOffer:
-        """Host the store, keyed unless `secret` is empty. Called on the coordinator."""
+        """Host the store, whose entries `secret` authenticates. Called on the coordinator."""
         self._server, offer = host_store()
-        self._store = KeyedStore(self._server, secret) if secret else self._server
-        return replace(offer, keyed=bool(secret))
+        self._store = KeyedStore(self._server, secret)
+        return replace(offer, keyed=True)
 
     def connect(self, offer: wire.ChairOffer, secret: bytes) -> None:
         """Connect to the coordinator's store. Raises `HandoverError`, `RuntimeError`."""
-        plain = connect_store(offer)
-        self._store = KeyedStore(plain, secret) if offer.keyed else plain
+        self._store = KeyedStore(connect_store(offer), secret)
 
     def store(self, epoch: int) -> Store:
         """Return the part of the store that belongs to generation `epoch`."""
-        if isinstance(self._store, KeyedStore):
-            return self._store.within(f"epoch/{epoch}")
-        return PrefixStore(f"epoch/{epoch}", self._store)
+        store: Store = self._store.within(f"epoch/{epoch}")
+        return store
 
     def build(
         self,
@@ -87,7 +84,7 @@ class NextGeneration:
         registry = self._registry
         store = rendezvous.store
         trace.info("waiting for the members of the next generation")
-        self._broadcasts = rendezvous.check_in(me, parties)
+        rendezvous.check_in(me, parties)
         timeout = timedelta(seconds=_BUILD_SHARE * join_deadline_s)
         if adopters:
             (world,) = registry.groups()
@@ -122,11 +119,10 @@ class NextGeneration:
         world = registry.groups()[0].inner
         world = world.survivors_group if isinstance(world, ShrunkGroup) else world
         local = torch.tensor([epoch, boundary], dtype=torch.int64, device="cpu")
-        gathered = [local.clone() for _ in range(1 if self._broadcasts else world.size())]
+        gathered = [local.clone()]
         try:
             # Each member compares itself with the first. gloo's allgather takes a round for every rank.
-            work = world.broadcast(gathered) if self._broadcasts else world.allgather([gathered], [local])
-            work.wait(timedelta(seconds=timeout_s))
+            world.broadcast(gathered).wait(timedelta(seconds=timeout_s))
         except RuntimeError as error:
             trace.debug("the gather in generation %s failed", epoch, exc_info=True)
             return f"gather in generation {epoch}: {error}"

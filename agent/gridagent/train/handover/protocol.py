@@ -23,7 +23,6 @@ interleavings that way).
 
 from gridagent.train.handover.events import (
     Cancel,
-    CannotExtend,
     CaptureDone,
     CaptureFailed,
     ContinueNew,
@@ -142,8 +141,6 @@ class Coordinator:
                 return self._on_lost(party)
             case Recorded(entry) if entry == self._writing:
                 return self._recorded(entry, now_s)
-            case CannotExtend():
-                self._cut_cap_s = 0.0
             case Cancel(reason) if self.phase < Phase.DECIDED:
                 return self._fail(f"cancelled: {reason}")
             case Tick() if self._due_s is not None and now_s >= self._due_s:

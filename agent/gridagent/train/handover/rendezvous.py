@@ -14,6 +14,7 @@ from gridagent.train.collectives.tally import poll_interval_s
 from gridagent.train.errors import HandoverError
 
 _NONCE = "gridctl/nonce"
+_HERE = "broadcast"  # with any other word, members of 0.4.0 would gather in another way
 _COLLECTOR_POLL_S = 0.002
 _KEYS_PER_POLL = 64
 
@@ -24,7 +25,12 @@ def host_store() -> tuple[TCPStore, wire.ChairOffer]:
     nonce = os.urandom(16).hex()
     store.set(_NONCE, nonce)
     return store, wire.ChairOffer(
-        store_host=node_address(), store_port=store.port, nonce=nonce, takes_timings=True, collects=True
+        store_host=node_address(),
+        store_port=store.port,
+        nonce=nonce,
+        takes_timings=True,
+        extends=True,
+        collects=True,
     )
 
 
@@ -49,8 +55,7 @@ class Rendezvous:
 
     store: Store
     ranks: int  #: the job's number of ranks
-    #: This process reads all keys itself: it is the coordinator, or its coordinator is too old to do so.
-    collects: bool
+    collects: bool  #: this process is the coordinator, and reads all keys
     abort_reason: Callable[[], str]
 
     def agree(self, topic: str, keys: Iterable[str], conclude: Callable[[list[bytes]], str]) -> str:
@@ -66,14 +71,10 @@ class Rendezvous:
         self.store.set(result_key, result)
         return result
 
-    def check_in(self, me: str, parties: Iterable[str]) -> bool:
-        """Wait for all `parties`, because building groups cannot be cancelled once it has begun.
-
-        Returns whether all can gather with a broadcast. Older versions leave their key empty.
-        """
-        self.store.set(f"here/{me}", "broadcast")
-        keys = (f"here/{party}" for party in parties)
-        return self.agree("here", keys, lambda able: "broadcast" if all(able) else "ring") == "broadcast"
+    def check_in(self, me: str, parties: Iterable[str]) -> None:
+        """Wait for all `parties`, because building groups cannot be cancelled once it has begun."""
+        self.store.set(f"here/{me}", _HERE)
+        self.agree("here", (f"here/{party}" for party in parties), lambda _: _HERE)
 
     def _await(self, keys: list[str], poll_s: float) -> None:
         began_s = time.monotonic()

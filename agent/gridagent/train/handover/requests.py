@@ -133,7 +133,7 @@ class Handovers:
         driver = Driver(
             self._parts, self, request.handover, request.epoch_from, request.members, request.ttl_s
         )
-        offer = driver.open_as_coordinator(keyed=request.keyed)
+        offer = driver.open_as_coordinator()
         try:
             self._start(driver)
         except HandoverError:

@@ -47,7 +47,7 @@ _LINGER_S, _LINGER_STEPS = 60.0, 10
 class QuorumSession:
     """One rank's membership in a job with quorum steps. Raises `SessionError` for what they rule out."""
 
-    generation = epoch = first_epoch = 0  #: there are no handovers
+    generation = first_epoch = 0  #: there are no handovers
 
     def __init__(self, state: RankState) -> None:
         settings = membership.settings_of(os.environ)

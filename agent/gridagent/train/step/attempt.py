@@ -157,15 +157,13 @@ class Attempts:
     @property
     def enabled(self) -> bool:
         """Whether this rank blocks and waits for recovery when a peer dies."""
-        return self._window is not None and not self._runtime.shrunk_for_good
+        return self._window is not None
 
     @property
     def why_not_enabled(self) -> str:
         """Why this rank does not wait for recovery; "" if it does. It is known once a step has ended."""
         if self.enabled:
             return ""
-        if self._runtime.shrunk_for_good:
-            return "it has shrunk under an older gridagent"
         if not self._runtime.is_live:
             return ineligible_reason(self._runtime)
         return self.disabled_reason or "its steps do not run within session.attempt()"
@@ -557,8 +555,6 @@ class Attempts:
         failures = self._failures
         assert failures is not None
         stall = Stall(runtime, failures)
-        if not self.enabled:
-            stall.give_up("a job that shrank under an older gridagent cannot lose another rank")
         self.buddy_exchange.collect()
         stall.wait_for_old_groups()
         self._judge_aborted_step(stall.cause)

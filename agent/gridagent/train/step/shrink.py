@@ -225,7 +225,6 @@ class Shares:
         changed = {adopter for _, adopter in adopters.items() ^ self._adopters.items()}
         runtime.absent = sorted(adopters)
         self._adopters = adopters
-        runtime.shrunk_for_good = bool(adopters) and not any(member.shares for member in members)
         self._held.settle(self._prepared)
         self._readers = {rank: reader for rank, reader in self._readers.items() if rank in self._prepared}
         if exchange.store and (exchange.ring.peer != peer or peer in changed):

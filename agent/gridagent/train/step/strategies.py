@@ -262,8 +262,7 @@ class VotingSteps:
             waits_for_peer = self.mode is RecoveryMode.REPLICA
             if waits_for_peer:
                 step.enter_vote()
-                if not parts.runtime.shrunk_for_good:
-                    exchange.exchange(parts.runtime.step)
+                exchange.exchange(parts.runtime.step)
             parts.own_time.leave_out(failures.confirm_device)  # until then the gradients are only queued
             if not waits_for_peer:  # as late as possible, since from here on a death needs a snapshot
                 step.enter_vote()

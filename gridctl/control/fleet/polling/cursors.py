@@ -20,8 +20,6 @@ REREAD_RECORDS = 20_000
 FLEET_REREAD_RECORDS = 100_000
 #: Of what a node recorded while nobody read, at least so many records are read in full: about three minutes.
 BACKLOG_RECORDS = 2_000
-#: An older agent cannot thin. So many records hold each counter's value before the cursor.
-_BASELINE_RECORDS = 300
 
 log = logging.getLogger("gridctl.control")
 
@@ -45,10 +43,9 @@ def first_position(cursor: Cursor | None, newest: int, nodes: int) -> Position:
     full = REREAD_RECORDS if troubled else min(REREAD_RECORDS, FLEET_REREAD_RECORDS // nodes)
     if cursor is None or cursor.seq > newest:
         after = 0 if cursor else max(0, newest - REREAD_RECORDS)
-        return Position(after, after, max(0, newest - full))
+        return Position(after, max(0, newest - full))
     return Position(
-        after=max(0, cursor.seq - max(full, _BASELINE_RECORDS)),
-        events_after=max(0, cursor.seq - REREAD_RECORDS),
+        after=max(0, cursor.seq - REREAD_RECORDS),
         thin_until=max(0, cursor.seq - full, newest - max(full, BACKLOG_RECORDS)),
     )
 

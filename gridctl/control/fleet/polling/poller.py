@@ -9,7 +9,6 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 
 import msgspec
 
-from gridagent.signals.values import number
 from gridagent.wire import NodeStatus, StreamRecord
 from gridagent.wire.batches import STATUS_S
 from gridctl.common.skipping import skip_if_refused
@@ -18,7 +17,6 @@ from gridctl.config.files import FleetNode
 from gridctl.control.fleet.polling.lag import Lag
 from gridctl.model.cluster.kubernetes import ClusterView
 from gridctl.model.fleet import Node, jobs, missed
-from gridctl.model.health.device_cache import DeviceLog
 from gridctl.ports.agents import KEEPALIVE_S, AgentError, Agents, AgentTimeout
 
 SLOTS = 24
@@ -46,9 +44,8 @@ _ATTEMPTS = 3
 log = logging.getLogger("gridctl.control")
 #: The other ranks block within a forward or backward pass. Each reports it, unless it has died too.
 _RETRY_S = 0.1
-#: Only a sample of this age at most shows that an older agent reads its GPUs.
-_SAMPLE_AGE_MAX_S = 300.0
-_OLDER_AGENT = "its agent is too old to find its GPUs or report its sources: upgrade gridctl-agent"
+#: The versions of agents that this controller cannot work with.
+_TOO_OLD = ("0.1.", "0.2.", "0.3.")
 
 
 class Pacer:
@@ -86,11 +83,8 @@ def pause_s(failures: int, chance: float) -> float:
 class Poll:
     """Polls each node in its own task, so that a silent node delays no other."""
 
-    def __init__(
-        self, agents: Agents, devices: DeviceLog | None = None, cluster: ClusterView | None = None
-    ) -> None:
+    def __init__(self, agents: Agents, cluster: ClusterView | None = None) -> None:
         self._cluster = cluster or ClusterView()
-        self._devices = devices or DeviceLog()
         self._agents = agents
         self._members: dict[str, FleetNode] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
@@ -284,8 +278,9 @@ class Poll:
         if labelled := self._cluster.nodes.get(name):
             rack, domain = status.rack or labelled.rack, status.nvlink_domain or labelled.nvlink_domain
             status = msgspec.structs.replace(status, rack=rack, nvlink_domain=domain)
-        if status.sources is None and not (status.gpus and self._reads_gpus(name, status.now_unix_s)):
-            status = msgspec.structs.replace(status, unmonitored=_OLDER_AGENT)
+        if status.version.startswith(_TOO_OLD):
+            error = f"its agent has version {status.version}: upgrade gridctl-agent to 0.4.0 or newer"
+            return Node(name=name, url=url, rack=member.rack, error=error)
         if status.node != name:
             error = f"{url} is the agent of {status.node}, not of {name}: correct fleet.toml"
             return Node(name=name, url=url, rack=member.rack, error=error)
@@ -297,14 +292,6 @@ class Poll:
             seen_unix_s=seen_unix_s,
             skew_s=status.now_unix_s - (sent_unix_s + seen_unix_s) / 2,
             status=status,
-        )
-
-    def _reads_gpus(self, name: str, now_unix_s: float) -> bool:
-        return any(
-            number(value) is not None
-            for device, sample in self._devices.samples_for(name).items()
-            if device.startswith("gpu:") and now_unix_s - sample.t_unix_s <= _SAMPLE_AGE_MAX_S
-            for value in sample.values.values()
         )
 
     def _mark_unreachable(self, member: FleetNode, error: str) -> Node:

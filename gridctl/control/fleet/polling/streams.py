@@ -1,4 +1,4 @@
-"""Read the stream of every reachable node: its records and, unless its agent is older, its status."""
+"""Read the stream of every reachable node: its records and its status."""
 
 import asyncio
 import contextlib
@@ -164,7 +164,7 @@ class NodeStreams:
 
     def _position(self, name: str, newest: int, nodes: int) -> Position:
         if (seq := self.seqs.get(name)) is not None:
-            return Position(seq, seq, self._thin_until[name] if seq < self._thin_until[name] <= newest else 0)
+            return Position(seq, self._thin_until[name] if seq < self._thin_until[name] <= newest else 0)
         position = first_position(self._ahead.get(name), newest, nodes)
         self._thin_until[name] = position.thin_until
         return position

@@ -86,10 +86,10 @@ def _job_warnings(job: Job, nodes: Mapping[str, Node], tenants: Tenants) -> Iter
     if why := tenant_domain.why_unknown(job):
         yield why
         return
-    copies: dict[str, set[str]] = {"replicate": set(), "checkpoint start": set()}
+    copies: dict[str, set[str]] = {"snapshot": set(), "checkpoint start": set()}
     for protection in (rank.protection for rank in job.ranks):
         if protection.replication:
-            copies["replicate"].add(protection.replication.buddy)
+            copies["snapshot"].add(protection.replication.buddy)
         if saving := protection.saving:
             copies["checkpoint start"].update(h.node for h in (*saving.order.buddy, *saving.order.stripe))
     if foreign := {r.node for r in job.ranks if tenant_domain.is_foreign(job.tenant, nodes[r.node])}:

@@ -247,8 +247,6 @@ def _cause(error: Exception, timeout_s: float) -> tuple[str, str]:
             return error.cause, str(error)
         case TimeoutError() | AgentRefused(code="busy"):
             return "timeout", f"its TPM did not answer within {timeout_s:g} s"
-        case AgentRefused(code="not-found"):
-            return "no-tpm", "its agent is too old to use a TPM: upgrade gridctl-agent"
         case AgentRefused(code="version-skew"):
             return "malformed", str(error)
         case AgentRefused():

@@ -122,7 +122,7 @@ class TlsIdentity:
         try:
             async with self._sending:
                 # After a restore the node may know revocations that our list would undo.
-                with contextlib.suppress(AgentRefused, IdentityError):  # older agents serve no list
+                with contextlib.suppress(AgentRefused, IdentityError):  # it may have no list yet
                     if (theirs := await agents.get_crl(node.url)) == pem:
                         self._sent_crl[node.name] = digest
                         return

@@ -120,7 +120,7 @@ def incidents(picture: FleetPicture) -> Items:
 
 
 def recommended(row: IncidentRow) -> str:
-    """Return an incident's recommended action. A replay or an older controller has only the assessment."""
+    """Return an incident's recommended action. A replay has only the assessment."""
     return (
         row.fix.text if row.fix else (row.choice or row.decision or row.remedy or "review").replace("_", " ")
     )

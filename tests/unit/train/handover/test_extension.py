@@ -79,11 +79,8 @@ def test_a_slow_transfer_commits():
     assert it.phases == {Phase.COMMITTED}
 
 
-@pytest.mark.parametrize("older", ["member", "agent"])
-def test_nothing_is_extended_if_someone_would_not_wait(older):
-    it = Pause(CAP_S if older == "member" else 0.0)
-    if older == "member":
-        it.tell(ev.CannotExtend(), 0.0)
+def test_nothing_is_extended_without_a_cap():
+    it = Pause(0.0)
     it.arrive(9.0)
     assert it.coordinator.deadline() == CUT_S
 

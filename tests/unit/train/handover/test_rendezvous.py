@@ -41,7 +41,7 @@ def test_only_the_coordinator_reads_all_keys(ranks: int) -> None:
     shared = connect_store(offer)  # torch asks the name server at every connection
     stores: list[Any] = [Watched(shared) for _ in members]
 
-    def take_part(rank: int) -> tuple[bool, int, bool]:
+    def take_part(rank: int) -> tuple[bool, int, None]:
         rendezvous = Rendezvous(stores[rank], ranks, rank == 0, str)
         known = [members[rank]] if rank else members
         return (
@@ -51,7 +51,7 @@ def test_only_the_coordinator_reads_all_keys(ranks: int) -> None:
         )
 
     with ThreadPoolExecutor(ranks) as pool:
-        assert set(pool.map(take_part, range(ranks))) == {(False, 9, True)}
+        assert set(pool.map(take_part, range(ranks))) == {(False, 9, None)}
     assert {len(store.keys) for store in stores[1:]} == {7}
 
 
@@ -72,14 +72,15 @@ def test_all_ranks_get_the_same_boundary_or_the_same_refusal() -> None:
                 agree_on_boundary(rendezvous, members, rank, step, entered=entered)
 
 
-def test_nobody_passes_while_a_member_is_missing_and_an_older_one_keeps_the_ring() -> None:
+def test_nobody_passes_while_a_member_is_missing() -> None:
     store = HashStore()
     both = {name: Rendezvous(store, 3, name == "chair", lambda: "dropped") for name in ("chair", "new")}
     for name, rendezvous in both.items():
         with pytest.raises(HandoverError, match="dropped"):
-            rendezvous.check_in(name, [*both, "old"])
-    store.set("here/old", "")
-    assert [rendezvous.check_in(name, [*both, "old"]) for name, rendezvous in both.items()] == [False, False]
+            rendezvous.check_in(name, [*both, "late"])
+    store.set("here/late", "here")
+    for name, rendezvous in both.items():
+        rendezvous.check_in(name, [*both, "late"])
 
 
 def test_a_vote_names_who_is_missing_and_counts_a_restarted_rank_once() -> None:
