@@ -16,7 +16,7 @@ Pair = tuple[str, str]
 
 
 def addresses_of(node: Node) -> list[str]:
-    """Return a node's addresses. An agent that is older, or listens at all of them, has that of its URL."""
+    """Return a node's addresses. An agent that listens at all of them has that of its URL."""
     own = node.status.addresses if node.status else []
     if own and own[0] not in ("", "0.0.0.0", "::"):
         return own

@@ -41,7 +41,7 @@ def blockers(request: Request, job: Job | None, from_step: int) -> Iterator[Bloc
         raise Refused("bad-request", f"{text}: add `--before {late[0]}`")
     live = [rank for rank in (job.ranks if job else ()) if rank.state in ACTIVE_STATES]
     if unable := {rank.node for rank in live if rank.protection.skips is None}:
-        text = f"ranks on {join_names(unable)} cannot skip a step: no Session of gridagent 0.3 runs there"
+        text = f"ranks on {join_names(unable)} cannot skip a step: no Session runs there"
         raise Refused("not-possible", text)
     text = (
         f"all ranks drop the update of {steps_text(added)}, so later losses differ from a run that skips none"

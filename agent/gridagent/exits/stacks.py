@@ -29,9 +29,8 @@ def stacks_of(pid: int) -> str | None:
 
 
 def main_thread(stacks: str) -> list[str]:
-    """Return the frames, innermost first. The hook of 0.3.0 wrote all threads, the oldest last."""
-    last = stacks.rstrip().rpartition("\n\n")[2]
-    return [f"{file}:{line} in {function}" for file, line, function in _FRAME.findall(last)]
+    """Return the frames, innermost first."""
+    return [f"{file}:{line} in {function}" for file, line, function in _FRAME.findall(stacks)]
 
 
 def file_of(pid: int) -> str:

@@ -175,8 +175,9 @@ class _Meter:
         connection.request("POST", "/v1/fabric/sink", body)
         with connection.getresponse() as response:
             if response.status != 200:
-                advice = "upgrade its agent" if response.status == 404 else "see `gridctl doctor`"
-                raise OpFailed(f"{self._request.peer} refused the probe ({response.status}): {advice}")
+                raise OpFailed(
+                    f"{self._request.peer} refused the probe ({response.status}): see `gridctl doctor`"
+                )
             return msgspec.json.decode(response.read(_PIECE_BYTES), type=Arrival)
 
     def _check_time(self) -> None:

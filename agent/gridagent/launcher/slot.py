@@ -261,6 +261,6 @@ class Slot:
 
 
 def _session(node: dict[str, Any], kind: str, pid: int, task: str) -> dict[str, Any]:
-    """Return the child's entry in the node's status. An agent of an earlier release reports no task."""
+    """Return the child's entry in the node's status."""
     entries = node.get(kind, [])
     return next((one for one in entries if one["pid"] == pid or one.get("seat", {}).get("task") == task), {})

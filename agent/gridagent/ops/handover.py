@@ -337,7 +337,6 @@ def check_may_take(spare: Session, launch: LaunchSpec, cordons: Cordons) -> None
         raise Refused("forbidden", f"session {spare.id} was started for another job")
     if cordons.state.quarantined:
         raise Refused("quarantined", f"this node is quarantined: {cordons.state.reason}; choose another")
-    # By the name too: an older controller drops the owner.
     if uid_in(launch.job) != spare.guest or (launch.owner and not launch.owner.has_rights_of(spare.owner)):
         raise Refused(
             "forbidden",

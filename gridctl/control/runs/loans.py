@@ -63,9 +63,8 @@ def _sealer(job: str, nodes: Iterable[Node]) -> tuple[Node, str, Owner | None, s
     if not found:
         raise Refused(
             "other-user",
-            f"no process of {job} can pass its environment to the pool; one of an earlier gridagent needs a"
-            " spare"
-            " that its user has started with `gridagent park`",
+            f"no process of {job} can pass its environment to the pool: its user must start a spare"
+            " with `gridagent park`",
         )
     seat, node, session, owner = min(found, key=lambda one: one[0].borrowed and not one[0].lent_by)
     return node, session, owner, seat.home

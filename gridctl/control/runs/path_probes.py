@@ -132,8 +132,6 @@ def refusal(node: Node, error: AgentError) -> Refused:
     """Explain why a call to an agent's /v1/fabric failed."""
     if not isinstance(error, AgentRefused):
         return Refused("node-unreachable", f"{node.name}: {error}")
-    if error.status == 404:
-        return Refused("version-skew", f"the agent of {node.name} cannot do this: upgrade gridctl-agent")
     return Refused("not-possible", f"{node.name}: {error.text}")
 
 

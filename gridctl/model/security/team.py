@@ -55,7 +55,7 @@ class StopRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 
 
 class TrustRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    """POST /v1/trust/{enroll,invite,revoke}. Defaults are left out, for older controllers."""
+    """POST /v1/trust/{enroll,invite,revoke}."""
 
     name: str  #: a node or a hostlist, a person, or what `gridctl revoke` takes
     gate: Gate = Gate(who="")

@@ -73,7 +73,7 @@ class CutoverLog:
         self._missed |= dict.fromkeys(map(str, metrics.get("missed", ())))
         for part, value in metrics["parts_ms"].items():
             self._parts_ms[part] = max(self._parts_ms.get(part, 0.0), float(value))
-            self._starts_s.append(self._clock() - value / 1e3)  # an older source does not say when it blocked
+            self._starts_s.append(self._clock() - value / 1e3)  # its rank was blocked for at least so long
         rank = str(metrics["rank"])
         self._bytes[rank] = int(metrics["bytes"])
         self._digests[rank] = dict(metrics["digests"])

@@ -301,7 +301,7 @@ class Snapshots:
         self._hooks.close()
 
     def _make_room(self, taken: wire.Snapshot) -> None:
-        with contextlib.suppress(LinkError):  # an agent of an earlier release makes room afterwards
+        with contextlib.suppress(LinkError):  # the agent also makes room afterwards
             self._runtime.agent.request("room", wire.plain(taken), _TIMEOUT_S)
 
     def _store(

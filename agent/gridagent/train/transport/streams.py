@@ -86,7 +86,7 @@ class Streams:
                 channel.send_value(
                     (listener.host, listener.port, [listener.meet(key, "stream") for key in keys])
                 )
-                if channel.multipath:  # an older source has none, and expects no addresses
+                if channel.multipath:  # else the source expects no addresses
                     channel.send_value(further)
                 channel.receive_value(None)  # wait here, where the source's death shows at once
                 accepted = dict(listener.accept(_ACCEPT_S) for _ in keys)
