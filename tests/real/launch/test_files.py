@@ -205,9 +205,12 @@ def test_a_variable_that_the_script_reads_makes_another_job_and_no_other_does(ma
     ("level", "habit"),
     [
         ("live", "refuses"),
-        ("checkpoint", "runs-rm"),
         *in_full(
-            ("live", "clears"), ("live", "runs-rm"), ("checkpoint", "clears"), ("checkpoint", "refuses")
+            ("checkpoint", "runs-rm"),
+            ("live", "clears"),
+            ("live", "runs-rm"),
+            ("checkpoint", "clears"),
+            ("checkpoint", "refuses"),
         ),
     ],
 )
@@ -227,6 +230,7 @@ def test_the_same_line_continues_a_job_whose_start_up_would_harm_it(machine, lev
     assert len(manifests) == 4, "two for each rank: of the newest checkpoint, and of the final one"
 
 
+@pytest.mark.matrix
 def test_a_kill_goes_back_no_further_than_the_last_save_and_costs_the_time_until_it_is_back(machine) -> None:
     training = Training(machine.folder, CARELESS, 2)
     launcher = machine.launch(TWO, command=(*COMMAND, "refuses"), GRIDCTL_DEMO_STEP_S="0.2")

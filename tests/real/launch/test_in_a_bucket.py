@@ -82,8 +82,8 @@ def stored_step(machine: Workstation) -> int:
 @pytest.mark.timeout(1500)  # it starts the script five times, which takes ten minutes beside other tests
 @pytest.mark.parametrize(
     ("script", "server"),
-    [(TRAINER, seaweedfs), *in_full((SESSION, seaweedfs), (SESSION, azurite))],
-    ids=["trainer", "session", "session-azure"],
+    [(SESSION, seaweedfs), *in_full((TRAINER, seaweedfs), (SESSION, azurite))],
+    ids=["session", "trainer", "session-azure"],
     indirect=["server"],
 )
 def test_a_job_loses_a_rank_its_leader_and_all_nodes_and_has_torchruns_losses(

@@ -330,7 +330,7 @@ def test_a_save_that_fails_on_one_rank_leaves_no_other_waiting(machine, line, fi
 
 @pytest.mark.parametrize(
     ("script", "fault"),
-    first_in_ci(
+    in_full(
         ("trainer", None),
         *WITHOUT_ADAPTER.items(),
         ("lightning", ("train/frameworks/lightning.py", "        note_openings(package)\n")),
