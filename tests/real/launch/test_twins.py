@@ -22,7 +22,7 @@ IN_CI = {"trainer": 1, "lightning": 2, "session": 0}
 #: The first ones, and those that have found a difference.
 SEEDS = (*range(16), 68, 82, 114)
 #: A cheap one; those that have found a difference; one with a swap and an unseeded augmentation.
-WITH_FAULTS = (6, 7, 10, 20, 1012, 2006, 2023, 2048, 2049, 2050, 2096, 2099, 2118, 359)
+WITH_FAULTS = (6, 7, 10, 20, 1012, 2006, 2023, 2048, 2049, 2050, 2096, 2099, 2118, 2138, 359)
 
 
 def check_seed(seed: int, folder: Path, *flags: str) -> None:
@@ -128,6 +128,7 @@ def test_a_job_may_wait_for_minutes_and_get_harder(tmp_path, job) -> None:
 def test_a_trainer_with_its_own_loop_over_batches_trains_without_handover(tmp_path) -> None:
     log = check_job(replace(TRAINER, habits=["subclass_with_epoch"]), tmp_path)
     assert "has a _run_epoch of its own" in log
+    assert "calls no callbacks" in log
 
 
 @pytest.mark.parametrize(

@@ -32,7 +32,9 @@ BATCHES_MIN = 70
 _GAP_MIN_BATCHES = 8
 #: The time of a batch while gridctl needs the job to move.
 _CRAWL_S = 0.5
-#: A job that has not reached a batch by then hangs, even on a loaded machine.
+#: A swap needs many batches if the job accumulates gradients, and must not starve.
+_CRAWL_S_MAX = 3.0
+#: A job that has not trained another batch by then hangs, even on a loaded machine.
 _PATIENCE_S = 400.0
 #: A job that takes no checkpoints by then, as one without an adapter, gets its fault all the same.
 _SET_UP_S = 20.0
@@ -89,9 +91,11 @@ class _Story:
         self._outside = machine.folder.parent
         self._launchers: list[Launcher] = []
         self._gate = 0
+        self._batches_max = 0  #: beyond them, the job only goes round in circles
 
     def play(self, faults: list[Fault], batches: int) -> int:
         """Return the status of the last launch."""
+        self._batches_max = (len(faults) + 1) * batches
         strike = {KILL: self._kill, SWAP: self._swap, TERM: self._terminate}
         try:
             self._move_gate(_FIRST_GATE_BATCHES)
@@ -156,10 +160,14 @@ class _Story:
 
     def _wait(self, poll: Callable[[], Any], poll_s: float = _POLL_S) -> Any:
         """Return the first true result. Raises `_Ended` and `_Hung`."""
-        until_s = time.monotonic() + _PATIENCE_S
+        batches = -1
+        until_s = 0.0
         while not (found := poll()):
             if self._has_ended():
                 raise _Ended
+            if batches < min(self.batches(), self._batches_max):
+                batches = self.batches()
+                until_s = time.monotonic() + _PATIENCE_S
             if time.monotonic() > until_s:
                 raise _Hung
             time.sleep(poll_s)
@@ -174,7 +182,7 @@ class _Story:
             nonlocal pause_s, next_s
             if time.monotonic() > next_s and self.batches() >= self._gate:
                 self._move_gate(self._gate + 1)
-                pause_s *= 1.1
+                pause_s = min(1.1 * pause_s, _CRAWL_S_MAX)
                 next_s = time.monotonic() + pause_s
             return poll()
 

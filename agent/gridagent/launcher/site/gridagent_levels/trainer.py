@@ -171,8 +171,10 @@ class _Checkpoints:
         self._passes = 0  #: over the data, that this process has begun
         self._changes = contextlib.ExitStack()  #: of the save that is under way
         self._shield: Shield | None = None  #: of that save
+        self._until_called = contextlib.ExitStack()  #: ends once the loop has called back at a step
 
     def close(self) -> None:
+        self._until_called.close()
         self._changes.close()
         if self._saver and self._saver.is_on:
             self._saver.close()
@@ -187,6 +189,18 @@ class _Checkpoints:
         with self._saver.guard():
             if self._resumed and not args.restore_callback_states_from_checkpoint:
                 self._restore_callbacks(_read_state(self._resumed.path).get("stateful_callbacks") or {})
+            self._watch_for_silent_loop(state.global_step)
+
+    def _watch_for_silent_loop(self, first_step: int) -> None:
+        """Give up if steps pass without a callback, as in a subclass's own loop. No save could be made."""
+        from torch.optim.optimizer import register_optimizer_step_post_hook
+
+        def after_update(*_: Any) -> None:
+            if self._saver and self._saver.is_on and self._trainer.state.global_step > first_step + 1:
+                give_up(Unprotected(f"the loop of {type(self._trainer).__name__} calls no callbacks"))
+                self._saver.close()
+
+        self._until_called.enter_context(register_optimizer_step_post_hook(after_update))
 
     def on_epoch_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         self._passes += 1
@@ -201,6 +215,7 @@ class _Checkpoints:
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         assert self._saver is not None
+        self._until_called.close()
         self._saver.step_ended(state.global_step, self._loss)
         if self._saver.is_due and control.should_log:  # callbacks may write into the output folder then
             self._changes.enter_context(changed(self._trainer, log=self._log_and_ask))
