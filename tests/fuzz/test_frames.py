@@ -12,7 +12,7 @@ from gridagent.local.framing import Unframer, WireError, frame
 from gridagent.train.handover import messages
 from gridagent.train.transport import partial
 from gridagent.train.transport.encrypted import ChannelError, EncryptedSocket
-from gridagent.wire.batches import Packer, Shedder, Unpacker
+from gridagent.wire.batches import Packer, Unpacker
 from gridagent.wire.runner import RunnerStatus
 from support.fuzzing import VALUES, altered, fuzz, mutations
 
@@ -84,8 +84,7 @@ def test_batches_are_refused_or_unpacked(lines, shed):
         unpacker = Unpacker("n1")
         with suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             for line in (*before, *lines, *BATCHES):
-                if records := unpacker.unpack(line, shed=shed).records:
-                    Shedder().batch(records, shed=True)
+                unpacker.unpack(line, shed=shed)
 
 
 @fuzz(st.lists(VALUES, min_size=1, max_size=5))

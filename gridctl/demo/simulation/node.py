@@ -18,6 +18,7 @@ from gridagent.ops.freeze import Freezes
 from gridagent.ops.lease import Lease
 from gridagent.signals.recent import RecentDevices
 from gridagent.wire import DeviceReport, GpuProcess
+from gridagent.wire.batches import CONTENT_TYPE, Packer
 from gridagent.wire.output import OutputQuery
 from gridctl import __version__
 from gridctl.control.api.call import json_response
@@ -120,7 +121,8 @@ class SimulatedNode:
         yield from world.events(self.name, t_s)
 
     async def _stream(self, request: web.BaseRequest) -> web.StreamResponse:
-        response = web.StreamResponse(headers={"Content-Type": "application/jsonl"})
+        response = web.StreamResponse(headers={"Content-Type": CONTENT_TYPE})
+        packer = Packer()
         with contextlib.suppress(ConnectionError):
             await response.prepare(request)
             while True:
@@ -129,8 +131,9 @@ class SimulatedNode:
                     readings = [("beat", {"boot": "boot", "seq": t_s}), *self._readings(t_s)]
                     # Stamped now, or a slow start would look like a controller that is behind.
                     now_s = time.time() - self._start_unix_s
-                    records = [self.record(now_s, reading) for reading in readings]
-                    await response.write(msgspec.json.Encoder().encode_lines(records))
+                    for reading in readings:
+                        packer.add(self.record(now_s, reading))
+                    await response.write(packer.line(time.monotonic()))
                     self._streamed_s = t_s
                 await asyncio.sleep(1 - (time.time() - self._start_unix_s) % 1)
         return response

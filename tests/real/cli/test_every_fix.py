@@ -25,6 +25,7 @@ from msgspec.structs import replace
 
 from gridagent import wire
 from gridagent.identity import server_context
+from gridagent.wire.batches import Packer
 from gridctl.cli.app import run
 from gridctl.cli.output import wrap
 from gridctl.cli.page import to_full_builtins
@@ -102,14 +103,15 @@ class Node(SimulatedNode):
         return self._ops.setdefault(op.id, done)
 
     async def _stream(self, request):
-        response = web.StreamResponse()
+        response, packer = web.StreamResponse(), Packer()
         await response.prepare(request)
         with suppress(ConnectionError):
             while self.answers:
                 gpu = {"device": "gpu:0", "v": {"temp_c": 30, "processes": 0}}
                 readings = [("beat", {"boot": "boot", "seq": self._seq}), ("sample", gpu)]
-                records = [self.record(time.time() - self._start_unix_s, one) for one in readings]
-                await response.write(msgspec.json.Encoder().encode_lines(records))
+                for one in readings:
+                    packer.add(self.record(time.time() - self._start_unix_s, one))
+                await response.write(packer.line(time.monotonic()))
                 await asyncio.sleep(0.05 if self.name == "idle" else 1)
         return response
 

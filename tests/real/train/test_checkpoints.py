@@ -50,7 +50,7 @@ def test_a_checkpoint_is_verified_and_resumes_bit_identically_after_a_disk_is_lo
         )
         changes = {row["name"]: row["change"] for row in do(it, "diff", checkpoint.id, name=first.id)}
         assert (changes["model/0.weight"], changes["optimizer#further"]) == ("changed", "same")
-        for verb in ("ls", "show", "advise"):
+        for verb in ("list", "show", "advise"):
             for form in ("table", "csv", "yaml"):
                 assert gridctl(it.home.state, "checkpoint", verb, it.run.name, "-o", form).stdout
         requeue(it, first=3)

@@ -16,7 +16,8 @@ def do(it: Drill, verb: str, *words: str, name: str = "") -> Any:
 
 
 def refused(it: Drill, verb: str, *words: str, name: str = "", code: Exit = Exit.REFUSED) -> str:
-    done = gridctl(it.home.state, "checkpoint", verb, name or it.run.name, *words, expect=code)
+    noun = "keys" if verb in ("rotate", "retire") else "checkpoint"
+    done = gridctl(it.home.state, noun, verb, name or it.run.name, *words, expect=code)
     return done.stdout + done.stderr
 
 

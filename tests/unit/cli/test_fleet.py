@@ -22,7 +22,9 @@ def shown(
     """Return the RANKS and WHY cells of each node."""
     by_type: dict[Any, list[Any]] = {Node: list(nodes.values()), Job: jobs(nodes.values())}
     controller = SimpleNamespace(view=lambda _, what: by_type[what], health=dict)
-    monkeypatch.setattr(Console, "of", lambda _: SimpleNamespace(controller=controller))
+    monkeypatch.setattr(
+        Console, "of", lambda _: SimpleNamespace(controller=controller, home=SimpleNamespace(job=None))
+    )
     views.nodes(None, output=Format.csv)  # type: ignore[arg-type]
     return {
         row["name"]: (row["ranks"], row["why"])

@@ -98,7 +98,7 @@ def _job_warnings(job: Job, nodes: Mapping[str, Node], tenants: Tenants) -> Iter
         if barred := tenant_domain.barred(job.tenant, names & nodes.keys(), nodes):
             yield f"{job.name} still sends copies to {join_names(barred)}: repeat its `{command}` command"
     if why := tenant_domain.why_no_rollback(tenants, job):
-        yield f"{why}; or repeat its `replicate` command"
+        yield f"{why}; or repeat its `snapshot` command"
     if (order := job.checkpointing) and order.tenant != job.tenant:
         yield f"{job.name} still writes checkpoints for {order.tenant}: repeat its `checkpoint start` command"
 
