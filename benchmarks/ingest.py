@@ -1,6 +1,6 @@
 """Measure the real controller process beside mock agents over mutual TLS (see ingest_agents.py).
 
-usage: python benchmarks/ingest.py [NODES ...] [--seconds 10] [--older]
+usage: python benchmarks/ingest.py [NODES ...] [--seconds 10]
 
 For each fleet size: the controller's CPU and peak memory; the time from a kernel line leaving an agent to the
 decision in the journal; the CPU time of `gridctl nodes`; and what the controller got wrong or dropped.
@@ -129,8 +129,8 @@ async def compaction_cores(home: Home, nodes: int) -> float:
     return (await command_cpu_s(aside, "history", "compact") - idle_s) / covered_s
 
 
-async def measure(home: Home, nodes: int, length_s: float, *, older: bool) -> None:
-    fleet, sent_unix_s = MockFleet(home.state, nodes, older=older), {}
+async def measure(home: Home, nodes: int, length_s: float) -> None:
+    fleet, sent_unix_s = MockFleet(home.state, nodes), {}
     await fleet.start()
     sending, start_s = asyncio.create_task(fleet.run()), time.monotonic()
     async with reading(fleet, home, "-m", "gridctl.control", str(home.config), str(home.state)) as pid:
@@ -166,7 +166,6 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("nodes", nargs="*", type=int, default=[32, 256, 1024, 2500])
     parser.add_argument("--seconds", type=float, default=10)
-    parser.add_argument("--older", action="store_true", help="agents that send no batches")
     parser.add_argument("--floor", action="store_true", help=argparse.SUPPRESS)
     args = parser.parse_args()
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
@@ -176,7 +175,7 @@ def main() -> None:
         return
     for nodes in args.nodes:
         with tempfile.TemporaryDirectory() as root:
-            asyncio.run(measure(Home.at(Path(root)), nodes, args.seconds, older=args.older))
+            asyncio.run(measure(Home.at(Path(root)), nodes, args.seconds))
 
 
 if __name__ == "__main__":

@@ -98,12 +98,9 @@ class Group:
                 self._latest[record.v["device"], len(record.v["v"])] = record.v
         status = self.status() if (second + self.number) % 2 else None
         self._status = status or self._status
-        batch, lines = (
-            self.packer.line(time.monotonic(), status),
-            msgspec.json.Encoder().encode_lines(records),
-        )
+        batch = self.packer.line(time.monotonic(), status)
         for stream in self.streams:
-            stream.chunk(batch if stream.batched else lines)
+            stream.chunk(batch)
 
     def first_batch(self) -> bytes:
         """Return what a new reader needs to follow the shared packer."""
@@ -143,8 +140,8 @@ class Group:
 class MockAgent:
     """One node."""
 
-    def __init__(self, number: int, nodes: int, group: Group, *, older: bool) -> None:
-        self.name, self.group, self.older, self.port = f"r{number // 8:04d}-n{number % 8}", group, older, 0
+    def __init__(self, number: int, nodes: int, group: Group) -> None:
+        self.name, self.group, self.port = f"r{number // 8:04d}-n{number % 8}", group, 0
         job, place = divmod(number, JOB_NODES)
         names = {"@name": self.name, "@rack": self.name[:5], "@job": f"job-{job}"}
         names['size":-99'] = f'size":{min(JOB_NODES, nodes - job * JOB_NODES) * GPUS}'
@@ -163,7 +160,7 @@ class MockAgent:
         batch = packer.line(time.monotonic())
         for stream in self.group.streams:
             if stream.agent is self:
-                stream.chunk(batch if stream.batched else msgspec.json.encode(record) + b"\n")
+                stream.chunk(batch)
 
 
 class Connection(asyncio.Protocol):
@@ -171,7 +168,7 @@ class Connection(asyncio.Protocol):
 
     def __init__(self, agent: MockAgent, crl: bytes) -> None:
         self._crl = crl
-        self.agent, self.batched, self._received = agent, False, b""
+        self.agent, self._received = agent, b""
 
     def connection_made(self, transport: Any) -> None:
         self._transport = transport
@@ -186,11 +183,8 @@ class Connection(asyncio.Protocol):
             return
         self._received, group = b"", self.agent.group
         if head.startswith(b"GET /v1/stream"):
-            self.batched = CONTENT_TYPE.encode() in head and not self.agent.older
-            kind = CONTENT_TYPE if self.batched else "application/jsonl"
-            self._answer(f"Content-Type: {kind}\r\nTransfer-Encoding: chunked")
-            if self.batched:
-                self.chunk(group.first_batch())
+            self._answer(f"Content-Type: {CONTENT_TYPE}\r\nTransfer-Encoding: chunked")
+            self.chunk(group.first_batch())
             group.streams.add(self)
         elif head.startswith(b"GET /v1/crl"):
             self._answer(f"Content-Length: {len(self._crl)}", self._crl)
@@ -210,12 +204,12 @@ class Connection(asyncio.Protocol):
 
 
 class MockFleet:
-    """Writes a home at `root`. `older` agents send plain lines and must be polled."""
+    """Writes a home at `root`."""
 
-    def __init__(self, root: Path, nodes: int, *, older: bool) -> None:
+    def __init__(self, root: Path, nodes: int) -> None:
         self._root = root
         self.groups = [Group(number) for number in range(min(nodes, GROUPS))]
-        self.agents = [MockAgent(n, nodes, self.groups[n % GROUPS], older=older) for n in range(nodes)]
+        self.agents = [MockAgent(n, nodes, self.groups[n % GROUPS]) for n in range(nodes)]
         self._servers: list[asyncio.Server] = []
 
     async def start(self) -> None:
