@@ -125,7 +125,7 @@ def test_without_a_keyring_nothing_is_signed(tmp_path: Path) -> None:
         dict(os.environ) | {"DBUS_SESSION_BUS_ADDRESS": "unix:path=/nowhere"},
         tmp_path,
         "audit",
-        "checkpoint",
+        "sign",
         expect=1,
     )
     assert not (tmp_path / "checkpoints.jsonl").exists()
