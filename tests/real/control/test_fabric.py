@@ -121,7 +121,7 @@ def test_a_large_fleet_is_probed_within_bounds(monkeypatch: pytest.MonkeyPatch) 
         await asyncio.sleep(0)
         in_use.difference_update(ends)
         if names[url] == "n7":
-            raise AgentRefused("not-found", "Not Found", 404)
+            raise AgentRefused("forbidden", "not for this caller", 403)
         return [PathReading("answered", round_trips_us=[9], bytes_per_s=1e9)] * 2
 
     fleet: Any = SimpleNamespace(nodes=nodes, paths=PathLog(), policy=Policy(), read_only="")
@@ -138,7 +138,9 @@ def test_a_large_fleet_is_probed_within_bounds(monkeypatch: pytest.MonkeyPatch) 
         await probes._sweep
         assert [load for load, _ in calls] == [False] * 4, "by itself, only nodes with several addresses"
         found = await probes.check(nodes, "", load=False)
-        assert [(p.node, "upgrade" in p.why) for p in found.paths if p.state != "up"] == [("n7", True)]
+        assert [(p.node, "not for this caller" in p.why) for p in found.paths if p.state != "up"] == [
+            ("n7", True)
+        ]
 
     asyncio.run(play())
     assert dict(sorted(calls)) == {False: path_probes.PROBES_MAX, True: path_probes.LOADS_MAX}

@@ -147,7 +147,7 @@ def test_a_restart_loses_no_event_and_forgets_no_fault_however_old() -> None:
 
 def test_an_agent_before_0_4_0_is_refused(tmp_path: Path) -> None:
     unpack_code("dc8c3c4d", tmp_path)
-    with swap_fleet() as fleet:
+    with swap_fleet(execute=True) as fleet:
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("PYTHONPATH", str(tmp_path / "agent"))
             add_node(fleet, "n1")
