@@ -1,7 +1,7 @@
 # On a fresh machine with Python 3.11 to 3.13, pip, venv and make: `make demo`, `make test`. No other setup is needed.
 .DEFAULT_GOAL := demo
-.PHONY: demo test lint types imports wheels lowest ci left-out checks newest-torch newest-torch-tools system-packages test-tools \
-	matrix matrix-tools matrix-cases matrix-examples matrix-torch matrix-slurm matrix-sample mutants support bench docs pictures clean
+.PHONY: demo test lint types imports wheels lowest ci checks newest-torch newest-torch-tools system-packages test-tools \
+	matrix matrix-tools matrix-cases matrix-examples matrix-torch matrix-slurm mutants support bench docs pictures clean
 
 PYTHON ?= $(shell for p in python3 python3.13 python3.12 python3.11; do \
 	$$p -c 'import sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 13))' 2>/dev/null && echo $$p && break; done)
@@ -10,9 +10,13 @@ BIN := .venv/bin
 WORKERS ?= $(if $(WHOLE)$(filter matrix%,$(MAKECMDGOALS)),4,3)
 # xdist can wait for ever after it has replaced a crashed worker.
 PYTEST := $(BIN)/python -m pytest -q -n $(WORKERS) --dist loadfile --no-loadscope-reorder --max-worker-restart=0
-PLAN := $(BIN)/python .ci/plan.py $(if $(EVERYTHING),--everything)
-# RECORD=1 writes .ci/durations.txt and .ci/passed.txt. LEAVE_OUT names areas of .ci/areas.toml, as `make left-out` prints them.
-RECORDING := $(if $(RECORD),--record-durations --record-areas)
+# RECORD=1 writes .ci/durations.txt.
+RECORDING := $(if $(RECORD),--record-durations)
+# Chooses the matrix cases that CI adds, and the fifth of the rotating ones that `make matrix` runs.
+TURN ?= $(shell git rev-list --count HEAD 2>/dev/null || echo 0)
+ROTATION = $(if $(WHOLE),,--turn=$(TURN))
+# CI adds matrix cases for so many seconds of one worker.
+DRAW_S ?= 100
 # From conda-forge: Debian has no API server.
 KUBERNETES := kubernetes-server=1.34 kubernetes-node=1.34 kubernetes-client=1.34 kubernetes-helm=4
 # DeepSpeed, and what it needs besides torch and the packages of the tests.
@@ -58,26 +62,25 @@ system-packages:
 	bash .ci/system-packages
 
 # What the tests outside the matrix need, beyond the sample's needs.
-test-tools: .venv/ready .venv/duckdb-1 .venv/deepspeed .venv/companions .venv/seaweedfs $(if $(filter kubernetes,$(LEAVE_OUT)),,.venv/kubernetes)
+test-tools: .venv/ready .venv/duckdb-1 .venv/deepspeed .venv/companions .venv/seaweedfs .venv/kubernetes
 
 matrix-tools: .venv/with-torchtitan test-tools .venv/apptainer .venv/conda .venv/public .venv/launchers .venv/torchao .venv/python-3.10 \
 	.venv/azurite $(RELEASES:%=.venv/releases/%)
 	@bash .ci/system-packages --check || true
 
-# A sample, by the marks `quick` and `costly`; `make test WHOLE=1`, as in CI, runs all but those marked `matrix`.
-# Tests skip without their system packages, so an area must not be recorded as passed then.
+# A sample, by the marks `quick` and `costly`; `make test WHOLE=1`, as in CI, runs all but those marked `matrix`, and a few of those.
 test: .venv/ready $(if $(WHOLE),test-tools)
-	@bash .ci/system-packages --check || [ -z "$(RECORD)" ]
-	$(PYTEST) -m "not matrix" $(if $(WHOLE),,--sample) $(LEAVE_OUT:%=--leave-out=%) $(RECORDING) $(ARGS)
+	@bash .ci/system-packages --check || true
+	$(PYTEST) $(if $(WHOLE),--turn=$(TURN) --draw-s=$(DRAW_S),--sample) $(RECORDING) $(ARGS)
 
-# Takes hours. ARGS=FOLDER runs only that folder's cases. RESUME=FOLDER notes there what has passed, and leaves that out.
-matrix: matrix-cases $(if $(ARGS),,matrix-examples matrix-torch matrix-slurm)
+# WHOLE=1 runs all cases marked `rotating`, and not a fifth. ARGS=FOLDER runs only that folder's cases. RESUME=FOLDER notes there what has passed, and leaves that out.
+matrix: matrix-cases $(if $(ARGS),,matrix-examples matrix-torch matrix-slurm wheels lowest)
 # pytest exits with 5 if no test is left.
 resumable = $(if $(RESUME),mkdir -p "$(RESUME)" && { $(1) --resume="$$(cd "$(RESUME)" && pwd)/$@" || [ $$? = 5 ]; },$(1))
 
 # torchao's cases run apart, since transformers imports it wherever it finds it.
 matrix-cases: matrix-tools
-	$(call resumable,$(PYTEST) -m "matrix and not alone" $(RECORDING) $(ARGS))
+	$(call resumable,$(PYTEST) -m "matrix and not alone" $(ROTATION) $(RECORDING) $(ARGS))
 	$(call resumable,PYTHONPATH="$(CURDIR)/.venv/torchao" $(PYTEST) -m matrix -k of_torchao $(ARGS)) || [ $$? = 5 ]
 	$(call resumable,$(PYTEST) -n0 -m alone $(ARGS)) || [ $$? = 5 ]
 
@@ -89,10 +92,6 @@ matrix-torch: newest-torch
 
 matrix-slurm: test-tools
 	PYTHON=$(BIN)/python bash .ci/newer-slurm
-
-# The matrix cases that CI runs for this commit.
-matrix-sample: .venv/ready .venv/duckdb-1 .venv/deepspeed .venv/companions .venv/seaweedfs
-	$(PLAN) --workers $(WORKERS) cases $(ELAPSED_S:%=--elapsed-s %)
 
 newest-torch-tools: .venv/ready
 	PYTHON=$(BIN)/python bash .ci/newest-torch install
@@ -134,14 +133,10 @@ imports: .venv/ready
 	$(BIN)/lint-imports
 
 wheels lowest: .venv/ready
-	WORKERS=$(WORKERS) $(if $(RECORD),$(PLAN) record $@,bash .ci/$@)
-
-# Prints the areas that have not changed since they last passed.
-left-out: .venv/ready
-	@$(PLAN) left-out
+	WORKERS=$(WORKERS) bash .ci/$@
 
 # What CI does before its tests, the longest first.
-checks: types newest-torch-tools $(filter-out $(LEAVE_OUT),wheels lowest) test-tools docs lint imports
+checks: types newest-torch-tools test-tools docs lint imports
 
 ci:
 	bash .ci/run

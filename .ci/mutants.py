@@ -36,8 +36,8 @@ AREAS = {
         "runbook/test_*.py control/test_executor.py control/test_propose.py",
     ),
     "fencing": (
-        "agent/gridagent/ops/lease.py agent/gridagent/ops/dispatcher.py gridctl/control/fleet/lease.py"
-        " gridctl/runbook/fence.py",
+        "agent/gridagent/node/ops/lease.py agent/gridagent/node/ops/dispatcher.py"
+        " gridctl/control/fleet/lease.py gridctl/runbook/fence.py",
         "*/test_*lease.py */test_fenc*.py agent/test_dispatcher.py runbook/test_fixes.py",
     ),
     "tenants": (

@@ -12,7 +12,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from gridagent.journal import Journal
+from gridagent.common.journal import Journal
 
 SECONDS = float(sys.argv[1]) if len(sys.argv) > 1 else 60.0
 READERS = int(sys.argv[2]) if len(sys.argv) > 2 else 20

@@ -26,8 +26,8 @@ from typing import Any
 import msgspec
 from ingest_agents import GPUS, MockFleet
 
-from gridagent.identity import client_context
-from gridagent.journal import read
+from gridagent.common.identity import client_context
+from gridagent.common.journal import read
 from gridagent.wire.batches import CONTENT_TYPE
 from gridctl.client.api import Client
 from gridctl.config.files import load_fleet

@@ -20,7 +20,7 @@ from typing import Any
 
 import msgspec
 
-from gridagent.identity import server_context
+from gridagent.common.identity import server_context
 from gridagent.wire import NodeStatus, RankStatus, SourceStatus, StreamRecord
 from gridagent.wire.batches import CONTENT_TYPE, Packer
 from gridctl import __version__

@@ -13,7 +13,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 
-from gridagent.fabric.changes import queue_commands
+from gridagent.node.fabric.changes import queue_commands
 from support.fleets.lane_fleet import MIB, LaneFleet, Saved
 from support.fleets.links import APART, Links
 

@@ -24,7 +24,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import gridctl.demo
-from gridagent.launcher.runner.tree import Process, read_process
+from gridagent.runner.tree import Process, read_process
 from gridctl.demo.fleet import free_port, read_log
 
 DEMO = Path(gridctl.demo.__file__).parent

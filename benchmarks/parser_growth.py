@@ -13,7 +13,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 
-from gridagent.signals.nvidia import KernelParser
+from gridagent.common.signals.nvidia import KernelParser
 from gridctl.diagnose.hardware import devices
 from gridctl.model.filter.parser import WhereError, parse
 from gridctl.model.health.diagnosis import InputText

@@ -24,7 +24,7 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 import swap_pause
 from swap_pause import PEERS, Torchft, Torchrun, span
 
-from gridagent.journal import read
+from gridagent.common.journal import read
 from gridctl.client import routes
 from gridctl.model.plans import Gate
 from support.fleets import drill as drills

@@ -23,8 +23,8 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 
-from gridagent.journal import read
-from gridagent.launcher.site import gridagent_phases
+from gridagent.common.journal import read
+from gridagent.inject import gridagent_phases
 from gridctl.journal.incidents import Incidents
 from support.fleets.forkserver import JOBS
 from support.fleets.one_line import COMMAND, Training, workstation

@@ -15,7 +15,7 @@ from unittest.mock import patch
 import msgspec
 from msgspec.structs import replace
 
-from gridagent.journal import Journal
+from gridagent.common.journal import Journal
 from gridagent.wire import Member
 from gridctl.model.health.findings import Decision, Finding, Suppressed
 from gridctl.model.health.truth import Fault, Noise
@@ -65,7 +65,7 @@ def write(folder: Path, nodes: int, times: float, seed: str) -> tuple[int, int]:
         streams += [_noise(noise, serial) for noise in truth.noise if chance.random() < share]
     events = sorted((event for stream in streams for event in stream), key=lambda event: event[:2])
     now_unix_s = [BEGIN_UNIX_S]
-    with patch("gridagent.journal.os.fsync"), Journal(folder, lambda: now_unix_s[0]) as log:
+    with patch("gridagent.common.journal.os.fsync"), Journal(folder, lambda: now_unix_s[0]) as log:
         for who, node in [(hall, node) for hall in fleets for node in hall.nodes]:
             facts = {"node": node.name, "rack": node.rack, "node_class": "H100 x 8", "driver": "555.42"}
             more = {"nvlink_domain": node.nvlink_domain, "cooling_zone": node.cooling_zone, "gpus": node.gpus}

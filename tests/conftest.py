@@ -13,7 +13,7 @@ from _pytest import runner
 from _pytest.assertion import rewrite
 from hypothesis import HealthCheck, settings
 
-from support.ci.areas import Area, area_of, read_areas
+from support.ci import rotation
 from support.ci.durations import file_of, read_durations
 from support.ci.recorder import Recorder
 from support.programs import Watch
@@ -51,7 +51,6 @@ REAL = (
 #: These start first. One that began with the unit tests would run on alone for minutes.
 LEADING = (*REAL, "tests/matrix/", "tests/scenarios/test_simulated_jobs.py")
 PASSED = pytest.StashKey[bool]()
-AREAS = pytest.StashKey[dict[str, Area]]()
 #: Assumed for a file or a matrix case without a recorded duration, so that it starts early.
 UNRECORDED_S = 60
 
@@ -61,10 +60,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--resume", type=Path, help="leave out the tests in this file, and add those that pass")
     parser.addoption("--cuda", action="store_true", help="run the tests marked `device` on real GPUs")
     parser.addoption(
-        "--leave-out", action="append", default=[], metavar="AREA", help="run only this area's `quick` tests"
+        "--turn", type=int, help="run only the cases marked `rotating` that are due in this turn"
     )
+    parser.addoption("--draw-s", type=int, help="with --turn: run only so many seconds of matrix cases")
     parser.addoption("--record-durations", action="store_true", help="update .ci/durations.txt")
-    parser.addoption("--record-areas", action="store_true", help="update .ci/passed.txt")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -72,16 +71,8 @@ def pytest_configure(config: pytest.Config) -> None:
     if hasattr(config, "workerinput"):
         os.setsid()
     config.pluginmanager.register(Watch())
-    config.stash[AREAS] = read_areas(config.rootpath)
-    if unknown := sorted(set(config.getoption("--leave-out")) - config.stash[AREAS].keys()):
-        raise pytest.UsageError(f".ci/areas.toml has no area {unknown[0]}")
-    if config.getoption("--record-durations") or config.getoption("--record-areas"):
+    if config.getoption("--record-durations"):
         config.pluginmanager.register(Recorder(config))
-
-
-def is_left_out(file: str, config: pytest.Config) -> bool:
-    names = config.getoption("--leave-out")
-    return bool(names) and area_of(file, config.stash[AREAS]) in names
 
 
 def pytest_collection(session: pytest.Session) -> None:
@@ -101,11 +92,11 @@ def pytest_collection(session: pytest.Session) -> None:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Do not import a file of which `--sample` or `--leave-out` would keep nothing."""
+    """Do not import a file of which `--sample` would keep nothing."""
     if not collection_path.match("test_*.py"):
         return None
     file = collection_path.as_posix().removeprefix(f"{config.rootpath}/")
-    if is_left_out(file, config) or (config.getoption("--sample") and file.startswith(REAL)):
+    if config.getoption("--sample") and file.startswith(REAL):
         return "mark.quick" not in collection_path.read_text() or None
     return None
 
@@ -176,13 +167,30 @@ def pytest_collection_finish(session: pytest.Session) -> None:
         session.items[:] = longest_first(session.items, read_durations(session.config.rootpath))
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if item.get_closest_marker("rotating"):
+        item.add_marker(pytest.mark.matrix)
+
+
+def of_turn(items: list[pytest.Item], config: pytest.Config) -> list[pytest.Item]:
+    """Keep the matrix cases of this turn: all that are due, or with `--draw-s` only a few."""
+    turn = config.getoption("--turn")
+    if (budget_s := config.getoption("--draw-s")) is None:
+        rotating = {item.nodeid for item in items if item.get_closest_marker("rotating")}
+        left_out = {case for case in rotating if not rotation.is_due(case, turn)}
+    else:
+        matrix = [item for item in items if item.get_closest_marker("matrix")]
+        shared = [item.nodeid for item in matrix if not item.get_closest_marker("alone")]
+        drawn = rotation.draw(shared, read_durations(config.rootpath), turn, budget_s)
+        left_out = {item.nodeid for item in matrix} - drawn
+    return [item for item in items if item.nodeid not in left_out]
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if config.getoption("--sample"):
         items[:] = sample(items)
-    left_out = {file for file in {file_of(item.nodeid) for item in items} if is_left_out(file, config)}
-    items[:] = [
-        item for item in items if file_of(item.nodeid) not in left_out or item.get_closest_marker("quick")
-    ]
+    if config.getoption("--turn") is not None:
+        items[:] = of_turn(items, config)
     if (resume := config.getoption("--resume")) and resume.exists():
         passed = set(resume.read_text().splitlines())
         items[:] = [item for item in items if item.nodeid not in passed]

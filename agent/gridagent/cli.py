@@ -12,14 +12,14 @@ from collections.abc import Callable, Sequence
 from importlib.util import find_spec
 
 from gridagent import __version__
+from gridagent.common.home import DEFAULT_HOME, AgentConfig, Home
 from gridagent.common.lifeline import restore_signals
 from gridagent.common.log_level import set_up_agent_log, trace_log
 from gridagent.common.notice import print_notice
 from gridagent.errors import AgentError
-from gridagent.home import DEFAULT_HOME, AgentConfig, Home
-from gridagent.launcher import quorum_options
-from gridagent.launcher.pod.reports import REPORT_TO, note_exit_status
-from gridagent.launcher.runner import options as restart_options
+from gridagent.runner import options as restart_options
+from gridagent.runner import quorum_options
+from gridagent.runner.reports import REPORT_TO, note_exit_status
 from gridagent.wire.exits import EXIT_REQUEUE
 from gridagent.wire.levels import LIVE, level_of
 from gridagent.wire.preemption import AUTO_RESUME, POOL_JOB
@@ -138,13 +138,13 @@ def _parser() -> argparse.ArgumentParser:
 def _outcome(arguments: argparse.Namespace) -> int:
     from pathlib import Path
 
-    from gridagent.launcher.slot import has_completed
+    from gridagent.runner.placement.slot import has_completed
 
     return 0 if has_completed(Path()) else int(arguments.status)
 
 
 def _serve(arguments: argparse.Namespace) -> int:
-    from gridagent.daemon import serve
+    from gridagent.node.daemon import serve
 
     return serve(Home(arguments.home), allow_damage=arguments.allow_damage)
 
@@ -165,11 +165,11 @@ def _apply_options(arguments: argparse.Namespace) -> restart_options.Options | N
 
 def _resumes(arguments: argparse.Namespace, home: Home, job: str) -> bool:
     """Return whether this rank begins from a checkpoint. With --auto-resume, wait until that is known."""
-    from gridagent.exits.starts import announce_start
-    from gridagent.launcher.requeue import requeue_if_due
-    from gridagent.launcher.resuming import NoAnswer, has_checkpoint
-    from gridagent.launcher.spec import LaunchError, place_in_job, session_environment
-    from gridagent.local.environment import resumes_by_itself
+    from gridagent.common.local.environment import resumes_by_itself
+    from gridagent.node.exits.starts import announce_start
+    from gridagent.runner.placement.requeue import requeue_if_due
+    from gridagent.runner.resuming import NoAnswer, has_checkpoint
+    from gridagent.runner.spec import LaunchError, place_in_job, session_environment
 
     if arguments.resume or arguments.fresh or not resumes_by_itself():
         return bool(arguments.resume)
@@ -189,14 +189,14 @@ def _resumes(arguments: argparse.Namespace, home: Home, job: str) -> bool:
 
 
 def _exec(arguments: argparse.Namespace) -> int:
-    from gridagent.launcher.command import default_job, starts_launcher
-    from gridagent.launcher.containers import why_place_is_lost
-    from gridagent.launcher.relay import why_sigterm_is_lost
-    from gridagent.launcher.site.gridagent_levels import JOB_ID
-    from gridagent.launcher.spec import LaunchError, check_job
-    from gridagent.local.environment import resumes_by_itself
-    from gridagent.users.guest_home import guest_of, home_of_caller
-    from gridagent.users.names import job_of
+    from gridagent.common.local.environment import resumes_by_itself
+    from gridagent.inject.gridagent_levels import JOB_ID
+    from gridagent.node.users.guest_home import guest_of, home_of_caller
+    from gridagent.node.users.names import job_of
+    from gridagent.runner.containers import why_place_is_lost
+    from gridagent.runner.placement.command import default_job, starts_launcher
+    from gridagent.runner.relay import why_sigterm_is_lost
+    from gridagent.runner.spec import LaunchError, check_job
 
     restarts = _apply_options(arguments)
     if "RANK" not in os.environ and (why := why_place_is_lost(os.environ)):
@@ -208,7 +208,7 @@ def _exec(arguments: argparse.Namespace) -> int:
         print_notice(why)
     name = default_job(os.environ, arguments.argv) if arguments.job is None else arguments.job
     if resumes_by_itself():
-        from gridagent.launcher.resuming import stop_before_start
+        from gridagent.runner.resuming import stop_before_start
 
         signal.signal(signal.SIGTERM, lambda *_: stop_before_start(name))
         if arguments.job is None and "SLURM_JOB_ID" not in os.environ:
@@ -227,7 +227,7 @@ def _exec(arguments: argparse.Namespace) -> int:
     if restarts:
         return _run_with_restarts(home, config, job, restarts, arguments)
     if arguments.spares is not None:
-        from gridagent.launcher.slot import Slot
+        from gridagent.runner.placement.slot import Slot
 
         rank_args = [] if arguments.as_spare else [*exec_args, "--", *argv]
         return Slot(home, config, job, arguments.spares, rank_args, argv).run()
@@ -235,12 +235,12 @@ def _exec(arguments: argparse.Namespace) -> int:
 
 
 def _run_rank(home: Home, config: AgentConfig, job: str, argv: list[str], *, resumes: bool) -> int:
-    from gridagent.exits.starts import announce_start
-    from gridagent.launcher import hook
-    from gridagent.launcher.detect import SUPERVISED, launcher_name
-    from gridagent.launcher.spec import LaunchError, place_in_job, register
-    from gridagent.local.environment import resumes_by_itself
-    from gridagent.output.capture import capture, label
+    from gridagent.common.local.environment import resumes_by_itself
+    from gridagent.node.exits.starts import announce_start
+    from gridagent.node.output.capture import capture, label
+    from gridagent.runner import hook
+    from gridagent.runner.placement.detect import SUPERVISED, launcher_name
+    from gridagent.runner.spec import LaunchError, place_in_job, register
 
     has_peers = place_in_job()[1] > 1 or resumes_by_itself()  # alone too, somebody must requeue it
     supervised = has_peers and "GRIDAGENT_SLOT" not in os.environ and launcher_name(os.environ)
@@ -269,7 +269,7 @@ def _run_rank(home: Home, config: AgentConfig, job: str, argv: list[str], *, res
 
 def _run_launcher(argv: list[str], exec_args: list[str], spares: int | None) -> int:
     """Become torchrun or `accelerate launch`; as one of srun's tasks for spares, run those instead."""
-    from gridagent.launcher.spare_nodes import run_all, split_tasks
+    from gridagent.runner.placement.spare_nodes import run_all, split_tasks
 
     os.environ.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", "600")  # or it kills ranks that are saving
     (command, variables), *_ = lines = split_tasks(argv, exec_args, spares, os.environ)
@@ -279,11 +279,11 @@ def _run_launcher(argv: list[str], exec_args: list[str], spares: int | None) -> 
 def _run_with_restarts(
     home: Home, config: AgentConfig, job: str, options: restart_options.Options, arguments: argparse.Namespace
 ) -> int:
-    from gridagent.launcher.runner.main import Runner
-    from gridagent.launcher.runner.place import local_world_size
-    from gridagent.launcher.slot import leave_out_spares
-    from gridagent.launcher.spec import place_in_job
-    from gridagent.output.capture import capture
+    from gridagent.node.output.capture import capture
+    from gridagent.runner.main import Runner
+    from gridagent.runner.placement.place import local_world_size
+    from gridagent.runner.placement.slot import leave_out_spares
+    from gridagent.runner.spec import place_in_job
     from gridagent.wire.runner import RunnerStatus
 
     place_in_job(or_alone=True)
@@ -301,11 +301,11 @@ def _run_with_restarts(
 def _pod(arguments: argparse.Namespace) -> int:
     from dataclasses import replace
 
-    from gridagent.launcher.command import starts_launcher
-    from gridagent.launcher.pod.layout import read_layout
-    from gridagent.launcher.pod.main import PodLauncher, count_ranks
-    from gridagent.users.guest_home import guest_of, home_of_caller
-    from gridagent.users.names import job_of
+    from gridagent.node.users.guest_home import guest_of, home_of_caller
+    from gridagent.node.users.names import job_of
+    from gridagent.runner.placement.command import starts_launcher
+    from gridagent.runner.placement.pod.layout import read_layout
+    from gridagent.runner.placement.pod.main import PodLauncher, count_ranks
 
     restarts = _apply_options(arguments)
     if launcher := " ".join(starts_launcher(arguments.argv)):
@@ -338,13 +338,13 @@ def _config(home: Home) -> AgentConfig:
 
 def _run(command: list[str], environment: dict[str, str], supervise_in: Home | None = None) -> int:
     """Replace this process with the command or, with `supervise_in`, run it as a supervised child."""
-    from gridagent.launcher.spec import LaunchError
+    from gridagent.runner.spec import LaunchError
 
     trace_log.info("starting %s, %s", command[0], "supervised" if supervise_in else "in this process")
     try:
         if supervise_in is None:
             os.execvpe(command[0], command, environment)
-        from gridagent.launcher.supervisor import Supervisor
+        from gridagent.runner.placement.supervisor import Supervisor
 
         return Supervisor(environment, supervise_in.launch).run(command, supervise_in.root)
     except OSError as error:
@@ -352,10 +352,10 @@ def _run(command: list[str], environment: dict[str, str], supervise_in: Home | N
 
 
 def _park(arguments: argparse.Namespace) -> int:
-    from gridagent.launcher.spec import session_environment
-    from gridagent.local.environment import POOL
-    from gridagent.output.capture import capture
-    from gridagent.users.guest_home import home_of_caller
+    from gridagent.common.local.environment import POOL
+    from gridagent.node.output.capture import capture
+    from gridagent.node.users.guest_home import home_of_caller
+    from gridagent.runner.spec import session_environment
 
     if find_spec("torch") is None:
         raise AgentError(
@@ -431,14 +431,14 @@ def _join_arguments(join: argparse.ArgumentParser) -> None:
 
 
 def _join(arguments: argparse.Namespace) -> int:
-    from gridagent.joining.command import join_command
+    from gridagent.node.joining.command import join_command
 
     return join_command(arguments)
 
 
 def _hook(arguments: argparse.Namespace) -> int:
     """Fail only on a cordon: Slurm drains the node on failure, which an agent restart must not cause."""
-    from gridagent.launcher.agent_client import query_agent
+    from gridagent.runner.agent_client import query_agent
 
     job, moment = os.environ.get("SLURM_JOB_ID", ""), arguments.moment
     if moment == "preempt":
@@ -456,7 +456,7 @@ def _hook(arguments: argparse.Namespace) -> int:
 
 def _give_notice(home: Home, left: str) -> int:
     from gridagent.common import duration
-    from gridagent.identity import write_file
+    from gridagent.common.identity import write_file
 
     try:
         left_s = float(duration.parse_s(left, "s"))
@@ -471,8 +471,8 @@ def _give_notice(home: Home, left: str) -> int:
 
 
 def _status(arguments: argparse.Namespace) -> int:
-    from gridagent.launcher.agent_client import query_agent
-    from gridagent.users.guest_home import home_of_caller
+    from gridagent.node.users.guest_home import home_of_caller
+    from gridagent.runner.agent_client import query_agent
 
     print(json.dumps(query_agent(home_of_caller(arguments.home)), indent=2))
     return 0

@@ -12,7 +12,7 @@ import msgspec
 from msgspec import inspect as types
 from source import comments, prose, table
 
-from gridagent.home import AgentConfig
+from gridagent.common.home import AgentConfig
 from gridctl.control.hosted.settings import KINDS
 from gridctl.finops.inputs import Input, catalogue
 from gridctl.notify.config import LABELS

@@ -19,7 +19,7 @@ A refusal exits with code 2 unless the table says otherwise. A command that runs
 | Window of xz or zstd | {gridctl.ports.compressed WINDOW_BYTES_MAX in MiB} | the same |
 | **`diagnose`**: files, also in folders and archives | {gridctl.ports.inputs FILES_MAX} | refused |
 | Pipes and unpacked archives, together | {gridctl.ports.inputs SPOOL_BYTES_MAX in GiB} | refused; files on disk have no limit |
-| A line of a log | {gridagent.signals.lines LINE_CHARS_MAX} characters | its beginning is read; a line of over 256 KiB is reported as missing data |
+| A line of a log | {gridagent.common.signals.lines LINE_CHARS_MAX} characters | its beginning is read; a line of over 256 KiB is reported as missing data |
 | A JSON value in the input | {gridctl.model.health.diagnosis WHOLE_CHARS_MAX in MiB} | reported as missing data |
 | **Recording**: its header, and its ground-truth file | {gridctl.ports.recording.reader DOCUMENT_BYTES_MAX in MiB} each | refused |
 | Nodes of a recording | {gridctl.ports.recording.reader NODES_MAX}, with {gridctl.ports.recording.reader GPUS_MAX} GPUs each and names of {gridctl.ports.recording.reader NAME_CHARS_MAX} characters | refused; a record with a longer name is skipped |
@@ -36,23 +36,23 @@ A refusal exits with code 2 unless the table says otherwise. A command that runs
 | **Filter** (`--where`, the console) | {gridctl.model.filter.parser TEXT_MAX} characters, {gridctl.model.filter.parser DEPTH_MAX} levels, a regex of {gridctl.model.filter.terms REGEX_MAX} characters | refused |
 | **SQL** | {gridctl.history.query.reader DEPTH_MAX} levels of brackets, {gridctl.history.query.reader MEMORY_MAX} of memory | the query fails, code 1 |
 | A query from a [context](../security/people-and-tenants.md) | {gridctl.control.hosted.calls QUERY_S} s, an answer of {gridctl.control.hosted.workers ANSWER_BYTES_MAX in MiB}, {gridctl.control.hosted.workers MEMORY_BYTES_MAX in GiB} of memory; {gridctl.control.hosted.workers WORKERS_MAX} at once, half of them for one person | see [the history](../operate/history.md) |
-| **A rank's output** on a node | the last {gridagent.output.recorder PARTS_MAX} files of {gridagent.output.recorder PART_BYTES in MiB} of each process, {gridagent.output.recorder _BYTES_PER_S in MiB}/s; for each user {gridagent.output.recorder FOLDER_BYTES_MAX in MiB} and {gridagent.output.recorder FILES_MAX} files, for a week; as much for all former nodes of a launched job; none with under {gridagent.output.recorder _FREE_BYTES_MIN in MiB} free | the oldest is dropped; a gap is marked |
-| One answer of `gridctl logs` | {gridagent.wire.output LINES_MAX} lines or {gridagent.output.store _ANSWER_BYTES_MAX in MiB} from each node, lines of {gridagent.output.store LINE_BYTES_MAX in KiB} | the newest are shown |
+| **A rank's output** on a node | the last {gridagent.node.output.recorder PARTS_MAX} files of {gridagent.node.output.recorder PART_BYTES in MiB} of each process, {gridagent.node.output.recorder _BYTES_PER_S in MiB}/s; for each user {gridagent.node.output.recorder FOLDER_BYTES_MAX in MiB} and {gridagent.node.output.recorder FILES_MAX} files, for a week; as much for all former nodes of a launched job; none with under {gridagent.node.output.recorder _FREE_BYTES_MIN in MiB} free | the oldest is dropped; a gap is marked |
+| One answer of `gridctl logs` | {gridagent.wire.output LINES_MAX} lines or {gridagent.node.output.store _ANSWER_BYTES_MAX in MiB} from each node, lines of {gridagent.node.output.store LINE_BYTES_MAX in KiB} | the newest are shown |
 | A note on an incident | {gridctl.control.incidents.actions REASON_BYTES_MAX in KiB}; a link or name {gridctl.control.incidents.actions VALUE_CHARS_MAX} characters | refused, code 3 |
 | A silence | {gridctl.control.incidents.notifier SILENCE_MAX_S in days} | refused, code 3 |
 | **JSON** in a request or recording | {gridagent.common.nesting DEPTH_MAX} levels, {gridagent.common.nesting CONTAINERS_MAX} arrays and objects | HTTP 4xx; in a recording, as for its size |
 | Request to the controller | {gridctl.control.api.server BODY_BYTES_MAX in MiB} | HTTP 413 |
-| Request to an agent | {gridagent.api BODY_BYTES_MAX in MiB}; a checkpoint's file {gridagent.api FILE_BYTES_MAX in MiB} | HTTP 413 |
+| Request to an agent | {gridagent.node.api BODY_BYTES_MAX in MiB}; a checkpoint's file {gridagent.node.api FILE_BYTES_MAX in MiB} | HTTP 413 |
 | Request to join or renew | {gridctl.trust.join_server BODY_BYTES_MAX in KiB} | HTTP 413 |
 | Refused joins and renewals in the journal | {gridctl.trust.refusals RECORDS_MAX} in {gridctl.trust.refusals WINDOW_S in minutes} | one record sums up the rest, by address and reason, when the period or the controller ends |
 | Refusals of one address | {gridctl.trust.refusals PROMPT_MAX} in {gridctl.trust.refusals WINDOW_S in minutes} | its further refusals wait 1 s and have HTTP 429; valid requests are never delayed |
-| **Agent**: a line of a followed log | {gridagent.telemetry.logs.cursor LINE_BYTES_MAX in KiB} | cut |
-| The agent's spool | {gridagent.home SPOOL_BYTES_MAX in MiB}, or `spool_bytes_max` | the oldest records are dropped |
-| A message from a training process | {gridagent.local.framing FRAME_BYTES_MAX in MiB} | its connection is closed |
-| One [guest](../security/people-and-tenants.md) of an agent | {gridagent.users.allowance CONNECTIONS_MAX} connections or sessions, {gridagent.users.allowance REQUESTS_MAX} open requests, replies of {gridagent.users.allowance FRAME_BYTES_MAX in MiB}, other messages of {gridagent.users.claims MESSAGE_BYTES_MAX in KiB} | the connection is closed, and the process is told why |
-| All guests of an agent | {gridagent.users.allowance ALL_CONNECTIONS_MAX} connections | the same |
-| Steps that a guest reports at once | {gridagent.users.allowance STEPS_MAX} | older ones are dropped |
-| A [user](../security/people-and-tenants.md) of a node's checkpoint server | {gridagent.checkpoint.server GUEST_CONNECTIONS_MAX} connections, messages of {gridagent.checkpoint.server GUEST_MESSAGE_BYTES_MAX in MiB} | the connection is closed, and the checkpoint is missed |
+| **Agent**: a line of a followed log | {gridagent.node.telemetry.logs.cursor LINE_BYTES_MAX in KiB} | cut |
+| The agent's spool | {gridagent.common.home SPOOL_BYTES_MAX in MiB}, or `spool_bytes_max` | the oldest records are dropped |
+| A message from a training process | {gridagent.common.local.framing FRAME_BYTES_MAX in MiB} | its connection is closed |
+| One [guest](../security/people-and-tenants.md) of an agent | {gridagent.node.users.allowance CONNECTIONS_MAX} connections or sessions, {gridagent.node.users.allowance REQUESTS_MAX} open requests, replies of {gridagent.node.users.allowance FRAME_BYTES_MAX in MiB}, other messages of {gridagent.node.users.claims MESSAGE_BYTES_MAX in KiB} | the connection is closed, and the process is told why |
+| All guests of an agent | {gridagent.node.users.allowance ALL_CONNECTIONS_MAX} connections | the same |
+| Steps that a guest reports at once | {gridagent.node.users.allowance STEPS_MAX} | older ones are dropped |
+| A [user](../security/people-and-tenants.md) of a node's checkpoint server | {gridagent.node.checkpoint.server GUEST_CONNECTIONS_MAX} connections, messages of {gridagent.node.checkpoint.server GUEST_MESSAGE_BYTES_MAX in MiB} | the connection is closed, and the checkpoint is missed |
 | An archive of evidence, packed or unpacked | {gridctl.ports.archive BYTES_MAX in GiB} | rejected |
 """
 

@@ -6,7 +6,7 @@ from unittest import mock
 
 from source import prose, table
 
-from gridagent.telemetry import metric_names, prometheus
+from gridagent.node.telemetry import metric_names, prometheus
 from gridctl.control.api.metrics import METRICS
 
 #: Besides `fleet`. tests/real/deploy/test_monitored_fleet.py compares them with a controller's.

@@ -8,9 +8,9 @@ from types import NoneType
 from typing import Any
 from unittest import mock
 
-from gridagent import api
-from gridagent.ops.dispatcher import LEASE_FREE, READ_ONLY
-from gridagent.ops.freeze import STILL_ALLOWED
+from gridagent.node import api
+from gridagent.node.ops.dispatcher import LEASE_FREE, READ_ONLY
+from gridagent.node.ops.freeze import STILL_ALLOWED
 from gridctl.client import routes
 from gridctl.control.api import hosted
 from gridctl.control.api.limited.guard import RULES

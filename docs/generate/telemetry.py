@@ -2,12 +2,12 @@
 
 # ruff: noqa: E501
 
-from gridagent.telemetry.coverage import HOST_SOURCES
-from gridagent.telemetry.gpu.source import Timing
-from gridagent.telemetry.host.polled import DEADLINE_S
-from gridagent.telemetry.logs.kmsg import Kmsg
-from gridagent.telemetry.logs.logfile import LogFile
-from gridagent.telemetry.registry import PROBES
+from gridagent.node.telemetry.coverage import HOST_SOURCES
+from gridagent.node.telemetry.gpu.source import Timing
+from gridagent.node.telemetry.host.polled import DEADLINE_S
+from gridagent.node.telemetry.logs.kmsg import Kmsg
+from gridagent.node.telemetry.logs.logfile import LogFile
+from gridagent.node.telemetry.registry import PROBES
 
 _PAGE = """\
 # Telemetry sources

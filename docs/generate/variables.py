@@ -4,10 +4,10 @@
 
 from source import prose, table
 
-from gridagent.home import DEFAULT_HOME
-from gridagent.launcher import quorum_options
-from gridagent.launcher.runner import options as restart_options
-from gridagent.local.environment import _HOLD_S
+from gridagent.common.home import DEFAULT_HOME
+from gridagent.common.local.environment import _HOLD_S
+from gridagent.runner import options as restart_options
+from gridagent.runner import quorum_options
 
 _PAGE = """\
 # Environment variables

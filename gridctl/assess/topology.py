@@ -3,7 +3,7 @@
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-from gridagent.signals.values import number
+from gridagent.common.signals.values import number
 from gridctl.model.cluster.topology import Place, Switch, Zone
 from gridctl.model.fleet import Node, Sample
 

@@ -8,9 +8,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from gridagent.common.identity import Peer
+from gridagent.common.journal import JournalError
 from gridagent.common.plural import plural
-from gridagent.identity import Peer
-from gridagent.journal import JournalError
 from gridagent.wire import NodeStatus
 from gridctl.backup.status import Summary
 from gridctl.config.files import load_fleet, load_policy

@@ -9,8 +9,8 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from gridagent import journal
-from gridagent.host.fsync import make_folder
+from gridagent.common import journal
+from gridagent.common.host.fsync import make_folder
 from gridctl.backup.envelope import BackupError, reading
 from gridctl.backup.status import Summary
 from gridctl.home import Home

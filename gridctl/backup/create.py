@@ -19,7 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 import gridctl
-from gridagent.host.fsync import sync_folder
+from gridagent.common.host.fsync import sync_folder
 from gridagent.wire import DEFAULT_TENANT
 from gridctl.backup import keyring_keys, status
 from gridctl.backup.contents import MANIFEST, Manifest, read_manifest, unpack

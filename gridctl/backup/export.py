@@ -10,10 +10,10 @@ from pathlib import Path
 
 import msgspec
 
-from gridagent.checkpoint.keys import Offers
-from gridagent.checkpoint.reader import Reader
-from gridagent.checkpoint.rpc import CheckpointError
-from gridagent.host.fsync import sync_folder
+from gridagent.common.host.fsync import sync_folder
+from gridagent.node.checkpoint.keys import Offers
+from gridagent.node.checkpoint.reader import Reader
+from gridagent.node.checkpoint.rpc import CheckpointError
 from gridagent.wire import Holder
 from gridctl.client import routes
 from gridctl.client.api import Client

@@ -7,11 +7,11 @@ from pathlib import Path
 
 from cryptography import x509
 
-from gridagent import identity, journal
-from gridagent.checkpoint import manifest
-from gridagent.checkpoint.rpc import CheckpointError
-from gridagent.checkpoint.stores import FILE, Bucket, Folder
-from gridagent.checkpoint.tiers import chunk_defect
+from gridagent.common import identity, journal
+from gridagent.node.checkpoint import manifest
+from gridagent.node.checkpoint.rpc import CheckpointError
+from gridagent.node.checkpoint.stores import FILE, Bucket, Folder
+from gridagent.node.checkpoint.tiers import chunk_defect
 from gridagent.wire import Copy, Holder
 from gridctl.assess.checkpoints import Marks, assemble, to_export
 from gridctl.backup.contents import unpack

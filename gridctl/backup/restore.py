@@ -7,7 +7,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from gridagent.host.fsync import make_folder, sync_folder
+from gridagent.common.host.fsync import make_folder, sync_folder
 from gridctl.backup import keyring_keys, status
 from gridctl.backup.catch_up import catch_up
 from gridctl.backup.contents import unpack

@@ -5,7 +5,7 @@ import time
 
 import msgspec
 
-from gridagent.identity import write_file
+from gridagent.common.identity import write_file
 from gridctl.errors import Refused
 from gridctl.home import Home
 from gridctl.trust import checkpoints, read_acts

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from gridagent.journal import Record
+from gridagent.common.journal import Record
 from gridagent.wire import Blocker
 from gridctl.client import routes
 from gridctl.client.routes import READ_S, Apply, Freeze, Route, quoted

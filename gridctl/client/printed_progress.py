@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from gridagent.output.store import read_copy
+from gridagent.node.output.store import read_copy
 from gridagent.wire.output import OutputQuery
 from gridctl.common.job_folder import JobFolder
 from gridctl.common.job_progress import CONTINUED, Point, Progress

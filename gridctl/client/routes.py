@@ -12,7 +12,7 @@ from urllib.parse import quote, urlencode
 
 import msgspec
 
-from gridagent.journal import Record
+from gridagent.common.journal import Record
 from gridagent.wire import StepEntry, StreamRecord
 from gridagent.wire.fabric import PROBE_S_MAX, Setup, SetupRequest
 from gridctl.errors import Refused

@@ -4,7 +4,7 @@ import logging
 import sys
 from pathlib import Path
 
-from gridagent.journal import JournalError
+from gridagent.common.journal import JournalError
 from gridctl.control import main
 from gridctl.errors import GridctlError
 from gridctl.home import Home

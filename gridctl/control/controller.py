@@ -4,7 +4,7 @@ import asyncio
 import time
 from functools import partial
 
-from gridagent.journal import Writer
+from gridagent.common.journal import Writer
 from gridagent.wire import StreamRecord
 from gridagent.wire.rehearsal import is_rehearsal
 from gridctl.common.skipping import skip_if_refused

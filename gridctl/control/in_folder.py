@@ -8,8 +8,8 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+from gridagent.common.journal import JournalError
 from gridagent.common.lifeline import stop_event
-from gridagent.journal import JournalError
 from gridctl.common import shared_files
 from gridctl.common.job_folder import JobFolder, Term
 from gridctl.control.controller import Controller

@@ -8,7 +8,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from gridagent.signals.values import number
+from gridagent.common.signals.values import number
 from gridagent.wire import StreamRecord
 from gridctl.detect.hardware import pcie_stream
 from gridctl.detect.hardware.driver_setup import DriverSetup

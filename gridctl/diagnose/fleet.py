@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterator, Sequence
 import msgspec
 
 from gridagent.common.plural import plural
-from gridagent.signals.bursts import Bursts
-from gridagent.signals.nvidia import KernelParser, Xid
+from gridagent.common.signals.bursts import Bursts
+from gridagent.common.signals.nvidia import KernelParser, Xid
 from gridctl.diagnose.input.fields import TelemetryRow, rows_of
 from gridctl.diagnose.input.text import understood
 from gridctl.model.health.diagnosis import Diagnosis, InputText

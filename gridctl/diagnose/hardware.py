@@ -13,9 +13,9 @@ from itertools import chain, islice
 import msgspec
 
 from gridagent.common.plural import plural
-from gridagent.signals.host import HostEvent
-from gridagent.signals.lines import LINE_CHARS_MAX, unwrap
-from gridagent.signals.nvidia import Xid
+from gridagent.common.signals.host import HostEvent
+from gridagent.common.signals.lines import LINE_CHARS_MAX, unwrap
+from gridagent.common.signals.nvidia import Xid
 from gridctl.diagnose.adhoc.probes import Probes
 from gridctl.diagnose.gpu import fabric, nvlink, nvml, outputs
 from gridctl.diagnose.gpu import xid as gpu_findings

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 from msgspec.structs import replace
 
-from gridagent.signals.lines import unwrap
+from gridagent.common.signals.lines import unwrap
 from gridctl.diagnose.job.unknown import origin_of_exception
 from gridctl.model.health.diagnosis import EXPLAINS, Diagnosis
 from gridctl.rules.diagnosis import clean, with_remarks

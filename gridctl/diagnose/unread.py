@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import filterfalse, islice
 
 from gridagent.common.plural import plural
-from gridagent.signals.lines import LINE_CHARS_MAX, unwrap
+from gridagent.common.signals.lines import LINE_CHARS_MAX, unwrap
 from gridctl.diagnose.gpu.errors import error_of
 from gridctl.diagnose.gpu.lspci import Lspci
 from gridctl.diagnose.host import routine

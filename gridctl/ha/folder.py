@@ -7,8 +7,8 @@ import os
 import shutil
 from typing import Any
 
-from gridagent import journal
-from gridagent.journal import GENESIS, Journal, Record
+from gridagent.common import journal
+from gridagent.common.journal import GENESIS, Journal, Record
 from gridctl.common import shared_files
 from gridctl.common.job_folder import JobFolder
 from gridctl.errors import Refused
@@ -28,7 +28,7 @@ def check_term(job: JobFolder, term: int) -> None:
 
 
 class FolderJournal:
-    """A `gridagent.journal.Writer` for the leader of one term. Raises `Refused`, `JournalError`, `OSError`.
+    """A `journal.Writer` for the leader of one term. Raises `Refused`, `JournalError`, `OSError`.
 
     It goes on in a copy of the last segment, so that an earlier leader can only write to a deleted file.
     An acknowledged record is in that copy: its writer saw no newer term after it had reached the disk.
@@ -76,7 +76,7 @@ class FolderJournal:
 
 
 class ClosedJournal:
-    """A `gridagent.journal.Writer` that refuses every record, for reading a job that has ended."""
+    """A `gridagent.common.journal.Writer` that refuses every record, for reading a job that has ended."""
 
     def __init__(self, home: Home) -> None:
         found = journal.verify(home.journal)

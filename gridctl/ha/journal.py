@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from gridagent.journal import GENESIS, Journal, JournalDamaged, JournalError, Record
+from gridagent.common.journal import GENESIS, Journal, JournalDamaged, JournalError, Record
 from gridctl.errors import Refused
 from gridctl.ha.cluster import Cluster, State
 from gridctl.ha.database import CALL_S, NoDatabase
@@ -32,7 +32,7 @@ Lines = list[tuple[int, bytes]]
 
 
 class PostgresJournal:
-    """A `gridagent.journal.Writer` that may append only while `term` is the database's.
+    """A `gridagent.common.journal.Writer` that may append only while `term` is the database's.
 
     After a failed append `term` is 0. The next election settles what became of that record: it waits for
     the statement or fences it, and then every mirror copies what the database has.

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import msgspec
 
-from gridagent.journal import GENESIS, Journal, read, read_verified
+from gridagent.common.journal import GENESIS, Journal, read, read_verified
 from gridctl.config.files import check_policy, holder_name, load_fleet
 from gridctl.config.ha_settings import Settings, ha_folder, load_settings
 from gridctl.errors import ConfigError, Refused, UsageError

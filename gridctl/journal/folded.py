@@ -5,7 +5,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from gridagent.journal import (
+from gridagent.common.journal import (
     Record,
 )
 from gridagent.wire.rehearsal import is_rehearsal

@@ -8,8 +8,8 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from gridagent.common.journal import Record
 from gridagent.common.plural import plural
-from gridagent.journal import Record
 from gridctl.detect.fleet.grouping import Index
 from gridctl.detect.job.dead_jobs import JOB_DIED
 from gridctl.detect.liveness.conditions import DISK_FULL

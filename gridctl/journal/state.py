@@ -8,7 +8,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from gridagent.journal import (
+from gridagent.common.journal import (
     Journal,
     JournalDamaged,
     JournalError,

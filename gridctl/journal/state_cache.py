@@ -17,7 +17,7 @@ from pathlib import Path
 import msgspec
 from blake3 import blake3
 
-from gridagent import journal
+from gridagent.common import journal
 from gridctl.home import Home
 from gridctl.journal import object_graph
 from gridctl.journal.folded import FoldedState
@@ -133,7 +133,7 @@ def _digest_of_first(folder: Path, count_bytes: int) -> blake3:
 def _code_digest() -> str:
     """Hash both packages with their tables. A version number would miss an edited or unreleased fold."""
     digest = blake3()
-    for package in (Path(__file__).parents[1], Path(journal.__file__).parent):
+    for package in (Path(__file__).parents[1], Path(journal.__file__).parents[1]):
         for folder, subfolders, names in os.walk(package):
             subfolders[:] = sorted(set(subfolders) - {"__pycache__"})
             for name in sorted(names):

@@ -10,7 +10,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from gridagent.journal import Record
+from gridagent.common.journal import Record
 from gridagent.wire import DEFAULT_TENANT
 from gridctl.journal.incidents import ACTION_TEXTS
 from gridctl.model.security.masking import GROUNDS_HIDDEN, masked

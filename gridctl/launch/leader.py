@@ -9,7 +9,7 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from gridagent.launcher import requeue
+from gridagent.runner.placement import requeue
 from gridagent.wire.exits import EXIT_REQUEUE
 from gridagent.wire.rulings import Ground
 from gridctl.common import job_losses, shared_files

@@ -7,8 +7,8 @@ import contextlib
 from dataclasses import dataclass
 from pathlib import Path
 
-from gridagent.launcher.site import gridagent_levels as names
-from gridagent.launcher.site.gridagent_levels.frameworks import BY_NAME
+from gridagent.inject import gridagent_levels as names
+from gridagent.inject.gridagent_levels.frameworks import BY_NAME
 from gridagent.wire.levels import CHECKPOINT, LIVE, Lowering
 from gridctl.common import shared_files
 from gridctl.common.job_folder import JobFolder

@@ -11,12 +11,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from gridagent.common.local.gpu_check import why_unmonitored
+from gridagent.common.local.names import job_name_error
 from gridagent.errors import AgentError
-from gridagent.launcher.containers import why_place_is_lost
-from gridagent.launcher.relay import why_sigterm_is_lost
-from gridagent.launcher.runner import options as restart_options
-from gridagent.local.gpu_check import why_unmonitored
-from gridagent.local.names import job_name_error
+from gridagent.runner import options as restart_options
+from gridagent.runner.containers import why_place_is_lost
+from gridagent.runner.relay import why_sigterm_is_lost
 from gridagent.wire.exits import EXIT_REQUEUE
 from gridagent.wire.levels import CHECKPOINT, LEVELS, LIVE, SESSION
 from gridagent.wire.runner import USES_ALL_RESTARTS

@@ -9,8 +9,8 @@ import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from gridagent.launcher.relay import NOTICES, Witness
-from gridagent.launcher.runner.tree import descendants
+from gridagent.runner.relay import NOTICES, Witness
+from gridagent.runner.tree import descendants
 from gridagent.wire.exits import EXIT_LEFT, EXIT_REQUEUE
 from gridagent.wire.levels import RESTART
 from gridctl.common.bucket_output import BucketOutput

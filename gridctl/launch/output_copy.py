@@ -6,7 +6,7 @@ import os
 import threading
 from pathlib import Path
 
-from gridagent.output.recorder import open_folder, prune
+from gridagent.node.output.recorder import open_folder, prune
 from gridctl.common.bucket_output import BucketOutput
 
 _PERIOD_S = 5.0

@@ -9,8 +9,8 @@ import time
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
-from gridagent.launcher.runner.tree import Tree, descendants
-from gridagent.local.environment import TASK
+from gridagent.common.local.environment import TASK
+from gridagent.runner.tree import Tree, descendants
 
 _PR_SET_CHILD_SUBREAPER = 36
 _ENDING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)

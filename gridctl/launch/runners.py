@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
-from gridagent.launcher.relay import NOTICES
+from gridagent.runner.relay import NOTICES
 from gridagent.wire.levels import LevelStatus
 from gridagent.wire.runner import (
     CONTINUED,

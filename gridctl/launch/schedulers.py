@@ -6,7 +6,7 @@ A scheduler's notice needs no code here: it reaches the launcher as a signal.
 import shutil
 from collections.abc import Collection, Mapping
 
-from gridagent.launcher import requeue
+from gridagent.runner.placement import requeue
 from gridctl.launch.notices import say
 
 

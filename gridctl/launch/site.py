@@ -8,8 +8,8 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import NoReturn
 
+from gridagent.common.home import DEFAULT_HOME, Home
 from gridagent.errors import AgentError
-from gridagent.home import DEFAULT_HOME, Home
 from gridagent.wire.levels import LEVEL, LEVELS
 from gridctl.launch.gathering import Launch
 from gridctl.launch.notices import NOTIFY_IGNORED, say
@@ -36,7 +36,7 @@ def has_agent() -> bool:
     """Return whether an agent runs here that this user's ranks can use."""
     if not _is_listening():
         return False
-    from gridagent.users.guest_home import home_of_caller
+    from gridagent.node.users.guest_home import home_of_caller
 
     try:
         home_of_caller(_root()).config()

@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from gridagent.signals.values import number
+from gridagent.common.signals.values import number
 from gridagent.wire import (
     FreezeReply,
     FreezeRequest,

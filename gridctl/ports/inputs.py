@@ -17,7 +17,7 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import BinaryIO, cast
 
-from gridagent.signals.lines import strip_colours
+from gridagent.common.signals.lines import strip_colours
 from gridctl.errors import ConfigError
 from gridctl.model.health.diagnosis import WHOLE_CHARS_MAX, DamagedInput, InputText
 from gridctl.ports.bundles import archive_kind, members

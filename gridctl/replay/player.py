@@ -13,8 +13,8 @@ from typing import Any
 
 import msgspec
 
-from gridagent.signals.recent import RecentDevices
-from gridagent.signals.values import number
+from gridagent.common.signals.recent import RecentDevices
+from gridagent.common.signals.values import number
 from gridagent.wire import NodeStatus, RankStatus, SpareStatus, StreamRecord
 from gridctl import __version__
 from gridctl.assess.forecast import Forecast, forecast

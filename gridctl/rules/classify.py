@@ -4,9 +4,9 @@ from typing import Any
 
 import msgspec
 
-from gridagent.signals import nvlink
-from gridagent.signals.amd import AmdEvent
-from gridagent.signals.nvidia import Event, GpuLost, InitFailed, Silenced, Unreadable, Xid
+from gridagent.common.signals import nvlink
+from gridagent.common.signals.amd import AmdEvent
+from gridagent.common.signals.nvidia import Event, GpuLost, InitFailed, Silenced, Unreadable, Xid
 from gridctl.model.health.findings import SEVERITIES
 from gridctl.rules.hardware import hardware
 from gridctl.rules.tables import DetectPolicy, RecoveryRow, Rule, override_fields, site_source, xid_row

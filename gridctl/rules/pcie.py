@@ -1,6 +1,6 @@
 """Classify the kernel's PCIe error lines, for both the watchdog and `diagnose`."""
 
-from gridagent.signals.pcie import PcieLine
+from gridagent.common.signals.pcie import PcieLine
 
 _PORTS_MAX = 1024
 

@@ -4,7 +4,7 @@ import math
 from collections.abc import Mapping, Sequence
 
 from gridagent.common.plural import plural
-from gridagent.signals.values import number
+from gridagent.common.signals.values import number
 from gridagent.wire import Member, Portions, PowerCap, SessionReport, plain
 from gridctl.errors import Refused
 from gridctl.model.fleet import Node, Sample, active_ranks

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping
 
 from gridagent.common.plural import plural
 from gridagent.common.script import script_args
-from gridagent.signals.values import number
+from gridagent.common.signals.values import number
 from gridagent.wire import plain
 from gridagent.wire.quorum import QUORUM, QUORUM_STEPS, is_wanted
 from gridagent.wire.rehearsal import Order, Start

@@ -1,7 +1,7 @@
 """The fleet's private CA. The certificates that it signs determine who may do what."""
 
-from gridagent.enrolment import one_url
-from gridagent.identity import (
+from gridagent.common.enrolment import one_url
+from gridagent.common.identity import (
     IdentityError,
     client_context,
     expiries,

@@ -3,7 +3,7 @@
 ca.crt                    root; its key is stored in the keyring (see `rootkey`)
 issuer.crt issuer.key     signs every leaf, so that the controller works with the root key locked
 operator.crt operator.key the local operator's identity
-crl.pem                   see `gridagent.identity`
+crl.pem                   see `gridagent.common.identity`
 issued.jsonl              issued certificates: serial, role, name, addresses, expiry
 tokens/                   enrolment tokens (see `tokens` and `list_tokens`)
 """
@@ -25,9 +25,9 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from gridagent import identity
-from gridagent.enrolment import JoinToken
-from gridagent.identity import Peer, write_file
+from gridagent.common import identity
+from gridagent.common.enrolment import JoinToken
+from gridagent.common.identity import Peer, write_file
 from gridctl.model.security import team
 from gridctl.trust import certificates, list_tokens, people, revocations, rootkey, tokens
 from gridctl.trust.errors import NotIssued, NotUsable, TrustError

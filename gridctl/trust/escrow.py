@@ -13,10 +13,10 @@ from pathlib import Path
 import msgspec
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
-from gridagent.checkpoint import keys
-from gridagent.checkpoint.rpc import CheckpointError
-from gridagent.host.fsync import make_folder
-from gridagent.identity import NAME, write_file
+from gridagent.common.host.fsync import make_folder
+from gridagent.common.identity import NAME, write_file
+from gridagent.node.checkpoint import keys
+from gridagent.node.checkpoint.rpc import CheckpointError
 from gridagent.wire import Release, Shard, SnapshotKey, Terms
 from gridctl.errors import Refused
 from gridctl.model.recovery.checkpoints import EXPORTER, Checkpoint, ExportGrant

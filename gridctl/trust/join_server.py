@@ -23,10 +23,10 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from gridagent import identity
+from gridagent.common import identity
 from gridagent.common.http_log import server_log
+from gridagent.common.identity import IdentityError, write_file
 from gridagent.common.nesting import shallow
-from gridagent.identity import IdentityError, write_file
 from gridagent.wire import Refusal
 from gridctl.errors import GridctlError
 from gridctl.trust import certificates, people, refusals, tokens

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from gridagent.identity import write_file
+from gridagent.common.identity import write_file
 from gridctl.trust import tokens
 from gridctl.trust.errors import TokenRefused
 

@@ -10,8 +10,8 @@ from typing import Any
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 
-from gridagent import enrolment, identity
-from gridagent.identity import IdentityError, Peer, write_file
+from gridagent.common import enrolment, identity
+from gridagent.common.identity import IdentityError, Peer, write_file
 from gridctl.trust import certificates, people
 
 #: Early, so that a laptop may stay shut for most of its certificate's lifetime.

@@ -20,8 +20,8 @@ import msgspec
 from cryptography import x509
 from cryptography.x509.oid import NameOID
 
-from gridagent import identity
-from gridagent.identity import IdentityError, Peer
+from gridagent.common import identity
+from gridagent.common.identity import IdentityError, Peer
 from gridctl.errors import UsageError
 from gridctl.model.security.team import ADMIN, ROLES, VIEWER, Caller, Member
 from gridctl.trust.action_log import read_acts

@@ -12,7 +12,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-from gridagent import identity
+from gridagent.common import identity
 from gridagent.common.locks import lock_if_supported
 from gridctl.trust import certificates
 from gridctl.trust.action_log import read_acts

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 
-from gridagent.identity import write_file
+from gridagent.common.identity import write_file
 from gridctl.trust import certificates, keyrings
 from gridctl.trust.errors import KeyringUnavailable, TrustError
 

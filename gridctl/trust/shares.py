@@ -14,8 +14,8 @@ import shamir_mnemonic
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from shamir_mnemonic.wordlist import WORD_INDEX_MAP
 
-from gridagent.host.fsync import make_folder
-from gridagent.identity import NAME, write_file
+from gridagent.common.host.fsync import make_folder
+from gridagent.common.identity import NAME, write_file
 from gridctl.errors import Refused
 from gridctl.model.security.keys import HOLDERS_MAX, Split
 

@@ -13,7 +13,7 @@ import os
 import secrets
 from pathlib import Path
 
-from gridagent.identity import write_file
+from gridagent.common.identity import write_file
 from gridctl.trust.errors import TokenRefused
 
 TTL_S = 3600.0

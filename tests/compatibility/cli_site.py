@@ -35,9 +35,10 @@ QUERIES = (
 
 #: Stored snapshots are put into a running series. That must be one without signatures, as each of theirs was.
 EARLIER_AGENT = """\
-import runpy
+import importlib.util, pkgutil, runpy
 from msgspec.structs import replace
-from gridagent.daemon import Daemon
+room = "gridagent.node" if importlib.util.find_spec("gridagent.node") else "gridagent"
+Daemon = pkgutil.resolve_name(f"{room}.daemon:Daemon")
 status = Daemon.status
 def unsigned(self):
     found = status(self)

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from gridagent.checkpoint import keys, snapshot_file
+from gridagent.node.checkpoint import keys, snapshot_file
 from gridagent.wire import Release, Terms
 from gridctl.trust import shares
 from gridctl.trust.escrow import Escrow

@@ -3,9 +3,9 @@
 import json
 from pathlib import Path
 
-from gridagent.fabric import setup
-from gridagent.fabric.changes import Host
-from gridagent.home import AgentConfig
+from gridagent.common.home import AgentConfig
+from gridagent.node.fabric import setup
+from gridagent.node.fabric.changes import Host
 from gridagent.wire.fabric import SetupRequest
 
 STORED = Path(__file__).parent / "8353acba/fabric.json"

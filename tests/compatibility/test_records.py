@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from gridagent.journal import Journal, Record, read, segments
+from gridagent.common.journal import Journal, Record, read, segments
 from gridctl.assess.decide import Choice
 from gridctl.demo.simulation import past
 from gridctl.home import Home

@@ -6,9 +6,9 @@ from pathlib import Path
 import obstore.store
 import pytest
 
-from gridagent.checkpoint import snapshot_file, snapshot_signature
-from gridagent.checkpoint.rpc import CheckpointError
-from gridagent.launcher.site.gridagent_levels.saves import RunSaves
+from gridagent.inject.gridagent_levels.saves import RunSaves
+from gridagent.node.checkpoint import snapshot_file, snapshot_signature
+from gridagent.node.checkpoint.rpc import CheckpointError
 from gridagent.wire import Snapshot
 from gridctl.common.folder_log import FolderLog
 from gridctl.launch.bucket_saves import BucketSaves

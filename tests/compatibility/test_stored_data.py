@@ -9,7 +9,7 @@ import pytest
 
 from compatibility.cli_site import CHECKPOINT_STEP, LAST_STEP, SNAPSHOT_STEP, YES, Site, unpack
 from compatibility.releases import having
-from gridagent.checkpoint import keys, snapshot_file
+from gridagent.node.checkpoint import keys, snapshot_file
 from gridagent.wire import Release, Terms
 from gridctl.trust.escrow import Escrow
 from support.marks import in_full

@@ -8,7 +8,7 @@ import typer
 import yaml
 
 from gridagent import cli as agent
-from gridagent.home import Home as AgentHome
+from gridagent.common.home import Home as AgentHome
 from gridctl.cli.app import root
 from gridctl.control.hosted import settings
 from gridctl.home import Home

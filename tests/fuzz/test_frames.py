@@ -8,7 +8,7 @@ import msgspec
 from hypothesis import strategies as st
 
 from gridagent import wire
-from gridagent.local.framing import Unframer, WireError, frame
+from gridagent.common.local.framing import Unframer, WireError, frame
 from gridagent.train.handover import messages
 from gridagent.train.transport import partial
 from gridagent.train.transport.encrypted import ChannelError, EncryptedSocket

@@ -3,12 +3,12 @@
 import msgspec
 from hypothesis import strategies as st
 
-from gridagent.launcher.runner.output import last_iteration
-from gridagent.signals.amd import amd_event
-from gridagent.signals.host_parser import HostParser
-from gridagent.signals.lines import unwrap
-from gridagent.signals.nvidia import KernelParser, recovery_value
-from gridagent.signals.nvlink import link_fault, registers, switch_error
+from gridagent.common.signals.amd import amd_event
+from gridagent.common.signals.host_parser import HostParser
+from gridagent.common.signals.lines import unwrap
+from gridagent.common.signals.nvidia import KernelParser, recovery_value
+from gridagent.common.signals.nvlink import link_fault, registers, switch_error
+from gridagent.runner.output import last_iteration
 from gridctl.diagnose import diagnose
 from gridctl.model.health.diagnosis import InputText
 from support.fuzzing import fuzz, mutations

@@ -7,7 +7,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, utils
 from hypothesis import strategies as st
 
-from gridagent.tpm.endorsement import split_certificates
+from gridagent.node.tpm.endorsement import split_certificates
 from gridctl.trust.tpm.certificate import load
 from gridctl.trust.tpm.endorsement import certified_key
 from gridctl.trust.tpm.structures import AttestationKey, NotAttested, parse_quote, signer_name

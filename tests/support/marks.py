@@ -16,3 +16,11 @@ def in_full(*cases: Any) -> list[Any]:
 def first_in_ci(first: Any, *others: Any) -> list[Any]:
     """CI runs the first case, and `make matrix` the others."""
     return [first, *in_full(*others)]
+
+
+def in_rotation(*cases: Any) -> list[Any]:
+    """Cases of which `make matrix` runs a fifth at each commit."""
+    return [
+        pytest.param(*(case if isinstance(case, tuple) else (case,)), marks=pytest.mark.rotating)
+        for case in cases
+    ]

@@ -106,18 +106,18 @@ def test_the_training_side_brings_only_torch_msgspec_and_cryptography() -> None:
     new = json.loads(fresh(IMPORT_THE_TRAINING_SIDE))
     foreign = {name for name in new if name.split(".")[0] not in sys.stdlib_module_names}
     packages = (
-        "torch msgspec cryptography gridagent.train gridagent.wire gridagent.local gridagent.exits"
-        " gridagent.users gridagent.network gridagent.output gridagent.launcher.site.gridagent_levels"
-        " gridagent_levels"  # its other name
+        "torch msgspec cryptography gridagent.train gridagent.wire gridagent.job gridagent.inject"
+        " gridagent.common.local gridagent.common.network gridagent.node.exits gridagent.node.users"
+        " gridagent.node.output gridagent_levels"  # its other name
     ).split()
     modules = (
-        "errors common.notice common.plural common.redact common.script common.duration host.fsync"
-        " host.reserve host.open_files host.memory lanes.marks checkpoint.keys checkpoint.hashes"
-        " checkpoint.snapshot_file checkpoint.rpc launcher.detect launcher.notices launcher.exit_barrier"
-        " launcher.pod.reports launcher.runner.options launcher.runner.borrowed common.log_level"
-        " common.log_lines launcher.hook launcher.site.gridagent_hook launcher.containers"
-        " common.read_variables launcher.site.gridagent_status launcher.site.gridagent_warm"
-        " launcher.runner.place launcher.runner.tree launcher.site.gridagent_phases"
+        "errors common.notice common.plural common.redact common.script common.duration common.log_level"
+        " common.log_lines common.read_variables common.lanes.marks"
+        " common.host.fsync common.host.reserve common.host.open_files common.host.memory"
+        " node.checkpoint.keys node.checkpoint.hashes node.checkpoint.snapshot_file node.checkpoint.rpc"
+        " runner.reports runner.options runner.borrowed runner.hook runner.containers runner.tree"
+        " runner.placement.detect runner.placement.notices runner.placement.exit_barrier"
+        " runner.placement.place"
     ).split()
     unexpected = {
         name

@@ -1,6 +1,6 @@
 """Limits that the agent and gridctl each define. docs/generate/limits.py takes the others from the code."""
 
-from gridagent.telemetry import replay
+from gridagent.node.telemetry import replay
 from gridctl.ports import compressed
 from gridctl.ports.recording import reader
 

@@ -9,8 +9,8 @@ import sys
 
 import pytest
 
-from gridagent.launcher.runner.failure import describe
-from gridagent.local.environment import carried_variables, variable_digests
+from gridagent.common.local.environment import carried_variables, variable_digests
+from gridagent.runner.failure import describe
 from gridctl.common.skipping import skip_if_refused
 from gridctl.errors import ConfigError, Refused
 

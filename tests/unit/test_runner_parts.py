@@ -13,16 +13,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gridagent.errors import AgentError
-from gridagent.launcher.runner import failure, options, place
-from gridagent.launcher.runner.activity import Monitor
-from gridagent.launcher.runner.checkpoints import CheckpointWatch
-from gridagent.launcher.runner.child import Child
-from gridagent.launcher.runner.children import Children
-from gridagent.launcher.runner.output import last_iteration
-from gridagent.launcher.runner.tree import Tree
-from gridagent.launcher.site.gridagent_collectives import is_waiting
-from gridagent.launcher.site.gridagent_levels.script_checkpoints import is_checkpoint
-from gridagent.launcher.site.gridagent_warm import leading_imports
+from gridagent.inject.gridagent_collectives import is_waiting
+from gridagent.inject.gridagent_levels.script_checkpoints import is_checkpoint
+from gridagent.inject.gridagent_warm import leading_imports
+from gridagent.runner import failure, options
+from gridagent.runner.activity import Monitor
+from gridagent.runner.checkpoints import CheckpointWatch
+from gridagent.runner.child import Child
+from gridagent.runner.children import Children
+from gridagent.runner.output import last_iteration
+from gridagent.runner.placement import place
+from gridagent.runner.tree import Tree
 from gridagent.wire.levels import LevelReport
 from gridctl.demo.fleet import free_port
 from support.fleets.agents import wait_for
@@ -238,7 +239,7 @@ def test_what_a_full_inbox_has_missed_comes_with_the_next_report(tmp_path):
     os.mkfifo(go := tmp_path / "go")
     missed = tmp_path / "missed"
     code = (
-        "from gridagent.launcher.site.gridagent_levels.report import tell, tell_step\n"
+        "from gridagent.inject.gridagent_levels.report import tell, tell_step\n"
         "for step in range(1000): tell_step(step, None)\n"
         f"tell(loaded='live'); open({str(missed)!r}, 'w'); open({str(go)!r}).read(); tell_step(1000, 0.5)"
     )

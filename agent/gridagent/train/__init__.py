@@ -3,9 +3,9 @@
 import os
 
 from gridagent.common.log_level import set_up_agent_log
-from gridagent.launcher.site.gridagent_levels import workers
-from gridagent.launcher.site.gridagent_levels.effects import EFFECTS
-from gridagent.launcher.site.gridagent_levels.output_guard import hold_outputs_if_resuming
+from gridagent.inject.gridagent_levels import workers
+from gridagent.inject.gridagent_levels.effects import EFFECTS
+from gridagent.inject.gridagent_levels.output_guard import hold_outputs_if_resuming
 from gridagent.train.collectives.failures import StepAborted
 from gridagent.train.collectives.group import GroupError
 from gridagent.train.context import CONTEXT

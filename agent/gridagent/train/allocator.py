@@ -5,7 +5,7 @@ from typing import Any
 
 import torch
 
-from gridagent.local.environment import ALLOCATOR_VARIABLES
+from gridagent.common.local.environment import ALLOCATOR_VARIABLES
 from gridagent.train.wrapping import wrap
 
 _refused: list[str] = []

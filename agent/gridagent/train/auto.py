@@ -3,7 +3,7 @@
 import os
 import sys
 
-from gridagent.launcher.site.gridagent_warm import run_as_main
+from gridagent.inject.gridagent_warm import run_as_main
 from gridagent.train.frameworks import enable
 
 

@@ -12,8 +12,8 @@ import msgspec
 from msgspec.structs import replace
 
 from gridagent import wire
-from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
 from gridagent.common.redact import redacted_text
+from gridagent.node.checkpoint.rpc import CheckpointError, RpcConnection
 from gridagent.train import gpu_choice, park
 from gridagent.train.checkpoint.loading import entry_of, vitals
 from gridagent.train.checkpoint.reader import CheckpointReader

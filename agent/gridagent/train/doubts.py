@@ -6,15 +6,15 @@ from pathlib import Path
 import msgspec
 
 from gridagent.common.notice import print_notice
-from gridagent.launcher.site.gridagent_levels import SAVES_FOLDER
-from gridagent.launcher.site.gridagent_levels.fingerprint import (
+from gridagent.inject.gridagent_levels import SAVES_FOLDER
+from gridagent.inject.gridagent_levels.fingerprint import (
     DATA,
     TRAINING_DATA,
     WEIGHTS,
     Difference,
     of_weights,
 )
-from gridagent.launcher.site.gridagent_levels.report import say
+from gridagent.inject.gridagent_levels.report import say
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.runtime import Runtime
 from gridagent.train.variables.records import Stuck

@@ -11,15 +11,15 @@ import time
 from typing import Any
 
 from gridagent import wire
+from gridagent.common.local.environment import EXIT_REQUEUE, release_exit_status
+from gridagent.common.local.program import end_wrapper
+from gridagent.common.network.bundle import finish_sending
 from gridagent.common.notice import print_notice
 from gridagent.common.redact import redacted_text
-from gridagent.exits import notes
-from gridagent.launcher.pod.reports import report_now
-from gridagent.launcher.site.gridagent_levels.effects import EFFECTS
-from gridagent.launcher.site.gridagent_levels.signals import flush_files
-from gridagent.local.environment import EXIT_REQUEUE, release_exit_status
-from gridagent.local.program import end_wrapper
-from gridagent.network.bundle import finish_sending
+from gridagent.inject.gridagent_levels.effects import EFFECTS
+from gridagent.inject.gridagent_levels.signals import flush_files
+from gridagent.node.exits import notes
+from gridagent.runner.reports import report_now
 from gridagent.train import script_line, trace
 from gridagent.train.context import CONTEXT
 from gridagent.train.runtime import Runtime

@@ -15,7 +15,7 @@ from pathlib import Path
 import torch
 from torch import Tensor, nn
 
-from gridagent.launcher.site.gridagent_levels import SAVE_SPACE, SAVES_ARE_LOCAL, SAVES_FOLDER
+from gridagent.inject.gridagent_levels import SAVE_SPACE, SAVES_ARE_LOCAL, SAVES_FOLDER
 from gridagent.train.state.packing import memory_of
 from gridagent.train.variables.values import dtype_named
 

@@ -9,9 +9,9 @@ import torch
 from torch import nn
 
 from gridagent import wire
+from gridagent.node.users.names import own_uid
 from gridagent.train import device
 from gridagent.train.errors import SessionError
-from gridagent.users.names import own_uid
 
 
 def devices_of(modules: Iterable[nn.Module]) -> list[torch.device]:

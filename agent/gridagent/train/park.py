@@ -24,21 +24,21 @@ import msgspec
 import torch
 
 from gridagent import wire
+from gridagent.common.local import command_progress
+from gridagent.common.local.agent_link import LinkError
+from gridagent.common.local.environment import become_rank_of, release_exit_status
+from gridagent.common.local.program import end_wrapper, warn_of_foreign_rank
+from gridagent.common.local.surroundings import describe_pool
 from gridagent.common.log_level import set_up_agent_log
 from gridagent.common.notice import print_notice
 from gridagent.common.plural import plural
-from gridagent.launcher.hook import with_site
-from gridagent.launcher.pod.reports import RUNNER_SOCKET, report_now
-from gridagent.launcher.runner.borrowed import Loan, become_runner, borrowed_command, start_runner
-from gridagent.launcher.runner.place import is_place
-from gridagent.launcher.site.gridagent_hook import HOOK
-from gridagent.launcher.site.gridagent_levels.continuing import START_UP
-from gridagent.launcher.site.gridagent_levels.output_guard import OUTPUTS, Protected
-from gridagent.local import command_progress
-from gridagent.local.agent_link import LinkError
-from gridagent.local.environment import become_rank_of, release_exit_status
-from gridagent.local.program import end_wrapper, warn_of_foreign_rank
-from gridagent.local.surroundings import describe_pool
+from gridagent.inject.gridagent_hook import HOOK
+from gridagent.inject.gridagent_levels.continuing import START_UP
+from gridagent.inject.gridagent_levels.output_guard import OUTPUTS, Protected
+from gridagent.runner.borrowed import Loan, become_runner, borrowed_command, start_runner
+from gridagent.runner.hook import with_site
+from gridagent.runner.placement.place import is_place
+from gridagent.runner.reports import RUNNER_SOCKET, report_now
 from gridagent.train import CONTEXT, allocator, gpu_choice, script_line
 from gridagent.train.auto import run_script
 from gridagent.train.collectives import backend, fake_dcp

@@ -10,17 +10,17 @@ from typing import Any
 from msgspec.structs import replace
 
 from gridagent import wire
+from gridagent.common.local.agent_link import Link
+from gridagent.common.local.environment import initial_environment, seat_from_environment, variable_digests
+from gridagent.common.local.program import own_program, own_program_key, own_roots
 from gridagent.common.read_variables import patterns_read_by
-from gridagent.launcher.site.gridagent_levels.continuing import START_UP
-from gridagent.local.agent_link import Link
-from gridagent.local.environment import initial_environment, seat_from_environment, variable_digests
-from gridagent.local.program import own_program, own_program_key, own_roots
+from gridagent.inject.gridagent_levels.continuing import START_UP
+from gridagent.node.users.names import own_uid, session_of
 from gridagent.train import gpu_choice
 from gridagent.train.code_digest import AGENT_CODE, script_digest, script_sources
 from gridagent.train.collectives.group import GroupRegistry
 from gridagent.train.collectives.startup import Recording
 from gridagent.train.numerics import numeric_facts
-from gridagent.users.names import own_uid, session_of
 from gridagent.wire import levels
 from gridagent.wire.quorum import is_wanted
 
@@ -45,7 +45,7 @@ class Identity:
         self.session_id = session_of(own_uid(), uuid.uuid4().hex[:16])
         self.run_key = ""  #: of the framework's run that it has begun last: see `run_keys.py`
         self.script = ""  #: digest of the script; "" before there is a session
-        #: Digests of the script's environment variables, see `gridagent.local.environment`.
+        #: Digests of the script's environment variables, see `gridagent.common.local.environment`.
         self.environment = variable_digests(initial_environment())
         self.named_variables: set[str] = set()  #: those that the script's own code names
         self.seat = replace(seat_from_environment(os.environ), keyed_store=True, program=own_program_key())

@@ -8,9 +8,9 @@ import time
 from collections.abc import Iterator, Sequence
 
 from gridagent import wire
+from gridagent.common.host.memory import limit_and_free_bytes
+from gridagent.common.local.environment import resumes_by_itself
 from gridagent.common.notice import print_notice
-from gridagent.host.memory import limit_and_free_bytes
-from gridagent.local.environment import resumes_by_itself
 from gridagent.train import allocator, device, gpu_choice
 from gridagent.train.collectives.own_connections import library_in_use
 from gridagent.train.handover.membership import make_room_for_handover

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from gridagent.common.notice import print_notice
 from gridagent.common.plural import plural
-from gridagent.launcher.runner.options import read_sizes
+from gridagent.runner.options import read_sizes
 from gridagent.train.data.full_size import read_as, sharding_of
 from gridagent.train.state.engine import Engine
 from gridagent.train.state.inventory import RankState, is_sharded, local

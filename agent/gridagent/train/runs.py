@@ -16,7 +16,7 @@ import torch
 from torch import nn
 
 from gridagent.common.notice import print_notice
-from gridagent.launcher.site.gridagent_levels.output_guard import OUTPUTS, Protected
+from gridagent.inject.gridagent_levels.output_guard import OUTPUTS, Protected
 from gridagent.train.collectives.startup import Phase
 from gridagent.train.context import CONTEXT
 from gridagent.train.final_weights import FINAL_WEIGHTS

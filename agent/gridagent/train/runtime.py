@@ -10,8 +10,8 @@ from typing import Any
 import torch.distributed as dist
 
 from gridagent import wire
-from gridagent.local.agent_link import Link
-from gridagent.local.environment import skipped_steps
+from gridagent.common.local.agent_link import Link
+from gridagent.common.local.environment import skipped_steps
 from gridagent.train import trace
 from gridagent.train.errors import SessionError
 from gridagent.train.guard import Guard

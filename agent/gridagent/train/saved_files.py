@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from gridagent.common.notice import print_notice
-from gridagent.launcher.site.gridagent_levels import SAVES_FOLDER
-from gridagent.launcher.site.gridagent_levels.leftovers import Leftovers
-from gridagent.launcher.site.gridagent_levels.output_guard import OUTPUTS
+from gridagent.inject.gridagent_levels import SAVES_FOLDER
+from gridagent.inject.gridagent_levels.leftovers import Leftovers
+from gridagent.inject.gridagent_levels.output_guard import OUTPUTS
 
 _KEPT_MAX = 200
 #: A rank may have finished the step in which its peers were aborted, and have run the hooks after it.

@@ -6,11 +6,11 @@ import traceback
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from gridagent.launcher.site.gridagent_phases import stack_of
+from gridagent.inject.gridagent_phases import stack_of
 from gridagent.train.variables.process import is_script
 
 if TYPE_CHECKING:
-    from gridagent.launcher.site.gridagent_phases import Place
+    from gridagent.inject.gridagent_phases import Place
 
 
 def of_error(error: BaseException) -> str:

@@ -28,17 +28,17 @@ import torch
 import torch.distributed as dist
 
 from gridagent import wire
+from gridagent.common.local.environment import hold_s, resumes_by_itself
+from gridagent.common.local.names import job_name_error
+from gridagent.common.local.surroundings import seal
 from gridagent.common.notice import print_notice
 from gridagent.common.plural import plural
-from gridagent.launcher.hook import read_settings
-from gridagent.launcher.pod.reports import RankReport, keep_reporting
-from gridagent.launcher.site.gridagent_levels.continuing import START_UP
-from gridagent.launcher.site.gridagent_levels.output_guard import OUTPUTS, Protected
-from gridagent.launcher.site.gridagent_levels.report import tell
-from gridagent.local.environment import hold_s, resumes_by_itself
-from gridagent.local.names import job_name_error
-from gridagent.local.surroundings import seal
-from gridagent.output.capture import label
+from gridagent.inject.gridagent_levels.continuing import START_UP
+from gridagent.inject.gridagent_levels.output_guard import OUTPUTS, Protected
+from gridagent.inject.gridagent_levels.report import tell
+from gridagent.node.output.capture import label
+from gridagent.runner.hook import read_settings
+from gridagent.runner.reports import RankReport, keep_reporting
 from gridagent.train import device, gpu_choice, trace
 from gridagent.train.checkpoint.resuming import Resuming
 from gridagent.train.checkpoint.saving import Saver

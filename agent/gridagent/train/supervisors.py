@@ -1,4 +1,4 @@
-"""Report to the rank's supervisor (`launcher/supervisor.py`) from whichever process has the rank.
+"""Report to the rank's supervisor (`runner/placement/supervisor.py`) from whichever process has the rank.
 
 Every process knows all supervisors: the first ranks exchange them in the job's store, and each later
 generation's store passes them on. So a spare finds its supervisor even if the rank's last node is dead.
@@ -15,11 +15,11 @@ from collections.abc import Callable
 import msgspec
 from torch.distributed import Store, distributed_c10d
 
-from gridagent.launcher.detect import SUPERVISED
-from gridagent.launcher.exit_barrier import check_in
-from gridagent.launcher.notices import CONTACT, TIMEOUT_S, Contact, Holding, send
-from gridagent.launcher.pod.reports import RankReport, keep_reporting
-from gridagent.local.environment import EXIT_REQUEUE
+from gridagent.common.local.environment import EXIT_REQUEUE
+from gridagent.runner.placement.detect import SUPERVISED
+from gridagent.runner.placement.exit_barrier import check_in
+from gridagent.runner.placement.notices import CONTACT, TIMEOUT_S, Contact, Holding, send
+from gridagent.runner.reports import RankReport, keep_reporting
 from gridagent.train.runtime import Runtime
 
 _KEY = "gridagent/supervisors"

@@ -6,11 +6,11 @@ from collections.abc import Iterable
 from importlib import metadata
 from typing import Any
 
+from gridagent.common.local.environment import ATTEMPT
 from gridagent.common.notice import print_notice
-from gridagent.launcher.site.gridagent_levels import FRAMEWORK_SAVES
-from gridagent.launcher.site.gridagent_levels.report import tell
-from gridagent.launcher.site.gridagent_levels.stack import is_tested
-from gridagent.local.environment import ATTEMPT
+from gridagent.inject.gridagent_levels import FRAMEWORK_SAVES
+from gridagent.inject.gridagent_levels.report import tell
+from gridagent.inject.gridagent_levels.stack import is_tested
 from gridagent.wire.levels import RESTART
 
 

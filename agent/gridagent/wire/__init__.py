@@ -1,7 +1,7 @@
 """The versioned messages that processes exchange.
 
 * agent <-> training process or parked spare, over the node's Unix socket: length-prefixed msgpack
-  (`gridagent.local.framing`), the unions `FromSession` and `ToSession`;
+  (`gridagent.common.local.framing`), the unions `FromSession` and `ToSession`;
 * controller -> agent and agent -> agent, over HTTPS with client certificates: JSON;
 * agent -> controller, the resumable stream: one JSON `StreamRecord` per line.
 

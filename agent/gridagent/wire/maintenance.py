@@ -58,7 +58,7 @@ class Seat(Message):
     lent_by: str = ""  #: the session of the pool's process whose GPU it has
     lent_to: str = ""  #: of both: the only job that may use it
     task: str = ""  #: by which the process that has started its command knows it, in any pid namespace
-    program: str = ""  #: where its wrapper must stop to become a spare: see `launcher/hook.py`
+    program: str = ""  #: where its wrapper must stop to become a spare: see `runner/hook.py`
     #: The agent sets it. "around": gridagent has started the process's container, and so can start another;
     #: "inside": somebody else has; "": it is in the agent's root folder, or too old to say.
     container: str = ""

@@ -16,7 +16,7 @@ from gridagent.wire.runner import RunnerStatus, Split
 
 
 class Program(Message):
-    """How a training process was started, if its rank's command is a wrapper: see `launcher/hook.py`."""
+    """How a training process was started, if its rank's command is a wrapper: see `runner/hook.py`."""
 
     words: list[str]  #: SCRIPT or -m MODULE, and the arguments
     cwd: str
@@ -36,7 +36,7 @@ class Hello(Message, tag="hello"):
     step: int = 0
     facts: dict[str, str] = {}  #: what affects numerics: torch, threads, CPU flags, GPU, ...
     environment: dict[str, str] | None = (
-        None  #: variable -> digest: `gridagent.local.environment`; None: unknown
+        None  #: variable -> digest: `gridagent.common.local.environment`; None: unknown
     )
     state: str = ""  #: as in RankStatus or SpareStatus; "": training, or parked
     ward: int = -1  #: as in RankStatus

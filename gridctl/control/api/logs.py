@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from itertools import islice, pairwise
 from math import inf
 
-from gridagent.journal import Record, Tail
-from gridagent.output.store import read_copy
+from gridagent.common.journal import Record, Tail
+from gridagent.node.output.store import read_copy
 from gridagent.wire import job_of, uid_in
 from gridagent.wire.output import LINES_MAX, OutputQuery, OutputSegment
 from gridctl.common import shared_files

@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 from aiohttp import web
 from cryptography import x509
 
-from gridagent.telemetry.prometheus import PLAIN, Family
+from gridagent.node.telemetry.prometheus import PLAIN, Family
 from gridctl import __version__
 from gridctl.control.api.call import Call
 from gridctl.control.controller import Controller

@@ -10,7 +10,7 @@ import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
-from gridagent.signals.recent import RecentDevices
+from gridagent.common.signals.recent import RecentDevices
 from gridagent.wire import DeviceReport
 from gridctl.client import routes
 from gridctl.client.routes import Route

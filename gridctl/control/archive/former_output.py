@@ -6,7 +6,7 @@ A node limits its own copy. But a job that is requeued for months may never meet
 import contextlib
 from pathlib import Path
 
-from gridagent.output.recorder import FILES_MAX, FOLDER_BYTES_MAX
+from gridagent.node.output.recorder import FILES_MAX, FOLDER_BYTES_MAX
 from gridctl.common import shared_files
 from gridctl.common.job_folder import JobFolder
 

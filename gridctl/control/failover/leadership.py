@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
-from gridagent.journal import JournalError
+from gridagent.common.journal import JournalError
 from gridctl.config.ha_settings import Settings
 from gridctl.control.fleet.role import FENCES_PER_TERM, NotLeader, Role
 from gridctl.errors import Refused

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
-from gridagent.journal import Writer
+from gridagent.common.journal import Writer
 from gridctl.assess.path_log import PathLog
 from gridctl.config.files import holder_name, load_tenants
 from gridctl.control.fleet.checkpoint_catalog import Catalogs

@@ -6,8 +6,8 @@ from collections import deque
 from collections.abc import Iterator
 from pathlib import Path
 
-from gridagent import journal
-from gridagent.journal import GENESIS, JournalDamaged, Tail, Verification, read, read_verified
+from gridagent.common import journal
+from gridagent.common.journal import GENESIS, JournalDamaged, Tail, Verification, read, read_verified
 from gridctl.control.hosted.calls import hosted
 from gridctl.errors import ConfigError
 from gridctl.home import Home

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import msgspec
 
-from gridagent import journal
+from gridagent.common import journal
 from gridagent.wire import StreamRecord
 from gridctl.assess import brier_score
 from gridctl.config.files import load_policy

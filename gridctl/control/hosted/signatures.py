@@ -3,7 +3,7 @@
 import time
 from pathlib import Path
 
-from gridagent import journal
+from gridagent.common import journal
 from gridctl.control.hosted.calls import hosted
 from gridctl.control.hosted.journal import journal_of
 from gridctl.control.hosted.queries import open_history

@@ -4,7 +4,7 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 
-from gridagent.signals.values import number
+from gridagent.common.signals.values import number
 from gridctl.control.fleet.freezes import frozen_scopes
 from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.incidents.monitor import IncidentMonitor

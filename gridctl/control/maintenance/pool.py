@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from gridagent.common.plural import plural
-from gridagent.signals.values import number
+from gridagent.common.signals.values import number
 from gridagent.wire import NodeStatus, SpareStatus
 from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.polling.inventory import WRITES_PER_TICK, awaits_test

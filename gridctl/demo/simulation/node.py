@@ -12,11 +12,11 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from gridagent import wire
+from gridagent.common.signals.recent import RecentDevices
 from gridagent.errors import Refused
-from gridagent.ops.cordon import Cordon, Cordons, CordonState, Uncordon
-from gridagent.ops.freeze import Freezes
-from gridagent.ops.lease import Lease
-from gridagent.signals.recent import RecentDevices
+from gridagent.node.ops.cordon import Cordon, Cordons, CordonState, Uncordon
+from gridagent.node.ops.freeze import Freezes
+from gridagent.node.ops.lease import Lease
 from gridagent.wire import DeviceReport, GpuProcess
 from gridagent.wire.batches import CONTENT_TYPE, Packer
 from gridagent.wire.output import OutputQuery

@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from gridagent.journal import Journal
+from gridagent.common.journal import Journal
 from gridagent.wire import CutReport, Member, StreamRecord, Transferred
 from gridctl.demo.simulation import timeline, world
 from gridctl.demo.simulation.timeline import Launch, Swap

@@ -11,7 +11,7 @@ from typing import NoReturn
 
 from aiohttp import web
 
-from gridagent.identity import server_context
+from gridagent.common.identity import server_context
 from gridctl.control.api.listeners import listening
 from gridctl.control.controller import Controller
 from gridctl.control.services import Service

@@ -7,7 +7,7 @@ example, firmware that the initramfs lacks is found once the root file system is
 import re
 from collections.abc import Collection, Iterator
 
-from gridagent.signals.lines import unwrap
+from gridagent.common.signals.lines import unwrap
 from gridctl.detect.hardware.gpu import Cleared
 from gridctl.model.health.findings import Finding, raw_lines
 from gridctl.rules.classify import by_rule

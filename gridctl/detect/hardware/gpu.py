@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping
 
 import msgspec
 
-from gridagent.signals.values import number
+from gridagent.common.signals.values import number
 from gridctl.model.health.findings import Finding
 from gridctl.rules.ecc_rate import CorrectedRate
 from gridctl.rules.tables import DetectPolicy, DeviceRow

@@ -9,10 +9,10 @@ from collections.abc import Callable, Hashable, Iterator
 
 import msgspec
 
-from gridagent.signals.amd import AmdEvent, amd_event
-from gridagent.signals.bursts import Bursts
-from gridagent.signals.lines import unwrap
-from gridagent.signals.nvidia import Event, KernelParser, Xid, burst_key
+from gridagent.common.signals.amd import AmdEvent, amd_event
+from gridagent.common.signals.bursts import Bursts
+from gridagent.common.signals.lines import unwrap
+from gridagent.common.signals.nvidia import Event, KernelParser, Xid, burst_key
 from gridctl.detect.hardware.driver_setup import DriverSetup
 from gridctl.detect.hardware.gpu import Cleared
 from gridctl.detect.verdict import weight

@@ -10,11 +10,11 @@ from collections.abc import Callable, Iterator, Mapping
 
 import msgspec
 
-from gridagent.signals.host import HostEvent
-from gridagent.signals.host_parser import WORDS, HostParser
-from gridagent.signals.lines import unwrap
-from gridagent.signals.nvlink import switch_error
-from gridagent.signals.pcie import PcieLine
+from gridagent.common.signals.host import HostEvent
+from gridagent.common.signals.host_parser import WORDS, HostParser
+from gridagent.common.signals.lines import unwrap
+from gridagent.common.signals.nvlink import switch_error
+from gridagent.common.signals.pcie import PcieLine
 from gridctl.detect.hardware.gpu import Cleared
 from gridctl.detect.hardware.gpu_log import LogResult, suppressed
 from gridctl.model.health.findings import Finding, Suppressed, raw_lines

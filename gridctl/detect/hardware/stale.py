@@ -5,7 +5,7 @@ Reading a log from its start reports old lines again; that once kept a node drai
 kind of timestamp defines "now".
 """
 
-from gridagent.signals.lines import unwrap
+from gridagent.common.signals.lines import unwrap
 
 #: A line must be this much older than the reference time to count as earlier.
 SLACK_S = 60.0

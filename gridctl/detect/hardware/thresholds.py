@@ -10,7 +10,7 @@ from math import isnan, nan
 from typing import Any
 
 from gridagent.common.plural import plural
-from gridagent.signals.values import number
+from gridagent.common.signals.values import number
 from gridctl.detect.hardware.gpu import Cleared
 from gridctl.model.health.findings import Finding
 from gridctl.rules.tables import LevelRow

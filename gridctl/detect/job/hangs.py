@@ -11,7 +11,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from gridagent.signals.values import number
+from gridagent.common.signals.values import number
 from gridctl.detect.hardware.gpu_log import suppressed
 from gridctl.detect.job.findings import job_warning
 from gridctl.detect.liveness.heartbeat import PhiAccrualDetector

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from statistics import median
 from typing import Any
 
-from gridagent.signals.values import number
+from gridagent.common.signals.values import number
 from gridagent.wire.losses import LossWatch, SpikeLimits
 from gridctl.detect.job.findings import job_warning
 from gridctl.model.health.findings import Finding

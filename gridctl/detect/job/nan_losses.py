@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from gridagent.signals.values import number
+from gridagent.common.signals.values import number
 from gridctl.detect.job.findings import job_warning
 from gridctl.model.fleet import NOT_FINITE
 from gridctl.model.health.findings import Finding

@@ -7,7 +7,7 @@ two are independent, so together they justify isolating the rank.
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
-from gridagent.signals.values import number
+from gridagent.common.signals.values import number
 from gridctl.detect.hardware.gpu import Cleared
 from gridctl.model.health.findings import Finding
 

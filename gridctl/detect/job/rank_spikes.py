@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from gridagent.signals.values import number
+from gridagent.common.signals.values import number
 
 #: A rank's usual range is known after this many losses, and follows about as many.
 _STEPS = 20

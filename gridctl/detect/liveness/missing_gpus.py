@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping
 
 from gridagent.common.plural import plural
-from gridagent.signals.values import number
+from gridagent.common.signals.values import number
 from gridctl.detect.hardware.gpu import Cleared
 from gridctl.model.health.findings import Finding
 from gridctl.rules.tables import Blindness

@@ -9,7 +9,7 @@ import re
 from collections import deque
 from collections.abc import Iterator, Mapping
 
-from gridagent.signals.values import number
+from gridagent.common.signals.values import number
 from gridctl.detect.hardware.gpu import Cleared
 from gridctl.detect.hardware.gpu_log import suppressed
 from gridctl.model.health.findings import Finding, Suppressed, raw_lines

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from gridagent.common.plural import plural
-from gridagent.signals.values import number
+from gridagent.common.signals.values import number
 from gridctl.diagnose.input.fields import TelemetryRow, key_of, leaves, rows_of, words_of
 from gridctl.diagnose.input.text import understood
 from gridctl.model.health.diagnosis import Diagnosis, InputText

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from gridagent.signals.amd import AmdEvent
+from gridagent.common.signals.amd import AmdEvent
 from gridctl.model.health.diagnosis import Diagnosis
 from gridctl.rules.classify import AMD_RULES
 from gridctl.rules.diagnosis import clean, rule

@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterator
 
 import msgspec
 
-from gridagent.signals import nvlink
-from gridagent.signals.nvidia import Event, GpuLost, Identity, Silenced, Xid
+from gridagent.common.signals import nvlink
+from gridagent.common.signals.nvidia import Event, GpuLost, Identity, Silenced, Xid
 from gridctl.diagnose.input.timestamps import When
 from gridctl.model.health.findings import SEVERITIES
 from gridctl.rules.classify import NVLINK5, Meaning, classify_event, with_advice

@@ -2,7 +2,7 @@
 
 import re
 
-from gridagent.signals.nvidia import canonical_pci
+from gridagent.common.signals.nvidia import canonical_pci
 from gridctl.diagnose.gpu.output import Verdict
 from gridctl.diagnose.input.prefilter import Test, containing
 

@@ -9,8 +9,8 @@ from collections.abc import Iterator, Mapping, Sequence
 import msgspec
 
 from gridagent.common.plural import plural
-from gridagent.signals.lines import KernelLine, unwrap
-from gridagent.signals.values import number
+from gridagent.common.signals.lines import KernelLine, unwrap
+from gridagent.common.signals.values import number
 from gridctl.diagnose.gpu.gauges import Gpu
 from gridctl.diagnose.input.fields import key_of
 from gridctl.diagnose.input.prefilter import Test, containing, form_of, like

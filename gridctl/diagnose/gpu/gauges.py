@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from gridagent.signals.nvidia import recovery_value
+from gridagent.common.signals.nvidia import recovery_value
 from gridctl.diagnose.gpu.readings import amount, flag, is_fault, is_garbled, mask, shows_health, unreadable
 from gridctl.diagnose.gpu.smi import Sample
 from gridctl.rules.ecc_rate import CorrectedRate

@@ -8,7 +8,7 @@ import re
 
 import msgspec
 
-from gridagent.signals.nvidia import canonical_pci
+from gridagent.common.signals.nvidia import canonical_pci
 from gridctl.diagnose.gpu.nvml import ANY_SLOT
 from gridctl.diagnose.gpu.output import Output
 from gridctl.diagnose.input.prefilter import containing, like

@@ -4,8 +4,8 @@ from collections.abc import Iterator, Mapping
 
 import msgspec
 
-from gridagent.signals.nvidia import canonical_pci
-from gridagent.signals.values import number
+from gridagent.common.signals.nvidia import canonical_pci
+from gridagent.common.signals.values import number
 from gridctl.diagnose.gpu.episodes import MEMORY_XIDS
 from gridctl.diagnose.input.fields import key_of
 from gridctl.rules.hardware import hardware

@@ -5,7 +5,7 @@ Pasting loses indentation and grep loses parents, so a field is known by its nam
 
 import re
 
-from gridagent.signals.lines import LINE_CHARS_MAX
+from gridagent.common.signals.lines import LINE_CHARS_MAX
 from gridctl.diagnose.gpu.output import Output
 from gridctl.diagnose.gpu.readings import flag, unreadable
 from gridctl.diagnose.gpu.smi import IDENTITIES, SEEN, Named, metric_of, reading

@@ -2,8 +2,8 @@
 
 import re
 
-from gridagent.signals.nvidia import recovery_value
-from gridagent.signals.values import number
+from gridagent.common.signals.nvidia import recovery_value
+from gridagent.common.signals.values import number
 
 #: Metrics that show a fault when they are set.
 FLAGS = frozenset((

@@ -10,9 +10,9 @@ from functools import lru_cache
 
 import msgspec
 
-from gridagent.signals.lines import unwrap
-from gridagent.signals.nvidia import canonical_pci
-from gridagent.signals.values import number
+from gridagent.common.signals.lines import unwrap
+from gridagent.common.signals.nvidia import canonical_pci
+from gridagent.common.signals.values import number
 from gridctl.diagnose.gpu.readings import COUNTS, FLAGS, UNKNOWN, amount, is_fault, is_garbled, unreadable
 from gridctl.diagnose.input.fields import key_of
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from gridagent.signals.nvlink import SwitchError
+from gridagent.common.signals.nvlink import SwitchError
 from gridctl.diagnose.input.timestamps import When, clusters
 from gridctl.model.health.diagnosis import Diagnosis
 from gridctl.rules.classify import switch_rule

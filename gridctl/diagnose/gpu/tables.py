@@ -2,8 +2,8 @@
 
 import re
 
-from gridagent.signals.lines import LINE_CHARS_MAX
-from gridagent.signals.values import number
+from gridagent.common.signals.lines import LINE_CHARS_MAX
+from gridagent.common.signals.values import number
 from gridctl.diagnose.gpu.output import Output
 from gridctl.diagnose.gpu.smi import (
     IDENTITIES,

@@ -4,12 +4,12 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 
 from gridagent.common.plural import plural
-from gridagent.signals import host_parser
-from gridagent.signals.amd import amd_event
-from gridagent.signals.host import HostEvent, log_gap
-from gridagent.signals.nvidia import Event, KernelParser
-from gridagent.signals.nvlink import switch_error
-from gridagent.signals.pcie import PcieLine
+from gridagent.common.signals import host_parser
+from gridagent.common.signals.amd import amd_event
+from gridagent.common.signals.host import HostEvent, log_gap
+from gridagent.common.signals.nvidia import Event, KernelParser
+from gridagent.common.signals.nvlink import switch_error
+from gridagent.common.signals.pcie import PcieLine
 from gridctl.diagnose.gpu.amd import Amd
 from gridctl.diagnose.gpu.episodes import Incidents, is_lost
 from gridctl.diagnose.gpu.sxid import Switches

@@ -3,8 +3,8 @@
 import re
 from collections.abc import Container, Iterator
 
-from gridagent.signals.host import HostEvent
-from gridagent.signals.machine_check import UNNAMED
+from gridagent.common.signals.host import HostEvent
+from gridagent.common.signals.machine_check import UNNAMED
 from gridctl.diagnose.input.timestamps import When
 from gridctl.model.health.diagnosis import Diagnosis
 from gridctl.rules.classify import hang_type, host_rule

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 import msgspec
 
 from gridagent.common.plural import plural
-from gridagent.signals.values import number
+from gridagent.common.signals.values import number
 from gridctl.diagnose.host.nic_text import read_text
 from gridctl.diagnose.host.port_states import judge, name_of
 from gridctl.diagnose.host.port_tools import PortState, read_states

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterator
 
-from gridagent.signals.values import number
+from gridagent.common.signals.values import number
 from gridctl.diagnose.input.prefilter import form_of
 from gridctl.diagnose.input.text import all_lines, contains_any, lines_with, sought_form, understood
 from gridctl.model.health.diagnosis import InputText

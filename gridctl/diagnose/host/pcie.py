@@ -6,7 +6,7 @@ sender is blamed. A GPU's driver cannot recover, so Non-Fatal means nothing for 
 
 from collections.abc import Iterator
 
-from gridagent.signals.pcie import PcieLine
+from gridagent.common.signals.pcie import PcieLine
 from gridctl.diagnose.input.timestamps import When
 from gridctl.model.health.diagnosis import Diagnosis
 from gridctl.rules.classify import GPU_DRIVERS

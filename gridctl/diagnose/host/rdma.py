@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 import msgspec
 
 from gridagent.common.plural import plural
-from gridagent.signals.lines import unwrap
+from gridagent.common.signals.lines import unwrap
 from gridctl.diagnose.input.fields import log_lines
 from gridctl.diagnose.input.text import sought, understood
 from gridctl.model.health.diagnosis import Diagnosis, InputText

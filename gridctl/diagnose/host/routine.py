@@ -7,8 +7,8 @@ thousands that differ from machine to machine: inside a whole boot, a plain stat
 import re
 from collections.abc import Iterator, Sequence
 
-from gridagent.signals.host import host_event
-from gridagent.signals.stacks import FRAME
+from gridagent.common.signals.host import host_event
+from gridagent.common.signals.stacks import FRAME
 from gridctl.diagnose.host import unknown
 from gridctl.diagnose.host.wrappers import unwrap_pasted
 from gridctl.diagnose.input.pieces import Line

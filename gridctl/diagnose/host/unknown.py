@@ -7,8 +7,8 @@ error by its level (or by its wording, where the log has no levels), and is not 
 import re
 from collections.abc import Sequence
 
-from gridagent.signals.lines import unwrap
-from gridagent.signals.stacks import FRAME, GPU_MODULES
+from gridagent.common.signals.lines import unwrap
+from gridagent.common.signals.stacks import FRAME, GPU_MODULES
 
 _PCI = r"[0-9a-f]{4,8}:[0-9a-f]{2}:[0-9a-f]{2}\.[0-7]"
 _ADAPTERS = (

@@ -7,7 +7,7 @@ import re
 
 import msgspec
 
-from gridagent.signals.lines import KernelLine, unwrap
+from gridagent.common.signals.lines import KernelLine, unwrap
 from gridctl.diagnose.input.heads import COLLECTOR_FIELD
 from gridctl.diagnose.input.prefixes import origin_of
 

@@ -12,8 +12,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from functools import lru_cache
 from itertools import islice
 
-from gridagent.signals.lines import LINE_CHARS_MAX, unwrap
-from gridagent.signals.values import number as as_number
+from gridagent.common.signals.lines import LINE_CHARS_MAX, unwrap
+from gridagent.common.signals.values import number as as_number
 from gridctl.diagnose.input.heads import TIME
 from gridctl.diagnose.input.json_docs import documents, looks_like_json, sized_documents
 from gridctl.diagnose.input.normalise import normalised

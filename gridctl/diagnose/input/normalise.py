@@ -8,7 +8,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
 
-from gridagent.signals.lines import LINE_CHARS_MAX, strip_colours
+from gridagent.common.signals.lines import LINE_CHARS_MAX, strip_colours
 from gridctl.diagnose.input import prefixes
 from gridctl.diagnose.input.heads import without_heads
 from gridctl.diagnose.input.pieces import Piece, Source

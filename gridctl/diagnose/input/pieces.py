@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from gridagent.signals.lines import LINE_CHARS_MAX
+from gridagent.common.signals.lines import LINE_CHARS_MAX
 from gridctl.diagnose.input.prefilter import form_of
 from gridctl.diagnose.input.prefixes import NO_ORIGIN, Origin, origin_of
 

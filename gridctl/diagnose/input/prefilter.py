@@ -13,7 +13,7 @@ from itertools import compress
 
 import re2
 
-from gridagent.signals.lines import LINE_CHARS_MAX
+from gridagent.common.signals.lines import LINE_CHARS_MAX
 
 _Search = Callable[[str], object]
 #: A regular expression, or a function, that finds what a reader seeks in forms, each between two newlines.

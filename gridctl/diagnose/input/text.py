@@ -14,7 +14,7 @@ from typing import cast
 
 import msgspec
 
-from gridagent.signals.lines import LINE_CHARS_MAX
+from gridagent.common.signals.lines import LINE_CHARS_MAX
 from gridctl.diagnose.input.normalise import Normalised, normalised
 from gridctl.diagnose.input.pieces import Line, Piece
 from gridctl.diagnose.input.prefilter import Sieve, Test, containing, form_of, like

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from gridagent.signals.lines import KernelLine
+from gridagent.common.signals.lines import KernelLine
 
 _YEAR_S = 366 * 86400.0
 

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from gridagent.common.plural import plural
-from gridagent.signals.values import number
+from gridagent.common.signals.values import number
 from gridctl.diagnose.input.fields import field, key_of, leaves, log_lines, objects_of, ranks_in, words_of
 from gridctl.diagnose.input.text import all_lines, sought, understood
 from gridctl.diagnose.job.decorations import without_bar

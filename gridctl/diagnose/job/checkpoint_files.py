@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from gridagent.signals.values import number
+from gridagent.common.signals.values import number
 from gridctl.diagnose.input.fields import field, objects_of, words_of
 from gridctl.diagnose.input.json_docs import looks_like_json
 from gridctl.diagnose.input.text import LISTED, all_lines, understood

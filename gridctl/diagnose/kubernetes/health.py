@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterator, Sequence
 
 from gridagent.common.plural import plural
-from gridagent.signals.nvidia import Xid
+from gridagent.common.signals.nvidia import Xid
 from gridctl.diagnose.input.fields import log_lines
 from gridctl.diagnose.input.text import sought, understood
 from gridctl.diagnose.kubernetes.documents import read_documents

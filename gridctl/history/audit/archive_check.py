@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from gridagent.journal import read, segments
+from gridagent.common.journal import read, segments
 from gridctl.history.query.reader import History, HistoryError
 from gridctl.history.storage.archive import RECORDS, line_of
 from gridctl.history.storage.tables import RECORD, over, quoted, rows

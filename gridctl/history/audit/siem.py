@@ -7,7 +7,7 @@ with a single type, as an index requires: `plan` is an ID, `planned` the plan it
 from datetime import UTC, datetime
 from typing import Any
 
-from gridagent.journal import Record
+from gridagent.common.journal import Record
 
 VERSION = "8.11"
 _KNOWN_MAX = 4096

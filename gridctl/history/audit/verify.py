@@ -5,8 +5,8 @@ from pathlib import Path
 
 import msgspec
 
+from gridagent.common.journal import GENESIS, Verification, read, verify
 from gridagent.common.plural import plural
-from gridagent.journal import GENESIS, Verification, read, verify
 from gridctl.history.audit.archive_check import first_mismatch
 from gridctl.history.query.reader import History, HistoryError
 from gridctl.history.storage.base import LocalStore

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from gridagent.journal import GENESIS, SEGMENT_BYTES, segments, verify
+from gridagent.common.journal import GENESIS, SEGMENT_BYTES, segments, verify
 from gridctl.errors import GridctlError
 from gridctl.history.query.reader import History
 from gridctl.history.storage.archive import RECORDS, day_of, line_of

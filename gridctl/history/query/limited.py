@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from gridagent.journal import GENESIS, JournalDamaged, read_verified
+from gridagent.common.journal import GENESIS, JournalDamaged, read_verified
 from gridctl.history.query.reader import MEMORY_MAX, History, HistoryError, lock_down, sandbox
 from gridctl.history.storage.catalog import Catalog
 from gridctl.history.storage.tables import TELEMETRY, parquet, quoted, view_statements

@@ -14,7 +14,7 @@ from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from gridagent.journal import JournalDamaged, read_verified, segments
+from gridagent.common.journal import JournalDamaged, read_verified, segments
 from gridctl.errors import GridctlError
 from gridctl.history.storage.archive import RECORDS
 from gridctl.history.storage.base import LocalStore, Store

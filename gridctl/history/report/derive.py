@@ -5,8 +5,8 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from gridagent.common.journal import Record
 from gridagent.common.plural import plural
-from gridagent.journal import Record
 from gridctl.history.report import facts
 from gridctl.history.report.follow_ups import follow_ups
 from gridctl.history.report.opening import opening

@@ -15,8 +15,8 @@ from typing import Any
 
 import msgspec
 
+from gridagent.common.journal import Record
 from gridagent.common.plural import plural
-from gridagent.journal import Record
 from gridagent.wire import StreamRecord
 from gridctl.history import History, HistoryError
 from gridctl.history.report.source import Source, rows

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 
-from gridagent.journal import Record
+from gridagent.common.journal import Record
 from gridctl.history.report.facts import FollowUp
 from gridctl.model.cluster.drains import NODE_DRAINED
 from gridctl.model.health.actions import RECOVER

@@ -8,8 +8,8 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import msgspec
 
+from gridagent.common.journal import Record
 from gridagent.common.plural import plural
-from gridagent.journal import Record
 from gridagent.wire.proof import DIFFERS
 from gridctl.detect.job import dead_ranks
 from gridctl.detect.job.dead_jobs import JOB_DIED

@@ -5,7 +5,7 @@ from typing import Any
 
 import msgspec
 
-from gridagent.journal import Record
+from gridagent.common.journal import Record
 from gridctl.errors import Refused
 from gridctl.history import History, HistoryError
 from gridctl.history.storage.tables import BOUNDARY_STEPS, quoted

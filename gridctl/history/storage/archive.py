@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from gridagent.common.journal import GENESIS, JournalDamaged, read, read_verified, verify
 from gridagent.common.plural import plural
 from gridagent.common.repeats import fold, unfold
-from gridagent.journal import GENESIS, JournalDamaged, read, read_verified, verify
 from gridctl.errors import GridctlError
 from gridctl.history.storage.base import Store, sha256
 from gridctl.history.storage.catalog import GRACE_S, Catalog, File

@@ -9,7 +9,7 @@ from typing import Annotated, Any
 
 import msgspec
 
-from gridagent.journal import GENESIS
+from gridagent.common.journal import GENESIS
 from gridctl.errors import GridctlError
 
 VERSION = 2

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from gridagent.journal import read, segments
+from gridagent.common.journal import read, segments
 from gridctl.history.storage.archive import ArchiveError, check_same
 from gridctl.history.storage.catalog import Catalog, CatalogError, File
 from gridctl.history.storage.compact import HistoryPaths

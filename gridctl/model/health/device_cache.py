@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from statistics import fmean
 from typing import Any
 
-from gridagent.signals.values import number
+from gridagent.common.signals.values import number
 from gridagent.wire import StreamRecord
 from gridctl.model.fleet import Sample
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from gridagent.signals.lines import KernelLine, unwrap
+from gridagent.common.signals.lines import KernelLine, unwrap
 
 #: Seconds since the start, node, kind, all other fields.
 Entry = tuple[float, str, str, dict[str, Any]]

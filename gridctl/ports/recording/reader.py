@@ -17,7 +17,7 @@ import msgspec
 
 from gridagent.common.nesting import shallow
 from gridagent.common.plural import plural
-from gridagent.signals.lines import unwrap
+from gridagent.common.signals.lines import unwrap
 from gridagent.wire import StreamRecord
 from gridctl.errors import ConfigError
 from gridctl.model.health.findings import WatchedNode

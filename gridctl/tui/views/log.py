@@ -8,8 +8,8 @@ from typing import Any
 import msgspec
 from textual.message import Message
 
+from gridagent.common.journal import Record
 from gridagent.common.plural import plural
-from gridagent.journal import Record
 from gridctl.errors import GridctlError
 from gridctl.journal.incidents import describe_record
 from gridctl.model.display.live import FleetPicture

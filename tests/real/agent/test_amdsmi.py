@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from gridagent.home import Home
-from gridagent.telemetry.gpu.amdsmi import AmdSmi
-from gridagent.telemetry.gpu.amdsmi_gpu import FAST, SLOW
-from gridagent.telemetry.gpu.nvml_gpu import FAST as NVML_FAST
-from gridagent.telemetry.gpu.nvml_gpu import SLOW as NVML_SLOW
-from gridagent.telemetry.gpu.source import Timing
-from gridagent.telemetry.registry import open_source
+from gridagent.common.home import Home
+from gridagent.node.telemetry.gpu.amdsmi import AmdSmi
+from gridagent.node.telemetry.gpu.amdsmi_gpu import FAST, SLOW
+from gridagent.node.telemetry.gpu.nvml_gpu import FAST as NVML_FAST
+from gridagent.node.telemetry.gpu.nvml_gpu import SLOW as NVML_SLOW
+from gridagent.node.telemetry.gpu.source import Timing
+from gridagent.node.telemetry.registry import open_source
 from support.services.amdsmi_stub import AmdStub, compiled, library, stub
 from support.services.gpu_source import BRISK, CALM, Readings, listen
 

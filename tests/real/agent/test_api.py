@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from gridagent import __version__, identity
+from gridagent import __version__
+from gridagent.common import identity
 from gridagent.wire import WIRE_VERSION
 from gridctl.trust.join_server import serve_join
 from support.fleets.agents import DEADLINE_S, Agent, Client, Fleet, Refused, fleet, wait_for

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from gridagent import journal
+from gridagent.common import journal
 from gridagent.wire import Evidence, OpStatus
 from support.fleets.agents import Agent, Client, Fleet, Refused, fleet, wait_for
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gridagent.local.gpu_check import why_unmonitored
+from gridagent.common.local.gpu_check import why_unmonitored
 from support.fleets.agents import DEADLINE_S
 from support.samples.machines import H100, NVSWITCH, machine
 from support.services import nvml_stub

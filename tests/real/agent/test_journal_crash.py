@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from gridagent.journal import Journal, JournalFull, read, verify
+from gridagent.common.journal import Journal, JournalFull, read, verify
 
 WRITER = """
 import sys
-from gridagent.journal import Journal
+from gridagent.common.journal import Journal
 log = Journal(sys.argv[1], segment_bytes=200_000)
 print(f"opened {log.last_seq}", flush=True)
 n = 0

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from gridagent.home import Home
-from gridagent.signals.nvidia import KernelParser, Xid
-from gridagent.telemetry.gpu.nvml import Nvml
-from gridagent.telemetry.gpu.nvml_gpu import FAST, LINKS, SLOW
-from gridagent.telemetry.gpu.source import HUNG_MAX, Timing
-from gridagent.telemetry.registry import open_source
+from gridagent.common.home import Home
+from gridagent.common.signals.nvidia import KernelParser, Xid
+from gridagent.node.telemetry.gpu.nvml import Nvml
+from gridagent.node.telemetry.gpu.nvml_gpu import FAST, LINKS, SLOW
+from gridagent.node.telemetry.gpu.source import HUNG_MAX, Timing
+from gridagent.node.telemetry.registry import open_source
 from support.services.gpu_source import BRISK, CALM, Readings, listen
 from support.services.nvml_stub import Stub, compiled, library, stub
 
@@ -311,7 +311,7 @@ def test_the_hosts_driver_is_found_when_it_comes_and_serves_power_caps(host: Pat
         await heard.says("NVML Shared Library Not Found")
         shutil.copytree(host / "driver", host / "usr/lib64")
         uuid = (await heard.sample(lost=0))["uuid"]
-        argv = [sys.executable, "-m", "gridagent.ops.power_child", "0", uuid, "0"]
+        argv = [sys.executable, "-m", "gridagent.node.ops.power_child", "0", uuid, "0"]
         assert await asyncio.to_thread(subprocess.check_output, argv) == b"700.0\n"
 
     listening(test)
@@ -472,7 +472,7 @@ def test_the_number_of_unkillable_children_is_bounded(stub: Stub, monkeypatch: p
 
 def test_the_child_imports_no_heavy_modules(stub: Stub) -> None:
     """The child is one of the agent's two processes on every node."""
-    seen = "import sys, gridagent.telemetry.gpu.nvml_child, pynvml; print(*sys.modules)"
+    seen = "import sys, gridagent.node.telemetry.gpu.nvml_child, pynvml; print(*sys.modules)"
     modules = subprocess.run([sys.executable, "-c", seen], check=True, capture_output=True, text=True).stdout
     assert {"aiohttp", "cryptography", "asyncio", "torch", "ssl"} & set(modules.split()) == set()
 

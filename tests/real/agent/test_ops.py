@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from gridagent import journal
+from gridagent.common import journal
 from support.fleets.agents import (
     DEADLINE_S,
     Agent,

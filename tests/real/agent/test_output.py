@@ -7,14 +7,14 @@ import sys
 
 import pytest
 
-from gridagent.output import recorder
-from gridagent.output.store import OutputStore
+from gridagent.node.output import recorder
+from gridagent.node.output.store import OutputStore
 from gridagent.wire.output import OutputQuery
 from support.fleets.swap_fleet import wait_for
 
 pytestmark = pytest.mark.quick
 START = """import os, sys, pathlib
-from gridagent.output.capture import capture, label
+from gridagent.node.output.capture import capture, label
 capture(pathlib.Path(sys.argv[1], "agent.sock")); label("job", 0)
 """
 FLOOD = "for _ in range(300): print(('x' * 99 + '\\n') * 1000, end='')\nprint('last', flush=True)\n"
@@ -60,7 +60,7 @@ def test_a_flood_passes_whole_and_its_end_is_kept(tmp_path):
 def test_after_a_drain_a_launcher_may_kill_the_recorder(tmp_path):
     kill = """
 import contextlib
-from gridagent.output.capture import drain
+from gridagent.node.output.capture import drain
 drain()
 for folder in pathlib.Path("/proc").glob("[0-9]*"):
     with contextlib.suppress(OSError):

@@ -10,9 +10,9 @@ from support.fleets.agents import DEADLINE_S, free_port, wait_for
 
 LAUNCHER = """
 import sys
-from gridagent.home import Home
-from gridagent.launcher.pod.layout import Layout
-from gridagent.launcher.pod.main import PodLauncher
+from gridagent.common.home import Home
+from gridagent.runner.placement.pod.layout import Layout
+from gridagent.runner.placement.pod.main import PodLauncher
 hosts, index, port = ["127.0.0.11", "127.0.0.12", "127.0.0.13"], int(sys.argv[1]), int(sys.argv[2])
 layout = Layout("lm", "uid", index, hosts[index], hosts, 1, 1, port + 1)
 sys.exit(PodLauncher(Home("."), layout, ["exec", "--home=.", "--", "sh", "-c", sys.argv[3]]).run())

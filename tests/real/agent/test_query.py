@@ -2,9 +2,9 @@
 
 import pytest
 
+from gridagent.common.home import Home
 from gridagent.errors import AgentError
-from gridagent.home import Home
-from gridagent.launcher.agent_client import query_agent
+from gridagent.runner.agent_client import query_agent
 from support.fleets.agents import fleet
 
 

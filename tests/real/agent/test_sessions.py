@@ -17,7 +17,7 @@ import msgspec
 import pytest
 
 from gridagent import wire
-from gridagent.local import framing
+from gridagent.common.local import framing
 from support.fleets.agents import DEADLINE_S, Agent, Fleet, Refused, SessionPeer, meeting, wait_for, world
 
 __all__ = ["world"]  # a fixture

@@ -16,15 +16,15 @@ import pytest
 from msgspec.structs import replace
 
 from gridagent import wire
-from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
-from gridagent.checkpoint.server import GUEST_CONNECTIONS_MAX, GUEST_MESSAGE_BYTES_MAX
-from gridagent.checkpoint.snapshot_file import WriterKeys
-from gridagent.checkpoint.tiers import TierStores
-from gridagent.home import AgentConfig, Home
-from gridagent.launcher.site.gridagent_levels.memfd import memfd_create
-from gridagent.local import framing
-from gridagent.ops.snapshot_store import SnapshotStore
-from gridagent.users.names import job_of, session_of
+from gridagent.common.home import AgentConfig, Home
+from gridagent.common.local import framing
+from gridagent.inject.gridagent_levels.memfd import memfd_create
+from gridagent.node.checkpoint.rpc import CheckpointError, RpcConnection
+from gridagent.node.checkpoint.server import GUEST_CONNECTIONS_MAX, GUEST_MESSAGE_BYTES_MAX
+from gridagent.node.checkpoint.snapshot_file import WriterKeys
+from gridagent.node.checkpoint.tiers import TierStores
+from gridagent.node.ops.snapshot_store import SnapshotStore
+from gridagent.node.users.names import job_of, session_of
 from gridagent.wire.protection import EscrowKey, SnapshotKey, SnapshotOffer
 from gridctl.assess.checkpoints import Marks, assemble
 from gridctl.trust.escrow import Escrow

@@ -13,8 +13,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from gridagent.launcher.notices import Contact, Holding, Probe, send
-from gridagent.launcher.registry import supervisors_in
+from gridagent.runner.placement.notices import Contact, Holding, Probe, send
+from gridagent.runner.registry import supervisors_in
 from support.fleets.agents import DEADLINE_S, wait_for
 
 UNDER = {
@@ -116,7 +116,7 @@ def test_a_script_that_fails_on_all_ranks_is_not_waited_for(tmp_path, stack):
 SPARE = """
 import json, os, sys
 from gridagent import wire
-from gridagent.local.environment import carried_variables
+from gridagent.common.local.environment import carried_variables
 from gridagent.train import park
 env, argv = carried_variables(json.loads(sys.argv[2]), ()), ["python", sys.argv[1]]
 launch = wire.LaunchSpec(job="lm", rank=3, world_size=4, local_rank=1, argv=argv, cwd="/", env=env)

@@ -17,9 +17,9 @@ import msgspec
 import pytest
 
 from gridagent import wire
-from gridagent.local.framing import Unframer, frame
-from gridagent.users import allowance, untrusted
-from gridagent.users.rights import as_owner
+from gridagent.common.local.framing import Unframer, frame
+from gridagent.node.users import allowance, untrusted
+from gridagent.node.users.rights import as_owner
 from support.fleets.agents import DEADLINE_S, Agent, Fleet, Refused, free_port, wait_for
 from support.services.unix_users import ALICE, BOB, ROOT, User, open_fleet
 
@@ -27,7 +27,7 @@ from support.services.unix_users import ALICE, BOB, ROOT, User, open_fleet
 RANK = """
 import os, socket, sys
 from gridagent import wire
-from gridagent.local import framing
+from gridagent.common.local import framing
 link = socket.socket(socket.AF_UNIX)
 link.connect(os.environ["GRIDAGENT_SOCKET"])
 session = f"p{os.getpid()}-uid{os.getuid()}"

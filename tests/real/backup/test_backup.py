@@ -12,8 +12,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from gridagent import identity
-from gridagent.journal import Journal, read, verify
+from gridagent.common import identity
+from gridagent.common.journal import Journal, read, verify
 from gridctl.backup import envelope
 from gridctl.backup.create import create
 from gridctl.backup.restore import restore

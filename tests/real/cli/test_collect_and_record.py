@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from gridagent.journal import read
+from gridagent.common.journal import read
 from gridctl.model.runs import Incident
 from support.fleets.command_line import COMMAND, DEADLINE_S, data, environment, gridctl
 from support.fleets.swap_fleet import SwapFleet, swap_fleet, wait_for

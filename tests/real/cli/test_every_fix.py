@@ -24,7 +24,7 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from gridagent import wire
-from gridagent.identity import server_context
+from gridagent.common.identity import server_context
 from gridagent.wire.batches import Packer
 from gridctl.cli.app import run
 from gridctl.cli.output import wrap

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from gridagent.journal import Journal
+from gridagent.common.journal import Journal
 from gridctl.cli.exits import Exit
 from support.fleets.command_line import OnTerminal, data, gridctl
 

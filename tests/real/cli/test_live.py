@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import yaml
 
-from gridagent import journal
+from gridagent.common import journal
 from gridctl.cli.exits import Exit
 from support.fleets.agents import wait_for
 from support.fleets.command_line import COMMAND, OnTerminal, data, environment, gridctl

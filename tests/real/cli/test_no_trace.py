@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import typer.main
 
-from gridagent import journal
+from gridagent.common import journal
 from gridagent.wire import Cadence
 from gridctl.actions.registry import VERBS
 from gridctl.actions.verb import READ_ONLY

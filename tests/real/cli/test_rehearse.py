@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from gridagent.journal import Tail, read
+from gridagent.common.journal import Tail, read
 from gridagent.wire import plain
 from gridagent.wire.rehearsal import Begin, Pace, Program, Start
 from gridctl.client import routes

@@ -17,9 +17,9 @@ from unittest.mock import MagicMock
 import httpx
 import pytest
 
-from gridagent import enrolment, identity
-from gridagent.enrolment import new_request
-from gridagent.journal import read
+from gridagent.common import enrolment, identity
+from gridagent.common.enrolment import new_request
+from gridagent.common.journal import read
 from gridctl.actions.registry import find
 from gridctl.cli.confirm import who
 from gridctl.cli.exits import Exit

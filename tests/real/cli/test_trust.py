@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from gridagent.enrolment import JoinToken
-from gridagent.journal import read
+from gridagent.common.enrolment import JoinToken
+from gridagent.common.journal import read
 from gridctl.cli.exits import Exit
 from gridctl.trust import Authority, own_identity
 from gridctl.trust.action_log import FILE, read_acts

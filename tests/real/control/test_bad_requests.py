@@ -10,7 +10,8 @@ from unittest.mock import MagicMock
 import httpx
 import pytest
 
-from gridagent import api, identity
+from gridagent.common import identity
+from gridagent.node import api
 from gridctl.control.api import server
 from support.fleets.swap_fleet import SwapFleet, swap_fleet
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from gridagent.journal import read
+from gridagent.common.journal import read
 from gridctl.model.runs import Incident
 from support.fleets.agents import Agent
 from support.fleets.command_line import data, gridctl

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from gridagent.journal import Record, Tail, read, verify
+from gridagent.common.journal import Record, Tail, read, verify
 from gridctl.client.api import Client
 from gridctl.errors import Refused
 from gridctl.model.plans import Gate, Plan, Request

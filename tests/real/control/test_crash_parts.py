@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from gridagent import wire
-from gridagent.local import framing
-from gridagent.local.agent_link import Link, LinkError
+from gridagent.common.local import framing
+from gridagent.common.local.agent_link import Link, LinkError
 from support.fleets.agents import DEADLINE_S, Fleet, Refused, fleet, wait_for
 
 

@@ -5,7 +5,7 @@ import os
 import signal
 from typing import Any
 
-from gridagent import journal
+from gridagent.common import journal
 from gridctl.client.api import Client
 from gridctl.model.display.live import FleetPicture
 from gridctl.model.runs import Incident

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from gridagent.exits.holders import Holders
+from gridagent.node.exits.holders import Holders
 from gridctl.model.plans import Request
 from support.fleets.command_line import data
 from support.fleets.exposures import await_windows, windows

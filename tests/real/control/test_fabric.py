@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from gridagent.api import arrived_dscp
-from gridagent.fabric.prober import Prober
-from gridagent.home import AgentConfig
+from gridagent.common.home import AgentConfig
+from gridagent.node.api import arrived_dscp
+from gridagent.node.fabric.prober import Prober
 from gridagent.wire.fabric import PathProbe, PathReading
 from gridctl.assess.path_log import PathLog
 from gridctl.cli.exits import Exit

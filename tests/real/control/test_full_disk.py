@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from gridagent import journal
-from gridagent.host import reserve
+from gridagent.common import journal
+from gridagent.common.host import reserve
 from gridctl.cli.exits import Exit
 from gridctl.model.runs import Incident
 from support.fleets.agents import Agent

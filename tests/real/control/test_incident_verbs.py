@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from gridagent.journal import read, verify
+from gridagent.common.journal import read, verify
 from gridctl.cli.exits import Exit
 from gridctl.client import routes
 from gridctl.control import ensure

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from compatibility.releases import RELEASES, unpack_code
-from gridagent.journal import read
+from gridagent.common.journal import read
 from gridctl.control.fleet.polling.lag import LAGGING_S
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Plan

@@ -7,8 +7,8 @@ import sys
 import msgspec
 import pytest
 
-from gridagent.home import AgentConfig
-from gridagent.ops.node_test import NodeTest
+from gridagent.common.home import AgentConfig
+from gridagent.node.ops.node_test import NodeTest
 from gridagent.wire import OpRequest, plain
 from gridagent.wire.node_test import End, Listen, NodeReport, Run
 from gridagent.wire.runner import Rendezvous

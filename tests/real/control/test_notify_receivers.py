@@ -21,7 +21,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from gridagent import journal
+from gridagent.common import journal
 from gridctl.model.records import parse
 from gridctl.notify import send
 from support.fleets.agents import free_port, wait_for

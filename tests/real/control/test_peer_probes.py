@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from urllib.parse import urlsplit
 
-from gridagent.journal import read
+from gridagent.common.journal import read
 from support.fleets.swap_fleet import swap_fleet, wait_for
 
 

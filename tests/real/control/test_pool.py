@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from gridagent.journal import read
+from gridagent.common.journal import read
 from gridctl.detect.liveness.heartbeat import unreachable_finding
 from gridctl.journal.state import JournalState
 from gridctl.model.plans import Request

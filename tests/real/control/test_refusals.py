@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from gridagent.journal import read, verify
+from gridagent.common.journal import read, verify
 from gridctl.client.api import Client
 from gridctl.errors import GridctlError, NoResponse, Refused
 from gridctl.home import Home

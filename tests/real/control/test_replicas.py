@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from gridagent.journal import read
+from gridagent.common.journal import read
 from gridctl.cli.exits import Exit
 from gridctl.journal.state import POLICY
 from gridctl.model.fleet import Job, Spare

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from gridagent.journal import read
+from gridagent.common.journal import read
 from gridctl.errors import Refused
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Plan, Request

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from gridagent.journal import Journal, Record, read
+from gridagent.common.journal import Journal, Record, read
 from gridctl.history.audit.verify import audit
 from support.services.secret_service import clean_environment, secret_service
 

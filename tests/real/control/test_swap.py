@@ -2,7 +2,7 @@
 
 import pytest
 
-from gridagent.journal import verify
+from gridagent.common.journal import verify
 from gridctl.client.api import Client
 from gridctl.history import History
 from gridctl.history.audit.actions import ActionFilter, list_actions

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from gridagent.journal import Tail, read
+from gridagent.common.journal import Tail, read
 from gridctl.client.api import Client
 from gridctl.history import History
 from gridctl.history.report.derive import report

@@ -9,7 +9,7 @@ import pytest
 import yaml
 from msgspec.structs import replace
 
-from gridagent.telemetry.prometheus import _rank_families
+from gridagent.node.telemetry.prometheus import _rank_families
 from gridctl.control.api.metrics import METRICS
 from gridctl.deploy.grafana import DASHBOARD_FILE
 from gridctl.deploy.prometheus import files

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from gridagent.launcher.hook import with_hook
-from gridagent.launcher.runner.child import Child
-from gridagent.launcher.site.gridagent_levels import self_test, stack
-from gridagent.launcher.site.gridagent_warm import EXIT_NOT_WARM
+from gridagent.inject.gridagent_levels import self_test, stack
+from gridagent.inject.gridagent_warm import EXIT_NOT_WARM
+from gridagent.runner.child import Child
+from gridagent.runner.hook import with_hook
 
 pytestmark = pytest.mark.device
 STACK = stack.describe("Session")._replace(gpu="some GPU")

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from gridagent.journal import Record, read
+from gridagent.common.journal import Record, read
 from gridctl.client import routes
 from gridctl.client.api import Client
 from gridctl.control.failover.leadership import FENCES_PER_TERM

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from gridagent.enrolment import join, renew
-from gridagent.identity import IdentityError
-from gridagent.journal import read
+from gridagent.common.enrolment import join, renew
+from gridagent.common.identity import IdentityError
+from gridagent.common.journal import read
 from gridagent.wire import StreamRecord
 from gridctl.cli.exits import Exit
 from gridctl.ha.history import copy_history, prune_spool

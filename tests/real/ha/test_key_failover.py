@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from gridagent import identity
+from gridagent.common import identity
 from gridctl.home import Home
 from gridctl.trust.escrow import Escrow
 from support.fleets.agents import fleet, wait_for

@@ -9,7 +9,16 @@ from pathlib import Path
 
 import pytest
 
-from gridagent.journal import GENESIS, Journal, JournalError, JournalLocked, Writer, read, segments, verify
+from gridagent.common.journal import (
+    GENESIS,
+    Journal,
+    JournalError,
+    JournalLocked,
+    Writer,
+    read,
+    segments,
+    verify,
+)
 from gridctl.config.ha_settings import Settings
 from gridctl.errors import ConfigError, Refused
 from gridctl.ha import journal as postgres_journal

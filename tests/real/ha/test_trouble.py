@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from gridagent.journal import read
+from gridagent.common.journal import read
 from gridctl.cli.exits import Exit
 from gridctl.common import contexts
 from gridctl.ha.database import Database

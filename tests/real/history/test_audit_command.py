@@ -15,7 +15,7 @@ import msgspec
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from gridagent.journal import Journal, read
+from gridagent.common.journal import Journal, read
 from gridctl.history.audit.verify import audit
 from gridctl.trust.checkpoints import AuditKey, append
 from support.fleets.command_line import COMMAND
@@ -23,7 +23,7 @@ from support.services.secret_service import secret_service
 
 WRITER = """
 import sys
-from gridagent.journal import Journal
+from gridagent.common.journal import Journal
 log = Journal(sys.argv[1], segment_bytes=100_000)
 print(f"opened {log.last_seq} {int(log.repair is not None)}", flush=True)
 n = 0

@@ -11,13 +11,13 @@ from typing import IO, Any
 
 import pytest
 
-from gridagent.journal import Journal
+from gridagent.common.journal import Journal
 from support.fleets.command_line import COMMAND, DEADLINE_S, environment
 
 #: For each number on stdin, writes that many records, a few per segment.
 WRITER = """
 import sys
-from gridagent.journal import Journal
+from gridagent.common.journal import Journal
 log = Journal(sys.argv[1], segment_bytes=2_000)
 for line in sys.stdin:
     for _ in range(int(line)):

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from gridagent.journal import Journal, read
+from gridagent.common.journal import Journal, read
 from gridctl.history import History, HistoryError
 from gridctl.history.audit.actions import ActionFilter, list_actions
 from gridctl.history.audit.siem import ecs

@@ -11,7 +11,7 @@ from typing import Any
 import duckdb
 import pytest
 
-from gridagent.journal import Journal, verify
+from gridagent.common.journal import Journal, verify
 from gridagent.wire import StreamRecord
 from gridctl.history import VIEWS, History
 from gridctl.history.query.export import STORAGE, ExportError, export, import_history

@@ -9,7 +9,7 @@ from pathlib import Path
 import duckdb
 import pytest
 
-from gridagent.journal import Journal, Tail
+from gridagent.common.journal import Journal, Tail
 from gridagent.wire import StreamRecord
 from gridctl.history import History
 from gridctl.history.audit.verify import audit

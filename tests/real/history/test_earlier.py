@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from gridagent.journal import Journal, verify
+from gridagent.common.journal import Journal, verify
 from gridctl.errors import Refused
 from gridctl.history import VIEWS, History
 from gridctl.history.audit.verify import audit

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from gridagent.journal import Journal
+from gridagent.common.journal import Journal
 from gridctl.history import VIEWS, History, HistoryError
 
 ECC = {"incident": "i1", "kind": "ecc", "node": "n2", "job": "demo", "title": "T"}

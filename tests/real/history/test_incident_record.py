@@ -10,7 +10,7 @@ import duckdb
 import msgspec
 import pytest
 
-from gridagent.journal import Journal
+from gridagent.common.journal import Journal
 from gridagent.wire import StreamRecord
 from gridctl.cli.commands.tui import open_player
 from gridctl.cli.exits import Exit

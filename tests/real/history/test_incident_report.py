@@ -14,7 +14,7 @@ from zoneinfo import ZoneInfo
 import msgspec
 import pytest
 
-from gridagent.journal import Journal
+from gridagent.common.journal import Journal
 from gridctl.errors import Refused
 from gridctl.history import History
 from gridctl.history.report import markdown, page, ticket

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from gridagent.common import repeats
-from gridagent.journal import Journal, read, verify
+from gridagent.common.journal import Journal, read, verify
 from gridctl.history.audit.archive_check import first_mismatch
 from gridctl.history.query.export import export, import_history
 from gridctl.history.query.reader import History

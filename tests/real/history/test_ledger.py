@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from gridagent.journal import Journal
+from gridagent.common.journal import Journal
 from gridagent.wire import StreamRecord
 from gridctl.control.hosted.caller import Caller
 from gridctl.control.hosted.goodput import ledger

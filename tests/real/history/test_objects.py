@@ -7,7 +7,7 @@ from pathlib import Path
 import obstore
 import pytest
 
-from gridagent.journal import Journal
+from gridagent.common.journal import Journal
 from gridctl.history import History, HistoryError
 from gridctl.history.storage.base import StoreError
 from gridctl.history.storage.compact import HistoryPaths, compact

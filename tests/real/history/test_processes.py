@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from gridagent.journal import Journal, verify
+from gridagent.common.journal import Journal, verify
 from gridctl.history import History
 from gridctl.history.storage.archive import line_of
 from gridctl.history.storage.compact import HistoryPaths, compact

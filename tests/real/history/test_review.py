@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from gridagent.journal import Journal
+from gridagent.common.journal import Journal
 from gridctl.history.review.week import WEEK_S, week
 from support.fleets.command_line import gridctl
 

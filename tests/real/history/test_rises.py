@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from gridagent.journal import Journal
+from gridagent.common.journal import Journal
 from gridagent.wire import StreamRecord
 from gridctl.history import History
 from gridctl.history.query.export import export, import_history

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from gridagent.journal import Journal
+from gridagent.common.journal import Journal
 from gridctl.history import History
 from gridctl.history.storage.archive import line_of
 from gridctl.history.storage.base import LocalStore, StoreError

@@ -190,7 +190,7 @@ def test_a_write_error_loses_only_telemetry(tmp_path: Path) -> None:
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="a small disk is mounted by root only")
 def test_a_full_disk_leaves_room_to_the_journal(tmp_path: Path) -> None:
-    from gridagent.journal import Journal
+    from gridagent.common.journal import Journal
 
     mounted = subprocess.run(
         ["mount", "-t", "tmpfs", "-o", "size=4m", "tmpfs", str(tmp_path)], capture_output=True, check=False
@@ -241,7 +241,7 @@ async def _run_archiver(home: Home, taps: Taps, count: int) -> None:
 
 
 def test_the_controller_spools_and_compacts(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    from gridagent.journal import Journal
+    from gridagent.common.journal import Journal
 
     home = Home.at(tmp_path)
     with Journal(home.journal) as log:

@@ -17,7 +17,8 @@ from unittest.mock import MagicMock, patch
 import httpx
 import pytest
 
-from gridagent import api, identity
+from gridagent.common import identity
+from gridagent.node import api
 from gridctl.cli.app import run
 from gridctl.cli.exits import Exit
 from gridctl.client import routes

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import yaml
 
-from gridagent.journal import read
+from gridagent.common.journal import read
 from gridctl.cli.exits import Exit
 from gridctl.journal.incidents import describe_record
 from gridctl.model.fleet import Node, state_of

@@ -6,9 +6,9 @@ from contextlib import contextmanager
 
 import pytest
 
-from gridagent.enrolment import renew
-from gridagent.identity import own_identity
-from gridagent.journal import read
+from gridagent.common.enrolment import renew
+from gridagent.common.identity import own_identity
+from gridagent.common.journal import read
 from gridctl.ports.kubernetes.permissions import NEEDED
 from gridctl.trust import Authority
 from support.fleets.agents import DEADLINE_S, free_port, wait_for

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 import yaml
 
-from gridagent.launcher.pod.layout import FIELDS
+from gridagent.runner.placement.pod.layout import FIELDS
 from gridctl.model.cluster.kubernetes import KubeJob, KubePod, KubernetesAccess
 from gridctl.ports.kubernetes.client import Kube
 from gridctl.runbook.swap.pods import eviction_failure, job_notes

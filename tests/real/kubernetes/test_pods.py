@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from gridagent.home import DEFAULT_HOME
+from gridagent.common.home import DEFAULT_HOME
 from gridagent.wire import Cadence
 from gridctl.client.api import Client
 from gridctl.errors import Refused

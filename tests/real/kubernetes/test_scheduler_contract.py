@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from gridagent.journal import read
+from gridagent.common.journal import read
 from gridctl.control.scheduler.interface import Scheduler
 from gridctl.control.scheduler.kubernetes import KubernetesScheduler
 from gridctl.control.scheduler.slurm import SlurmScheduler

@@ -18,7 +18,7 @@ from support.manual import examples_of, match_output
 
 TWO = "--nproc-per-node=2"
 #: Its runner hears of a takeover only after the other runners have.
-SLOW_REPORTS = "import gridagent.launcher.pod.reports\ngridagent.launcher.pod.reports._POLL_S = 4.0\n"
+SLOW_REPORTS = "import gridagent.runner.reports\ngridagent.runner.reports._POLL_S = 4.0\n"
 FAILING = """\
 import os, sys
 print("my private data")

@@ -91,7 +91,7 @@ def outcome_without(name: str, folder: Path, script: Path) -> str:
         training = Training(folder, script, 2)
         training.stop_at(STEPS)
         copy = plant(machine)
-        for file in [*copy.glob("train/**/*.py"), *copy.glob("launcher/site/**/*.py")]:
+        for file in [*copy.glob("train/**/*.py"), *copy.glob("inject/**/*.py")]:
             source = file.read_text()
             if (changed := re.sub(rf"\b{name}\b", f"{name}_as_it_was", source)) != source:
                 file.write_text(changed)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from gridagent.users.names import job_of
+from gridagent.node.users.names import job_of
 from gridctl.model.fleet import Job, Node
 from gridctl.model.plans import Gate, Request
 from gridctl.model.runs import Incident, Run

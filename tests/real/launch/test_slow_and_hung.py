@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from gridagent.exits import process
+from gridagent.node.exits import process
 from support.fleets.agents import wait_for
 from support.fleets.forkserver import JOBS
 from support.fleets.one_line import COMMAND, Training, Workstation, workstation

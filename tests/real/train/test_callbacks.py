@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from gridagent.launcher.hook import with_hook
-from gridagent.launcher.site.gridagent_levels import self_test, stack
+from gridagent.inject.gridagent_levels import self_test, stack
+from gridagent.runner.hook import with_hook
 from support.marks import first_in_ci
 
 JOB = Path(__file__).parents[2] / "support" / "jobs" / "resumed_by_callback.py"

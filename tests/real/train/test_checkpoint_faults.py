@@ -17,8 +17,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from gridagent.checkpoint import manifest
-from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
+from gridagent.node.checkpoint import manifest
+from gridagent.node.checkpoint.rpc import CheckpointError, RpcConnection
 from gridagent.train.checkpoint.frozen import FrozenWeights
 from gridagent.train.state.packing import memory_of
 from gridagent.wire import FURTHER_TIERS, Manifest
@@ -56,7 +56,7 @@ def watch(frame, event, called):
     if event == "c_call" and called in (os.write, os.fsync, os.replace, os.unlink) and next(calls) == fatal:
         os.kill(os.getpid(), 9)
 threading.setprofile(watch)
-runpy.run_module("gridagent.checkpoint", run_name="__main__")
+runpy.run_module("gridagent.node.checkpoint", run_name="__main__")
 """
 
 

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from gridagent.enrolment import JoinToken
-from gridagent.home import Home
-from gridagent.joining.command import join_with_token
-from gridagent.joining.request import Wish
-from gridagent.journal import read
+from gridagent.common.enrolment import JoinToken
+from gridagent.common.home import Home
+from gridagent.common.journal import read
+from gridagent.node.joining.command import join_with_token
+from gridagent.node.joining.request import Wish
 from gridagent.wire import Cadence, Schedule
 from gridctl.cli.exits import Exit
 from gridctl.client import routes

@@ -16,8 +16,8 @@ import msgspec
 import pytest
 
 from gridagent import wire
-from gridagent.local.agent_link import Link
-from gridagent.ops.handover import MEETS_AT_ONCE
+from gridagent.common.local.agent_link import Link
+from gridagent.node.ops.handover import MEETS_AT_ONCE
 from gridagent.train.handover.events import Phase
 from gridagent.train.handover.messages import Arm, Commit, Go
 from gridctl.errors import Refused
@@ -95,7 +95,7 @@ def test_peers_that_stop_halfway_delay_no_other(crowd: Crowd) -> None:
 def test_the_limit_on_open_files_is_raised_or_named() -> None:
     script = """if True:
         import os, resource
-        from gridagent.host.open_files import make_room
+        from gridagent.common.host.open_files import make_room
         resource.setrlimit(resource.RLIMIT_NOFILE, (64, 1000))
         assert not make_room(600)
         files = [os.dup(1) for _ in range(600)]

@@ -9,7 +9,7 @@ from contextlib import closing, contextmanager, suppress
 
 import pytest
 
-from gridagent.journal import read
+from gridagent.common.journal import read
 from gridctl.demo.night.fleet import JOB, POLICY
 from gridctl.model.fleet import Spare
 from gridctl.model.plans import Gate, Plan, Request

@@ -5,8 +5,8 @@ import signal
 
 import pytest
 
-from gridagent.checkpoint.snapshot_file import MAGIC
-from gridagent.journal import Tail
+from gridagent.common.journal import Tail
+from gridagent.node.checkpoint.snapshot_file import MAGIC
 from gridagent.wire import Cadence
 from gridctl.errors import Refused
 from gridctl.model.plans import Gate, Plan

@@ -4,7 +4,7 @@ import signal
 
 import pytest
 
-from gridagent.journal import read
+from gridagent.common.journal import read
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Format
 from gridctl.model.plans import Gate

@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from gridagent.users.names import job_of
+from gridagent.node.users.names import job_of
 from gridagent.wire import Cadence
 from gridctl.model import fleet as model
 from support.fleets.agents import wait_for

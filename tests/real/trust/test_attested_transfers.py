@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from gridagent.journal import read
+from gridagent.common.journal import read
 from gridagent.wire import Cadence
 from gridctl.cli.exits import Exit
 from gridctl.client import routes

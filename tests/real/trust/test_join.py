@@ -18,9 +18,9 @@ from typing import Any
 
 import pytest
 
-from gridagent import enrolment, identity
-from gridagent.enrolment import JoinToken, join, renew
-from gridagent.identity import IdentityError
+from gridagent.common import enrolment, identity
+from gridagent.common.enrolment import JoinToken, join, renew
+from gridagent.common.identity import IdentityError
 from gridctl.trust import Authority, TrustError, client_context, refusals, serve_join
 from support.services.trust_parties import HOST, Loop, ask, connected, forge, node_server
 
@@ -273,7 +273,7 @@ def test_only_a_valid_node_can_renew_and_only_its_own_certificate(
 _KILLED = """
 import os, signal, sys
 from pathlib import Path
-from gridagent import enrolment
+from gridagent.common import enrolment
 root, count, what, token = sys.argv[1], int(sys.argv[2]), sys.argv[3], sys.argv[4]
 seen = 0
 CHANGES = {"os.mkdir", "os.rename", "os.rmdir", "os.remove", "shutil.rmtree", "socket.connect"}

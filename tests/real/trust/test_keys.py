@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from gridagent import identity
+from gridagent.common import identity
 from gridctl.cli.exits import Exit
 from gridctl.trust import Authority
 from gridctl.trust.escrow import Escrow

@@ -8,13 +8,13 @@ from contextlib import closing
 
 import pytest
 
-from gridagent import enrolment
-from gridagent.enrolment import JoinToken, NotNow, renew
-from gridagent.home import Home
-from gridagent.identity import own_identity
-from gridagent.joining.command import join_with_token
-from gridagent.joining.request import Wish
-from gridagent.journal import read
+from gridagent.common import enrolment
+from gridagent.common.enrolment import JoinToken, NotNow, renew
+from gridagent.common.home import Home
+from gridagent.common.identity import own_identity
+from gridagent.common.journal import read
+from gridagent.node.joining.command import join_with_token
+from gridagent.node.joining.request import Wish
 from gridctl.cli.exits import Exit
 from gridctl.control.doctor import checks
 from gridctl.model.cluster import hostlist

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from gridagent import identity
-from gridagent.identity import IdentityError
+from gridagent.common import identity
+from gridagent.common.identity import IdentityError
 from gridctl.trust import Authority, certificates, client_context
 from support.services.trust_parties import HOST, NodeServer, ask, connected, forge, node_server
 

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from gridagent.journal import Record
+from gridagent.common.journal import Record
 from gridctl.client.api import Client
 from gridctl.model.plans import Request
 from gridctl.model.runs import Incident

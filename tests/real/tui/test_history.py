@@ -16,7 +16,7 @@ from textual import events
 from textual.keys import _character_to_key
 from textual.pilot import Pilot
 
-from gridagent.journal import Journal, segments
+from gridagent.common.journal import Journal, segments
 from gridctl.cli.commands.tui import open_player
 from gridctl.home import Home
 from support.console.asked_world import painted

@@ -1,24 +1,22 @@
-"""The pytest plugin behind `--record-durations` and `--record-areas`.
+"""The pytest plugin behind `--record-durations`.
 
 Under xdist only the workers collect, and only the controller sees every report. So each report says how many
-tests its file and its area have, and the controller writes a record as soon as that many have ended.
+tests its file has, and the controller writes a record as soon as that many have ended.
 """
 
 from collections import Counter, defaultdict
 from collections.abc import Generator
 from dataclasses import dataclass
 from functools import cached_property
-from pathlib import Path
 
 import pytest
 
-from support.ci.areas import area_of, digests, read_areas, record_area
 from support.ci.durations import file_of, record_duration
 
 
 @dataclass
 class Tally:
-    """The results so far of a test, a file or an area."""
+    """The results so far of a test or a file."""
 
     ended: int = 0
     passed: int = 0
@@ -34,18 +32,12 @@ class Tally:
 
 
 class Recorder:
-    """Writes .ci/durations.txt and .ci/passed.txt while the tests run."""
+    """Writes .ci/durations.txt while the tests run."""
 
     def __init__(self, config: pytest.Config) -> None:
         self._config = config
         self._root = config.rootpath
-        self._areas = read_areas(self._root)
         self._is_worker = hasattr(config, "workerinput")
-        self._records_durations = config.getoption("--record-durations")
-        #: Taken first: a file that is edited during the run has not been tested.
-        self._digests = {}
-        if config.getoption("--record-areas") and not self._is_worker:
-            self._digests = digests(self._root)
         self._collected: Counter[str] = Counter()
         self._tallies: defaultdict[str, Tally] = defaultdict(Tally)
 
@@ -55,24 +47,16 @@ class Recorder:
 
     @cached_property
     def _sizes(self) -> dict[str, int]:
-        """The number of CI tests in each file and area that was collected whole."""
+        """The number of CI tests in each file that was collected whole."""
         if self._config.getoption("lf", False):
             return {}
         start = self._config.invocation_params.dir
         in_part = {(start / file_of(word)).resolve() for word in self._config.args if "::" in word}
-        sizes = {
+        return {
             file: count
             for file, count in self._collected.items()
             if (self._root / file).resolve() not in in_part
         }
-        by_area = defaultdict(list)
-        for path in Path(self._root, "tests").rglob("test_*.py"):
-            file = path.relative_to(self._root).as_posix()
-            by_area[area_of(file, self._areas)].append(file)
-        for area, files in by_area.items():
-            if area and all(file in sizes for file in files):
-                sizes[area] = sum(sizes[file] for file in files)
-        return sizes
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_makereport(
@@ -82,8 +66,6 @@ class Recorder:
         file = file_of(item.nodeid)
         report.is_matrix = bool(item.get_closest_marker("matrix"))
         report.file_size = self._sizes.get(file)
-        report.area = area_of(file, self._areas)
-        report.area_size = self._sizes.get(report.area)
         return report
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
@@ -102,8 +84,6 @@ class Recorder:
             self._end_test(report, test)
 
     def _end_case(self, name: str, case: Tally) -> None:
-        if not self._records_durations:
-            return
         if case.has_failed:
             record_duration(self._root, name, None)  # CI draws only from those that are known to pass
         elif case.passed:
@@ -112,13 +92,5 @@ class Recorder:
     def _end_test(self, report: pytest.TestReport, test: Tally) -> None:
         file = self._tallies[file_of(report.nodeid)]
         file.add(test)
-        if self._records_durations and file.ended == report.file_size and file.passed:
+        if file.ended == report.file_size and file.passed:
             record_duration(self._root, file_of(report.nodeid), file.duration_s)
-        if report.area not in self._digests:
-            return
-        area = self._tallies[report.area]
-        area.add(test)
-        if test.has_failed:
-            record_area(self._root, report.area, None)
-        elif area.ended == report.area_size and area.passed and not area.has_failed:
-            record_area(self._root, report.area, self._digests[report.area])

@@ -25,7 +25,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from gridagent import identity
+from gridagent.common import identity
 from gridagent.wire import NodeStatus, OpRequest, OpStatus, Refusal
 from gridctl.trust.authority import Authority
 from support.fleets.forkserver import DEADLINE_S, PROGRAMS, Process, shared

@@ -14,7 +14,7 @@ import pytest
 import torch
 
 from gridagent import wire
-from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
+from gridagent.node.checkpoint.rpc import CheckpointError, RpcConnection
 from gridagent.train.checkpoint.frozen import FrozenWeights
 from gridagent.train.checkpoint.loading import LoadedState
 from gridagent.train.checkpoint.reader import CheckpointReader
@@ -66,7 +66,9 @@ def server_pid(agent: Agent) -> int:
     with closing(connect_server(agent)):
         children = Path(f"/proc/{agent.process.pid}/task/{agent.process.pid}/children").read_text().split()
     return next(
-        int(pid) for pid in children if b"gridagent.checkpoint" in Path(f"/proc/{pid}/cmdline").read_bytes()
+        int(pid)
+        for pid in children
+        if b"gridagent.node.checkpoint" in Path(f"/proc/{pid}/cmdline").read_bytes()
     )
 
 

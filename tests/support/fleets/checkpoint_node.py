@@ -11,11 +11,11 @@ from pathlib import Path
 from typing import Any
 
 from gridagent import wire
-from gridagent.checkpoint.gc import Inventory
-from gridagent.checkpoint.rpc import RpcConnection
-from gridagent.checkpoint.server import CheckpointServer
-from gridagent.checkpoint.stores import Folder
-from gridagent.home import Home as AgentHome
+from gridagent.common.home import Home as AgentHome
+from gridagent.node.checkpoint.gc import Inventory
+from gridagent.node.checkpoint.rpc import RpcConnection
+from gridagent.node.checkpoint.server import CheckpointServer
+from gridagent.node.checkpoint.stores import Folder
 from gridagent.train.checkpoint.finite import FiniteCheck
 from gridagent.train.checkpoint.frozen import FrozenWeights
 from gridagent.train.checkpoint.pretrained import record_models

@@ -10,7 +10,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any, TypeVar
 
-from gridagent.journal import Record, Tail, read, segments, verify
+from gridagent.common.journal import Record, Tail, read, segments, verify
 from gridctl.client.api import Client
 from gridctl.errors import NoResponse, Refused
 from gridctl.home import Home

@@ -22,7 +22,7 @@ from typing import Any
 
 import pytest
 
-from gridagent.journal import Record, Tail, verify
+from gridagent.common.journal import Record, Tail, verify
 from gridctl.errors import Refused
 from gridctl.model import fleet as model
 from gridctl.model.plans import Gate, Plan, Request

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 
-from gridagent.journal import read, verify
+from gridagent.common.journal import read, verify
 from gridagent.wire import Cadence
 from gridctl.errors import Refused
 from gridctl.model import fleet as model

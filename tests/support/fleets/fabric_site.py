@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from textual.widgets import Input
 
-from gridagent.journal import read
+from gridagent.common.journal import read
 from gridagent.wire.fabric import Setup, SetupRequest
 from gridctl.actions.fabric import change
 from gridctl.cli.exits import Exit

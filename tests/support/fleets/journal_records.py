@@ -3,7 +3,7 @@
 import time
 from collections.abc import Iterator
 
-from gridagent.journal import Record, Tail
+from gridagent.common.journal import Record, Tail
 from support.fleets.swap_fleet import PATIENCE_S
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 
 from gridagent import wire
-from gridagent.checkpoint.rpc import RpcConnection
+from gridagent.node.checkpoint.rpc import RpcConnection
 from gridagent.wire.lanes import Pacing
 from gridctl.trust.escrow import Escrow
 from support.fleets.agents import Agent, wait_for

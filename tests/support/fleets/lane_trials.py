@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 
-from gridagent.journal import Tail
+from gridagent.common.journal import Tail
 from gridagent.wire.lanes import LANES, Lane
 from support.fleets.agents import wait_for
 from support.fleets.journal_records import records

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from typing import Any
 
-from gridagent.journal import read, verify
+from gridagent.common.journal import read, verify
 from gridctl.client import routes
 from gridctl.model.maintenance import Maintenance, MaintenanceRequest
 from support.fleets.agents import Agent

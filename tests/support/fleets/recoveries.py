@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
-from gridagent.journal import read, verify
+from gridagent.common.journal import read, verify
 from gridctl.client.api import Client
 from gridctl.model import fleet as model
 from gridctl.model.plans import Gate, Plan, Request

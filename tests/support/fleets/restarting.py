@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from gridagent.journal import read
+from gridagent.common.journal import read
 from gridagent.wire import NodeStatus
 from gridagent.wire.runner import RunnerStatus
 from gridctl.client.queries import fetch_digest

@@ -18,7 +18,7 @@ import time
 import msgspec
 
 from gridagent import wire
-from gridagent.local import framing
+from gridagent.common.local import framing
 
 
 class Peer:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
-from gridagent.journal import read
+from gridagent.common.journal import read
 from gridctl.model.plans import Gate
 from support.fleets.agents import Agent
 from support.fleets.command_line import gridctl

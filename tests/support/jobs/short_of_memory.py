@@ -7,7 +7,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from gridagent.host import memory
+from gridagent.common.host import memory
 from gridagent.train import Session
 from gridctl.demo import record
 

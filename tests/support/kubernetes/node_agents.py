@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from gridagent.home import DEFAULT_HOME
+from gridagent.common.home import DEFAULT_HOME
 from gridctl.client.api import Client, is_listening
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Spare

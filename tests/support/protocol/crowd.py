@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from gridagent import wire
-from gridagent.host.open_files import make_room
+from gridagent.common.host.open_files import make_room
 from gridagent.train.handover import events as ev
 from gridagent.train.handover.channels import Channels
 from gridagent.train.handover.messages import HandoverResult, Party, Plan, from_wire, to_wire

@@ -5,7 +5,7 @@ from typing import Any
 
 import msgspec
 
-from gridagent.journal import Journal
+from gridagent.common.journal import Journal
 from gridagent.wire import Blocker, Member
 from gridctl.model.plans import Cost, Move, Plan, Step
 

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from gridagent.api import BODY_BYTES_MAX
+from gridagent.node.api import BODY_BYTES_MAX
 from gridagent.wire import Gpu, Protection, Seat
 from gridctl.model.cluster.fabric import FabricPath
 from gridctl.model.plans import Request

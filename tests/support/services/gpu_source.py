@@ -5,8 +5,8 @@ import collections
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from gridagent.telemetry import Reading
-from gridagent.telemetry.gpu.source import Gpus, Timing
+from gridagent.node.telemetry import Reading
+from gridagent.node.telemetry.gpu.source import Gpus, Timing
 
 DEADLINE_S = 120.0
 #: Firmware counters are read once per test, and slow calls do not time out.

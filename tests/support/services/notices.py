@@ -12,7 +12,7 @@ from typing import Any
 
 from aiohttp import web
 
-from gridagent import journal
+from gridagent.common import journal
 from gridctl.control.incidents.notifier import Notifier
 from gridctl.home import Home
 from gridctl.journal.state import JournalState

@@ -15,7 +15,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from gridagent import identity
+from gridagent.common import identity
 from gridctl.trust import Authority, certificates
 
 HOST = "127.0.0.1"

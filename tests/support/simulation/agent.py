@@ -9,18 +9,18 @@ import msgspec
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from gridagent import wire
-from gridagent.api import BODY_BYTES_MAX
-from gridagent.checkpoint import keys
+from gridagent.common.local.agent_link import LinkError
 from gridagent.errors import OpFailed, Refused
-from gridagent.local.agent_link import LinkError
-from gridagent.ops import runners
-from gridagent.ops.cordon import Cordon, Cordons, Uncordon
-from gridagent.ops.dispatcher import Dispatcher
-from gridagent.ops.freeze import Freezes
-from gridagent.ops.handover import RELAYED, Handovers, Relay, affected_jobs
-from gridagent.ops.lease import Lease
-from gridagent.ops.oplog import OpLog
-from gridagent.sessions.server import Sessions
+from gridagent.node.api import BODY_BYTES_MAX
+from gridagent.node.checkpoint import keys
+from gridagent.node.ops import runners
+from gridagent.node.ops.cordon import Cordon, Cordons, Uncordon
+from gridagent.node.ops.dispatcher import Dispatcher
+from gridagent.node.ops.freeze import Freezes
+from gridagent.node.ops.handover import RELAYED, Handovers, Relay, affected_jobs
+from gridagent.node.ops.lease import Lease
+from gridagent.node.ops.oplog import OpLog
+from gridagent.node.sessions.server import Sessions
 from gridagent.wire.batches import STATUS_S, Unpacked
 from gridctl import __version__
 from gridctl.ports.agents import CONNECT_S, READ_S, AgentRefused, AgentTimeout, AgentUnreachable
@@ -145,7 +145,7 @@ class Agent:
         )
 
     async def answer(self, path: list[str], params: dict, body):
-        """Answer a request, as `gridagent/api.py` does. Raises `Refused`."""
+        """Answer a request, as `gridagent/node/api.py` does. Raises `Refused`."""
         match path:
             case ["lease"]:
                 return self._lease.acquire(body)

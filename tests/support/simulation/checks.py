@@ -6,7 +6,7 @@ import re
 import time
 from collections.abc import Iterator
 
-from gridagent import journal
+from gridagent.common import journal
 from gridagent.wire.exits import EXIT_LEFT, EXIT_REQUEUE
 from gridctl.common import shared_files
 from gridctl.control.in_folder import HistoryReader

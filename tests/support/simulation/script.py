@@ -10,10 +10,10 @@ import msgspec
 from msgspec.structs import replace
 
 from gridagent import wire
-from gridagent.checkpoint import keys
-from gridagent.launcher.pod.reports import RankReport
-from gridagent.local.agent_link import LinkError
-from gridagent.local.environment import hold_s
+from gridagent.common.local.agent_link import LinkError
+from gridagent.common.local.environment import hold_s
+from gridagent.node.checkpoint import keys
+from gridagent.runner.reports import RankReport
 from gridagent.wire.exits import EXIT_REQUEUE
 from gridagent.wire.levels import CHECKPOINT
 from support.simulation.agent import Link

@@ -15,14 +15,14 @@ from types import MappingProxyType, SimpleNamespace
 
 import msgspec
 
-from gridagent import journal
-from gridagent.home import AgentConfig
-from gridagent.home import Home as AgentHome
-from gridagent.launcher.runner import activity, calls, peers, state_pipe, tree
-from gridagent.launcher.runner import main as runner
-from gridagent.launcher.runner import options as runner_options
-from gridagent.launcher.site.gridagent_levels import script_checkpoints
-from gridagent.sessions import server
+from gridagent.common import journal
+from gridagent.common.home import AgentConfig
+from gridagent.common.home import Home as AgentHome
+from gridagent.inject.gridagent_levels import script_checkpoints
+from gridagent.node.sessions import server
+from gridagent.runner import activity, calls, peers, state_pipe, tree
+from gridagent.runner import main as runner
+from gridagent.runner import options as runner_options
 from gridagent.wire.runner import STATE_PIPE, Awaited, Rendezvous, RunnerStatus, Stack
 from gridctl.client import routes
 from gridctl.common import shared_files

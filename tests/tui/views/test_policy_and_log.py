@@ -4,7 +4,7 @@ from msgspec.structs import replace
 from textual.pilot import Pilot
 from textual.widgets import Input
 
-from gridagent.journal import Record
+from gridagent.common.journal import Record
 from gridctl.errors import ConfigError
 from gridctl.model.display.live import Live
 from gridctl.model.policy import Policy, Rollout, XidOverride

@@ -14,7 +14,7 @@ from torch import nn
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 from gridagent import wire
-from gridagent.checkpoint.rpc import CheckpointError
+from gridagent.node.checkpoint.rpc import CheckpointError
 from gridagent.train.checkpoint.export import write
 from gridagent.train.checkpoint.shards import Placement
 from gridagent.train.state.hashes import hash_of

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 import gridagent
-from gridagent.checkpoint.keys import decrypt, encrypt
-from gridagent.checkpoint.stores import Bucket
-from gridagent.checkpoint.tiers import coder, split_for_tier
+from gridagent.node.checkpoint.keys import decrypt, encrypt
+from gridagent.node.checkpoint.stores import Bucket
+from gridagent.node.checkpoint.tiers import coder, split_for_tier
 from gridagent.wire import Schedule
 from support.services.s3 import moto
 

@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridagent.home import AgentConfig, Home
-from gridagent.telemetry.coverage import Coverage, gpus_on_bus, unmonitored
-from gridagent.telemetry.host.polled import Polled
+from gridagent.common.home import AgentConfig, Home
+from gridagent.node.telemetry.coverage import Coverage, gpus_on_bus, unmonitored
+from gridagent.node.telemetry.host.polled import Polled
 from gridagent.wire import SourceStatus
 from support.samples.machines import H100, MI300X, NVSWITCH, machine
 
@@ -20,7 +20,7 @@ from support.samples.machines import H100, MI300X, NVSWITCH, machine
 @pytest.fixture(autouse=True)
 def _discovers_without_gpu_packages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("GRIDAGENT_DISCOVER")
-    monkeypatch.setattr("gridagent.telemetry.coverage.find_spec", lambda name: None)
+    monkeypatch.setattr("gridagent.node.telemetry.coverage.find_spec", lambda name: None)
 
 
 @pytest.mark.parametrize(

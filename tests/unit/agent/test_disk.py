@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from gridagent.host.disk import assess
+from gridagent.common.host.disk import assess
 from gridagent.wire import DiskStatus
 
 KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30

@@ -6,11 +6,11 @@ from types import SimpleNamespace
 import pytest
 
 from gridagent.errors import OpFailed, Refused
-from gridagent.ops.dispatcher import HOLD_S, Dispatcher, RunEnd
-from gridagent.ops.freeze import Freezes
-from gridagent.ops.lease import Lease
-from gridagent.ops.oplog import OpLog
-from gridagent.ops.progress import EXTENDING
+from gridagent.node.ops.dispatcher import HOLD_S, Dispatcher, RunEnd
+from gridagent.node.ops.freeze import Freezes
+from gridagent.node.ops.lease import Lease
+from gridagent.node.ops.oplog import OpLog
+from gridagent.node.ops.progress import EXTENDING
 from gridagent.wire import OPERATION_S_MAX, FreezeRequest, LeaseRequest, OpRequest
 
 KINDS = "job.describe job.start node.cordon node.reset handover.open handover.join handover.abort".split()
@@ -187,5 +187,5 @@ def test_only_a_caller_who_asks_for_it_is_told_of_progress(play, monkeypatch):
         agent.go_on.set()
         assert await running == "done"
 
-    monkeypatch.setattr("gridagent.ops.dispatcher._STATUS_S", 0.0)
+    monkeypatch.setattr("gridagent.node.ops.dispatcher._STATUS_S", 0.0)
     play(story)

@@ -7,7 +7,13 @@ import sys
 
 import pytest
 
-from gridagent.local.environment import ALL, DIGESTS_MAX, carried_variables, count_withheld, variable_digests
+from gridagent.common.local.environment import (
+    ALL,
+    DIGESTS_MAX,
+    carried_variables,
+    count_withheld,
+    variable_digests,
+)
 
 HOST_SPECIFIC = {
     "HOSTNAME": "a", "HOME": "/root", "PWD": "/x", "SSH_AUTH_SOCK": "/s", "XDG_RUNTIME_DIR": "/r",
@@ -83,7 +89,7 @@ def test_gridagents_job_settings_are_carried() -> None:
 def test_a_script_cannot_change_what_its_process_was_started_with() -> None:
     script = (
         "import json, os; os.environ['LOSS_SCALE'] = '1'; os.environ['LATER'] = '1'\n"
-        "from gridagent.local.environment import initial_environment;"
+        "from gridagent.common.local.environment import initial_environment;"
         " print(json.dumps(initial_environment()))"
     )
     environ = {**os.environ, "LOSS_SCALE": "0.7"}

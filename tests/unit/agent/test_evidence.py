@@ -17,9 +17,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gridagent.common.redact import REDACTED, SplitSecrets, redacted, redacted_argv, redacted_text
-from gridagent.evidence import CollectionResult, Order, RankProcess, collect
-from gridagent.evidence.collect import collect as gather
-from gridagent.signals.lines import unwrap
+from gridagent.common.signals.lines import unwrap
+from gridagent.node.evidence import CollectionResult, Order, RankProcess, collect
+from gridagent.node.evidence.collect import collect as gather
 
 NOW_UNIX_S = 1_000_000.0
 HIDDEN = "hunter2zz"
@@ -216,7 +216,10 @@ def test_nothing_that_a_program_starts_outlives_the_collection(
     program(tmp_path, "ipmitool", f"{away}\n{'exec sleep 1000' if told_to_end else 'wait'}")
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
     with subprocess.Popen(
-        [python, "-m", "gridagent.evidence"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment
+        [python, "-m", "gridagent.node.evidence"],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        env=environment,
     ) as collection:
         assert collection.stdin
         collection.stdin.write(msgspec.json.encode(order()))

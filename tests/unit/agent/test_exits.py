@@ -11,17 +11,17 @@ from typing import Any
 
 import pytest
 
-from gridagent.exits import notes, process, starts, tracker
-from gridagent.exits.notes import Note
-from gridagent.exits.tracker import Exits
-from gridagent.exits.verdict import STOP_GRACE_S, judge
+from gridagent.node.exits import notes, process, starts, tracker
+from gridagent.node.exits.notes import Note
+from gridagent.node.exits.tracker import Exits
+from gridagent.node.exits.verdict import STOP_GRACE_S, judge
 from gridagent.wire import RankStatus
 from gridagent.wire.exits import RankExit
 
 #: Waits outside the interpreter, as a rank does in a collective. Its forked worker is terminated first.
 RANK = """
 import ctypes, os, pathlib, signal, sys
-from gridagent.exits import notes
+from gridagent.node.exits import notes
 notes.watch_stop_signals(pathlib.Path(sys.argv[1]), "s")
 if not (worker := os.fork()):
     os.kill(os.getpid(), signal.SIGTERM)

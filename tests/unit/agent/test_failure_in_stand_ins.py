@@ -1,8 +1,8 @@
 """A script's error stays the script's when it passes through a stand-in for a file function."""
 
-from gridagent.launcher.runner.failure import describe
+from gridagent.runner.failure import describe
 
-LEVELS = "/site-packages/gridagent/launcher/site/gridagent_levels"
+LEVELS = "/site-packages/gridagent/inject/gridagent_levels"
 
 
 def test_a_missing_file_in_a_repeated_step_is_not_blamed_on_gridagent():

@@ -4,7 +4,7 @@ import os
 import subprocess
 from pathlib import Path
 
-from gridagent.exits.holders import Holders
+from gridagent.node.exits.holders import Holders
 
 
 def swept(file: Path, boot: str = "first") -> Holders:

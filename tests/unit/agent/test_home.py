@@ -10,14 +10,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gridagent import cli
+from gridagent.common.enrolment import JoinToken
+from gridagent.common.home import Home, boot_id, chassis_serial
+from gridagent.common.local.environment import carried_variables
 from gridagent.common.redact import SECRET_NAMES
 from gridagent.common.script import script_args
-from gridagent.enrolment import JoinToken
 from gridagent.errors import ConfigError
-from gridagent.home import Home, boot_id, chassis_serial
-from gridagent.launcher.spec import LaunchError, Launches
-from gridagent.local.environment import carried_variables
-from gridagent.telemetry.registry import open_source
+from gridagent.node.telemetry.registry import open_source
+from gridagent.runner.spec import LaunchError, Launches
 from gridagent.wire import LaunchSpec
 
 WHOLE = 'node = "n1"\nlisten = "10.0.0.7:7443"\n'

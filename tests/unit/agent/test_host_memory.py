@@ -13,13 +13,13 @@ import pytest
 import torch
 
 from gridagent import wire
-from gridagent.checkpoint.stores import OwnFolder
-from gridagent.home import AgentConfig, Home
-from gridagent.host import memory as host_memory
-from gridagent.host.memory import STEP_BYTES, MemoryClaim
-from gridagent.lanes.uploads import Assembly
-from gridagent.ops.snapshot_store import SnapshotStore
-from gridagent.ops.snapshots import Snapshots
+from gridagent.common.home import AgentConfig, Home
+from gridagent.common.host import memory as host_memory
+from gridagent.common.host.memory import STEP_BYTES, MemoryClaim
+from gridagent.common.lanes.uploads import Assembly
+from gridagent.node.checkpoint.stores import OwnFolder
+from gridagent.node.ops.snapshot_store import SnapshotStore
+from gridagent.node.ops.snapshots import Snapshots
 from gridagent.train.checkpoint.staging import StagingBuffer
 from gridagent.train.replication import snapshots
 from gridagent.train.state.inventory import StateEntry, StateError

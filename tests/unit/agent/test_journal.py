@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridagent import journal
-from gridagent.journal import Journal, JournalDamaged, JournalError, JournalLocked, read, verify
+from gridagent.common import journal
+from gridagent.common.journal import Journal, JournalDamaged, JournalError, JournalLocked, read, verify
 
 VALUES = st.recursive(
     st.none()

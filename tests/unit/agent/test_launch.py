@@ -8,14 +8,14 @@ import sys
 
 import pytest
 
-from gridagent.launcher import hook
-from gridagent.launcher.command import default_job, rewrite_launcher_command
-from gridagent.launcher.detect import launcher_name, parse_address
-from gridagent.launcher.notices import Ended, Holding
-from gridagent.launcher.outcome import GRACE_S, SILENT_S, Outcome
-from gridagent.launcher.spec import LaunchError
-from gridagent.local.environment import EXIT_LEFT, EXIT_REQUEUE, carried_variables, variable_digests
-from gridagent.local.names import job_name_error
+from gridagent.common.local.environment import EXIT_LEFT, EXIT_REQUEUE, carried_variables, variable_digests
+from gridagent.common.local.names import job_name_error
+from gridagent.job.outcome import GRACE_S, SILENT_S, Outcome
+from gridagent.runner import hook
+from gridagent.runner.placement.command import default_job, rewrite_launcher_command
+from gridagent.runner.placement.detect import launcher_name, parse_address
+from gridagent.runner.placement.notices import Ended, Holding
+from gridagent.runner.spec import LaunchError
 from gridctl.runbook.engine.references import resolve
 
 HOLD_S = 600.0

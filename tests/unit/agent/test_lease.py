@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gridagent.errors import ConfigError, Refused
-from gridagent.ops.lease import TTL_S_MAX, Lease
+from gridagent.node.ops.lease import TTL_S_MAX, Lease
 from gridagent.wire import LeaseReply, LeaseRequest
 
 

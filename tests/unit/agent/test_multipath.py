@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from gridagent.common.home import Home
+from gridagent.common.network import cells, multipath
+from gridagent.common.network.bundle import Bundle
+from gridagent.common.network.paths import address_warnings
 from gridagent.errors import ConfigError
-from gridagent.home import Home
-from gridagent.network import cells, multipath
-from gridagent.network.bundle import Bundle
-from gridagent.network.paths import address_warnings
 from gridagent.train.transport.encrypted import ChannelError, EncryptedSocket, KeyPair, Listener, connect
 
 DEADLINE_S = 120
@@ -81,7 +81,7 @@ def test_the_stream_ends_with_its_process(end: str, wanted: bytes) -> None:
     near, far = connections()
     descriptors, receiver = [sock.fileno() for sock in near.values()], Bundle(far)
     code = f"""import os, socket
-from gridagent.network import bundle
+from gridagent.common.network import bundle
 bundle._EXIT_S = {DEADLINE_S}
 b = bundle.Bundle({{str(fd): socket.socket(fileno=fd) for fd in {descriptors}}})
 {end}"""

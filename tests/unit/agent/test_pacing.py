@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from gridagent.lanes import pacing
-from gridagent.lanes.congestion import ConnectionSigns, CounterSigns, Queues, steps_have_slowed
-from gridagent.lanes.pacing import BackgroundFlow, Pacer
-from gridagent.lanes.rate import FLOOR_BYTES_PER_S, RateLimit, budget_s
+from gridagent.common.lanes import pacing
+from gridagent.common.lanes.congestion import ConnectionSigns, CounterSigns, Queues, steps_have_slowed
+from gridagent.common.lanes.pacing import BackgroundFlow, Pacer
+from gridagent.common.lanes.rate import FLOOR_BYTES_PER_S, RateLimit, budget_s
 from gridagent.wire import Schedule
 
 

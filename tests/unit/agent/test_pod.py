@@ -6,12 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from gridagent.evidence import RankProcess, files
-from gridagent.home import Home
-from gridagent.launcher.pod.layout import FIELDS, Layout, read_layout
-from gridagent.launcher.pod.ledger import Ledger, RankRecord
-from gridagent.launcher.spec import LaunchError
-from gridagent.ops.cordon import Cordons, CordonState
+from gridagent.common.home import Home
+from gridagent.node.evidence import RankProcess, files
+from gridagent.node.ops.cordon import Cordons, CordonState
+from gridagent.runner.placement.pod.layout import FIELDS, Layout, read_layout
+from gridagent.runner.placement.pod.ledger import Ledger, RankRecord
+from gridagent.runner.spec import LaunchError
 from gridagent.wire.sizes import parse_sizes
 
 POD = {**dict.fromkeys(FIELDS, "ml"), "POD_IP": "127.0.0.1", "JOB_COMPLETION_INDEX": "1", "PET_NNODES": "3"}

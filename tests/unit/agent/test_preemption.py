@@ -11,12 +11,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gridagent.common import squeue
-from gridagent.exits.notes import Note
-from gridagent.launcher.requeue import status_after, why_not_requeue
-from gridagent.launcher.spare_nodes import split_tasks
-from gridagent.launcher.spec import LaunchError
-from gridagent.local.surroundings import for_a_spare
-from gridagent.sessions import node_notice
+from gridagent.common.local.surroundings import for_a_spare
+from gridagent.node.exits.notes import Note
+from gridagent.node.sessions import node_notice
+from gridagent.runner.placement.requeue import status_after, why_not_requeue
+from gridagent.runner.placement.spare_nodes import split_tasks
+from gridagent.runner.spec import LaunchError
 from gridagent.train.preemption.boundary import Agreement
 from gridagent.wire.loans import Surroundings
 

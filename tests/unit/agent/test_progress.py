@@ -7,11 +7,11 @@ import time
 
 import pytest
 
-from gridagent.exits.stacks import main_thread, stacks_of
-from gridagent.launcher import hook
-from gridagent.launcher.runner.progress import Progress, Sample
-from gridagent.launcher.runner.storage import StorageTest
-from gridagent.launcher.site.gridagent_hook import STACKS_SIGNAL
+from gridagent.inject.gridagent_hook import STACKS_SIGNAL
+from gridagent.node.exits.stacks import main_thread, stacks_of
+from gridagent.runner import hook
+from gridagent.runner.progress import Progress, Sample
+from gridagent.runner.storage import StorageTest
 from support.fleets.agents import wait_for
 
 

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from gridagent.common.home import AgentConfig
 from gridagent.common.toml_file import Document, TomlError, convert
-from gridagent.home import AgentConfig
 from gridctl.model.cluster.topology import Switch, Zone
 from gridctl.model.policy import Caps, Policy, Slo
 

@@ -6,10 +6,10 @@ import os
 import pytest
 
 from gridagent.cli import main
-from gridagent.launcher.notices import Ended, Holding
-from gridagent.launcher.outcome import Outcome
-from gridagent.launcher.quorum_options import add_options
-from gridagent.local.environment import EXIT_REQUEUE, JOB_VARIABLES
+from gridagent.common.local.environment import EXIT_REQUEUE, JOB_VARIABLES
+from gridagent.job.outcome import Outcome
+from gridagent.runner.placement.notices import Ended, Holding
+from gridagent.runner.quorum_options import add_options
 
 
 @pytest.mark.parametrize("command", ["exec", "pod"])

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from gridagent.daemon import with_processes
-from gridagent.signals.recent import KEPT, XIDS_MAX, RecentDevices
+from gridagent.common.signals.recent import KEPT, XIDS_MAX, RecentDevices
+from gridagent.node.daemon import with_processes
 from gridagent.wire import DeviceReport
 
 

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from gridagent.telemetry import replay
-from gridagent.telemetry.replay import records_of
+from gridagent.node.telemetry import replay
+from gridagent.node.telemetry.replay import records_of
 
 HEADER = b'{"recording":1}\n'
 NOTE = b'{"t":2,"node":"a","kind":"note","text":"x"}\n'

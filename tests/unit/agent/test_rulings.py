@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from gridagent.launcher.runner.checkpoints import lasting_name
-from gridagent.launcher.runner.lockstep import Lockstep
+from gridagent.runner.checkpoints import lasting_name
+from gridagent.runner.lockstep import Lockstep
 from gridagent.wire.rulings import SILENCE_S, Action, Evidence, Ground, Wait, rule, wait_s
 
 TIMES_S = st.floats(0, 1e5)

@@ -3,7 +3,7 @@
 import os
 import threading
 
-from gridagent.launcher.runner.output import read_lines
+from gridagent.runner.output import read_lines
 
 
 def test_a_line_that_comes_in_pieces_is_read_whole():

@@ -9,9 +9,9 @@ from types import SimpleNamespace
 import pytest
 
 from gridagent import wire
-from gridagent.launcher.spec import Launches
-from gridagent.local.framing import frame
-from gridagent.sessions.server import Sessions
+from gridagent.common.local.framing import frame
+from gridagent.node.sessions.server import Sessions
+from gridagent.runner.spec import Launches
 
 
 @pytest.mark.parametrize(

@@ -11,14 +11,14 @@ from pathlib import Path
 
 import pytest
 
-from gridagent.checkpoint import manifest
-from gridagent.checkpoint.gc import ORPHAN_S, Inventory
-from gridagent.checkpoint.stores import Folder, SharedFolder
-from gridagent.checkpoint.tiers import TierStores
-from gridagent.checkpoint.writer import Writer
+from gridagent.common.home import Home
 from gridagent.errors import ConfigError
-from gridagent.home import Home
-from gridagent.ops.checkpoints import Checkpoints
+from gridagent.node.checkpoint import manifest
+from gridagent.node.checkpoint.gc import ORPHAN_S, Inventory
+from gridagent.node.checkpoint.stores import Folder, SharedFolder
+from gridagent.node.checkpoint.tiers import TierStores
+from gridagent.node.checkpoint.writer import Writer
+from gridagent.node.ops.checkpoints import Checkpoints
 from gridagent.wire import Checkpointing, Manifest, Schedule, Shard
 from gridctl.trust.authority import Authority
 

@@ -2,9 +2,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridagent.signals.bursts import Bursts
-from gridagent.signals.lines import LINE_CHARS_MAX, unwrap
-from gridagent.signals.nvidia import (
+from gridagent.common.signals.bursts import Bursts
+from gridagent.common.signals.lines import LINE_CHARS_MAX, unwrap
+from gridagent.common.signals.nvidia import (
     Event,
     GpuLost,
     InitFailed,
@@ -14,7 +14,7 @@ from gridagent.signals.nvidia import (
     burst_key,
     canonical_pci,
 )
-from gridagent.signals.values import number
+from gridagent.common.signals.values import number
 from support.work import lines_run
 
 MESSAGE = "NVRM: Xid (PCI:0000:3b:00): 94, pid=7194, name=python, Contained: SM (0x1). RST: No, D-RST: No"

@@ -4,13 +4,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridagent.signals.amd import AmdEvent, amd_event
-from gridagent.signals.host import HostEvent, host_event, log_gap
-from gridagent.signals.lines import unwrap
-from gridagent.signals.nvidia import Identity, KernelParser, Silenced, Xid, recovery_value
-from gridagent.signals.nvlink import LinkFault, LinkRegisters, link_fault, registers, switch_error
-from gridagent.signals.pcie import PcieLine, pcie_line
-from gridagent.signals.values import number
+from gridagent.common.signals.amd import AmdEvent, amd_event
+from gridagent.common.signals.host import HostEvent, host_event, log_gap
+from gridagent.common.signals.lines import unwrap
+from gridagent.common.signals.nvidia import Identity, KernelParser, Silenced, Xid, recovery_value
+from gridagent.common.signals.nvlink import LinkFault, LinkRegisters, link_fault, registers, switch_error
+from gridagent.common.signals.pcie import PcieLine, pcie_line
+from gridagent.common.signals.values import number
 
 XID = "NVRM: Xid (PCI:0000:6d:00): 119, pid=9, name=b, Timeout after 6s"
 

@@ -6,9 +6,9 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from gridagent.checkpoint import keys, snapshot_file
-from gridagent.checkpoint.rpc import CheckpointError
-from gridagent.checkpoint.snapshot_file import SEGMENT_BYTES, WriterKeys
+from gridagent.node.checkpoint import keys, snapshot_file
+from gridagent.node.checkpoint.rpc import CheckpointError
+from gridagent.node.checkpoint.snapshot_file import SEGMENT_BYTES, WriterKeys
 from gridagent.wire import Release, Snapshot, Terms
 from gridagent.wire.protection import EscrowKey, SnapshotKey
 from gridctl.errors import Refused

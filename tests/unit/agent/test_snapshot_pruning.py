@@ -1,7 +1,7 @@
 """Which snapshots a node keeps."""
 
-from gridagent.home import AgentConfig, Home
-from gridagent.ops.snapshot_store import SnapshotStore
+from gridagent.common.home import AgentConfig, Home
+from gridagent.node.ops.snapshot_store import SnapshotStore
 from gridagent.wire import Snapshot
 
 

@@ -5,9 +5,9 @@ import textwrap
 
 import pytest
 
-from gridagent.enrolment import JoinToken
-from gridagent.identity import IdentityError
-from gridagent.joining.command import read_token
+from gridagent.common.enrolment import JoinToken
+from gridagent.common.identity import IdentityError
+from gridagent.node.joining.command import read_token
 
 TOKEN = JoinToken(url="https://head:7440", ca_sha256="a" * 64, secret="s", node="", listen="")
 

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from gridagent.common.lanes.routes import Routes
+from gridagent.common.lanes.uploads import Assembly
+from gridagent.common.network.paths import paths_between
 from gridagent.errors import Refused
-from gridagent.lanes.routes import Routes
-from gridagent.lanes.uploads import Assembly
-from gridagent.network.paths import paths_between
 from gridagent.wire import Snapshot
 
 SNAPSHOT = Snapshot("0badcafe", 0, 0, 5, bytes=100)

@@ -10,15 +10,15 @@ import pytest
 from msgspec.structs import replace
 
 from gridagent import wire
+from gridagent.common.home import AgentConfig
+from gridagent.common.local.names import job_name_error
 from gridagent.errors import Refused
-from gridagent.home import AgentConfig
-from gridagent.launcher.rehearsed import check_program
-from gridagent.local.names import job_name_error
-from gridagent.users import allowance
-from gridagent.users.accounts import Account
-from gridagent.users.claims import flaw_in
-from gridagent.users.names import job_of, uid_in
-from gridagent.users.rights import as_owner
+from gridagent.node.users import allowance
+from gridagent.node.users.accounts import Account
+from gridagent.node.users.claims import flaw_in
+from gridagent.node.users.names import job_of, uid_in
+from gridagent.node.users.rights import as_owner
+from gridagent.runner.rehearsed import check_program
 from gridagent.wire.rehearsal import Program
 
 HELLO = wire.Hello("rank", "s-uid7", 1, "j.uid7", 0, 1)

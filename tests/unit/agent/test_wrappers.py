@@ -11,16 +11,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gridagent.common import squeue
-from gridagent.launcher import hook
-from gridagent.launcher.relay import Relay
-from gridagent.launcher.runner.tree import Tree
-from gridagent.launcher.site.gridagent_hook import program_key
-from gridagent.launcher.spec import place_in_job
-from gridagent.local.environment import EXIT_LEFT, TASK
-from gridagent.local.program import status_of_task
-from gridagent.sessions.slurm_commands import is_allowed
-from gridagent.sessions.state import Session, SessionTable
-from gridagent.users.start_as import cgroup_folder
+from gridagent.common.local.environment import EXIT_LEFT, TASK
+from gridagent.common.local.program import status_of_task
+from gridagent.inject.gridagent_hook import program_key
+from gridagent.node.sessions.slurm_commands import is_allowed
+from gridagent.node.sessions.state import Session, SessionTable
+from gridagent.node.users.start_as import cgroup_folder
+from gridagent.runner import hook
+from gridagent.runner.relay import Relay
+from gridagent.runner.spec import place_in_job
+from gridagent.runner.tree import Tree
 from gridagent.wire import Hello
 from gridagent.wire.runner import RunnerStatus
 from support.fleets.agents import wait_for
@@ -158,7 +158,7 @@ def test_the_lines_after_python_do_not_run_when_its_rank_has_left(tmp_path, leav
     socket, task = tmp_path / "agent.sock", "0badc0de"
     environ = hook.with_hook({**os.environ, **PLACE}, hook.wrapper_of(["sh"], []))
     environ |= {TASK: task, "GRIDAGENT_SOCKET": str(socket)}
-    code = f"from gridagent.local.program import end_wrapper; {leaves} and end_wrapper()"
+    code = f"from gridagent.common.local.program import end_wrapper; {leaves} and end_wrapper()"
     inner = ["bash", "-c", '"$@"; echo uploads', "bash", sys.executable, "-c", code]
     done = subprocess.run(["sh", "-c", '"$@"; echo cleans', "sh", *inner], env=environ, capture_output=True)
     assert (done.stdout, done.stderr) == (b"" if leaves else b"uploads\ncleans\n", b"")

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from gridagent.ops.node_test import read_report
+from gridagent.node.ops.node_test import read_report
 from gridagent.wire.node_test import NodeReport, Part
 from gridctl.assess.node_tests import ROUNDS_MAX, Findings, Trial
 

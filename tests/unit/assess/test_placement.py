@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridagent.local.environment import seat_from_environment
+from gridagent.common.local.environment import seat_from_environment
 from gridagent.wire import Seat
 from gridctl.assess.spares import Candidate, rank
 from gridctl.assess.topology import pairs, places

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from gridagent.journal import Record
+from gridagent.common.journal import Record
 from gridagent.wire import Evidence, EvidenceItem
 from gridctl.journal.incidents import Incidents
 from gridctl.model.runs import Incident

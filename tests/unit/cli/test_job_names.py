@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from gridagent.users.names import job_of
+from gridagent.node.users.names import job_of
 from gridctl.cli.job_names import full_name
 from gridctl.errors import Refused
 

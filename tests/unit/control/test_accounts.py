@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import fields, replace
 
-from gridagent.journal import Journal
+from gridagent.common.journal import Journal
 from gridagent.wire import Member, NodeStatus, StreamRecord
 from gridagent.wire.runner import RunnerStatus
 from gridctl.control.incidents.digests import gather

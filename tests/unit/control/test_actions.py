@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gridagent.journal import read
+from gridagent.common.journal import read
 from gridagent.wire import StreamRecord
 from gridctl.control.fleet.polling.step_cache import StepLog
 from gridctl.control.incidents.actions import REASON_BYTES_MAX, VERBS, apply_action

@@ -10,7 +10,7 @@ from typing import Any, cast
 import pytest
 
 from gridagent.errors import Refused as AgentRefusal
-from gridagent.ops.lease import Lease
+from gridagent.node.ops.lease import Lease
 from gridagent.wire import LeaseReply, LeaseRequest
 from gridctl.control.fleet.lease import FleetLease
 from gridctl.errors import Refused

@@ -2,7 +2,7 @@
 
 import os
 
-from gridagent.output.recorder import FILES_MAX, FOLDER_BYTES_MAX
+from gridagent.node.output.recorder import FILES_MAX, FOLDER_BYTES_MAX
 from gridctl.common import shared_files
 from gridctl.common.job_folder import JobFolder, Term
 from gridctl.control.archive.former_output import prune_former_output

@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from gridagent.journal import read
+from gridagent.common.journal import read
 from gridagent.wire import StreamRecord
 from gridctl.control.fleet.polling.inventory import WRITES_PER_TICK, journal_facts
 from gridctl.home import Home

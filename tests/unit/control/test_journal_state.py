@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from gridagent.journal import Record, read
+from gridagent.common.journal import Record, read
 from gridagent.wire import StreamRecord
 from gridctl.config.files import load_fleet, load_policy
 from gridctl.control.fleet.polling.step_cache import STEPS_MAX, StepLog

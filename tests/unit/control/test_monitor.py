@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from gridagent.journal import read
+from gridagent.common.journal import read
 from gridagent.wire import NodeStatus, RankStatus, StreamRecord
 from gridctl.control.fleet.polling.step_cache import StepLog
 from gridctl.control.incidents import monitor

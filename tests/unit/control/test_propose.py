@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from gridagent.journal import read
+from gridagent.common.journal import read
 from gridagent.wire import Blocker
 from gridctl.control.fleet.role import Role
 from gridctl.control.runs.autopilot import Autopilot

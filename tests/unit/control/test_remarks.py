@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from gridagent.launcher.runner.levels import with_report
-from gridagent.sessions.state import sessionless_rank, with_restarts
+from gridagent.node.sessions.state import sessionless_rank, with_restarts
+from gridagent.runner.levels import with_report
 from gridagent.train.divergence import WeightWatch
 from gridagent.wire import Protection
 from gridagent.wire.levels import CHECKPOINT, LIVE, LevelReport, LevelStatus

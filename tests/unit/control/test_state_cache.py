@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from msgspec.msgpack import Ext
 from msgspec.structs import replace
 
-from gridagent.journal import Journal, read, segments
+from gridagent.common.journal import Journal, read, segments
 from gridctl.client import spawn
 from gridctl.client.spawn import take_lock
 from gridctl.errors import NoResponse

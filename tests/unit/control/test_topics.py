@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from gridagent.journal import read
+from gridagent.common.journal import read
 from gridctl.control.incidents.job_notices import first_exit
 from gridctl.home import Home
 from gridctl.journal.handling import Handling

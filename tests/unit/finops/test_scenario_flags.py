@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from gridagent.journal import Journal
+from gridagent.common.journal import Journal
 from gridctl.cli.commands.finops import app
 from gridctl.cli.context import Console
 from gridctl.cli.scenario import render

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gridagent.journal import GENESIS, Journal, read, verify
+from gridagent.common.journal import GENESIS, Journal, read, verify
 from gridctl.history.audit.siem import Export, ecs
 from gridctl.history.audit.verify import audit
 from gridctl.history.storage.compact import HistoryPaths, compact

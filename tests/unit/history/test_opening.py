@@ -2,7 +2,7 @@
 
 import pytest
 
-from gridagent.journal import Record
+from gridagent.common.journal import Record
 from gridctl.history.report.derive import report
 from gridctl.history.report.source import Source
 

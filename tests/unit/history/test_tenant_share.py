@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from gridagent.journal import Journal, Record
+from gridagent.common.journal import Journal, Record
 from gridagent.wire import Protection
 from gridctl.control.api.limited.tenant_view import TenantView
 from gridctl.control.fleet.polling.inventory import journal_facts

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from gridagent import journal
+from gridagent.common import journal
 from gridctl.common import shared_files
 from gridctl.common.job_folder import LEADER_SILENT_S, JobFolder, Term
 from gridctl.errors import Refused

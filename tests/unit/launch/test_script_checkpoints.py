@@ -9,9 +9,9 @@ import torch
 from safetensors.torch import save_file
 
 from gridagent.errors import AgentError
-from gridagent.launcher.runner.options import resume_words
-from gridagent.launcher.site.gridagent_levels import START_FOLDER, resume_choice
-from gridagent.launcher.site.gridagent_levels.script_checkpoints import newest_complete, written_since
+from gridagent.inject.gridagent_levels import START_FOLDER, resume_choice
+from gridagent.inject.gridagent_levels.script_checkpoints import newest_complete, written_since
+from gridagent.runner.options import resume_words
 
 STATE = {"weight": torch.ones(500)}
 WRITERS = {

@@ -5,7 +5,7 @@ import math
 import msgspec
 import pytest
 
-from gridagent.sessions.state import Session
+from gridagent.node.sessions.state import Session
 from gridagent.wire import Hello, RankStatus, StepEntry
 from gridctl.model.display.live import JobRow
 from gridctl.model.display.rows import job_row

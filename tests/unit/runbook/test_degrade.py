@@ -7,7 +7,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridagent.ops import burn_in
+from gridagent.node.ops import burn_in
 from gridagent.wire import Portions
 from gridctl.runbook.degrade import lost_share, rebalanced
 

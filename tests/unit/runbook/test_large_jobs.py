@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from gridagent.api import BODY_BYTES_MAX
+from gridagent.node.api import BODY_BYTES_MAX
 from gridagent.wire import Cadence, Checkpointing, HandoverJoin, Protection, Replication, Schedule, Snapshot
 from gridctl.errors import Refused
 from gridctl.model.fleet import jobs

@@ -6,7 +6,7 @@ import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridagent.journal import Record
+from gridagent.common.journal import Record
 from gridagent.wire import HandoverJoin, HandoverOpen, OpRequest, Specialise, StepEntry
 from gridctl.journal.incidents import Incidents
 from gridctl.model.fleet import jobs

@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from msgspec.structs import fields, replace
 
 from gridagent.errors import AgentError
-from gridagent.launcher.runner.options import fix_sizes
-from gridagent.launcher.runner.place import size_variables
+from gridagent.runner.options import fix_sizes
+from gridagent.runner.placement.place import size_variables
 from gridagent.wire import NodeStatus
 from gridagent.wire.runner import RunnerStatus
 from gridagent.wire.sizes import SizeLimits, Sizes, parse_sizes

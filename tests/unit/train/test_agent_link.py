@@ -7,7 +7,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from gridagent import wire
-from gridagent.local.agent_link import Link
+from gridagent.common.local.agent_link import Link
 
 
 def test_a_message_sent_while_the_first_hello_is_built_follows_it() -> None:

@@ -10,9 +10,9 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
-from gridagent.checkpoint import stores
-from gridagent.checkpoint.rpc import CheckpointError
-from gridagent.checkpoint.writer import Writer
+from gridagent.node.checkpoint import stores
+from gridagent.node.checkpoint.rpc import CheckpointError
+from gridagent.node.checkpoint.writer import Writer
 from gridagent.train.checkpoint.finite import DivergedError
 from gridagent.train.checkpoint.frozen import ChangedError
 from gridagent.wire.checkpoint import FROZEN_KEY

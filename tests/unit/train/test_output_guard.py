@@ -14,8 +14,8 @@ import safetensors.numpy  # noqa: F401  (the start-up hook reports a later impor
 import torch
 from torch.utils.file_baton import FileBaton
 
-from gridagent.launcher.hook import SITE
-from gridagent.launcher.site.gridagent_levels.output_guard import Outputs, Protected
+from gridagent.inject.gridagent_levels.output_guard import Outputs, Protected
+from gridagent.runner.hook import SITE
 
 CHANGES = [
     "os.remove('out/log')",

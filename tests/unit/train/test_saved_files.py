@@ -7,9 +7,9 @@ import types
 
 import pytest
 
-from gridagent.launcher.site.gridagent_levels import SAVES_FOLDER
-from gridagent.launcher.site.gridagent_levels.output_guard import OUTPUTS, Protected
-from gridagent.launcher.site.gridagent_levels.saves import RunSaves
+from gridagent.inject.gridagent_levels import SAVES_FOLDER
+from gridagent.inject.gridagent_levels.output_guard import OUTPUTS, Protected
+from gridagent.inject.gridagent_levels.saves import RunSaves
 from gridagent.train.saved_files import LostSteps, SavedFiles
 
 

@@ -10,8 +10,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from gridagent.tpm.device import versions
-from gridagent.tpm.endorsement import split_certificates
+from gridagent.node.tpm.device import versions
+from gridagent.node.tpm.endorsement import split_certificates
 from gridctl.config.files import load_policy
 from gridctl.control.config_check import config_warnings
 from gridctl.errors import ConfigError

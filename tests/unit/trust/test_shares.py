@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from gridagent import identity
+from gridagent.common import identity
 from gridctl.errors import Refused
 from gridctl.trust import Authority, people, shares
 from gridctl.trust.escrow import Escrow

@@ -17,9 +17,9 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gridagent import identity
-from gridagent.enrolment import JoinToken
-from gridagent.identity import IdentityError
+from gridagent.common import identity
+from gridagent.common.enrolment import JoinToken
+from gridagent.common.identity import IdentityError
 from gridctl import trust
 from gridctl.control.hosted import checks
 from gridctl.home import Home

@@ -4,10 +4,10 @@ import contextlib
 import os
 from pathlib import Path
 
-from gridagent.checkpoint.rpc import CheckpointError
-from gridagent.launcher.site.gridagent_levels import ACCEPTS_CHANGES, SAVES_FOLDER, START_FOLDER
-from gridagent.launcher.site.gridagent_levels.fingerprint import DATA, FILES, TRAINED, TRAINING_DATA
-from gridagent.local.environment import ATTEMPT
+from gridagent.common.local.environment import ATTEMPT
+from gridagent.inject.gridagent_levels import ACCEPTS_CHANGES, SAVES_FOLDER, START_FOLDER
+from gridagent.inject.gridagent_levels.fingerprint import DATA, FILES, TRAINED, TRAINING_DATA
+from gridagent.node.checkpoint.rpc import CheckpointError
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.state.inventory import RankState
 from gridagent.train.variables.variables import describe

@@ -19,7 +19,7 @@ import torch.distributed.checkpoint as dcp
 from msgspec.structs import replace
 from torch import Tensor
 
-from gridagent.checkpoint.rpc import CheckpointError
+from gridagent.node.checkpoint.rpc import CheckpointError
 from gridagent.train.checkpoint.export_files import Written, write_module
 from gridagent.train.checkpoint.pretrained import Model
 from gridagent.train.checkpoint.reader import ChunkReader, key_of

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gridagent.checkpoint.rpc import CheckpointError
+from gridagent.node.checkpoint.rpc import CheckpointError
 from gridagent.train.checkpoint.pretrained import Model
 
 _WEIGHTS = "model.safetensors"

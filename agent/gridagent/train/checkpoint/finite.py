@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import torch
 from torch import Tensor
 
-from gridagent.checkpoint.rpc import CheckpointError
+from gridagent.node.checkpoint.rpc import CheckpointError
 from gridagent.train.state.inventory import RankState, StateEntry, tensor_entries
 from gridagent.train.state.modules import unwrap
 from gridagent.train.state.optimizers import indexed

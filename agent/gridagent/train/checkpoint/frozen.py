@@ -12,8 +12,8 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor
 
-from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
-from gridagent.host.memory import MemoryClaim
+from gridagent.common.host.memory import MemoryClaim
+from gridagent.node.checkpoint.rpc import CheckpointError, RpcConnection
 from gridagent.train import device
 from gridagent.train.checkpoint.shards import CHUNK_BYTES, SMALL_BYTES, aligned, digest_of, hashes_of
 from gridagent.train.state.fingerprint import checksum

@@ -6,9 +6,9 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from gridagent.checkpoint.rpc import CheckpointError
+from gridagent.common.host.memory import MemoryClaim
 from gridagent.common.plural import plural
-from gridagent.host.memory import MemoryClaim
+from gridagent.node.checkpoint.rpc import CheckpointError
 from gridagent.train import device
 from gridagent.train.checkpoint.reader import CheckpointReader, key_of
 from gridagent.train.checkpoint.repartition import Repartition

@@ -12,8 +12,8 @@ from torch import Tensor
 from torch.distributed.checkpoint.metadata import TensorProperties
 from torch.distributed.checkpoint.planner_helpers import create_read_items_for_chunk_list
 
-from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
-from gridagent.host.memory import MemoryClaim
+from gridagent.common.host.memory import MemoryClaim
+from gridagent.node.checkpoint.rpc import CheckpointError, RpcConnection
 from gridagent.train.checkpoint.shards import Piece, box_of, dtype_of, global_shape
 from gridagent.train.state.hashes import hash_of
 from gridagent.train.state.packing import memory_of

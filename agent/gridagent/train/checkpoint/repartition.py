@@ -3,8 +3,8 @@
 import torch
 from msgspec.structs import replace
 
-from gridagent.checkpoint.rpc import CheckpointError
-from gridagent.host.memory import MemoryClaim
+from gridagent.common.host.memory import MemoryClaim
+from gridagent.node.checkpoint.rpc import CheckpointError
 from gridagent.train.checkpoint.reader import ChunkReader
 from gridagent.train.checkpoint.shards import Piece, dtype_of
 from gridagent.train.state.inventory import RankState

@@ -17,11 +17,11 @@ import msgspec
 from msgspec.structs import replace
 
 from gridagent import wire
-from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
+from gridagent.common.local.environment import hold_s, resumes_by_itself
 from gridagent.common.notice import print_notice
-from gridagent.launcher.site.gridagent_levels.leftovers import repeating_s
-from gridagent.launcher.site.gridagent_levels.report import say
-from gridagent.local.environment import hold_s, resumes_by_itself
+from gridagent.inject.gridagent_levels.leftovers import repeating_s
+from gridagent.inject.gridagent_levels.report import say
+from gridagent.node.checkpoint.rpc import CheckpointError, RpcConnection
 from gridagent.train import runs
 from gridagent.train.checkpoint import acceptance
 from gridagent.train.checkpoint.saving import LIBRARIES, RUN_KEY, Saver, provenance

@@ -20,11 +20,11 @@ import msgspec
 from msgspec.structs import replace
 
 from gridagent import wire
-from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
+from gridagent.common.local.agent_link import LIVENESS_SOCKETS
 from gridagent.common.redact import redacted_argv
-from gridagent.launcher.site.gridagent_levels import SAVE_EVERY, SAVES_FOLDER
-from gridagent.launcher.site.gridagent_levels.report import say_size
-from gridagent.local.agent_link import LIVENESS_SOCKETS
+from gridagent.inject.gridagent_levels import SAVE_EVERY, SAVES_FOLDER
+from gridagent.inject.gridagent_levels.report import say_size
+from gridagent.node.checkpoint.rpc import CheckpointError, RpcConnection
 from gridagent.train.checkpoint.finite import DivergedError, FiniteCheck
 from gridagent.train.guard import Guard
 from gridagent.train.job_store import job_store

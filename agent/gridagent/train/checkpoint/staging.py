@@ -19,10 +19,10 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor
 
-from gridagent.checkpoint.rpc import CheckpointError
-from gridagent.host import memory
-from gridagent.host.memory import STEP_BYTES, MemoryClaim
-from gridagent.launcher.site.gridagent_levels.memfd import memfd_create
+from gridagent.common.host import memory
+from gridagent.common.host.memory import STEP_BYTES, MemoryClaim
+from gridagent.inject.gridagent_levels.memfd import memfd_create
+from gridagent.node.checkpoint.rpc import CheckpointError
 from gridagent.train.checkpoint.frozen import FrozenPart, FrozenWeights
 from gridagent.train.checkpoint.shards import CHUNK_BYTES, SMALL_BYTES, Piece, Placement, aligned, dtype_of
 from gridagent.train.state.fingerprint import checksum

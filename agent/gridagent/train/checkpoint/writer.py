@@ -9,7 +9,7 @@ from concurrent.futures import Future
 from msgspec.structs import replace
 from torch import Tensor
 
-from gridagent.checkpoint.rpc import CheckpointError, RpcConnection, lower_priority
+from gridagent.node.checkpoint.rpc import CheckpointError, RpcConnection, lower_priority
 from gridagent.train.checkpoint.finite import FiniteCheck
 from gridagent.train.checkpoint.shards import CHUNK_BYTES, SMALL_BYTES, digest_of, hashes_of
 from gridagent.train.checkpoint.staging import Stager, part_of

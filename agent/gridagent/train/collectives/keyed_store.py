@@ -16,7 +16,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from torch.distributed import DistStoreError, Store, TCPStore
 
-from gridagent.host.open_files import BACKLOG
+from gridagent.common.host.open_files import BACKLOG
 
 _KEY_BYTES, _NONCE_BYTES = 32, 12
 

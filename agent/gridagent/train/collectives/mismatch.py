@@ -20,7 +20,7 @@ import torch
 from torch.distributed import distributed_c10d as c10d
 
 import gridagent
-from gridagent.launcher.site.gridagent_phases import stack_of
+from gridagent.inject.gridagent_phases import stack_of
 from gridagent.train.collectives.group import ForwardingGroup, GroupRegistry
 from gridagent.train.collectives.tally import named, poll_interval_s
 

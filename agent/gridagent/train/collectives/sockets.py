@@ -16,7 +16,7 @@ from itertools import cycle, islice
 from pathlib import Path
 from typing import Any
 
-from gridagent.local.agent_link import LIVENESS_SOCKETS
+from gridagent.common.local.agent_link import LIVENESS_SOCKETS
 
 #: Inode -> descriptor.
 Sockets = dict[int, int]

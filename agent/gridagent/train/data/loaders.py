@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
-from gridagent.launcher.runner.options import read_sizes
+from gridagent.runner.options import read_sizes
 from gridagent.train.costs import GUARD_TIME
 from gridagent.train.data import sampler_state, worker_rng
 from gridagent.train.data.batch import Sample

@@ -12,9 +12,9 @@ from typing import Any
 
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from gridagent.launcher.site.gridagent_hook import ImportWatch
-from gridagent.launcher.site.gridagent_levels import FRAMEWORK_SAVES, SAVES_FOLDER
-from gridagent.launcher.site.gridagent_levels.frameworks import BY_MODULE, add_callback
+from gridagent.inject.gridagent_hook import ImportWatch
+from gridagent.inject.gridagent_levels import FRAMEWORK_SAVES, SAVES_FOLDER
+from gridagent.inject.gridagent_levels.frameworks import BY_MODULE, add_callback
 from gridagent.train.context import CONTEXT
 from gridagent.train.support import NOTICES
 from gridagent.wire.levels import LIVE, RESTART, level_of

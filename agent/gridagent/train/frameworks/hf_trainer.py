@@ -18,7 +18,7 @@ from typing import Any
 
 from torch import Tensor
 
-from gridagent.launcher.site.gridagent_levels.saves import note_own_save
+from gridagent.inject.gridagent_levels.saves import note_own_save
 from gridagent.train import runs
 from gridagent.train.collectives.failures import StepAborted
 from gridagent.train.data.dispatch import DispatchedLoader

@@ -16,8 +16,8 @@ from collections.abc import Callable, Iterator
 from types import ModuleType, SimpleNamespace
 from typing import Any
 
-from gridagent.launcher.site.gridagent_levels.effects import EFFECTS
-from gridagent.launcher.site.gridagent_levels.saves import checkpoint_folders, note_own_save
+from gridagent.inject.gridagent_levels.effects import EFFECTS
+from gridagent.inject.gridagent_levels.saves import checkpoint_folders, note_own_save
 from gridagent.train import runs
 from gridagent.train.collectives.failures import StepAborted
 from gridagent.train.context import CONTEXT

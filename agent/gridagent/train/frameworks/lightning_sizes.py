@@ -10,7 +10,7 @@ from types import ModuleType
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from gridagent.launcher.runner.options import read_sizes
+from gridagent.runner.options import read_sizes
 from gridagent.train import runs
 from gridagent.train.data.loaders import ReplayedLoader
 from gridagent.train.frameworks.run import Counters

@@ -12,11 +12,11 @@ from typing import Any
 import torch.distributed as dist
 from torch import nn
 
-from gridagent.launcher.site.gridagent_levels import FRAMEWORK_SAVES, trainer_parts
-from gridagent.launcher.site.gridagent_levels.continuing import START_UP
-from gridagent.launcher.site.gridagent_levels.output_guard import OUTPUTS
-from gridagent.launcher.site.gridagent_levels.report import leave, tell
-from gridagent.launcher.site.gridagent_levels.stepping_down import step_down
+from gridagent.inject.gridagent_levels import FRAMEWORK_SAVES, trainer_parts
+from gridagent.inject.gridagent_levels.continuing import START_UP
+from gridagent.inject.gridagent_levels.output_guard import OUTPUTS
+from gridagent.inject.gridagent_levels.report import leave, tell
+from gridagent.inject.gridagent_levels.stepping_down import step_down
 from gridagent.train import runs
 from gridagent.train.collectives.fake_group import FakeGroup
 from gridagent.train.collectives.group import ForwardingGroup

@@ -13,8 +13,8 @@ from typing import Any
 import msgspec
 
 from gridagent import wire
-from gridagent.local.agent_link import Link
-from gridagent.network.paths import own_addresses
+from gridagent.common.local.agent_link import Link
+from gridagent.common.network.paths import own_addresses
 from gridagent.train.collectives.group import GroupRegistry
 from gridagent.train.errors import HandoverError
 from gridagent.train.handover import transfer_key

@@ -13,7 +13,7 @@ import time
 from typing import Any, Protocol
 
 from gridagent import wire
-from gridagent.local import command_progress
+from gridagent.common.local import command_progress
 from gridagent.train import trace
 from gridagent.train.collectives.keyed_store import new_secret
 from gridagent.train.errors import HandoverError

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from torch.distributed import Store, TCPStore
 
 from gridagent import wire
-from gridagent.host.open_files import make_room
+from gridagent.common.host.open_files import make_room
 from gridagent.train import device, trace
 from gridagent.train.collectives import nccl
 from gridagent.train.collectives.group import GroupRegistry

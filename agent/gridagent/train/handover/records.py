@@ -10,8 +10,8 @@ import os
 from pathlib import Path
 from typing import Any
 
-from gridagent.host.fsync import sync_folder
-from gridagent.host.reserve import with_reserve
+from gridagent.common.host.fsync import sync_folder
+from gridagent.common.host.reserve import with_reserve
 
 _SPACE_BYTES = 64 << 10
 

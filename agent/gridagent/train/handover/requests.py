@@ -8,8 +8,8 @@ from typing import Any
 import msgspec
 
 from gridagent import wire
+from gridagent.common.local.environment import hold_s
 from gridagent.common.notice import print_notice
-from gridagent.local.environment import hold_s
 from gridagent.train.collectives import sockets
 from gridagent.train.errors import HandoverError
 from gridagent.train.exit import end_process, end_soon, requeue

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from gridagent import wire
-from gridagent.local.agent_link import Link
+from gridagent.common.local.agent_link import Link
 from gridagent.train.collectives.startup import Recording
 from gridagent.train.errors import HandoverError
 from gridagent.train.handover.channels import Channels

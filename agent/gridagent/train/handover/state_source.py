@@ -13,8 +13,8 @@ from typing import Any
 import msgspec
 
 from gridagent import wire
-from gridagent.host.memory import MemoryClaim
-from gridagent.local.environment import hold_s
+from gridagent.common.host.memory import MemoryClaim
+from gridagent.common.local.environment import hold_s
 from gridagent.train.data import preview
 from gridagent.train.errors import HandoverError
 from gridagent.train.exit import requeue

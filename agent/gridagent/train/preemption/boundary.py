@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from gridagent.checkpoint.rpc import CheckpointError
+from gridagent.node.checkpoint.rpc import CheckpointError
 from gridagent.train.checkpoint.saving import Saver
 from gridagent.train.job_store import job_store
 from gridagent.train.runtime import Runtime

@@ -15,11 +15,11 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from gridagent.checkpoint.rpc import CheckpointError
+from gridagent.common.local.environment import hold_s, resumes_by_itself
 from gridagent.common.notice import print_notice
-from gridagent.launcher.runner.options import read_options
-from gridagent.launcher.site.gridagent_levels.signals import HeldSignals, flush_files
-from gridagent.local.environment import hold_s, resumes_by_itself
+from gridagent.inject.gridagent_levels.signals import HeldSignals, flush_files
+from gridagent.node.checkpoint.rpc import CheckpointError
+from gridagent.runner.options import read_options
 from gridagent.train.checkpoint.saving import Saver
 from gridagent.train.exit import note_end, requeue
 from gridagent.train.preemption.boundary import CommonCheckpoint

@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from gridagent import wire
-from gridagent.local import command_progress
+from gridagent.common.local import command_progress
 from gridagent.train.data import preview
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.errors import HandoverError

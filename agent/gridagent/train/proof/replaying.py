@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from gridagent import wire
 from gridagent.common.plural import plural
-from gridagent.launcher.site.gridagent_levels.output_guard import OUTPUTS
+from gridagent.inject.gridagent_levels.output_guard import OUTPUTS
 from gridagent.train import device
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.proof import comparison, tape

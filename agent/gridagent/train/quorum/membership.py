@@ -12,7 +12,7 @@ import torch.distributed as dist
 from msgspec.structs import replace
 
 from gridagent import wire
-from gridagent.launcher.notices import CONTACT
+from gridagent.runner.placement.notices import CONTACT
 from gridagent.train.collectives.group import GroupRegistry
 from gridagent.train.collectives.startup import Recording
 from gridagent.train.errors import SessionError

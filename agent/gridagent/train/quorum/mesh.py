@@ -17,9 +17,9 @@ from typing import Any, Protocol
 import msgspec
 from msgspec.structs import replace
 
-from gridagent.host.open_files import BACKLOG, make_room
-from gridagent.lanes.marks import mark
-from gridagent.local.agent_link import LIVENESS_SOCKETS
+from gridagent.common.host.open_files import BACKLOG, make_room
+from gridagent.common.lanes.marks import mark
+from gridagent.common.local.agent_link import LIVENESS_SOCKETS
 from gridagent.train.collectives.inner import node_address
 from gridagent.train.quorum.messages import Message
 from gridagent.train.transport.encrypted import ChannelError, EncryptedSocket, KeyPair

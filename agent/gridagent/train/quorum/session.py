@@ -14,9 +14,9 @@ import torch
 
 from gridagent import wire
 from gridagent.common.notice import print_notice
-from gridagent.launcher.pod.reports import RankReport, keep_reporting
-from gridagent.launcher.site.gridagent_levels.output_guard import OUTPUTS, Protected
-from gridagent.output.capture import label
+from gridagent.inject.gridagent_levels.output_guard import OUTPUTS, Protected
+from gridagent.node.output.capture import label
+from gridagent.runner.reports import RankReport, keep_reporting
 from gridagent.train.context import CONTEXT
 from gridagent.train.data.loaders import unwrapped
 from gridagent.train.data.loops import Loops

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
+from gridagent.common.local.environment import hold_s
 from gridagent.common.notice import print_notice
-from gridagent.local.environment import hold_s
 from gridagent.train.exit import requeue
 from gridagent.train.quorum.mesh import Mesh
 from gridagent.train.quorum.voter import Voter

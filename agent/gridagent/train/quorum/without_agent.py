@@ -8,8 +8,8 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from gridagent.launcher.site.gridagent_levels.continuing import START_UP
-from gridagent.launcher.site.gridagent_levels.output_guard import OUTPUTS, Protected
+from gridagent.inject.gridagent_levels.continuing import START_UP
+from gridagent.inject.gridagent_levels.output_guard import OUTPUTS, Protected
 from gridagent.train.collectives import fake_dcp
 from gridagent.train.collectives.fake_group import FakeGroup, install_rendezvous
 from gridagent.train.collectives.group import GroupRegistry

@@ -8,7 +8,7 @@ import torch
 from msgspec.structs import replace
 
 from gridagent import wire
-from gridagent.local.environment import hold_s
+from gridagent.common.local.environment import hold_s
 from gridagent.train import device
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.exit import end_process

@@ -23,10 +23,10 @@ import torch
 from torch import Tensor
 
 from gridagent import wire
-from gridagent.checkpoint import snapshot_file
-from gridagent.checkpoint.rpc import CheckpointError
-from gridagent.host.memory import MemoryClaim, check_snapshot_fits
-from gridagent.local.agent_link import Link, LinkError
+from gridagent.common.host.memory import MemoryClaim, check_snapshot_fits
+from gridagent.common.local.agent_link import Link, LinkError
+from gridagent.node.checkpoint import snapshot_file
+from gridagent.node.checkpoint.rpc import CheckpointError
 from gridagent.train.costs import CostMeter, Stopwatch, Stored
 from gridagent.train.guard import Guard
 from gridagent.train.own_saves import OwnSaves

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gridagent.checkpoint import keys
+from gridagent.node.checkpoint import keys
 from gridagent.train.state.fingerprint import checksum_of_all
 from gridagent.train.state.inventory import StateEntry, StateError, inventory_digest
 from gridagent.train.state.packing import memory_of

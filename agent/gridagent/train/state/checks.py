@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping
 
 import msgspec
 
-from gridagent.launcher.site.gridagent_levels.fingerprint import (
+from gridagent.inject.gridagent_levels.fingerprint import (
     OPTIMIZER_STATE,
     WEIGHTS,
     Difference,

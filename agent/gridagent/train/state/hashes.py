@@ -5,10 +5,10 @@ BLAKE3 is used if its package is installed. It comes with gridctl-agent; a train
 
 import functools
 
-from gridagent.checkpoint.hashes import Hasher as Hasher
-from gridagent.checkpoint.hashes import HashMissing as HashMissing
-from gridagent.checkpoint.hashes import hash_of as hash_of
-from gridagent.checkpoint.hashes import hasher as hasher
+from gridagent.node.checkpoint.hashes import Hasher as Hasher
+from gridagent.node.checkpoint.hashes import HashMissing as HashMissing
+from gridagent.node.checkpoint.hashes import hash_of as hash_of
+from gridagent.node.checkpoint.hashes import hasher as hasher
 from gridagent.wire import Hash
 
 

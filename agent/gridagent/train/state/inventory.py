@@ -22,7 +22,7 @@ import torch
 from torch import Tensor, nn
 
 from gridagent.common.plural import plural
-from gridagent.launcher.site.gridagent_levels.fingerprint import TRAINING_DATA, Subject
+from gridagent.inject.gridagent_levels.fingerprint import TRAINING_DATA, Subject
 from gridagent.train import device
 from gridagent.train.data.loaders import ReplayedLoader, adapt, is_loader, unwrapped
 from gridagent.train.state import earlier, registered

@@ -18,7 +18,7 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
-from gridagent.launcher.site.gridagent_levels.output_guard import OUTPUTS
+from gridagent.inject.gridagent_levels.output_guard import OUTPUTS
 from gridagent.train import trace
 from gridagent.train.collectives.failures import FailureHandler, StepAborted
 from gridagent.train.costs import Stopwatch

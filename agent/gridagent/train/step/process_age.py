@@ -3,8 +3,8 @@
 import os
 import time
 
-from gridagent.exits.process import stat_fields
-from gridagent.launcher.site.gridagent_levels.continuing import START_UP
+from gridagent.inject.gridagent_levels.continuing import START_UP
+from gridagent.node.exits.process import stat_fields
 
 
 def process_age_s() -> float:

@@ -4,7 +4,7 @@ import functools
 import os
 from dataclasses import dataclass
 
-from gridagent.local.environment import ranks_per_node
+from gridagent.common.local.environment import ranks_per_node
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,8 +4,8 @@ import os
 import queue
 import time
 
+from gridagent.common.local.environment import hold_s
 from gridagent.common.notice import print_notice
-from gridagent.local.environment import hold_s
 from gridagent.train.collectives.failures import FailureHandler
 from gridagent.train.exit import requeue
 from gridagent.train.runtime import Runtime

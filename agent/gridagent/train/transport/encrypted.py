@@ -28,11 +28,11 @@ from cryptography.hazmat.primitives.ciphers.algorithms import AES
 from cryptography.hazmat.primitives.ciphers.modes import GCM
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
+from gridagent.common.lanes.marks import mark
+from gridagent.common.local.agent_link import LIVENESS_SOCKETS
+from gridagent.common.network import mptcp, multipath
+from gridagent.common.network.paths import listen, own_addresses, paths_between
 from gridagent.errors import GridagentError
-from gridagent.lanes.marks import mark
-from gridagent.local.agent_link import LIVENESS_SOCKETS
-from gridagent.network import mptcp, multipath
-from gridagent.network.paths import listen, own_addresses, paths_between
 from gridagent.wire.lanes import Lane
 
 Buffer = bytes | bytearray | memoryview

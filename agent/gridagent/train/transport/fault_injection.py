@@ -20,7 +20,7 @@ import msgspec
 import torch
 from torch import Tensor
 
-from gridagent.local.agent_link import Link, LinkError
+from gridagent.common.local.agent_link import Link, LinkError
 from gridagent.train.state.inventory import StateEntry
 from gridagent.train.transport.encrypted import Buffer
 from gridagent.train.transport.pieces import ManifestEntry

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from contextlib import closing
 
 from gridagent import wire
-from gridagent.network.paths import own_addresses
+from gridagent.common.network.paths import own_addresses
 from gridagent.train import device
 from gridagent.train.state.hashes import hasher
 from gridagent.train.state.inventory import StateEntry

@@ -28,7 +28,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
-from gridagent.launcher.site.gridagent_levels import open_files
+from gridagent.inject.gridagent_levels import open_files
 from gridagent.train import device
 from gridagent.train.state.packing import memory_of, pack, unpack
 from gridagent.train.state.tensors import is_wrapper, shard_of

@@ -7,7 +7,7 @@ baseline alone cannot tell it: it has what this process's first step has set, wh
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from gridagent.launcher.site.gridagent_levels.script_values import is_clock
+from gridagent.inject.gridagent_levels.script_values import is_clock
 from gridagent.train.variables import kinds, process
 from gridagent.train.variables.baseline import Baseline, Node
 from gridagent.train.variables.encoding import KEPT, Record

@@ -9,7 +9,7 @@ import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
-from gridagent.journal import Tail
+from gridagent.common.journal import Tail
 from gridagent.wire import NodeStatus, RankStatus
 from gridctl.control.fleet.polling.poller import Poll
 from gridctl.control.fleet.tenants.tenancy import Tenancy

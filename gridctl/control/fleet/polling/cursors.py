@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgspec
 
-from gridagent.identity import write_file
+from gridagent.common.identity import write_file
 from gridctl.detect.standing import Standing
 from gridctl.ports.agents import Position
 

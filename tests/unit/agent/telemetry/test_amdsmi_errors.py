@@ -7,7 +7,7 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridagent.telemetry.gpu.amdsmi_gpu import GpuReader
+from gridagent.node.telemetry.gpu.amdsmi_gpu import GpuReader
 
 PARTS = 3
 

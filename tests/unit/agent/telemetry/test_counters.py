@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridagent.telemetry.counters import WATTS_MAX, Total, increase, watts
+from gridagent.node.telemetry.counters import WATTS_MAX, Total, increase, watts
 
 COUNTS = st.integers(0, 2**64)
 

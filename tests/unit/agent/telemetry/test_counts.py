@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from gridagent.telemetry import Reading
-from gridagent.telemetry.host.sysfs import Tree
-from gridagent.telemetry.registry import PROBES
+from gridagent.node.telemetry import Reading
+from gridagent.node.telemetry.host.sysfs import Tree
+from gridagent.node.telemetry.registry import PROBES
 
 PORT = "sys/class/infiniband/mlx5_0/ports/1"
 

@@ -12,12 +12,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridagent.telemetry import Reading
-from gridagent.telemetry.host.ethernet import SLOW_S, Ethernet, pauses, statistics
-from gridagent.telemetry.host.infiniband import COUNTERS_S, InfiniBand
-from gridagent.telemetry.host.polled import Probe
-from gridagent.telemetry.host.sysfs import UNREADABLE_MAX, Tree
-from gridagent.telemetry.registry import PROBES
+from gridagent.node.telemetry import Reading
+from gridagent.node.telemetry.host.ethernet import SLOW_S, Ethernet, pauses, statistics
+from gridagent.node.telemetry.host.infiniband import COUNTERS_S, InfiniBand
+from gridagent.node.telemetry.host.polled import Probe
+from gridagent.node.telemetry.host.sysfs import UNREADABLE_MAX, Tree
+from gridagent.node.telemetry.registry import PROBES
 
 Files = dict[str, object]
 

@@ -10,12 +10,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridagent.telemetry import Reading
-from gridagent.telemetry.host.sysfs import Tree
-from gridagent.telemetry.logs import kmsg, logfile
-from gridagent.telemetry.logs.cursor import LINE_BYTES_MAX, LogProbe
-from gridagent.telemetry.logs.kmsg import FIRST_S, LATE_S, Kmsg
-from gridagent.telemetry.logs.logfile import GRACE_S, OLD_MAX, LogFile
+from gridagent.node.telemetry import Reading
+from gridagent.node.telemetry.host.sysfs import Tree
+from gridagent.node.telemetry.logs import kmsg, logfile
+from gridagent.node.telemetry.logs.cursor import LINE_BYTES_MAX, LogProbe
+from gridagent.node.telemetry.logs.kmsg import FIRST_S, LATE_S, Kmsg
+from gridagent.node.telemetry.logs.logfile import GRACE_S, OLD_MAX, LogFile
 
 #: A timeout for operations that take milliseconds on an idle machine.
 TIMEOUT_S = 30.0

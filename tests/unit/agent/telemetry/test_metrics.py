@@ -8,8 +8,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridagent.telemetry import metric_names
-from gridagent.telemetry.prometheus import LABEL_CHARS_MAX, SAMPLES_MAX, Samples, render, wants_openmetrics
+from gridagent.node.telemetry import metric_names
+from gridagent.node.telemetry.prometheus import (
+    LABEL_CHARS_MAX,
+    SAMPLES_MAX,
+    Samples,
+    render,
+    wants_openmetrics,
+)
 from gridagent.wire import NodeStatus, RankStatus
 
 STATUS = NodeStatus(node="n1", url="", serial="", boot_id="b", version="v", now_unix_s=0.0, stream_seq=3)

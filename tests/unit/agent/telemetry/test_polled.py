@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from gridagent.common.home import Home
 from gridagent.errors import ConfigError
-from gridagent.home import Home
-from gridagent.telemetry import Reading
-from gridagent.telemetry.host.polled import Polled, Probe
-from gridagent.telemetry.host.sysfs import Tree, sample
-from gridagent.telemetry.registry import open_files, open_source
+from gridagent.node.telemetry import Reading
+from gridagent.node.telemetry.host.polled import Polled, Probe
+from gridagent.node.telemetry.host.sysfs import Tree, sample
+from gridagent.node.telemetry.registry import open_files, open_source
 
 #: A timeout for operations that take milliseconds on an idle machine.
 TIMEOUT_S = 30.0

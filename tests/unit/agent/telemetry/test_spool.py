@@ -13,8 +13,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gridagent.telemetry import spool as module
-from gridagent.telemetry.spool import Spool
+from gridagent.node.telemetry import spool as module
+from gridagent.node.telemetry.spool import Spool
 
 
 @pytest.fixture(autouse=True)

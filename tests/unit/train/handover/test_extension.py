@@ -5,7 +5,7 @@ import random
 import pytest
 
 from gridagent import wire
-from gridagent.local import command_progress
+from gridagent.common.local import command_progress
 from gridagent.train.handover import events as ev
 from gridagent.train.handover import messages as ms
 from gridagent.train.handover.events import Phase

@@ -12,7 +12,7 @@ from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 
-from gridagent.journal import Journal
+from gridagent.common.journal import Journal
 
 BEGIN_S = 1_763_000_000.0
 

@@ -1,1 +1,0 @@
-"""Run ranks under torchrun, `accelerate launch` and srun: see docs/train/launchers.md."""

@@ -1,0 +1,353 @@
+"""Move snapshots from a rank to its buddy, the disk and the remote store, and back to a rank."""
+
+import asyncio
+import contextlib
+import os
+import threading
+from collections.abc import AsyncIterable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, BinaryIO
+
+import msgspec
+
+from gridagent.common import identity
+from gridagent.common.host.memory import MemoryClaim, pressure
+from gridagent.common.lanes.client import PeerClient
+from gridagent.common.lanes.pacing import Flow
+from gridagent.common.lanes.routes import Routes
+from gridagent.common.lanes.uploads import Assembly, upload
+from gridagent.errors import OpFailed, Refused
+from gridagent.node.checkpoint import snapshot_signature
+from gridagent.node.checkpoint.orders import Orders
+from gridagent.node.checkpoint.rpc import CheckpointError
+from gridagent.node.ops import arguments
+from gridagent.node.ops.snapshot_store import MEMORY_KEPT, SnapshotStore, atomic_write
+from gridagent.node.sessions.server import Sessions
+from gridagent.node.sessions.state import Session
+from gridagent.node.telemetry.spool import Spool
+from gridagent.wire import Ask, Holder, OpRequest, RankStatus, Replication, Series, Snapshot, plain
+from gridagent.wire.lanes import Part, Receipt
+
+_PIECE_BYTES = 1 << 20
+#: Timeout for sending to a buddy: a base plus a second per `_SEND_BYTES_PER_S`; less than the rank waits.
+_SEND_TIMEOUT_S, _SEND_BYTES_PER_S = 8.0, 50e6
+#: A receiver that takes no data for this long has failed.
+_STALL_S = 30.0
+#: A remote store that takes longer to list is skipped.
+_LIST_S = 5.0
+
+
+class _SeriesArgs(msgspec.Struct):
+    series: Series
+
+
+class _List(_SeriesArgs):
+    remote_ranks: set[int] | None = None  #: whose snapshots in the remote store are wanted; None: all
+
+
+class _Expect(_SeriesArgs):
+    senders: list[str]
+    tiers: list[str] = []  #: these must be usable
+    keeps_one: bool | None = None  #: a sender's snapshot replaces its last; None: as before
+
+
+class _Fetch(msgspec.Struct):
+    snapshot: Snapshot
+    node: str
+    url: str
+
+
+#: Operation kind -> the type of its args.
+KINDS: dict[str, type[msgspec.Struct]] = {
+    "snapshot.list": _List,
+    "snapshot.expect": _Expect,
+    "snapshot.fetch": _Fetch,
+    "snapshot.free": _SeriesArgs,
+}
+
+
+class Snapshots:
+    """The `Effect` of all `KINDS`. Also handles snapshot requests from ranks and other nodes."""
+
+    def __init__(
+        self,
+        snapshot_store: SnapshotStore,
+        orders: Orders,
+        node: str,
+        spool: Spool,
+        addresses: list[str],
+        trust: Path,
+    ) -> None:
+        self.snapshot_store, self._orders = snapshot_store, orders
+        self._node, self._spool, self._trust = node, spool, trust
+        self.routes = Routes("snapshots", addresses)
+        self._assemblies: dict[tuple[str, str, int, bool], Assembly] = {}  #: by sender, series, rank, wanted
+        self._storing: dict[tuple[str, int, str], asyncio.Task[None]] = {}  #: by series, rank and tier
+        self._store_errors: dict[tuple[str, int, str], str] = {}  #: why the last store failed
+        self._given_back_bytes = 0  #: no snapshot is kept until there is room for so much again
+        self._short_pid: int | None = None  #: a rank of the job that has needed the memory
+
+    def check(self, request: OpRequest) -> None:
+        """Raise `Refused` for invalid args."""
+        arguments(request, KINDS[request.kind])
+
+    async def run(self, request: OpRequest) -> Any:
+        """Run the operation: list returns the reachable `Snapshot`s, fetch copies one to the given node."""
+        match arguments(request, KINDS[request.kind]):
+            case _Expect(series, senders, tiers, keeps_one):
+                for tier in tiers:
+                    await asyncio.to_thread(self.snapshot_store.folder, tier, series)
+                self.snapshot_store.expect(series, {*senders, *self.snapshot_store.senders(series)})
+                if keeps_one is not None:
+                    self.snapshot_store.set_keeps_one(series, keeps_one)
+            case _Fetch(snapshot, node, url):
+                with await asyncio.to_thread(self._open_snapshot, snapshot) as file:
+                    if node == self._node:
+                        wanted = self.snapshot_store.path(snapshot, wanted=True)
+                        claim = MemoryClaim(snapshot.bytes, "the snapshot", wanted.parent)
+                        await asyncio.to_thread(_copy, file, snapshot.bytes, wanted, claim)
+                    else:
+                        await self._send(file, snapshot, Holder(node, url), request.deadline_s, wanted=True)
+            case _List(series, remote_ranks):
+                return [
+                    plain(stored)
+                    for tier in self.snapshot_store.roots
+                    for stored in await self._listed(tier, series, remote_ranks if tier == "remote" else None)
+                ]
+            case _SeriesArgs(series):
+                await asyncio.to_thread(self.snapshot_store.free, series)
+        return {}
+
+    async def handle_request(self, session: Session, ask: Ask) -> Any:
+        """Answer a rank's `shelf`, `room`, `draft`, `wanted` or `snapshot`. Raises `OpFailed`."""
+        try:
+            if ask.kind == "shelf":
+                series = msgspec.convert(ask.args, _SeriesArgs).series
+                return str(self.snapshot_store.shelf(series, session.owner))
+            snapshot = msgspec.convert(ask.args, Snapshot)
+            if ask.kind == "draft":
+                self._replication(session, snapshot)
+                return self.snapshot_store.open_draft(snapshot, session.owner)
+            if ask.kind == "wanted":
+                return self.snapshot_store.open_wanted(snapshot, session.owner)
+            if ask.kind == "room":
+                self._replication(session, snapshot)
+                await asyncio.to_thread(self.snapshot_store.prune, snapshot, MEMORY_KEPT - 1)
+            else:
+                await self._accept_snapshot(session, snapshot)
+        except (OSError, CheckpointError, msgspec.ValidationError) as error:
+            raise OpFailed(str(error)) from error
+        return {}
+
+    async def receive(
+        self, sender: str, snapshot: Snapshot, pieces: AsyncIterable[bytes], *, wanted: bool
+    ) -> None:
+        """Receive another node's snapshot. Raises `OSError`, or `Refused` if no operator announced it."""
+        snapshot = self._admit(sender, snapshot)
+        if not wanted:
+            await asyncio.to_thread(self._make_room_for_copy, snapshot)
+        path = self.snapshot_store.path(snapshot, wanted=wanted)
+        claim = MemoryClaim(snapshot.bytes, "the snapshot", path.parent, is_optional=not wanted)
+        with atomic_write(path) as file:
+            async for piece in pieces:
+                claim.filled(file.write(piece))
+                if file.tell() > snapshot.bytes:
+                    break
+            if file.tell() != snapshot.bytes:
+                raise Refused("bad-request", f"received {file.tell()} of {snapshot.bytes} bytes")
+        await asyncio.to_thread(self.snapshot_store.prune, snapshot, MEMORY_KEPT)
+
+    async def receive_part(
+        self, sender: str, snapshot: Snapshot, part: Part, pieces: AsyncIterable[bytes], *, wanted: bool
+    ) -> Receipt:
+        """Like `receive`, for one part."""
+        snapshot, key = self._admit(sender, snapshot), (sender, snapshot.series, snapshot.rank, wanted)
+        assembly = self._assemblies.get(key)
+        if assembly is None or assembly.number < part.upload:
+            if assembly:
+                assembly.discard()
+            path = self.snapshot_store.path(snapshot, wanted=wanted)
+            assembly = self._assemblies[key] = Assembly(part.upload, snapshot, path)
+            if not wanted:
+                try:
+                    await asyncio.to_thread(self._make_room_for_copy, snapshot)
+                except OSError:
+                    assembly.discard()
+                    raise
+        if (assembly.number, assembly.snapshot) != (part.upload, snapshot):
+            raise Refused("bad-request", "this part is not of the rank's latest upload")
+        at = part.offset
+        async for piece in pieces:
+            assembly.write(at, piece)
+            at += len(piece)
+        assembly.part_ended(part.offset, at)
+        if assembly.stored:
+            await asyncio.to_thread(self.snapshot_store.prune, snapshot, MEMORY_KEPT)
+        return Receipt(assembly.stored)
+
+    def _make_room_for_copy(self, coming: Snapshot) -> None:
+        """Raises `OSError` if this node's own job needs the room."""
+        self.snapshot_store.make_room_for_copy(coming)
+        self._check_relief()
+        MemoryClaim(coming.bytes, "the snapshot", self.snapshot_store.roots["memory"], is_optional=True)
+
+    def _give_back_if_short(self, ranks: list[RankStatus]) -> None:
+        """Delete the snapshots in memory if the ranks need it, but never while a recovery may need them."""
+        if {rank.state for rank in ranks} != {"training"} or not all(rank.connected for rank in ranks):
+            return
+        store = self.snapshot_store
+        if not (held_bytes := store.held_bytes()):
+            return
+        # In a fleet, each job has its own cgroup.
+        for pid in {rank.job: rank.pid for rank in ranks}.values():
+            if where := pressure(held_bytes, store.roots["memory"], pid):
+                self._given_back_bytes = held_bytes
+                self._short_pid = pid
+                asyncio.get_running_loop().run_in_executor(None, store.give_back)  # it may take seconds
+                text = f"{where} is short of memory: {held_bytes / 1e6:,.0f} MB of snapshots were deleted"
+                self._spool.append("note", {"text": text})
+                return
+
+    def _check_relief(self) -> None:
+        """Raise `OSError` while what was given back would have to be given back again."""
+        if self._given_back_bytes:
+            what = "keeping snapshots again"
+            folder = self.snapshot_store.roots["memory"]
+            MemoryClaim(self._given_back_bytes, what, folder, is_optional=True, pid=self._short_pid)
+            self._given_back_bytes = 0
+
+    def _admit(self, sender: str, snapshot: Snapshot) -> Snapshot:
+        if sender not in self.snapshot_store.senders(snapshot.series):
+            raise Refused(
+                "forbidden", f"{self._node} expects no snapshots from {sender}: replicate the job again"
+            )
+        return msgspec.structs.replace(snapshot, tier="memory")
+
+    def sweep(self, sessions: Sessions) -> None:
+        """Delete what ended jobs have left, and what running ones have no memory for."""
+        for key in [key for key, assembly in self._assemblies.items() if assembly.expired]:
+            self._assemblies.pop(key).discard()
+        if not self.snapshot_store.series:
+            return
+        states = {
+            (replication.series, r.state)
+            for r in map(self._orders.vetted, sessions.ranks())
+            if (replication := r.protection.replication)
+        }
+        written = {series for series, state in states if state in ("training", "standing")}
+        for series in {series for series, state in states if state == "finished"} - written:
+            self.snapshot_store.free(series)
+        with contextlib.suppress(OSError):
+            self.snapshot_store.sweep(written)
+            self._give_back_if_short(sessions.ranks())
+
+    async def _listed(self, tier: str, series: str, ranks: set[int] | None) -> list[Snapshot]:
+        try:
+            return await asyncio.wait_for(
+                asyncio.to_thread(self.snapshot_store.listed, tier, series, ranks), _LIST_S
+            )
+        except OSError:
+            return []
+
+    def _replication(self, session: Session, taken: Snapshot) -> Replication:
+        """Return the order under which a rank takes this snapshot. Raises `OpFailed` without one."""
+        replication = session.protection.replication
+        if (
+            replication is None
+            or (taken.series, taken.rank, taken.tier) != (replication.series, session.rank, "memory")
+            or not self._orders.allows(session.owner, session.job, replication)
+        ):
+            raise OpFailed("this rank is not configured to take these snapshots")
+        return replication
+
+    async def _accept_snapshot(self, session: Session, taken: Snapshot) -> None:
+        replication = self._replication(session, taken)
+        path, cadence = self.snapshot_store.take_draft(taken, session.owner), replication.cadence
+        try:
+            self._check_relief()
+            snapshot_signature.append(path, taken.name, self._trust)
+        except (OSError, CheckpointError):
+            path.unlink(missing_ok=True)
+            raise
+        taken = msgspec.structs.replace(taken, bytes=path.stat().st_size)
+        await asyncio.to_thread(self.snapshot_store.prune, taken, MEMORY_KEPT)
+        tiers = {tier: n for tier, n in (("disk", cadence.disk_steps), ("remote", cadence.remote_steps)) if n}
+        for tier, steps in tiers.items():
+            if taken.step % steps == 0:
+                self._store(session.job, path, msgspec.structs.replace(taken, tier=tier), cadence.keep)
+        if replication.buddy:
+            url, timeout_s = replication.buddy_url, _SEND_TIMEOUT_S + taken.bytes / _SEND_BYTES_PER_S
+            with path.open("rb") as file:
+                await self._send(file, taken, Holder(replication.buddy, url), timeout_s, wanted=False)
+        for tier in tiers:
+            if reason := self._store_errors.get((taken.series, taken.rank, tier)):
+                raise OpFailed(reason)
+
+    def _store(self, job: str, path: Path, snapshot: Snapshot, keep: int) -> None:
+        """Copy a snapshot to its tier in the background, one at a time: an open file pins its memory."""
+        key = (snapshot.series, snapshot.rank, snapshot.tier)
+        what = (
+            f"the snapshot of rank {snapshot.rank} of {job} at step {snapshot.step} is not on {snapshot.tier}"
+        )
+        if key in self._storing:
+            self._record_failure(key, f"{what}: the previous one is still being written")
+            return
+        file = path.open("rb")
+
+        def write() -> None:
+            with file:
+                _copy(file, snapshot.bytes, self.snapshot_store.path(snapshot))
+            self.snapshot_store.prune(snapshot, keep)
+
+        async def store() -> None:
+            try:
+                await asyncio.to_thread(write)
+                self._store_errors.pop(key, None)
+            except (OSError, OpFailed) as error:
+                self._record_failure(key, f"{what}: {error}")
+            finally:
+                del self._storing[key]
+
+        self._storing[key] = asyncio.ensure_future(store())
+
+    def _record_failure(self, key: tuple[str, int, str], why: str) -> None:
+        if key not in self._store_errors:
+            self._spool.append("note", {"text": why})
+        self._store_errors[key] = why
+
+    def _open_snapshot(self, snapshot: Snapshot) -> BinaryIO:
+        try:
+            return self.snapshot_store.path(snapshot).open("rb")
+        except FileNotFoundError as error:
+            raise OpFailed(f"the snapshot of step {snapshot.step} is no longer stored: plan again") from error
+
+    async def _send(
+        self, file: BinaryIO, snapshot: Snapshot, to: Holder, timeout_s: float, *, wanted: bool
+    ) -> None:
+        target, flow = ("wanted", Flow("urgent")) if wanted else ("kept", Flow("replication"))
+        descriptor, stop = os.dup(file.fileno()), threading.Event()  # the thread may outlive this call
+
+        def send() -> None:
+            client = PeerClient(self.routes, to, self._trust, min(timeout_s, _STALL_S), flow)
+            upload(client, f"/v1/snapshot/{target}", snapshot, descriptor, stop)
+
+        pool = ThreadPoolExecutor(1)  # its own, so that a recovery never waits for a thread
+        sent = pool.submit(send)
+        sent.add_done_callback(lambda _: os.close(descriptor))
+        try:
+            await asyncio.wait_for(asyncio.wrap_future(sent), timeout_s)
+        except (OSError, ValueError, identity.IdentityError, msgspec.MsgspecError) as error:
+            raise OpFailed(f"cannot send the snapshot to {to.node}: {str(error) or 'timed out'}") from error
+        finally:
+            stop.set()
+            pool.shutdown(wait=False)
+
+
+def _copy(file: BinaryIO, size_bytes: int, path: Path, claim: MemoryClaim | None = None) -> None:
+    """Copy no more than `size_bytes`: the file's writer may still have it open."""
+    with atomic_write(path) as out:
+        while piece := file.read(min(_PIECE_BYTES, size_bytes - out.tell())):
+            out.write(piece)
+            if claim:
+                claim.filled(len(piece))
