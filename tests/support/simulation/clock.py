@@ -28,7 +28,7 @@ _TURNS_MAX = 200
 
 
 class Clock:
-    """Holds the time, and the threads that wait."""
+    """The simulation's `job.ports.Clock`. It holds the time, and the threads that wait."""
 
     def __init__(self) -> None:
         self.now_s = BEGIN_S
@@ -46,6 +46,20 @@ class Clock:
         time.time = lambda: EPOCH_UNIX_S + self.now_s
         time.time_ns = lambda: int(1e9 * time.time())
         time.sleep = self.sleep
+
+    def monotonic_s(self) -> float:
+        return self.now_s
+
+    def unix_s(self) -> float:
+        return EPOCH_UNIX_S + self.now_s
+
+    def event(self) -> "Event":
+        return Event()
+
+    def start_thread(self, work) -> "Thread":
+        thread = Thread(work)
+        thread.start()
+        return thread
 
     def adopt_main_thread(self, process: "Process") -> None:
         self.thread = Thread(process=process)
