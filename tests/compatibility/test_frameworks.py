@@ -11,7 +11,7 @@ import pytest
 from compatibility.releases import RELEASES, unpack_code
 from support.fleets.scripts import EXAMPLES, Script, ScriptFleet, script
 
-pytestmark = [pytest.mark.matrix, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.rotating, pytest.mark.timeout(900)]
 
 
 @pytest.fixture(params=RELEASES[1:])  # the first had no adapters

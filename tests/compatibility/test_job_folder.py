@@ -45,7 +45,7 @@ def test_its_history_opens(stored) -> None:
     assert machine.data("audit", "verify")["ok"]
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_the_same_line_continues_at_the_next_step(stored, tmp_path) -> None:
     machine, training = stored
     last = training.step()

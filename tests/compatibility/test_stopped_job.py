@@ -6,7 +6,7 @@ import pytest
 
 from compatibility.releases import RELEASES, as_users_code, unpack_code
 from support.fleets.one_line import Training, workstation
-from support.marks import first_in_ci
+from support.marks import in_full, in_rotation
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -14,11 +14,12 @@ pytestmark = pytest.mark.timeout(900)
 WITH_LAUNCH = RELEASES[RELEASES.index("dc8c3c4d") :]
 #: A job of one rank ran at the level `live` in 0.3.0, and would get `checkpoint` if it began today.
 JOBS = [(script, ranks) for ranks in (2, 1) for script in ("train", "train_trainer", "train_lightning")]
+CASES = [(release, *job) for release in reversed(WITH_LAUNCH) for job in [*JOBS, ("train_plain", 2)]]
 
 
 @pytest.mark.parametrize(
     ("release", "script", "ranks"),
-    first_in_ci(*((release, *job) for release in WITH_LAUNCH for job in [*JOBS, ("train_plain", 2)])),
+    [*in_full(CASES[0]), *in_rotation(*CASES[1:])],
 )
 def test_its_losses_and_final_state_are_torchruns(tmp_path, release, script, ranks):
     installed, modules = unpack_code(release, tmp_path / "installed"), tmp_path / "modules"

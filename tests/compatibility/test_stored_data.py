@@ -12,12 +12,12 @@ from compatibility.releases import having
 from gridagent.node.checkpoint import keys, snapshot_file
 from gridagent.wire import Release, Terms
 from gridctl.trust.escrow import Escrow
-from support.marks import in_full
+from support.marks import in_rotation
 
-OLDEST, *BETWEEN, NEWEST = having("homes.tar.gz")
+*EARLIER, NEWEST = having("homes.tar.gz")
 
 
-@pytest.fixture(scope="module", params=[OLDEST, *in_full(*BETWEEN), NEWEST], ids=lambda path: path.name)
+@pytest.fixture(scope="module", params=[NEWEST, *in_rotation(*EARLIER)], ids=lambda path: path.name)
 def release(request):
     return request.param
 

@@ -36,6 +36,7 @@ def starts(gpus, tmp_path, monkeypatch) -> Path:
     return tmp_path / "starts"
 
 
+@pytest.mark.matrix
 def test_the_self_test_uses_the_jobs_own_gpus_and_forgets_that_they_were_busy(starts, monkeypatch):
     with monkeypatch.context() as busy:
         busy.setenv("SIM_MEMORY_MIB", "64")
@@ -47,6 +48,7 @@ def test_the_self_test_uses_the_jobs_own_gpus_and_forgets_that_they_were_busy(st
     assert starts.read_text().split() == ["5", "5", "5,4", "5,4"]
 
 
+@pytest.mark.matrix
 def test_the_ranks_of_a_node_share_one_timeout(starts, monkeypatch, capsys):
     monkeypatch.setenv("LOCAL_RANK", "0")
     monkeypatch.setenv("SIM_FABRIC", "silent")
@@ -57,6 +59,7 @@ def test_the_ranks_of_a_node_share_one_timeout(starts, monkeypatch, capsys):
     assert capsys.readouterr().err.count("testing level") == 1
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("uses_gpu", [True, False])
 def test_a_warm_python_makes_no_context(gpus, tmp_path, uses_gpu):
     libraries = Path(sysconfig.get_path("purelib", "posix_user", {"userbase": str(tmp_path)}))

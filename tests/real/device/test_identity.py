@@ -13,7 +13,7 @@ __all__ = ["library", "stub"]  # fixtures
 pytestmark = pytest.mark.device
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_spares_in_a_cgroup_are_found_by_their_uuids(gpus, stub, tmp_path):
     gpus.need_simulation()
     stub.set("count", 8)

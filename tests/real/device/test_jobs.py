@@ -10,7 +10,7 @@ from support.fleets.agents import wait_for
 from support.fleets.drill import drill
 from support.fleets.fleet import Job
 from support.fleets.standbys import MOMENTS, chosen, named
-from support.marks import in_full
+from support.marks import in_rotation
 
 pytestmark = pytest.mark.device
 
@@ -23,7 +23,7 @@ DDP, FSDP, HSDP, HOOKED = on_gpus("ddp"), on_gpus("fsdp"), on_gpus("hsdp", 4), o
 OTHERS = [on_gpus(kind) for kind in ("mixed", "buckets", "unused", "held", "functional")]
 
 
-@pytest.mark.parametrize("job", [DDP, *in_full(on_gpus("ring"), HSDP, *OTHERS)], ids=named)
+@pytest.mark.parametrize("job", [DDP, *in_rotation(on_gpus("ring"), HSDP, *OTHERS)], ids=named)
 def test_a_rank_moves_to_a_spare_that_sees_one_gpu_and_another_is_killed(fleet, job):
     with drill(fleet, job, "forward:2") as it:
         plan = it.do(node="n2")
@@ -36,6 +36,7 @@ def test_a_rank_moves_to_a_spare_that_sees_one_gpu_and_another_is_killed(fleet, 
         assert it.finish() == 0
 
 
+@pytest.mark.matrix
 def test_no_rank_applies_gradients_that_are_only_queued(fleet):
     """Rank 1's device never runs its all-reduce, while its host would go on to the vote."""
     with drill(fleet, HOOKED, "device:1") as it:
@@ -45,7 +46,7 @@ def test_no_rank_applies_gradients_that_are_only_queued(fleet):
         assert it.finish() == 0
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("moment", [*MOMENTS, *(f"{random.Random(n).random():.4f}" for n in range(8))])
 @pytest.mark.parametrize("job", [DDP, on_gpus("hsdp", 4, SIM_FABRIC="network")], ids=named)
 def test_a_rank_is_killed_at_any_point_of_a_step(fleet, job, moment):
@@ -58,7 +59,7 @@ def test_a_rank_is_killed_at_any_point_of_a_step(fleet, job, moment):
         assert (it.do(runbook="recover-rank").cost.steps_lost, it.finish()) == (0, 0)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("job", "moment"),
     [(FSDP, "0.6"), (DDP, "late"), (FSDP, "start"), (FSDP, "tail"), (FSDP, "0.9")],
@@ -74,7 +75,7 @@ def test_a_standby_takes_over(fleet, job, moment):
         assert it.finish() == 0
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_sharded_job_rolls_back_to_a_snapshot(fleet):
     with drill(fleet, FSDP, "backward:1") as it:
         it.do(runbook="replicate", cadence=Cadence(4))
@@ -87,7 +88,7 @@ def parallel(kind, world=3):
     return Job(kind, ("gpu",), world, script="parallel.py")
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("job", "moment"),
     [(parallel("ddp"), "backward"), (parallel("hsdp", 4), "tail"), (parallel("pipeline"), "forward")],
@@ -102,12 +103,13 @@ def test_a_job_without_votes_goes_back_to_its_snapshot(fleet, job, moment):
         it.finish()
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("job", "moment", "source"),
     [
         (parallel("ddp"), "tail", "memory"),
-        *in_full((parallel("ddp"), "backward", "replica"), (parallel("hsdp", 4), "backward", "replica")),
-        *in_full((parallel("ddp"), "voted", "memory")),
+        *in_rotation((parallel("ddp"), "backward", "replica"), (parallel("hsdp", 4), "backward", "replica")),
+        *in_rotation((parallel("ddp"), "voted", "memory")),
     ],
     ids=named,
 )
@@ -120,6 +122,7 @@ def test_a_job_that_sends_its_state_once_goes_back_only_for_a_death_in_the_updat
         it.finish()
 
 
+@pytest.mark.matrix
 def test_a_job_whose_kernels_are_not_deterministic_moves_within_its_noise(fleet):
     with drill(fleet, parallel("noisy"), "backward:1") as it:
         it.stop_voting(1000)
@@ -133,7 +136,7 @@ def test_a_job_whose_kernels_are_not_deterministic_moves_within_its_noise(fleet)
         assert it.run_of(it.do(node="n3")).proof == "noise"
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("kind", ["tensor", "pipeline", "expert", "zero", "fsdp-eval"])
 def test_other_parallelisms_swap_and_fail_over(fleet, kind):
     with drill(fleet, Job(kind, ("gpu",), script="parallel.py"), "backward:2") as it:
@@ -145,7 +148,7 @@ def test_other_parallelisms_swap_and_fail_over(fleet, kind):
         assert it.finish() == 0
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_job_shrinks(fleet):
     with drill(fleet, DDP, "late:1", spares=0) as it:
         it.strike(1)
@@ -155,7 +158,7 @@ def test_a_job_shrinks(fleet):
         assert trace.digests[0]["parameters"] == trace.digests[2]["parameters"]
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_job_grows_again(fleet):
     with drill(fleet, DDP, "late:1") as it:
         it.strike(1)
@@ -167,7 +170,7 @@ def test_a_job_grows_again(fleet):
         assert trace.digests[1]["rng"] == control.digests[1]["rng"]
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("per_node", [2, 8])
 def test_a_whole_node_moves_to_a_whole_spare_node(fleet, monkeypatch, per_node):
     monkeypatch.setattr(fleet, "per_node", per_node)
@@ -181,7 +184,7 @@ def test_a_whole_node_moves_to_a_whole_spare_node(fleet, monkeypatch, per_node):
         assert it.finish() == 0
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_one_rank_moves_to_a_free_gpu_of_its_node(fleet, monkeypatch):
     with drill(fleet, DDP, spares=0, attempts=False) as it:
         monkeypatch.setattr(fleet, "spare_env", {"CUDA_VISIBLE_DEVICES": "1"})
@@ -195,7 +198,7 @@ def test_one_rank_moves_to_a_free_gpu_of_its_node(fleet, monkeypatch):
         assert it.finish() == 0
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("fabric", ["corrupt", "down", "silent"])
 def test_a_spare_with_a_broken_fabric_is_found_before_the_job_pauses(fleet, gpus, monkeypatch, fabric):
     gpus.need_simulation()
@@ -207,7 +210,7 @@ def test_a_spare_with_a_broken_fabric_is_found_before_the_job_pauses(fleet, gpus
         assert it.finish() == 0
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_gpu_without_room_for_the_next_communicator_is_named(fleet, gpus):
     gpus.need_simulation()
     with drill(fleet, on_gpus("ddp", SIM_MEMORY_MIB="200")) as it:
@@ -219,6 +222,7 @@ def test_a_gpu_without_room_for_the_next_communicator_is_named(fleet, gpus):
         assert it.finish() == 0
 
 
+@pytest.mark.matrix
 def test_a_rank_that_leaves_its_node_alone_is_not_called_bit_identical(fleet, gpus, monkeypatch):
     monkeypatch.setattr(fleet, "per_node", 2)
     with drill(fleet, on_gpus("ddp", 4), "forward:3", spares=2) as it:

@@ -8,7 +8,7 @@ import pytest
 
 from support.fleets.command_line import COMMAND, environment
 
-pytestmark = [pytest.mark.device, pytest.mark.matrix, pytest.mark.timeout(2000)]
+pytestmark = [pytest.mark.device, pytest.mark.rotating, pytest.mark.timeout(2000)]
 
 
 @pytest.mark.parametrize(("count", "ranks_per_node"), [(2, 1), (8, 2)])

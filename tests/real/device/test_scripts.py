@@ -21,7 +21,7 @@ def fleet(gpus):
         yield made
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("which", [LIGHTNING, DDP], ids=str)
 def test_rank_0_leaves_and_another_is_killed_while_the_job_evaluates(fleet, which):
     with script(fleet, which) as it:
@@ -30,7 +30,7 @@ def test_rank_0_leaves_and_another_is_killed_while_the_job_evaluates(fleet, whic
         it.assert_identical(repeats=True)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("which", [DDP, FSDP, LIGHTNING], ids=str)
 def test_a_standby_takes_over(fleet, which):
     with script(fleet, which) as it:
@@ -38,7 +38,7 @@ def test_a_standby_takes_over(fleet, which):
         it.assert_identical()
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("which", [FSDP, DDP, LIGHTNING], ids=str)
 def test_the_job_resumes_from_a_checkpoint(fleet, which):
     with script(fleet, which) as it:
@@ -46,6 +46,7 @@ def test_the_job_resumes_from_a_checkpoint(fleet, which):
         it.assert_continued()
 
 
+@pytest.mark.rotating
 def test_no_proof_runs_beside_a_job_that_talks_to_a_vllm_server(fleet, tmp_path):
     client = "module = sys.modules['vllm_client'] = type(sys)('vllm_client')\n"
     client += "module.VLLMClient = type('VLLMClient', (), {})\n"
@@ -62,14 +63,14 @@ def test_no_proof_runs_beside_a_job_that_talks_to_a_vllm_server(fleet, tmp_path)
         assert data(it.home.state, "sql", "SELECT * FROM proofs") == []
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_rank_with_side_streams_moves(fleet):
     with script(fleet, Script(JOBS / "gpu_side_stream.py")) as it:
         it.swap(rank=1)
         it.assert_identical()
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_recovery_adds_few_waits_for_the_device_to_a_step(fleet, gpus):
     gpus.need_simulation()
 

@@ -9,10 +9,10 @@ import pytest
 from gridagent.wire import RankStatus, SessionReport
 from support.fleets.agents import DEADLINE_S, Agent, wait_for
 from support.fleets.fleet import Job, Run, TrainingFleet, assert_same
-from support.marks import in_full
+from support.marks import in_rotation
 
 #: Where one of three ranks loses its groups.
-MOMENTS = ["backward", "vote", "voted", *in_full("start", "forward", "late", "memory", "tail")]
+MOMENTS = ["backward", "vote", "voted", *in_rotation("start", "forward", "late", "memory", "tail")]
 
 
 def disturbed(job: Job, *words: str, **environment: str) -> Job:
@@ -36,7 +36,7 @@ def test_broken_process_groups_lose_no_step_and_stay_bit_identical(
         assert log.count(f"rank {rank} is blocked") == 2, log
 
 
-@pytest.mark.parametrize("moment", ["backward", *in_full("voted", "forward", "vote")])
+@pytest.mark.parametrize("moment", ["backward", *in_rotation("voted", "forward", "vote")])
 def test_accumulation_clipping_and_a_grad_scaler(trained: TrainingFleet, moment: str) -> None:
     """An accumulation window has three batches and may span two epochs; one step overflows."""
     job = Job("mixed", steps=24)
@@ -45,7 +45,8 @@ def test_accumulation_clipping_and_a_grad_scaler(trained: TrainingFleet, moment:
     assert_same(run, run.finish(), trained.control(job))
 
 
-@pytest.mark.parametrize("args", [("between",), *in_full(((),))], ids=str)
+@pytest.mark.rotating
+@pytest.mark.parametrize("args", [("between",), *in_rotation(((),))], ids=str)
 def test_a_step_left_before_its_backward_pass_is_repeated_under_no_sync(
     trained: TrainingFleet, args: tuple[str, ...]
 ) -> None:
@@ -54,6 +55,7 @@ def test_a_step_left_before_its_backward_pass_is_repeated_under_no_sync(
     assert_same(run, run.finish(), trained.control(job))
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("args", [(), ("swallowing",)], ids=str)
 def test_an_aborted_backward_pass_stops_early(trained: TrainingFleet, args: tuple[str, ...]) -> None:
     job = Job("deep", args, steps=16, script="reducers.py")
@@ -63,6 +65,7 @@ def test_an_aborted_backward_pass_stops_early(trained: TrainingFleet, args: tupl
     assert len((run.folder / "ends-1.txt").read_text()) == job.steps
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(("args", "moment"), [((), "start"), (("norm",), "buffers")], ids=str)
 def test_a_step_that_is_aborted_at_its_start_computes_nothing(
     trained: TrainingFleet, args: tuple[str, ...], moment: str
@@ -74,6 +77,7 @@ def test_a_step_that_is_aborted_at_its_start_computes_nothing(
     assert len((run.folder / "forwards-1.txt").read_text()) == job.steps
 
 
+@pytest.mark.rotating
 def test_a_replica_that_is_frozen_in_the_aborted_step_is_left_alone(
     trained: TrainingFleet,
 ) -> None:
@@ -84,11 +88,11 @@ def test_a_replica_that_is_frozen_in_the_aborted_step_is_left_alone(
 
 
 KINDS = [
-    Job("ddp", ("torchdata",), steps=24),
-    Job("scaler", ("float16",), steps=24),
-    Job("fsdp", steps=24),
-    Job("late_group", ("3",), steps=24),  # the script itself reduces within the step
-    *in_full(
+    Job("fsdp"),
+    *in_rotation(
+        Job("ddp", ("torchdata",), steps=24),
+        Job("scaler", ("float16",), steps=24),
+        Job("late_group", ("3",), steps=24),  # the script itself reduces within the step
         Job("twice", steps=24, script="reducers.py"),
         Job("seldom", steps=24, script="reducers.py"),
         Job("compiled", steps=24, script="reducers.py"),
@@ -130,9 +134,9 @@ def wait_stalled(run: Run) -> None:
 @pytest.mark.parametrize(
     ("moment", "world"),
     [
-        ("start", 3),
         ("tail", 4),
-        *in_full(("vote", 3), ("backward", 3), ("voted", 3), ("forward", 4), ("late", 4), ("memory", 4)),
+        *in_rotation(("start", 3), ("vote", 3), ("backward", 3), ("voted", 3)),
+        *in_rotation(("forward", 4), ("late", 4), ("memory", 4)),
     ],
 )
 def test_survivors_of_a_killed_rank_stall_and_exit_if_it_is_not_replaced(
@@ -150,6 +154,7 @@ def test_survivors_of_a_killed_rank_stall_and_exit_if_it_is_not_replaced(
         assert "Traceback" not in log
 
 
+@pytest.mark.matrix
 def test_a_stalled_rank_answers_describe(trained: TrainingFleet) -> None:
     """The rank answers at once, and the gradients of the aborted step are not a blocker."""
     run = kill(trained, Job("ddp", steps=24), "late")
@@ -164,6 +169,7 @@ def test_a_stalled_rank_answers_describe(trained: TrainingFleet) -> None:
         holder.process.wait(DEADLINE_S)
 
 
+@pytest.mark.rotating
 def test_a_collective_after_the_vote_cannot_be_repeated(trained: TrainingFleet) -> None:
     """Rank 1 dies before the collective; the others have applied the step, and log that as they exit."""
     run = kill(trained, Job("reduced", steps=24), "tail")
@@ -174,6 +180,7 @@ def test_a_collective_after_the_vote_cannot_be_repeated(trained: TrainingFleet) 
         assert "which cannot be repeated; exiting so that the scheduler can requeue the job" in log
 
 
+@pytest.mark.rotating
 def test_a_failed_exchange_of_the_ddp_bucket_layout_cannot_be_repeated(trained: TrainingFleet) -> None:
     """DDP exchanges it once, before its second forward. The ranks that miss it exit at once."""
     job = disturbed(Job("buckets", steps=24), "fault=drop:start:1:1", GRIDAGENT_HOLD_S="6")
@@ -185,6 +192,7 @@ def test_a_failed_exchange_of_the_ddp_bucket_layout_cannot_be_repeated(trained: 
     assert "DDP's exchange" in (run.folder / "rank-1.log").read_text()
 
 
+@pytest.mark.rotating
 def test_without_attempts_a_dead_rank_fails_all_others(trained: TrainingFleet) -> None:
     run = trained.start(Job("ddp", ("fault=kill:late:9:1",), steps=24), hold=None)
     assert run.ranks.pop(1).process.wait(DEADLINE_S) == -signal.SIGKILL
@@ -201,7 +209,7 @@ def test_a_wrong_argument_raises_and_is_not_taken_for_a_dead_peer(trained, where
     assert "is blocked" not in run.logs()
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_swap_of_a_script_that_makes_attempts(trained: TrainingFleet) -> None:
     """The spare warms up in the same script; afterwards its steps are attempts like all others'."""
     job = Job("mixed", steps=36)

@@ -10,6 +10,7 @@ import pytest
 
 from support.fleets import forkserver
 from support.fleets.agents import DEADLINE_S, free_port
+from support.marks import in_rotation
 
 
 def run(folder: Path, backend: str, agents: tuple[bool, bool]) -> list[Any]:
@@ -36,7 +37,7 @@ def run(folder: Path, backend: str, agents: tuple[bool, bool]) -> list[Any]:
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize("backend", ["gloo", "", "cpu:gloo"])
+@pytest.mark.parametrize("backend", ["gloo", *in_rotation("", "cpu:gloo")])
 def test_groups_are_wrapped_and_behave_as_without_an_agent(tmp_path: Path, backend: str) -> None:
     *plain, log = run(tmp_path / "plain", backend, (False, False))
     *ours, _ = run(tmp_path / "ours", backend, (True, True))

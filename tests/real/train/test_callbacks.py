@@ -9,11 +9,12 @@ import pytest
 
 from gridagent.inject.gridagent_levels import self_test, stack
 from gridagent.runner.hook import with_hook
-from support.marks import first_in_ci
+from support.marks import in_full, in_rotation
 
 JOB = Path(__file__).parents[2] / "support" / "jobs" / "resumed_by_callback.py"
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("framework", ["trainer", "lightning"])
 def test_a_resume_from_any_step_gives_the_undisturbed_weights_and_files(tmp_path, framework) -> None:
     done = subprocess.run([sys.executable, JOB, framework], cwd=tmp_path, capture_output=True, text=True)
@@ -31,14 +32,11 @@ def _in_a_rank(tmp_path, monkeypatch) -> None:
 @pytest.mark.usefixtures("_in_a_rank")
 @pytest.mark.parametrize(
     ("level", "framework"),
-    first_in_ci(
-        ("live", "Session"),
-        ("live", "Trainer"),
-        ("live", "Lightning"),
-        ("checkpoint", "Session"),
-        ("checkpoint", "Trainer"),
-        ("checkpoint", "Lightning"),
-    ),
+    [
+        *in_full(("live", "Session")),
+        *in_rotation(("live", "Trainer"), ("live", "Lightning")),
+        *in_rotation(("checkpoint", "Session"), ("checkpoint", "Trainer"), ("checkpoint", "Lightning")),
+    ],
 )
 def test_the_self_test_passes_here_and_runs_once(level, framework, capsys) -> None:
     for _ in range(2):

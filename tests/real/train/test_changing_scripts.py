@@ -7,7 +7,7 @@ import pytest
 from support.fleets.forkserver import JOBS
 from support.fleets.scripts import Script, ScriptFleet, script
 from support.generated_scripts import generate
-from support.marks import in_full
+from support.marks import in_rotation
 
 KINDS = {
     "trainer": ("clipping", "metrics", "dated"),
@@ -26,7 +26,7 @@ def fleet():
         yield made
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     "which",
     [
@@ -45,7 +45,7 @@ def test_rank_0_is_swapped_and_another_is_killed(fleet, which):
         assert len({path.relative_to(it.run.folder).parts[1] for path in saved}) == ("dated" in which.args)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_spare_has_the_jobs_pythonpath(tmp_path):
     (tmp_path / "only_on_the_path.py").write_text("SCALE = 3.0")
     which = Script(JOBS / "changing_loop.py", ("imported",), world=2, env=(("PYTHONPATH", str(tmp_path)),))
@@ -55,7 +55,8 @@ def test_a_spare_has_the_jobs_pythonpath(tmp_path):
         it.assert_identical()
 
 
-@pytest.mark.parametrize("seed", [0, *in_full(*range(1, 20))])
+@pytest.mark.matrix
+@pytest.mark.parametrize("seed", [0, *in_rotation(*range(1, 20))])
 def test_a_generated_script_survives_a_swap_and_a_kill(fleet, tmp_path, seed):
     (path := tmp_path / "train.py").write_text(generate(seed, hidden=False).text)
     with script(fleet, Script(path, world=2)) as it:

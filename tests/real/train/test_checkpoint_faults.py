@@ -36,7 +36,7 @@ from support.fleets.checkpoint_fleet import (
     connect_server,
     server_pid,
 )
-from support.marks import in_full
+from support.marks import in_rotation
 from support.services.s3 import ceph, moto
 
 FURTHER = FURTHER_TIERS
@@ -60,7 +60,7 @@ runpy.run_module("gridagent.node.checkpoint", run_name="__main__")
 """
 
 
-@pytest.fixture(scope="module", params=[moto, *in_full(ceph)])
+@pytest.fixture(scope="module", params=[moto, *in_rotation(ceph)])
 def fleet(request: pytest.FixtureRequest) -> Iterator[CheckpointFleet]:
     with checkpoint_fleet(request.param) as made:
         yield made
@@ -92,8 +92,8 @@ def store(rank: Rank, file: Path | str, content: bytes | None) -> None:
         rank.fleet.s3.put_object(Bucket=BUCKET, Key=file, Body=content)
 
 
-@pytest.mark.parametrize("tier", ["disk", *FURTHER])
 @pytest.mark.matrix
+@pytest.mark.parametrize("tier", ["disk", *FURTHER])
 def test_each_file_damaged_in_each_way(rank: Rank, tier: str) -> None:
     before = rank.spread(*FURTHER)
     shared = stored(rank, tier)
@@ -119,7 +119,7 @@ def test_each_file_damaged_in_each_way(rank: Rank, tier: str) -> None:
         store(rank, file, files[file])
 
 
-@pytest.mark.parametrize("gone", [(1, 2), *in_full([1, 3], [1, 4], [2, 3], [2, 4], [3, 4])], ids=str)
+@pytest.mark.parametrize("gone", [(1, 2), *in_rotation([1, 3], [1, 4], [2, 3], [2, 4], [3, 4])], ids=str)
 def test_erasure_coding_survives_as_many_lost_hosts_as_it_has_parity(rank: Rank, gone: Any) -> None:
     item = rank.spread("erasure")
     hosts = [rank.fleet.node(number) for number in (*gone, min({1, 2, 3, 4} - set(gone)))]
@@ -209,7 +209,7 @@ def dying(rank: Rank, fatal: int) -> Iterator[None]:
             yield
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("stride", [7, 1])
 def test_kill_9_at_every_write_of_two_saves_and_a_removal(rank: Rank, stride: int) -> None:
     rank.save()

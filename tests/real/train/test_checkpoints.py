@@ -23,7 +23,7 @@ from support.fleets.drill import ENDLESS, drill
 from support.fleets.exposures import await_windows
 from support.fleets.fleet import Job
 from support.fleets.standbys import YES
-from support.marks import in_full
+from support.marks import in_rotation
 
 
 @pytest.fixture(scope="module")
@@ -69,7 +69,7 @@ def test_a_checkpoint_is_verified_and_resumes_bit_identically_after_a_disk_is_lo
         await_windows(it.home, held)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_job_without_blake3_has_another_hash_whose_digests_are_not_compared(fleet: CheckpointFleet) -> None:
     with drill(fleet, Job(env=(("RECORD_WITHOUT", "blake3"),)), spares=0) as it:
         do(it, "start", "--every", "10", *YES)
@@ -92,7 +92,8 @@ KINDS = [
 ]
 
 
-@pytest.mark.parametrize("job", [Job("fsdp"), *in_full(*KINDS)], ids=lambda job: job.kind)
+@pytest.mark.matrix
+@pytest.mark.parametrize("job", [Job("fsdp"), *in_rotation(*KINDS)], ids=lambda job: job.kind)
 def test_with_auto_a_requeued_job_resumes_by_itself(fleet: CheckpointFleet, job: Job) -> None:
     with drill(fleet, job, spares=0, policy="auto = true\n") as it:
         # Not 10: there the loss of "mixed" is infinite, which a restore's probe step refuses.
@@ -102,7 +103,7 @@ def test_with_auto_a_requeued_job_resumes_by_itself(fleet: CheckpointFleet, job:
         is_identical(it, checkpoint.step)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_an_automatic_restore_that_could_not_begin_does_so_once_it_can(fleet: CheckpointFleet) -> None:
     def count(words):
         return sum(words in record.data.get("text", "") for record in read(it.home.journal))
@@ -118,7 +119,7 @@ def test_an_automatic_restore_that_could_not_begin_does_so_once_it_can(fleet: Ch
         assert count("is not restored yet") == 1
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("world", [2, 1, 4])
 def test_fsdp_resumes_on_another_world_size(fleet: CheckpointFleet, world: int) -> None:
     with drill(fleet, Job("gathered", script="spoilt.py"), spares=0) as it:
@@ -132,7 +133,7 @@ def test_fsdp_resumes_on_another_world_size(fleet: CheckpointFleet, world: int) 
         assert (taken(it).world_size, it.job_view().state) == (world, "training")
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize(("before", "after"), [("hsdp", "hsdp"), ("fsdp", "hsdp")])
 def test_a_node_gets_all_keys_only_if_the_mesh_has_changed(fleet: CheckpointFleet, before, after) -> None:
     with drill(fleet, Job(before, world=4), spares=0) as it:
@@ -170,7 +171,7 @@ def test_restore_falls_back_to_the_last_good_checkpoint(fleet: CheckpointFleet, 
         is_identical(it, damaged.step - 10)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_timed_checkpoints_continue_after_a_swap_and_a_killed_server(fleet: CheckpointFleet) -> None:
     with drill(fleet, Job()) as it:
         do(it, "start", "--every", "0.5s", "--keep", "2", *YES)
@@ -201,7 +202,7 @@ def test_timed_checkpoints_continue_after_a_swap_and_a_killed_server(fleet: Chec
         assert it.finish() == 0
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_hung_checkpoint_server_stalls_training_once_and_is_reported(fleet: CheckpointFleet) -> None:
     with drill(fleet, Job(), spares=0) as it:
         do(it, "start", "--every", "10", *YES)
@@ -242,7 +243,7 @@ def test_no_key_goes_to_another_tenant_or_an_unattested_node_or_from_a_retired_e
         assert it.job_view().state == "resuming"
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_the_last_restore_decides_what_is_abandoned_and_keeps_the_schedule(fleet: CheckpointFleet) -> None:
     with drill(fleet, Job("forgetful", world=2, script="spoilt.py"), spares=0) as it:
         do(it, "start", "--every", "10", "--keep", "50", *YES)
@@ -261,7 +262,7 @@ def test_the_last_restore_decides_what_is_abandoned_and_keeps_the_schedule(fleet
         assert do(it, "show")["id"] == late.id
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_restore_does_not_skip_a_checkpoint_on_an_unreachable_node(fleet: CheckpointFleet) -> None:
     with drill(fleet, Job(world=2), spares=0) as it:
         do(it, "start", "--every", "10", "--keep", "50", *YES)
@@ -277,7 +278,7 @@ def test_restore_does_not_skip_a_checkpoint_on_an_unreachable_node(fleet: Checkp
         assert do(it, "restore", *YES)[-1]["checkpoint"] == newest.id
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_rollback_to_a_snapshot_abandons_later_checkpoints(fleet: CheckpointFleet) -> None:
     with drill(fleet, Job("fsdp"), spares=0) as it:
         it.do(runbook="replicate", cadence=Cadence(5, 5, keep=1000))

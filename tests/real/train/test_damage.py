@@ -4,7 +4,7 @@ import pytest
 
 from gridagent.train.transport.pieces import CHUNK_BYTES
 from support.fleets.fleet import Job, TrainingFleet, assert_same
-from support.marks import in_full
+from support.marks import in_rotation
 
 WIDE = Job("wide", steps=24)
 
@@ -26,12 +26,13 @@ MORE = {
 }
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("damage", "job", "named"),
     [
         *((damage, *rest) for damage, rest in [*DAMAGE.items(), *SHARDED.items()]),
         ("", Job("stubborn"), ("cannot load the received state: AssertionError: not in this room",)),
-        *in_full(*MORE.values()),
+        *in_rotation(*MORE.values()),
     ],
     ids=[*DAMAGE, *(f"fsdp-{damage}" for damage in SHARDED), "the-script-refuses", *MORE],
 )

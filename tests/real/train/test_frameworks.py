@@ -14,7 +14,7 @@ from gridctl.model.plans import Plan
 from support.fleets.forkserver import JOBS
 from support.fleets.scripts import EXAMPLES, RESTARTS, UNATTENDED, Script, ScriptFleet, script
 from support.fleets.swap_fleet import wait_for
-from support.marks import in_full
+from support.marks import in_rotation
 
 PLAIN = "Plain loop, stock DataLoader"  # test_plain_loops.py has more of these
 ROWS = {
@@ -45,7 +45,7 @@ def supports(record_property, row):
     return note
 
 
-@pytest.mark.parametrize("row", [*in_full(PLAIN), *(row for row in ROWS if row != PLAIN)])
+@pytest.mark.parametrize("row", [*in_rotation(PLAIN), *(row for row in ROWS if row != PLAIN)])
 def test_rank_0_leaves_mid_epoch_and_another_is_killed(fleet, row, supports):
     supports("swap", "kill")
     with script(fleet, ROWS[row]) as it:
@@ -55,7 +55,7 @@ def test_rank_0_leaves_mid_epoch_and_another_is_killed(fleet, row, supports):
 
 
 @rows
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_rank_leaves_at_an_epochs_end_and_rank_0_is_killed(fleet, row):
     with script(fleet, ROWS[row]) as it:
         it.swap(rank=1, phase=0)
@@ -64,7 +64,7 @@ def test_a_rank_leaves_at_an_epochs_end_and_rank_0_is_killed(fleet, row):
 
 
 @rows
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_standby_takes_over(fleet, row, supports):
     supports("standby")
     with script(fleet, ROWS[row]) as it:
@@ -73,7 +73,7 @@ def test_a_standby_takes_over(fleet, row, supports):
 
 
 @rows
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_the_job_resumes_from_a_checkpoint(fleet, row, supports):
     supports("checkpoint")
     with script(fleet, ROWS[row]) as it:
@@ -82,7 +82,7 @@ def test_the_job_resumes_from_a_checkpoint(fleet, row, supports):
 
 
 @rows
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_the_job_is_restarted_in_place(fleet, row, supports):
     supports("restart")
     with script(fleet, replace(ROWS[row], options=RESTARTS, world=2), UNATTENDED) as it:
@@ -91,14 +91,14 @@ def test_the_job_is_restarted_in_place(fleet, row, supports):
 
 @pytest.mark.parametrize("row", [row for row in ROWS if "Plain" not in row])
 @pytest.mark.parametrize("moment", ["collective", "ended"])
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_rank_is_killed_while_the_job_logs_or_evaluates(fleet, row, moment):
     with script(fleet, ROWS[row]) as it:
         it.recover(rank=0, moment=moment, phase=6)
         it.assert_identical(repeats=True)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("which", "moment"),
     [
@@ -130,7 +130,7 @@ BUSY = [
 
 @pytest.mark.parametrize("busy", BUSY, ids=str)
 @pytest.mark.parametrize(("swap_phase", "kill_phase"), [(3, 0), (0, 6)])
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_callbacks_means_and_schedules_move(fleet, busy, swap_phase, kill_phase):
     with script(fleet, busy) as it:
         it.swap(rank=0, phase=swap_phase)
@@ -139,7 +139,7 @@ def test_callbacks_means_and_schedules_move(fleet, busy, swap_phase, kill_phase)
         it.assert_identical(repeats=busy is BUSY[1])
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_global_that_changes_and_cannot_move_is_unverified(fleet):
     with script(fleet, Script(JOBS / "busy_trainer.py", ("unmoved",), auto=True)) as it:
         it.spare()
@@ -149,7 +149,7 @@ def test_a_global_that_changes_and_cannot_move_is_unverified(fleet):
 
 
 @rows
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_the_job_rolls_back_to_a_snapshot(fleet, row):
     with script(fleet, ROWS[row]) as it:
         it.spare()
@@ -160,7 +160,7 @@ def test_the_job_rolls_back_to_a_snapshot(fleet, row):
         it.assert_identical(repeats=True)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_an_unknown_release_is_trusted_once_it_is_proved(fleet):
     which = Script(JOBS / "other_release.py", ("number",), auto=True)
     with script(fleet, which, "[proofs]\nbefore_moves = false") as it:
@@ -173,7 +173,7 @@ def test_an_unknown_release_is_trusted_once_it_is_proved(fleet):
         it.assert_identical()
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_release_that_has_renamed_a_method_warns_and_is_restarted():
     which = Script(JOBS / "other_release.py", ("method",), auto=True, world=2, options=RESTARTS)
     with closing(ScriptFleet(modules=())) as fleet, script(fleet, which, UNATTENDED) as it:
@@ -190,7 +190,7 @@ def test_a_release_that_has_renamed_a_method_warns_and_is_restarted():
         assert (it.run.folder / "rank-1.log").read_text().count(warning) == 2
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.alone
 @pytest.mark.timeout(3600)
 def test_distilgpt2_loses_three_processes_and_no_step(monkeypatch):

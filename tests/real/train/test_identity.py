@@ -3,14 +3,13 @@
 import pytest
 
 from support.fleets.fleet import Job, TrainingFleet, assert_same
-from support.marks import in_full
+from support.marks import in_rotation
 
-KINDS = [
-    *(Job("ddp"), Job("ddp", ("torchdata",)), Job("fsdp"), Job("late_group", ("3",)), Job("held")),
-    *(Job("accumulate"), Job("scaler", ("bfloat16",)), Job("compiled", script="reducers.py")),
-]
+KINDS = [Job("ddp"), Job("fsdp")]
 #: For `make matrix`.
 MORE_KINDS = [
+    *(Job("ddp", ("torchdata",)), Job("late_group", ("3",)), Job("held")),
+    *(Job("accumulate"), Job("scaler", ("bfloat16",)), Job("compiled", script="reducers.py")),
     *(Job(kind) for kind in ("ema", "buckets", "unused", "functional")),
     *(Job(kind) for kind in ("two_ddp", "static", "attributes")),
     *(Job("optimizers", (name,)) for name in ("sgd", "adam", "rmsprop", "fused", "tensor_lr")),
@@ -23,7 +22,7 @@ MORE_KINDS = [
 @pytest.mark.quick
 @pytest.mark.parametrize(
     "job",
-    [*KINDS, *in_full(*MORE_KINDS)],
+    [*KINDS, *in_rotation(*MORE_KINDS)],
     ids=lambda job: "-".join((job.kind, *job.args)),
 )
 def test_a_rank_moves_and_nothing_else_changes(trained: TrainingFleet, job: Job) -> None:
@@ -47,7 +46,7 @@ def test_rank_0_leaves_and_a_group_is_made_afterwards(trained: TrainingFleet) ->
     assert_same(run, run.finish(), trained.control(run.job))
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("job", [Job("hsdp", world=4), Job("ddp", world=4)], ids=lambda job: job.kind)
 def test_two_of_four_ranks_leave_at_one_boundary(trained: TrainingFleet, job: Job) -> None:
     run = trained.start(job)
@@ -57,7 +56,8 @@ def test_two_of_four_ranks_leave_at_one_boundary(trained: TrainingFleet, job: Jo
     assert_same(run, run.finish(), trained.control(run.job))
 
 
-@pytest.mark.parametrize("kind", ["ddp", *in_full("fsdp")])
+@pytest.mark.matrix
+@pytest.mark.parametrize("kind", ["ddp", *in_rotation("fsdp")])
 def test_a_second_swap_moves_the_coordinator_of_the_first(trained: TrainingFleet, kind: str) -> None:
     """Rank 0 hosted the store of generation 1 and leaves in the swap to generation 2."""
     run = trained.start(Job(kind))
@@ -68,6 +68,7 @@ def test_a_second_swap_moves_the_coordinator_of_the_first(trained: TrainingFleet
     assert_same(run, run.finish(), trained.control(run.job))
 
 
+@pytest.mark.matrix
 def test_a_group_created_during_the_handover_aborts_it(trained: TrainingFleet) -> None:
     run = trained.start(Job("late_group", ("15",)))
     report = trained.handover(run, [1]).swap()
@@ -76,6 +77,7 @@ def test_a_group_created_during_the_handover_aborts_it(trained: TrainingFleet) -
     assert_same(run, run.finish(), trained.control(run.job))
 
 
+@pytest.mark.matrix
 def test_after_an_aborted_swap_the_next_one_succeeds(trained: TrainingFleet) -> None:
     run = trained.start(Job("fsdp"))
     first = trained.handover(run, [2], damage="bit", then=20).swap()
@@ -85,6 +87,7 @@ def test_after_an_aborted_swap_the_next_one_succeeds(trained: TrainingFleet) -> 
     assert_same(run, run.finish(), trained.control(run.job))
 
 
+@pytest.mark.matrix
 def test_cancelled_after_it_was_prepared(trained: TrainingFleet) -> None:
     run = trained.start(Job("ddp"))
     handover = trained.handover(run, [1])
@@ -94,7 +97,7 @@ def test_cancelled_after_it_was_prepared(trained: TrainingFleet) -> None:
     assert_same(run, run.finish(), trained.control(run.job))
 
 
-@pytest.mark.matrix  # the demo starts its processes in the same way
+@pytest.mark.rotating  # the demo starts its processes in the same way
 def test_through_gridagent_exec_and_park(trained: TrainingFleet) -> None:
     """Every process starts as an operator starts it, without the fork server. Training is never paused."""
     run = trained.start(Job("ddp", steps=400), execute=True)

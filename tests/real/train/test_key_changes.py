@@ -32,7 +32,7 @@ from support.fleets.fleet import Job
 from support.fleets.standbys import YES
 from support.services.root_key import PASSPHRASE, authority_with_root_key
 
-pytestmark = pytest.mark.matrix
+pytestmark = pytest.mark.rotating
 
 
 @pytest.fixture

@@ -105,7 +105,7 @@ def test_the_limit_on_open_files_is_raised_or_named() -> None:
     assert "cannot raise its limit of 1000: restart it with at least" in said
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_agents_relay_all_key_exchanges_a_few_at_a_time(world: Fleet, crowd: Crowd) -> None:
     agents = {"chair": world.agent("n1").start(), "others": world.agent("n2").start()}
     chair = wire.Member("survivor", RANKS, "n1", agents["chair"].url, "chair")
@@ -145,7 +145,7 @@ def test_agents_relay_all_key_exchanges_a_few_at_a_time(world: Fleet, crowd: Cro
     assert crowd.cut().outcome == "commit"
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.timeout(900)
 def test_a_swap_among_16_ranks_is_bit_identical() -> None:
     job = Job("ddp", args=("attempt",), world=16, steps=80)
@@ -173,7 +173,7 @@ def test_a_swap_among_16_ranks_is_bit_identical() -> None:
             client.close()
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_hard_limit_on_open_files_blocks_the_plan(crashing: CrashFleet) -> None:
     with watched(crashing, Job("ddp", steps=5000), "kill:late:4999:1") as (client, run):
         run.pace(0.2)

@@ -23,7 +23,6 @@ from support.fleets.launched import (
 )
 from support.fleets.swap_fleet import wait_for
 
-matrix = pytest.mark.matrix
 RESTARTS = "--max-restarts=1"
 EXIT_BARRIER_S = 300
 
@@ -77,7 +76,7 @@ GRID = {
 }
 
 
-@matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("name", GRID)
 def test_a_kill_a_swap_and_a_standby(fleet: LaunchedFleet, name: str) -> None:
     line, ranks, form = GRID[name]
@@ -92,14 +91,13 @@ def test_a_kill_a_swap_and_a_standby(fleet: LaunchedFleet, name: str) -> None:
         ends_well(it)
 
 
-@matrix
 def test_standalone_survives_a_kill(fleet: LaunchedFleet) -> None:
-    with launch(fleet, standalone, (3,)) as it:
+    with launch(fleet, standalone, (2,)) as it:
         recover(it, 1)
         ends_well(it)
 
 
-@matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("line", "node"),
     [(static(), 1), (static(), 2), (c10d(RESTARTS), 2)],
@@ -113,7 +111,7 @@ def test_the_node_that_was_left_is_powered_off(fleet: LaunchedFleet, line: Line,
         ends_well(it)
 
 
-@matrix
+@pytest.mark.rotating
 def test_a_node_dies_with_its_launcher(fleet: LaunchedFleet) -> None:
     with launch(fleet, c10d(RESTARTS), (1, 1, 1)) as it:
         it.hold()
@@ -124,7 +122,7 @@ def test_a_node_dies_with_its_launcher(fleet: LaunchedFleet) -> None:
         ends_well(it)
 
 
-@matrix
+@pytest.mark.rotating
 def test_a_job_that_has_shrunk_ends_with_0(fleet: LaunchedFleet) -> None:
     with launch(fleet, static(), (1, 2), spares=0) as it:
         launchers = {item.process for item in it.run.ranks.values()}
@@ -134,7 +132,7 @@ def test_a_job_that_has_shrunk_ends_with_0(fleet: LaunchedFleet) -> None:
         assert [item.wait(DEADLINE_S) for item in launchers] == [0, 0]
 
 
-@matrix
+@pytest.mark.rotating
 def test_a_job_that_has_grown_again_ends_with_0(fleet: LaunchedFleet) -> None:
     with launch(fleet, static(), (1, 2)) as it:
         launchers = {item.process for item in it.run.ranks.values()}
@@ -145,7 +143,7 @@ def test_a_job_that_has_grown_again_ends_with_0(fleet: LaunchedFleet) -> None:
         assert [item.wait(DEADLINE_S) for item in (*launchers, it.run.ranks[1].process)] == [0, 0, 0]
 
 
-@matrix
+@pytest.mark.rotating
 def test_the_job_outlives_the_exit_barrier(fleet: LaunchedFleet) -> None:
     """The store's host has no rank left either, and GRIDAGENT_HOLD_S has long passed."""
     with launch(fleet, c10d(RESTARTS), (1, 1, 1), hold_s=60, spares=2) as it:
@@ -157,7 +155,7 @@ def test_the_job_outlives_the_exit_barrier(fleet: LaunchedFleet) -> None:
         ends_well(it)
 
 
-@matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize(("attempts", "hold_s"), [(False, 600), (True, 3)], ids=["at-once", "after-the-hold"])
 def test_a_death_that_nobody_recovers_fails_each_launcher(
     fleet: LaunchedFleet, attempts: bool, hold_s: int
@@ -169,7 +167,7 @@ def test_a_death_that_nobody_recovers_fails_each_launcher(
         assert "SIGKILL" in (it.run.folder / "launcher-0.log").read_text()
 
 
-@matrix
+@pytest.mark.rotating
 def test_torchrun_restarts_a_job_that_nobody_recovers(fleet: LaunchedFleet) -> None:
     fleet.line, fleet.ranks_by_node, fleet.form = c10d(RESTARTS), (1, 1), "module"
     # With a shared store, torch 2.13's restarted workers read the addresses of the dead ones.
@@ -183,7 +181,7 @@ def test_torchrun_restarts_a_job_that_nobody_recovers(fleet: LaunchedFleet) -> N
         assert [item.wait(DEADLINE_S) for item in launchers] == [0, 0]
 
 
-@matrix
+@pytest.mark.rotating
 def test_ranks_without_gridagent_exec_are_refused_with_the_launch_line(fleet: LaunchedFleet) -> None:
     with launch(fleet, static(), (1, 1), "absent") as it, pytest.raises(Refused) as refused:
         it.plan(node="n2")

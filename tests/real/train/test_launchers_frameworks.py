@@ -29,7 +29,7 @@ class LaunchedDrill(ScriptDrill):
         self.run.left += [self.run.ranks.pop(rank) for rank in ranks]
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("name", CASES)
 def test_a_swap_and_a_kill(name: str) -> None:
     with closing(Fleet()) as fleet:
@@ -42,7 +42,7 @@ def test_a_swap_and_a_kill(name: str) -> None:
             assert [launcher.wait(DEADLINE_S) for launcher in launchers] == [0, 0, 0]
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_deepspeeds_own_launcher(monkeypatch, tmp_path) -> None:
     def line(node, ranks, port):
         (hosts := tmp_path / "hosts").write_text("".join(f"n{at} slots=1\n" for at in range(len(ranks))))

@@ -13,13 +13,12 @@ from gridctl.demo.night.faults import FAULTS, suffer
 from gridctl.demo.night.fleet import JOB, NightFleet
 from support.fleets.restarting import RestartFleet, restart_fleet
 
-matrix = pytest.mark.matrix
-
 
 class Ranks(RestartFleet):
     exit_statuses = NightFleet.exit_statuses
 
 
+@pytest.mark.matrix
 def test_a_short_night():
     rng = Random(3)
     with restart_fleet(spares=1, script="ddp", kind=Ranks) as fleet:
@@ -33,7 +32,7 @@ def test_a_short_night():
         assert fleet.differences(steps) == []
 
 
-@matrix
+@pytest.mark.rotating
 def test_a_restart_of_ranks_with_a_session_runs_in_the_warm_processes():
     def warm():
         found = [pid for runner in fleet.runners() for pid in fleet.children_of(runner.pid)]
@@ -50,7 +49,7 @@ def test_a_restart_of_ranks_with_a_session_runs_in_the_warm_processes():
         assert {fleet.pid_of(rank) for rank in range(3)} == before
 
 
-@matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("script", ["ddp", "fsdp", "trainer", "plain"])
 def test_every_fault(script):
     rng = Random(4)
@@ -62,7 +61,7 @@ def test_every_fault(script):
         assert fleet.differences(fleet.finish()) == []
 
 
-@matrix
+@pytest.mark.rotating
 def test_a_job_without_restarts_is_recovered_live():
     rng = Random(5)
     with restart_fleet(spares=1, script="ddp", kind=Ranks) as fleet:
@@ -73,7 +72,7 @@ def test_a_job_without_restarts_is_recovered_live():
         assert fleet.differences(fleet.finish()) == []
 
 
-@matrix
+@pytest.mark.rotating
 def test_a_stopped_rank_opens_an_incident_without_telemetry_or_auto():
     with restart_fleet("", script="ddp", kind=Ranks) as fleet:
         fleet.launch(())
@@ -84,7 +83,7 @@ def test_a_stopped_rank_opens_an_incident_without_telemetry_or_auto():
         fleet.until(lambda: not fleet.digest().waiting, "it to close")
 
 
-@matrix
+@pytest.mark.rotating
 def test_the_demo():
     command = [sys.executable, "-m", "gridctl", "demo", "--night", "-o", "json"]
     report = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)

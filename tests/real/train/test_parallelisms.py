@@ -20,7 +20,7 @@ from support.fleets.drill import drill
 from support.fleets.fleet import Job
 from support.fleets.forkserver import JOBS
 from support.fleets.standbys import EVERY, YES, chosen
-from support.marks import in_full
+from support.marks import in_rotation
 
 #: Kind in jobs/parallel.py -> row of the table, ranks.
 ROWS = {
@@ -43,7 +43,7 @@ Record = Callable[..., None]
 
 def kinds(*default: str) -> pytest.MarkDecorator:
     return pytest.mark.parametrize(
-        "kind", [*default, *in_full(*(item for item in ROWS if item not in default))]
+        "kind", [*default, *in_rotation(*(item for item in ROWS if item not in default))]
     )
 
 
@@ -70,7 +70,7 @@ def fleet() -> Iterator[CheckpointFleet]:
         yield made
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @kinds("zero")
 def test_swap(crashing: CrashFleet, kind: str, cell: Record) -> None:
     cell("swap")
@@ -80,7 +80,7 @@ def test_swap(crashing: CrashFleet, kind: str, cell: Record) -> None:
         assert it.finish() == 0
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @kinds("pipeline")
 def test_kill(crashing: CrashFleet, kind: str, cell: Record) -> None:
     cell("kill", "" if kind in REPLICATED else "from a snapshot")
@@ -105,7 +105,7 @@ def test_kill_without_votes(crashing: CrashFleet, kind: str) -> None:
         assert it.finish() <= 2 * EVERY
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_standby_brings_the_votes_back_and_takes_over(crashing: CrashFleet) -> None:
     with drill(crashing, job_of("fsdp"), "late:0") as it:
         it.stop_voting(EVERY)
@@ -115,7 +115,7 @@ def test_a_standby_brings_the_votes_back_and_takes_over(crashing: CrashFleet) ->
         assert (chosen(it.wait_recovered()), it.finish()) == (["standby"], 0)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_rank_of_fsdp_dies_in_the_step_after_an_evaluation(crashing: CrashFleet) -> None:
     with drill(crashing, Job("fsdp-eval", script="parallel.py"), "late:0") as it:
         it.do(runbook="standby-add", rank=0)

@@ -8,8 +8,6 @@ from support.fleets.forkserver import JOBS, TRAINING
 from support.fleets.scripts import Script, ScriptFleet, script
 from support.fleets.swap_fleet import wait_for
 
-matrix = pytest.mark.matrix
-
 
 def loop(*args):
     return Script(JOBS / "plain_loops.py", args)
@@ -22,8 +20,8 @@ def fleet():
     made.close()
 
 
-@pytest.mark.matrix
-@pytest.mark.parametrize("kind", ["stateful", pytest.param("accelerate", marks=matrix)])
+@pytest.mark.rotating
+@pytest.mark.parametrize("kind", ["stateful", pytest.param("accelerate", marks=pytest.mark.rotating)])
 def test_a_stateful_loader_resumes_in_the_ranks_epoch(fleet, kind):
     with script(fleet, loop(kind)) as it:
         assert it.swap(rank=1, phase=3).verified
@@ -35,12 +33,12 @@ def test_a_stateful_loader_resumes_in_the_ranks_epoch(fleet, kind):
     ("which", "moment", "phase"),
     [
         (loop("steps"), "step", 0),
-        pytest.param(loop("ema"), "step", 0, marks=matrix),
-        pytest.param(loop("ema", "buffers"), "step", 3, marks=matrix),
-        pytest.param(loop("ema"), "ended", 6, marks=matrix),
-        pytest.param(loop("steps"), "ended", 6, marks=matrix),
-        pytest.param(loop("steps"), "step", 6, marks=matrix),
-        pytest.param(loop("stateful"), "step", 3, marks=matrix),
+        pytest.param(loop("ema"), "step", 0, marks=pytest.mark.rotating),
+        pytest.param(loop("ema", "buffers"), "step", 3, marks=pytest.mark.rotating),
+        pytest.param(loop("ema"), "ended", 6, marks=pytest.mark.rotating),
+        pytest.param(loop("steps"), "ended", 6, marks=pytest.mark.rotating),
+        pytest.param(loop("steps"), "step", 6, marks=pytest.mark.rotating),
+        pytest.param(loop("stateful"), "step", 3, marks=pytest.mark.rotating),
     ],
     ids=str,
 )
@@ -50,7 +48,7 @@ def test_a_killed_rank_comes_back(fleet, which, moment, phase):
         it.assert_identical()
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_the_plan_uses_a_snapshot_if_no_donor_replica_fits(fleet):
     with script(fleet, loop("ema")) as it:
         it.spare()
@@ -64,7 +62,8 @@ def test_the_plan_uses_a_snapshot_if_no_donor_replica_fits(fleet):
         it.assert_identical(repeats=True)
 
 
-@pytest.mark.parametrize("killed", [False, pytest.param(True, marks=matrix)])
+@pytest.mark.matrix
+@pytest.mark.parametrize("killed", [False, pytest.param(True, marks=pytest.mark.rotating)])
 def test_a_loader_that_forgets_its_epoch_is_found_before_the_commit(fleet, killed):
     with script(fleet, loop("forgetful")) as it:
         it.spare()

@@ -17,7 +17,7 @@ from support.fleets.drill import Drill, drill
 from support.fleets.fleet import Job
 from support.fleets.standbys import YES
 from support.fleets.swap_fleet import wait_for
-from support.marks import in_full
+from support.marks import in_rotation
 
 RESUMES = ("--auto-resume",)
 
@@ -56,9 +56,9 @@ def open_incidents(it: Drill) -> list[str]:
     "job",
     [
         Job("ddp", ("torchdata", "workers"), world=2, options=RESUMES),
-        *in_full(Job("fsdp", options=RESUMES)),
-        *in_full(Job("handled", ("exits",), world=2, options=RESUMES)),
-        *in_full(Job("handled", ("stays",), world=2, options=RESUMES)),
+        *in_rotation(Job("fsdp", options=RESUMES)),
+        *in_rotation(Job("handled", ("exits",), world=2, options=RESUMES)),
+        *in_rotation(Job("handled", ("stays",), world=2, options=RESUMES)),
     ],
     ids=["workers", "fsdp", "handler-exits", "handler-stays"],
 )
@@ -76,7 +76,7 @@ def test_sigterm_loses_no_step_and_the_same_line_resumes_on_other_nodes(crashing
         assert open_incidents(it) == []
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_job_that_is_stopped_again_while_it_resumes_is_not_done(crashing) -> None:
     with drill(crashing, Job("handled", ("exits",), world=2, options=RESUMES), spares=0) as it:
         protected(it)
@@ -93,7 +93,7 @@ def test_a_job_that_is_stopped_again_while_it_resumes_is_not_done(crashing) -> N
         is_identical(it, done)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_without_auto_resume_a_script_with_a_handler_decides_after_the_checkpoint(crashing) -> None:
     with drill(crashing, Job("handled", ("stays",), world=2), spares=0) as it:
         do(it, "start", "--every", "100000", *YES)
@@ -146,7 +146,7 @@ def test_a_notice_for_one_node_becomes_a_swap(crashing, notice) -> None:
         assert set(map(state_of, it.client.view("nodes", Node))) == {"ready"}
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_ranks_that_cannot_leave_write_a_checkpoint_before_the_deadline(crashing) -> None:
     with drill(crashing, Job("ddp", world=2, options=RESUMES), spares=0, policy="auto = true") as it:
         protected(it)
@@ -162,7 +162,7 @@ def test_ranks_that_cannot_leave_write_a_checkpoint_before_the_deadline(crashing
         assert it.finish() == 0
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_job_whose_checkpoint_is_out_of_reach_does_not_start_fresh(crashing) -> None:
     job = Job("ddp", world=2, options=RESUMES, env=(("GRIDAGENT_HOLD_S", "20"),))
     with drill(crashing, job, spares=0) as it:

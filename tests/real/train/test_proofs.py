@@ -21,6 +21,7 @@ from support.fleets.forkserver import JOBS, TRAINING
 from support.fleets.restarting import restart_fleet
 from support.fleets.scripts import YES, Script, ScriptFleet, script
 from support.fleets.swap_fleet import ended, wait_for
+from support.marks import in_rotation
 
 
 @pytest.fixture(scope="module")
@@ -83,7 +84,7 @@ def test_prove_borrows_a_spare_and_moves_nothing(fleet):
         assert rows == [{"runbook": "prove", "rank": 0, "verdict": "identical", "steps": 2}]
 
 
-@pytest.mark.parametrize(("overhead", "rung"), [("off", "replica"), ("1%", "snapshot")])
+@pytest.mark.parametrize(("overhead", "rung"), [("off", "replica"), *in_rotation(("1%", "snapshot"))])
 def test_unattended_proves_a_job_by_itself(fleet, overhead, rung):
     """Under a budget, these short steps soon keep nothing from which a replica could rebuild a rank."""
     policy = f'auto = "unattended"\n[proofs]\nafter_s = 0\n[[protect]]\noverhead = "{overhead}"'
@@ -106,12 +107,14 @@ def test_a_swap_that_differs_is_rolled_back_until_a_person_accepts_that(fleet):
         assert (it.apply(plan).identity, it.job_view().epoch) == ("no", 1)
 
 
+@pytest.mark.matrix
 def test_a_job_that_is_not_deterministic_moves_and_is_not_called_identical(fleet):
     with job(fleet, "noisy") as it:
         run = it.apply(it.plan(node="n2"))
         assert (run.state, run.proof, run.identity) == ("done", "noise", "unverified"), run.proofs
 
 
+@pytest.mark.matrix
 def test_ranks_whose_collectives_no_longer_match_are_named_with_their_lines(fleet):
     with job(fleet, "rare") as it:
         assert it.apply(it.plan(node="n2")).proof == "identical"
@@ -128,7 +131,7 @@ def begin_a_long_proof(it):
     return name
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_proof_gives_its_spare_to_a_swap(fleet):
     with job(fleet, policy="[proofs]\nsteps = 100\nbefore_moves = false") as it:
         proof = begin_a_long_proof(it)
@@ -138,7 +141,7 @@ def test_a_proof_gives_its_spare_to_a_swap(fleet):
         assert ended(it.client, name).state == "done"
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("rank", [0, 1])
 def test_a_job_is_recovered_when_a_rank_dies_during_its_proof(fleet, rank):
     with job(
@@ -153,7 +156,7 @@ def test_a_job_is_recovered_when_a_rank_dies_during_its_proof(fleet, rank):
         wait_for("the free node has a spare", lambda: free in parked(it))
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_proof_gives_its_spare_to_a_restart():
     """The runner of a proof's spare is idle, but it leaves with the proof, so it must get no rank."""
     with restart_fleet(f"{POLICY}\n[proofs]\nsteps = 100\nafter_s = 3600\n", spares=1) as fleet:
@@ -169,7 +172,7 @@ def test_a_proof_gives_its_spare_to_a_restart():
         assert not fleet.digest().faults
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_the_ladder_restarts_ranks_whose_collectives_no_longer_match():
     with restart_fleet(spares=1) as fleet:
         fleet.run_one_by_one("--max-restarts=9", command=[sys.executable, str(JOBS / "rare_barrier.py")])
@@ -181,7 +184,7 @@ def test_the_ladder_restarts_ranks_whose_collectives_no_longer_match():
         assert "in barrier at rare_barrier.py:" in fleet.notes()
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("seed", range(20))
 def test_a_flipped_bit_is_pinned_on_its_node(fleet, seed):
     wrong = [2, 1, 5][seed % 3]  # a rank's node, or the first spare's
@@ -196,14 +199,14 @@ def test_a_flipped_bit_is_pinned_on_its_node(fleet, seed):
             assert (plan.node, plan.blockers) == (incident.node, [])
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_state_that_does_not_move_accuses_nobody(fleet):
     with job(fleet, "hidden", spares=(4, 5)) as it:
         assert "no node is accused" in prove(it, "--node", "n2", expect=7)[1]
         assert not accused(it)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_unattended_proves_a_job_once_and_a_spike_on_one_rank_tests_its_gpu(fleet):
     policy = 'auto = "unattended"\n[[protect]]\nsnapshots = "off"\ncheckpoints = 20\n[proofs]\nafter_s = {}'
     with job(fleet, spares=(4, 5), policy=policy.format(3600)) as it:
@@ -223,7 +226,7 @@ def test_unattended_proves_a_job_once_and_a_spike_on_one_rank_tests_its_gpu(flee
         )
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.alone
 @pytest.mark.timeout(3600)  # each proof starts a new spare
 def test_a_patrol_of_200_proofs_accuses_nobody(fleet):

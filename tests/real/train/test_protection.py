@@ -45,7 +45,7 @@ def test_policy_protects_a_job_and_an_operators_word_outlasts_a_restore(crashing
         assert not it.job_view().checkpointing.schedule.every_steps, "the restore brought the old schedule"
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_spares_of_an_upgraded_agent_are_no_protection(crashing: CrashFleet, tmp_path: Path) -> None:
     def spare_checks() -> list[tuple[str, str]]:
         return [(c["state"], c["text"]) for c in data(it.home.state, "doctor") if c["what"] == "spares"]
@@ -69,7 +69,7 @@ def test_spares_of_an_upgraded_agent_are_no_protection(crashing: CrashFleet, tmp
         wait_for("it closes by itself", lambda: losses(it, "closed"))
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_what_cannot_be_turned_on_is_reported_until_an_operator_does_without(crashing: CrashFleet) -> None:
     policy = "require_attestation = true\n[[protect]]\nsnapshots = 5\ngrace_s = 6\n"
     with drill(crashing, Job(), spares=0, policy=policy) as it:
@@ -80,7 +80,7 @@ def test_what_cannot_be_turned_on_is_reported_until_an_operator_does_without(cra
         wait_for("it closes by itself", lambda: losses(it, "closed"))
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_recovery_does_not_wait_for_protection(crashing: CrashFleet) -> None:
     with drill(crashing, Job(), policy="auto = true\n") as it:
         # Wherever the kill lands: after the rank's vote, `auto = true` would ask a person.

@@ -10,7 +10,7 @@ from support.fleets.forkserver import JOBS
 from support.fleets.scripts import FRAMEWORKS, Script, ScriptFleet, script
 
 PUBLIC = Path(sys.prefix) / "public"
-pytestmark = [pytest.mark.matrix, pytest.mark.skipif(not PUBLIC.exists(), reason="make .venv/public")]
+pytestmark = [pytest.mark.rotating, pytest.mark.skipif(not PUBLIC.exists(), reason="make .venv/public")]
 SCRIPTS = [
     Script(JOBS / "public_trainers.py", ("trl",), auto=True, world=2),
     Script(JOBS / "public_trainers.py", ("sentences",), auto=True, world=2),

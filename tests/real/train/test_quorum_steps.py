@@ -129,12 +129,12 @@ def disturbed(job):
     return ends
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_replicas_that_were_late_or_replaced_end_equal(launch):
     disturbed(launch(3))
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("options", ["scaler unused", "hsdp", "compiled"])
 def test_a_disturbed_run_is_replayed(launch, options):
     ends = disturbed(job := launch(3, *options.split()))
@@ -143,13 +143,13 @@ def test_a_disturbed_run_is_replayed(launch, options):
     assert "replayed 24 of 24 recorded steps" in replay.output()
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_replicas_on_simulated_gpus_end_equal(launch):
     need("g++")
     disturbed(launch(3, "gpu", **build.environment()))
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_half_of_the_replicas_wait_until_a_replacement_makes_a_quorum(launch):
     job = launch(4)
     job.run_to(5, 0, 1, 2, 3)
@@ -163,7 +163,7 @@ def test_half_of_the_replicas_wait_until_a_replacement_makes_a_quorum(launch):
     job.finish()
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_frozen_leader_comes_back_and_a_minority_gives_up(launch):
     job = launch(3, GRIDAGENT_QUORUM_TIMEOUT_S="2", GRIDAGENT_HOLD_S="15")
     job.run_to(2, 0, 1, 2)
@@ -180,7 +180,7 @@ def test_a_frozen_leader_comes_back_and_a_minority_gives_up(launch):
     assert len(record.read(job.folder)) == 12
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_replica_that_drifts_and_a_replay_that_differs_are_stopped(launch):
     job = launch(3, "drifts", GRIDAGENT_QUORUM="3")
     job.allow(STEPS, 0, 1, 2)
@@ -192,7 +192,7 @@ def test_a_replica_that_drifts_and_a_replay_that_differs_are_stopped(launch):
     assert "the replay differs from the record at step 1" in replay.output()
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_hung_scripts_are_left_out_come_back_and_do_not_outlive_the_job(launch):
     job = launch(3, GRIDAGENT_QUORUM_HANG_S="1", GRIDAGENT_HOLD_S="1")
     job.run_to(3, 0, 1, 2)
@@ -208,7 +208,7 @@ def test_hung_scripts_are_left_out_come_back_and_do_not_outlive_the_job(launch):
     assert "the job has finished without it" in job.output()
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_neither_a_script_nor_a_replay_that_ends_early_counts_as_finished(launch):
     job = launch(3)
     job.run_to(2, 0, 1, 2)

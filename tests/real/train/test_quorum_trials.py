@@ -11,7 +11,7 @@ import pytest
 
 from support.fleets.forkserver import JOBS
 from support.fleets.quorum_trial import trial
-from support.marks import in_full
+from support.marks import in_rotation
 from support.programs import need
 
 STEPS_PER_KILL = 15
@@ -19,7 +19,7 @@ STEPS_PER_KILL = 15
 
 @pytest.mark.parametrize(
     ("kind", "replicas", "staleness", "kills"),
-    [("ddp", 4, 2, 2), *in_full(("ddp", 3, 0, 12), ("ddp", 5, 1, 12), ("hsdp", 3, 2, 6))],
+    [("ddp", 4, 2, 2), *in_rotation(("ddp", 3, 0, 12), ("ddp", 5, 1, 12), ("hsdp", 3, 2, 6))],
 )
 def test_a_run_with_kills_equals_the_reference_and_its_replay(tmp_path, kind, replicas, staleness, kills):
     draw, steps = random.Random(replicas), STEPS_PER_KILL * kills + 5
@@ -35,7 +35,7 @@ def test_a_run_with_kills_equals_the_reference_and_its_replay(tmp_path, kind, re
     assert all(decision.step - part.step <= staleness for decision in decisions for part in decision.parts)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("split", ["ddp 4 1", "ddp 5 2", "ddp 4 2", "hsdp 3 1"])
 def test_in_a_partition_only_a_majority_trains(tmp_path, split):
     apart = ["unshare", "--map-root-user", "--net"]

@@ -14,9 +14,9 @@ from support.fleets.swap_fleet import wait_for
 
 CASES = [
     (Job("attributes", steps=24), "kill:backward:9:1"),  # a custom optimizer, numpy scalars
-    (Job("ddp", world=4, steps=24), "kill:tail:9:0"),  # rank 0, the host of the first store
 ]
 MORE_CASES = [
+    (Job("ddp", world=4, steps=24), "kill:tail:9:0"),  # rank 0, the host of the first store
     (Job("ddp", steps=24), "kill:late:9:1"),
     (Job("mixed", steps=24), "kill:backward:9:1"),
     (Job("ddp", steps=24), "kill:vote:9:2"),
@@ -25,7 +25,7 @@ MORE_CASES = [
     (Job("ema", ("plain",), steps=24), "kill:forward:9:0"),
     (Job("ddp", ("torchdata",), steps=24), "kill:memory:9:2"),
 ]
-CASES += [pytest.param(*case, marks=pytest.mark.matrix) for case in MORE_CASES]
+CASES += [pytest.param(*case, marks=pytest.mark.rotating) for case in MORE_CASES]
 
 
 @pytest.mark.quick
@@ -58,6 +58,7 @@ def test_with_auto_a_dead_rank_is_recovered_without_an_operator(crashing: CrashF
         assert (found.state, found.who) == ("done", "policy"), found
 
 
+@pytest.mark.matrix
 def test_connections_that_break_cost_no_step(crashing: CrashFleet) -> None:
     """No process died, so the rank that moves sends its own state."""
     job = Job("ddp", steps=24)

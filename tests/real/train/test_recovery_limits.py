@@ -54,9 +54,10 @@ MORE_CASES = [
     (job_of("loop", "draw"), "kill:late:9:1", "ended", "did not come through session.batches()"),
     (job_of("epoch"), "kill:late:12:1", "recovered", ""),
 ]
-CASES += [pytest.param(*case, marks=pytest.mark.matrix) for case in MORE_CASES]
+CASES += [pytest.param(*case, marks=pytest.mark.rotating) for case in MORE_CASES]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(("job", "fault", "ends", "why"), CASES, ids=lambda case: getattr(case, "kind", case))
 def test_recovery_is_bit_identical_or_reports_why_not(
     crashing: CrashFleet, job: Job, fault: str, ends: str, why: str

@@ -29,6 +29,7 @@ def rank_1(client: Client, run: Run, state: str) -> bool:
     )
 
 
+@pytest.mark.matrix
 def test_the_agent_of_the_dead_rank_restarts(crashing: CrashFleet) -> None:
     control = crashing.control(JOB)
     with watched(crashing, JOB, FAULT) as (client, run):

@@ -104,7 +104,7 @@ ROWS = {
 
 
 def case(name):
-    marks = [pytest.mark.matrix] * (name != IN_CI) + [pytest.mark.device] * ROWS[name].has_gpus
+    marks = [pytest.mark.rotating] * (name != IN_CI) + [pytest.mark.device] * ROWS[name].has_gpus
     return pytest.param(name, marks=marks)
 
 
@@ -138,7 +138,7 @@ def job(fleet, name, record_property):
     return start
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_rank_0_is_swapped_and_another_is_killed(job, name):
     is_sharded = ROWS[name].is_sharded
     with job(swap="", kill="from a snapshot" * is_sharded) as it:
@@ -155,7 +155,7 @@ def test_rank_0_is_swapped_and_another_is_killed(job, name):
         it.assert_identical(repeats=is_sharded)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_kill_under_a_budget_goes_back_to_a_snapshot_if_it_can(job, name):
     """Accelerate dispatches a batch before the script's attempt begins, so that job keeps its votes."""
     with job() as it:
@@ -167,27 +167,27 @@ def test_a_kill_under_a_budget_goes_back_to_a_snapshot_if_it_can(job, name):
         it.assert_identical(repeats=True)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_standby_takes_over(job):
     with job(standby="") as it:
         it.fail_over(rank=0, phase=0)
         it.assert_identical()
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_the_job_resumes_from_a_checkpoint(job):
     with job(checkpoint="") as it:
         it.restore()
         it.assert_continued()
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_the_job_is_restarted_in_place(job):
     with job(UNATTENDED, {"options": RESTARTS, "world": 2}, restart="") as it:
         it.restart()
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("folders", [(), ("releases/transformers-4.57",)], ids=["installed", "4.57"])
 def test_a_trainer_that_has_resumed_by_itself_is_recovered_and_moves(folders):
     with closing(ScriptFleet((*TRAINING, *TRAINER), [Path(sys.prefix) / one for one in folders])) as fleet:

@@ -18,7 +18,7 @@ from support.programs import need
 from support.services.slurm import Cluster, state
 from support.shell import PYTHON
 
-pytestmark = pytest.mark.matrix
+pytestmark = pytest.mark.rotating
 RESTARTS = "--max-restarts=9"
 DEEPSPEED = Path(sys.prefix) / "deepspeed"
 

@@ -6,7 +6,7 @@ from support.fleets.crash_fleet import CrashFleet
 from support.fleets.drill import drill
 from support.fleets.fleet import Job
 from support.fleets.swap_fleet import wait_for
-from support.marks import in_full
+from support.marks import in_rotation
 
 #: An epoch has 11 steps.
 MID_EPOCH = 15
@@ -17,7 +17,7 @@ def job_of(kind: str) -> Job:
 
 
 @pytest.mark.parametrize(
-    "kind", [pytest.param("loader", marks=pytest.mark.quick), "armed", *in_full("counter")]
+    "kind", [pytest.param("loader", marks=pytest.mark.quick), *in_rotation("armed", "counter")]
 )
 def test_what_nobody_registered_moves(crashing: CrashFleet, kind: str) -> None:
     with drill(crashing, job_of(kind), attempts=False) as it:
@@ -27,6 +27,7 @@ def test_what_nobody_registered_moves(crashing: CrashFleet, kind: str) -> None:
         assert it.finish() == 0
 
 
+@pytest.mark.matrix
 def test_a_counter_that_decides_a_collective_survives_a_kill(crashing: CrashFleet) -> None:
     with drill(crashing, job_of("counter"), "late:1") as it:
         wait_for("the second epoch", lambda: it.step(1) > MID_EPOCH)

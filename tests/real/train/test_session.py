@@ -15,7 +15,7 @@ from support.fleets.agents import Refused, free_port, wait_for
 from support.fleets.driver import OpRefused
 from support.fleets.fleet import Job, Run, TrainingFleet, assert_same
 from support.fleets.forkserver import JOBS
-from support.marks import in_full
+from support.marks import in_rotation
 
 AGENT = Path(__file__).parents[3] / "agent"
 
@@ -33,6 +33,7 @@ def test_without_an_agent_a_script_runs_as_before_with_one_warning(trained: Trai
         ]
 
 
+@pytest.mark.rotating
 def test_a_job_with_an_invalid_name_warns_and_trains_without_handover() -> None:
     script = """
 import torch, torch.distributed as dist
@@ -69,7 +70,8 @@ def test_a_preflight_finds_every_blocker(trained: TrainingFleet) -> None:
     run.finish()
 
 
-@pytest.mark.parametrize("args", [(), *in_full((("torchdata",),))], ids=["own", "torchdata"])
+@pytest.mark.rotating
+@pytest.mark.parametrize("args", [(), *in_rotation((("torchdata",),))], ids=["own", "torchdata"])
 def test_the_loader_ends_exactly_at_the_boundary(trained: TrainingFleet, args: tuple[str, ...]) -> None:
     """Eleven batches an epoch, boundary 22: the target opens the next epoch of the data."""
     run = trained.start(Job("ddp", args))
@@ -79,6 +81,7 @@ def test_the_loader_ends_exactly_at_the_boundary(trained: TrainingFleet, args: t
     assert_same(run, run.finish(), trained.control(run.job))
 
 
+@pytest.mark.matrix
 def test_takeover_callbacks_run_on_the_target_and_a_failing_one_is_only_logged(
     trained: TrainingFleet,
 ) -> None:
@@ -93,6 +96,7 @@ def test_takeover_callbacks_run_on_the_target_and_a_failing_one_is_only_logged(
     assert "no folder for logs on this node" in run.logs()
 
 
+@pytest.mark.rotating
 def test_the_boundary_is_after_the_last_step(trained: TrainingFleet) -> None:
     """The target has the rank and nothing left to train."""
     run = trained.start(Job("ddp", steps=17))
@@ -101,6 +105,7 @@ def test_the_boundary_is_after_the_last_step(trained: TrainingFleet) -> None:
     assert_same(run, run.finish(), trained.control(run.job))
 
 
+@pytest.mark.rotating
 def test_the_job_ends_before_the_boundary(trained: TrainingFleet) -> None:
     run = trained.start(Job("ddp", steps=16))
     report = trained.handover(run, [1]).swap()
@@ -109,6 +114,7 @@ def test_the_job_ends_before_the_boundary(trained: TrainingFleet) -> None:
     assert_same(run, run.finish(), trained.control(run.job))
 
 
+@pytest.mark.rotating
 def test_specialise_is_refused_if_the_job_is_nearly_over(trained: TrainingFleet) -> None:
     run = trained.start(Job("ddp", steps=16))
     handover = trained.handover(run, [1])
@@ -120,6 +126,7 @@ def test_specialise_is_refused_if_the_job_is_nearly_over(trained: TrainingFleet)
     assert_same(run, run.finish(), trained.control(run.job))
 
 
+@pytest.mark.rotating
 def test_a_script_that_fails_in_the_spare_reports_its_error(
     trained: TrainingFleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -139,6 +146,7 @@ def test_a_script_that_fails_in_the_spare_reports_its_error(
     assert_same(run, run.finish(), trained.control(run.job))
 
 
+@pytest.mark.rotating
 def test_a_collective_in_flight_in_a_side_thread_forbids_the_boundary(trained: TrainingFleet) -> None:
     """Rank 2 never takes part in it before the boundary: abort, and then it completes."""
     run = trained.start(Job("side_thread"))
@@ -148,6 +156,7 @@ def test_a_collective_in_flight_in_a_side_thread_forbids_the_boundary(trained: T
     assert_same(run, run.finish(), trained.control(run.job))
 
 
+@pytest.mark.matrix
 def test_a_source_that_nobody_releases_ends_by_itself(trained: TrainingFleet) -> None:
     """The controller died after the commit, say, and none came back."""
     run = trained.start(Job("ddp"))
@@ -182,6 +191,7 @@ def test_the_damage_variable_is_ignored_without_allow_damage(trained: TrainingFl
         agent.start("--allow-damage")
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("edited", ["", "train.py", "beside.py"], ids=["moved only", "script", "module"])
 def test_a_different_script_on_the_spare_is_detected_after_warm_up(
     trained: TrainingFleet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, edited: str
@@ -216,6 +226,7 @@ def test_a_different_script_on_the_spare_is_detected_after_warm_up(
     run.finish()
 
 
+@pytest.mark.matrix
 def test_a_spare_with_other_code_of_the_same_version_is_refused_before_anything_begins(
     trained: TrainingFleet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -20,7 +20,7 @@ def two_runs(kind, **more):
     return Script(JOBS / "two_runs.py", tuple(kind.split()), auto=True, **more)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("kind", KINDS)
 def test_ranks_move_in_the_first_run_and_in_the_second(fleet, kind):
     with script(fleet, two_runs(kind)) as it:
@@ -31,14 +31,14 @@ def test_ranks_move_in_the_first_run_and_in_the_second(fleet, kind):
         it.assert_identical()
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_restart_continues_in_the_second_run(fleet, kind):
     with script(fleet, two_runs(kind, options=RESTARTS, world=2), UNATTENDED) as it:
         it.restart()
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("kind", KINDS[:2])
 def test_a_checkpoint_of_the_second_run_is_verified_and_restored(fleet, kind):
     with script(fleet, two_runs(kind)) as it:

@@ -55,7 +55,7 @@ def ends_exactly(it: Drill, first: int = 0, unwritten: int = -1) -> None:
         assert found in (wanted, [share for share in wanted if share[0] != unwritten])
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_unattended_a_job_without_a_spare_shrinks(crashing: CrashFleet) -> None:
     with drill(
         crashing, job_of(3), spares=0, policy=f'{POLICY}auto = "unattended"\npool.enabled = false'
@@ -87,7 +87,7 @@ def test_adopters_die_down_to_the_floor(crashing: CrashFleet) -> None:
         ends_exactly(it)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("moment", MOMENTS)
 def test_a_spare_replaces_an_adopter_that_dies_at_any_moment(crashing: CrashFleet, moment: str) -> None:
     with drill(crashing, job_of(4), f"{moment}:1", policy=POLICY) as it:
@@ -103,7 +103,7 @@ def lose_as_an_epoch_begins(it: Drill, rank: int) -> None:
     lose(it, rank, more=STEPS_PER_EPOCH - it.hold() % STEPS_PER_EPOCH)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("args", ["break", "continue", "break torchdata"])
 def test_epochs_that_are_not_read_to_their_end(crashing: CrashFleet, args: str) -> None:
     with drill(crashing, job_of(3, *args.split()), spares=2, policy=POLICY) as it:
@@ -117,7 +117,7 @@ def test_epochs_that_are_not_read_to_their_end(crashing: CrashFleet, args: str) 
         ends_exactly(it)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_loader_for_the_wrong_rank_stops_the_shrink_but_not_a_spare(crashing: CrashFleet) -> None:
     with drill(crashing, job_of(3, "own-rank"), policy=POLICY) as it:
         lose(it, 0)
@@ -128,7 +128,7 @@ def test_a_loader_for_the_wrong_rank_stops_the_shrink_but_not_a_spare(crashing: 
         ends_exactly(it)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_job_that_shares_only_some_batches_does_not_shrink(crashing: CrashFleet) -> None:
     with drill(crashing, job_of(2, "bypass"), spares=0, policy=POLICY) as it:
         lose(it, 0)
@@ -136,7 +136,7 @@ def test_a_job_that_shares_only_some_batches_does_not_shrink(crashing: CrashFlee
             shrink(it)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("rank", "way"), [(1, "shrink"), (1, "spare"), (1, "standby"), (3, "shrink"), (3, "spare")]
 )
@@ -162,7 +162,7 @@ def test_a_death_in_the_first_step_after_a_shrink(crashing: CrashFleet, rank: in
         ends_exactly(it)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_standby_from_before_the_shrink_takes_over_with_the_share(crashing: CrashFleet) -> None:
     with drill(crashing, job_of(3), "late:1", policy=POLICY) as it:
         it.do(runbook="standby-add", rank=1)
@@ -179,7 +179,7 @@ def test_a_standby_from_before_the_shrink_takes_over_with_the_share(crashing: Cr
         ends_exactly(it)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_an_adopter_and_its_buddy_come_back_from_snapshots(crashing: CrashFleet) -> None:
     with drill(crashing, job_of(4), spares=2, policy=POLICY) as it:
         it.do(runbook="replicate", cadence=Cadence(EVERY))
@@ -191,7 +191,7 @@ def test_an_adopter_and_its_buddy_come_back_from_snapshots(crashing: CrashFleet)
         ends_exactly(it)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("args", [(), ("torchdata",)], ids=["stock", "torchdata"])
 def test_a_swapped_adopter_repeats_its_predecessors_steps_bit_for_bit(
     crashing: CrashFleet, args: tuple[str, ...]
@@ -215,7 +215,7 @@ def test_a_swapped_adopter_repeats_its_predecessors_steps_bit_for_bit(
         ends_exactly(it)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_frozen_adopter_is_fenced(crashing: CrashFleet) -> None:
     with drill(crashing, job_of(4), spares=0, policy=POLICY) as it:
         lose(it, 0)
@@ -230,7 +230,7 @@ def test_a_frozen_adopter_is_fenced(crashing: CrashFleet) -> None:
         ends_exactly(it)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_its_checkpoint_restores_the_job_at_full_size(crashing: CrashFleet) -> None:
     with drill(crashing, job_of(3), spares=0, policy=POLICY) as it:
         do(it, "start", "--every", "10", *YES)

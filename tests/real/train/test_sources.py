@@ -21,7 +21,7 @@ from support.fleets.fleet import Job
 from support.fleets.journal_records import records, until
 from support.fleets.standbys import EVERY, MOMENTS, YES, chosen, named
 from support.fleets.swap_fleet import controller_of, kill_controller, wait_for
-from support.marks import in_full
+from support.marks import in_rotation
 
 EVERYWHERE = Cadence(EVERY, EVERY, EVERY, keep=1000)
 
@@ -46,7 +46,7 @@ def stored(it: Drill) -> None:
     wait_for("snapshots are stored", poll)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("moment", MOMENTS)
 def test_hsdp_has_a_replica_and_loses_nothing(crashing: CrashFleet, moment: str) -> None:
     with drill(crashing, Job("hsdp", world=4), f"{moment}:1") as it:
@@ -57,7 +57,7 @@ def test_hsdp_has_a_replica_and_loses_nothing(crashing: CrashFleet, moment: str)
         assert (plan.cost.steps_lost, it.finish()) == (0, 0)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("moment", MOMENTS)
 def test_fsdp_rolls_back_to_the_buddys_memory_twice(crashing: CrashFleet, moment: str) -> None:
     """First a whole node is lost. The second recovery is automatic."""
@@ -81,6 +81,7 @@ def test_fsdp_rolls_back_to_the_buddys_memory_twice(crashing: CrashFleet, moment
         assert {role for _, role, _ in windows(it.home)} == {"source", "target", "restored", "reader"}
 
 
+@pytest.mark.matrix
 def test_without_a_state_source_the_job_exits_to_be_requeued(crashing: CrashFleet) -> None:
     with drill(
         crashing, Job("fsdp", env=(("GRIDAGENT_HOLD_S", "3"),)), "late:1", policy="auto = true\n"
@@ -131,7 +132,7 @@ def test_a_rank_and_its_buddy_die_and_a_copy_is_damaged(crashing: CrashFleet) ->
         assert [act["node"] for act in releases] == ["n5"] * 4, "survivors and buddies get no key"
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     "job", [Job("mixed"), Job("fsdp"), Job("ddp", ("torchdata",)), Job("held")], ids=named
 )
@@ -164,8 +165,9 @@ def test_a_job_that_trains_is_rolled_back_and_keeps_its_processes(crashing: Cras
         assert (chosen(plan), it.finish()) == (["disk"], it.cut(plan)["boundary_step"] - back)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
-    ("job", "rank"), [(Job("accumulate", world=4), 0), *in_full((Job("unused"), 1))], ids=named
+    ("job", "rank"), [(Job("accumulate", world=4), 0), *in_rotation((Job("unused"), 1))], ids=named
 )
 def test_without_a_spare_a_job_shrinks_and_keeps_its_global_batch(
     crashing: CrashFleet, job: Job, rank: int
@@ -210,7 +212,7 @@ def test_an_agent_stores_only_complete_snapshots_from_expected_senders() -> None
         assert [path.read_bytes() for path in fleet.root.glob("**/*.snapshot")] == [b"four"]
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("runbook", ["recover-rank", "recover-node", ROLLBACK])
 def test_a_recovery_outlives_its_controller_twice(crashing: CrashFleet, runbook: str) -> None:
     with drill(crashing, Job("fsdp"), "backward:1") as it:

@@ -16,12 +16,12 @@ from support.fleets.drill import drill
 from support.fleets.fleet import Job
 from support.fleets.standbys import MOMENTS, YES, named
 from support.fleets.swap_fleet import wait_for
-from support.marks import in_full
+from support.marks import in_rotation
 
 MORE = ("ddp", "ema", "buckets", "unused", "static", "attributes", "held", "two_ddp", "fsdp")
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     "job", [Job("wide"), *map(Job, MORE), Job("ddp", ("torchdata",)), Job("scaler", ("float16",))], ids=named
 )
@@ -41,7 +41,7 @@ ALL = [(Job("mixed", world=4), "tail")] + [
 
 
 @pytest.mark.parametrize(
-    ("job", "moment"), [*SAMPLE, *in_full(*(c for c in ALL if c not in SAMPLE))], ids=named
+    ("job", "moment"), [*SAMPLE, *in_rotation(*(c for c in ALL if c not in SAMPLE))], ids=named
 )
 def test_a_standby_takes_over_by_itself(crashing: CrashFleet, job: Job, moment: str) -> None:
     with drill(crashing, job, f"{moment}:0") as it:
@@ -52,7 +52,7 @@ def test_a_standby_takes_over_by_itself(crashing: CrashFleet, job: Job, moment: 
         assert (plan.cost.steps_lost, it.finish()) == (0, 0)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_the_nodes_of_a_takeover_are_connected_in_advance(crashing: CrashFleet) -> None:
     agents = crashing.agents
     with drill(crashing, Job("ddp"), "late:1") as it:
@@ -66,7 +66,7 @@ def test_the_nodes_of_a_takeover_are_connected_in_advance(crashing: CrashFleet) 
         assert it.finish() == 0
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_standby_survives_another_swap_and_replaces_a_lost_node(crashing: CrashFleet) -> None:
     with drill(crashing, Job("fsdp"), spares=2) as it:
         it.do(runbook="standby-add", rank=1)
@@ -100,6 +100,7 @@ def test_from_the_command_line_and_a_standby_that_dies_costs_nothing(crashing: C
         assert it.finish() == 0
 
 
+@pytest.mark.matrix
 def test_a_frozen_standby_is_dropped(crashing: CrashFleet) -> None:
     with drill(crashing, Job("ddp"), policy="auto = true\n") as it:
         it.do(runbook="standby-add", rank=1)
@@ -116,7 +117,7 @@ def test_a_frozen_standby_is_dropped(crashing: CrashFleet) -> None:
         assert "rank 1 lost its hot standby" in it.run.logs()
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_an_unresponsive_agent_of_a_survivor_only_delays_the_takeover(crashing: CrashFleet) -> None:
     def refused() -> bool:
         return any(record.data.get("code") == "node-unreachable" for record in read(it.home.journal))
@@ -137,7 +138,7 @@ def test_an_unresponsive_agent_of_a_survivor_only_delays_the_takeover(crashing: 
         assert it.finish() == 0
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     "job", [Job("seldom", script="reducers.py"), Job("compiled", script="reducers.py")], ids=named
 )
@@ -154,6 +155,7 @@ def test_a_standby_also_tracks_state_outside_any_state_dict(crashing: CrashFleet
         assert it.finish() == 0
 
 
+@pytest.mark.matrix
 def test_a_freeze_blocks_a_takeover(crashing: CrashFleet) -> None:
     with drill(crashing, Job("ddp"), "late:1") as it:
         it.do(runbook="standby-add", rank=1)
@@ -166,7 +168,7 @@ def test_a_freeze_blocks_a_takeover(crashing: CrashFleet) -> None:
         assert it.finish() == 0
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_death_while_another_standby_is_added_is_not_held_up_by_it(crashing: CrashFleet) -> None:
     def copies() -> bool:
         return any(
@@ -185,7 +187,7 @@ def test_a_death_while_another_standby_is_added_is_not_held_up_by_it(crashing: C
         assert it.finish() == 0
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("job", [Job("ddp", world=4), Job("fsdp", world=4)], ids=named)
 def test_a_second_death_before_the_cutover_keeps_the_first_standby_usable(
     crashing: CrashFleet, job: Job

@@ -22,7 +22,7 @@ def checkpoint_files(it: Drill) -> dict[str, int]:
     return {str(path): path.stat().st_mtime_ns for path in (it.run.folder / "saved").rglob("*")}
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_rank_0_moves_twice_and_a_rank_whose_node_is_gone_is_recovered(crashing: CrashFleet) -> None:
     with drill(crashing, JOB, spares=2) as it:
         files = checkpoint_files(it)
@@ -49,7 +49,7 @@ def test_rank_0_moves_twice_and_a_rank_whose_node_is_gone_is_recovered(crashing:
         assert it.finish() == 0
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_result_that_is_too_large_to_record_is_named_as_unverified(crashing: CrashFleet) -> None:
     with drill(crashing, Job("large", script="talkative.py")) as it:
         plan = it.do(node="n2")

@@ -17,7 +17,7 @@ from support.fleets.forkserver import JOBS
 from support.fleets.standbys import YES, chosen
 from support.services.unix_users import ALICE, BOB, ROOT, open_folder
 
-pytestmark = pytest.mark.matrix
+pytestmark = pytest.mark.rotating
 
 
 class UsersFleet(CrashFleet):

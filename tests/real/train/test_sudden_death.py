@@ -15,13 +15,13 @@ from support.fleets.drill import drill, fence_plan
 from support.fleets.fleet import Job
 from support.fleets.forkserver import JOBS
 from support.fleets.swap_fleet import ended, wait_for
-from support.marks import in_full
+from support.marks import in_rotation
 from support.programs import need
 
 FOUR = Job("ddp", world=4)
 
 
-@pytest.mark.parametrize("seed", [1, *in_full(0, *range(2, 50))])
+@pytest.mark.parametrize("seed", [1, *in_rotation(0, *range(2, 50))])
 def test_any_rank_is_killed_at_any_point_of_a_step(crashing: CrashFleet, seed: int) -> None:
     """A kernel timer kills the rank at a random fraction of a step."""
     rank, share = seed % FOUR.world, random.Random(seed).random()
@@ -34,14 +34,15 @@ def test_any_rank_is_killed_at_any_point_of_a_step(crashing: CrashFleet, seed: i
         assert (plan.cost.steps_lost, it.finish()) == (0, 0)
 
 
-@pytest.mark.parametrize("how", ["wait", *in_full("future")])
+@pytest.mark.matrix
+@pytest.mark.parametrize("how", ["wait", *in_rotation("future")])
 def test_a_death_in_the_middle_of_a_message_does_not_hang_the_peer(how: str) -> None:
     script = JOBS.parent / "fleets/half_sent.py"
     done = subprocess.run([sys.executable, script, how], capture_output=True, text=True, timeout=DEADLINE_S)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_two_die_at_once_and_then_the_host_of_the_new_store(crashing: CrashFleet) -> None:
     with drill(crashing, FOUR, "start:0", "start:2", spares=3) as it:
         it.strike(0, 2)
@@ -56,7 +57,7 @@ def test_two_die_at_once_and_then_the_host_of_the_new_store(crashing: CrashFleet
         assert it.finish() == 0
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     "party",
     [
@@ -105,6 +106,7 @@ def test_a_frozen_process_is_fenced_and_its_rank_stays_on_the_node(crashing: Cra
         assert it.finish() == 0
 
 
+@pytest.mark.matrix
 def test_ranks_whose_connections_broke_need_no_spare(crashing: CrashFleet) -> None:
     with drill(crashing, Job("fsdp", ("fault=drop:backward:9:1",)), spares=0) as it:
         it.wait_stalled()
@@ -123,7 +125,8 @@ def test_a_device_is_evacuated_within_its_node(crashing: CrashFleet) -> None:
         assert it.finish() == 0
 
 
-@pytest.mark.parametrize("who", ["person", *in_full("standby")])
+@pytest.mark.matrix
+@pytest.mark.parametrize("who", ["person", *in_rotation("standby")])
 def test_a_partition_causes_no_split_brain(who: str) -> None:
     apart = ["unshare", "--map-root-user", "--net"]
     need("ip")

@@ -17,7 +17,7 @@ from support.fleets.forkserver import JOBS, TRAINING
 from support.fleets.scripts import RESTARTS, UNATTENDED, Script, ScriptFleet, end, script, written
 
 pytestmark = [
-    pytest.mark.matrix,
+    pytest.mark.rotating,
     pytest.mark.timeout(1800),
     pytest.mark.skipif(
         not find_spec("torchtitan"), reason="torchtitan is missing: `make matrix` installs it"
