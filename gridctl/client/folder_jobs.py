@@ -16,7 +16,7 @@ from gridagent.wire.exits import EXIT_REQUEUE
 from gridctl.client import launched, printed_progress
 from gridctl.common import job_losses, job_progress, shared_files, shell_words
 from gridctl.common.job_folder import JOBS, LEADER_SILENT_S, STALE_S, Ending, JobFolder, StopRequest, jobs_in
-from gridctl.common.job_progress import FAULT, Line, Progress
+from gridctl.common.job_progress import FAULT, JobProgress, Line
 from gridctl.errors import GridctlError, Refused
 from gridctl.model.display.job_summary import DIVERGED, FAILED, FINISHED, LOST, STOPPED, UNKNOWN, JobSummary
 from gridctl.model.fleet import join_names
@@ -90,7 +90,7 @@ def summary_of(job: JobFolder, now_unix_s: float) -> JobSummary:
     )
 
 
-def progress_of(job: JobFolder) -> Progress:
+def progress_of(job: JobFolder) -> JobProgress:
     """Return the job's progress with its loss curve. Raises `OSError`."""
     record = shared_files.read(job.record_file, _Record) or _Record()
     lines = printed_progress.CURVE_LINES
@@ -118,7 +118,7 @@ def _outcome_of_end(ending: Ending) -> tuple[str, str]:
     return FAILED, f"status {ending.status}" + (f": {why}" if why else "")
 
 
-def _outcome(job: JobFolder, progress: Progress, now_unix_s: float) -> tuple[str, str]:
+def _outcome(job: JobFolder, progress: JobProgress, now_unix_s: float) -> tuple[str, str]:
     start = shared_files.newest(job.starts)
     term = job.newest_term()[1]
     term = term if term and term.start == start else None

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from gridagent.node.output.store import read_copy
 from gridagent.wire.output import OutputQuery
 from gridctl.common.job_folder import JobFolder
-from gridctl.common.job_progress import CONTINUED, Point, Progress
+from gridctl.common.job_progress import CONTINUED, JobProgress, Point
 
 #: Of each process that has been rank 0.
 LAST_LINES, CURVE_LINES = 100, 5000
@@ -54,7 +54,7 @@ def read_line(line: str) -> Printed | None:
     return Printed(int(step[1].replace(",", "")) if step else None, float(loss[1]))
 
 
-def with_printed(progress: Progress, job: JobFolder, created_unix_s: float, lines: int) -> Progress:
+def with_printed(progress: JobProgress, job: JobFolder, created_unix_s: float, lines: int) -> JobProgress:
     """Add the printed step, loss and curve to the progress of a job that has reported none."""
     if progress.step is not None:
         return progress
@@ -64,7 +64,9 @@ def with_printed(progress: Progress, job: JobFolder, created_unix_s: float, line
     return with_lines(progress, created_unix_s, sorted(timed, key=lambda one: one[0]))
 
 
-def with_lines(progress: Progress, created_unix_s: float, lines: Sequence[tuple[float, str]]) -> Progress:
+def with_lines(
+    progress: JobProgress, created_unix_s: float, lines: Sequence[tuple[float, str]]
+) -> JobProgress:
     """As `with_printed`, for lines with their times, oldest first. Pure."""
     found = [(t_unix_s, printed) for t_unix_s, text in lines if (printed := read_line(text))]
     # Beside the lines of its steps, a script may print the mean of each epoch.

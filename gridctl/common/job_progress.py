@@ -45,7 +45,7 @@ class Line(msgspec.Struct, frozen=True, kw_only=True):
     is_quoted: bool = False  #: its variables, options and command are words of a shell. 0.4.0 kept them bare
 
 
-class Progress(msgspec.Struct, frozen=True, kw_only=True):
+class JobProgress(msgspec.Struct, frozen=True, kw_only=True):
     """Only the job's leader writes it."""
 
     line: Line | None = None
@@ -78,12 +78,12 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
         return self.step + 1 if self.step is not None and self.is_of_session else self.step
 
 
-def read(job: JobFolder) -> Progress:
+def read(job: JobFolder) -> JobProgress:
     """Return an empty record for a job that has none. Raises `OSError`."""
     for _ in range(_READ_TRIES):
-        if found := shared_files.read(job.progress_file, Progress):
+        if found := shared_files.read(job.progress_file, JobProgress):
             return found
         if not job.progress_file.exists():
             break
         time.sleep(_READ_PAUSE_S)  # the leader is writing it
-    return Progress()
+    return JobProgress()

@@ -34,7 +34,7 @@ from gridctl.model.records import (
     StepRecord,
     given,
 )
-from gridctl.model.recovery.ladder import RESUMES, LadderEvent, Trouble
+from gridctl.model.recovery.ladder import RESUMES, Fault, LadderEvent
 from gridctl.model.runbooks import RESTART, traits_of
 from gridctl.model.runs import ENDS, Incident
 
@@ -53,17 +53,17 @@ class Recovery(FaultRecord, kw_only=True):
     nodes: set[str] = set()  #: `node`, and those that its plans take ranks from
     is_loss: bool = False  #: of a node
     unwritten: dict[str | None, Note] = {}  #: by topic: notes on its way back that the journal has refused
-    trouble: Trouble | None = None
+    fault: Fault | None = None
     stood_unix_s: float | None = None  #: since when its job has not trained; None: it was only paused
     resumed_unix_s: float = 0.0  #: when `run` committed its cutover, or had started the processes
     startup_s: float = 0.0  #: of a restart: from then until the job's first step
     awaits_progress: bool = False  #: a run has committed, and the ladder has yet to say whether it has helped
     has_failed_again: bool = False
-    is_cut_short: bool = False  #: the next trouble came before any progress, and none has come since
+    is_cut_short: bool = False  #: the next fault came before any progress, and none has come since
     is_ended_by_next: bool = False  #: it was cut short, and the job has made progress after the next fault
     has_begun_again: bool = False
     reached_step: int = 0  #: the most steps that the job had ever done; 0: unknown
-    trouble_step: int = 0  #: the steps that it had when this fault came; 0: unknown
+    fault_step: int = 0  #: the steps that it had when this fault came; 0: unknown
     kept_step: int | None = None  #: the steps with which a restart has gone on
     regained_unix_s: float = 0.0  #: when it was back at `reached_step`, or its next fault came
     tried_unix_s: float = 0.0  #: when its last attempt began
@@ -77,7 +77,7 @@ class Recovery(FaultRecord, kw_only=True):
 
     def end_stall(self, stalled_s: float) -> None:
         """Take the ladder's figure, without what the fault before has counted. 0: unknown."""
-        counted_s = (self.stood_unix_s or 0.0) - self.t_unix_s if self.trouble else 0.0
+        counted_s = (self.stood_unix_s or 0.0) - self.t_unix_s if self.fault else 0.0
         self.stalled_s = max(0.0, stalled_s - counted_s) if stalled_s else None
 
     def add_lost_nodes(self, nodes: Iterable[str]) -> None:
@@ -91,7 +91,7 @@ class Recovery(FaultRecord, kw_only=True):
         elif self.has_begun_again and self.outcome == RECOVERED:
             found.outcome = BEGAN_AGAIN
         if self.kept_step is not None:
-            found.steps_lost = max(0, self.trouble_step - self.kept_step)
+            found.steps_lost = max(0, self.fault_step - self.kept_step)
         if found.stalled_s is None:
             return found
         found.stalled_s += self.startup_s
@@ -217,21 +217,21 @@ class Handling:
         for recovery in self.starting.pop(given(record.job), ()):
             recovery.startup_s = max(0.0, stepped_unix_s - recovery.resumed_unix_s)
             recovery.has_first_step = True
-            if isinstance(record, Note) and recovery.trouble_step:
+            if isinstance(record, Note) and recovery.fault_step:
                 recovery.kept_step = record.resumed_step
             self._changed(recovery)
 
-    def _begin_regaining(self, recovery: Recovery, trouble: Trouble) -> None:
+    def _begin_regaining(self, recovery: Recovery, fault: Fault) -> None:
         """A fault that comes while the job repeats steps takes over the rest, so that none counts twice."""
-        recovery.reached_step = recovery.trouble_step = trouble.steps_done
+        recovery.reached_step = recovery.fault_step = fault.steps_done
         before = self.regaining.get(recovery.job)
-        if before and before.trouble and before.trouble.launch == trouble.launch:
+        if before and before.fault and before.fault.launch == fault.launch:
             recovery.reached_step = max(recovery.reached_step, before.reached_step)
             if before.rung == RESTART and not before.has_first_step:  # no step of that attempt was kept
-                recovery.trouble_step = before.trouble_step
-                before.kept_step = before.trouble_step
-            if trouble.steps_done <= before.reached_step:  # else it was back at a time that nobody has noted
-                self._stop_regaining(recovery.job, trouble.since_unix_s)
+                recovery.fault_step = before.fault_step
+                before.kept_step = before.fault_step
+            if fault.steps_done <= before.reached_step:  # else it was back at a time that nobody has noted
+                self._stop_regaining(recovery.job, fault.since_unix_s)
         self.regaining.pop(recovery.job, None)
         if recovery.reached_step:
             self.regaining[recovery.job] = recovery
@@ -400,7 +400,7 @@ class Handling:
         if event.trouble and not recovery.by_ladder:
             recovery.t_unix_s = event.trouble.since_unix_s
             recovery.what = event.trouble.text
-            recovery.trouble = event.trouble
+            recovery.fault = event.trouble
             recovery.stood_unix_s = max(event.trouble.since_unix_s, self._counted_until_unix_s(job))
             self.starting.pop(job, None)  # its next step follows this stall, and not the last
             self._judge_last_restart(job, event.trouble)
@@ -444,11 +444,11 @@ class Handling:
             recovery.is_ended_by_next = True
             self._changed(recovery)
 
-    def _judge_last_restart(self, job: str, trouble: Trouble) -> None:
+    def _judge_last_restart(self, job: str, fault: Fault) -> None:
         for last in self.by_job[job][-2:-1]:
-            if (last.outcome, last.rung) == (RECOVERED, RESTART) and last.trouble and trouble.is_own_end:
-                is_same_run = last.trouble.launch == trouble.launch
-                last.has_failed_again |= is_same_run and not trouble.has_progressed(last.trouble)
+            if (last.outcome, last.rung) == (RECOVERED, RESTART) and last.fault and fault.is_own_end:
+                is_same_run = last.fault.launch == fault.launch
+                last.has_failed_again |= is_same_run and not fault.has_progressed(last.fault)
                 self._changed(last)
                 if last.has_failed_again:
                     self._take_progress_back(job)

@@ -17,8 +17,8 @@ from gridctl.model.recovery.ladder import (
     NO_RUNG,
     RESUMES,
     UNDOES_GROWTH,
+    Fault,
     LadderEvent,
-    Trouble,
 )
 
 #: A home that replaces a lost one still reports the deaths of this long before its first record.
@@ -28,12 +28,12 @@ _EARLIER_MAX = 64
 
 @dataclass
 class LadderRecovery:
-    """From a job's trouble until it trains again or has ended."""
+    """From a job's fault until it trains again or has ended."""
 
     incident: str
-    trouble: Trouble
+    fault: Fault
     began_unix_s: float
-    earlier: list[Trouble]  #: of the same launch, oldest first
+    earlier: list[Fault]  #: of the same launch, oldest first
     tried: list[tuple[str, str]] = field(default_factory=list)  #: rung and run
     refused: dict[str, str] = field(default_factory=dict)  #: rung -> why, the last time
     refusal_codes: dict[str, str] = field(default_factory=dict)  #: rung -> the code of that refusal
@@ -53,7 +53,7 @@ class LadderRecovery:
     @property
     def resumed_unix_s(self) -> float:
         """When that run committed; 0 before."""
-        return self.trouble.since_unix_s + self.resumed.stalled_s if self.resumed else 0.0
+        return self.fault.since_unix_s + self.resumed.stalled_s if self.resumed else 0.0
 
     @property
     def progress_due_unix_s(self) -> float:
@@ -62,7 +62,7 @@ class LadderRecovery:
     @property
     def is_only_reported(self) -> bool:
         """Whether it is a silence about which nothing has been done."""
-        return self.trouble.kind == "hang" and not (self.tried or self.gave_up or self.resumed)
+        return self.fault.kind == "hang" and not (self.tried or self.gave_up or self.resumed)
 
     def take(self, event: LadderEvent, note: Note) -> None:
         """Fold in an event that concerns this recovery alone."""
@@ -100,7 +100,7 @@ class Recoveries:
         self.open: dict[str, LadderRecovery] = {}  #: by job
         self.restarted_unix_s: dict[str, float] = {}  #: job -> when its ranks were last started again
         self.growth_undone_unix_s: dict[str, float] = {}  #: job -> when it last failed by growing
-        self._troubles: dict[str, deque[Trouble]] = {}
+        self._faults: dict[str, deque[Fault]] = {}
 
     def take(self, note: Note, t_unix_s: float) -> None:
         """Fold in one note."""
@@ -108,7 +108,7 @@ class Recoveries:
             return
         job, event = given(note.job), msgspec.convert(note.ladder, LadderEvent)
         if event.trouble:
-            known = self._troubles.setdefault(job, deque(maxlen=_EARLIER_MAX))
+            known = self._faults.setdefault(job, deque(maxlen=_EARLIER_MAX))
             earlier = [found for found in known if found.launch == event.trouble.launch]
             self.open[job] = LadderRecovery(given(note.incident), event.trouble, t_unix_s, earlier)
             known.append(event.trouble)
@@ -119,7 +119,7 @@ class Recoveries:
             self.growth_undone_unix_s[job] = t_unix_s
         else:
             if event.event in (RESUMES, "recovered") and event.rung == "restart":
-                self.restarted_unix_s[job] = recovery.trouble.since_unix_s + event.stalled_s
+                self.restarted_unix_s[job] = recovery.fault.since_unix_s + event.stalled_s
             if event.event in ("recovered", FAILED_AGAIN, "ended"):
                 self._end(job, event)
             else:
@@ -127,15 +127,15 @@ class Recoveries:
 
     def losses(self, job: str, since_unix_s: float) -> Counter[str]:
         """Count for each node how often the job has lost it since then."""
-        troubles = self._troubles.get(job, ())
-        return Counter(one.node for one in troubles if one.kind == "lost" and one.since_unix_s > since_unix_s)
+        faults = self._faults.get(job, ())
+        return Counter(one.node for one in faults if one.kind == "lost" and one.since_unix_s > since_unix_s)
 
     def _end(self, job: str, event: LadderEvent) -> None:
         recovery = self.open.pop(job)
         if event.event == "ended" and recovery.gave_up:  # whoever starts it again may have fixed it
-            del self._troubles[job]
+            del self._faults[job]
         elif event.event == "ended" and recovery.is_only_reported:
-            self._troubles[job].pop()  # it was only a pause
+            self._faults[job].pop()  # it was only a pause
 
 
 class JobEnds:

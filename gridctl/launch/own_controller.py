@@ -12,7 +12,7 @@ from gridctl.launch.parts import Controller
 
 if TYPE_CHECKING:
     from gridctl.client.api import Client
-    from gridctl.launch.progress import Look
+    from gridctl.launch.progress import ControllerView
 
 _ASK_S, _ANSWER_S = 3.0, 3.0
 #: A controller that has answered before and then does not for this long is killed, and started again.
@@ -144,19 +144,21 @@ class OwnController:
             return None if catalog.blind else max(steps, default=0)
         return None
 
-    def look(self, job: str, since_unix_s: float) -> "Look | None":
+    def look(self, job: str, since_unix_s: float) -> "ControllerView | None":
         """Return the job's state, steps and faults; None if the controller does not answer."""
         if not self.url:
             return None
         from gridctl.client import routes
         from gridctl.client.queries import fetch_digest, stalls_of
-        from gridctl.launch.progress import Look
+        from gridctl.launch.progress import ControllerView
 
         with self._client() as client:
             digest = fetch_digest(client, time.time() - since_unix_s + 1.0)
             found = next((one for one in client.request(routes.JOBS) if one.name == job), None)
             is_stalled = any(stall.job == job for stall in stalls_of(client))
-            return Look(time.time(), digest, found, is_stalled, client.request(routes.STEPS, name=job))
+            return ControllerView(
+                time.time(), digest, found, is_stalled, client.request(routes.STEPS, name=job)
+            )
         return None
 
     def digest(self, since_unix_s: float, stopped_job: str) -> list[str]:

@@ -1,4 +1,4 @@
-"""Advance a job's `Progress` by what its controller says, and word the news for the job's log. Pure."""
+"""Advance a job's `JobProgress` by what its controller says, and word the news for the job's log. Pure."""
 
 import math
 from collections import Counter
@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from gridagent.common.plural import plural
 from gridagent.wire import StepEntry
-from gridctl.common.job_progress import CONTINUED, FAULT, WENT_BACK, Line, Mark, Point, Progress
+from gridctl.common.job_progress import CONTINUED, FAULT, WENT_BACK, JobProgress, Line, Mark, Point
 from gridctl.model.display import units
 from gridctl.model.display.digest import (
     BEGAN_AGAIN,
@@ -49,7 +49,7 @@ _REMEDIES = {
 
 
 @dataclass(frozen=True)
-class Look:
+class ControllerView:
     """What the controller says of the job at one moment."""
 
     t_unix_s: float
@@ -59,7 +59,7 @@ class Look:
     steps: Sequence[StepEntry]
 
 
-def begun(progress: Progress, start: int, line: Line, now_unix_s: float) -> Progress:
+def begun(progress: JobProgress, start: int, line: Line, now_unix_s: float) -> JobProgress:
     """Return the progress with which a leader takes up this start."""
     if progress.start == start:
         return progress
@@ -70,7 +70,7 @@ def begun(progress: Progress, start: int, line: Line, now_unix_s: float) -> Prog
     return replace(progress, line=line, start=start, t_unix_s=now_unix_s, state="", marks=marks[-MARKS_MAX:])
 
 
-def advanced(progress: Progress, look: Look) -> Progress:
+def advanced(progress: JobProgress, look: ControllerView) -> JobProgress:
     """Return the progress with the look's time, state and steps."""
     gap_s = look.t_unix_s - progress.t_unix_s
     gap_s = gap_s if 0 < gap_s < _GAP_S_MAX else 0.0
@@ -104,17 +104,17 @@ def advanced(progress: Progress, look: Look) -> Progress:
     return replace(_with_points(progress, points), no_loss=no_loss) if points else progress
 
 
-def _continued_unix_s(progress: Progress) -> float:
+def _continued_unix_s(progress: JobProgress) -> float:
     return max((mark.t_unix_s for mark in progress.marks if mark.kind == CONTINUED), default=0.0)
 
 
-def _has_unknown_cost(fault: FaultRecord, progress: Progress) -> bool:
+def _has_unknown_cost(fault: FaultRecord, progress: JobProgress) -> bool:
     """Nobody counts the steps that are repeated after a fault which has ended a start."""
     has_ended_start = fault.outcome == ENDED or fault.t_unix_s < _continued_unix_s(progress)
     return fault.may_have_lost_more or (has_ended_start and fault.least_lost_s is None)
 
 
-def _awaited_recovery_s(progress: Progress, look: Look) -> float:
+def _awaited_recovery_s(progress: JobProgress, look: ControllerView) -> float:
     """Return how long a fault of this start has stalled the job. One that is never recovered gets no cost."""
     began_unix_s = _continued_unix_s(progress)
     ages_s = [
@@ -125,13 +125,13 @@ def _awaited_recovery_s(progress: Progress, look: Look) -> float:
     return max([0.0, *ages_s])
 
 
-def _point(progress: Progress, entry: StepEntry) -> Point:
+def _point(progress: JobProgress, entry: StepEntry) -> Point:
     earliest_s = progress.curve[-1].ran_s if progress.curve else 0.0
     ran_s = progress.ran_s - max(0.0, progress.t_unix_s - entry.t_unix_s)
     return Point(round(max(ran_s, earliest_s), 2), entry.step, entry.loss)
 
 
-def _with_points(progress: Progress, points: list[Point]) -> Progress:
+def _with_points(progress: JobProgress, points: list[Point]) -> JobProgress:
     marks = list(progress.marks)
     step = progress.step
     for point in points:
@@ -158,7 +158,7 @@ def thinned(curve: list[Point]) -> list[Point]:
     return [*kept.values(), last]
 
 
-class News:
+class FaultAnnouncer:
     """Finds what the job's log has not said yet. A next leader knows that from the marks."""
 
     def __init__(self, began_unix_s: float) -> None:
@@ -168,7 +168,9 @@ class News:
         self._paged: set[tuple[str, bool]] = set()
         self._warned: set[str] = set()  #: the incidents of the suspicions that last
 
-    def take(self, progress: Progress, look: Look, *, is_last: bool) -> tuple[Progress, list[str]]:
+    def take(
+        self, progress: JobProgress, look: ControllerView, *, is_last: bool
+    ) -> tuple[JobProgress, list[str]]:
         """Return the progress with its faults marked, and the lines to print."""
         marks = list(progress.marks)
         places = {mark.key: at for at, mark in enumerate(marks) if mark.key}
@@ -200,7 +202,7 @@ class News:
         marks = sorted((mark for mark in marks if mark.key not in merged), key=lambda mark: mark.t_unix_s)
         return replace(progress, marks=marks[-MARKS_MAX:]), [*lines, *self._pages(look.digest)]
 
-    def _is_over(self, key: str, fault: FaultRecord, look: Look, is_last: bool) -> bool:
+    def _is_over(self, key: str, fault: FaultRecord, look: ControllerView, is_last: bool) -> bool:
         if fault.outcome == RUNNING or (fault.outcome == GAVE_UP and not is_last):  # a person may yet help
             return False
         may_repeat_steps = fault.steps_lost != 0 and look.job is not None and look.job.step > 0
@@ -235,13 +237,13 @@ def _keyed(faults: Sequence[FaultRecord]) -> Iterator[tuple[str, FaultRecord]]:
         yield f"{fault.incident}/{counts[fault.incident]}", fault
 
 
-def _has_cause(fault: FaultRecord, look: Look) -> bool:
+def _has_cause(fault: FaultRecord, look: ControllerView) -> bool:
     """Return whether a recovery has taken the fault up, and so has named its cause, or is overdue."""
     is_named = fault.is_taken_up or bool(fault.lost_nodes) or fault.outcome != RUNNING
     return is_named or not 0 <= look.t_unix_s - fault.t_unix_s < _CAUSE_S
 
 
-def _mark_of(fault: FaultRecord, key: str, progress: Progress) -> Mark:
+def _mark_of(fault: FaultRecord, key: str, progress: JobProgress) -> Mark:
     start_s = next((mark.ran_s for mark in reversed(progress.marks) if mark.kind == CONTINUED), 0.0)
     ran_s = max(start_s, progress.ran_s - max(0.0, progress.t_unix_s - fault.t_unix_s))
     return Mark(
@@ -282,7 +284,7 @@ def _result(fault: FaultRecord) -> str:
     return "; ".join(filter(None, (outcome_text(fault), done, cost, repeats_text(fault))))
 
 
-def remark_lines(before: Progress, now: Progress) -> list[str]:
+def remark_lines(before: JobProgress, now: JobProgress) -> list[str]:
     """Return a line for each remark on the job's result that is new."""
     lines = [f"the job is {doubt_text([doubt])}" for doubt in now.doubts if doubt not in before.doubts]
     has_diverged = now.diverged and not before.diverged

@@ -11,7 +11,7 @@ from gridagent.inject.gridagent_levels import saves
 from gridagent.wire.levels import RESTART
 from gridctl.common import job_progress, shared_files
 from gridctl.common.job_folder import JobFolder
-from gridctl.common.job_progress import FAULT, Line, Progress
+from gridctl.common.job_progress import FAULT, JobProgress, Line
 from gridctl.launch import progress
 from gridctl.launch.jobs import has_checkpoint
 from gridctl.launch.notices import say
@@ -43,8 +43,8 @@ class Reporter:
         self._start = start
         self._line = line
         self._controller = controller
-        self._progress = Progress()
-        self._news: progress.News | None = None
+        self._progress = JobProgress()
+        self._announcer: progress.FaultAnnouncer | None = None
         self._created_unix_s = 0.0
         self._first_step = 0
         self._looked_s = float("-inf")
@@ -112,7 +112,7 @@ class Reporter:
         """Raises nothing: a full disk must not keep a fault from the log."""
         self._looked_s = time.monotonic()
         with contextlib.suppress(OSError):
-            news = self._news or self._begin()
+            announcer = self._announcer or self._begin()
             if self._controller and (look := self._controller.look(self._job.name, self._created_unix_s)):
                 if was_stopped:
                     digest = after_end(with_silences_cut_short(look.digest, self._job.name))
@@ -122,19 +122,19 @@ class Reporter:
                 if has_callback and (step := saves.last_step(str(self._job.saves))):
                     advanced = replace(advanced, step=step, has_session=False)
                 remarks = [] if is_last else progress.remark_lines(self._progress, advanced)
-                self._progress, lines = news.take(advanced, look, is_last=is_last)
+                self._progress, lines = announcer.take(advanced, look, is_last=is_last)
                 if lines := [*lines, *remarks]:
                     say(*lines)
                     self.news = [*self.news, *lines][-_NEWS_MAX:]
                 shared_files.overwrite(self._job.progress_file, self._progress)
 
-    def _begin(self) -> progress.News:
+    def _begin(self) -> progress.FaultAnnouncer:
         record = shared_files.read(self._job.record_file, JobRecord)
         self._created_unix_s = record.created_unix_s if record else 0.0
         self._progress = progress.begun(job_progress.read(self._job), self._start, self._line, time.time())
         self._first_step = self._progress.step or 0
         age_s = shared_files.now_unix_s(self._job.terms) - start_file(self._job, self._start).stat().st_mtime
-        self._news = progress.News(time.time() - age_s)
+        self._announcer = progress.FaultAnnouncer(time.time() - age_s)
         with contextlib.suppress(OSError):
             shared_files.overwrite(self._job.progress_file, self._progress)
-        return self._news
+        return self._announcer

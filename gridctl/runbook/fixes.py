@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from gridagent.common.plural import plural
 from gridctl.assess.decide import LEAVING
-from gridctl.detect.job import dead_ranks, troubles
+from gridctl.detect.job import dead_ranks, faults
 from gridctl.detect.job.observation import JobObservation
 from gridctl.detect.job.silence import countdown
 from gridctl.model.cluster.drains import NODE_DRAINED
@@ -27,7 +27,7 @@ from gridctl.model.policy import Policy
 from gridctl.model.recovery import ladder
 from gridctl.model.recovery.divergence import DIVERGED, Case
 from gridctl.model.recovery.fixes import FOLLOW, NOTHING, OVERDUE_S, PARK, PERSON, WAIT, Fix, Stall
-from gridctl.model.recovery.ladder import Trouble, Way
+from gridctl.model.recovery.ladder import Fault, RecoveryMethod
 from gridctl.model.recovery.quorum import LEFT_OUT, QUORUM_LOST
 from gridctl.model.runbooks import (
     EVACUATE_DEVICE,
@@ -117,20 +117,20 @@ class FixInputs:
 
 
 def _stall(inputs: FixInputs, name: str, observed: JobObservation) -> Stall | None:
-    trouble = troubles.find(observed, inputs.policy.hangs, early=name in inputs.reported)
-    is_stalled = observed.is_stalled and not troubles.is_ending(observed)
+    fault = faults.find(observed, inputs.policy.hangs, early=name in inputs.reported)
+    is_stalled = observed.is_stalled and not faults.is_ending(observed)
     own = [i for i in inputs.incidents if i.job == name and i.kind in _OF_STALLS]
     stepped_unix_s = observed.stepped_unix_s
-    if not (trouble or is_stalled):
-        trouble = _busy_hang(own, stepped_unix_s)
-    if not (trouble or is_stalled) or troubles.is_cancelled(observed):
+    if not (fault or is_stalled):
+        fault = _busy_hang(own, stepped_unix_s)
+    if not (fault or is_stalled) or faults.is_cancelled(observed):
         return None
-    node = trouble.node if trouble else ""
-    fix = _obstacle(inputs, name) or _of_stall(inputs, name, observed, trouble)
+    node = fault.node if fault else ""
+    fix = _obstacle(inputs, name) or _of_stall(inputs, name, observed, fault)
     if fix.plans:
-        fix = replace(fix, text=_unless_a_person_acts(inputs, name, trouble, observed.now_unix_s) + fix.text)
-    if trouble and trouble.kind == "stopped" and fix.action != FOLLOW:
-        fix = replace(fix, hint=_to_continue(node, _stopped_pid(observed, trouble.rank)))
+        fix = replace(fix, text=_unless_a_person_acts(inputs, name, fault, observed.now_unix_s) + fix.text)
+    if fault and fault.kind == "stopped" and fix.action != FOLLOW:
+        fix = replace(fix, hint=_to_continue(node, _stopped_pid(observed, fault.rank)))
     exit_unix_s, estimated = _exit_of(observed, stepped_unix_s, inputs.deadlines.get(name, 0.0))
     unknown = (
         "too few replicas are left" if observed.job and observed.job.quorum else "the cause is not known yet"
@@ -139,20 +139,20 @@ def _stall(inputs: FixInputs, name: str, observed: JobObservation) -> Stall | No
     repaired = inputs.causes.get(name) if fix.action == FOLLOW else None
     return Stall(
         job=name,
-        cause=repaired or (trouble.text if trouble else unknown),
+        cause=repaired or (fault.text if fault else unknown),
         fix=_about(fix, min(own, key=lambda i: i.node != node).id if own else "", name),
         node=node,
-        since_unix_s=round(stepped_unix_s or (trouble.since_unix_s if trouble else observed.now_unix_s)),
+        since_unix_s=round(stepped_unix_s or (fault.since_unix_s if fault else observed.now_unix_s)),
         exit_unix_s=round(exit_unix_s),
         exit_estimated=estimated,
         auto_off=not inputs.policy.auto and fix.action != FOLLOW,
     )
 
 
-def _unless_a_person_acts(inputs: FixInputs, job: str, trouble: Trouble | None, now_unix_s: float) -> str:
+def _unless_a_person_acts(inputs: FixInputs, job: str, fault: Fault | None, now_unix_s: float) -> str:
     """Return what gridctl does by itself, as the words before those of the fix."""
-    if trouble and job in inputs.reported:
-        return f"{countdown(trouble, now_unix_s, is_armed=bool(inputs.policy.auto))}; to act now, "
+    if fault and job in inputs.reported:
+        return f"{countdown(fault, now_unix_s, is_armed=bool(inputs.policy.auto))}; to act now, "
     return "gridctl is recovering it; to step in, " if job in inputs.recovering else ""
 
 
@@ -166,11 +166,11 @@ def _to_continue(node: str, pid: int) -> str:
     return f"`kill -CONT {pid or 'PID'}` on {node} also resumes the stopped process{which}"
 
 
-def _busy_hang(incidents: list[Incident], stepped_unix_s: float) -> Trouble | None:
+def _busy_hang(incidents: list[Incident], stepped_unix_s: float) -> Fault | None:
     """Return the hang that the watchdog has found, unless a step was finished since."""
     opened = next((i for i in incidents if i.kind == _HANG and 0 < stepped_unix_s < i.opened_unix_s), None)
     text = "no rank finishes a step, although its GPUs are busy"
-    return Trouble(kind="hang", text=text, since_unix_s=opened.opened_unix_s) if opened else None
+    return Fault(kind="hang", text=text, since_unix_s=opened.opened_unix_s) if opened else None
 
 
 def _exit_of(observed: JobObservation, stepped_unix_s: float, deadline_unix_s: float) -> tuple[float, bool]:
@@ -211,47 +211,49 @@ def fix_of_run(run: Run) -> Fix:
     return Fix(action=FOLLOW, text=text, command=f"gridctl run attach {run.id}", run=run.id)
 
 
-def _of_stall(inputs: FixInputs, name: str, observed: JobObservation, trouble: Trouble | None) -> Fix:
+def _of_stall(inputs: FixInputs, name: str, observed: JobObservation, fault: Fault | None) -> Fix:
     if observed.job and observed.job.quorum:
         return _of_replicas(inputs, observed.job)
-    if trouble is None:
+    if fault is None:
         return Fix(action=WAIT, text="wait a few seconds: the cause is not known yet")
     if doubts := inputs.doubts(name):
         return Fix(
             action=PERSON, text=f"{doubts[0]}; to go on anyway", command=f"gridctl recover rank {quote(name)}"
         )
-    rungs = list(_rungs(inputs, name, observed, trouble))
+    rungs = list(_rungs(inputs, name, observed, fault))
     if sum(inputs.failures(i) for i in inputs.incidents if i.job == name and i.kind in _OF_STALLS) > 1:
         rungs.sort(key=lambda fix: fix.action != RESTART)  # once it may have been the spare
     if possible := [fix for fix in rungs if fix.plans]:
         then = next((fix for fix in possible[1:] if fix.action == RESTART), None)
         return replace(possible[0], otherwise=None if possible[0].action in (FENCE, RESTART) else then)
     text = "end the job and start it again; it cannot wait for a rank, and has no --max-restarts"
-    if trouble.kind == "stopped":
-        text = f"continue the process of rank {trouble.rank} on {trouble.node} (kill -CONT), or {text}"
+    if fault.kind == "stopped":
+        text = f"continue the process of rank {fault.rank} on {fault.node} (kill -CONT), or {text}"
     return rungs[0] if rungs else Fix(action=PERSON, text=text)
 
 
-def _rungs(inputs: FixInputs, name: str, observed: JobObservation, trouble: Trouble) -> Iterator[Fix]:
-    """Yield for each of the ladder's ways its plan, or what a person must do to open it."""
-    job, node = observed.job, trouble.node
-    is_lost = trouble.kind == "lost" and not observed.nodes[node].reachable
+def _rungs(inputs: FixInputs, name: str, observed: JobObservation, fault: Fault) -> Iterator[Fix]:
+    """Yield for each of the ladder's methods its plan, or what a person must do to open it."""
+    job, node = observed.job, fault.node
+    is_lost = fault.kind == "lost" and not observed.nodes[node].reachable
     leaves = node if is_lost or (node and inputs.is_faulty(node)) else ""
-    dead = [r for r in observed.ranks if r.state in GIVEN_UP or (r.node == node and trouble.kind == "lost")]
-    for way in troubles.ways(trouble, observed):
-        if way is Way.FENCE:
-            how = f"stop waiting for {node}" if is_lost else f"kill the frozen rank {trouble.rank} on {node}"
-            yield Fix(action=FENCE, text=f"{how}, then replace it", job=name, node=node, rank=trouble.rank)
-        elif way is Way.RESTART:
+    dead = [r for r in observed.ranks if r.state in GIVEN_UP or (r.node == node and fault.kind == "lost")]
+    for method in faults.methods(fault, observed):
+        if method is RecoveryMethod.FENCE:
+            how = f"stop waiting for {node}" if is_lost else f"kill the frozen rank {fault.rank} on {node}"
+            yield Fix(action=FENCE, text=f"{how}, then replace it", job=name, node=node, rank=fault.rank)
+        elif method is RecoveryMethod.RESTART:
             yield from _restart(inputs, name, observed, leaves)
-        elif way is Way.SMALLER and is_lost:
+        elif method is RecoveryMethod.SMALLER and is_lost:
             yield from _smaller(name, observed)
-        elif way is Way.SHRINK and is_lost and job:  # on a node that answers, a spare can be parked
+        elif (
+            method is RecoveryMethod.SHRINK and is_lost and job
+        ):  # on a node that answers, a spare can be parked
             staying = [rank for rank in job.ranks if rank not in dead]
             if not any(blocker.fatal for blocker in shrinking.blockers(job, staying, inputs.policy)):
                 text = f"no spare is usable; treat {node} as dead, and go on without {_named(dead)}"
                 yield Fix(action=RECOVER_NODE, text=text, job=name, node=node, assume_dead=True, shrink=True)
-        elif way is Way.LIVE and job:
+        elif method is RecoveryMethod.LIVE and job:
             yield _live(inputs, job, dead, leaves, is_lost=is_lost)
 
 

@@ -108,7 +108,7 @@ def test_the_other_kinds_are_written_again_byte_for_byte_and_folded(tmp_path: Pa
     state.close()
     assert state.notifications.paged == {"i1": {"pager"}}
     assert len(state.notifications.begun) == 1
-    assert state.recoveries.open["lm"].trouble.kind == "lost"
+    assert state.recoveries.open["lm"].fault.kind == "lost"
     assert state.attestations.bindings.keys() == {"n1"}
     assert state.attestations.verdicts == {"n1": ["", "", []]}
     assert state.attestations.failed == {"r1": {"n2"}}

@@ -8,12 +8,12 @@ from msgspec.structs import fields, replace
 from gridagent.wire import NodeStatus
 from gridagent.wire.rulings import Evidence, Ground, Wait
 from gridagent.wire.runner import Activity, Awaited, Failure, Peer, RunnerStatus, Stack
-from gridctl.detect.job import repeats, stacks, troubles
+from gridctl.detect.job import faults, repeats, stacks
 from gridctl.detect.job.observation import JobObservation
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Request
 from gridctl.model.policy import Hangs, Policy
-from gridctl.model.recovery.ladder import Trouble
+from gridctl.model.recovery.ladder import Fault
 from gridctl.model.recovery.launches import Runner, launches
 from gridctl.runbook.restart.placement import Fleet, place
 from gridctl.runbook.restart.rosters import Ring
@@ -43,7 +43,7 @@ def observation(*runners, silent=(), down=(), gpu=""):
 
 
 def cause(*runners, early=False, **how):
-    found = troubles.find(observation(*runners, **how), Hangs(), early=early)
+    found = faults.find(observation(*runners, **how), Hangs(), early=early)
     return found and (found.kind, found.node)
 
 
@@ -83,13 +83,13 @@ def test_a_node_whose_runner_answers_is_not_lost_for_its_agent():
 def test_ranks_that_nobody_sees_are_not_lost_while_their_launcher_writes():
     spare = runner(-1, state="idle", id="own", missing={"n0": NOW - 20})
     observed = observation(runner(0, world_size=1), spare, silent=[0])
-    assert troubles.find(observed, Hangs()).node == "n0"
-    assert troubles.find(replace(observed, beating=["n0"]), Hangs()) is None
+    assert faults.find(observed, Hangs()).node == "n0"
+    assert faults.find(replace(observed, beating=["n0"]), Hangs()) is None
 
 
 def test_the_loss_of_a_node_names_the_others_that_are_silent_but_not_yet_given_up():
     observed = observation(blocked(0), runner(1), runner(2), silent=[1, 2], down=["n2"])
-    found = troubles.find(observed, Hangs())
+    found = faults.find(observed, Hangs())
     assert (found.node, found.also_lost) == ("n2", ["n1"])
 
 
@@ -107,8 +107,8 @@ def test_a_node_that_is_lost_before_its_first_roster_counts_unless_it_is_older(l
 @pytest.mark.parametrize(("peer", "node"), [("r1", "n2"), ("r2", None)])
 def test_an_unknown_rank_that_is_on_no_roster_was_on_the_node_that_is_lost(peer, node):
     observed = observation(blocked(0, peers=[Peer("n", peer, "", 0)]), blocked(1))
-    assert troubles.find(observed, Hangs()) is None
-    found = troubles.find(replace(observed, lost_unseen=["n2"]), Hangs())
+    assert faults.find(observed, Hangs()) is None
+    found = faults.find(replace(observed, lost_unseen=["n2"]), Hangs())
     assert (found and found.node) == node
 
 
@@ -147,9 +147,9 @@ def test_a_hang_needs_silence_and_no_work(quiet_s, busy, gpu, waits, hangs):
 def test_runners_tell_the_watchdog_an_evaluation_from_gpus_that_spin(quiet_s, gpu, waits, is_alive):
     activity = Activity(NOW - quiet_s, NOW, in_collective=waits)
     runners = [runner(rank, activity=activity, gpus=[0]) for rank in range(3)]
-    assert troubles.is_alive(observation(*runners, gpu=gpu), Hangs()) is is_alive
-    assert not troubles.is_alive(observation(*runners, gpu=gpu, silent=[1]), Hangs())
-    assert not troubles.is_alive(replace(observation(*runners, gpu=gpu), launch=None), Hangs())
+    assert faults.is_alive(observation(*runners, gpu=gpu), Hangs()) is is_alive
+    assert not faults.is_alive(observation(*runners, gpu=gpu, silent=[1]), Hangs())
+    assert not faults.is_alive(replace(observation(*runners, gpu=gpu), launch=None), Hangs())
 
 
 def test_without_visible_devices_the_local_rank_selects_the_gpu():
@@ -200,7 +200,7 @@ def test_a_silence_that_the_runners_could_not_see_does_not_count():
 
 
 def trouble(kind, at_s, step, **more):
-    return Trouble(kind=kind, text="", since_unix_s=at_s, step=step, **more)
+    return Fault(kind=kind, text="", since_unix_s=at_s, step=step, **more)
 
 
 def test_the_training_before_another_kind_of_fault_counts_as_progress():
@@ -331,7 +331,7 @@ def raised(rank, *lines, storage=""):
     ],
 )
 def test_an_error_is_classified_by_the_tables_of_diagnose(lines, kind, may_be_script):
-    found = troubles.find(observation(runner(0), raised(1, *lines), runner(2)), Hangs())
+    found = faults.find(observation(runner(0), raised(1, *lines), runner(2)), Hangs())
     assert (found.kind, bool(found.signature)) == (kind, may_be_script)
 
 
@@ -380,7 +380,7 @@ def test_a_hang_is_located_and_restarted_by_the_jobs_rhythm(rhythm_s, paused_s, 
     def is_hung(quiet_s, early):
         activity = Activity(NOW - quiet_s, NOW - quiet_s, paused_s, rhythm_s)
         seen = observation(*(runner(rank, activity=activity, hang_s=given_s) for rank in range(3)))
-        return troubles.find(seen, Hangs(), early=early) is not None
+        return faults.find(seen, Hangs(), early=early) is not None
 
     for limit_s, early in zip(limits_s, (True, False), strict=True):
         assert (is_hung(limit_s - 1, early), is_hung(limit_s + 1, early)) == (False, True)
@@ -390,7 +390,7 @@ def test_a_hang_is_located_and_restarted_by_the_jobs_rhythm(rhythm_s, paused_s, 
 def test_the_wait_for_a_replacement_is_no_silence(resumed_ago_s, is_hung):
     activity = Activity(NOW - 90, NOW - 90, rhythm_s=1.0)
     seen = observation(*(runner(rank, activity=activity) for rank in range(3)))
-    found = troubles.find(replace(seen, resumed_unix_s=NOW - resumed_ago_s), Hangs(), early=True)
+    found = faults.find(replace(seen, resumed_unix_s=NOW - resumed_ago_s), Hangs(), early=True)
     assert (found is not None) == is_hung
 
 

@@ -106,7 +106,7 @@ def gather(
 
 def _is_only_pause(recovery: Recovery) -> bool:
     """Return whether it is a silence for which nothing was done. While it lasts, it is listed as waiting."""
-    is_silence = recovery.trouble is not None and recovery.trouble.is_suspicion
+    is_silence = recovery.fault is not None and recovery.fault.is_suspicion
     return is_silence and not recovery.rung and recovery.outcome in (RUNNING, ENDED)
 
 
@@ -283,12 +283,12 @@ def _waiting(
             t_unix_s=shown.opened_unix_s,
             incident=shown.id,
             severity=severity,
-            # The incident may have begun with another trouble, whose recovery has led to this silence.
-            title=f"{shown.job} is stalled: {silence.trouble.text}" if silence else shown.title,
+            # The incident may have begun with another fault, whose recovery has led to this silence.
+            title=f"{shown.job} is stalled: {silence.fault.text}" if silence else shown.title,
             why=_countdown(fleet, shown, now_unix_s) or judged.why,
             acked_by=shown.acked_by,
             is_suspicion=_is_suspicion(fleet, shown, now_unix_s),
-            silent_unix_s=silence.trouble.since_unix_s if silence else 0.0,
+            silent_unix_s=silence.fault.since_unix_s if silence else 0.0,
         )
     return list(found.values())
 
@@ -303,7 +303,7 @@ def _countdown(fleet: KnownFleet, incident: Incident, now_unix_s: float) -> str:
     """Return what becomes of a silence that is only reported. The journal has the time that was left then."""
     if (recovery := _silence(fleet, incident)) is None:
         return ""
-    text = countdown(recovery.trouble, now_unix_s, is_armed=bool(fleet.policy.auto))
+    text = countdown(recovery.fault, now_unix_s, is_armed=bool(fleet.policy.auto))
     return f"{text}; `gridctl fix {incident.job}` restarts it now"
 
 
@@ -318,7 +318,7 @@ def _is_restart_due(fleet: KnownFleet, incident: Incident, now_unix_s: float) ->
     if (recovery := _silence(fleet, incident)) is None:
         return False
     is_new = now_unix_s < recovery.began_unix_s + _DUE_S
-    return bool(fleet.policy.auto) and is_new and 0 < recovery.trouble.due_unix_s < now_unix_s + _DUE_S
+    return bool(fleet.policy.auto) and is_new and 0 < recovery.fault.due_unix_s < now_unix_s + _DUE_S
 
 
 def _is_suspicion(fleet: KnownFleet, incident: Incident, now_unix_s: float) -> bool:

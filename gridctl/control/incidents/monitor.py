@@ -470,7 +470,7 @@ class IncidentMonitor:
 
     def _stall(self, job: str) -> tuple[str, str] | None:
         recovery = self._state.recoveries.open.get(job)
-        return (recovery.incident, recovery.trouble.node) if recovery else None
+        return (recovery.incident, recovery.fault.node) if recovery else None
 
     def _follow_ranks(self, incident: Incident, found: Finding) -> None:
         """Give a stall's incident the kind and node of its missing rank: plans and its end go by those."""

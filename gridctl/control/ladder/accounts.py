@@ -66,7 +66,7 @@ def _has_left_checkpoints(fleet: KnownFleet, launch: Launch) -> bool:
 
 def _has_resumed(recovery: Recovery, stepped_unix_s: float, attempt: int | None) -> bool:
     """Return whether a step is of the processes that have gone on after the fault."""
-    is_later = attempt is None or (recovery.trouble is not None and attempt > recovery.trouble.attempt)
+    is_later = attempt is None or (recovery.fault is not None and attempt > recovery.fault.attempt)
     return is_later and 0 < recovery.resumed_unix_s < stepped_unix_s
 
 
@@ -103,7 +103,7 @@ def _note_regained(
     if not (recovery and steps >= recovery.reached_step and _has_resumed(recovery, stepped_unix_s, attempt)):
         return
     launch = launches(fleet.nodes.values()).get(job)
-    if recovery.trouble and recovery.trouble.launch != (launch.id if launch else ""):
+    if recovery.fault and recovery.fault.launch != (launch.id if launch else ""):
         del regaining[job]  # it is another job of that name
         return
     note = Note(
@@ -132,9 +132,9 @@ def _note_begun_again(fleet: KnownFleet, launch: Launch) -> None:
         job_losses.record_fresh_start(fleet.home.job, time.time())
     key = ("began-again", launch.id, str(launch.attempt))
     last = next(reversed(fleet.state.incidents.handling.by_job.get(launch.job, ())), None)
-    if key in fleet.state.journaled_keys or not (last and last.trouble and last.trouble.launch == launch.id):
+    if key in fleet.state.journaled_keys or not (last and last.fault and last.fault.launch == launch.id):
         return
-    if last.trouble.attempt < launch.attempt:
+    if last.fault.attempt < launch.attempt:
         text = f"{launch.job} has begun again from nothing: its script has not read its checkpoint"
         note = Note(
             incident=last.incident, job=launch.job, topic=topics.BEGAN_AGAIN, text=text, key=list(key)

@@ -9,12 +9,12 @@ from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.ladder import records
 from gridctl.control.maintenance.node_tests import NodeTests
-from gridctl.detect.job import own_faults, repeats, troubles
+from gridctl.detect.job import faults, own_faults, repeats
 from gridctl.detect.job.observation import JobObservation
 from gridctl.journal.recoveries import LadderRecovery
 from gridctl.model.fleet import spares
 from gridctl.model.health.node_tests import PASSED, UNKNOWN
-from gridctl.model.recovery.ladder import LOWERS, Trouble
+from gridctl.model.recovery.ladder import LOWERS, Fault
 from gridctl.model.recovery.launches import Runner
 
 #: The wait for each round of a node test. It is short: a plain bug must end its job within two minutes.
@@ -37,19 +37,19 @@ class Blame:
         self._tests = tests
         self._job = job
 
-    async def test_if_due(self, recovery: LadderRecovery, trouble: Trouble, observed: JobObservation) -> bool:
+    async def test_if_due(self, recovery: LadderRecovery, fault: Fault, observed: JobObservation) -> bool:
         """Test the job's nodes if that is due, and return whether they were tested.
 
         A test is due once in a series of failures. If its result is unknown, it is repeated before the script
         is blamed.
         """
-        since_unix_s = repeats.failing_since_unix_s(trouble, recovery.earlier)
+        since_unix_s = repeats.failing_since_unix_s(fault, recovery.earlier)
         if since_unix_s is None or recovery.tried or recovery.is_tested or observed.launch is None:
             return False
         gpus = gpus_by_node(runner for runner in observed.holders.values() if runner.answers)
         known = filter(None, map(self._state.maintenance.tests.get, gpus))
         verdicts = [result.verdict for result in known if result.t_unix_s > since_unix_s]
-        is_last_chance = UNKNOWN in verdicts and repeats.script_failure(trouble, recovery.earlier)
+        is_last_chance = UNKNOWN in verdicts and repeats.script_failure(fault, recovery.earlier)
         if len(verdicts) == len(gpus) and not is_last_chance:
             return False
         self._fleet.checks.may_start(self._job)
@@ -79,9 +79,9 @@ class Blame:
     def doubts_node(
         self,
         recovery: LadderRecovery,
-        trouble: Trouble,
+        fault: Fault,
         observed: JobObservation,
-        verdict: tuple[str, Trouble] | None,
+        verdict: tuple[str, Fault] | None,
     ) -> bool:
         """Have the next attempt run without the only node on which the job has failed, if there is room.
 
@@ -90,11 +90,11 @@ class Blame:
         if recovery.doubted:
             return False
         if verdict:
-            node, why = repeats.node_to_doubt(trouble, recovery.earlier, verdict[1]), verdict[0]
+            node, why = repeats.node_to_doubt(fault, recovery.earlier, verdict[1]), verdict[0]
         else:
-            is_lasting = len(repeats.in_a_row(trouble, recovery.earlier)) >= _STORAGE_FAILURES
+            is_lasting = len(repeats.in_a_row(fault, recovery.earlier)) >= _STORAGE_FAILURES
             node, why = (
-                troubles.only_node_without_storage(observed) if is_lasting else "",
+                faults.only_node_without_storage(observed) if is_lasting else "",
                 "its storage fails",
             )
         if not (node and has_room_without(node, observed)):
@@ -104,15 +104,15 @@ class Blame:
         return True
 
     def suspects_gridctl(
-        self, recovery: LadderRecovery, trouble: Trouble, first: Trouble | None, observed: JobObservation
+        self, recovery: LadderRecovery, fault: Fault, first: Fault | None, observed: JobObservation
     ) -> bool:
         """Have the next attempt run one level lower, if gridctl could have caused the failure.
 
         Returns whether the attempt will do so. `first` is the first of the failures that would be blamed on
         the script; None if the job would be given up only because its restarts are used.
         """
-        since_unix_s = (first or trouble).since_unix_s
-        row = [*(one for one in recovery.earlier if one.since_unix_s >= since_unix_s), trouble]
+        since_unix_s = (first or fault).since_unix_s
+        row = [*(one for one in recovery.earlier if one.since_unix_s >= since_unix_s), fault]
         lowering = own_faults.lowering_for(
             row,
             [runner.of for runner in observed.holders.values() if runner.answers],
@@ -125,29 +125,29 @@ class Blame:
         records.note(self._state, self._job, LOWERS, text, lowering=lowering)
         return True
 
-    def bad_node(self, recovery: LadderRecovery, now: Trouble, observed: JobObservation) -> str:
+    def bad_node(self, recovery: LadderRecovery, now: Fault, observed: JobObservation) -> str:
         """Return a node that still answers but that the ranks must leave, or ""."""
         if stuck := next((r.node.name for r in observed.holders.values() if r.answers and r.of.is_stuck), ""):
             why = f"a process of {self._job} cannot be killed on {stuck}"
             records.blame(self._state, self._job, stuck, why)
             return stuck
-        trouble = replace(recovery.trouble, is_shared=now.is_shared)
-        if not trouble.node or trouble.kind == "lost" or not self._fleet.nodes[trouble.node].reachable:
+        fault = replace(recovery.fault, is_shared=now.is_shared)
+        if not fault.node or fault.kind == "lost" or not self._fleet.nodes[fault.node].reachable:
             return ""
         if self.failed_nodes(observed):  # they explain the failure, and no restart puts a rank there
             return ""
         nodes = len({rank.node for rank in (observed.job.ranks if observed.job else ())})
-        crashes = repeats.crashes_in_a_row(trouble, recovery.earlier, nodes)
+        crashes = repeats.crashes_in_a_row(fault, recovery.earlier, nodes)
         # The error may be the script's and recur elsewhere, so the node is avoided but not blamed.
-        if crashes and trouble.signature:
+        if crashes and fault.signature:
             if not recovery.doubted:
-                text = f"the same error came twice on {trouble.node}: the next attempt avoids it if it can"
-                records.note(self._state, self._job, "doubts", text, node=trouble.node)
+                text = f"the same error came twice on {fault.node}: the next attempt avoids it if it can"
+                records.note(self._state, self._job, "doubts", text, node=fault.node)
             crashes = 0
         if crashes:
-            why = f"the last {crashes} crashes of {self._job} were all on {trouble.node}"
-            records.blame(self._state, self._job, trouble.node, why)
-        return trouble.node if crashes or self._monitor.verdict(trouble.node) == "faulty" else ""
+            why = f"the last {crashes} crashes of {self._job} were all on {fault.node}"
+            records.blame(self._state, self._job, fault.node, why)
+        return fault.node if crashes or self._monitor.verdict(fault.node) == "faulty" else ""
 
 
 def gpus_by_node(runners: Iterable[Runner]) -> dict[str, list[int]]:

@@ -1,7 +1,7 @@
-"""Tell whether a job whose trouble has vanished has really got on, without a recovery."""
+"""Tell whether a job whose fault has vanished has really got on, without a recovery."""
 
 from gridagent.wire.rulings import blocked_after_s
-from gridctl.detect.job import troubles
+from gridctl.detect.job import faults
 from gridctl.detect.job.lost_nodes import has_unknown_rank
 from gridctl.detect.job.observation import JobObservation
 from gridctl.journal.recoveries import LadderRecovery
@@ -9,14 +9,14 @@ from gridctl.model.recovery.launches import Runner
 
 
 class Comeback:
-    """Follows one job, from the moment at which it shows no trouble."""
+    """Follows one job, from the moment at which it shows no fault."""
 
     def __init__(self) -> None:
         self._stirred_unix_s = 0.0  #: when its ranks first got on again, beside a node that is silent
 
     def is_undecided(self, recovery: LadderRecovery, observed: JobObservation, *, runs_now: bool) -> bool:
         """Return whether the job is not known to have got on, or ended."""
-        is_ending = troubles.is_ending(observed) or observed.has_ending_runner
+        is_ending = faults.is_ending(observed) or observed.has_ending_runner
         may_go_on_elsewhere = (is_ending or observed.has_idle_runner) and not runs_now
         is_suspended = any(runner.answers and runner.of.suspended for runner in observed.holders.values())
         if observed.is_stalled or is_suspended or may_go_on_elsewhere or not observed.is_in_sight:
@@ -33,12 +33,12 @@ class Comeback:
         return bool(self._stirred_unix_s) and apart_s < _blocked_after_s(observed)
 
     def _still_lacks_node(self, recovery: LadderRecovery, observed: JobObservation) -> bool:
-        """Return whether a node is silent, and the ranks have not kept training since the trouble.
+        """Return whether a node is silent, and the ranks have not kept training since the fault.
 
         A new roster hides such a node for a while, and so does a rank that begins or ends its start-up.
         """
-        # This controller may never have heard the runners of the trouble's node.
-        nodes = [observed.nodes.get(recovery.trouble.node), *(r.node for r in observed.holders.values())]
+        # This controller may never have heard the runners of the fault's node.
+        nodes = [observed.nodes.get(recovery.fault.node), *(r.node for r in observed.holders.values())]
         is_blind = any(node and not node.reachable for node in nodes) or has_unknown_rank(observed)
         if not (running(observed) and is_blind):
             return False
@@ -59,13 +59,13 @@ def running(observed: JobObservation) -> list[Runner]:
 
 
 def has_trained(recovery: LadderRecovery, observed: JobObservation) -> bool:
-    """Return whether the job has made a step since its trouble, or other progress beyond its start-up.
+    """Return whether the job has made a step since its fault, or other progress beyond its start-up.
 
     A rank's own work, such as a save, ends a silence. But it shows nothing about a node that was lost.
     """
     times_unix_s = [runner.local(runner.of.activity.trained_unix_s) for runner in running(observed)]
     trained_unix_s = max([observed.stepped_unix_s, *times_unix_s])
-    if recovery.trouble.kind == "lost":
+    if recovery.fault.kind == "lost":
         trained_unix_s = min(trained_unix_s, _together_unix_s(observed))
     return trained_unix_s > recovery.began_unix_s
 
@@ -81,7 +81,7 @@ def _blocked_after_s(observed: JobObservation) -> float:
 def _is_half_started(recovery: LadderRecovery, observed: JobObservation) -> bool:
     """Return whether a restart that has failed has left ranks waiting for others that it never started."""
     launch = observed.launch
-    if launch is None or launch.attempt <= recovery.trouble.attempt:
+    if launch is None or launch.attempt <= recovery.fault.attempt:
         return False
     started = [runner for runner in running(observed) if runner.of.attempt == launch.attempt]
     is_past_start = any(one.of.activity.trained_unix_s > one.of.started_unix_s for one in started)

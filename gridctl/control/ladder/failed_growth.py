@@ -2,13 +2,11 @@
 
 from gridctl.journal.recoveries import LadderRecovery
 from gridctl.journal.state import JournalState
-from gridctl.model.recovery.ladder import NOT_RESTORED, Trouble
+from gridctl.model.recovery.ladder import NOT_RESTORED, Fault
 from gridctl.model.recovery.launches import Launch
 
 
-def ranks_to_return_to(
-    state: JournalState, recovery: LadderRecovery, trouble: Trouble, launch: Launch
-) -> int:
+def ranks_to_return_to(state: JournalState, recovery: LadderRecovery, fault: Fault, launch: Launch) -> int:
     """Return the job's size before its last change, if growing has broken the job; otherwise 0.
 
     Growing has broken the job if its checkpoint does not load, or if its script has failed twice and saved
@@ -26,10 +24,10 @@ def ranks_to_return_to(
     is_growth = resize.ranks_from < resize.ranks_to == launch.world_size
     if not is_growth or grown_unix_s < launch.launched_unix_s:
         return 0
-    if trouble.kind == NOT_RESTORED:
+    if fault.kind == NOT_RESTORED:
         return resize.ranks_from
     saved = state.saved.get(launch.job)
     has_saved = max(launch.checkpoint_unix_s, saved.t_unix_s if saved else 0.0) > grown_unix_s
-    failures = [one for one in (*recovery.earlier, trouble) if one.since_unix_s > run.started_unix_s]
+    failures = [one for one in (*recovery.earlier, fault) if one.since_unix_s > run.started_unix_s]
     has_failed_twice = sum(one.is_of_script for one in failures) > 1
     return resize.ranks_from if has_failed_twice and not has_saved else 0

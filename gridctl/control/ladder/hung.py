@@ -12,7 +12,7 @@ from gridctl.detect.job import stacks
 from gridctl.detect.job.observation import JobObservation
 from gridctl.errors import GridctlError
 from gridctl.journal.state import POLICY
-from gridctl.model.recovery.ladder import Trouble
+from gridctl.model.recovery.ladder import Fault
 from gridctl.model.recovery.launches import Runner
 from gridctl.runbook.engine.calls import to_node
 
@@ -21,12 +21,10 @@ _ANSWER_S = 10.0
 _ALL_ANSWERS_S = 20.0
 
 
-async def locate(
-    ops: Operations, job: str, observed: JobObservation, hang: Trouble
-) -> tuple[Trouble, list[str]]:
+async def locate(ops: Operations, job: str, observed: JobObservation, hang: Fault) -> tuple[Fault, list[str]]:
     """Collect the ranks' stacks to find where a job hangs.
 
-    Returns the trouble with that place added, and a line for each group of equal stacks. A rank that does not
+    Returns the fault with that place added, and a line for each group of equal stacks. A rank that does not
     answer has no stack, and causes no error.
     """
     asking = asyncio.Semaphore(_ASKED_AT_ONCE)

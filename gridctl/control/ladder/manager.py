@@ -16,13 +16,13 @@ from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.ladder import accounts, records, resuming, starts
 from gridctl.control.ladder.blame import Blame
 from gridctl.control.ladder.cancels import EXIT_CANCELLED, Cancel
-from gridctl.control.ladder.climb import Climb, is_armed
 from gridctl.control.ladder.endings import end_job
+from gridctl.control.ladder.job_recovery import JobRecovery, is_armed
 from gridctl.control.ladder.observer import JobObserver
 from gridctl.control.maintenance.node_tests import NodeTests
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.scheduler.allocations import Allocations
-from gridctl.detect.job import troubles
+from gridctl.detect.job import faults
 from gridctl.detect.job.observation import JobObservation
 from gridctl.errors import GridctlError
 from gridctl.journal.state import POLICY
@@ -41,7 +41,7 @@ log = logging.getLogger("gridctl.control")
 class Ladder:
     """Watches all jobs, and starts a task for whatever one of them needs.
 
-    A `Climb` recovers a job in trouble, and a `Cancel` ends a job whose allocation is over. Smaller tasks
+    A `JobRecovery` recovers a job, and a `Cancel` ends a job whose allocation is over. Smaller tasks
     send rosters to runners, test a job's nodes before it starts, and end a finished job. At most one task
     runs for each job and purpose.
 
@@ -69,7 +69,7 @@ class Ladder:
         self._errors: dict[tuple[str, str], str] = {}
         self._sending = asyncio.Semaphore(_ROSTERS_AT_ONCE)
         monitor.report_hang = self._report_hang
-        monitor.is_alive = lambda job: troubles.is_alive(self._observer.of(job), fleet.policy.hangs)
+        monitor.is_alive = lambda job: faults.is_alive(self._observer.of(job), fleet.policy.hangs)
 
     async def tick(self) -> None:
         """Start what is due, without waiting for it."""
@@ -84,10 +84,10 @@ class Ladder:
                 self._spawn(known.name, "cancel", partial(Cancel(*self._parts).run, known.name))
         for job, observed in observations.items():
             self._keep_up(job, observed)
-            if observed.is_stalled or troubles.find(observed, self._fleet.policy.hangs, early=True):
-                self._climb(job)
+            if observed.is_stalled or faults.find(observed, self._fleet.policy.hangs, early=True):
+                self._start_recovery(job)
         for job in self._fleet.state.recoveries.open:
-            self._climb(job)
+            self._start_recovery(job)
 
     def feed(self, record: StreamRecord) -> None:
         """Handle a record from an agent's stream.
@@ -103,7 +103,7 @@ class Ladder:
             return
         ends_recovery = state in ("cancelled", "ended") and job in self._fleet.state.recoveries.open
         if (state == "failed" or ends_recovery) and isinstance(job, str):
-            self._climb(job)
+            self._start_recovery(job)
         elif state == "finished" and isinstance(job, str):
             self._spawn(job, "look", lambda: self._look(job))
 
@@ -126,26 +126,26 @@ class Ladder:
             if is_armed(self._fleet, job, observed, {node.name})
         ]
         for job in taken:
-            self._climb(job)
+            self._start_recovery(job)
         return bool(taken)
 
     def end_silence(self, job: str) -> None:
         """End the reported silence of a job whose ranks were told to end, and have all exited."""
         recovery = self._fleet.state.recoveries.open.get(job)
-        if recovery and recovery.is_only_reported and troubles.was_told_to_end(self._observer.of(job), job):
+        if recovery and recovery.is_only_reported and faults.was_told_to_end(self._observer.of(job), job):
             records.end_by_stop(self._fleet.state, job)
 
     async def close(self) -> None:
         await cancel_all(*self._tasks.values())
 
     def _report_hang(self, job: str) -> None:
-        trouble = troubles.find(self._observer.of(job), self._fleet.policy.hangs)
-        if trouble and trouble.kind in ("stopped", "hang") and job not in self._fleet.state.recoveries.open:
-            records.begin(self._fleet.state, job, trouble)
+        fault = faults.find(self._observer.of(job), self._fleet.policy.hangs)
+        if fault and fault.kind in ("stopped", "hang") and job not in self._fleet.state.recoveries.open:
+            records.begin(self._fleet.state, job, fault)
 
-    def _climb(self, job: str) -> None:
+    def _start_recovery(self, job: str) -> None:
         blame = Blame(self._fleet, self._monitor, self._tests, job)
-        self._spawn(job, "recovery", lambda: Climb(*self._parts, blame, job).run())
+        self._spawn(job, "recovery", lambda: JobRecovery(*self._parts, blame, job).run())
 
     async def _look(self, job: str) -> None:
         await self._observer.refresh(job)
@@ -163,7 +163,7 @@ class Ladder:
         if observed.finished_ranks + len(absent) == launch.world_size:
             resuming.note_finished(self._fleet.state, job, observed)
             self._spawn(job, "end", lambda: self._end_finished(job, observed))
-        elif troubles.is_cancelled(observed) and not is_saving:
+        elif faults.is_cancelled(observed) and not is_saving:
             why = "its launcher or scheduler has ended the job"
             self._spawn(job, "end", lambda: end_job(self._ops, job, observed, EXIT_CANCELLED, why))
         elif changes := list(rosters.updates(launch, absent, self._electors(launch))):

@@ -1,4 +1,4 @@
-"""Gather what is known about a job, for `detect/job/troubles.py` and `runbook/fixes.py`."""
+"""Gather what is known about a job, for `detect/job/faults.py` and `runbook/fixes.py`."""
 
 import time
 from collections.abc import Callable, Iterator
@@ -86,7 +86,7 @@ class JobObserver:
             failed_restores=fleet.state.marks.failed_restores if fleet.policy.unattended else {},
             is_restoring=name in fleet.state.restoring,
             resumed_unix_s=recovery.resumed_unix_s if recovery and recovery.resumed else 0.0,
-            hang_repeats=repeats.hang_repeats(recovery.trouble, recovery.earlier) if recovery else 0,
+            hang_repeats=repeats.hang_repeats(recovery.fault, recovery.earlier) if recovery else 0,
         )
 
     def _down(self) -> set[str]:
@@ -168,7 +168,7 @@ class FixInputsCache:
             repairs={incident.id for incident in awaiting_repair(fleet).values()},
             deadlines={job: recovery.deadline_unix_s for job, recovery in state.recoveries.open.items()},
             recovering=self._recovering(),
-            causes={job: recovery.trouble.text for job, recovery in state.recoveries.open.items()},
+            causes={job: recovery.fault.text for job, recovery in state.recoveries.open.items()},
             reported={job for job, recovery in state.recoveries.open.items() if recovery.is_only_reported},
         )
 
@@ -181,7 +181,7 @@ class FixInputsCache:
             job
             for job, recovery in fleet.state.recoveries.open.items()
             if not (recovery.gave_up or recovery.deadline_unix_s or recovery.is_only_reported)
-            if not fleet.state.rollout.why_not_armed(fleet.policy, job, {recovery.trouble.node} - {""})
+            if not fleet.state.rollout.why_not_armed(fleet.policy, job, {recovery.fault.node} - {""})
         }
 
     def _failures(self, incident: Incident) -> int:

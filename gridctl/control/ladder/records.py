@@ -15,7 +15,7 @@ from gridctl.model.health.actions import RECOVER
 from gridctl.model.health.findings import Decision, Finding
 from gridctl.model.records import DecisionRecord, FindingRecord, Note
 from gridctl.model.recovery import ladder
-from gridctl.model.recovery.ladder import LadderEvent, Trouble
+from gridctl.model.recovery.ladder import Fault, LadderEvent
 from gridctl.model.recovery.pool import REPEATED_CRASHES
 from gridctl.model.runs import Incident
 
@@ -23,20 +23,20 @@ _KINDS = {"lost": ladder.NODE_LOST, "stopped": ladder.JOB_HUNG, "hang": ladder.J
 _RULE = "job.ladder"
 
 
-def begin(state: JournalState, job: str, trouble: Trouble) -> None:
+def begin(state: JournalState, job: str, fault: Fault) -> None:
     """Begin a recovery, in the incident of the job's stall if one is open."""
     own = [i for i in state.incidents.open() if i.job == job]
     stalls = [i for i in own if i.kind in (*STALLS, *ladder.KINDS)]
     if stalls:
-        incident = min(stalls, key=lambda found: found.node != trouble.node).id
+        incident = min(stalls, key=lambda found: found.node != fault.node).id
     else:
-        hangs = (i.id for i in own if i.kind == SILENT_HANG and i.opened_unix_s >= trouble.since_unix_s)
+        hangs = (i.id for i in own if i.kind == SILENT_HANG and i.opened_unix_s >= fault.since_unix_s)
         incident = next(hangs, f"i-{secrets.token_hex(4)}")
-        kind = _KINDS.get(trouble.kind, ladder.JOB_FAILED)
-        node = trouble.node if trouble.kind == "lost" else ""
-        open_incident(state, incident, kind, node, job, f"{job} is stalled: {trouble.text}")
-        _find(state, incident, kind, node, job, [trouble.text])
-    _note(state, incident, job, trouble.node, trouble.text, LadderEvent(event="trouble", trouble=trouble))
+        kind = _KINDS.get(fault.kind, ladder.JOB_FAILED)
+        node = fault.node if fault.kind == "lost" else ""
+        open_incident(state, incident, kind, node, job, f"{job} is stalled: {fault.text}")
+        _find(state, incident, kind, node, job, [fault.text])
+    _note(state, incident, job, fault.node, fault.text, LadderEvent(event="trouble", trouble=fault))
 
 
 def add_stacks(state: JournalState, job: str, lines: list[str]) -> None:
@@ -48,7 +48,7 @@ def add_stacks(state: JournalState, job: str, lines: list[str]) -> None:
 def note(state: JournalState, job: str, event: str, text: str, **more: Any) -> None:
     """Journal an event of the job's open recovery. `more` holds further fields of the `LadderEvent`."""
     recovery = state.recoveries.open[job]
-    _note(state, recovery.incident, job, recovery.trouble.node, text, LadderEvent(event=event, **more))
+    _note(state, recovery.incident, job, recovery.fault.node, text, LadderEvent(event=event, **more))
 
 
 def end(
@@ -94,13 +94,13 @@ def give_up(
     Args:
         state: The journal's state.
         job: The job, which must have an open recovery.
-        why: At least two lines: the trouble, then the reason for giving up.
+        why: At least two lines: the fault, then the reason for giving up.
         by_script: Whether the script is to blame.
         status: The exit status with which the job's processes are to be ended; 0 leaves them waiting.
         code: `NO_RUNG` if the job is given up only for as long as no rung is possible.
     """
     recovery = state.recoveries.open[job]
-    kind = ladder.SCRIPT_FAILED if by_script else _KINDS.get(recovery.trouble.kind, ladder.JOB_FAILED)
+    kind = ladder.SCRIPT_FAILED if by_script else _KINDS.get(recovery.fault.kind, ladder.JOB_FAILED)
     title = f"the script of {job} fails" if by_script else f"{job} cannot be recovered"
     node = state.incident(recovery.incident).node
     open_incident(state, recovery.incident, kind, node, job, f"{title}: {why[0]}")
@@ -110,7 +110,7 @@ def give_up(
 
 def blame(state: JournalState, job: str, node: str, why: str) -> None:
     """Journal that a node is at fault, which counts towards its quarantine."""
-    key = ["crashes", job, node, state.recoveries.open[job].trouble.since_unix_s]
+    key = ["crashes", job, node, state.recoveries.open[job].fault.since_unix_s]
     if tuple(key) not in state.journaled_keys:
         decision = Decision(
             t_unix_s=time.time(),
@@ -153,6 +153,6 @@ def _note(state: JournalState, incident: str, job: str, node: str, text: str, ev
 def note_silence_cut_short(state: JournalState, job: str) -> None:
     """Journal the cost of a silence during which the job was stopped. It may have been no hang."""
     recovery = state.recoveries.open[job]
-    lost_s = round(max(0.0, time.time() - recovery.trouble.since_unix_s), 1)
-    text = f"{CUT_SHORT}: {recovery.trouble.text}"
+    lost_s = round(max(0.0, time.time() - recovery.fault.since_unix_s), 1)
+    text = f"{CUT_SHORT}: {recovery.fault.text}"
     state.write(Note(incident=recovery.incident, job=job, text=text, slowed_lost_s=lost_s))

@@ -15,7 +15,7 @@ from gridctl.model import topics
 from gridctl.model.display import units
 from gridctl.model.plans import Plan
 from gridctl.model.records import Note
-from gridctl.model.recovery.ladder import FAILED_AGAIN, RESUMES, Trouble
+from gridctl.model.recovery.ladder import FAILED_AGAIN, RESUMES, Fault
 from gridctl.model.recovery.launches import Runner
 
 #: A person is paged if the job has shown no progress so long after the run, or after so many start-ups.
@@ -49,7 +49,7 @@ def note_committed_run(state: JournalState, job: str, observed: JobObservation) 
                 f"{job} has all its ranks again ({rung_of(plan)}), and has yet to make progress",
                 rung=rung_of(plan),
                 run=name,
-                stalled_s=round(max(0.0, done.ended_unix_s - recovery.trouble.since_unix_s), 2),
+                stalled_s=round(max(0.0, done.ended_unix_s - recovery.fault.since_unix_s), 2),
                 due_unix_s=done.ended_unix_s + wait_s,
             )
             return True
@@ -71,7 +71,7 @@ def has_progressed(recovery: LadderRecovery, plan: Plan, observed: JobObservatio
         and not rank.protection.resuming
     ]
     # A runner that is stopped for a restart has the next attempt's number, and the last one's activity.
-    started = [r for r in holders if r.of.attempt > recovery.trouble.attempt and r.of.state != "stopped"]
+    started = [r for r in holders if r.of.attempt > recovery.fault.attempt and r.of.state != "stopped"]
     if not (plan.traits.restarts or started):
         return any(rank.epoch >= plan.epoch_to for rank in stepped)
     # The ranks of a node that was taken for lost may train on until they learn of their successors.
@@ -144,40 +144,40 @@ def note_finished(state: JournalState, job: str, observed: JobObservation) -> No
         records.end(state, job, "ended", text, (text, topics.JOB_RESUMED))
 
 
-def is_new(trouble: Trouble, recovery: LadderRecovery, plan: Plan, observed: JobObservation) -> bool:
-    """Return whether a trouble has come since the plan's run, and is not from statuses before it. Pure."""
-    before = recovery.trouble
-    if _is_only_quiet(trouble) and not plan.traits.restarts:  # a survivor may seek its place in the data
+def is_new(fault: Fault, recovery: LadderRecovery, plan: Plan, observed: JobObservation) -> bool:
+    """Return whether a fault has come since the plan's run, and is not from statuses before it. Pure."""
+    before = recovery.fault
+    if _is_only_quiet(fault) and not plan.traits.restarts:  # a survivor may seek its place in the data
         return False
-    is_behind = any(runner.of.attempt < trouble.attempt for runner in observed.holders.values())
+    is_behind = any(runner.of.attempt < fault.attempt for runner in observed.holders.values())
     # A runner that an earlier run had left stopped still looks so, until its next status.
-    was_left_stopped = trouble.kind == "interrupted" and trouble.since_unix_s < recovery.resumed_unix_s
-    may_be_stale = is_behind or was_left_stopped or _is_same_exit(trouble, recovery)
+    was_left_stopped = fault.kind == "interrupted" and fault.since_unix_s < recovery.resumed_unix_s
+    may_be_stale = is_behind or was_left_stopped or _is_same_exit(fault, recovery)
     if may_be_stale and observed.now_unix_s < recovery.resumed_unix_s + _STATUSES_S:
         return False
-    is_later = trouble.attempt > before.attempt or trouble.launch != before.launch
+    is_later = fault.attempt > before.attempt or fault.launch != before.launch
     if is_later or plan.traits.restarts:
         return is_later
-    return trouble.epoch >= plan.epoch_to or trouble.since_unix_s > recovery.resumed_unix_s
+    return fault.epoch >= plan.epoch_to or fault.since_unix_s > recovery.resumed_unix_s
 
 
-def _is_only_quiet(trouble: Trouble) -> bool:
-    evidence = trouble.evidence
-    return trouble.kind == "hang" and evidence is not None and not rule(Action.RESTART, evidence).acts
+def _is_only_quiet(fault: Fault) -> bool:
+    evidence = fault.evidence
+    return fault.kind == "hang" and evidence is not None and not rule(Action.RESTART, evidence).acts
 
 
-def _is_same_exit(trouble: Trouble, recovery: LadderRecovery) -> bool:
+def _is_same_exit(fault: Fault, recovery: LadderRecovery) -> bool:
     """The dead rank's runner still reports its failure when the survivors are in the new generation."""
-    before = recovery.trouble
-    is_alike = (trouble.node, trouble.rank, trouble.attempt) == (before.node, before.rank, before.attempt)
-    return is_alike and trouble.rank >= 0 and trouble.since_unix_s < recovery.resumed_unix_s
+    before = recovery.fault
+    is_alike = (fault.node, fault.rank, fault.attempt) == (before.node, before.rank, before.attempt)
+    return is_alike and fault.rank >= 0 and fault.since_unix_s < recovery.resumed_unix_s
 
 
-def note_failed_again(state: JournalState, job: str, trouble: Trouble) -> None:
+def note_failed_again(state: JournalState, job: str, fault: Fault) -> None:
     """End the job's recovery, which has not helped. The next one continues its incident."""
     resumed = state.recoveries.open[job].resumed
     assert resumed is not None
-    text = f"{job} had shown no progress before its next trouble: {trouble.text}"
+    text = f"{job} had shown no progress before its next trouble: {fault.text}"
     records.note(
         state, job, FAILED_AGAIN, text, rung=resumed.rung, run=resumed.run, stalled_s=resumed.stalled_s
     )

@@ -13,7 +13,7 @@ from gridctl.common.skipping import skip_if_refused
 from gridctl.control.fleet.operations import Operations
 from gridctl.control.fleet.polling.poller import Poll
 from gridctl.control.ladder.observer import JobObserver
-from gridctl.control.ladder.quicker_way import why_restart_is_quicker
+from gridctl.control.ladder.quicker_restart import why_restart_is_quicker
 from gridctl.control.runs.manager import RunManager
 from gridctl.detect.job.observation import JobObservation
 from gridctl.errors import Refused
@@ -22,7 +22,7 @@ from gridctl.journal.state import POLICY
 from gridctl.model.display.live import Saved
 from gridctl.model.fleet import Rank, spares, state_of
 from gridctl.model.plans import NOT_PROVEN, PROPOSER, Plan, Request
-from gridctl.model.recovery.ladder import Trouble, Way
+from gridctl.model.recovery.ladder import Fault, RecoveryMethod
 from gridctl.model.recovery.launches import Runner
 from gridctl.model.recovery.proofs import STEPS_DIFFER
 from gridctl.model.runbooks import FENCE, RECOVER_NODE, RECOVER_RANK, RESTART
@@ -44,7 +44,7 @@ _SLOW_JOIN_S = 60.0
 
 
 class Rungs:
-    """Plans the rungs of the ladder for one trouble of one job.
+    """Plans the rungs of the ladder for one fault of one job.
 
     Each public method returns a plan to apply, or raises `Refused`. It may first wait for the ranks to stall,
     or park spares.
@@ -84,25 +84,25 @@ class Rungs:
         self._saved = saved
         self._request = Request(job=job, incident=incident, who=PROPOSER)
 
-    async def plan(self, way: Way, trouble: Trouble) -> Plan:
-        """Plan one way of the ladder."""
-        planners: dict[Way, Callable[[Trouble], Awaitable[Plan]]] = {
-            Way.FENCE: self.fence,
-            Way.LIVE: self.live,
-            Way.RESTART: self.restart,
-            Way.DIFFERING: self.live_with_differences,
-            Way.SHRINK: self.shrink,
-            Way.SMALLER: partial(self.restart, may_shrink=True),
+    async def plan(self, method: RecoveryMethod, fault: Fault) -> Plan:
+        """Plan one method of the ladder."""
+        planners: dict[RecoveryMethod, Callable[[Fault], Awaitable[Plan]]] = {
+            RecoveryMethod.FENCE: self.fence,
+            RecoveryMethod.LIVE: self.live,
+            RecoveryMethod.RESTART: self.restart,
+            RecoveryMethod.DIFFERING: self.live_with_differences,
+            RecoveryMethod.SHRINK: self.shrink,
+            RecoveryMethod.SMALLER: partial(self.restart, may_shrink=True),
         }
-        return await planners[way](trouble)
+        return await planners[method](fault)
 
-    async def fence(self, trouble: Trouble) -> Plan:
+    async def fence(self, fault: Fault) -> Plan:
         """Make the other ranks stop waiting for one that is stopped, or whose node is lost."""
-        return await self._plan(runbook=FENCE, node=trouble.node, rank=trouble.rank)
+        return await self._plan(runbook=FENCE, node=fault.node, rank=fault.rank)
 
-    async def live(self, trouble: Trouble) -> Plan:
+    async def live(self, fault: Fault) -> Plan:
         """Replace the dead ranks, from a standby, a replica or a snapshot, if nothing is known to differ."""
-        plan = await self.live_with_differences(trouble)
+        plan = await self.live_with_differences(fault)
         observed = self._observer.of(self._job)
         steps_lost = plan.cost.steps_lost if plan.uses_snapshot else 0
         if why := why_restart_is_quicker(observed, steps_lost, self._saved):
@@ -122,12 +122,12 @@ class Rungs:
             raise Refused("not-identical", "; ".join(differences))
         return plan
 
-    async def live_with_differences(self, trouble: Trouble) -> Plan:
+    async def live_with_differences(self, fault: Fault) -> Plan:
         """Replace the dead ranks with whatever spares there are."""
         await self._wait_for_stall()
-        if trouble.kind == "lost" and not self._poll.nodes[trouble.node].reachable:
+        if fault.kind == "lost" and not self._poll.nodes[fault.node].reachable:
             await self._park_in_place()
-            return await self._plan(runbook=RECOVER_NODE, node=trouble.node, assume_dead=True)
+            return await self._plan(runbook=RECOVER_NODE, node=fault.node, assume_dead=True)
         if self._bad_node:
             # A doubtful node is better than none.
             with skip_if_refused(f"moving {self._job} off {self._bad_node}"):
@@ -137,11 +137,11 @@ class Rungs:
         moved = [
             move for move in plan.moves if move.target.node != move.origin and not move.source.state_from
         ]
-        if moved and (trouble.is_of_script or trouble.is_outage):
+        if moved and (fault.is_of_script or fault.is_outage):
             raise Refused("no-spare", "an error of the script, or an outage, gets no spare on another node")
         return plan
 
-    async def restart(self, trouble: Trouble, *, may_shrink: bool = False) -> Plan:
+    async def restart(self, fault: Fault, *, may_shrink: bool = False) -> Plan:
         """Start all ranks again; with `may_shrink`, as many as there is room for."""
         if (launch := self._observer.of(self._job).launch) is None:
             raise Refused("not-possible", f"{self._job} was started without --max-restarts")
@@ -160,10 +160,10 @@ class Rungs:
             raise Refused(plan.blockers[0].code, f"{plan.blockers[0].text}; see `{plan.apply_command}`")
         return plan
 
-    async def shrink(self, trouble: Trouble) -> Plan:
+    async def shrink(self, fault: Fault) -> Plan:
         """Go on without the dead ranks."""
-        if trouble.kind == "lost" and not self._poll.nodes[trouble.node].reachable:
-            return await self._plan(runbook=RECOVER_NODE, node=trouble.node, assume_dead=True, shrink=True)
+        if fault.kind == "lost" and not self._poll.nodes[fault.node].reachable:
+            return await self._plan(runbook=RECOVER_NODE, node=fault.node, assume_dead=True, shrink=True)
         return await self._plan(runbook=RECOVER_RANK, shrink=True)
 
     async def _plan(self, **fields: object) -> Plan:
@@ -266,19 +266,19 @@ def _parked_for(job: str, observed: JobObservation, names: set[str]) -> list[str
     return [spare.node for spare in found if spare.state == "parked" and spare.seat.slot_of in ("", job)]
 
 
-def is_used_up(way: Way, tried: list[Run], *, can_restart: bool) -> bool:
-    """Return whether a recovery goes on to the next way, after these runs of this one. Pure."""
+def is_used_up(method: RecoveryMethod, tried: list[Run], *, can_restart: bool) -> bool:
+    """Return whether a recovery goes on to the next method, after these runs of this one. Pure."""
     # One "not-possible" may be the spare's fault, but two point to the script.
-    if len(tried) >= way.tries_max or sum(run.code == "not-possible" for run in tried) > 1:
+    if len(tried) >= method.tries_max or sum(run.code == "not-possible" for run in tried) > 1:
         return True
     # Every spare would need as long to find its place in a stream of data.
     joins = (step for run in tried for step in run.steps if step.name == "join" and step.code)
     is_slow = any(step.ended_unix_s - step.started_unix_s > _SLOW_JOIN_S for step in joins)
-    return is_slow and can_restart and way is Way.LIVE
+    return is_slow and can_restart and method is RecoveryMethod.LIVE
 
 
 def rung_of(plan: Plan) -> str:
-    """Return the rung under which a plan is journaled: see `Way`."""
+    """Return the rung under which a plan is journaled: see `RecoveryMethod`."""
     if plan.traits.fences or plan.traits.restarts:
         return plan.runbook
     if plan.request and plan.request.shrink:

@@ -76,7 +76,7 @@ async def plan_restart(inputs: Inputs, request: Request) -> Plan:
     spec = await _spec(fleet.agents, launch) if placement.spares else None
     known = fleet.state.incidents.open_for(request.node, launch.job) if request.node else None
     incident = request.incident or (recovery.incident if recovery else known.id if known else new_id("i"))
-    counts = stalled and not (recovery and (recovery.trouble.is_outage or recovery.lowering))
+    counts = stalled and not (recovery and (recovery.fault.is_outage or recovery.lowering))
     restart = Restart(
         request,
         _with_unseen_attempts(fleet, launch),
@@ -109,7 +109,7 @@ def _with_unseen_attempts(fleet: KnownFleet, launch: Launch) -> Launch:
 
 def _passing_evidence(recovery: LadderRecovery | None, launch: Launch, job: Job | None) -> Evidence | None:
     """Return the evidence of the job's trouble if that may still pass, since all its ranks live."""
-    evidence = recovery.trouble.evidence if recovery else None
+    evidence = recovery.fault.evidence if recovery else None
     has_exit = any(
         r.node.reachable and (r.of.gone or r.of.state != "running") for r in launch.holders.values()
     )

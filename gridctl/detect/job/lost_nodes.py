@@ -9,7 +9,7 @@ from gridagent.wire.rulings import Action, Evidence, Ground, blocked_after_s, ru
 from gridagent.wire.runner import FENCE_S
 from gridctl.detect.job.observation import JobObservation
 from gridctl.model.fleet import GIVEN_UP, Node, Rank
-from gridctl.model.recovery.ladder import Trouble
+from gridctl.model.recovery.ladder import Fault
 
 #: A stalled job waits this long for a silent node, whose agent may be restarting.
 SILENT_S = 6.0
@@ -17,8 +17,8 @@ SILENT_S = 6.0
 MISSED_S = FENCE_S + 5.0
 
 
-def lost(observed: JobObservation) -> Iterator[Trouble]:
-    """Yield a trouble for each lost node."""
+def lost(observed: JobObservation) -> Iterator[Fault]:
+    """Yield a fault for each lost node."""
     missed = _missed(observed)
     silent = {r.node.name for r in observed.holders.values() if not r.node.reachable}
     silent |= {
@@ -41,11 +41,11 @@ def lost(observed: JobObservation) -> Iterator[Trouble]:
         if silent_s > SILENT_S and rule(Action.RESTART, evidence).acts:
             # A job may train on for long after a node has fallen silent.
             blocked_unix_s = max(since_unix_s, observed.stepped_unix_s)
-            # Nodes that fail together pass the limit a poll apart, and only the first trouble is journaled.
-            yield _trouble(observed, evidence, blocked_unix_s, name, sorted(silent - {name}))
+            # Nodes that fail together pass the limit a poll apart, and only the first fault is journaled.
+            yield _fault(observed, evidence, blocked_unix_s, name, sorted(silent - {name}))
 
 
-def lost_without_trace(observed: JobObservation) -> Iterator[Trouble]:
+def lost_without_trace(observed: JobObservation) -> Iterator[Fault]:
     """Find ranks that nobody misses, because the last controller took their ended runners off the rosters.
 
     That happens when the node that runs the controller is shut down.
@@ -61,7 +61,7 @@ def lost_without_trace(observed: JobObservation) -> Iterator[Trouble]:
         is_blocked = observed.is_stalled or _is_blocked(observed, name)
         evidence = Evidence(Ground.UNHEARD, f"{name} does not answer", is_blocked=is_blocked)
         if rule(Action.RESTART, evidence).acts:
-            yield _trouble(observed, evidence, since_unix_s, name, others)
+            yield _fault(observed, evidence, since_unix_s, name, others)
 
 
 def heard_nodes(nodes: Sequence[Node]) -> set[str]:
@@ -90,10 +90,10 @@ def _is_outdated(observed: JobObservation, rank: Rank) -> bool:
     return rank.state == "unknown" and rank.node in observed.lost_without_ranks
 
 
-def _trouble(
+def _fault(
     observed: JobObservation, evidence: Evidence, since_unix_s: float, node: str, others: list[str]
-) -> Trouble:
-    return Trouble(
+) -> Fault:
+    return Fault(
         kind="lost",
         text=evidence.text,
         since_unix_s=max(since_unix_s, _started_unix_s(observed)),

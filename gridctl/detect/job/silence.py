@@ -14,7 +14,7 @@ from gridagent.wire.runner import Awaited
 from gridctl.model.display import units
 from gridctl.model.fleet import Rank, join_names
 from gridctl.model.policy import Hangs
-from gridctl.model.recovery.ladder import Trouble
+from gridctl.model.recovery.ladder import Fault
 from gridctl.model.recovery.launches import Runner
 
 #: For a job whose rhythm is not known. A known one makes the limit longer only if its steps or pauses ask so.
@@ -27,7 +27,7 @@ _REPORT_STEPS, _STEPS_KNOWN = 8, 10
 _PAUSE_FACTOR = 3.0
 
 
-def countdown(hang: Trouble, now_unix_s: float, *, is_armed: bool) -> str:
+def countdown(hang: Fault, now_unix_s: float, *, is_armed: bool) -> str:
     """Say what becomes of a silent job if nobody acts."""
     if not (is_armed and hang.due_unix_s):
         return "it may go on by itself, and is not restarted unasked"
@@ -55,7 +55,7 @@ class Silence(msgspec.Struct, frozen=True, kw_only=True):
     repeats: int = 0  #: as in `Wait`
     can_restart: bool = True
 
-    def hang(self, hangs: Hangs, *, early: bool) -> Trouble | None:
+    def hang(self, hangs: Hangs, *, early: bool) -> Fault | None:
         """Return the hang once its restart is due; with `early`, as soon as it is to be reported.
 
         Any sign of life of any rank keeps the job alive: one evaluates or saves while the others wait.
@@ -67,7 +67,7 @@ class Silence(msgspec.Struct, frozen=True, kw_only=True):
         report_s = self._report_s(hangs)
         if self._is_deadlock() and quiet_s > min(report_s, _REPORT_S_MIN):
             text = f"all ranks wait in collectives that do not match: {self._awaited_text()}"
-            return Trouble(
+            return Fault(
                 kind="hang", text=text, since_unix_s=since_unix_s, evidence=Evidence(Ground.DEADLOCK, text)
             )
         if self.is_alive(hangs):
@@ -163,14 +163,14 @@ class Silence(msgspec.Struct, frozen=True, kw_only=True):
             ranks.setdefault(f"{first.name} of group {first.group}", []).append(str(rank))
         return "; ".join(f"rank {join_names(some)} in {what}" for what, some in ranks.items())
 
-    def _describe(self, busy: list[Runner], since_unix_s: float, quiet_s: float) -> Trouble:
+    def _describe(self, busy: list[Runner], since_unix_s: float, quiet_s: float) -> Fault:
         behind = self._waited_for()
         text = f"no rank has made progress for {quiet_s:.0f} s"
         busy_ranks = join_names(str(runner.of.rank) for runner in busy)
         text += f", though rank {busy_ranks} is busy" if busy else ", and none computes"
         if behind:
             text += f"; the others wait for rank {join_names(map(str, behind))}"
-        hang = Trouble(kind="hang", text=text, since_unix_s=since_unix_s)
+        hang = Fault(kind="hang", text=text, since_unix_s=since_unix_s)
         if len(behind) != 1:
             return hang
         return replace(hang, node=self.runners[behind[0]].node.name, rank=behind[0])

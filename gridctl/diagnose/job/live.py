@@ -8,7 +8,7 @@ from gridctl.diagnose.job.cuda_log import cuda_error_in
 from gridctl.diagnose.job.messages import message_in
 from gridctl.diagnose.job.unknown import origin_of_exception
 
-#: `Trouble.kind` -> its rules. Where several lines have a rule, the first kind here says most.
+#: `Fault.kind` -> its rules. Where several lines have a rule, the first kind here says most.
 _RULES = {
     "out_of_memory": ("job.gpu-memory", "job.host-memory"),
     "device": (
@@ -37,7 +37,7 @@ _OWN_ERROR = re.compile(r"(?:Type|Value|Attribute|Key|Name|Import|Assertion|NotI
 class Cause(NamedTuple):
     """What an error says about whose it is."""
 
-    kind: str  #: a `Trouble.kind`
+    kind: str  #: a `Fault.kind`
     rule: str = ""  #: "": no table knows it
     may_be_script: bool = False  #: of a device's error: only another node can tell
 

@@ -41,7 +41,7 @@ class InBucket:
 
     Args:
         top: where this node keeps its copy of the folder while it is the host.
-        job: see `Knock`.
+        job: see `JoinRequest`.
     """
 
     def __init__(self, log: FolderLog, top: Path, place: Place, job: str, address: str) -> None:
@@ -128,25 +128,25 @@ class InBucket:
         number, entry = self._log.newest()
         silent_s = self._silence.observe(number)
         if entry and not entry.host.has_left:
-            why = self._knock(entry.host)
+            why = self._ask_to_join(entry.host)
             is_old = self.seat is None and time.time() - entry.t_unix_s > STALE_S and silent_s > SILENT_S
             if not why or not (silent_s >= patience_s or is_old):
                 return why
         return "" if self._take_over(number, entry) else "another node is taking over the job's folder"
 
-    def _knock(self, host: HostRecord) -> str:
+    def _ask_to_join(self, host: HostRecord) -> str:
         try:
             guest = Guest(host.address, host.port, self._job, host.secret, self.seat)
         except OSError as error:
             return (
                 f"{host.address}, which keeps the job's folder, does not answer ({error.strerror or error})"
             )
-        if guest.welcome.refusal == OTHER_JOB and self.seat is None:
+        if guest.reply.refusal == OTHER_JOB and self.seat is None:
             raise UsageError(
                 f"another job runs in {self._log.url}, from {host.address}: give each job that runs at the"
                 " same time a prefix of its own, and all nodes of one job the same line"
             )
-        if guest.welcome.refusal:
+        if guest.reply.refusal:
             return f"{host.address} no longer keeps the job's folder"
         self.guest = guest
         return ""

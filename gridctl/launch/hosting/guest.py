@@ -13,7 +13,15 @@ from gridctl.common.job_folder import PARTS, Ending, JobFolder, Term
 from gridctl.launch.address import LOOPBACK
 from gridctl.launch.election import Silence
 from gridctl.launch.hosting.channel import TIMEOUT_S, Channel
-from gridctl.launch.hosting.messages import WRONG_SECRET, Admission, Knock, News, Report, Welcome, proof_of
+from gridctl.launch.hosting.messages import (
+    WRONG_SECRET,
+    Admission,
+    JobState,
+    JoinReply,
+    JoinRequest,
+    Report,
+    proof_of,
+)
 from gridctl.launch.notices import HostHasProblem, HostUnreachable, LaunchFailed
 from gridctl.launch.records import Applicant, Member, Seat, Start, start_file
 
@@ -23,7 +31,7 @@ _SILENT_S = 15.0
 
 
 class Guest:
-    """A node that has knocked at the master's port. The constructor raises `OSError`.
+    """A node that has asked to join at the master's port. The constructor raises `OSError`.
 
     Once it is admitted, it is the node's `Contact`.
     """
@@ -34,21 +42,21 @@ class Guest:
     def __init__(self, host: str, port: int, job: str, secret: str, seat: Seat | None = None) -> None:
         self.name = host
         self._channel: Channel | None = None
-        self._news = News()
-        door = Channel.to(host, port)
+        self._state = JobState()
+        channel = Channel.to(host, port)
         try:
-            self._certificate = door.certificate
-            own_address, self.address = door.addresses
+            self._certificate = channel.certificate
+            own_address, self.address = channel.addresses
             self.own_address = LOOPBACK if own_address == "::1" else own_address
-            door.send(Knock(job=job, proof=proof_of(secret, "guest", self._certificate), seat=seat))
-            self.welcome = door.receive(Welcome)
+            channel.send(JoinRequest(job=job, proof=proof_of(secret, "guest", self._certificate), seat=seat))
+            self.reply = channel.receive(JoinReply)
         finally:
-            door.close()
+            channel.close()
         if not (
-            self.welcome.refusal
-            or hmac.compare_digest(self.welcome.proof, proof_of(secret, "host", self._certificate))
+            self.reply.refusal
+            or hmac.compare_digest(self.reply.proof, proof_of(secret, "host", self._certificate))
         ):
-            self.welcome = Welcome(refusal=WRONG_SECRET)
+            self.reply = JoinReply(refusal=WRONG_SECRET)
 
     def wait_for_seat(self, own: Applicant, is_cancelled: Callable[[], bool]) -> Admission | None:
         """Return this node's admission; None if it was cancelled first. Raises `LaunchFailed`."""
@@ -56,7 +64,7 @@ class Guest:
         while not is_cancelled():
             own = replace(own, beat=own.beat + 1)
             try:
-                if admission := self._ask(Report(key=self.welcome.key, applicant=own)).admission:
+                if admission := self._ask(Report(key=self.reply.key, applicant=own)).admission:
                     return admission
                 silence = Silence(TIMEOUT_S)
             except HostUnreachable as error:
@@ -69,25 +77,25 @@ class Guest:
 
     def write_heartbeat(self, member: Member) -> None:
         """Raises `HostUnreachable` or `HostHasProblem`."""
-        news = self._ask(Report(key=self.welcome.key, member=member))
-        if news.problem:
-            raise HostHasProblem(f"on {self.name}, {news.problem}")
-        self._news = news
+        state = self._ask(Report(key=self.reply.key, member=member))
+        if state.problem:
+            raise HostHasProblem(f"on {self.name}, {state.problem}")
+        self._state = state
 
     def newest_term(self) -> tuple[int, Term | None]:
-        return self._news.term_number, self._news.term
+        return self._state.term_number, self._state.term
 
     def ending(self) -> Ending | None:
-        return self._news.ending
+        return self._state.ending
 
-    def _ask(self, report: Report) -> News:
+    def _ask(self, report: Report) -> JobState:
         try:
             if self._channel is None:
-                self._channel = Channel.to(self.address, self.welcome.port)
+                self._channel = Channel.to(self.address, self.reply.port)
                 if self._channel.certificate != self._certificate:
                     raise ConnectionError("another program has its port")
             self._channel.send(report)
-            return self._channel.receive(News)
+            return self._channel.receive(JobState)
         except OSError as error:
             if self._channel:
                 self._channel.close()

@@ -24,10 +24,10 @@ from gridctl.launch.hosting.messages import (
     STARTED,
     WRONG_SECRET,
     Admission,
-    Knock,
-    News,
+    JobState,
+    JoinReply,
+    JoinRequest,
     Report,
-    Welcome,
     proof_of,
 )
 from gridctl.launch.jobs import node_trust
@@ -37,7 +37,7 @@ from gridctl.launch.waiting_room import WaitingRoom
 
 #: A guest without a seat that is silent for this long has gone, and its place is free again.
 _GONE_S = 10.0
-#: At the job's end, each guest that is still there has asked for news within this time.
+#: At the job's end, each guest that is still there has asked for the job's state within this time.
 _FAREWELL_S = 4.0
 _TOO_LATE = f"the job has started without this node. To let nodes join late, set {SECRET} on all of them"
 
@@ -54,7 +54,7 @@ class Host:
     """Serves from its creation until `close`, in threads of its own. Raises `OSError` if the port is taken.
 
     Args:
-        job: see `Knock`.
+        job: see `JoinRequest`.
         guests_max: how many are admitted without a secret.
     """
 
@@ -70,7 +70,7 @@ class Host:
         self._is_too_late = False  #: the job has started, and admits no further guest
         self._mark = f"{secrets.token_hex(8)}.host"
         with contextlib.ExitStack() as opened:
-            door = opened.enter_context(address.bound_everywhere(port, may_share=True))
+            bound = opened.enter_context(address.bound_everywhere(port, may_share=True))
             self._identity = Identity()
             self._proofs = {
                 role: proof_of(secret, role, self._identity.certificate) for role in ("guest", "host")
@@ -80,8 +80,8 @@ class Host:
             opened.callback(self._remove_mark)
             self._service = Listener(address.bound_everywhere(0), self._identity, self._serve_guest)
             opened.callback(self._service.close)
-            self._door: Listener | None = Listener(door, self._identity, self._answer_knock)
-            self.port = self._door.port
+            self._join_listener: Listener | None = Listener(bound, self._identity, self._answer_join)
+            self.port = self._join_listener.port
             opened.pop_all()
 
     @property
@@ -104,13 +104,13 @@ class Host:
         """
         self._is_too_late = not (self._secret and has_guests)
         if self._is_too_late and not keeps_port:
-            self._close_door()
+            self._stop_accepting_joins()
 
     def close(self) -> None:
         """Stop serving, once the guests know how the job has ended."""
-        self._close_door()
+        self._stop_accepting_joins()
         until_s = time.monotonic() + _FAREWELL_S
-        while time.monotonic() < until_s and any(map(_awaits_news, list(self._guests.values()))):
+        while time.monotonic() < until_s and any(map(_awaits_end, list(self._guests.values()))):
             time.sleep(0.02)
         self._service.close()
         with self._lock:
@@ -119,31 +119,31 @@ class Host:
         for guest in guests:
             self._room.withdraw(guest.token)
 
-    def _close_door(self) -> None:
-        if door := self._door:
-            self._door = None
-            door.close()
+    def _stop_accepting_joins(self) -> None:
+        if listener := self._join_listener:
+            self._join_listener = None
+            listener.close()
             self._remove_mark()
 
     def _remove_mark(self) -> None:
         with contextlib.suppress(OSError):
             (self._room.path / self._mark).unlink()
 
-    def _answer_knock(self, channel: Channel) -> None:
-        knock = channel.receive(Knock)
+    def _answer_join(self, channel: Channel) -> None:
+        request = channel.receive(JoinRequest)
         if not (self._secret or address.is_private(channel.addresses[1])):
-            channel.send(Welcome(refusal=NOT_PRIVATE))
-        elif knock.job != self._job:
-            channel.send(Welcome(refusal=OTHER_JOB))
-        elif not hmac.compare_digest(knock.proof, self._proofs["guest"]):
-            channel.send(Welcome(refusal=WRONG_SECRET))
+            channel.send(JoinReply(refusal=NOT_PRIVATE))
+        elif request.job != self._job:
+            channel.send(JoinReply(refusal=OTHER_JOB))
+        elif not hmac.compare_digest(request.proof, self._proofs["guest"]):
+            channel.send(JoinReply(refusal=WRONG_SECRET))
         elif self._is_too_late:
-            channel.send(Welcome(refusal=STARTED, group=self._group, mark=self._mark))
-        elif key := self._new_key(knock.seat if self._secret else None):
+            channel.send(JoinReply(refusal=STARTED, group=self._group, mark=self._mark))
+        elif key := self._new_key(request.seat if self._secret else None):
             place = {"group": self._group, "mark": self._mark}
-            channel.send(Welcome(proof=self._proofs["host"], port=self._service.port, key=key, **place))
+            channel.send(JoinReply(proof=self._proofs["host"], port=self._service.port, key=key, **place))
         else:
-            channel.send(Welcome(refusal=FULL))
+            channel.send(JoinReply(refusal=FULL))
 
     def _new_key(self, seat: Seat | None) -> str:
         """Return the key of a new guest; "" if all that are expected are there."""
@@ -166,14 +166,14 @@ class Host:
                 return
             guest.heard_s = time.monotonic()
             if report.applicant:
-                news = News(admission=self._admit(guest, report.applicant))
-                is_last = bool(news.admission and not news.admission.start)
+                state = JobState(admission=self._admit(guest, report.applicant))
+                is_last = bool(state.admission and not state.admission.start)
             elif report.member and guest.admission and guest.admission.seat.job:
-                news = self._exchange(guest.admission.seat, report.member)
-                is_last = bool(news.ending) or report.member.has_left
+                state = self._exchange(guest.admission.seat, report.member)
+                is_last = bool(state.ending) or report.member.has_left
             else:
                 return
-            channel.send(news)
+            channel.send(state)
             guest.knows_end = is_last
 
     def _admit(self, guest: _Guest, applicant: Applicant) -> Admission | None:
@@ -204,7 +204,7 @@ class Host:
             return Admission(seat=Seat(status=1, why=f"the master cannot admit this node: {error}"))
         return Admission(seat=seat, start=start, job_id=f"{record.created_unix_s:.0f}", trust=trust)
 
-    def _exchange(self, seat: Seat, member: Member) -> News:
+    def _exchange(self, seat: Seat, member: Member) -> JobState:
         """A guest can write no heartbeat but its own."""
         job = JobFolder(self._top / JOBS / seat.job)
         own = replace(member, name=seat.node, position=seat.position)
@@ -213,9 +213,9 @@ class Host:
             number, term = job.newest_term()
             ending = job.ending(seat.start) if member.is_done else None
         except OSError as error:  # without an answer, the guest would take this node for lost
-            return News(problem=folder_problem(self._top, error))
-        return News(term_number=number, term=term, ending=ending)
+            return JobState(problem=folder_problem(self._top, error))
+        return JobState(term_number=number, term=term, ending=ending)
 
 
-def _awaits_news(guest: _Guest) -> bool:
+def _awaits_end(guest: _Guest) -> bool:
     return not guest.knows_end and time.monotonic() - guest.heard_s < _FAREWELL_S

@@ -103,10 +103,10 @@ class Meeting:
             if time.monotonic() >= opens_at_s:
                 self.open_if_master()
             is_node_0 = self._master.is_node_0 and self._place.index == 0
-            if not (self.host or is_node_0) and self._knock():
+            if not (self.host or is_node_0) and self._ask_to_join():
                 return
 
-    def _knock(self) -> bool:
+    def _ask_to_join(self) -> bool:
         """Return whether the master has answered for good."""
         from gridctl.launch.hosting.guest import Guest
 
@@ -120,18 +120,18 @@ class Meeting:
             hint = _TOO_LATE if is_open else ""
             self.problem = f"{where} does not answer ({error.strerror or error}){hint}"
             return False
-        welcome = guest.welcome
-        if welcome.refusal == STARTED and self._sees(welcome.group, welcome.mark):
+        reply = guest.reply
+        if reply.refusal == STARTED and self._sees(reply.group, reply.mark):
             return True  # it joins through the folder
-        if welcome.refusal:
-            self.problem = f"{where} {_REFUSALS.get(welcome.refusal, 'refuses this node')}"
-            found = Found(guest, error=self.problem) if welcome.refusal in (WRONG_SECRET, STARTED) else None
-        elif not self._sees(welcome.group, welcome.mark):
+        if reply.refusal:
+            self.problem = f"{where} {_REFUSALS.get(reply.refusal, 'refuses this node')}"
+            found = Found(guest, error=self.problem) if reply.refusal in (WRONG_SECRET, STARTED) else None
+        elif not self._sees(reply.group, reply.mark):
             found = Found(guest)
-        elif welcome.group == self._place.group:
+        elif reply.group == self._place.group:
             return True
         else:
-            found = Found(guest, group=welcome.group)
+            found = Found(guest, group=reply.group)
         with self._lock:
             self.found = None if self._is_over.is_set() else found
         return found is not None

@@ -13,7 +13,7 @@ OTHER_JOB, WRONG_SECRET, FULL, STARTED = "other-job", "wrong-secret", "full", "s
 NOT_PRIVATE = "not-private"
 
 
-class Knock(msgspec.Struct, frozen=True, kw_only=True):
+class JoinRequest(msgspec.Struct, frozen=True, kw_only=True):
     """A node's first message, to the master's port."""
 
     job: str  #: a digest of what all launchers of one job have in common
@@ -21,8 +21,8 @@ class Knock(msgspec.Struct, frozen=True, kw_only=True):
     seat: Seat | None = None  #: that an earlier host has given it
 
 
-class Welcome(msgspec.Struct, frozen=True, kw_only=True):
-    """The answer to a `Knock`."""
+class JoinReply(msgspec.Struct, frozen=True, kw_only=True):
+    """The answer to a `JoinRequest`."""
 
     refusal: str = ""
     proof: bytes = b""
@@ -49,7 +49,7 @@ class Admission(msgspec.Struct, frozen=True, kw_only=True):
     trust: dict[str, bytes] = {}  #: the files of its agent's trust folder
 
 
-class News(msgspec.Struct, frozen=True, kw_only=True):
+class JobState(msgspec.Struct, frozen=True, kw_only=True):
     """The answer to a `Report`."""
 
     admission: Admission | None = None

@@ -9,12 +9,12 @@ from gridagent.wire.levels import Lowering
 from gridagent.wire.rulings import Evidence, Ground
 
 
-class Way(enum.Enum):
-    """The ladder: the ways to get a job going, best first.
+class RecoveryMethod(enum.Enum):
+    """A way to get a job going. In this order, best first, they are the ladder.
 
     Args:
         label: What the journal calls it.
-        rungs: The rungs under which its runs are journaled. Ways with the same rungs share their tries.
+        rungs: The rungs under which its runs are journaled. Methods with the same rungs share their tries.
         tries_max: How often it may be tried in one recovery.
         is_live: The surviving ranks must be able to wait in their processes.
     """
@@ -45,7 +45,7 @@ KINDS = (JOB_FAILED, JOB_HUNG, NODE_LOST, SCRIPT_FAILED)
 NO_RUNG = "no-rung"
 #: The code of a "gave-up" after which another start would end alike. Its text says what to do instead.
 NEEDS_PERSON = "needs-person"
-#: The kind of trouble of a restarted job that could load none of its checkpoints.
+#: The kind of fault of a restarted job that could load none of its checkpoints.
 NOT_RESTORED = "not_restored"
 #: The rule of the finding that lists a hung job's stacks.
 STACKS_RULE = "job.stacks"
@@ -62,7 +62,7 @@ _LONG_RUN_S = 3600.0
 _KILLS = (signal.SIGKILL, signal.SIGTERM)
 
 
-class Trouble(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class Fault(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Why a job makes no progress."""
 
     #: exception, out_of_memory, signal, status; device; storage; network or connection (a rank lost a peer,
@@ -129,8 +129,8 @@ class Trouble(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         """Whether the job had ever got beyond its start."""
         return self.step > 0 or self.checkpoint_unix_s > 0 or self.has_run_long
 
-    def has_progressed(self, before: "Trouble") -> bool:
-        """Return whether the job got further between an earlier trouble and this one."""
+    def has_progressed(self, before: "Fault") -> bool:
+        """Return whether the job got further between an earlier fault and this one."""
         # What the surviving ranks save after a failure is no progress of the next attempt.
         began_unix_s = self.since_unix_s - self.ran_s if self.attempt == before.attempt + 1 else 0.0
         saved_unix_s = self.checkpoint_unix_s
@@ -153,9 +153,11 @@ class LadderEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     """
 
     event: str
-    rung: str = ""  #: one of a `Way`'s; of "refused" also "smaller", or "requeue" for the job's end
+    rung: str = (
+        ""  #: one of a `RecoveryMethod`'s; of "refused" also "smaller", or "requeue" for the job's end
+    )
     run: str = ""
-    trouble: Trouble | None = None  #: of "trouble"
+    trouble: Fault | None = None  #: of "trouble"
     node: str = ""  #: of "doubts": the next attempt runs without it, to tell the node from the script
     code: str = ""  #: of "refused": that of the refusal
     #: Of "stuck": every rung is refused, and the job is given up then. Of `RESUMES`: a person is paged then.

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 import pytest
 
 from gridctl.demo.night.fleet import JOB, NightFleet
-from gridctl.detect.job.troubles import STOPPED_S
+from gridctl.detect.job.faults import STOPPED_S
 from gridctl.model.plans import Plan
 from gridctl.model.recovery.fixes import Stall
 from gridctl.model.runs import Incident

@@ -15,7 +15,7 @@ from gridctl.detect.liveness.heartbeat import unreachable_finding
 from gridctl.journal.state import JournalState
 from gridctl.model.plans import Request
 from gridctl.model.records import parse
-from gridctl.model.recovery.ladder import LadderEvent, Trouble
+from gridctl.model.recovery.ladder import Fault, LadderEvent
 from gridctl.model.recovery.pool import SlotRow
 from gridctl.model.runs import Run
 from gridctl.runbook.engine.references import member_lists, resolve
@@ -60,7 +60,7 @@ def spares(site: Site, node: str) -> list[int]:
 
 
 def loss(node: str) -> tuple[str, dict[str, Any]]:
-    trouble = Trouble(kind="lost", text=f"{node} is lost", since_unix_s=time.time(), node=node)
+    trouble = Fault(kind="lost", text=f"{node} is lost", since_unix_s=time.time(), node=node)
     event = msgspec.to_builtins(LadderEvent(event="trouble", trouble=trouble))
     return "note", {"ladder": event, "job": f"on-{node}", "incident": f"i-{node}"}
 

@@ -8,7 +8,7 @@ import msgspec
 from gridctl.journal.state import POLICY, JournalState, close_incident
 from gridctl.model.plans import Cost, Plan
 from gridctl.model.records import parse
-from gridctl.model.recovery.ladder import LadderEvent, Trouble
+from gridctl.model.recovery.ladder import Fault, LadderEvent
 
 FIRST_FAILURE = "rank 3 on n2: killed by SIGKILL"
 
@@ -40,7 +40,7 @@ class Night:
         self.note(name, f"ladder: {event}", job=self.job, node="n2", ladder=found)
 
     def trouble(self, name: str, kind: str = "signal") -> None:
-        self.ladder(name, "trouble", trouble=Trouble(kind=kind, text=FIRST_FAILURE, since_unix_s=time.time()))
+        self.ladder(name, "trouble", trouble=Fault(kind=kind, text=FIRST_FAILURE, since_unix_s=time.time()))
 
     def give_up(self, name: str) -> None:
         self.finding(name, "job_failed", f"{FIRST_FAILURE}; no rung is left")

@@ -19,7 +19,7 @@ from gridctl.model.fleet import Node
 from gridctl.model.plans import Move
 from gridctl.model.policy import Policy
 from gridctl.model.records import Audit, StepRecord
-from gridctl.model.recovery.ladder import Trouble
+from gridctl.model.recovery.ladder import Fault
 from gridctl.notify.digest import lines
 from support.services.nights import Night
 
@@ -155,7 +155,7 @@ def move(rank: int, origin: str, **more) -> Move:
 def test_a_fault_names_all_the_nodes_that_its_job_has_lost(site, runbook, also_lost, moves):
     site.fleet.nodes = {name: Node(name=name, url="", error="timed out") for name in ("n2", "n3", "n7")}
     site.open("i-1", "node_lost")
-    lost = Trouble(kind="lost", text="n2 does not answer", since_unix_s=site.now_unix_s, node="n2")
+    lost = Fault(kind="lost", text="n2 does not answer", since_unix_s=site.now_unix_s, node="n2")
     site.ladder("i-1", "trouble", trouble=replace(lost, also_lost=also_lost))
     answering = "n4" if runbook == "restart" else "n3"
     run = site.run("i-1", runbook, moves=moves, members=[Member("survivor", 3, answering, "", "")])
@@ -197,7 +197,7 @@ def test_time_is_lost_until_the_job_is_back_and_a_failed_restart_counts_no_step_
         site.ladder(
             incident,
             "trouble",
-            trouble=Trouble(kind="signal", text="", since_unix_s=site.now_unix_s, **about),
+            trouble=Fault(kind="signal", text="", since_unix_s=site.now_unix_s, **about),
         )
         run = site.run(incident, "restart")
         site.now_unix_s += 2
@@ -227,7 +227,7 @@ def test_time_is_lost_until_the_job_is_back_and_a_failed_restart_counts_no_step_
 def restart_after(site, incident: str, since_unix_s: float, steps_done: int) -> None:
     """The ranks have been started again 4 s from now."""
     site.open(incident, "job_failed")
-    trouble = Trouble(kind="lost", text="n2 is lost", since_unix_s=since_unix_s, steps_done=steps_done)
+    trouble = Fault(kind="lost", text="n2 is lost", since_unix_s=since_unix_s, steps_done=steps_done)
     site.ladder(incident, "trouble", trouble=trouble)
     run = site.run(incident, "restart")
     site.now_unix_s += 4

@@ -16,11 +16,11 @@ from gridctl.journal.state import JournalState
 from gridctl.model.health.findings import Finding
 from gridctl.model.records import parse
 from gridctl.model.recovery.fixes import FOLLOW, NOTHING, Fix, Stall
-from gridctl.model.recovery.ladder import Trouble
+from gridctl.model.recovery.ladder import Fault
 from support.samples.runbook_world import node, rank, status
 from support.services.notices import NotifierHarness, config, served
 
-FROZEN = Trouble(kind="stopped", text="rank 1 on n2 is stopped by a signal", since_unix_s=1.0, node="n2")
+FROZEN = Fault(kind="stopped", text="rank 1 on n2 is stopped by a signal", since_unix_s=1.0, node="n2")
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from gridagent.wire import Protection
 from gridagent.wire.levels import CHECKPOINT, LIVE, LevelReport, LevelStatus
 from gridagent.wire.protection import BEGAN_AGAIN, NOT_IDENTICAL, Restarts
 from gridagent.wire.runner import RunnerStatus
-from gridctl.common.job_progress import Progress
+from gridctl.common.job_progress import JobProgress
 from gridctl.control.incidents.digests import gather
 from gridctl.control.runs.remarks import Remarker
 from gridctl.home import Home
@@ -162,7 +162,7 @@ def test_a_rank_that_goes_back_to_sound_weights_has_not_diverged():
     [(LIVE, None, 8), (CHECKPOINT, None, 7), (CHECKPOINT, True, 8), (LIVE, False, 7)],
 )
 def test_a_session_counts_its_steps_from_0_at_any_level(level, has_session, steps):
-    assert Progress(step=7, level=level, has_session=has_session).steps_done == steps
+    assert JobProgress(step=7, level=level, has_session=has_session).steps_done == steps
 
 
 @pytest.mark.parametrize(

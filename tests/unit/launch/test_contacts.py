@@ -121,10 +121,10 @@ def test_a_host_admits_only_its_own_job_its_own_secret_and_as_many_as_it_expects
         (guarded, "job", ""),
         (plain, "job", "secret"),
     ]
-    refusals = [Guest(LOCAL, host.port, job, secret).welcome.refusal for host, job, secret in tries]
+    refusals = [Guest(LOCAL, host.port, job, secret).reply.refusal for host, job, secret in tries]
     assert refusals == [OTHER_JOB, WRONG_SECRET, WRONG_SECRET, WRONG_SECRET]
     first, second = (Guest(LOCAL, plain.port, "job", "", SEAT) for _ in range(2))
-    assert (first.welcome.refusal, second.welcome.refusal) == ("", FULL)
+    assert (first.reply.refusal, second.reply.refusal) == ("", FULL)
     with pytest.raises(OSError, match="does not answer"):  # without a secret, nobody can claim a seat
         first.write_heartbeat(MEMBER)
     plain.job_has_started(has_guests=True)
@@ -250,7 +250,7 @@ def test_a_public_address_gets_in_only_with_a_secret(tmp_path, held, monkeypatch
     for secret, refusal in (("", NOT_PRIVATE), ("secret", "")):
         host = Host(new_job(tmp_path / f"top{secret}").top, "g", "job", 0, secret, 1)
         held.callback(host.close)
-        assert Guest(LOCAL, host.port, "job", secret).welcome.refusal == refusal
+        assert Guest(LOCAL, host.port, "job", secret).reply.refusal == refusal
 
 
 def test_a_store_without_conditional_puts_is_refused(log, monkeypatch) -> None:

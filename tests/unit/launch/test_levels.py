@@ -16,7 +16,7 @@ from gridagent.wire.levels import CHECKPOINT, LEVELS, LIVE, RESTART, LevelReport
 from gridagent.wire.runner import RunnerStatus
 from gridctl.detect.job import own_faults, repeats
 from gridctl.launch import levels
-from gridctl.model.recovery.ladder import Trouble
+from gridctl.model.recovery.ladder import Fault
 from gridctl.model.recovery.protection import Protect
 
 FACTS = {
@@ -158,14 +158,14 @@ def test_a_job_steps_down_only_for_what_we_could_have_caused(loaded, framework, 
     report = LevelReport(loaded=loaded, framework=framework, is_busy=more.get("is_busy", False))
     report = replace(report, framework_saves=framework == "Trainer")  # an adapter names its package
     runner = RunnerStatus("j", 2, "failed", 0, failure=how, level=LevelStatus(allowed=LIVE, report=report))
-    trouble = Trouble(kind=how.kind, text=how.text, since_unix_s=1.0, rank=0, status=status)
+    trouble = Fault(kind=how.kind, text=how.text, since_unix_s=1.0, rank=0, status=status)
     facts = {name: more.get(name, False) for name in ("has_checkpoint", "needs_evidence")}
     lowering = own_faults.lowering_for([trouble], [runner], **facts)
     assert (lowering and lowering.level) == level
 
 
 def test_failures_at_a_higher_level_count_only_against_the_same_failure() -> None:
-    ours = Trouble(kind="signal", text="", since_unix_s=1.0, status=SEGV, step=900, level=LIVE)
+    ours = Fault(kind="signal", text="", since_unix_s=1.0, status=SEGV, step=900, level=LIVE)
     lower = replace(ours, since_unix_s=9.0, step=300, level=CHECKPOINT)
     assert repeats.script_failure(lower, [ours] * 3)
     assert not repeats.script_failure(replace(lower, status=-signal.SIGKILL), [ours] * 3)

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from gridctl.client.printed_progress import read_line, with_lines
-from gridctl.common.job_progress import CONTINUED, Mark, Progress
+from gridctl.common.job_progress import CONTINUED, JobProgress, Mark
 
 
 @pytest.mark.parametrize(
@@ -39,13 +39,13 @@ def test_a_line_gives_its_training_loss_or_nothing(line, printed) -> None:
 def test_the_curve_leaves_out_the_time_between_two_starts() -> None:
     again = Mark(kind=CONTINUED, t_unix_s=5000.0, ran_s=20.0, text="start 2 began")
     lines = [(1010.0, "step 1 loss 3.0"), (1011.0, "epoch's loss 9.0"), (5004.0, "step 2 loss 2.0")]
-    found = with_lines(Progress(marks=[again]), 1000.0, lines)
+    found = with_lines(JobProgress(marks=[again]), 1000.0, lines)
     assert [(point.ran_s, point.step, point.loss) for point in found.curve] == [(10, 1, 3.0), (24, 2, 2.0)]
     assert (found.step, found.loss) == (2, 2.0)
 
 
 def test_a_last_loss_that_is_not_finite_is_not_hidden_by_an_earlier_one() -> None:
-    found = with_lines(Progress(), 0.0, [(1.0, "step 1 loss 3.0"), (2.0, "step 2 loss NaN")])
+    found = with_lines(JobProgress(), 0.0, [(1.0, "step 1 loss 3.0"), (2.0, "step 2 loss NaN")])
     assert (found.step, found.loss, found.no_loss, len(found.curve)) == (2, None, "nan", 1)
 
 
@@ -69,6 +69,6 @@ def test_any_text_is_read_without_an_error() -> None:
         "\u0131nf",
     ]
     lines = [(float(at), "".join(chance.choices(words, k=12))) for at in range(20_000)]
-    curve = with_lines(Progress(), 0.0, lines).curve
+    curve = with_lines(JobProgress(), 0.0, lines).curve
     assert curve
     assert all(abs(point.loss) < float("inf") for point in curve)

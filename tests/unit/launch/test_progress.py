@@ -8,9 +8,9 @@ import pytest
 from msgspec.structs import replace
 
 from gridagent.wire import StepEntry
-from gridctl.common.job_progress import Line, Point, Progress
+from gridctl.common.job_progress import JobProgress, Line, Point
 from gridctl.launch import progress
-from gridctl.launch.progress import POINTS_MAX, Look, News
+from gridctl.launch.progress import POINTS_MAX, ControllerView, FaultAnnouncer
 from gridctl.model.display.digest import GAVE_UP, RECOVERED, Digest, FaultRecord
 from gridctl.model.fleet import Job
 
@@ -18,69 +18,72 @@ T0 = 1_800_000_000.0
 JOB = Job(name="train", world_size=2, epoch=0, step=1, ranks=[], state="training")
 KILL = FaultRecord(t_unix_s=T0 + 5, incident="i-1", job="train", node="n", what="rank 1 was killed")
 NOTICED = replace(KILL, is_taken_up=False)
-BEGUN = progress.begun(Progress(), 1, Line(), T0)
+BEGUN = progress.begun(JobProgress(), 1, Line(), T0)
 
 
 def look(after_s, *faults, steps=()):
     digest = Digest(since_unix_s=T0, until_unix_s=T0 + after_s, summary="", faults=list(faults))
-    return Look(T0 + after_s, digest, JOB, False, steps)
+    return ControllerView(T0 + after_s, digest, JOB, False, steps)
 
 
-def told(news, state, one, is_last=False):
-    return news.take(progress.advanced(state, one), one, is_last=is_last)
+def told(announcer, state, one, is_last=False):
+    return announcer.take(progress.advanced(state, one), one, is_last=is_last)
 
 
 def test_a_fault_is_told_when_it_is_seen_and_when_its_cost_is_known_also_by_a_next_leader():
-    state, lines = told(News(T0), BEGUN, look(6, KILL))
+    state, lines = told(FaultAnnouncer(T0), BEGUN, look(6, KILL))
     assert [line.partition(": ")[2] for line in lines] == ["rank 1 was killed; gridctl is recovering the job"]
-    successor = News(T0)
+    successor = FaultAnnouncer(T0)
     going = replace(KILL, t_unix_s=T0 + 4, outcome=RECOVERED, rung="snapshot", stalled_s=1.0, steps_lost=9)
     state, lines = told(successor, state, look(8, going))
     assert lines == []
     state, (line,) = told(successor, state, look(9, replace(going, lost_s=2.5)))
     assert "it cost 2.5 s and 9 steps" in line
     assert "incident report i-1" in line
-    assert told(News(T0), state, look(10, replace(going, lost_s=2.5)))[1] == []
+    assert told(FaultAnnouncer(T0), state, look(10, replace(going, lost_s=2.5)))[1] == []
     assert state.lost_s == 2.5
 
 
 def test_a_death_that_the_peers_notice_first_is_told_once_with_its_cause():
-    news = News(T0)
-    state, lines = told(news, BEGUN, look(6, replace(NOTICED, what="a rank died on n")))
+    announcer = FaultAnnouncer(T0)
+    state, lines = told(announcer, BEGUN, look(6, replace(NOTICED, what="a rank died on n")))
     assert lines == []
-    state, (line,) = told(news, state, look(7, replace(KILL, rung="restart")))
+    state, (line,) = told(announcer, state, look(7, replace(KILL, rung="restart")))
     assert "rank 1 was killed" in line
     assert [mark.text for mark in state.marks] == ["rank 1 was killed"]
-    assert told(news, state, look(8, replace(KILL, rung="restart")))[1] == []
+    assert told(announcer, state, look(8, replace(KILL, rung="restart")))[1] == []
 
 
 def test_two_deaths_that_one_recovery_takes_up_are_one_fault():
-    news = News(T0)
-    state, _ = told(news, BEGUN, look(6, NOTICED, replace(NOTICED, incident="i-2")))
-    state, lines = told(news, state, look(7, replace(KILL, rung="restart")))
+    announcer = FaultAnnouncer(T0)
+    state, _ = told(announcer, BEGUN, look(6, NOTICED, replace(NOTICED, incident="i-2")))
+    state, lines = told(announcer, state, look(7, replace(KILL, rung="restart")))
     assert (len(lines), [mark.incident for mark in state.marks]) == (1, ["i-1"])
 
 
 @pytest.mark.parametrize(("after_s", "is_last"), [(16, False), (7, True)])
 def test_a_fault_that_no_recovery_takes_up_is_told_all_the_same(after_s, is_last):
-    news = News(T0)
-    state, _ = told(news, BEGUN, look(6, NOTICED))
-    _, (line,) = told(news, state, look(after_s, NOTICED), is_last)
+    announcer = FaultAnnouncer(T0)
+    state, _ = told(announcer, BEGUN, look(6, NOTICED))
+    _, (line,) = told(announcer, state, look(after_s, NOTICED), is_last)
     assert line.endswith("rank 1 was killed; gridctl is recovering the job")
 
 
 def test_a_long_way_back_is_told_as_at_least_the_stall():
-    news, going = News(T0), replace(KILL, outcome=RECOVERED, rung="restart", stalled_s=8.0, steps_lost=900)
-    state, _ = told(news, BEGUN, look(10, going))
-    state, (line,) = told(news, state, look(40, going))
+    announcer, going = (
+        FaultAnnouncer(T0),
+        replace(KILL, outcome=RECOVERED, rung="restart", stalled_s=8.0, steps_lost=900),
+    )
+    state, _ = told(announcer, BEGUN, look(10, going))
+    state, (line,) = told(announcer, state, look(40, going))
     assert "at least 8.0 s and 900 steps" in line
-    state, lines = told(news, state, look(99, replace(going, lost_s=95.0)))
+    state, lines = told(announcer, state, look(99, replace(going, lost_s=95.0)))
     assert (lines, "at least" in state.marks[-1].result) == ([], False), "the job's page has the last word"
 
 
 def test_neither_a_fault_that_is_given_up_nor_one_of_an_earlier_start_is_called_over():
-    assert len(told(News(T0), BEGUN, look(6, replace(KILL, outcome=GAVE_UP)), is_last=True)[1]) == 1
-    state, lines = told(News(T0 + 100), BEGUN, look(101, replace(KILL, outcome="ended")))
+    assert len(told(FaultAnnouncer(T0), BEGUN, look(6, replace(KILL, outcome=GAVE_UP)), is_last=True)[1]) == 1
+    state, lines = told(FaultAnnouncer(T0 + 100), BEGUN, look(101, replace(KILL, outcome="ended")))
     assert (lines, len(state.marks)) == ([], 1)
 
 

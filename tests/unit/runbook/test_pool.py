@@ -12,7 +12,7 @@ from gridagent.wire.runner import RunnerStatus
 from gridctl.assess.fault_history import FleetRecord
 from gridctl.assess.rates import tables
 from gridctl.model.fleet import jobs
-from gridctl.model.recovery.ladder import LadderEvent, Trouble
+from gridctl.model.recovery.ladder import Fault, LadderEvent
 from gridctl.model.recovery.pool import PoolPolicy, Slot
 from gridctl.runbook import pool
 from support.samples.runbook_world import JOB, NOW, fleet, rank, spare, status
@@ -138,7 +138,7 @@ def test_a_process_whose_rank_has_moved_on_holds_none_and_delays_the_test() -> N
 
 def test_losses_are_faults_and_count_once_in_an_hour() -> None:
     def note(kind: str) -> dict[str, Any]:
-        event = LadderEvent(event="trouble", trouble=Trouble(kind=kind, text="", since_unix_s=0, node="n2"))
+        event = LadderEvent(event="trouble", trouble=Fault(kind=kind, text="", since_unix_s=0, node="n2"))
         return {"node": "", "ladder": msgspec.to_builtins(event)}
 
     record = FleetRecord(tables())

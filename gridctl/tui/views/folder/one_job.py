@@ -10,7 +10,7 @@ from textual.binding import Binding, BindingType
 from gridctl.actions.launched_jobs import LAUNCHED_JOB, NO_FOLDER
 from gridctl.client import folder_jobs
 from gridctl.client.queries import fetch_logs
-from gridctl.common.job_progress import CONTINUED, FAULT, WENT_BACK, Mark, Point, Progress
+from gridctl.common.job_progress import CONTINUED, FAULT, WENT_BACK, JobProgress, Mark, Point
 from gridctl.common.visible import visible
 from gridctl.errors import GridctlError, Refused
 from gridctl.model.display import units
@@ -39,10 +39,10 @@ _CORNER = "└"
 
 class _Record(NamedTuple):
     summary: JobSummary
-    progress: Progress
+    progress: JobProgress
 
 
-def marked_curve(progress: Progress, width: int, height: int, letters: bool) -> list[Line]:
+def marked_curve(progress: JobProgress, width: int, height: int, letters: bool) -> list[Line]:
     """Return the loss over the time that the job has run, with its marks on the axis."""
     points = [JobPoint(point.ran_s, point.step, point.loss, None) for point in progress.curve]
     lines = line_chart(points, "loss", width, height, letters)

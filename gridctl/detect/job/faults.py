@@ -15,7 +15,7 @@ from gridctl.detect.job.observation import JobObservation
 from gridctl.detect.job.silence import Silence
 from gridctl.model.fleet import ACTIVE_STATES, GIVEN_UP, Rank, join_names
 from gridctl.model.policy import Hangs
-from gridctl.model.recovery.ladder import NOT_RESTORED, Trouble, Way
+from gridctl.model.recovery.ladder import NOT_RESTORED, Fault, RecoveryMethod
 from gridctl.model.recovery.launches import Runner
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ _CONSEQUENCES = ("connection", "network")
 _GROUNDS = {"stopped": Ground.STOPPED, "device": Ground.HARDWARE}
 
 
-def find(observed: JobObservation, hangs: Hangs, *, early: bool = False) -> Trouble | None:
+def find(observed: JobObservation, hangs: Hangs, *, early: bool = False) -> Fault | None:
     """Return the first cause; None if all is well, or it is too early to say (see `is_stalled`).
 
     With `early`, that may be a hang whose restart is not due yet.
@@ -49,7 +49,7 @@ def find(observed: JobObservation, hangs: Hangs, *, early: bool = False) -> Trou
         _not_restored(observed),
         _hung(observed, hangs, early=early),
     )
-    if (found := next((trouble for cause in causes for trouble in cause), None)) is None:
+    if (found := next((fault for cause in causes for fault in cause), None)) is None:
         return None
     if found.evidence is None:
         found = replace(found, evidence=Evidence(_GROUNDS.get(found.kind, Ground.EXIT), found.text))
@@ -83,22 +83,26 @@ def may_go_on_live(observed: JobObservation) -> bool:
     )
 
 
-def ways(
-    trouble: Trouble, observed: JobObservation, *, is_fenced: bool = False, may_be_live: bool = True
-) -> list[Way]:
-    """Return the ways of the ladder that fit this trouble, best first."""
-    can_be_live = may_be_live and may_go_on_live(observed) and trouble.kind != "hang"
-    is_waited_for = trouble.kind == "stopped" or (
-        trouble.kind == "lost"
+def methods(
+    fault: Fault, observed: JobObservation, *, is_fenced: bool = False, may_be_live: bool = True
+) -> list[RecoveryMethod]:
+    """Return the methods of the ladder that fit this fault, best first."""
+    can_be_live = may_be_live and may_go_on_live(observed) and fault.kind != "hang"
+    is_waited_for = fault.kind == "stopped" or (
+        fault.kind == "lost"
         and bool(observed.job and observed.job.state != "standing")
         and not (observed.is_stalled and is_fenced)
     )
     applies = {
-        Way.FENCE: is_waited_for,
-        Way.SHRINK: any(rank.protection.shrinks for rank in observed.ranks),
-        Way.SMALLER: bool(observed.launch and observed.launch.sizes),
+        RecoveryMethod.FENCE: is_waited_for,
+        RecoveryMethod.SHRINK: any(rank.protection.shrinks for rank in observed.ranks),
+        RecoveryMethod.SMALLER: bool(observed.launch and observed.launch.sizes),
     }
-    return [way for way in Way if applies.get(way, True) and (can_be_live or not way.is_live)]
+    return [
+        method
+        for method in RecoveryMethod
+        if applies.get(method, True) and (can_be_live or not method.is_live)
+    ]
 
 
 def is_ending(observed: JobObservation) -> bool:
@@ -144,7 +148,7 @@ def _age_s(observed: JobObservation, runner: Runner, t_unix_s: float) -> float:
 
 def lost_nodes(observed: JobObservation) -> list[str]:
     """Return the job's nodes that have been silent for too long to be waited for."""
-    return [trouble.node for trouble in lost(observed)]
+    return [fault.node for fault in lost(observed)]
 
 
 def _waits_for_node(observed: JobObservation) -> bool:
@@ -155,7 +159,7 @@ def _waits_for_node(observed: JobObservation) -> bool:
     return is_missing or any(rank.state == "unknown" for rank in observed.ranks)
 
 
-def _failures(observed: JobObservation) -> list[Trouble]:
+def _failures(observed: JobObservation) -> list[Fault]:
     found = [
         _of_runner(observed, rank, runner)
         for rank, runner in observed.holders.items()
@@ -166,7 +170,7 @@ def _failures(observed: JobObservation) -> list[Trouble]:
             rank for rank in observed.ranks if rank.state in GIVEN_UP and rank.rank not in observed.holders
         )
         found += [_of_session(observed, rank) for rank in dead]
-    failures = sorted(filter(None, found), key=lambda trouble: trouble.since_unix_s)
+    failures = sorted(filter(None, found), key=lambda fault: fault.since_unix_s)
     nodes: dict[tuple[str, str, str], set[str]] = defaultdict(set)
     for one in failures:
         nodes[one.kind, one.rule, one.signature].add(one.node)
@@ -177,7 +181,7 @@ def _failures(observed: JobObservation) -> list[Trouble]:
     ]
 
 
-def _of_runner(observed: JobObservation, rank: int, runner: Runner) -> Trouble | None:
+def _of_runner(observed: JobObservation, rank: int, runner: Runner) -> Fault | None:
     status, name = runner.of, runner.node.name
     # A live recovery shows in the rank's new session a moment before it does in the new runner.
     is_replaced = status.process and any(
@@ -186,7 +190,7 @@ def _of_runner(observed: JobObservation, rank: int, runner: Runner) -> Trouble |
     )
     if is_replaced:
         return None
-    about = Trouble(
+    about = Fault(
         kind="signal", text="", since_unix_s=runner.local(status.changed_unix_s), node=name, rank=rank
     )
     if status.state == "failed" and (how := status.failure):
@@ -235,13 +239,13 @@ def _requeued(runner: Runner, rank: int) -> list[RankExit]:
     ]
 
 
-def _of_session(observed: JobObservation, rank: Rank) -> Trouble:
+def _of_session(observed: JobObservation, rank: Rank) -> Fault:
     status = observed.nodes[rank.node].status
     exits: list[RankExit] = [e for e in (status.exits if status else ()) if e.session == rank.session]
     text = f"rank {rank.rank} on {rank.node}: {describe(exits[-1]) if exits else 'its process has exited'}"
     detail = exits[-1].detail if exits and exits[-1].how == "failed" else ""
     cause = _cause_of(Failure("exception" if detail else "signal", detail, 1, 0.0, lines=[detail]))
-    return Trouble(
+    return Fault(
         kind=cause.kind,
         text=f"{text}: {detail}" if detail else text,
         since_unix_s=exits[-1].t_unix_s - observed.nodes[rank.node].skew_s if exits else observed.now_unix_s,
@@ -252,15 +256,15 @@ def _of_session(observed: JobObservation, rank: Rank) -> Trouble:
     )
 
 
-def _failed(observed: JobObservation) -> Iterator[Trouble]:
+def _failed(observed: JobObservation) -> Iterator[Fault]:
     """A rank may fail in any way when its peer's node is lost, so the script is not blamed too early."""
-    for trouble in _failures(observed):
-        is_early = _waits_for_node(observed) and observed.now_unix_s - trouble.since_unix_s < MISSED_S
-        if trouble.kind not in _CONSEQUENCES and not is_early:
-            yield trouble
+    for fault in _failures(observed):
+        is_early = _waits_for_node(observed) and observed.now_unix_s - fault.since_unix_s < MISSED_S
+        if fault.kind not in _CONSEQUENCES and not is_early:
+            yield fault
 
 
-def _stopped(observed: JobObservation) -> Iterator[Trouble]:
+def _stopped(observed: JobObservation) -> Iterator[Fault]:
     since = {r.rank: (r.node, r.stopped_unix_s) for r in observed.ranks if r.state == "training"}
     for rank, runner in observed.holders.items():
         runs = runner.is_running and not runner.of.suspended
@@ -272,12 +276,10 @@ def _stopped(observed: JobObservation) -> Iterator[Trouble]:
         node = observed.nodes[name]
         if node.status and node.status.now_unix_s - t_unix_s > STOPPED_S:
             text = f"rank {rank} on {name} is stopped by a signal"
-            yield Trouble(
-                kind="stopped", text=text, since_unix_s=t_unix_s - node.skew_s, node=name, rank=rank
-            )
+            yield Fault(kind="stopped", text=text, since_unix_s=t_unix_s - node.skew_s, node=name, rank=rank)
 
 
-def _consequences(observed: JobObservation) -> Iterator[Trouble]:
+def _consequences(observed: JobObservation) -> Iterator[Fault]:
     """Yield what is left if no cause turns up."""
     wait_s = MISSED_S if _waits_for_node(observed) else SETTLE_S
     if any(r.stopped_unix_s for r in observed.ranks) or any(
@@ -297,31 +299,29 @@ def _consequences(observed: JobObservation) -> Iterator[Trouble]:
         is_left = runner.answers and runner.of.state == "stopped"
         if is_left and _age_s(observed, runner, runner.of.changed_unix_s) > SETTLE_S:
             since_unix_s = runner.local(runner.of.changed_unix_s)
-            yield Trouble(kind="interrupted", text="a restart did not finish", since_unix_s=since_unix_s)
+            yield Fault(kind="interrupted", text="a restart did not finish", since_unix_s=since_unix_s)
     if observed.ranks and all(rank.state == "standing" for rank in observed.ranks):
         since_unix_s = observed.stepped_unix_s
         if observed.now_unix_s - since_unix_s > SETTLE_S:
-            yield Trouble(
-                kind="connection", text="the ranks have lost a connection", since_unix_s=since_unix_s
-            )
+            yield Fault(kind="connection", text="the ranks have lost a connection", since_unix_s=since_unix_s)
 
 
-def _not_restored(observed: JobObservation) -> Iterator[Trouble]:
+def _not_restored(observed: JobObservation) -> Iterator[Fault]:
     """After a restart or a launch, nobody else would notice that the ranks wait for a checkpoint in vain."""
     for runner in observed.holders.values():
         why = observed.failed_restores.get(runner.of.process)
         is_unwatched = runner.of.attempt or runner.is_of_gridctl_launch
         if why is not None and is_unwatched and runner.of.state == "running":
             since_unix_s = runner.local(runner.of.started_unix_s)
-            yield Trouble(
+            yield Fault(
                 kind=NOT_RESTORED, text=f"its checkpoint does not load: {why}", since_unix_s=since_unix_s
             )
     if observed.is_half_restored:
         since_unix_s = max(runner.local(runner.of.started_unix_s) for runner in observed.holders.values())
-        yield Trouble(kind="interrupted", text="a restore did not finish", since_unix_s=since_unix_s)
+        yield Fault(kind="interrupted", text="a restore did not finish", since_unix_s=since_unix_s)
 
 
-def _hung(observed: JobObservation, hangs: Hangs, *, early: bool) -> Iterator[Trouble]:
+def _hung(observed: JobObservation, hangs: Hangs, *, early: bool) -> Iterator[Fault]:
     # A job that resumes waits for gridctl, and gives up by itself.
     if observed.job and observed.job.state == "resuming":
         return

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from gridctl.control.ladder.quicker_way import why_restart_is_quicker
+from gridctl.control.ladder.quicker_restart import why_restart_is_quicker
 from gridctl.model.display.live import Saved
 
 
