@@ -3,17 +3,15 @@
 import json
 import os
 import signal
-import subprocess
-import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from support.fleets.agents import wait_for
-from support.fleets.one_line import Workstation, workstation
+from support.fleets.one_line import Workstation
 from support.fleets.planting import without_adapters
-from support.marks import first_in_ci
+from support.fleets.reference_run import run_reference, torchrun_line
+from support.marks import in_full, in_rotation
 
 #: Its validation loss is best early on, and then has the scheduler lower the rate in every epoch.
 SCRIPT = """\
@@ -71,10 +69,9 @@ COMMAND = ("python", "train.py")
 
 
 @pytest.fixture
-def machine(tmp_path) -> Iterator[Workstation]:
-    with workstation(tmp_path / "work") as made:
-        (made.folder / "train.py").write_text(SCRIPT)
-        yield made
+def machine(machine: Workstation) -> Workstation:
+    (machine.folder / "train.py").write_text(SCRIPT)
+    return machine
 
 
 def result_in(folder: Path) -> dict:
@@ -85,12 +82,13 @@ def result_in(folder: Path) -> dict:
 def undisturbed(folder: Path, ranks: int) -> dict:
     folder.mkdir()
     (folder / "train.py").write_text(SCRIPT)
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
-    subprocess.run([*torchrun, f"--nproc-per-node={ranks}", "train.py"], cwd=folder, check=True)
+    run_reference(torchrun_line(ranks, COMMAND[1:]), folder, {})
     return result_in(folder)
 
 
-@pytest.mark.parametrize(("ranks", "has_adapter"), first_in_ci((1, True), (2, True), (1, False), (2, False)))
+@pytest.mark.parametrize(
+    ("ranks", "has_adapter"), [*in_full((1, True)), *in_rotation((2, True), (1, False), (2, False))]
+)
 def test_a_stop_within_an_epoch_changes_neither_the_best_model_nor_the_weights(
     machine, tmp_path, ranks, has_adapter
 ):
@@ -111,7 +109,8 @@ def test_a_stop_within_an_epoch_changes_neither_the_best_model_nor_the_weights(
     assert [job["step"] for job in machine.data("jobs")] == [120]
 
 
-@pytest.mark.parametrize("ranks", first_in_ci(1, 2))
+@pytest.mark.rotating
+@pytest.mark.parametrize("ranks", [1, 2])
 def test_a_kill_goes_back_no_further_than_the_scripts_last_save(machine, ranks):
     without_adapters(machine)
     launcher = machine.launch(

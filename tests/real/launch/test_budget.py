@@ -4,7 +4,6 @@ import json
 import os
 import re
 import signal
-from collections.abc import Iterator
 
 import pytest
 
@@ -17,29 +16,16 @@ from support.fleets.one_line import (
     Training,
     Workstation,
     swap_live,
-    workstation,
 )
-from support.fleets.snapshot_steps import wait_for_steps_after_a_snapshot
-from support.marks import in_full
-
-
-@pytest.fixture
-def machine(tmp_path) -> Iterator[Workstation]:
-    with workstation(tmp_path / "project") as made:
-        yield made
+from support.fleets.snapshot_steps import (
+    judged_recoveries,
+    wait_for_steps_after_a_snapshot,
+    wait_until_it_goes_back,
+)
 
 
 def protections(machine: Workstation) -> list[dict]:
     return [rank["protection"] for rank in machine.data("jobs", "train")["ranks"]]
-
-
-def wait_until_it_goes_back(machine: Workstation) -> None:
-    wait_for("no rank votes", lambda: all(one.get("goes_back") for one in protections(machine)))
-
-
-def recoveries(machine: Workstation) -> list[dict]:
-    runs = (run for run in machine.data("run", "list") if run["identity"] and run["state"] == "done")
-    return [run for run in runs if not run["is_comparing"]]
 
 
 def check_accounts_agree(machine: Workstation) -> None:
@@ -57,13 +43,14 @@ def wait_for_proof_in_sql(machine: Workstation, run: str) -> None:
     wait_for("SQL has the verdict", lambda: machine.data("sql", query) == [{"repeats": "identical"}])
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("script", "arguments"),
     [
-        pytest.param(SESSION, (), id="ddp", marks=pytest.mark.matrix),
-        pytest.param(SESSION, ("--fsdp",), id="fsdp2", marks=pytest.mark.matrix),
+        pytest.param(SESSION, (), id="ddp"),
+        pytest.param(SESSION, ("--fsdp",), id="fsdp2"),
         pytest.param(TRAINER, (), id="trainer"),
-        pytest.param(TRAINER.with_name("train_lightning.py"), (), id="lightning", marks=pytest.mark.matrix),
+        pytest.param(TRAINER.with_name("train_lightning.py"), (), id="lightning"),
     ],
 )
 def test_by_default_short_steps_have_no_vote_and_each_kill_is_proved(machine, script, arguments) -> None:
@@ -74,20 +61,20 @@ def test_by_default_short_steps_have_no_vote_and_each_kill_is_proved(machine, sc
         wait_until_it_goes_back(machine)
         wait_for_steps_after_a_snapshot(machine, training)
         os.kill(training.pid(victim), signal.SIGKILL)
-        wait_for("the recovery", lambda count=count: len(recoveries(machine)) == count)
-    assert {(run["identity"], run["repeats"]) for run in recoveries(machine)} == {("yes", "identical")}
+        wait_for("the recovery", lambda count=count: len(judged_recoveries(machine)) == count)
+    assert {(run["identity"], run["repeats"]) for run in judged_recoveries(machine)} == {("yes", "identical")}
     wait_until_it_goes_back(machine)
     page = " ".join(machine.do("jobs", "train").split())
     assert "of the training time (steps" in page
     assert "back to a snapshot" in page
     check_accounts_agree(machine)
-    assert "__composable_api" not in machine.launchers[0].log + json.dumps(recoveries(machine))
+    assert "__composable_api" not in machine.launchers[0].log + json.dumps(judged_recoveries(machine))
     training.stop_soon()
     assert machine.launchers[0].status() == 0
     training.check_against_torchrun(machine.folder / "reference", *arguments)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("arguments", [(), ("--fsdp",)], ids=["ddp", "fsdp2"])
 def test_a_job_without_votes_survives_a_swap_and_then_the_loss_of_a_node(machine, arguments) -> None:
     training = Training(machine.folder, SESSION, 3)
@@ -102,14 +89,15 @@ def test_a_job_without_votes_survives_a_swap_and_then_the_loss_of_a_node(machine
     wait_for("a spare is parked", lambda: any(one["state"] == "parked" for one in machine.data("spares")))
     wait_for_steps_after_a_snapshot(machine, training)
     nodes[2].lose()
-    wait_for("the recovery", lambda: len(recoveries(machine)) == 2)
-    assert "identical" in {run["repeats"] for run in recoveries(machine)}
+    wait_for("the recovery", lambda: len(judged_recoveries(machine)) == 2)
+    assert "identical" in {run["repeats"] for run in judged_recoveries(machine)}
     training.stop_soon()
     assert nodes[0].status() == 0
     training.check_against_torchrun(machine.folder / "reference", *arguments)
 
 
-@pytest.mark.parametrize("script", in_full(SESSION, TRAINER), ids=["ddp", "trainer"])
+@pytest.mark.rotating
+@pytest.mark.parametrize("script", [SESSION, TRAINER], ids=["ddp", "trainer"])
 def test_a_job_that_sends_its_state_once_is_proved_swapped_and_recovered(machine, script) -> None:
     def sends_once() -> None:
         wait_for("all ranks send once", lambda: all(one.get("sends_once") for one in protections(machine)))
@@ -126,7 +114,7 @@ def test_a_job_that_sends_its_state_once_is_proved_swapped_and_recovered(machine
     swap_live(machine, machine.data("jobs", "train")["ranks"][1]["node"])
     sends_once()
     os.kill(training.pid(0), signal.SIGKILL)
-    wait_for("the recovery", lambda: len(recoveries(machine)) == 2)
+    wait_for("the recovery", lambda: len(judged_recoveries(machine)) == 2)
     sends_once()
     assert not any(one.get("goes_back") for one in protections(machine))
     training.stop_soon()
@@ -134,7 +122,7 @@ def test_a_job_that_sends_its_state_once_is_proved_swapped_and_recovered(machine
     training.check_against_torchrun(machine.folder / "reference")
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_restart_is_proved_by_the_steps_since_its_checkpoint(machine) -> None:
     training = Training(machine.folder, SESSION, 2)
     machine.launch("--nproc-per-node=2")

@@ -5,24 +5,22 @@ import os
 import re
 import signal
 import subprocess
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from support.fleets.agents import wait_for
-from support.fleets.one_line import Launcher, Workstation, workstation
-from support.marks import in_full
+from support.fleets.one_line import Launcher, Workstation
+from support.marks import in_full, in_rotation
 
 SCRIPT = Path(__file__).parents[2] / "support" / "jobs" / "continued.py"
 
 
 @pytest.fixture
-def machine(tmp_path) -> Iterator[Workstation]:
-    with workstation(tmp_path / "work") as machine:
-        (machine.folder / "train.py").write_text(SCRIPT.read_text())
-        (machine.folder / "rows.txt").write_text("".join(f"{row}\n" for row in range(60)))
-        yield machine
+def machine(machine: Workstation) -> Workstation:
+    (machine.folder / "train.py").write_text(SCRIPT.read_text())
+    (machine.folder / "rows.txt").write_text("".join(f"{row}\n" for row in range(60)))
+    return machine
 
 
 def launch(machine: Workstation, kind: str, *flags: str) -> Launcher:
@@ -68,10 +66,11 @@ def undisturbed(machine: Workstation, kind: str) -> str:
 @pytest.mark.parametrize(
     "kind",
     [
-        "llava",
+        *in_full("llava"),
         "lightning",
-        "out of memory",
-        *in_full("stream", "anchored", "just in time", "ignores data", "lightning with a tuner"),
+        *in_rotation(
+            "out of memory", "stream", "anchored", "just in time", "ignores data", "lightning with a tuner"
+        ),
     ],
 )
 def test_one_rank_without_a_process_group_continues_exactly(machine, kind) -> None:
@@ -86,7 +85,7 @@ def test_one_rank_without_a_process_group_continues_exactly(machine, kind) -> No
     assert "not bit-identical" not in launcher.log
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_kill_before_gridctls_first_checkpoint_costs_no_variable(machine) -> None:
     (machine.folder / ".gridctl").mkdir(mode=0o700)
     (machine.folder / ".gridctl/policy.toml").write_text("[[protect]]\ncheckpoints = 50\n")
@@ -97,10 +96,12 @@ def test_a_kill_before_gridctls_first_checkpoint_costs_no_variable(machine) -> N
     assert "not bit-identical" not in launcher.log
 
 
+@pytest.mark.rotating
 def test_a_sigterm_in_the_first_steps_saves(machine) -> None:
     assert " is written" in stopped_at(machine, "session", 1).log
 
 
+@pytest.mark.matrix
 def test_changed_data_ends_the_job_until_its_user_accepts_that(machine) -> None:
     stopped_at(machine, "session", 10)
     (machine.folder / "rows.txt").write_text("".join(f"{row}\n" for row in range(100, 160)))
@@ -112,7 +113,8 @@ def test_changed_data_ends_the_job_until_its_user_accepts_that(machine) -> None:
     assert "not bit-identical" in accepted.log
 
 
-@pytest.mark.parametrize("kind", in_full("session with random data", "session with unseeded augmentation"))
+@pytest.mark.rotating
+@pytest.mark.parametrize("kind", ["session with random data", "session with unseeded augmentation"])
 def test_a_job_that_is_random_by_design_is_not_stopped(machine, kind) -> None:
     stopped_at(machine, kind, 10)
     launcher = launch(machine, kind)
@@ -120,7 +122,7 @@ def test_a_job_that_is_random_by_design_is_not_stopped(machine, kind) -> None:
     assert "not bit-identical" in launcher.log
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_no_job_goes_on_from_a_save_without_its_place_in_the_data(machine) -> None:
     first = stopped_at(machine, "session with its own iterator", 10)
     assert "a later recovery would not be exact, since train.py:" in first.log
@@ -129,7 +131,8 @@ def test_no_job_goes_on_from_a_save_without_its_place_in_the_data(machine) -> No
     assert "it lacks the job's place in the data" in refused.log
 
 
-@pytest.mark.parametrize("kind", in_full("unadapted llava", "unadapted llava just in time"))
+@pytest.mark.rotating
+@pytest.mark.parametrize("kind", ["unadapted llava", "unadapted llava just in time"])
 def test_a_frameworks_save_at_a_sigterm_keeps_the_present_names_of_the_weights(machine, kind) -> None:
     step = re.search(r"SIGTERM; step (\d+) is saved", stopped_at(machine, kind, 20).log)[1]
     launcher = launch(machine, kind)
@@ -138,7 +141,7 @@ def test_a_frameworks_save_at_a_sigterm_keeps_the_present_names_of_the_weights(m
     assert final(machine) == undisturbed(machine, kind)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_frameworks_resume_that_loses_the_place_in_a_stream_is_not_trained_on(machine) -> None:
     stopped_at(machine, "unadapted stream", 20)
     launcher = launch(machine, "unadapted stream")
@@ -147,7 +150,7 @@ def test_a_frameworks_resume_that_loses_the_place_in_a_stream_is_not_trained_on(
     assert final(machine) == undisturbed(machine, "unadapted stream")
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_the_author_learns_which_weights_the_scripts_own_resume_has_lost(machine) -> None:
     kind = "llava that resumes"
     subprocess.run(["python", "train.py", kind], cwd=machine.folder, env=machine.environ, check=True)

@@ -2,25 +2,16 @@
 
 import os
 import signal
-import subprocess
-import sys
-from collections.abc import Iterator
 
 import pytest
 
 from support.fleets.agents import wait_for
 from support.fleets.forkserver import JOBS
-from support.fleets.one_line import AGREED, COMMAND, PACE, Training, Workstation, workstation
-from support.marks import in_full
+from support.fleets.one_line import AGREED, COMMAND, Training, Workstation
+from support.marks import in_full, in_rotation
 
 SNAPSHOTS, CHECKPOINTS = 'snapshots = 5\ncheckpoints = "off"', 'snapshots = "off"\ncheckpoints = 10'
 SKIP, PAGE = '\ndivergence = "skip"', '\ndivergence = "page"'
-
-
-@pytest.fixture
-def machine(tmp_path) -> Iterator[Workstation]:
-    with workstation(tmp_path / "project") as made:
-        yield made
 
 
 def poisoned(machine: Workstation, kind: str, settings: str, poison: str) -> tuple[Training, int]:
@@ -60,12 +51,7 @@ def check_final_state(machine: Workstation, training: Training, kind: str, left_
     """Compare with a run without gridctl's launcher, whose script drops that step's update by itself."""
     training.stop_soon()
     assert machine.launchers[0].status() == 0
-    reference = Training(machine.folder / "reference", training.script, 2)
-    reference.stop_at(int((machine.folder / "stop").read_text()))
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
-    environ = {**os.environ, **PACE, "GRIDCTL_DEMO_STEP_S": "0", "LEFT_OUT": str(left_out)}
-    words = [*torchrun, "--nproc-per-node=2", *COMMAND[1:], kind]
-    subprocess.run(words, cwd=reference.folder, env=environ, capture_output=True, check=True)
+    reference = training.reference(machine.folder / "reference", kind, LEFT_OUT=str(left_out))
     for rank in range(2):
         assert training.rows(rank)[-1][:2] == reference.rows(rank)[-1][:2]
 
@@ -73,8 +59,8 @@ def check_final_state(machine: Workstation, training: Training, kind: str, left_
 @pytest.mark.parametrize(
     ("kind", "settings", "what"),
     [
-        ("ddp", SNAPSHOTS, "batch"),
-        *in_full(("fsdp", CHECKPOINTS, "batch"), ("ddp", SNAPSHOTS + PAGE, "scale")),
+        *in_full(("ddp", SNAPSHOTS, "batch")),
+        *in_rotation(("fsdp", CHECKPOINTS, "batch"), ("ddp", SNAPSHOTS + PAGE, "scale")),
     ],
     ids=["nan", "fsdp-checkpoint", "spike"],
 )
@@ -89,6 +75,7 @@ def test_trouble_that_does_not_recur_is_undone_and_its_rank_is_tested(machine, k
     check_final_state(machine, training, kind)
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("kind", "settings", "poison"),
     [
@@ -100,7 +87,6 @@ def test_trouble_that_does_not_recur_is_undone_and_its_rank_is_tested(machine, k
     ],
     ids=["batch", "all-ranks", "gradient", "fsdp", "spike-checkpoint"],
 )
-@pytest.mark.matrix
 def test_the_batch_that_does_it_twice_is_skipped_on_all_ranks(machine, kind, settings, poison) -> None:
     training, step = poisoned(machine, kind, settings + SKIP, poison)
     assert f"train trains on without step {step} " in story(machine) + " "
@@ -111,7 +97,7 @@ def test_the_batch_that_does_it_twice_is_skipped_on_all_ranks(machine, kind, set
     check_final_state(machine, training, kind, step)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_by_default_a_loss_that_rises_is_only_reported(machine) -> None:
     training, step = poisoned(machine, "ddp", SNAPSHOTS, "1 scale")
     machine.launchers[0].says("gridctl: WARNING: ")
@@ -123,7 +109,7 @@ def test_by_default_a_loss_that_rises_is_only_reported(machine) -> None:
     assert machine.launchers[0].status() == 0
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("kind", ["trainer", "lightning"])
 def test_an_unchanged_framework_script_skips_too(machine, kind) -> None:
     training, step = poisoned(machine, kind, SNAPSHOTS + SKIP, "1 batch")
@@ -131,7 +117,7 @@ def test_an_unchanged_framework_script_skips_too(machine, kind) -> None:
     assert training.rows(0)[-1][1] != "nan"
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_by_default_a_person_gets_the_step_the_batch_and_the_fix_and_a_skip_outlasts_a_restart(
     machine,
 ) -> None:

@@ -8,7 +8,6 @@ import signal
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -23,9 +22,8 @@ from support.fleets.one_line import (
     Training,
     Workstation,
     swap_live,
-    workstation,
 )
-from support.marks import in_full
+from support.marks import in_full, in_rotation
 
 COMPANIONS = Path(sys.prefix) / "companions"
 TRACKED = COUNTER.with_name("tracked.py")
@@ -37,18 +35,17 @@ pytestmark = pytest.mark.skipif(not COMPANIONS.exists(), reason="needs `make .ve
 
 
 @pytest.fixture
-def machine(tmp_path) -> Iterator[Workstation]:
-    with workstation(tmp_path / "project") as made:
-        made.environ |= {
-            "PYTHONPATH": str(COMPANIONS),
-            "WANDB_MODE": "offline",
-            "WANDB_ERROR_REPORTING": "false",
-            "MLFLOW_TRACKING_URI": f"file:{made.folder}/mlruns",
-            "MLFLOW_ALLOW_FILE_STORE": "true",
-            "MLFLOW_DISABLE_TELEMETRY": "true",
-            "HF_HUB_OFFLINE": "1",
-        }
-        yield made
+def machine(machine: Workstation) -> Workstation:
+    machine.environ |= {
+        "PYTHONPATH": str(COMPANIONS),
+        "WANDB_MODE": "offline",
+        "WANDB_ERROR_REPORTING": "false",
+        "MLFLOW_TRACKING_URI": f"file:{machine.folder}/mlruns",
+        "MLFLOW_ALLOW_FILE_STORE": "true",
+        "MLFLOW_DISABLE_TELEMETRY": "true",
+        "HF_HUB_OFFLINE": "1",
+    }
+    return machine
 
 
 def tracked(machine: Workstation) -> dict[str, dict[str, list]]:
@@ -84,7 +81,7 @@ def stop(machine: Workstation, launcher: Launcher) -> None:
     assert launcher.status() != 0
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_job_is_one_run_through_a_stop_and_a_restart(machine, kind) -> None:
     training = Training(machine.folder, TRACKED, 1)
@@ -104,7 +101,7 @@ def test_a_job_is_one_run_through_a_stop_and_a_restart(machine, kind) -> None:
         assert len(list(machine.folder.glob("p/*"))) == 1, "its checkpoints are in the folder of the one run"
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("kind", KINDS)
 def test_and_through_a_proof_a_swap_and_a_kill(machine, kind) -> None:
     training = Training(machine.folder, TRACKED, 2)
@@ -120,7 +117,7 @@ def test_and_through_a_proof_a_swap_and_a_kill(machine, kind) -> None:
     check_one_run(machine, training, killed=killed)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_fresh_job_is_a_new_run_also_under_an_earlier_name(machine) -> None:
     training = Training(machine.folder, TRACKED, 1)
     first = machine.launch(command=(*COMMAND, "session"))
@@ -133,7 +130,7 @@ def test_a_fresh_job_is_a_new_run_also_under_an_earlier_name(machine) -> None:
     assert [len(runs) for runs in tracked(machine).values()] == [3, 3, 3]
 
 
-@pytest.mark.parametrize("ranks", [1, *in_full(2)])
+@pytest.mark.parametrize("ranks", [*in_full(1), *in_rotation(2)])
 def test_skipped_folds_have_their_final_weights_and_publish_nothing(machine, tmp_path, ranks) -> None:
     training = Training(machine.folder, TRACKED, ranks)
     os.mkfifo(seen := tmp_path / "seen")

@@ -3,7 +3,6 @@
 import json
 import os
 import signal
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -12,17 +11,12 @@ from safetensors.torch import load_file
 
 from gridctl.cli.exits import Exit
 from support.fleets.agents import wait_for
-from support.fleets.one_line import AGREED, COUNTER, Training, Workstation, workstation
+from support.fleets.one_line import AGREED, COUNTER, Training
+from support.marks import in_full, in_rotation
 
 TWO = "--nproc-per-node=2"
 BASE_BYTES = 36 * 1025 * 1024 * 4
 EXPORT = ("--format=safetensors", *AGREED)
-
-
-@pytest.fixture
-def machine(tmp_path) -> Iterator[Workstation]:
-    with workstation(tmp_path / "project") as machine:
-        yield machine
 
 
 def stored_bytes(training: Training) -> int:
@@ -33,7 +27,7 @@ def assert_same(one: Path, other: Path) -> None:
     torch.testing.assert_close(load_file(one), load_file(other), rtol=0, atol=0)
 
 
-@pytest.mark.parametrize("level", ["live", pytest.param("checkpoint", marks=pytest.mark.matrix)])
+@pytest.mark.parametrize("level", [*in_full("live"), *in_rotation("checkpoint")])
 def test_a_job_diverges_continues_and_fails_in_its_last_lines(machine, tmp_path, level) -> None:
     training = Training(machine.folder, COUNTER.with_name("frozen_base.py"), 2)
     flags = (TWO, f"--protect={level}")
@@ -58,8 +52,7 @@ def test_a_job_diverges_continues_and_fails_in_its_last_lines(machine, tmp_path,
     assert BASE_BYTES < stored_bytes(training) < 1.05 * BASE_BYTES
     assert [one["state"] for one in machine.data("checkpoint", "list", "train")][1:] == ["final"]
     machine.do("checkpoint", "export", "train", "weights", *EXPORT)
-    reference = Training(tmp_path / "reference", training.script, 2)
-    reference.run_under_torchrun(steps)
+    reference = training.reference(tmp_path / "reference")
     assert_same(machine.folder / "out/final.safetensors", reference.folder / "out/final.safetensors")
     assert_same(machine.folder / "weights/model.safetensors", reference.folder / "out/final.safetensors")
 
@@ -73,7 +66,7 @@ def test_a_job_diverges_continues_and_fails_in_its_last_lines(machine, tmp_path,
     machine.do("checkpoint", "export", f"train@{earlier['step']}", "earlier", *EXPORT)
 
 
-@pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.matrix)])
+@pytest.mark.parametrize("ranks", [1, *in_rotation(2)])
 def test_a_short_trainer_job_exports_its_best_model(machine, ranks) -> None:
     Training(machine.folder, COUNTER.with_name("best_model.py"), ranks)
     assert machine.launch(f"--nproc-per-node={ranks}").status() == 0

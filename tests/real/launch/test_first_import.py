@@ -5,8 +5,7 @@ import signal
 
 import pytest
 
-from support.fleets.one_line import COMMAND, TRAINER, Training, workstation
-from support.marks import in_full
+from support.fleets.one_line import COMMAND, TRAINER, Training
 
 LIGHTNING = """\
 import pytorch_lightning as pl
@@ -32,18 +31,20 @@ SCRIPTS = {"Trainer": "from transformers import Trainer\n" + TRAINER.read_text()
 WRAPPER = ("bash", "run.sh")
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("framework", "command"),
-    [("Trainer", COMMAND), *in_full(("Lightning", COMMAND), ("Trainer", WRAPPER), ("Lightning", WRAPPER))],
+    [("Lightning", COMMAND), ("Trainer", WRAPPER), ("Lightning", WRAPPER)],
 )
-def test_a_script_that_imports_its_trainer_before_torch_has_a_rank_replaced(tmp_path, framework, command):
-    with workstation(tmp_path / "work") as machine:
-        training = Training(machine.folder, TRAINER, 2)
-        (machine.folder / "train.py").write_text(SCRIPTS[framework])
-        (machine.folder / "run.sh").write_text(" ".join(COMMAND))
-        launcher = machine.launch("--nproc-per-node=2", command=command)
-        launcher.says("its ranks report the level")
-        assert "its ranks report the level live" in launcher.log
-        training.advances(20)
-        os.kill(training.pid(1), signal.SIGKILL)
-        launcher.says("is over: recovered without a person; the rank was replaced")
+def test_a_script_that_imports_its_trainer_before_torch_has_a_rank_replaced(machine, framework, command):
+    """`test_levels.py` has Trainer without a wrapper. A warm Python imports in its own order."""
+    machine.flags = ()
+    training = Training(machine.folder, TRAINER, 2)
+    (machine.folder / "train.py").write_text(SCRIPTS[framework])
+    (machine.folder / "run.sh").write_text(" ".join(COMMAND))
+    launcher = machine.launch("--nproc-per-node=2", command=command)
+    launcher.says("its ranks report the level")
+    assert "its ranks report the level live" in launcher.log
+    training.advances(20)
+    os.kill(training.pid(1), signal.SIGKILL)
+    launcher.says("is over: recovered without a person; the rank was replaced")

@@ -3,24 +3,14 @@
 import os
 import re
 import signal
-import subprocess
-import sys
 import time
-from collections.abc import Iterator
 
 import pytest
 
 from support.fleets.agents import wait_for
 from support.fleets.forkserver import JOBS
-from support.fleets.one_line import AGREED, COMMAND, PACE, SESSION, Training, Workstation, workstation
+from support.fleets.one_line import AGREED, COMMAND, SESSION, Training, Workstation
 from support.fleets.snapshot_steps import wait_for_steps_after_a_snapshot
-from support.marks import in_full
-
-
-@pytest.fixture
-def machine(tmp_path) -> Iterator[Workstation]:
-    with workstation(tmp_path / "project") as made:
-        yield made
 
 
 def started(
@@ -73,18 +63,15 @@ def check_final_state(machine: Workstation, training: Training, kind: str) -> No
     assert "later losses may differ" not in machine.launchers[0].log
     assert "not bit-identical" not in machine.launchers[0].log
     reference = Training(machine.folder / "reference", training.script, 2)
-    reference.stop_at(int((machine.folder / "stop").read_text()))
     (reference.folder / "out" / "at").write_text((machine.folder / "out" / "at").read_text())
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
-    environ = {**os.environ, **PACE, "GRIDCTL_DEMO_STEP_S": "0"}
-    words = [*torchrun, "--nproc-per-node=2", *COMMAND[1:], kind]
-    subprocess.run(words, cwd=reference.folder, env=environ, capture_output=True, check=True)
+    reference.run_under_torchrun(int((machine.folder / "stop").read_text()), kind)
     for rank in range(2):
         assert {row[:2] for row in map(tuple, training.rows(rank))} == {
             row[:2] for row in map(tuple, reference.rows(rank))
         }
 
 
+@pytest.mark.matrix
 def test_a_step_that_cannot_be_undone_goes_back_to_a_snapshot_and_is_proved(machine) -> None:
     training, run = killed(machine, "change")
     assert (run["identity"], run["repeats"]) == ("yes", "identical")
@@ -95,7 +82,7 @@ def test_a_step_that_cannot_be_undone_goes_back_to_a_snapshot_and_is_proved(mach
         assert logged == [str(row[0]) for row in training.rows(rank)]
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("kind", "votes"), [("data", True), ("slow", True), ("numpy", True), ("data", False), ("numpy", False)]
 )
@@ -105,20 +92,22 @@ def test_a_write_without_a_version_survives_a_kill_in_the_next_step(machine, kin
     check_final_state(machine, training, kind)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_batch_whose_tensors_are_replaced_by_equal_copies_is_repeated(machine) -> None:
     training, run = killed(machine, "copy")
     assert (run["identity"], run["repeats"]) == ("yes", "not-checked")
     check_final_state(machine, training, "copy")
 
 
-@pytest.mark.parametrize("votes", [*in_full(True), False])
+@pytest.mark.rotating
+@pytest.mark.parametrize("votes", [True, False])
 def test_a_death_after_the_update_goes_back_to_a_snapshot(machine, votes) -> None:
     training, run = killed(machine, "late", votes=votes)
     assert (run["identity"], run["repeats"]) == ("yes", "identical")
     check_final_state(machine, training, "late")
 
 
+@pytest.mark.rotating
 def test_a_survivor_that_is_slow_to_go_back_keeps_its_rank(machine) -> None:
     training, _ = killed(machine, "seek", votes=False)
     check_final_state(machine, training, "seek")
@@ -127,14 +116,16 @@ def test_a_survivor_that_is_slow_to_go_back_keeps_its_rank(machine) -> None:
     assert len({row[3] for row in training.rows(0)}) == 1, "one process has been rank 0"
 
 
-@pytest.mark.parametrize("votes", in_full(True, False))
+@pytest.mark.rotating
+@pytest.mark.parametrize("votes", [True, False])
 def test_a_death_in_an_optimizers_closure_goes_back_to_a_snapshot(machine, votes) -> None:
     training, run = killed(machine, "closure", votes=votes)
     assert (run["identity"], run["repeats"]) == ("yes", "identical")
     check_final_state(machine, training, "closure")
 
 
-@pytest.mark.parametrize("kind", in_full("copy", "update", "data"))
+@pytest.mark.rotating
+@pytest.mark.parametrize("kind", ["copy", "update", "data"])
 def test_with_room_in_its_budget_a_job_sends_its_state_once_and_survives_kills(machine, kind) -> None:
     training, run = killed(machine, kind, budget="100%")
     assert run["identity"] == "yes"
@@ -145,7 +136,7 @@ def test_with_room_in_its_budget_a_job_sends_its_state_once_and_survives_kills(m
     check_final_state(machine, training, kind)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_loop_with_collectives_between_its_steps_keeps_its_votes_and_says_why(machine) -> None:
     started(machine, "between", votes=False)
     wait_for("the order", lambda: protection(machine)["replication"]["cadence"].get("goes_back"))
@@ -154,7 +145,7 @@ def test_a_loop_with_collectives_between_its_steps_keeps_its_votes_and_says_why(
     assert "no step: the aborted one is repeated" in page
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_swap_says_beforehand_that_a_tensor_was_replaced_and_a_snapshot_moves_it(machine) -> None:
     training = Training(machine.folder, JOBS / "hiding.py", 2)
     (machine.folder / "out" / "at").write_text("12")
@@ -177,7 +168,7 @@ def test_a_swap_says_beforehand_that_a_tensor_was_replaced_and_a_snapshot_moves_
     assert nodes[0].status() == 0
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_an_aborted_step_that_differs_takes_the_job_down_the_ladder(machine) -> None:
     # Retention must not remove them all in the seconds until the repeated step is compared.
     training, run = killed(machine, "counter", checkpoints="25")
@@ -199,7 +190,7 @@ def test_an_aborted_step_that_differs_takes_the_job_down_the_ladder(machine) -> 
     assert min(one["step"] for one in kept) <= first["repeats_step"]
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_state_that_no_snapshot_holds_is_never_called_identical(machine) -> None:
     _, run = killed(machine, "secret")
     assert (run["identity"], run["repeats"]) == ("no", "differs")
@@ -209,12 +200,14 @@ def test_state_that_no_snapshot_holds_is_never_called_identical(machine) -> None
     assert "in the repeated step" in " ".join(machine.do("incident", "show", waiting["incident"]).split())
 
 
+@pytest.mark.rotating
 def test_the_log_names_a_variable_that_the_replacement_has_built_differently(machine) -> None:
     _, run = killed(machine, "random")
     machine.launchers[0].says("rank 1: later losses may differ, since `unseeded` does not move with the rank")
     assert run["identity"] == "unverified"
 
 
+@pytest.mark.rotating
 def test_a_checkpoint_that_is_far_newer_than_the_snapshots_is_preferred(machine) -> None:
     training = Training(machine.folder, SESSION, 2)
     (machine.folder / ".gridctl").mkdir()

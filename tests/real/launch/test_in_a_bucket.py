@@ -24,9 +24,8 @@ from support.fleets.one_line import (
     Launcher,
     Training,
     Workstation,
-    workstation,
 )
-from support.marks import in_full
+from support.marks import in_rotation
 from support.services.azurite import azurite
 from support.services.seaweedfs import BUCKET, Server, seaweedfs
 
@@ -53,15 +52,15 @@ def server(request, tmp_path_factory) -> Iterator[Server]:
 
 
 @pytest.fixture
-def machine(tmp_path, server, monkeypatch) -> Iterator[Workstation]:
+def machine(machine: Workstation, tmp_path, server, monkeypatch) -> Workstation:
     for name, value in server.environ.items():
         monkeypatch.setenv(name, value)
-    with workstation(tmp_path / "project") as made:
-        made.within = ["unshare", "--map-root-user", "--mount", "sh", "-c", OWN_DISKS, "sh"]
-        scheme = "s3" if "AWS_ENDPOINT_URL" in server.environ else "az"
-        made.environ["GRIDCTL_HOME"] = f"{scheme}://{BUCKET}/{tmp_path.name}"
-        made.environ["GRIDCTL_JOB_SECRET"] = "the secret of this test"
-        yield made
+    machine.within = ["unshare", "--map-root-user", "--mount", "sh", "-c", OWN_DISKS, "sh"]
+    scheme = "s3" if "AWS_ENDPOINT_URL" in server.environ else "az"
+    machine.environ |= server.environ
+    machine.environ["GRIDCTL_HOME"] = f"{scheme}://{BUCKET}/{tmp_path.name}"
+    machine.environ["GRIDCTL_JOB_SECRET"] = "the secret of this test"
+    return machine
 
 
 def node(machine: Workstation, *flags: str, **environ: str) -> Launcher:
@@ -79,10 +78,30 @@ def stored_step(machine: Workstation) -> int:
     return max((one["step"] for one in found if "object" in one["tiers"]), default=0)
 
 
+def test_a_job_outlives_its_only_machine_and_its_weights_need_the_secret(machine, tmp_path) -> None:
+    training = Training(machine.folder, SESSION, 1)
+    first = node(machine)
+    training.advances()
+    stored = wait_for("a checkpoint is in the bucket", lambda: stored_step(machine))
+    first.lose()
+    logged = len(training.rows(0))
+    training.stop_soon()
+    assert node(machine).status() == 0
+    assert training.rows(0)[logged][0] >= stored
+    training.check_against_torchrun(tmp_path / "reference")
+    assert not (machine.folder / ".gridctl").exists()
+
+    machine.do("checkpoint", "export", "train", "weights", "--format=safetensors", *AGREED)
+    assert load_file(next((machine.folder / "weights").glob("*.safetensors")))
+    del machine.environ["GRIDCTL_JOB_SECRET"]
+    assert machine.gridctl("checkpoint", "export", "train", "stolen", *AGREED).returncode == 2
+
+
+@pytest.mark.rotating
 @pytest.mark.timeout(1500)  # it starts the script five times, which takes ten minutes beside other tests
 @pytest.mark.parametrize(
     ("script", "server"),
-    [(SESSION, seaweedfs), *in_full((TRAINER, seaweedfs), (SESSION, azurite))],
+    [(SESSION, seaweedfs), (TRAINER, seaweedfs), (SESSION, azurite)],
     ids=["session", "trainer", "session-azure"],
     indirect=["server"],
 )
@@ -133,6 +152,7 @@ def test_a_job_loses_a_rank_its_leader_and_all_nodes_and_has_torchruns_losses(
     assert "are encrypted: set GRIDCTL_JOB_SECRET" in refused.stderr
 
 
+@pytest.mark.rotating
 def test_a_bucket_that_hangs_stops_neither_training_nor_a_recovery_and_holds_one_job(machine, server) -> None:
     training = Training(machine.folder, COUNTER, 2)
     launchers = [node(machine, "--nnodes=2") for _ in range(2)]
@@ -156,7 +176,10 @@ def test_a_bucket_that_hangs_stops_neither_training_nor_a_recovery_and_holds_one
 
 @pytest.mark.parametrize(
     ("wrong", "text"),
-    [("secret", "access is denied"), ("bucket", "cannot use s3://other"), ("address", "Check its address")],
+    [
+        ("secret", "access is denied"),
+        *in_rotation(("bucket", "cannot use s3://other"), ("address", "Check its address")),
+    ],
 )
 def test_a_wrong_credential_bucket_or_address_gets_one_message(machine, wrong, text) -> None:
     training = Training(machine.folder, COUNTER, 1)
@@ -172,6 +195,7 @@ def test_a_wrong_credential_bucket_or_address_gets_one_message(machine, wrong, t
     assert training.rows(0) == []
 
 
+@pytest.mark.rotating
 def test_a_notice_to_one_node_saves_the_job_although_its_credentials_have_expired(machine, tmp_path) -> None:
     """The nodes keep their disks, and have their keys from a profile."""
     credentials = tmp_path / "credentials"
@@ -202,8 +226,9 @@ def test_a_notice_to_one_node_saves_the_job_although_its_credentials_have_expire
     training.check_against_torchrun(tmp_path / "reference")
 
 
+@pytest.mark.rotating
 @pytest.mark.timeout(1500)
-@pytest.mark.parametrize("level", in_full("live", "checkpoint"))
+@pytest.mark.parametrize("level", ["live", "checkpoint"])
 def test_a_job_on_rented_machines_outlives_a_notice_its_credentials_and_all_machines(
     machine, tmp_path, level
 ) -> None:
@@ -255,6 +280,7 @@ def test_a_job_on_rented_machines_outlives_a_notice_its_credentials_and_all_mach
     assert [text for text in (*planted, "PRIVATE KEY") if any(text.encode() in one for one in written)] == []
 
 
+@pytest.mark.rotating
 def test_a_frameworks_own_save_reaches_a_new_machine_encrypted(machine, tmp_path) -> None:
     training = Training(machine.folder, TRAINER, 2)
     script = machine.folder / "train.py"
@@ -300,6 +326,7 @@ def test_the_output_reaches_the_bucket_and_a_secret_does_not(machine) -> None:
     assert b"PRIVATE KEY" not in stored
 
 
+@pytest.mark.rotating
 def test_only_a_job_of_an_earlier_release_goes_on_without_a_secret(machine, tmp_path) -> None:
     installed, modules = unpack_code("1532bebf", tmp_path / "installed"), tmp_path / "modules"
     machine.environ["PYTHONPATH"] = f"{modules}:{installed}:{installed / 'agent'}"

@@ -5,7 +5,6 @@ import os
 import shutil
 import signal
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -19,11 +18,15 @@ from support.fleets.one_line import (
     Training,
     Workstation,
     swap_live,
-    workstation,
 )
 from support.fleets.planting import plant, status_after_restarts, without_adapters
+from support.fleets.snapshot_steps import (
+    judged_recoveries,
+    wait_for_steps_after_a_snapshot,
+    wait_until_it_goes_back,
+)
 from support.manual import page_shows
-from support.marks import first_in_ci, in_full
+from support.marks import in_full, in_rotation
 
 LIGHTNING = TRAINER.with_name("train_lightning.py")
 SCRIPTS = {"trainer": TRAINER, "lightning": LIGHTNING, "session": SESSION}
@@ -38,12 +41,6 @@ WITHOUT_ADAPTER = {
     "trainer": ("train/frameworks/hf_trainer.py", "        self._starting: list[Any] | None = None\n"),
     "lightning": ("train/frameworks/lightning.py", "        self._loader = Fetcher("),
 }
-
-
-@pytest.fixture
-def machine(tmp_path) -> Iterator[Workstation]:
-    with workstation(tmp_path / "work") as machine:
-        yield machine
 
 
 def save_every(machine: Workstation, steps: int) -> None:
@@ -102,7 +99,7 @@ def survive_kill_swap_and_preemption(machine: Workstation, training: Training, *
     return launchers[0].log
 
 
-@pytest.mark.parametrize("script", first_in_ci("trainer", "lightning"))
+@pytest.mark.parametrize("script", [*in_full("trainer"), *in_rotation("lightning")])
 def test_the_level_checkpoint_loses_no_step_to_a_swap_or_a_preemption(machine, tmp_path, script) -> None:
     training = Training(machine.folder, SCRIPTS[script], 2)
     page_shows("train/levels.md", survive_kill_swap_and_preemption(machine, training, "--protect=checkpoint"))
@@ -110,7 +107,7 @@ def test_the_level_checkpoint_loses_no_step_to_a_swap_or_a_preemption(machine, t
     assert not list((machine.folder / "out").glob("checkpoint*"))
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.skipif(not OLD_PYTHON.exists(), reason="`make matrix` installs Python 3.10 with torch 2.6")
 def test_an_old_torch_in_a_python_without_gridagent_gets_the_level_checkpoint(machine, tmp_path) -> None:
     training = Training(machine.folder, TRAINER, 2)
@@ -126,9 +123,31 @@ def test_an_old_torch_in_a_python_without_gridagent_gets_the_level_checkpoint(ma
     )
 
 
-@pytest.mark.matrix
 @pytest.mark.newest_torch
+def test_by_default_a_trainer_goes_back_to_a_snapshot_and_has_one_rank_replaced(machine, tmp_path) -> None:
+    """Its script imports Trainer before torch."""
+    machine.flags = ()
+    training = Training(machine.folder, TRAINER, 2)
+    (machine.folder / "train.py").write_text("from transformers import Trainer\n" + TRAINER.read_text())
+    launcher = machine.launch("--nproc-per-node=2")
+    training.advances()
+    wait_until_it_goes_back(machine)
+    assert [job["level"] for job in machine.data("jobs")] == ["live"]
+    wait_for_steps_after_a_snapshot(machine, training)
+    os.kill(training.pid(1), signal.SIGKILL)
+    (run,) = wait_for("the recovery", lambda: judged_recoveries(machine))
+    assert (run["identity"], run["repeats"]) == ("yes", "identical")
+    machine.has_recovered(1)
+    training.stop_soon()
+    assert launcher.status() == 0
+    assert starts(training) == 1
+    training.check_against_torchrun(tmp_path / "reference")
+
+
+@pytest.mark.rotating
+@pytest.mark.newest_torch_in_matrix
 def test_by_default_an_unchanged_trainer_is_live_through_a_kill_and_a_swap(machine, tmp_path) -> None:
+    machine.flags = ()
     training = Training(machine.folder, TRAINER, 2)
     launchers = machine.nodes(2, 1)
     launchers[0].says("its ranks report the level live")
@@ -147,13 +166,15 @@ def test_by_default_an_unchanged_trainer_is_live_through_a_kill_and_a_swap(machi
 
 @pytest.mark.parametrize(
     ("script", "faults", "level"),
-    first_in_ci(
-        ("session", [(END_STEP, "1 / (self.step - 3)")], "restart"),
-        ("session", [(END_STEP, f"self.step == 3 and {SEGFAULT}")], "restart"),
-        ("trainer", [(HANDOVER, SEGFAULT)], "checkpoint"),
-        ("lightning", [(END_STEP, "self.step == 3 and CONTEXT.is_live and os._exit(1)")], "checkpoint"),
-        ("trainer", [(END_STEP, "1 / (self.step - 3)")], "restart"),
-    ),
+    [
+        *in_full(("session", [(END_STEP, "1 / (self.step - 3)")], "restart")),
+        *in_rotation(
+            ("session", [(END_STEP, f"self.step == 3 and {SEGFAULT}")], "restart"),
+            ("trainer", [(HANDOVER, SEGFAULT)], "checkpoint"),
+            ("lightning", [(END_STEP, "self.step == 3 and CONTEXT.is_live and os._exit(1)")], "checkpoint"),
+            ("trainer", [(END_STEP, "1 / (self.step - 3)")], "restart"),
+        ),
+    ],
 )
 def test_a_crash_in_our_own_code_lowers_the_level_and_is_called_ours(
     machine, tmp_path, script, faults, level
@@ -166,11 +187,11 @@ def test_a_crash_in_our_own_code_lowers_the_level_and_is_called_ours(
     assert f"the fault was gridctl's, and not the script's: train works at the level {level}" in launcher.log
     assert "the script of train fails" not in launcher.log
     assert json.loads(training.job().lowering_file.read_text())["level"] == level
-    reference = Training(tmp_path / "reference", SCRIPTS[script], 2)
-    reference.run_under_torchrun(30)
+    reference = training.reference(tmp_path / "reference")
     assert [losses for losses, _ in training.result()] == [losses for losses, _ in reference.result()]
 
 
+@pytest.mark.rotating
 def test_a_job_that_steps_down_keeps_its_state(machine) -> None:
     training = Training(machine.folder, TRAINER, 2)
     training.stop_at(60)
@@ -201,7 +222,7 @@ transformers.Trainer(Model(2, 2), arguments, train_dataset=data, callbacks=[Bug(
 """
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_script_that_fails_one_level_lower_too_is_blamed_and_keeps_its_level(machine) -> None:
     (machine.folder / "train.py").write_text(BUG)
     launcher = machine.launch("--nproc-per-node=2")
@@ -236,9 +257,11 @@ dist.destroy_process_group()
     ("imported", "flags", "group"),
     [
         pytest.param("Trainer", [], "ForwardingGroup", marks=pytest.mark.quick),
-        ("AutoModel", [], "ProcessGroup"),
-        *in_full(("Trainer", ["--protect=checkpoint"], "ProcessGroup")),
-        *in_full(("Trainer", ["--protect=restart"], "ProcessGroup")),
+        *in_rotation(
+            ("AutoModel", [], "ProcessGroup"),
+            ("Trainer", ["--protect=checkpoint"], "ProcessGroup"),
+            ("Trainer", ["--protect=restart"], "ProcessGroup"),
+        ),
     ],
 )
 def test_a_script_starts_as_python_starts_it_and_is_promised_nothing_by_its_words(
@@ -258,7 +281,8 @@ def test_a_script_starts_as_python_starts_it_and_is_promised_nothing_by_its_word
     assert "the rank is replaced" not in launcher.log
 
 
-@pytest.mark.parametrize("script", in_full("trainer", "lightning"))
+@pytest.mark.rotating
+@pytest.mark.parametrize("script", ["trainer", "lightning"])
 def test_a_save_for_gridctl_that_cannot_be_written_does_not_reach_the_script(machine, script) -> None:
     training = Training(machine.folder, SCRIPTS[script], 1)
     source = (machine.folder / "train.py").read_text()
@@ -296,15 +320,16 @@ lightning.LightningModule.on_save_checkpoint = lambda module, _: 1 / module.glob
 """
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("line", "first_lines"),
-    first_in_ci(
+    [
         ("with_trainer zero3", FULL_DISK),
         ("with_trainer", FULL_DISK),
         ("with_lightning zero2", FULL_DISK),
         ("with_lightning", FULL_DISK),
         ("with_lightning", BROKEN_HOOK),
-    ),
+    ],
     ids=lambda text: {FULL_DISK: "full", BROKEN_HOOK: "hook"}.get(text, text),
 )
 def test_a_save_that_fails_on_one_rank_leaves_no_other_waiting(machine, line, first_lines) -> None:
@@ -328,13 +353,14 @@ def test_a_save_that_fails_on_one_rank_leaves_no_other_waiting(machine, line, fi
         assert {(row["step"], row["attempt"]) for row in rows} == {(step, 0) for step in range(7)}
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("script", "fault"),
-    in_full(
+    [
         ("trainer", None),
         *WITHOUT_ADAPTER.items(),
         ("lightning", ("train/frameworks/lightning.py", "        note_openings(package)\n")),
-    ),
+    ],
 )
 def test_a_run_that_its_adapter_cannot_serve_gets_the_level_checkpoint(machine, tmp_path, script, fault):
     training = Training(machine.folder, SCRIPTS[script], 2)
@@ -358,7 +384,7 @@ def test_a_run_that_its_adapter_cannot_serve_gets_the_level_checkpoint(machine, 
     training.check_against_torchrun(tmp_path / "reference")
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_trainer_with_a_vllm_server_keeps_its_state_and_gets_no_second_process(machine, tmp_path):
     training = Training(machine.folder, TRAINER, 2)
     uses_server = "transformers.TrainingArguments.use_vllm = True\n"

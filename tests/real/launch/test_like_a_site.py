@@ -11,7 +11,6 @@ from support.fleets.agents import wait_for
 from support.fleets.batch_job import AGREED, MASTER, BatchJob, InstalledFleet
 from support.fleets.one_line import COUNTER, SESSION
 from support.fleets.resized import ResizedTraining, files_of
-from support.marks import in_full
 from support.programs import need
 from support.services.images import MOUNTED, Image
 from support.services.slurm_nodes import site_cluster
@@ -37,13 +36,16 @@ WRAPPERS = {
 }
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("wrapper", "cgroups"),
     [
         ("launch", True),
         ("supervisor", False),
-        *in_full(("launch", False), ("launch-shell", True), ("supervisor", True)),
-        *in_full(*((wrapper, cgroups) for wrapper in ("runner", "slot") for cgroups in (True, False))),
+        ("launch", False),
+        ("launch-shell", True),
+        ("supervisor", True),
+        *((wrapper, cgroups) for wrapper in ("runner", "slot") for cgroups in (True, False)),
     ],
 )
 def test_each_of_slurms_notices_reaches_each_rank_once(wrapper, cgroups) -> None:
@@ -68,7 +70,7 @@ def test_each_of_slurms_notices_reaches_each_rank_once(wrapper, cgroups) -> None
             wait_for("it ends", lambda: job.field("State") == "COMPLETED")
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_the_manuals_batch_script_outlives_a_slow_kill_a_notice_and_a_lost_node(tmp_path) -> None:
     """A spare that takes longer to start than other ranks take to notice a death is still waited for."""
     slow_park = 'import sys, time\n"park" in sys.orig_argv and time.sleep(float(open("park_s").read()))\n'
@@ -96,7 +98,7 @@ def test_the_manuals_batch_script_outlives_a_slow_kill_a_notice_and_a_lost_node(
             job.finishes_undisturbed(tmp_path / "reference")
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("more", ["", "--max-restarts 2 "])
 def test_after_a_lost_node_torchrun_does_not_wait_in_its_exit_barrier(tmp_path, more) -> None:
     page = (DOCS / "deploy/slurm.md").read_text()
@@ -118,7 +120,7 @@ def test_after_a_lost_node_torchrun_does_not_wait_in_its_exit_barrier(tmp_path, 
             assert "exit barrier" not in job.log
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("is_confined", [True, False])
 def test_a_lent_spare_runs_in_the_pools_cgroup_or_not_at_all(is_confined) -> None:
     line = f"{MASTER}srun --no-kill gridagent exec -- python {' '.join(ARGUMENTS)}"
@@ -146,7 +148,7 @@ def test_a_lent_spare_runs_in_the_pools_cgroup_or_not_at_all(is_confined) -> Non
             job.training.advances()
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_job_inside_an_image_gets_no_spare_from_outside_of_it() -> None:
     need("apptainer")
     with site_cluster(nodes=3) as cluster:
@@ -164,7 +166,7 @@ def test_a_job_inside_an_image_gets_no_spare_from_outside_of_it() -> None:
                 assert spare["why"] in job.gridctl(*words).stderr
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_missing_mount_or_variable_is_reported_with_its_flag() -> None:
     need("apptainer")
     with site_cluster(nodes=2) as cluster:
@@ -188,7 +190,7 @@ def test_a_missing_mount_or_variable_is_reported_with_its_flag() -> None:
             assert bool(done.returncode) == (wait not in line), done.stderr
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.timeout(900)
 def test_without_a_spare_a_drain_shrinks_the_job_until_its_node_is_resumed(tmp_path) -> None:
     line = "srun --no-kill gridctl launch --nnodes 2:3 -- python train.py ddp 2"

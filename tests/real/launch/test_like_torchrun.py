@@ -5,14 +5,13 @@ import json
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from support.fleets.agents import free_port, wait_for
-from support.fleets.one_line import Launcher, Workstation, workstation
-from support.marks import first_in_ci, in_full
+from support.fleets.one_line import Launcher, Workstation
+from support.marks import in_rotation
 
 TWO = "--nproc-per-node=2"
 PRINTS = """\
@@ -28,12 +27,6 @@ OWN_VALUES = {
     *("TO", "MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_ERROR_FILE", "TORCHELASTIC_RUN_ID"),
     "TORCHELASTIC_USE_AGENT_STORE",  # only a script with torch gets the store
 }
-
-
-@pytest.fixture
-def machine(tmp_path) -> Iterator[Workstation]:
-    with workstation(tmp_path / "project") as made:
-        yield made
 
 
 def launch(machine: Workstation, script: str, *words: str, **environ: str) -> Launcher:
@@ -100,6 +93,7 @@ main()
 """
 
 
+@pytest.mark.rotating
 def test_restarts_that_the_user_gives_are_used_in_full_and_the_error_is_recorded(machine) -> None:
     error = machine.folder / "error.json"
     launcher = launch(machine, FAILS, "--max-restarts=3", "train.py", TORCHELASTIC_ERROR_FILE=str(error))
@@ -110,7 +104,7 @@ def test_restarts_that_the_user_gives_are_used_in_full_and_the_error_is_recorded
 
 @pytest.mark.parametrize(
     ("line", "status"),
-    [("mistyped", 1), *in_full(("print(1", 1), ("argparse.ArgumentParser().parse_args()", 2))],
+    [("mistyped", 1), *in_rotation(("print(1", 1), ("argparse.ArgumentParser().parse_args()", 2))],
 )
 def test_a_typo_ends_the_job_at_its_first_attempt(machine, line, status) -> None:
     launcher = launch(machine, f"import argparse\n{line}\n", TWO, "train.py", "--misspelt")
@@ -140,7 +134,8 @@ else:
 """
 
 
-@pytest.mark.parametrize("host", first_in_ci("127.0.0.1", "[::1]"))
+@pytest.mark.rotating
+@pytest.mark.parametrize("host", ["127.0.0.1", "[::1]"])
 def test_the_store_outlives_rank_0_and_a_detached_child_the_job(machine, host) -> None:
     flags = (TWO, "--keep-warm", f"--rdzv-endpoint={host}:{machine.port}")
     launcher = launch(machine, OUTLIVES, *flags, "train.py")
@@ -161,7 +156,7 @@ time.sleep(600)
 """
 
 
-@pytest.mark.parametrize("number", first_in_ci(signal.SIGUSR1, signal.SIGTERM))
+@pytest.mark.parametrize("number", [signal.SIGUSR1, *in_rotation(signal.SIGTERM)])
 def test_a_signal_that_ends_the_job_reaches_the_rank_which_is_killed_after_the_timeout(
     machine, number
 ) -> None:
@@ -173,6 +168,7 @@ def test_a_signal_that_ends_the_job_reaches_the_rank_which_is_killed_after_the_t
     assert [path.name for path in machine.folder.glob("got-*")] == [f"got-{int(number)}"]
 
 
+@pytest.mark.rotating
 def test_nodes_meet_although_arguments_names_and_numbers_of_ranks_differ(machine) -> None:
     script = PRINTS + "import torch, torch.distributed as d; d.init_process_group('gloo'); d.barrier()\n"
     launchers = [
@@ -194,6 +190,7 @@ def test_nodes_meet_although_arguments_names_and_numbers_of_ranks_differ(machine
     assert "share no folder" not in launchers[0].log
 
 
+@pytest.mark.rotating
 def test_a_working_directory_may_be_read_only(machine, tmp_path) -> None:
     mount = 'mount --bind -o ro "$PWD" "$PWD" && cd "$PWD" && exec "$@"'
     within = ["unshare", "--map-root-user", "--mount", "sh", "-c", mount, "sh"]

@@ -152,8 +152,8 @@ def claim(record_property, row: str, note: str = "", columns=("restart", "swap",
         record_property("launchers", json.dumps({"row": row, "column": column, "note": note}))
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("name", LINES)
-@pytest.mark.matrix
 def test_a_swap_a_preemption_and_a_restart_change_no_loss(name, tmp_path, record_property) -> None:
     line = LINES[name]
     claim(record_property, line.row, line.note)
@@ -205,7 +205,7 @@ main()
 """
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("row", ["submitit", "Hydra's submitit launcher"])
 def test_submitit_keeps_its_own_requeue(row, tmp_path, record_property) -> None:
     claim(record_property, row, columns=("swap", "preemption"))

@@ -22,7 +22,7 @@ def use(folder: Path, used_mib: int) -> None:
         path.write_text(str(content))
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_staging_memory_is_freed_in_every_process_and_checkpoints_return_with_the_room(tmp_path) -> None:
     def saving() -> dict:
         return machine.data("jobs", "train")["ranks"][0]["protection"].get("saving") or {}
@@ -54,7 +54,7 @@ def test_staging_memory_is_freed_in_every_process_and_checkpoints_return_with_th
         assert len({row[3] for row in training.rows(0)}) == 1
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_advice_that_exceeds_a_quarter_of_the_cgroups_limit_is_refused(tmp_path) -> None:
     with workstation(tmp_path / "project") as machine:
         training = Training(machine.folder, JOBS / "short_of_memory.py", 1)

@@ -10,13 +10,7 @@ from pathlib import Path
 import pytest
 
 from support.fleets.agents import wait_for
-from support.fleets.one_line import COMMAND, COUNTER, Launcher, Training, Workstation, workstation
-
-
-@pytest.fixture
-def machine(tmp_path) -> Iterator[Workstation]:
-    with workstation(tmp_path / "project") as found:
-        yield found
+from support.fleets.one_line import COMMAND, COUNTER, Launcher, Training
 
 
 def message(launcher: Launcher, status: int) -> str:
@@ -55,6 +49,7 @@ def test_a_mistake_in_the_folders_policy_is_named_with_its_file(machine) -> None
     assert "atuo" in line
 
 
+@pytest.mark.rotating
 def test_nodes_that_share_no_folder_and_name_no_master_each_name_the_one_that_is_missing(machine) -> None:
     Training(machine.folder, COUNTER, 2)
     flags = ("--nnodes=2", "--rdzv-conf=join_timeout=1")
@@ -65,6 +60,7 @@ def test_nodes_that_share_no_folder_and_name_no_master_each_name_the_one_that_is
         assert "share that folder" in line
 
 
+@pytest.mark.rotating
 def test_nodes_with_different_flags_say_which(machine) -> None:
     Training(machine.folder, COUNTER, 2)
     flags = ("--nnodes=1", "--spares=1")
@@ -90,6 +86,7 @@ def fill(disk: Path) -> None:
             file.write(bytes(4096))
 
 
+@pytest.mark.matrix
 def test_a_full_disk_runs_a_new_job_unprotected_and_passes_over_no_stopped_one(machine, small_disk) -> None:
     (machine.folder / "train.py").write_text("import sys\nprint('it trains')\nsys.exit(int(sys.argv[1]))")
 
@@ -106,7 +103,7 @@ def test_a_full_disk_runs_a_new_job_unprotected_and_passes_over_no_stopped_one(m
     assert "it trains" in new.log
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_disk_that_fills_up_is_named_and_leaves_no_job_stalled(machine, small_disk) -> None:
     training = Training(machine.folder, COUNTER, 2)
     launcher = machine.launch("--nproc-per-node=2", f"--folder={small_disk}/jobs")

@@ -6,14 +6,13 @@ import re
 import shlex
 import signal
 import tarfile
-from collections.abc import Iterator
 
 import pytest
 
 from gridctl.cli.exits import Exit
 from support.fleets.agents import wait_for
 from support.fleets.command_line import OnTerminal
-from support.fleets.one_line import AGREED, COMMAND, COUNTER, SESSION, Training, Workstation, workstation
+from support.fleets.one_line import AGREED, COMMAND, COUNTER, SESSION, Training, Workstation
 from support.manual import examples_of, match_output
 
 TWO = "--nproc-per-node=2"
@@ -24,12 +23,6 @@ import os, sys
 print("my private data")
 raise ValueError("the rate " + os.environ["RATE"] + " is too high")
 """
-
-
-@pytest.fixture
-def machine(tmp_path) -> Iterator[Workstation]:
-    with workstation(tmp_path / "project") as machine:
-        yield machine
 
 
 def listed(machine: Workstation) -> dict[str, dict]:
@@ -43,6 +36,7 @@ def check_export(machine: Workstation, steps_done: int) -> None:
     assert ("NOT the last weights" in exported) == is_earlier
 
 
+@pytest.mark.matrix
 def test_a_job_is_killed_stopped_twice_and_continued_by_its_line(machine, tmp_path) -> None:
     training = Training(machine.folder, SESSION, 2)
     launcher = machine.launch(TWO, "--fresh")
@@ -76,7 +70,7 @@ def test_a_job_is_killed_stopped_twice_and_continued_by_its_line(machine, tmp_pa
 
     words = shlex.split(job["continue_line"])
     flags = words[words.index("launch") + 1 : words.index("--")]
-    assert flags == [TWO, "--continue=train"]
+    assert flags == [*machine.flags, TWO, "--continue=train"]
     launcher = machine.launch(*flags, command=tuple(words[words.index("--") + 1 :]))
     training.advances(20)
     launcher.process.send_signal(signal.SIGINT)
@@ -99,6 +93,7 @@ def test_a_job_is_killed_stopped_twice_and_continued_by_its_line(machine, tmp_pa
     check_export(machine, len(set(steps)))
 
 
+@pytest.mark.rotating
 def test_a_warm_replacement_that_reports_late_lives_and_a_stop_that_cannot_save_says_so(machine) -> None:
     training = Training(machine.folder, SESSION, 2)
     script = machine.folder / "train.py"
@@ -233,6 +228,7 @@ def test_the_console_stops_and_removes_a_job_and_a_second_ctrl_c_ends_one(machin
     assert launcher.process.wait(25) == 130
 
 
+@pytest.mark.rotating
 def test_a_hang_has_one_state_on_every_screen(machine) -> None:
     (machine.folder / "train.py").write_text(
         "import os, time, torch.distributed as dist\n"
@@ -266,12 +262,14 @@ def test_a_hang_has_one_state_on_every_screen(machine) -> None:
     assert "gridctl collect" not in machine.do("incident", "report", incident["id"])
 
 
-def test_the_last_lines_of_a_job_outlive_its_killed_launcher(machine) -> None:
+def test_nothing_but_its_last_lines_outlives_a_jobs_killed_launcher(machine) -> None:
     (machine.folder / "train.py").write_text("import time\nprint('step 7 loss 0.25')\ntime.sleep(3000)\n")
     launcher = machine.launch(command=("python", "-u", "train.py"))
     launcher.says("step 7")
     wait_for("the node has kept it", lambda: "step 7" in machine.gridctl("logs", "train").stdout)
+    launcher.processes()  # notes its temporary folders
     launcher.process.kill()
+    wait_for("nothing is left", lambda: not launcher.leftovers())
     wait_for("it is in the job's folder", lambda: listed(machine)["train"]["step"] == 7)
 
 

@@ -17,7 +17,7 @@ import pytest
 
 from support.fleets.agents import DEADLINE_S, free_port, wait_for
 from support.fleets.one_line import COUNTER, Workstation
-from support.marks import in_full
+from support.marks import in_rotation
 from support.programs import need
 
 COMPANIONS = Path(sys.prefix) / "companions"
@@ -125,7 +125,7 @@ CASES = [
 
 
 @pytest.mark.parametrize(
-    ("companion", "way", "variant"), [*IN_CI, *in_full(*(c for c in CASES if c not in IN_CI))]
+    ("companion", "way", "variant"), [*IN_CI, *in_rotation(*(c for c in CASES if c not in IN_CI))]
 )
 def test_losses_files_output_signals_and_status_are_the_same(tmp_path, companion, way, variant) -> None:
     if companion == "mpi4py":

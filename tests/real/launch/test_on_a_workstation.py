@@ -15,7 +15,7 @@ from support.fleets.one_line import PACE, SESSION, Training, workstation
 from support.programs import need
 from support.services.images import CHECKOUT, IN_IMAGE, Image, has_image
 
-pytestmark = pytest.mark.matrix
+pytestmark = pytest.mark.rotating
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")

@@ -8,7 +8,6 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Iterator
 
 import pytest
 
@@ -25,19 +24,18 @@ from support.fleets.one_line import (
     Launcher,
     Training,
     Workstation,
-    workstation,
 )
 from support.manual import page_shows
-from support.marks import in_full
 from support.services.notices import served
 
 TWO = "--nproc-per-node=2"
 
 
 @pytest.fixture
-def machine(tmp_path) -> Iterator[Workstation]:
-    with workstation(tmp_path / "my project") as found:
-        yield found
+def machine(machine: Workstation) -> Workstation:
+    machine.folder /= "with a space"
+    machine.folder.mkdir()
+    return machine
 
 
 def is_protected(machine: Workstation, jobs: int = 1) -> None:
@@ -50,6 +48,7 @@ def has_roster(training: Training) -> bool:
     return bool(member and member.has_roster)
 
 
+@pytest.mark.rotating
 def test_a_tee_that_the_shell_has_made_its_child_gets_the_last_lines(machine) -> None:
     machine.within = ["bash", "-c", 'exec "$@" > >(exec tee copy.log) 2>&1', "bash"]
     launcher = machine.launch("--job=train", command=("true",))
@@ -59,25 +58,34 @@ def test_a_tee_that_the_shell_has_made_its_child_gets_the_last_lines(machine) ->
 
 
 @pytest.mark.quick
-def test_a_killed_rank_is_restarted_and_the_history_outlives_the_job(machine) -> None:
+def test_a_job_outlives_a_rank_and_a_runner_and_its_history_outlives_the_job(machine) -> None:
     training = Training(machine.folder, COUNTER, 2)
     launcher = machine.launch(TWO)
     training.advances()
     os.kill(training.pid(1), signal.SIGKILL)
-    launcher.says("all ranks were restarted")
+    machine.has_recovered(1)
     training.advances()
     assert "rank 1 starts at step" in machine.do("logs", "train", "--rank", "1")
-    training.stop_soon()
+    assert re.search(r"train +training", machine.do("tui", "--plain", typed="jobs\nquit\n"))
+
+    os.kill(launcher.pid_of("gridagent exec"), signal.SIGKILL)
+    machine.has_recovered(2)
+    training.advances()
+    training.stop_now()
     assert launcher.status() == 0
+    assert [len({row[3] for row in training.rows(rank)}) for rank in range(2)] == [3, 3]
     assert launcher.log.startswith("gridctl: job train has 2 ranks on 1 node; it is a new job\n")
     assert "\nrank 0 starts at step 0\n" in launcher.log
-    assert "gridctl: digest: 1 fault in 1 job, recovered without a person" in launcher.log
-    assert [row["state"] for row in machine.data("incidents", "--all")] == ["closed"]
-    assert machine.data("sql", "select count(*) as n from incidents") == [{"n": 1}]
+    assert "all ranks were restarted" in launcher.log
+    assert "gridctl: digest: 2 faults in 1 job, all recovered without a person" in launcher.log
+    assert [row["state"] for row in machine.data("incidents", "--all")] == ["closed"] * 2
+    assert machine.data("sql", "select count(*) as n from incidents") == [{"n": 2}]
+    assert "killed by SIGKILL" in machine.do("tui", "--plain", typed="incidents --all\nquit\n")
     assert "rank 1 starts at step 0" in machine.do("logs", "train", "--rank", "1")
     assert (machine.folder / ".gridctl").stat().st_mode & 0o777 == 0o700
 
 
+@pytest.mark.rotating
 def test_a_job_outlives_its_only_runner(machine) -> None:
     training = Training(machine.folder, COUNTER, 1)
     launcher = machine.launch()
@@ -91,6 +99,7 @@ def test_a_job_outlives_its_only_runner(machine) -> None:
     assert "digest: 1 fault in 1 job, recovered without a person" in launcher.log
 
 
+@pytest.mark.rotating
 def test_an_open_console_says_how_the_job_ended_and_follows_it_when_it_continues(machine) -> None:
     training = Training(machine.folder, COUNTER, 1)
     launcher = machine.launch()
@@ -111,7 +120,7 @@ def test_an_open_console_says_how_the_job_ended_and_follows_it_when_it_continues
         console.ends()
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("script", [PLAIN, SESSION], ids=["plain", "session"])
 def test_a_crash_behind_tee_is_recovered_and_rank_0s_last_line_runs(machine, tmp_path, script) -> None:
     training = Training(machine.folder, script, 2)
@@ -130,7 +139,8 @@ def test_a_crash_behind_tee_is_recovered_and_rank_0s_last_line_runs(machine, tmp
     training.check_against_torchrun(tmp_path / "reference")
 
 
-@pytest.mark.parametrize("script", in_full(PLAIN, SESSION, TRAINER), ids=["plain", "session", "trainer"])
+@pytest.mark.rotating
+@pytest.mark.parametrize("script", [PLAIN, SESSION, TRAINER], ids=["plain", "session", "trainer"])
 def test_a_kill_a_hang_and_a_preemption_change_no_loss(machine, tmp_path, script) -> None:
     training = Training(machine.folder, script, 2)
     launcher = machine.launch(TWO, "--hang-timeout=30s")
@@ -153,6 +163,7 @@ def test_a_kill_a_hang_and_a_preemption_change_no_loss(machine, tmp_path, script
     training.check_against_torchrun(tmp_path / "reference")
 
 
+@pytest.mark.rotating
 def test_a_rank_that_a_signal_has_stopped_does_not_hold_up_a_preemption(machine) -> None:
     training = Training(machine.folder, SESSION, 2)
     launcher = machine.launch(TWO)
@@ -163,7 +174,8 @@ def test_a_rank_that_a_signal_has_stopped_does_not_hold_up_a_preemption(machine)
     assert "have not ended yet" not in launcher.log
 
 
-@pytest.mark.newest_torch
+@pytest.mark.rotating
+@pytest.mark.newest_torch_in_matrix
 def test_ranks_get_the_variables_that_torchrun_gives_them(machine, tmp_path) -> None:
     ours, theirs = Training(machine.folder, COUNTER, 2), Training(tmp_path / "torchrun", COUNTER, 2)
     flags = [
@@ -212,6 +224,7 @@ def test_only_the_same_command_continues_a_job(machine) -> None:
     assert first_line("--continue=train") == "train; it continues its start 2, ALTHOUGH train.py has changed"
 
 
+@pytest.mark.rotating
 def test_two_jobs_in_one_folder_are_apart(machine) -> None:
     first, second = Training(machine.folder, COUNTER, 1), Training(machine.folder / "b", COUNTER, 1)
     with socket.create_server(("127.0.0.1", 0)) as taken:
@@ -231,7 +244,7 @@ def test_two_jobs_in_one_folder_are_apart(machine) -> None:
     assert launchers[1].status() == 0
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_the_job_outlives_its_agent_and_its_controller_and_is_protected_again(machine) -> None:
     training = Training(machine.folder, COUNTER, 2)
     launcher = machine.launch(TWO)
@@ -264,16 +277,6 @@ def test_without_its_controller_the_job_trains_on_says_so_and_ends_at_the_first_
     assert "has failed while the job was unprotected" in launcher.log
 
 
-def test_nothing_outlives_a_launcher_that_is_killed(machine) -> None:
-    training = Training(machine.folder, COUNTER, 2)
-    launcher = machine.launch(TWO)
-    training.advances()
-    is_protected(machine)
-    launcher.processes()
-    launcher.process.kill()
-    wait_for("nothing is left", lambda: not launcher.leftovers())
-
-
 def test_a_script_that_always_fails_ends_the_job_with_its_status_and_pages_its_owner(machine) -> None:
     Training(machine.folder, COUNTER, 2)
     for rank in range(2):
@@ -290,16 +293,3 @@ def test_a_script_that_always_fails_ends_the_job_with_its_status_and_pages_its_o
     assert any(b"exited with status 7" in body for *_, body in pages)
     (incident,) = machine.data("incidents")
     assert "gridctl logs train" in machine.gridctl("fix", incident["id"]).stdout
-
-
-@pytest.mark.matrix
-def test_the_console_shows_the_job_while_it_runs_and_its_incidents_afterwards(machine) -> None:
-    training = Training(machine.folder, COUNTER, 1)
-    launcher = machine.launch()
-    training.advances()
-    os.kill(training.pid(0), signal.SIGKILL)
-    training.advances()
-    assert re.search(r"train +training", machine.do("tui", "--plain", typed="jobs\nquit\n"))
-    training.stop_soon()
-    assert launcher.status() == 0
-    assert "killed by SIGKILL" in machine.do("tui", "--plain", typed="incidents --all\nquit\n")

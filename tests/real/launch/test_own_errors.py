@@ -1,13 +1,12 @@
 """An error in gridagent's own code on one rank does not reach the script, and leaves no rank waiting."""
 
 import json
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from support.fleets.agents import wait_for
-from support.fleets.one_line import Training, Workstation, workstation
+from support.fleets.one_line import Training, Workstation
 
 PLANTED = Path(__file__).parents[2] / "support" / "jobs" / "planted.py"
 SNAPSHOT = "replication.splitting:checksums"  # between two collectives of the ranks' meeting
@@ -20,12 +19,6 @@ OTHERS = (
     "proof.proving:Proofs.step_ended",
     "proof.proving:Proofs.close",
 )
-
-
-@pytest.fixture
-def machine(tmp_path) -> Iterator[Workstation]:
-    with workstation(tmp_path / "project") as made:
-        yield made
 
 
 def started(machine: Workstation, *targets: str) -> Training:
@@ -51,6 +44,7 @@ def finish_in_the_first_processes(machine: Workstation, training: Training) -> s
     return launcher.log
 
 
+@pytest.mark.rotating
 def test_the_job_trains_on_and_reports_what_fails(machine) -> None:
     training = started(machine, SNAPSHOT, CHECKPOINT, DIGEST, *OTHERS)
     wait_for("snapshots fail", lambda: SNAPSHOT in protection(machine)["trouble"])
@@ -66,7 +60,7 @@ def test_the_job_trains_on_and_reports_what_fails(machine) -> None:
     assert [row[0] for row in training.rows(1)] == list(range(training.step() + 1))
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_after_an_error_in_a_meeting_the_job_keeps_its_votes(machine, tmp_path) -> None:
     target = "replication.agreement:Agreement.meet"
     training = started(machine, target)

@@ -15,20 +15,14 @@ import pytest
 
 from support.fleets.agents import wait_for
 from support.fleets.forkserver import JOBS
-from support.fleets.one_line import AGREED, COMMAND, COUNTER, SESSION, Training, Workstation, workstation
+from support.fleets.one_line import AGREED, COMMAND, COUNTER, SESSION, Training, Workstation
 from support.programs import need
 
-pytestmark = pytest.mark.matrix
+pytestmark = pytest.mark.rotating
 TROUBLED, DDP = JOBS / "troubled.py", (*COMMAND, "ddp")
 TWO = "--nproc-per-node=2"
 #: A controller looks at a job well within so many steps.
 AFTERWARDS_STEPS = 100
-
-
-@pytest.fixture
-def machine(tmp_path) -> Iterator[Workstation]:
-    with workstation(tmp_path / "project") as made:
-        yield made
 
 
 def once(machine: Workstation, rank: int, code: str) -> None:

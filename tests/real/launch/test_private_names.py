@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from support.fleets.one_line import SESSION, TRAINER, Training, workstation
+from support.ci import rotation
+from support.fleets.one_line import NO_WARM_PYTHON, SESSION, TRAINER, Training, workstation
 from support.fleets.planting import plant, status_after_restarts
 
 #: Each script, and the packages whose names it tests.
@@ -72,7 +73,7 @@ def reached_names(folder: Path, script: Path) -> set[str]:
         entrance = copy / "train" / "__init__.py"
         start = "threading.settrace(note); sys.settrace(note)"
         entrance.write_text(f"exec({TRACING + start!r}, {{}})\n{entrance.read_text()}")
-        assert machine.launch("--nproc-per-node=2").status() == 0
+        assert machine.launch("--nproc-per-node=2", NO_WARM_PYTHON).status() == 0
     called = set((folder / "called").read_text().split("\n"))
     names = set()
     for file in {line.rpartition(":")[0] for line in called if line}:
@@ -95,23 +96,25 @@ def outcome_without(name: str, folder: Path, script: Path) -> str:
             source = file.read_text()
             if (changed := re.sub(rf"\b{name}\b", f"{name}_as_it_was", source)) != source:
                 file.write_text(changed)
-        launcher = machine.launch("--nproc-per-node=2")
+        launcher = machine.launch("--nproc-per-node=2", NO_WARM_PYTHON)
         status = status_after_restarts(launcher)
         if status or training.step() != STEPS - 1:
             return f"FAILS with {status}, at step {training.step()}: see {folder}"
         return ["finishes", *re.findall(r"(?:report|works at) the level (\w+)", launcher.log)][-1]
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.timeout(4 * 3600)
 @pytest.mark.parametrize("kind", SCRIPTS)
-def test_the_job_finishes_without_any_one_private_name(tmp_path, kind) -> None:
-    """NAMES in the environment selects some."""
+def test_the_job_finishes_without_any_one_private_name(request, tmp_path, kind) -> None:
+    """Each name costs a job. So with `--turn` they rotate too, and NAMES in the environment selects some."""
     script, packages = SCRIPTS[kind]
     (tmp_path / "traced").mkdir()
     names = reached_names(tmp_path / "traced" / "work", script) & set().union(*map(names_of, packages))
     assert len(names) > 10
     print(kind, *sorted(names), flush=True)
+    if (turn := request.config.getoption("--turn")) is not None:
+        names = {name for name in names if rotation.is_due(name, turn // rotation.TURNS)}
     outcomes = {}
     for name in os.environ.get("NAMES", "").split() or sorted(names):
         (tmp_path / name).mkdir()

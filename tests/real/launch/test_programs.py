@@ -16,7 +16,7 @@ from support.fleets.agents import free_port, wait_for
 from support.fleets.forkserver import JOBS
 from support.fleets.one_line import AGREED, Workstation, swap_live, workstation
 
-pytestmark = [pytest.mark.matrix, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.rotating, pytest.mark.timeout(1800)]
 
 TRAINER = {
     "output_dir": "out",

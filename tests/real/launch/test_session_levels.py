@@ -4,12 +4,11 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
 
 import pytest
 
 from support.fleets.agents import wait_for
-from support.fleets.one_line import AGREED, SESSION, Training, Workstation, workstation
+from support.fleets.one_line import AGREED, SESSION, Training, Workstation
 
 TWO = "--nproc-per-node=2"
 AT_CHECKPOINT = "--protect=checkpoint"
@@ -19,12 +18,6 @@ OWN_GROUPS = """
         assert type(dist.group.WORLD) is dist.ProcessGroup
         assert not hasattr(dist.distributed_c10d._new_process_group_helper, "__wrapped__")
 """
-
-
-@pytest.fixture
-def machine(tmp_path) -> Iterator[Workstation]:
-    with workstation(tmp_path / "project") as made:
-        yield made
 
 
 def checked_training(machine: Workstation) -> Training:
@@ -46,6 +39,7 @@ def steps_of(training: Training, pid: int) -> list[int]:
     return [step for step, _, _, logger in training.rows(0) if logger == pid]
 
 
+@pytest.mark.rotating
 def test_a_kill_goes_back_to_a_checkpoint_and_sigterm_loses_no_step(machine, tmp_path) -> None:
     training = checked_training(machine)
     launcher = machine.launch(TWO, AT_CHECKPOINT)
@@ -80,7 +74,7 @@ def test_a_kill_goes_back_to_a_checkpoint_and_sigterm_loses_no_step(machine, tmp
     training.check_against_torchrun(tmp_path / "reference")
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_swap_is_a_restart_that_loses_no_step(machine, tmp_path) -> None:
     training = checked_training(machine)
     nodes = machine.nodes(2, 1, AT_CHECKPOINT)
@@ -105,7 +99,7 @@ def test_a_swap_is_a_restart_that_loses_no_step(machine, tmp_path) -> None:
     training.check_against_torchrun(tmp_path / "reference")
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_an_accelerate_session_continues_after_sigterm(machine, tmp_path) -> None:
     training = Training(machine.folder, SESSION.with_name("train_accelerate.py"), 2)
     launcher = machine.launch(TWO, AT_CHECKPOINT)
@@ -122,6 +116,7 @@ def test_an_accelerate_session_continues_after_sigterm(machine, tmp_path) -> Non
     training.check_against_torchrun(tmp_path / "reference")
 
 
+@pytest.mark.rotating
 def test_at_the_level_restart_a_session_ignores_its_agent_and_waits_for_no_checkpoint(tmp_path) -> None:
     script = """
 import torch, torch.distributed as dist

@@ -4,7 +4,6 @@ import json
 import os
 import signal
 import time
-from collections.abc import Iterator
 
 import pytest
 
@@ -19,9 +18,8 @@ from support.fleets.one_line import (
     TRAINER,
     Training,
     Workstation,
-    workstation,
 )
-from support.marks import first_in_ci
+from support.marks import in_rotation
 
 #: Rank 0 works on alone after the training.
 EXPORTS = """\
@@ -39,12 +37,6 @@ if os.environ["RANK"] == "0":
     while not os.path.exists("exported"):
         time.sleep(0.1)
 """
-
-
-@pytest.fixture
-def machine(tmp_path) -> Iterator[Workstation]:
-    with workstation(tmp_path / "project") as found:
-        yield found
 
 
 def members(machine: Workstation) -> list[Member]:
@@ -70,7 +62,7 @@ def has_parked_spare(machine: Workstation) -> bool:
     return any(spare["state"] == "parked" for spare in machine.data("spares") or [])
 
 
-def test_another_node_takes_over_from_the_controllers_and_recovers_its_rank(machine) -> None:
+def test_another_node_takes_over_from_the_controllers_and_ctrl_c_on_one_ends_all(machine) -> None:
     training = Training(machine.folder, COUNTER, 2)
     first, second, spare = machine.nodes(2, 1)
     training.advances()
@@ -84,13 +76,14 @@ def test_another_node_takes_over_from_the_controllers_and_recovers_its_rank(mach
     second.lose()
     training.advances()
     assert training.pid(1) in late.processes()
-    training.stop_soon()
-    assert [first.status(), late.status()] == [0, 0]
-    assert "digest: 1 fault in 1 job, recovered without a person" in first.log
+    machine.has_recovered(1)
+    first.process.send_signal(signal.SIGINT)
+    assert [first.status(), late.status()] == [130, 130]
+    assert "has received SIGINT" in late.log
     assert machine.data("audit", "verify")["ok"]
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_controller_that_was_frozen_writes_nothing_after_its_successor_has_begun(machine) -> None:
     training = Training(machine.folder, COUNTER, 1)
     first, spare = machine.nodes(1, 1)
@@ -109,7 +102,8 @@ def test_a_controller_that_was_frozen_writes_nothing_after_its_successor_has_beg
     assert machine.data("audit", "verify")["ok"]
 
 
-@pytest.mark.parametrize("ranks", first_in_ci(2, 1))
+@pytest.mark.rotating
+@pytest.mark.parametrize("ranks", [2, 1])
 def test_the_only_spare_recovers_the_only_node(machine, ranks) -> None:
     training = Training(machine.folder, COUNTER, ranks)
     first, spare = machine.nodes(1, 1, f"--nproc-per-node={ranks}")
@@ -121,7 +115,7 @@ def test_the_only_spare_recovers_the_only_node(machine, ranks) -> None:
     assert spare.status() == 0
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("nodes", [1, 2])
 def test_a_node_that_is_lost_in_the_first_step_leaves_no_job_waiting(machine, nodes) -> None:
     training = Training(machine.folder, COUNTER, nodes)
@@ -134,7 +128,7 @@ def test_a_node_that_is_lost_in_the_first_step_leaves_no_job_waiting(machine, no
     assert statuses == ({75} if was_unseen else {0})
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_rank_is_recovered_whose_runner_has_ended_just_before_the_controller(machine) -> None:
     training = Training(machine.folder, COUNTER, 2)
     first, second, spare = machine.nodes(2, 1)
@@ -158,16 +152,9 @@ def test_a_rank_is_recovered_whose_runner_has_ended_just_before_the_controller(m
     assert 1 < times["detect_s"] < fault["stalled_s"]
 
 
-def test_ctrl_c_on_one_node_ends_all(machine) -> None:
-    training = Training(machine.folder, COUNTER, 2)
-    launchers = machine.nodes(2, 0)
-    training.advances()
-    launchers[0].process.send_signal(signal.SIGINT)
-    assert [launcher.status() for launcher in launchers] == [130, 130]
-    assert "has received SIGINT" in launchers[1].log
-
-
-@pytest.mark.parametrize("script", first_in_ci(SESSION, PLAIN, TRAINER), ids=["session", "plain", "trainer"])
+@pytest.mark.parametrize(
+    "script", [SESSION, *in_rotation(PLAIN, TRAINER)], ids=["session", "plain", "trainer"]
+)
 def test_a_swap_and_a_lost_node_change_no_loss(machine, tmp_path, script) -> None:
     training = Training(machine.folder, script, 2)
     launchers = machine.nodes(2, 1)
@@ -190,8 +177,9 @@ def test_a_swap_and_a_lost_node_change_no_loss(machine, tmp_path, script) -> Non
     training.check_against_torchrun(tmp_path / "reference")
 
 
-@pytest.mark.parametrize("how", first_in_ci("lost", "told to end"))
-@pytest.mark.parametrize("spares", first_in_ci(1, 0))
+@pytest.mark.rotating
+@pytest.mark.parametrize("how", ["lost", "told to end"])
+@pytest.mark.parametrize("spares", [1, 0])
 def test_a_rank_goes_on_with_its_last_work_although_a_finished_node_has_gone(machine, how, spares) -> None:
     (machine.folder / "train.py").write_text(EXPORTS)
     first, second, *others = machine.nodes(2, spares)

@@ -64,7 +64,7 @@ def site() -> Iterator[Site]:
         print(fleet.home.log.read_text(errors="replace")[-3000:])
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_the_sites_controller_tells_a_job_at_its_end_that_it_has_diverged(site) -> None:
     training = site.start(COUNTER.with_name("judged.py"), UNATTENDED)
     launcher = site.launch("--nproc-per-node=2")
@@ -94,7 +94,7 @@ def test_the_line_joins_the_fleet_and_the_sites_controller_recovers_a_killed_ran
     assert launcher.status() == 0
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_script_that_always_fails_ends_the_job_with_its_status(site) -> None:
     training = site.start(COUNTER, UNATTENDED)
     for rank in range(2):
@@ -104,7 +104,7 @@ def test_a_script_that_always_fails_ends_the_job_with_its_status(site) -> None:
     assert "has ended with status 7" in launcher.log
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_without_auto_in_the_sites_policy_a_killed_rank_waits_for_an_operator(site) -> None:
     training = site.start(COUNTER, "")
     (ALICE.folder(training.folder / ".gridctl") / "policy.toml").write_text(UNATTENDED)  # has no say
@@ -125,7 +125,7 @@ def test_without_auto_in_the_sites_policy_a_killed_rank_waits_for_an_operator(si
     assert launcher.status() == 0
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_after_sigterm_the_same_line_resumes_and_a_changed_script_does_not(site, tmp_path) -> None:
     def train_and_stop(steps: int) -> Launcher:
         launcher = site.launch("--nproc-per-node=2")
@@ -162,7 +162,7 @@ def test_after_sigterm_the_same_line_resumes_and_a_changed_script_does_not(site,
     training.check_against_torchrun(tmp_path / "reference")
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_spare_takes_the_rank_of_a_lost_node(site) -> None:
     training = site.start(COUNTER, UNATTENDED, nodes=3)
     size = ("--nnodes=2", "--spares=1")
@@ -177,7 +177,7 @@ def test_a_spare_takes_the_rank_of_a_lost_node(site) -> None:
     assert [first.status(), spare.status()] == [0, 0]
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_jobs_of_one_name_in_two_folders_are_two_jobs_of_the_site(site) -> None:
     training = site.start(COUNTER, UNATTENDED, ranks=1)
     names = set()

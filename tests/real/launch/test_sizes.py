@@ -5,26 +5,18 @@ import re
 import signal
 import sys
 import time
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from gridctl.cli.exits import Exit
 from support.fleets.agents import wait_for
-from support.fleets.one_line import AGREED, Launcher, Workstation, workstation
+from support.fleets.one_line import AGREED, Launcher, Workstation
 from support.fleets.resized import SAMPLES, ResizedTraining
 from support.manual import page_shows
-from support.marks import first_in_ci, in_full
 
 SNAPSHOT_STEPS = 10
 RARE_CHECKPOINTS = f'[[protect]]\ncheckpoints = "1h"\nsnapshots = {SNAPSHOT_STEPS}\n'
-
-
-@pytest.fixture
-def machine(tmp_path) -> Iterator[Workstation]:
-    with workstation(tmp_path / "project") as found:
-        yield found
 
 
 def node(machine: Workstation, training: ResizedTraining, rank: int, *flags: str) -> Launcher:
@@ -42,14 +34,22 @@ def has_checkpoint(machine: Workstation) -> None:
     wait_for("a checkpoint", lambda: machine.data("checkpoint", "list"))
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     "script",
-    in_full(
-        *("own_loop fsdp 1", "own_loop hsdp 1"),
-        *("with_trainer", "with_trainer adapts", "with_lightning", "with_accelerate"),
-        *("with_deepspeed zero3", "with_deepspeed zero2 round_robin_gradients"),
-        *("with_trainer zero3", "with_accelerate zero1", "with_lightning zero2"),
-    ),
+    [
+        "own_loop fsdp 1",
+        "own_loop hsdp 1",
+        "with_trainer",
+        "with_trainer adapts",
+        "with_lightning",
+        "with_accelerate",
+        "with_deepspeed zero3",
+        "with_deepspeed zero2 round_robin_gradients",
+        "with_trainer zero3",
+        "with_accelerate zero1",
+        "with_lightning zero2",
+    ],
 )
 def test_a_job_goes_from_four_nodes_to_two_and_back_and_trains_the_same(
     machine, tmp_path, monkeypatch, script
@@ -84,6 +84,7 @@ def test_a_job_goes_from_four_nodes_to_two_and_back_and_trains_the_same(
     assert missing_gpu_h == {"train": pytest.approx(2 * (span["until_unix_s"] - span["from_unix_s"]) / 3600)}
 
 
+@pytest.mark.rotating
 def test_lightning_counts_its_batches_for_the_size_at_which_it_continues(machine, tmp_path) -> None:
     training = ResizedTraining(machine.folder, "with_lightning")
     flags = ("--nnodes=1:2", "--nproc-per-node=2")
@@ -114,11 +115,10 @@ def is_far_past_its_checkpoint(machine: Workstation, training: ResizedTraining) 
     return checkpoint["step"]
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     "script",
-    first_in_ci(
-        "own_loop ddp 1", "own_loop fsdp 1", "own_loop hsdp 1", "with_trainer", "with_lightning zero2"
-    ),
+    ["own_loop ddp 1", "own_loop fsdp 1", "own_loop hsdp 1", "with_trainer", "with_lightning zero2"],
 )
 def test_a_smaller_job_resumes_from_its_snapshots(machine, tmp_path, monkeypatch, script) -> None:
     training = training_of(script, machine, monkeypatch)
@@ -137,7 +137,7 @@ def test_a_smaller_job_resumes_from_its_snapshots(machine, tmp_path, monkeypatch
     training.check_same_training(tmp_path / "reference")
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_damaged_snapshot_leaves_a_smaller_job_its_checkpoint(machine) -> None:
     training = ResizedTraining(machine.folder, "own_loop", "ddp", "1")
     (machine.folder / ".gridctl/policy.toml").write_text(RARE_CHECKPOINTS)
@@ -156,33 +156,34 @@ def test_a_damaged_snapshot_leaves_a_smaller_job_its_checkpoint(machine) -> None
 
 
 def test_a_swap_without_a_spare_and_a_grow_lose_no_step(machine, tmp_path) -> None:
-    """Its steps of six batches fit three nodes and two."""
     training = ResizedTraining(machine.folder, "own_loop", "ddp", "2")
-    nodes = [machine.node(rank, "--nnodes=2:3", command=training.command) for rank in range(3)]
-    training.trains_on(3, 12)
+    nodes = [machine.node(rank, "--nnodes=1:2", command=training.command) for rank in range(2)]
+    training.trains_on(2, 12)
     has_checkpoint(machine)
     first = machine.data("jobs", "train")["ranks"][0]["node"]
     plan = machine.data("swap", "plan", first)
-    assert (plan["resize"], plan["cost"]["steps_lost"]) == ({"ranks_from": 3, "ranks_to": 2}, 0)
+    assert (plan["resize"], plan["cost"]["steps_lost"]) == ({"ranks_from": 2, "ranks_to": 1}, 0)
     text = " ".join(plan["notes"])
     assert "NOT bit-identical" in text
     assert "each GPU needs as much memory as before" in text
     machine.do("swap", "apply", plan["id"], *AGREED)
-    training.trains_on(2, 12)
+    training.trains_on(1, 12)
     page_shows("train/sizes.md", "".join(one.log for one in nodes))
     refused = machine.gridctl("grow", "train", *AGREED)
     assert (refused.returncode, "cordoned" in refused.stderr) == (Exit.REFUSED, True), refused.stderr
     machine.do("uncordon", first, *AGREED)
     machine.do("grow", "train", *AGREED)
-    training.trains_on(3)
+    training.trains_on(2)
     training.stop_soon()
-    assert [one.status() for one in nodes] == [0] * 3
+    assert [one.status() for one in nodes] == [0, 0]
     assert [training.repeated_steps(attempt) for attempt in (1, 2)] == [0, 0]
-    training.check_same_training(tmp_path / "reference", full_ranks=3)
+    training.check_same_training(tmp_path / "reference", full_ranks=2)
 
 
-@pytest.mark.parametrize("victim", in_full(0, 1))
+@pytest.mark.rotating
+@pytest.mark.parametrize("victim", [0, 1])
 def test_a_job_goes_on_without_a_node_that_is_preempted_and_loses_no_step(machine, tmp_path, victim) -> None:
+    """Its steps of six batches fit three nodes and two."""
     training = ResizedTraining(machine.folder, "own_loop", "ddp", "2")
     nodes = [machine.node(rank, "--nnodes=2:3", command=training.command) for rank in range(3)]
     training.trains_on(3, 12)
@@ -195,7 +196,7 @@ def test_a_job_goes_on_without_a_node_that_is_preempted_and_loses_no_step(machin
     training.check_same_training(tmp_path / "reference", full_ranks=3)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_maintenance_without_spares_shrinks_the_job_which_then_grows_back(machine, tmp_path) -> None:
     training = ResizedTraining(machine.folder, "own_loop", "ddp", "2")
     nodes = [machine.node(rank, "--nnodes=2:3", command=training.command) for rank in range(3)]
@@ -214,7 +215,7 @@ def test_a_maintenance_without_spares_shrinks_the_job_which_then_grows_back(mach
     training.check_same_training(tmp_path / "reference", full_ranks=3)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_maintenance_that_has_lost_its_spare_does_not_shrink_the_job_unannounced(machine) -> None:
     training = ResizedTraining(machine.folder, "plain")
     flags = ("--nnodes=1:2", "--spares=1")
@@ -233,7 +234,7 @@ def test_a_maintenance_that_has_lost_its_spare_does_not_shrink_the_job_unannounc
     assert {row["attempt"] for row in training.rows()} == {0}
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_plain_script_starts_on_two_nodes_and_grows_with_its_own_checkpoint(machine) -> None:
     training = ResizedTraining(machine.folder, "plain")
     flags = ("--rdzv-conf=last_call_timeout=1", "--nproc-per-node=1")
@@ -249,7 +250,7 @@ def test_a_plain_script_starts_on_two_nodes_and_grows_with_its_own_checkpoint(ma
     assert training.repeated_steps(1) <= 5
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_script_that_fails_after_growing_goes_back_to_its_earlier_size_and_stays_there(machine) -> None:
     training = ResizedTraining(machine.folder, "plain", "file-per-rank")
     flags = ("--rdzv-conf=last_call_timeout=1", "--nproc-per-node=1")
@@ -264,7 +265,7 @@ def test_a_script_that_fails_after_growing_goes_back_to_its_earlier_size_and_sta
     assert machine.data("digest")["waiting"] == []
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_loop_that_would_change_its_batch_is_given_up_when_the_countdown_ends(machine) -> None:
     training = ResizedTraining(machine.folder, "own_loop", "ddp", "0")
     nodes = [machine.node(rank, "--nnodes=1:2", command=training.command) for rank in range(2)]
@@ -282,7 +283,7 @@ def test_a_loop_that_would_change_its_batch_is_given_up_when_the_countdown_ends(
     assert "session.accumulation()" in machine.do("incident", "show", incident["id"])
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_with_any_size_such_a_loop_goes_on_and_says_that_its_batch_has_changed(machine) -> None:
     training = ResizedTraining(machine.folder, "own_loop", "ddp", "0")
     flags = ("--nnodes=1:2", "--any-size", "--nproc-per-node=2")
@@ -298,7 +299,7 @@ def test_with_any_size_such_a_loop_goes_on_and_says_that_its_batch_has_changed(m
     assert sorted(read[:SAMPLES]) == sorted(read[SAMPLES : 2 * SAMPLES]) == list(range(SAMPLES))
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_restart_whose_checkpoint_does_not_load_ends_the_job_and_says_why(machine) -> None:
     training = ResizedTraining(machine.folder, "own_loop", "ddp", "1")
     launcher = machine.launch("--nproc-per-node=2", command=training.command)

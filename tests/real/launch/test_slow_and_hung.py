@@ -2,7 +2,6 @@
 
 import re
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -10,16 +9,10 @@ import pytest
 from gridagent.node.exits import process
 from support.fleets.agents import wait_for
 from support.fleets.forkserver import JOBS
-from support.fleets.one_line import COMMAND, Training, Workstation, workstation
-from support.marks import in_full
+from support.fleets.one_line import COMMAND, Training, Workstation
+from support.marks import in_full, in_rotation
 
 SLEEPS = "time.sleep({} * STEP_S / calls)"
-
-
-@pytest.fixture
-def machine(tmp_path) -> Iterator[Workstation]:
-    with workstation(tmp_path / "project") as made:
-        yield made
 
 
 def order(machine: Workstation, name: str, code: str) -> None:
@@ -39,9 +32,12 @@ def incident(machine: Workstation, kind: str) -> str:
 @pytest.mark.parametrize(
     ("words", "phase", "said"),
     [
-        ("ddp", "data", "% of the time for data; the job runs at"),
-        *in_full(("ddp session", "data", "s of each step for data"), ("fsdp session", "compute", "computes")),
-        *in_full(("pipeline", "compute", "computes alone")),
+        *in_full(("ddp", "data", "% of the time for data; the job runs at")),
+        *in_rotation(
+            ("ddp session", "data", "s of each step for data"),
+            ("fsdp session", "compute", "computes"),
+            ("pipeline", "compute", "computes alone"),
+        ),
     ],
 )
 def test_a_slow_rank_is_named_with_its_phase_and_cleared_again(machine, words, phase, said) -> None:
@@ -64,7 +60,7 @@ def test_a_slow_rank_is_named_with_its_phase_and_cleared_again(machine, words, p
     assert digest["slowdowns"][0]["lost_s"] > 0
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("is_the_node", [True, False])
 def test_a_slow_node_is_swapped_and_cleared_if_that_did_not_help(machine, is_the_node) -> None:
     training = Training(machine.folder, JOBS / "troubled.py", 2)
@@ -89,7 +85,7 @@ def test_a_slow_node_is_swapped_and_cleared_if_that_did_not_help(machine, is_the
     assert training.pid(1) == pid
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_job_that_slows_down_as_a_whole_blames_no_rank(machine) -> None:
     training = Training(machine.folder, JOBS / "troubled.py", 2)
     machine.launch("--nproc-per-node=2", command=(*COMMAND, "ddp", "session"))
@@ -100,7 +96,7 @@ def test_a_job_that_slows_down_as_a_whole_blames_no_rank(machine) -> None:
     assert len(machine.data("incidents", "--all")) == 1
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("words", ["ddp uneven", "fsdp uneven session", "pipeline uneven"])
 def test_uneven_batches_stages_evaluations_and_saves_accuse_nobody(machine, words) -> None:
     training = Training(machine.folder, JOBS / "troubled.py", 3)
@@ -110,7 +106,8 @@ def test_uneven_batches_stages_evaluations_and_saves_accuse_nobody(machine, word
     assert machine.data("incidents", "--all") == []
 
 
-@pytest.mark.parametrize("words", ["ddp wandb workers", *in_full("fsdp session")])
+@pytest.mark.rotating
+@pytest.mark.parametrize("words", ["ddp wandb workers", "fsdp session"])
 def test_a_hang_is_located_beside_a_tracker_before_it_is_restarted(machine, words) -> None:
     training = Training(machine.folder, JOBS / "troubled.py", 2)
     companions = str(Path(sys.prefix) / "companions")

@@ -3,21 +3,12 @@
 import os
 import shutil
 import signal
-import subprocess
-import sys
-from collections.abc import Iterator
 
 import pytest
 
 from support.fleets.agents import wait_for
 from support.fleets.forkserver import JOBS
-from support.fleets.one_line import COMMAND, Training, Workstation, swap_live, workstation
-
-
-@pytest.fixture
-def machine(tmp_path) -> Iterator[Workstation]:
-    with workstation(tmp_path / "project") as made:
-        yield made
+from support.fleets.one_line import COMMAND, Training, Workstation, swap_live
 
 
 def prepared(machine: Workstation, monkeypatch, policy: str, script: str = "quantised_loop.py") -> Training:
@@ -48,6 +39,7 @@ def finish(machine: Workstation, training: Training, *arguments: str) -> None:
     training.check_against_torchrun(machine.folder.parent / "reference", *arguments)
 
 
+@pytest.mark.rotating
 def test_a_kill_goes_back_to_a_snapshot_and_then_to_a_checkpoint(machine, monkeypatch) -> None:
     training = prepared(machine, monkeypatch, 'snapshots = 10\ncheckpoints = 10\noverhead = "0.01%"')
     machine.launch("--nproc-per-node=2", command=(*COMMAND, "Quantised"))
@@ -62,7 +54,7 @@ def test_a_kill_goes_back_to_a_snapshot_and_then_to_a_checkpoint(machine, monkey
     finish(machine, training, "Quantised")
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_swap_and_a_kill_between_votes_change_no_loss(machine, monkeypatch) -> None:
     training = prepared(machine, monkeypatch, 'snapshots = 10\noverhead = "off"')
     for at in range(3):
@@ -76,7 +68,7 @@ def test_a_swap_and_a_kill_between_votes_change_no_loss(machine, monkeypatch) ->
     finish(machine, training, "Quantised")
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_subclass_that_cannot_move_costs_only_the_protection(machine, monkeypatch) -> None:
     training = prepared(machine, monkeypatch, "snapshots = 10\ncheckpoints = 10\ngrace_s = 1")
     machine.launch("--nproc-per-node=2", command=(*COMMAND, "Opaque"))
@@ -89,17 +81,13 @@ def test_a_subclass_that_cannot_move_costs_only_the_protection(machine, monkeypa
     assert len({row[3] for row in training.rows(0)}) == 1
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("is_killed", [True, False], ids=["killed", "healthy"])
 def test_trainer_with_the_8_bit_optimizer_of_torchao(machine, monkeypatch, is_killed) -> None:
     pytest.importorskip("torchao")
     training = prepared(machine, monkeypatch, "snapshots = 10\ncheckpoints = 10", "quantised_trainer.py")
     compiling = Training(machine.folder.parent / "compiling", training.script, 2)
-    compiling.stop_at(1)  # fills Inductor's cache, which takes longer than a launched job is waited for
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
-    subprocess.run(
-        [*torchrun, "--nproc-per-node=2", *COMMAND[1:]], cwd=compiling.folder, env=machine.environ, check=True
-    )
+    compiling.run_under_torchrun(1)  # fills Inductor's cache, which takes longer than a job is waited for
     machine.launch("--nproc-per-node=2")
     training.advances(25)
     wait_for("a checkpoint", lambda: (protection(machine).get("saving") or {}).get("step", 0) > 0)

@@ -11,14 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from support.marks import first_in_ci, in_full
 from support.twins import jobs, running
 from support.twins.comparison import differences
 from support.twins.jobs import Job
 
 TESTS = Path(__file__).parents[2]
-#: Cheap seeds, by their kind.
-IN_CI = {"trainer": 1, "lightning": 2, "session": 0}
 #: The first ones, and those that have found a difference.
 SEEDS = (*range(16), 68, 82, 114)
 #: A cheap one; those that have found a difference; one with a swap and an unseeded augmentation.
@@ -38,18 +35,14 @@ def check_seed(seed: int, folder: Path, *flags: str) -> None:
     assert rest.startswith(f"{seed}: {jobs.kind_of(seed, has_faults=bool(flags))}")
 
 
-@pytest.mark.parametrize(("kind", "seed"), IN_CI.items())
-def test_each_kind_of_job_has_an_equal_twin(tmp_path, kind, seed) -> None:
-    assert jobs.kind_of(seed) == kind
-    check_seed(seed, tmp_path)
-
-
-@pytest.mark.parametrize("seed", in_full(*(seed for seed in SEEDS if seed not in IN_CI.values())))
+@pytest.mark.rotating
+@pytest.mark.parametrize("seed", SEEDS)
 def test_a_seed_has_an_equal_twin(tmp_path, seed) -> None:
     check_seed(seed, tmp_path)
 
 
-@pytest.mark.parametrize("seed", first_in_ci(*WITH_FAULTS))
+@pytest.mark.rotating
+@pytest.mark.parametrize("seed", WITH_FAULTS)
 def test_after_faults_at_each_level_a_twin_is_equal_and_has_lost_no_file(tmp_path, seed) -> None:
     check_seed(seed, tmp_path, "--faults")
 
@@ -110,37 +103,39 @@ def check_job(job: Job, folder: Path, first_lines: str = "", pause_s: float = 0.
     return twin.log
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_scheduler_may_begin_within_a_fit(tmp_path) -> None:
     averaging = {"StochasticWeightAveraging": {"swa_lrs": 0.01, "swa_epoch_start": 2}}
     job = replace(LIGHTNING, settings=LIGHTNING.settings | {"callbacks": averaging})
     assert "handover enabled" in check_job(job, tmp_path)
 
 
-@pytest.mark.parametrize("job", in_full(TRAINER, SESSION), ids=["trainer", "session"])
+@pytest.mark.rotating
+@pytest.mark.parametrize("job", [TRAINER, SESSION], ids=["trainer", "session"])
 def test_a_job_may_wait_for_minutes_and_get_harder(tmp_path, job) -> None:
     habits = ["waits_for_an_evaluation", "uploads_at_the_end", "gets_harder"]
     log = check_job(replace(job, habits=habits, is_long=True), tmp_path, pause_s=0.3)
     assert "gridctl: WARNING: " in log
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_trainer_with_its_own_loop_over_batches_trains_without_handover(tmp_path) -> None:
     log = check_job(replace(TRAINER, habits=["subclass_with_epoch"]), tmp_path)
     assert "has a _run_epoch of its own" in log
     assert "calls no callbacks" in log
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("job", "modules", "name"),
-    in_full(
+    [
         (LIGHTNING, "lightning.", "_signal_connector"),
         (LIGHTNING, "lightning.", "_PrefetchDataFetcher"),
         (LIGHTNING, "lightning.", "_callback_metrics"),
         (LIGHTNING, "lightning.", "_data_fetcher"),
         (TRAINER, "transformers.trainer", "hp_search_backend"),
         (TRAINER, "transformers.trainer", "model_wrapped"),
-    ),
+    ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
 def test_an_adapter_that_cannot_set_itself_up_lets_the_script_train(tmp_path, job, modules, name) -> None:

@@ -9,12 +9,12 @@ from support.fleets.agents import wait_for
 from support.fleets.batch_job import AGREED, LAUNCH, BatchJob
 from support.fleets.one_line import COUNTER, PLAIN, SESSION, TRAINER
 from support.fleets.resized import ResizedTraining, files_of
-from support.marks import in_full
+from support.marks import in_rotation
 from support.services.slurm_nodes import site_cluster
 from support.services.unix_users import ALICE, BOB
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_the_login_node_controls_the_job_and_no_other_user_does() -> None:
     with site_cluster(nodes=3) as cluster, BatchJob(cluster, COUNTER) as job:
         job.is_protected()
@@ -32,7 +32,7 @@ def test_the_login_node_controls_the_job_and_no_other_user_does() -> None:
         assert "rank 1 starts at step" in job.do("logs", "train", "--rank", "1")
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_cancelled_job_stays_cancelled() -> None:
     with site_cluster(nodes=3) as cluster, BatchJob(cluster, COUNTER) as job:
         job.is_protected()
@@ -42,7 +42,7 @@ def test_a_cancelled_job_stays_cancelled() -> None:
         assert job.data("incidents", "--all") == []
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_without_srun_the_line_starts_itself_and_a_lost_node_does_not_fail_the_job() -> None:
     with site_cluster(nodes=3) as cluster, BatchJob(cluster, COUNTER, LAUNCH) as job:
         job.is_protected()
@@ -53,7 +53,7 @@ def test_without_srun_the_line_starts_itself_and_a_lost_node_does_not_fail_the_j
         assert job.field("RestartCnt") == "0"
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_controller_that_is_cut_off_gives_way_and_its_nodes_rank_is_recovered() -> None:
     with site_cluster(nodes=3, slurmd_timeout_s=300) as cluster, BatchJob(cluster, COUNTER) as job:
         job.is_protected()
@@ -70,7 +70,7 @@ def test_a_controller_that_is_cut_off_gives_way_and_its_nodes_rank_is_recovered(
         assert steps == sorted(set(steps))  # the old process and the new one never ran together
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_without_cgroups_a_preemption_loses_no_step_and_the_batch_node_changes_no_loss(tmp_path) -> None:
     """Slurm then signals every process of the job at once, also its agents and its controller."""
     with site_cluster(nodes=4, cgroups=False) as cluster, BatchJob(cluster, SESSION) as job:
@@ -88,7 +88,9 @@ def test_without_cgroups_a_preemption_loses_no_step_and_the_batch_node_changes_n
         job.training.check_against_torchrun(tmp_path / "reference")
 
 
-@pytest.mark.parametrize("script", [*in_full(PLAIN, TRAINER), COUNTER], ids=["plain", "trainer", "counter"])
+@pytest.mark.parametrize(
+    "script", [*in_rotation(PLAIN, TRAINER), COUNTER], ids=["plain", "trainer", "counter"]
+)
 def test_one_batch_script_outlives_every_fault_with_the_undisturbed_losses(tmp_path, script) -> None:
     with site_cluster(nodes=5) as cluster, BatchJob(cluster, script) as job:
         training = job.training
@@ -123,8 +125,9 @@ def test_one_batch_script_outlives_every_fault_with_the_undisturbed_losses(tmp_p
             training.check_against_torchrun(tmp_path / "reference")
 
 
+@pytest.mark.rotating
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("script", in_full("with_trainer", "own_loop fsdp 1"))
+@pytest.mark.parametrize("script", ["with_trainer", "own_loop fsdp 1"])
 def test_without_a_spare_the_job_goes_on_two_nodes_and_returns_to_four(tmp_path, script) -> None:
     name, *arguments = script.split()
     line = f"srun --no-kill gridctl launch --nnodes 2:4 -- python train.py {' '.join(arguments)}"

@@ -4,7 +4,6 @@ import os
 import re
 import signal
 import time
-from collections.abc import Iterator
 
 import pytest
 import torch
@@ -13,18 +12,11 @@ from gridctl.launch.jobs import has_checkpoint
 from support.fleets.agents import wait_for
 from support.fleets.command_line import OnTerminal
 from support.fleets.forkserver import JOBS
-from support.fleets.one_line import COMMAND, Launcher, Training, Workstation, workstation
+from support.fleets.one_line import COMMAND, Launcher, Training, Workstation
 from support.fleets.planting import plant, status_after_restarts
-from support.marks import in_full
 
 SAVE_STEPS = 50
 QUICK = {"GRIDCTL_DEMO_STEP_S": "0.04"}
-
-
-@pytest.fixture
-def machine(tmp_path) -> Iterator[Workstation]:
-    with workstation(tmp_path / "project") as made:
-        yield made
 
 
 def judged(machine: Workstation, ranks: int, policy: str = f"checkpoints = {SAVE_STEPS}") -> Training:
@@ -60,6 +52,7 @@ def outcome(launcher: Launcher) -> str:
     return re.findall(r"gridctl: job train has (?!\d).*", launcher.log)[-1]
 
 
+@pytest.mark.matrix
 def test_a_job_is_unmarked_until_a_late_repeated_step_differs_and_then_stays_marked(machine) -> None:
     training = judged(machine, 1)
     set_step(training, "overflow", 8)
@@ -105,7 +98,7 @@ def test_a_job_is_unmarked_until_a_late_repeated_step_differs_and_then_stays_mar
         console.ends()
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("bends", [False, True])
 def test_all_steps_after_a_snapshot_are_compared(machine, bends) -> None:
     training = judged(machine, 2, f'snapshots = {SAVE_STEPS}\ncheckpoints = "off"\noverhead = "0.01%"')
@@ -123,7 +116,7 @@ def test_all_steps_after_a_snapshot_are_compared(machine, bends) -> None:
     assert ("not bit-identical" in outcome(launcher)) == bends
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_job_that_ends_within_its_repeated_steps_says_how_many_were_compared(machine) -> None:
     training = judged(machine, 1)
     launcher = machine.launch(**QUICK)
@@ -137,7 +130,7 @@ def test_a_job_that_ends_within_its_repeated_steps_says_how_many_were_compared(m
     assert outcome(launcher).endswith("has finished")
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_a_job_without_a_good_step_has_diverged(machine, ranks) -> None:
     training = judged(machine, ranks)
@@ -149,7 +142,8 @@ def test_a_job_without_a_good_step_has_diverged(machine, ranks) -> None:
     assert "no faults" not in launcher.log
 
 
-@pytest.mark.parametrize("words", [(), *in_full((("--clears",),))])
+@pytest.mark.rotating
+@pytest.mark.parametrize("words", [(), ("--clears",)])
 def test_a_script_that_begins_again_after_long_training_is_ended_before_it_saves(machine, words) -> None:
     training = Training(machine.folder, JOBS / "saves_by_itself.py", 2)
     training.stop_at(60)
@@ -173,7 +167,7 @@ def test_a_script_that_begins_again_after_long_training_is_ended_before_it_saves
     assert [torch.load(file)["step"] for file in saves if file.stat().st_mtime < died_unix_s] == [10, 20]
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_script_that_had_saved_nothing_in_long_training_is_ended_after_its_restart(machine) -> None:
     training = Training(machine.folder, JOBS / "saves_by_itself.py", 2)
     training.stop_at(10**6)
@@ -184,7 +178,7 @@ def test_a_script_that_had_saved_nothing_in_long_training_is_ended_after_its_res
     assert "has loaded no checkpoint after its restart" in outcome(launcher)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("fault", ["ours", "a kill"])
 def test_a_session_is_not_restarted_without_the_state_of_its_long_training(machine, fault) -> None:
     is_ours = fault == "ours"

@@ -5,7 +5,6 @@ import os
 import shutil
 import signal
 import socket
-from collections.abc import Iterator
 
 import pytest
 
@@ -19,10 +18,9 @@ from support.fleets.one_line import (
     Launcher,
     Training,
     Workstation,
-    workstation,
 )
 from support.manual import DOCS, blocks
-from support.marks import in_full
+from support.marks import in_full, in_rotation
 
 PLATFORMS = ("skypilot", "sagemaker", "kubeflow")
 SECRET = {"GRIDCTL_JOB_SECRET": "a secret of this test"}
@@ -50,13 +48,7 @@ class Rented:
         return all(any((self.machine.folder / f"disk-{n}").glob("*/*/copies/**/*.manifest")) for n in (0, 1))
 
 
-@pytest.fixture
-def machine(tmp_path) -> Iterator[Workstation]:
-    with workstation(tmp_path / "project") as made:
-        yield made
-
-
-@pytest.mark.parametrize("script", [SESSION, *in_full(TRAINER)], ids=["session", "trainer"])
+@pytest.mark.parametrize("script", [*in_full(SESSION), *in_rotation(TRAINER)], ids=["session", "trainer"])
 def test_a_job_outlives_a_rank_a_node_and_a_stop_with_torchruns_losses(machine, tmp_path, script) -> None:
     job = Rented(machine, script)
     training = job.training
@@ -90,6 +82,7 @@ def test_a_job_outlives_a_rank_a_node_and_a_stop_with_torchruns_losses(machine, 
     training.check_against_torchrun(tmp_path / "reference")
 
 
+@pytest.mark.rotating
 def test_a_range_makes_one_job_which_ends_with_75_when_its_host_is_lost(machine) -> None:
     job = Rented(machine, PLAIN)
     flags = ("--nnodes=1:2", "--rdzv-conf=last_call_timeout=1")
@@ -129,6 +122,7 @@ def test_with_a_rendezvous_endpoint_one_node_hosts_and_a_stranger_at_the_port_ha
     assert "1 fault in 1 job, recovered" in second.log
 
 
+@pytest.mark.rotating
 def test_a_node_that_comes_late_without_a_secret_is_refused_and_begins_no_second_job(machine) -> None:
     training = Training(machine.folder, COUNTER, 1)
     flags = ("--nnodes=1:2", "--rdzv-backend=c10d", f"--rdzv-endpoint=localhost:{free_port()}")
@@ -169,7 +163,7 @@ def platform_variables(name: str, node: int, port: int) -> dict[str, object]:
     }[name]
 
 
-@pytest.mark.parametrize("name", PLATFORMS)
+@pytest.mark.parametrize("name", [PLATFORMS[0], *in_rotation(*PLATFORMS[1:])])
 def test_a_platforms_line_trains_one_job(machine, name) -> None:
     lines = [block.text for block in blocks("sh") if block.page == DOCS / "train/clouds.md"]
     nodes = []

@@ -19,19 +19,24 @@ from gridctl.common.job_folder import JobFolder
 from support.fleets import forkserver
 from support.fleets.agents import DEADLINE_S, free_port, wait_for
 from support.fleets.command_line import without_error
-from support.fleets.reference_run import run_to_a_clean_end
+from support.fleets.reference_run import run_reference, run_to_a_clean_end, torchrun_line
 
 _DEMO = Path(gridctl.demo.__file__).parent
 PLAIN, SESSION, TRAINER = _DEMO / "train_plain.py", _DEMO / "train.py", _DEMO / "train_trainer.py"
 COUNTER = Path(__file__).parents[1] / "jobs" / "counter.py"
 #: A tiny model whose steps mostly wait.
 PACE = {"GRIDCTL_DEMO_STEP_S": "0.1", "GRIDCTL_DEMO_SAVE_STEPS": "10", "OMP_NUM_THREADS": "1"}
+_UNPACED = {**PACE, "GRIDCTL_DEMO_STEP_S": "0"}
+#: A warm Python doubles the imports of each rank.
+NO_WARM_PYTHON = "--no-keep-warm"
 AGREED = ("--yes", "--reason", "a test")
 COMMAND = ("python", "train.py", "out", "stop")
 #: On busy cores, a job's imports alone can take one deadline. It gets another while its log grows.
 _DEADLINES_MAX = 3
 #: A rank may be this many steps ahead of what the test has last read.
 _AHEAD_STEPS = 30
+#: The demo's scripts stop at a multiple of this, so that their tests can share references.
+_ROUND_STEPS = 100
 
 
 class Training:
@@ -69,7 +74,15 @@ class Training:
         wait_for(f"steps {wanted} are reached", lambda: all(map(operator.ge, self._steps(), wanted)))
 
     def stop_soon(self) -> None:
-        self.stop_at(self.step() + _AHEAD_STEPS)
+        """Name a last step that no rank has reached, since ranks with collectives must stop together."""
+        step = self.step() + _AHEAD_STEPS
+        if self.script.parent == _DEMO:
+            step += -step % _ROUND_STEPS
+        self.stop_at(step)
+
+    def stop_now(self) -> None:
+        """End the ranks of `COUNTER`, which do not wait for each other."""
+        self.stop_at(0)
 
     def stop_at(self, step: int) -> None:
         (self.folder / "stop.new").write_text(str(step))
@@ -89,15 +102,21 @@ class Training:
         self, steps: int, *arguments: str, python: str = sys.executable, **more: str
     ) -> None:
         self.stop_at(steps)
-        torchrun = [python, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
-        environ = {**os.environ, **PACE, "GRIDCTL_DEMO_STEP_S": "0", **more}
-        words = [*torchrun, f"--nproc-per-node={self.ranks}", *COMMAND[1:], *arguments]
-        run_to_a_clean_end(words, self.folder, environ)
+        words = torchrun_line(self.ranks, [*COMMAND[1:], *arguments], python)
+        run_to_a_clean_end(words, self.folder, {**os.environ, **_UNPACED, **more})
+
+    def reference(
+        self, folder: Path, *arguments: str, python: str = sys.executable, **more: str
+    ) -> "Training":
+        """Return the same script's undisturbed run to the same step, without gridctl's launcher."""
+        reference = Training(folder, self.script, self.ranks)
+        reference.stop_at(int((self.folder / "stop").read_text()))
+        run_reference(torchrun_line(self.ranks, [*COMMAND[1:], *arguments], python), folder, _UNPACED | more)
+        return reference
 
     def check_against_torchrun(self, folder: Path, *arguments: str, **more: str) -> None:
-        """Run the same script undisturbed and without gridctl's launcher, and compare."""
-        reference = Training(folder, self.script, self.ranks)
-        reference.run_under_torchrun(int((self.folder / "stop").read_text()), *arguments, **more)
+        """Check that all losses and the final state are those of the reference."""
+        reference = self.reference(folder, *arguments, **more)
         for rank, ((losses, digests), (own, own_digests)) in enumerate(
             zip(reference.result(), self.result(), strict=True)
         ):
@@ -184,12 +203,13 @@ class Workstation:
         self.launchers: list[Launcher] = []
         self.port = free_port()  #: or its nodes could meet those of another test
         self.within: list[str] = []  #: the command that starts each launcher, as another user
+        self.flags: tuple[str, ...] = ()  #: come before those of each launch
         own = {name: value for name, value in os.environ.items() if not name.startswith(("GRIDCTL_", "XDG_"))}
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         self.environ = {**own, **PACE, "PATH": path, "HOME": str(folder)}
 
     def launch(self, *flags: str, command: tuple[str, ...] = COMMAND, **environ: str) -> Launcher:
-        words = [*flags, "--", *command]
+        words = [*self.flags, *flags, "--", *command]
         self.launchers.append(Launcher(self.folder, words, self.environ | environ, self.within))
         return self.launchers[-1]
 
@@ -212,6 +232,14 @@ class Workstation:
 
     def data(self, *words: str):
         return json.loads(without_error(self.gridctl(*words, "-o", "json").stdout) or "null")
+
+    def has_recovered(self, faults: int) -> None:
+        """Wait until the digest has so many faults, and calls all of them recovered."""
+
+        def outcomes() -> list[str]:
+            return [fault["outcome"] for fault in (self.data("digest") or {}).get("faults", [])]
+
+        wait_for(f"{faults} faults are recovered", lambda: outcomes() == ["recovered"] * faults)
 
 
 def swap_live(user, node: str) -> None:

@@ -4,13 +4,65 @@ On a busy machine, torch may abort or hang while Python ends, if the script has 
 group (pytorch/pytorch#190489). That says nothing of gridctl, so such a run is repeated.
 """
 
+import contextlib
+import fcntl
+import hashlib
+import os
 import shutil
 import subprocess
+import sys
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from support.fleets.agents import DEADLINE_S
 
 _ATTEMPTS_MAX = 3
+#: These differ between tests or workers. A reference does not get them, so they cannot decide its result.
+_WITHHELD = ("PYTEST_", "AWS_", "AZURE_")
+_stores: list[Path] = []
+
+
+@contextlib.contextmanager
+def shared_in(store: Path) -> Iterator[None]:
+    """Keep the results of `run_reference` in a folder, which other processes may use at the same time."""
+    store.mkdir(exist_ok=True)
+    _stores.append(store)
+    try:
+        yield
+    finally:
+        _stores.pop()
+
+
+def torchrun_line(ranks: int, arguments: Sequence[str], python: str = sys.executable) -> list[str]:
+    torchrun = [python, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
+    return [*torchrun, f"--nproc-per-node={ranks}", *arguments]
+
+
+def run_reference(words: list[str], folder: Path, variables: Mapping[str, str]) -> None:
+    """Fill the folder as the line would. Within `shared_in`, equal lines, files and variables run once."""
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith(_WITHHELD)}
+    environ = {**inherited, **variables}
+    if not _stores:
+        run_to_a_clean_end(words, folder, environ)
+        return
+    kept = _stores[-1] / _key(words, folder, environ)
+    with kept.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if kept.exists():
+            shutil.copytree(kept, folder, dirs_exist_ok=True)
+            return
+        run_to_a_clean_end(words, folder, environ)
+        draft = kept.with_suffix(f".{os.getpid()}")
+        shutil.copytree(folder, draft)
+        draft.rename(kept)
+
+
+def _key(words: list[str], folder: Path, environ: dict[str, str]) -> str:
+    files = [
+        (str(path.relative_to(folder)), path.read_bytes() if path.is_file() else None)
+        for path in sorted(folder.rglob("*"))
+    ]
+    return hashlib.sha256(repr((words, files, sorted(environ.items()))).encode()).hexdigest()
 
 
 def run_to_a_clean_end(words: list[str], folder: Path, environ: dict[str, str]) -> None:

@@ -1,9 +1,6 @@
 """Follow a script of `support/jobs/resized` through its sizes, and compare it with an undisturbed run."""
 
 import json
-import os
-import subprocess
-import sys
 from collections import Counter, defaultdict
 from pathlib import Path
 from statistics import fmean
@@ -11,6 +8,7 @@ from statistics import fmean
 import pytest
 
 from support.fleets.agents import wait_for
+from support.fleets.reference_run import run_reference, torchrun_line
 
 SCRIPTS = Path(__file__).parents[1] / "jobs" / "resized"
 SAMPLES = 192
@@ -84,11 +82,8 @@ class ResizedTraining:
         """Each step has the batches, the rate and the loss that it has under torchrun at the full size."""
         reference = ResizedTraining(folder, self.script, *self.command[2:])
         reference.stop_at(int((self.folder / "stop").read_text()))
-        torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
-        words = [*torchrun, f"--nproc-per-node={full_ranks}", *self.command[1:]]
-        environ = {**os.environ, "GRIDCTL_DEMO_STEP_S": "0", "OMP_NUM_THREADS": "1"}
-        done = subprocess.run(words, cwd=folder, env=environ, capture_output=True, text=True, check=False)
-        assert done.returncode == 0, done.stderr
+        words = torchrun_line(full_ranks, self.command[1:])
+        run_reference(words, folder, {"GRIDCTL_DEMO_STEP_S": "0", "OMP_NUM_THREADS": "1"})
         steps, expected = self.steps(), reference.steps()
         assert [_batches(step) for step in steps] == [_batches(step) for step in expected]
         assert [step[0]["rate"] for step in steps] == [step[0]["rate"] for step in expected]

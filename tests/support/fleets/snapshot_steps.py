@@ -1,4 +1,4 @@
-"""Time a kill by a launched job's snapshots."""
+"""Time a kill by a launched job's snapshots, and read the verdict on the steps that it has repeated."""
 
 import re
 from pathlib import Path
@@ -19,3 +19,16 @@ def wait_for_steps_after_a_snapshot(machine: Workstation, training: Training) ->
     begun_step = training.step()
     wait_for("a new snapshot", lambda: newest_step() > begun_step)
     wait_for("steps after it", lambda: training.step() >= newest_step() + 6)
+
+
+def wait_until_it_goes_back(machine: Workstation) -> None:
+    def goes_back() -> bool:
+        ranks = (machine.data("jobs", "train") or {}).get("ranks", [])
+        return bool(ranks) and all(rank["protection"].get("goes_back") for rank in ranks)
+
+    wait_for("no rank votes", goes_back)
+
+
+def judged_recoveries(machine: Workstation) -> list[dict]:
+    runs = (run for run in machine.data("run", "list") if run["identity"] and run["state"] == "done")
+    return [run for run in runs if not run["is_comparing"]]
