@@ -7,6 +7,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from gridagent.wire.heartbeats import Member
 from gridctl.client.api import Client
 from gridctl.client.launched import home_of
 from gridctl.common import shared_files
@@ -14,7 +15,7 @@ from gridctl.common.job_folder import DEFAULT_FOLDER, JOBS, JobFolder
 from gridctl.demo.errors import DemoError
 from gridctl.demo.fleet import START_S, address
 from gridctl.demo.night.fleet import JOB, NODES, OPTIONS, POLICY, NightFleet
-from gridctl.launch.records import Member, members_folder
+from gridctl.launch.records import members_folder
 
 MODULES = {"ddp": "train", "fsdp": "train", "trainer": "train_trainer", "plain": "train_plain"}
 

@@ -19,7 +19,7 @@ from obstore.store import S3Store, from_url
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 
-from gridagent.wire.exits import EXIT_REQUEUE
+from gridagent.job.status import EXIT_REQUEUE
 from support.fleets.agents import wait_for
 from support.fleets.one_line import Launcher, workstation
 from support.services.seaweedfs import BUCKET, seaweedfs

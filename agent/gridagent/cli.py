@@ -17,10 +17,10 @@ from gridagent.common.lifeline import restore_signals
 from gridagent.common.log_level import set_up_agent_log, trace_log
 from gridagent.common.notice import print_notice
 from gridagent.errors import AgentError
+from gridagent.job.view import Cause
 from gridagent.runner import options as restart_options
 from gridagent.runner import quorum_options
-from gridagent.runner.reports import REPORT_TO, note_exit_status
-from gridagent.wire.exits import EXIT_REQUEUE
+from gridagent.runner.reports import IN_POD, note_exit_status
 from gridagent.wire.levels import LIVE, level_of
 from gridagent.wire.preemption import AUTO_RESUME, POOL_JOB
 from gridagent.wire.runner import LAUNCHED, TELLS_FAULTS
@@ -109,6 +109,7 @@ def _parser() -> argparse.ArgumentParser:
         " N nodes beyond its --nnodes",
     )
     execute.add_argument("--as-spare", action="store_true", help=argparse.SUPPRESS)  # from `gridagent pod`
+    execute.add_argument("--pod-channel", type=int, help=argparse.SUPPRESS)  # likewise
     # From `gridctl launch`, which knows that the job has no checkpoint: no controller need be asked.
     execute.add_argument("--fresh", action="store_true", help=argparse.SUPPRESS)
     park = add("park", _park, "Wait as a warm spare until this process is assigned a rank.")
@@ -138,7 +139,7 @@ def _parser() -> argparse.ArgumentParser:
 def _outcome(arguments: argparse.Namespace) -> int:
     from pathlib import Path
 
-    from gridagent.runner.placement.slot import has_completed
+    from gridagent.runner.placement.heartbeat_file import has_completed
 
     return 0 if has_completed(Path()) else int(arguments.status)
 
@@ -167,8 +168,7 @@ def _resumes(arguments: argparse.Namespace, home: Home, job: str) -> bool:
     """Return whether this rank begins from a checkpoint. With --auto-resume, wait until that is known."""
     from gridagent.common.local.environment import resumes_by_itself
     from gridagent.node.exits.starts import announce_start
-    from gridagent.runner.placement.requeue import requeue_if_due
-    from gridagent.runner.resuming import NoAnswer, has_checkpoint
+    from gridagent.runner.resuming import NoAnswer, exit_unstarted, has_checkpoint
     from gridagent.runner.spec import LaunchError, place_in_job, session_environment
 
     if arguments.resume or arguments.fresh or not resumes_by_itself():
@@ -178,10 +178,9 @@ def _resumes(arguments: argparse.Namespace, home: Home, job: str) -> bool:
         return has_checkpoint(home, job, rank)
     except NoAnswer as error:
         print_notice(str(error))
-        requeue_if_due(EXIT_REQUEUE, lambda: 0)
-        sys.exit(EXIT_REQUEUE)
+        exit_unstarted(Cause.NO_RECOVERY)
     except LaunchError as error:
-        if REPORT_TO not in os.environ:  # so that somebody is told
+        if IN_POD not in os.environ:  # so that somebody is told
             announce_start(
                 {**os.environ, **session_environment(home, _config(home), job)}, os.getpid(), str(error)
             )
@@ -193,6 +192,7 @@ def _exec(arguments: argparse.Namespace) -> int:
     from gridagent.inject.gridagent_levels import JOB_ID
     from gridagent.node.users.guest_home import guest_of, home_of_caller
     from gridagent.node.users.names import job_of
+    from gridagent.runner import start
     from gridagent.runner.containers import why_place_is_lost
     from gridagent.runner.placement.command import default_job, starts_launcher
     from gridagent.runner.relay import why_sigterm_is_lost
@@ -227,67 +227,39 @@ def _exec(arguments: argparse.Namespace) -> int:
     if restarts:
         return _run_with_restarts(home, config, job, restarts, arguments)
     if arguments.spares is not None:
-        from gridagent.runner.placement.slot import Slot
-
-        rank_args = [] if arguments.as_spare else [*exec_args, "--", *argv]
-        return Slot(home, config, job, arguments.spares, rank_args, argv).run()
-    return _run_rank(home, config, job, argv, resumes=_resumes(arguments, home, job))
-
-
-def _run_rank(home: Home, config: AgentConfig, job: str, argv: list[str], *, resumes: bool) -> int:
-    from gridagent.common.local.environment import resumes_by_itself
-    from gridagent.node.exits.starts import announce_start
-    from gridagent.node.output.capture import capture, label
-    from gridagent.runner import hook
-    from gridagent.runner.placement.detect import SUPERVISED, launcher_name
-    from gridagent.runner.spec import LaunchError, place_in_job, register
-
-    has_peers = place_in_job()[1] > 1 or resumes_by_itself()  # alone too, somebody must requeue it
-    supervised = has_peers and "GRIDAGENT_SLOT" not in os.environ and launcher_name(os.environ)
-    if supervised:
-        os.environ[SUPERVISED] = supervised
-    capture(home.socket)
-    environment = register(home, config, job, argv)
-    label(job, place_in_job()[0])
-    if resumes:
-        environment["GRIDAGENT_RESUME"] = "1"
-    wrapper = hook.wrapper_of(argv, config.env_allow)
-    if wrapper or not hook.is_own_python(argv[0]) or environment.get("GRIDAGENT_AUTO") == "1":
-        environment = hook.for_rank(environment, wrapper)
-    has_node_pid = REPORT_TO not in os.environ
-    if has_node_pid and not supervised:
-        announce_start(environment, os.getpid())
+        is_rank = not arguments.as_spare and start.leave_out_spares(arguments.spares)
+        return start.in_slot(home, config, job, [*exec_args, "--", *argv] if is_rank else [], argv)
+    if arguments.as_spare:
+        return start.in_pod(home, arguments.pod_channel, None)
+    environment = start.prepare_rank(home, config, job, argv, resumes=_resumes(arguments, home, job))
     if not _agent_is_listening(home):
         print_notice(f"no agent is running in {home.root}: ranks here cannot move until one starts")
-    try:
-        return _run(argv, environment, home if supervised else None)
-    except LaunchError as error:
-        if has_node_pid:
-            announce_start(environment, os.getpid(), str(error))
-        raise
+    if arguments.pod_channel is not None:
+        return start.in_pod(home, arguments.pod_channel, (argv, environment))
+    return start.under_launcher(home, argv, environment)
 
 
 def _run_launcher(argv: list[str], exec_args: list[str], spares: int | None) -> int:
     """Become torchrun or `accelerate launch`; as one of srun's tasks for spares, run those instead."""
     from gridagent.runner.placement.spare_nodes import run_all, split_tasks
+    from gridagent.runner.start import become
 
     os.environ.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", "600")  # or it kills ranks that are saving
     (command, variables), *_ = lines = split_tasks(argv, exec_args, spares, os.environ)
-    return run_all(lines, os.environ) if variables else _run(command, dict(os.environ))
+    return run_all(lines, os.environ) if variables else become(command, dict(os.environ))
 
 
 def _run_with_restarts(
     home: Home, config: AgentConfig, job: str, options: restart_options.Options, arguments: argparse.Namespace
 ) -> int:
     from gridagent.node.output.capture import capture
-    from gridagent.runner.main import Runner
+    from gridagent.runner import start
     from gridagent.runner.placement.place import local_world_size
-    from gridagent.runner.placement.slot import leave_out_spares
     from gridagent.runner.spec import place_in_job
     from gridagent.wire.runner import RunnerStatus
 
     place_in_job(or_alone=True)
-    is_rank = leave_out_spares(arguments.spares) if arguments.spares else not arguments.as_spare
+    is_rank = start.leave_out_spares(arguments.spares) if arguments.spares else not arguments.as_spare
     rank, world_size, local_rank = place_in_job()
     restart_options.fix_sizes(os.environ, local_world_size(os.environ))
     if LAUNCHED not in os.environ and not _agent_is_listening(home):  # that launcher watches its agent
@@ -295,12 +267,13 @@ def _run_with_restarts(
     resumes = _resumes(arguments, home, job) if is_rank else arguments.resume
     status = RunnerStatus(job, world_size, "idle", local_rank=local_rank, resumes=resumes)
     capture(home.socket)
-    return Runner(home, config, arguments.argv, options, status).run(rank if is_rank else -1)
+    return start.with_restarts(home, config, arguments.argv, options, status, rank if is_rank else -1)
 
 
 def _pod(arguments: argparse.Namespace) -> int:
     from dataclasses import replace
 
+    from gridagent.common.clock import SystemClock
     from gridagent.node.users.guest_home import guest_of, home_of_caller
     from gridagent.node.users.names import job_of
     from gridagent.runner.placement.command import starts_launcher
@@ -308,9 +281,9 @@ def _pod(arguments: argparse.Namespace) -> int:
     from gridagent.runner.placement.pod.main import PodLauncher, count_ranks
 
     restarts = _apply_options(arguments)
-    if launcher := " ".join(starts_launcher(arguments.argv)):
+    if other := " ".join(starts_launcher(arguments.argv)):
         raise AgentError(
-            f"`gridagent pod` takes the place of {launcher}: use `gridagent pod --pods N --ranks-per-pod N --"
+            f"`gridagent pod` takes the place of {other}: use `gridagent pod --pods N --ranks-per-pod N --"
             " python SCRIPT ARGS`"
         )
     ranks = count_ranks(arguments.ranks_per_pod or os.environ.get("PET_NPROC_PER_NODE", "auto"))
@@ -326,29 +299,15 @@ def _pod(arguments: argparse.Namespace) -> int:
         options.append("--resume")
     if arguments.auto:
         options.append("--framework")
-    return PodLauncher(home, layout, ["exec", *options, "--", *arguments.argv]).run(restarts=bool(restarts))
+    launcher = PodLauncher(home, layout, ["exec", *options, "--", *arguments.argv], SystemClock())
+    return launcher.run(restarts=bool(restarts))
 
 
 def _config(home: Home) -> AgentConfig:
     """Return the settings for a training process. A pod has its own address, and cannot see agent.toml."""
-    if REPORT_TO in os.environ:
+    if IN_POD in os.environ:
         return AgentConfig(node=os.environ["POD_NAME"], listen=f"{os.environ['POD_IP']}:0")
     return home.config()
-
-
-def _run(command: list[str], environment: dict[str, str], supervise_in: Home | None = None) -> int:
-    """Replace this process with the command or, with `supervise_in`, run it as a supervised child."""
-    from gridagent.runner.spec import LaunchError
-
-    trace_log.info("starting %s, %s", command[0], "supervised" if supervise_in else "in this process")
-    try:
-        if supervise_in is None:
-            os.execvpe(command[0], command, environment)
-        from gridagent.runner.placement.supervisor import Supervisor
-
-        return Supervisor(environment, supervise_in.launch).run(command, supervise_in.root)
-    except OSError as error:
-        raise LaunchError(f"cannot run {command[0]}: {error.strerror}") from error
 
 
 def _park(arguments: argparse.Namespace) -> int:
@@ -374,7 +333,7 @@ def _park(arguments: argparse.Namespace) -> int:
         if _agent_is_listening(home)
         else f"waiting for `gridagent serve --home {home.root}`"
     )
-    place = "in pod" if REPORT_TO in os.environ else "on node"
+    place = "in pod" if IN_POD in os.environ else "on node"
     if TELLS_FAULTS not in os.environ:  # the launcher names its spares, and has one line for a fault
         print_notice(f"spare {place} {config.node}, {activity}")
     os.environ["GRIDAGENT_ROLE"] = "spare"

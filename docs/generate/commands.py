@@ -11,7 +11,7 @@ import typer.main
 from source import table
 
 from gridagent import cli as agent
-from gridagent.wire.exits import EXIT_LEFT, EXIT_REQUEUE
+from gridagent.job.status import EXIT_LEFT, EXIT_REQUEUE
 from gridctl.cli.app import root
 from gridctl.cli.exits import MEANINGS
 from gridctl.model.filter import parser

@@ -79,7 +79,7 @@ A script may read these. Do not set them.
 | `GRIDAGENT_BORROWED` | The order to a runner that was started on a borrowed spare. |
 | `GRIDAGENT_REHEARSAL` | The folder of a rehearsal, in its processes. |
 | `GRIDAGENT_OUTPUT_SOCKET` | Where a process finds the recorder of its output. |
-| `GRIDAGENT_POD_SOCKET` | Where a rank reports to its `gridagent pod`. |
+| `GRIDAGENT_IN_POD` | Marks the processes below `gridagent pod`. |
 | `GRIDAGENT_RUNNER_SOCKET` | Where a process reports to the runner that restarts it. |
 | `GRIDAGENT_HOOK` | The settings of the hook that runs in each Python below a rank's command. |
 | `GRIDAGENT_TASK` | By which a task or the agent knows a process that it has started through a wrapper. |

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import msgspec
 
-from gridagent.wire.exits import EXIT_REQUEUE
+from gridagent.job.status import EXIT_REQUEUE
 from gridctl.client import launched, printed_progress
 from gridctl.common import job_losses, job_progress, shared_files, shell_words
 from gridctl.common.job_folder import JOBS, LEADER_SILENT_S, STALE_S, Ending, JobFolder, StopRequest, jobs_in

@@ -16,7 +16,6 @@ jobs/NAME/terms/N             a `Term`; the launcher that created the highest on
 import hashlib
 import os
 import shutil
-import signal
 import sys
 import tempfile
 from dataclasses import dataclass
@@ -24,7 +23,7 @@ from pathlib import Path
 
 import msgspec
 
-from gridagent.wire.exits import EXIT_REQUEUE
+from gridagent.job.status import can_be_continued
 from gridagent.wire.rulings import Ruling
 from gridctl.common import shared_files
 
@@ -36,8 +35,6 @@ PARTS = "parts"
 BEAT_S, LEADER_SILENT_S = 1.0, 6.0
 #: A heartbeat of this age is over, even by a clock that is set badly.
 STALE_S = 300.0
-#: The status of a job that a person has stopped. Unlike 75, it makes no scheduler start the job again.
-EXIT_STOPPED = 128 + signal.SIGTERM
 #: Checkpoints take at most this share of the free space unasked. A home's quota does not show in that.
 _FREE_SHARE, _HOME_BYTES = 0.25, 50 * 10**9
 
@@ -96,7 +93,7 @@ class Ending(msgspec.Struct, frozen=True, kw_only=True):
             return f"has stopped with status {self.status}, and everything is kept"
         if self.has_diverged and not self.status:
             return "has run to its end"
-        if self.status in (EXIT_REQUEUE, EXIT_STOPPED, 128 + signal.SIGINT):
+        if can_be_continued(self.status):
             return f"has stopped with status {self.status}, and the same line continues it"
         return f"has ended with status {self.status}" if self.status else "has finished"
 

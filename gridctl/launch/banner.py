@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from gridagent.common.plural import plural
-from gridagent.wire.exits import EXIT_LEFT
+from gridagent.job.status import EXIT_LEFT
 from gridagent.wire.levels import LIVE, RESTART, LevelStatus, Lowering
 from gridctl.common.job_folder import Ending
 from gridctl.common.sealing import SECRET

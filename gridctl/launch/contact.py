@@ -3,12 +3,10 @@
 import math
 from typing import Protocol
 
+from gridagent.wire.heartbeats import Member
 from gridctl.common import shared_files
 from gridctl.common.job_folder import Ending, JobFolder, Term
-from gridctl.launch.records import Member, Seat, members_folder
-
-#: By then some node has taken over from the bucket, unless that or this node is cut off.
-NO_HOST_S = 180.0
+from gridctl.launch.records import Seat, members_folder
 
 
 class Contact(Protocol):

@@ -3,13 +3,13 @@
 from collections.abc import Collection
 from pathlib import Path
 
+from gridagent.job.timeouts import NODE_LOST_S
+from gridagent.wire.heartbeats import Member
 from gridctl.common import shared_files
 from gridctl.common.job_folder import BEAT_S
 from gridctl.launch.election import Silence
-from gridctl.launch.records import Member, Start
+from gridctl.launch.records import Start
 
-#: A node whose heartbeat stands still for this long counts as lost.
-LOST_S = 15.0
 #: A heartbeat is fresh for so many of the leader's looks.
 _FRESH_LOOKS = 3
 #: A signal for the whole job has reached every node within so many of its heartbeats.
@@ -33,7 +33,7 @@ class Heartbeats:
         self._own = own
         self._lost_before = lost
         self._period_s = period_s
-        self._lost_s = LOST_S + 2 * (period_s - BEAT_S)
+        self._lost_s = NODE_LOST_S + 2 * (period_s - BEAT_S)
         self._silences: dict[str, Silence] = {}
         self._at_failure: dict[str, Member] = {}  #: the heartbeats as they were when a failure first showed
         self._at_signal: dict[str, dict[str, Member]] = {}  #: likewise, by the node that has got a signal

@@ -15,11 +15,12 @@ from pathlib import Path
 import msgspec
 
 from gridagent.common.redact import redacted_argv, resembles_secret
+from gridagent.wire.heartbeats import Member
 from gridctl.common import shared_files
 from gridctl.common.job_folder import BEAT_S, JOBS, LEADER_SILENT_S, STALE_S, JobFolder, jobs_in
 from gridctl.errors import UsageError
 from gridctl.launch.notices import LaunchFailed
-from gridctl.launch.records import JobRecord, Member, Start, last_start, members_folder
+from gridctl.launch.records import JobRecord, Start, last_start, members_folder
 from gridctl.launch.request import Place
 from gridctl.launch.script import Script
 

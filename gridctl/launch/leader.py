@@ -9,28 +9,28 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
+from gridagent.job import ending as end_rules
+from gridagent.job.decide import decide
+from gridagent.job.status import EXIT_INTERRUPTED, EXIT_REQUEUE, EXIT_STOPPED, can_be_continued
+from gridagent.job.timeouts import BATCH_NODE_LOST_S
+from gridagent.job.view import JobView, LostBatchNode, Nodes
 from gridagent.runner.placement import requeue
-from gridagent.wire.exits import EXIT_REQUEUE
-from gridagent.wire.rulings import Ground
+from gridagent.wire.heartbeats import Member, RunnerExit, Stop
 from gridctl.common import job_losses, shared_files
-from gridctl.common.job_folder import BEAT_S, EXIT_STOPPED, Ending, JobFolder, StopRequest, Term
-from gridctl.launch import banner, jobs, settings, verdicts
+from gridctl.common.job_folder import BEAT_S, Ending, JobFolder, StopRequest, Term
+from gridctl.launch import banner, jobs, settings
 from gridctl.launch.election import Silence
 from gridctl.launch.gathering import Launch
 from gridctl.launch.heartbeats import Heartbeats
 from gridctl.launch.notices import any_problem, say
 from gridctl.launch.own_controller import OwnController
-from gridctl.launch.records import JobRecord, Member, RunnerExit, Seat, Start, Stop, members_folder
+from gridctl.launch.records import JobRecord, Seat, Start, members_folder
 from gridctl.launch.reporter import LastSave, Reporter
 from gridctl.launch.space import SpaceCheck
 from gridctl.launch.waiting_room import WaitingRoom, node_name
 from gridctl.model.fleet import join_names
 from gridctl.model.recovery.remarks import Remarks
 
-#: So long after a node's loss, a controller that had seen it has sent the others their rosters.
-_FIRST_ROSTER_S = 30.0
-#: Slurm's batch node may only be cut off for a moment. Its ranks get time to recover, and to save.
-_BATCH_LOST_S, _BATCH_RECOVERY_S = 30.0, 150.0
 #: A leader that reaches less than half of the live nodes for this long lets another lead.
 _CUT_OFF_S = 8.0
 #: After so many heartbeats without a signal, a node is taken to have no part in another's notice.
@@ -127,11 +127,14 @@ class Leader:
             self._recovered = set(lost)
         if not unprotected:
             self._replaced = set(lost)
-        if self.stop and not all(verdicts.binds(self.stop, member) for member in live):
+        if self.stop and not all(end_rules.binds(self.stop, member) for member in live):
             self.stop = None  # a node that was taken for lost is back, and trains
-        if self.stop is None and (stop := self._why_stop(live, unprotected)):
-            self.stop = replace(stop, unheard=stop.unheard or lost)
-        is_ending = bool(self.stop) or verdicts.is_ending(self._beats.fresh)
+        are_done = bool(live) and all(member.is_done for member in live)
+        if self.stop is None or are_done:
+            view = JobView(ordered=self.stop, nodes=self._nodes(live, is_protected=not unprotected))
+            if stop := decide(view, time.monotonic()).stop:
+                self.stop = replace(stop, unheard=stop.unheard or lost)
+        is_ending = bool(self.stop) or end_rules.is_ending(self._beats.fresh)
         if not is_ending:
             self._announce_lost_spares()
             self._announce_edits()
@@ -150,8 +153,8 @@ class Leader:
             stop=(self.stop.status, self.stop.why) if self.stop else None,
             ruling=self.stop.ruling if self.stop else None,
         )
-        if live and all(member.is_done for member in live):
-            self._conclude(live)
+        if are_done and self.stop:
+            self._conclude(live, self.stop)
         elif not is_ending:
             self._seat_late_nodes(live)
 
@@ -224,35 +227,34 @@ class Leader:
 
     # -------------------------------------------------------------------------------------------- the end
 
-    def _why_stop(self, live: list[Member], unprotected: str) -> Stop | None:
+    def _nodes(self, live: list[Member], *, is_protected: bool) -> Nodes:
+        beats = self._beats
         # In a site's fleet, borrowed spares may have the ranks.
         has_ranks = self._start.in_site_fleet or any(m.busy for m in live) or self._has_unheard_ranks()
-        stop = verdicts.why_stop(
-            live,
-            [member for member in self._beats.gone if member.name not in self._replaced],
+        has_controller = bool(self._controller and self._controller.url)
+        request = self._stop_request()
+        return Nodes(
+            live=live,
             world_size=sum(self._start.ranks) or self._launch.world_size,
-            unprotected=unprotected,
+            unreplaced=[member for member in beats.gone if member.name not in self._replaced],
+            lost=[(member, beats.silent_s(member.name)) for member in beats.gone if has_controller],
+            is_protected=is_protected,
             without_ranks_s=self._without_ranks.observe(time.monotonic() if has_ranks else None),
-            may_lack_node=self._beats.is_any_unheard_since_failure,
+            may_lack_node=beats.is_any_unheard_since_failure,
+            stop_request=request.text if request else "",
+            host=self._start.host,
+            told_alone=beats.told_alone(_NOTICE_BEATS),
+            nodes_min=self._nodes_min(),
+            batch_node=self._batch_node_view(),
         )
-        if not (stop and stop.status == 0) and (request := self._stop_request()):
-            return Stop(EXIT_STOPPED, request.text)
-        if any(member.signal and member.name == self._start.host for member in live):
-            stop = stop or self._why_host_stops(live)
-        stop = stop or self._why_notice_stops(live)
-        return stop or self._why_never_protected(live) or self._why_batch_node_stops(live)
 
-    def _why_notice_stops(self, live: list[Member]) -> Stop | None:
-        """Kubernetes replaces a pod, and a site's fleet may lend a spare."""
+    def _nodes_min(self) -> int:
+        """Kubernetes replaces a pod that is told to end, and a site's fleet may lend a spare."""
         place = self._launch.place
-        if (
-            place.started_by.replaces_launchers
-            or self._start.in_site_fleet
-            or not self._reporter.saves_at_stop
-        ):
-            return None
-        nodes_min = place.sizes.nodes_min if place.sizes else place.nodes
-        return verdicts.why_notice_stops(live, self._beats.told_alone(_NOTICE_BEATS), nodes_min)
+        may_get_node = place.started_by.replaces_launchers or self._start.in_site_fleet
+        if may_get_node or not self._reporter.saves_at_stop:
+            return 0
+        return place.sizes.nodes_min if place.sizes else place.nodes
 
     def _has_unheard_ranks(self) -> bool:
         """Return whether a node with ranks has lost the folder, but is still heard over the network."""
@@ -264,18 +266,6 @@ class Leader:
             return self._job.stop_request(self._seat.start)
         return None
 
-    def _why_host_stops(self, live: list[Member]) -> Stop | None:
-        """The job cannot outlive its host, so the others save and end with it."""
-        if all(member.signal or member.is_done for member in live):
-            return None
-        return Stop(EXIT_REQUEUE, f"{self._start.host}, which keeps its folder, was told to end")
-
-    def _why_never_protected(self, live: list[Member]) -> Stop | None:
-        if not (self._controller and self._controller.url):
-            return None
-        lost = [m for m in self._beats.gone if self._beats.silent_s(m.name) > _FIRST_ROSTER_S]
-        return verdicts.why_never_protected(live, lost)
-
     def _lost_batch_node(self) -> Member | None:
         """Return the node that ran the batch script, if it is lost. srun and the job's log went with it."""
         lost = [member for member in self._beats.gone if not member.has_left]
@@ -284,37 +274,34 @@ class Leader:
         self._batch_host = self._batch_host or requeue.batch_host()
         return next((member for member in lost if member.slurm_node == self._batch_host != ""), None)
 
-    def _why_batch_node_stops(self, live: list[Member]) -> Stop | None:
+    def _batch_node_view(self) -> LostBatchNode | None:
         member = self._lost_batch_node()
-        if member is None or (silent_s := self._beats.silent_s(member.name)) < _BATCH_LOST_S:
-            return None
-        if member.name in self.record.finished:
-            return None
-        is_blocked = verdicts.is_blocked(live)
-        if (controller := self._controller) and controller.url:
-            if member.name in controller.heard_nodes():
-                return None  # it has only lost the folder
-            can_save = self._launch.script.framework and silent_s < _BATCH_RECOVERY_S
-            if can_save and controller.is_recovering(self._job.name):
-                return None
-            is_blocked = is_blocked or not controller.may_train_on(self._job.name, member.name)
-        elif silent_s < _BATCH_RECOVERY_S:
-            return None
-        why = f"{member.name} is lost, which ran the batch script"
-        return verdicts.stop_for(EXIT_REQUEUE, Ground.UNHEARD, why, is_blocked=is_blocked)
+        if member is None or (silent_s := self._beats.silent_s(member.name)) < BATCH_NODE_LOST_S:
+            return None  # too early to trouble the controller
+        has_finished = member.name in self.record.finished
+        controller = self._controller
+        if has_finished or not (controller and controller.url):
+            return LostBatchNode(
+                name=member.name, silent_s=silent_s, has_finished=has_finished, has_controller=False
+            )
+        return LostBatchNode(
+            name=member.name,
+            silent_s=silent_s,
+            is_heard=member.name in controller.heard_nodes(),
+            may_yet_save=bool(self._launch.script.framework) and controller.is_recovering(self._job.name),
+            may_train=controller.may_train_on(self._job.name, member.name),
+        )
 
-    def _conclude(self, live: list[Member]) -> None:
+    def _conclude(self, live: list[Member], stop: Stop) -> None:
         """All runners have exited. End the controller, requeue if that is due, and tell the others."""
         exits = [one for member in live for one in member.exits]
-        status = self.stop.status if self.stop else verdicts.status_of(exits)
+        status = stop.status
         loss = self._record_loss() if status else ""
-        why = (self.stop.why if self.stop else "") or (loss if status == EXIT_REQUEUE else "")
-        advice = verdicts.advice_of(exits) if status == EXIT_REQUEUE else ""
+        why = stop.why or (loss if status == EXIT_REQUEUE else "")
+        advice = end_rules.advice_of(exits) if status == EXIT_REQUEUE else ""
         why = advice or why
-        request = self._stop_request() if status else None
-        if request:  # also if a preemption came first, whose requeue would undo the person's stop
-            status, why, advice = EXIT_STOPPED, request.text, ""
-        elif status == 128 + signal.SIGINT and any(member.signal == signal.SIGINT for member in live):
+        was_asked_to_stop = status == EXIT_STOPPED and self._stop_request() is not None
+        if status == EXIT_INTERRUPTED and any(member.signal == signal.SIGINT for member in live):
             with contextlib.suppress(OSError):  # the controller journals it as it does `gridctl jobs stop`
                 shared_files.claim(self._job.stop_file(self._seat.start), StopRequest("a person", "Ctrl-C"))
         digest, states, save = self._close_controller(status)
@@ -333,7 +320,7 @@ class Leader:
             needs_person=bool(advice),
         )
         # With the batch script gone, only another start can end the Slurm job. It finds the job finished.
-        may_requeue = self._launch.place.started_by.can_requeue and not (request or advice)
+        may_requeue = self._launch.place.started_by.can_requeue and not (was_asked_to_stop or advice)
         if may_requeue and (status == EXIT_REQUEUE or self._lost_batch_node()):
             if self._launch.place.shares_log:  # srun passes nothing on after a requeue
                 say(*banner.last_lines(self._job.name, ending))
@@ -359,8 +346,8 @@ class Leader:
         self._reporter.report(is_last=True, was_stopped=bool(status))
         states = controller.node_states()
         save = LastSave()
-        if status in (EXIT_REQUEUE, EXIT_STOPPED, 128 + signal.SIGINT):
-            is_by_ctrl_c = status == 128 + signal.SIGINT and not self._launch.script.framework
+        if can_be_continued(status):
+            is_by_ctrl_c = status == EXIT_INTERRUPTED and not self._launch.script.framework
             save = self._reporter.last_save(expected_save=is_by_ctrl_c)
         if status == 0 and jobs.has_checkpoint(self._job):
             controller.keep_newest_checkpoint(self._job.name)

@@ -14,10 +14,10 @@ from pathlib import Path
 from gridagent.common.local.gpu_check import why_unmonitored
 from gridagent.common.local.names import job_name_error
 from gridagent.errors import AgentError
+from gridagent.job.status import EXIT_REQUEUE
 from gridagent.runner import options as restart_options
 from gridagent.runner.containers import why_place_is_lost
 from gridagent.runner.relay import why_sigterm_is_lost
-from gridagent.wire.exits import EXIT_REQUEUE
 from gridagent.wire.levels import CHECKPOINT, LEVELS, LIVE, SESSION
 from gridagent.wire.runner import USES_ALL_RESTARTS
 from gridctl.common.job_folder import Ending

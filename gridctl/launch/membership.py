@@ -10,22 +10,20 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from gridagent.wire.exits import EXIT_REQUEUE
-from gridagent.wire.rulings import Ground
+from gridagent.job.decide import decide
+from gridagent.job.ending import accepts, binds
+from gridagent.job.view import JobView, SilentHost
+from gridagent.wire.heartbeats import Member, Stop
 from gridagent.wire.runner import FolderNews
 from gridctl.common.job_folder import BEAT_S, Ending, JobFolder, Term
-from gridctl.launch import verdicts
-from gridctl.launch.contact import NO_HOST_S, Contact
+from gridctl.launch.contact import Contact
 from gridctl.launch.election import Election, Silence, turn_of
-from gridctl.launch.heartbeats import LOST_S
 from gridctl.launch.leader import Leader
 from gridctl.launch.notices import HostHasProblem, any_problem, say
-from gridctl.launch.records import Member, Seat, Start, Stop
+from gridctl.launch.records import Seat, Start
 
 _EAGER_PAUSE_S = 0.1
 _LEAVE_S = 20.0
-#: A node without ranks cannot see whether the job trains on.
-_HOST_LOST_FOR_SPARE_S = 45.0
 #: A leader that has given way because it was cut off does not do so again for this long.
 _GIVE_WAY_AGAIN_S = 600.0
 
@@ -137,14 +135,16 @@ class Membership:
         silent_s = self._unreached.observe((self.heard_s, self._host_answers))
         # After a suspension the ranks look blocked for a moment, and the host may have come back meanwhile.
         is_steady = self._blocked.observe(self._own.is_blocked) > 2 * BEAT_S
-        patience_s = LOST_S if self._own.busy else _HOST_LOST_FOR_SPARE_S
-        if self._start.bucket:
-            patience_s = NO_HOST_S
-        if self._start.shares_folder or self._contact.may_lead or silent_s < patience_s or self.has_lost_host:
+        if self._start.shares_folder or self._contact.may_lead or self.has_lost_host:
             return
-        why = f"it has lost {self._start.host or 'the node'}, which kept its folder"
-        is_blocked = self._own.is_blocked and is_steady
-        if stop := verdicts.stop_for(EXIT_REQUEUE, Ground.UNHEARD, why, is_blocked=is_blocked):
+        host = SilentHost(
+            name=self._start.host,
+            silent_s=silent_s,
+            has_bucket=bool(self._start.bucket),
+            has_ranks=bool(self._own.busy),
+            is_blocked=self._own.is_blocked and is_steady,
+        )
+        if stop := decide(JobView(host=host), time.monotonic()).stop:
             self.has_lost_host = True
             self.stop = self.stop or stop
             self._on_news()
@@ -177,7 +177,12 @@ class Membership:
             if record != before:
                 self.heard_s = time.monotonic()
             self._note_folder_news(record, min(began_s, contact.confirmed_s))
-            if ending is None and record.status is not None and self._accepts(record.status):
+            is_stopping = self.stop is not None
+            if (
+                not ending
+                and record.status is not None
+                and accepts(record.status, self._own, is_stopping=is_stopping)
+            ):
                 # The disk may have had no room for more than the status.
                 ending = contact.ending() or Ending(status=record.status)
         self.ending = (self._leader.ending if self._leader else None) or ending
@@ -208,12 +213,7 @@ class Membership:
 
     def _order_in(self, record: Term) -> Stop | None:
         stop = Stop(*record.stop, record.ruling, record.lost) if record.stop else None
-        return stop if stop and verdicts.binds(stop, self._own) else None
-
-    def _accepts(self, status: int) -> bool:
-        """Return whether the end that a leader has announced holds here. It may not have heard this node."""
-        is_over = self._own.is_blocked or bool(self.stop or self._own.signal) or status == 0
-        return verdicts.stop_for(status, Ground.UNHEARD, "the job has ended", is_blocked=is_over) is not None
+        return stop if stop and binds(stop, self._own) else None
 
     def _follow_election(self, *, is_last: bool) -> None:
         election = self._election

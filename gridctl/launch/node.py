@@ -9,13 +9,16 @@ import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from gridagent.job.decide import decide
+from gridagent.job.status import EXIT_INTERRUPTED, EXIT_REQUEUE, EXIT_STOPPED
+from gridagent.job.view import JobView, OwnNode
 from gridagent.runner.relay import NOTICES, Witness
 from gridagent.runner.tree import descendants
-from gridagent.wire.exits import EXIT_LEFT, EXIT_REQUEUE
+from gridagent.wire.heartbeats import Member
 from gridagent.wire.levels import RESTART
 from gridctl.common.bucket_output import BucketOutput
-from gridctl.common.job_folder import EXIT_STOPPED, Ending, JobFolder
-from gridctl.launch import banner, levels, parts, verdicts
+from gridctl.common.job_folder import Ending, JobFolder
+from gridctl.launch import banner, levels, parts
 from gridctl.launch.bucket_saves import BucketSaves
 from gridctl.launch.contact import Contact
 from gridctl.launch.election import Silence
@@ -29,15 +32,13 @@ from gridctl.launch.output_copy import OutputCopy
 from gridctl.launch.own_controller import OwnController
 from gridctl.launch.own_ranks import OwnRanks, pass_error_on
 from gridctl.launch.processes import Signals, end_descendants, left_by_ranks
-from gridctl.launch.records import Member, Seat, Start
+from gridctl.launch.records import Seat, Start
 from gridctl.launch.runners import Runners
 from gridctl.launch.scratch import Scratch
 from gridctl.launch.store import hosted_store
 
 #: After Ctrl-C, ranks get as long as under torchrun. After SIGTERM they may be writing a checkpoint.
 _INTERRUPTED_S, _TERMINATED_S = 30.0, 660.0
-#: A node whose runners have exited does not wait longer for a leader that is not heard.
-_LEADERLESS_S = 45.0
 _TICK_S, _EAGER_TICK_S = 1.0, 0.05
 
 log = logging.getLogger("gridctl.launch")
@@ -277,7 +278,7 @@ class Node:
     def _wait_for_save(self, membership: Membership) -> None:
         """Give ranks that save after a Ctrl-C, on this node or on another, the time that SIGTERM gives."""
         is_here = self._signals.ending == signal.SIGINT
-        is_elsewhere = membership.stop is not None and membership.stop.status == 128 + signal.SIGINT
+        is_elsewhere = membership.stop is not None and membership.stop.status == EXIT_INTERRUPTED
         if self._is_saving or not (self._runners.is_saving and (is_here or is_elsewhere)):
             return
         self._is_saving = True
@@ -317,22 +318,17 @@ class Node:
 
     def _ending(self, membership: Membership, own: Member) -> Ending | None:
         """Return how this launcher exits; None while it must stay."""
-        name = self._seat.node
         if membership.ending:
             return membership.ending
         if not own.is_done:
             return None
-        if membership.is_superseded:
-            return Ending(status=EXIT_LEFT, why=f"the job has started again without {name}", speaker=name)
-        if membership.has_lost_host and membership.stop:
-            has_finished = bool(own.exits) and all(one.has_finished for one in own.exits)
-            return Ending(
-                status=0 if has_finished else membership.stop.status, why=membership.stop.why, speaker=name
-            )
-        if own.signal and membership.is_told_alone:
-            return Ending(status=EXIT_LEFT, why=f"{name} was told to end, and leaves the job", speaker=name)
-        if self._leaderless.observe(membership.heard_s) > _LEADERLESS_S:
-            why = f"no leader can be heard in {self._job.path}, so this is the status of {name} alone"
-            status = own.stop.status if own.stop else verdicts.status_of(own.exits)
-            return Ending(status=status, why=why, speaker=name)
-        return None
+        node = OwnNode(
+            member=own,
+            folder=str(self._job.path),
+            is_superseded=membership.is_superseded,
+            is_told_alone=membership.is_told_alone,
+            lost_host=membership.stop if membership.has_lost_host else None,
+            leaderless_s=self._leaderless.observe(membership.heard_s),
+        )
+        decision = decide(JobView(own_node=node), time.monotonic())
+        return Ending(status=decision.status, why=decision.why, speaker=own.name) if decision.is_end else None

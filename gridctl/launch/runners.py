@@ -9,7 +9,9 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
+from gridagent.job.status import shell_status
 from gridagent.runner.relay import NOTICES
+from gridagent.wire.heartbeats import RunnerExit
 from gridagent.wire.levels import LevelStatus
 from gridagent.wire.runner import (
     CONTINUED,
@@ -29,7 +31,7 @@ from gridagent.wire.runner import (
 )
 from gridctl.launch.notices import say
 from gridctl.launch.own_ranks import OwnRanks
-from gridctl.launch.records import RunnerExit, Start
+from gridctl.launch.records import Start
 
 #: How often the runner of one GPU is started again after it was killed.
 _REPLACEMENTS_MAX = 3
@@ -238,12 +240,11 @@ class Runners:
                 self.cut_short_attempt = self.attempt
             if status < 0 and not runner.was_signalled and self._replace(local_rank, runner, -status):
                 continue
-            shell_status = 128 - status if status < 0 else status
             has_finished, never_started = runner.state == "finished", not (runner.state or runner.is_spare)
             is_news = not any(one.end for one in self.exits)  # one in each heartbeat is enough
             self.exits.append(
                 RunnerExit(
-                    shell_status,
+                    shell_status(status),
                     has_finished,
                     runner.was_signalled,
                     never_started,

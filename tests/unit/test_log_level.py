@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from gridagent.common.local.environment import carried_variables, variable_digests
-from gridagent.runner.failure import describe
+from gridagent.runner.restarts.failure import describe
 from gridctl.common.skipping import skip_if_refused
 from gridctl.errors import ConfigError, Refused
 

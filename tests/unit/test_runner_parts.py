@@ -16,13 +16,14 @@ from gridagent.errors import AgentError
 from gridagent.inject.gridagent_collectives import is_waiting
 from gridagent.inject.gridagent_levels.script_checkpoints import is_checkpoint
 from gridagent.inject.gridagent_warm import leading_imports
-from gridagent.runner import failure, options
-from gridagent.runner.activity import Monitor
-from gridagent.runner.checkpoints import CheckpointWatch
+from gridagent.runner import options
 from gridagent.runner.child import Child
 from gridagent.runner.children import Children
 from gridagent.runner.output import last_iteration
 from gridagent.runner.placement import place
+from gridagent.runner.restarts import failure
+from gridagent.runner.restarts.activity import Monitor
+from gridagent.runner.restarts.checkpoints import CheckpointWatch
 from gridagent.runner.tree import Tree
 from gridagent.wire.levels import LevelReport
 from gridctl.demo.fleet import free_port

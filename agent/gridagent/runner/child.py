@@ -1,6 +1,7 @@
 """A process below a runner: a rank, a spare, or a Python that is kept warm to become either."""
 
 import contextlib
+import enum
 import json
 import os
 import secrets
@@ -15,15 +16,14 @@ from gridagent.common.script import is_direct, script_args
 from gridagent.inject.gridagent_hook import HOOK
 from gridagent.inject.gridagent_levels import END_SIGNAL
 from gridagent.node.exits.process import catches
-from gridagent.node.exits.stacks import main_thread, stacks_of
+from gridagent.node.exits.stacks import file_of, main_thread, stacks_of
 from gridagent.node.output.capture import open_channels
 from gridagent.runner.hook import SITE
 from gridagent.runner.output import Output, Writer
 from gridagent.runner.placement.place import is_place, is_read_late
 from gridagent.runner.relay import Relay
 from gridagent.runner.reports import RUNNER_SOCKET, Inbox, RankReport
-from gridagent.runner.task import die_with
-from gridagent.runner.tree import Process, Tree, oom_kills, read_process
+from gridagent.runner.tree import Process, Tree, die_with, oom_kills, read_process
 from gridagent.wire.levels import LevelReport
 from gridagent.wire.runner import Awaited, Split, Stack
 
@@ -31,6 +31,16 @@ _STACKS_MAX = 64
 _FRAMES_MAX = 60
 _KILLED = -9
 _LEVEL_REPORT = b'{"level_report"'
+
+
+class Attachment(enum.Enum):
+    """How closely a command is tied to its runner."""
+
+    #: It has a session of its own, reports to the runner, and its output passes through that.
+    WATCHED = enum.auto()
+    #: It only has a process group of its own. torchrun signals a worker's, so it would get each signal twice.
+    OWN_GROUP = enum.auto()
+    SAME_GROUP = enum.auto()
 
 
 class Collectives(msgspec.Struct, tag=True):
@@ -48,14 +58,14 @@ class Collectives(msgspec.Struct, tag=True):
 class Child:
     """A process that a runner has started or adopted, with its descendants.
 
-    The child's output passes through the runner, in `output`. Its reports arrive in an inbox, which the main
-    thread reads in `poll`. The monitor's thread reads the results.
+    If it is watched, its output passes through the runner, in `output`. Its reports then arrive in an inbox,
+    which the main thread reads in `poll`. The monitor's thread reads the results.
 
     Use `start` or `warm_up` to create a process. The constructor adopts one that is running.
 
     Args:
         pid: The process.
-        inbox: Where its reports arrive.
+        inbox: Where its reports arrive; None if it is not watched.
         pipes: The read ends of its stdout and stderr.
         others: Further children of the runner, which do not belong to this child's tree.
         is_warm: It is a warm Python, whose output nobody should see unless it gets a command.
@@ -65,7 +75,7 @@ class Child:
     def __init__(
         self,
         pid: int,
-        inbox: Inbox,
+        inbox: Inbox | None,
         pipes: Sequence[int],
         others: Collection[int] = (),
         *,
@@ -75,7 +85,9 @@ class Child:
         self.was_warm = is_warm
         self.pid = pid
         self._others = others
-        self.tree = Tree(pid, others, takes_orphans=not is_warm)  # they are those of the running rank
+        self.is_watched = inbox is not None
+        # Orphans are those of the running rank.
+        self.tree = Tree(pid, others, takes_orphans=self.is_watched and not is_warm)
         self._inbox = inbox
         self.relay = Relay(pid, None, to_group=True)
         self.report = RankReport()  #: from its `Session`, if it has one
@@ -85,6 +97,7 @@ class Child:
         self.environment: dict[str, str] = {}
         self._process: subprocess.Popen[bytes] | None = None
         self._orders: int | None = None  #: the pipe on which a warm Python waits
+        self._stacks_files: dict[int, str] = {}  #: by pid
         self._counts: dict[int, Collectives] = {}
         self._terminated: list[int] = []  #: the training processes that have got SIGTERM
         self._oom_kills = oom_kills()
@@ -100,29 +113,35 @@ class Child:
         *,
         is_warm: bool = False,
         write: Writer | None = None,
+        attachment: Attachment = Attachment.WATCHED,
+        is_wrapper: bool | None = None,
     ) -> "Child":
-        """Start a command. Raises `OSError`.
+        """Start a command. `is_wrapper` is for one that does not show whether it is. Raises `OSError`.
 
         Call this only from the main thread, because the child dies with the thread that started it.
         """
         name = f"gridagent-{secrets.token_hex(16)}"
         parent = os.getpid()
-        inbox = Inbox(name)
-        pipes = open_channels(to_files=write is not None)
+        is_watched = attachment is Attachment.WATCHED
+        inbox = Inbox(name) if is_watched else None
+        pipes = open_channels(to_files=write is not None) if is_watched else []
         task = secrets.token_hex(8)
+        variables = {"PYTHONUNBUFFERED": "1", **environ, RUNNER_SOCKET: name} if is_watched else environ
         try:
             process = subprocess.Popen(
                 command,
-                env={"PYTHONUNBUFFERED": "1", **environ, RUNNER_SOCKET: name, TASK: task},
+                env={**variables, TASK: task},
                 cwd=folder,
-                stdout=pipes[0][1],
-                stderr=pipes[-1][1],
+                stdout=pipes[0][1] if pipes else None,
+                stderr=pipes[-1][1] if pipes else None,
                 close_fds=False,  # as after an exec: a launcher may pass descriptors, as srun does for PMI
-                start_new_session=True,  # or it would get twice what is sent to the runner's group
+                start_new_session=is_watched,  # or it would get twice what is sent to the runner's group
+                process_group=0 if attachment is Attachment.OWN_GROUP else None,
                 preexec_fn=lambda: die_with(parent),
             )
         except OSError:
-            inbox.close()
+            if inbox:
+                inbox.close()
             for reader, _ in pipes:
                 os.close(reader)
             raise
@@ -133,8 +152,9 @@ class Child:
         child._process = process
         child.environment = dict(environ)
         child.task = task
-        if not is_direct(command):
-            child.relay = Relay(process.pid, child.tree, to_group=True)
+        is_wrapper = not is_direct(command) if is_wrapper is None else is_wrapper
+        has_group = attachment is not Attachment.SAME_GROUP
+        child.relay = Relay(process.pid, child.tree if is_wrapper else None, to_group=has_group)
         return child
 
     @classmethod
@@ -207,7 +227,7 @@ class Child:
 
     def read_reports(self) -> None:
         """Empty the inbox. It holds only about ten reports, and a sender may drop further ones."""
-        for sender, data in self._inbox.receive():
+        for sender, data in self._inbox.receive() if self._inbox else ():
             with contextlib.suppress(msgspec.MsgspecError):
                 if data.startswith(_LEVEL_REPORT):
                     self._take_level_report(sender, msgspec.json.decode(data)["level_report"])
@@ -284,6 +304,14 @@ class Child:
             with contextlib.suppress(OSError), open(f"{folder}/left-{self.task}", "w", encoding="ascii"):
                 pass  # gridagent_collectives.py looks for it
 
+    def stacks_bytes(self, pid: int) -> int:
+        """Return how much one of its processes has written for `stacks`, which is no progress."""
+        self._stacks_files[pid] = self._stacks_files.get(pid) or file_of(pid)
+        try:
+            return os.stat(self._stacks_files[pid]).st_size
+        except OSError:
+            return 0
+
     def stacks(self) -> list[Stack]:
         """Return the stacks of its Python processes. Each that does not answer takes up to a second."""
         processes = self.tree.processes()[:_STACKS_MAX]
@@ -310,5 +338,6 @@ class Child:
             self._process.poll()
         if self._orders is not None:
             os.close(self._orders)
-        self._inbox.close()
+        if self._inbox:
+            self._inbox.close()
         return self.output.recent_tail()

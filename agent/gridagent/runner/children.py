@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from gridagent.common.host.memory import limit_and_free_bytes
 from gridagent.common.log_level import trace_log
 from gridagent.inject.gridagent_warm import EXIT_NOT_WARM
-from gridagent.runner.child import Child
+from gridagent.runner.child import Attachment, Child
 from gridagent.runner.hook import for_rank
 from gridagent.runner.output import Writer
 from gridagent.runner.parking import FAILURES_MAX
@@ -38,10 +38,18 @@ class Children:
         folder: Where commands run; None for the working folder.
         own: Further children of this process, which belong to no command.
         write: Passes their output on; see `Output`.
+        attachment: Of the commands.
     """
 
-    def __init__(self, folder: str | None, own: Collection[int], write: Writer | None = None) -> None:
+    def __init__(
+        self,
+        folder: str | None,
+        own: Collection[int],
+        write: Writer | None = None,
+        attachment: Attachment = Attachment.WATCHED,
+    ) -> None:
         self._write = write
+        self._attachment = attachment
         self._folder = folder
         self._warm: Child | None = None
         self._warm_ups = 0  #: warm Pythons started since a command was last started
@@ -49,7 +57,12 @@ class Children:
         self._pids = {*own, *self._inherited}
 
     def start(
-        self, command: Sequence[str], environment: Mapping[str, str], *, replaces: bool = False
+        self,
+        command: Sequence[str],
+        environment: Mapping[str, str],
+        *,
+        replaces: bool = False,
+        is_wrapper: bool | None = None,
     ) -> Child:
         """Run a command, in the warm Python if possible. Raises `LaunchError`.
 
@@ -62,7 +75,15 @@ class Children:
             return warm
         self.end_warm()
         try:
-            child = Child.start(command, environment, self._pids, self._folder, write=self._write)
+            child = Child.start(
+                command,
+                environment,
+                self._pids,
+                self._folder,
+                write=self._write,
+                attachment=self._attachment,
+                is_wrapper=is_wrapper,
+            )
         except OSError as error:
             raise LaunchError(f"cannot run {command[0]}: {error.strerror}") from error
         self._pids.add(child.pid)

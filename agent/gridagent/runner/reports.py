@@ -1,4 +1,4 @@
-"""A training process tells its pod's launcher or its runner which ranks it has, with or without an agent."""
+"""A training process tells its runner which ranks it has, with or without an agent."""
 
 import atexit
 import contextlib
@@ -13,8 +13,10 @@ import msgspec
 
 from gridagent.wire.sizes import SizeLimits
 
-#: The variables with the name of the launcher's, and the runner's, abstract socket for this process.
-REPORT_TO, RUNNER_SOCKET = "GRIDAGENT_POD_SOCKET", "GRIDAGENT_RUNNER_SOCKET"
+#: The variable with the name of the runner's abstract socket for this process.
+RUNNER_SOCKET = "GRIDAGENT_RUNNER_SOCKET"
+#: Set to 1 below `gridagent pod`.
+IN_POD = "GRIDAGENT_IN_POD"
 _POLL_S = 0.1
 _REPORT_BYTES_MAX = 1 << 17
 _SENDER = struct.Struct("iII")  # pid, uid, gid
@@ -38,7 +40,7 @@ class RankReport(msgspec.Struct, frozen=True):
 
 
 class Inbox:
-    """The socket on which a pod's launcher or a runner receives its processes' reports."""
+    """The socket on which a runner receives its processes' reports."""
 
     def __init__(self, name: str) -> None:
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
@@ -77,12 +79,12 @@ def report_now() -> None:
 
 
 def keep_reporting(current: Callable[[], RankReport]) -> None:
-    """Report from a thread, and at exit. Does nothing without a runner or `gridagent pod`.
+    """Report from a thread, and at exit. Does nothing unless a runner watches this process.
 
     A later call replaces `current`.
     """
     _sources[:] = [current]
-    if _senders or not (name := os.environ.get(RUNNER_SOCKET) or os.environ.get(REPORT_TO)):
+    if _senders or not (name := os.environ.get(RUNNER_SOCKET)):
         return
     lock = threading.Lock()
     pid = os.getpid()
@@ -105,6 +107,6 @@ def keep_reporting(current: Callable[[], RankReport]) -> None:
             send()
             time.sleep(_POLL_S)
 
-    threading.Thread(target=run, name="gridagent-pod", daemon=True).start()
+    threading.Thread(target=run, name="gridagent-reports", daemon=True).start()
     atexit.register(send)
     _senders.append(send)

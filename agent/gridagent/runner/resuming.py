@@ -6,14 +6,17 @@ import secrets
 import signal
 import sys
 import time
+from typing import NoReturn
 
 import msgspec
 
 from gridagent.common.home import Home
-from gridagent.common.local.environment import EXIT_REQUEUE, hold_s
+from gridagent.common.local.environment import hold_s
 from gridagent.common.local.framing import WireError
 from gridagent.common.notice import print_notice
 from gridagent.errors import AgentError
+from gridagent.job.ending import status_for
+from gridagent.job.view import Cause
 from gridagent.node.users.guest_home import ask_agent
 from gridagent.runner.placement.requeue import requeue_if_due
 from gridagent.runner.spec import LaunchError
@@ -36,8 +39,14 @@ def stop_before_start(job: str) -> None:
     """
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     print_notice(f"{job} has received SIGTERM on {platform.node()} before it could start")
-    requeue_if_due(EXIT_REQUEUE, lambda: 1)
-    sys.exit(EXIT_REQUEUE)
+    exit_unstarted(Cause.TOLD_TO_LEAVE)
+
+
+def exit_unstarted(cause: Cause) -> NoReturn:
+    """Exit before the rank has started, and have Slurm requeue the job."""
+    status = status_for(cause)
+    requeue_if_due(status, lambda: int(cause is Cause.TOLD_TO_LEAVE))
+    sys.exit(status)
 
 
 def has_checkpoint(home: Home, job: str, rank: int) -> bool:

@@ -1,6 +1,7 @@
 """A rank's processes, as /proc shows them."""
 
 import contextlib
+import ctypes
 import os
 import re
 import signal
@@ -12,6 +13,7 @@ from typing import NamedTuple
 from gridagent.node.exits.process import catches, read_proc, stat_fields
 
 _KILL_POLL_S = 0.01
+_PR_SET_PDEATHSIG = 1
 
 
 class Process(NamedTuple):
@@ -165,3 +167,10 @@ def oom_kills() -> int:
             if path.exists() and (count := re.search(r"^oom_kill ([0-9]+)", path.read_text(), re.MULTILINE)):
                 return int(count[1])
     return 0
+
+
+def die_with(parent: int) -> None:
+    """Have the kernel kill this new child when its parent ends."""
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    if os.getppid() != parent:
+        os._exit(1)

@@ -11,13 +11,14 @@ import time
 from typing import Any
 
 from gridagent import wire
-from gridagent.common.local.environment import EXIT_REQUEUE, release_exit_status
+from gridagent.common.local.environment import release_exit_status
 from gridagent.common.local.program import end_wrapper
 from gridagent.common.network.bundle import finish_sending
 from gridagent.common.notice import print_notice
 from gridagent.common.redact import redacted_text
 from gridagent.inject.gridagent_levels.effects import EFFECTS
 from gridagent.inject.gridagent_levels.signals import flush_files
+from gridagent.job.status import EXIT_REQUEUE
 from gridagent.node.exits import notes
 from gridagent.runner.reports import report_now
 from gridagent.train import script_line, trace

@@ -35,10 +35,10 @@ from gridagent.common.plural import plural
 from gridagent.inject.gridagent_hook import HOOK
 from gridagent.inject.gridagent_levels.continuing import START_UP
 from gridagent.inject.gridagent_levels.output_guard import OUTPUTS, Protected
-from gridagent.runner.borrowed import Loan, become_runner, borrowed_command, start_runner
 from gridagent.runner.hook import with_site
 from gridagent.runner.placement.place import is_place
 from gridagent.runner.reports import RUNNER_SOCKET, report_now
+from gridagent.runner.restarts.borrowed import Loan, become_runner, borrowed_command, start_runner
 from gridagent.train import CONTEXT, allocator, gpu_choice, script_line
 from gridagent.train.auto import run_script
 from gridagent.train.collectives import backend, fake_dcp

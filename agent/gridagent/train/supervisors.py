@@ -15,7 +15,7 @@ from collections.abc import Callable
 import msgspec
 from torch.distributed import Store, distributed_c10d
 
-from gridagent.common.local.environment import EXIT_REQUEUE
+from gridagent.job.status import EXIT_REQUEUE
 from gridagent.runner.placement.detect import SUPERVISED
 from gridagent.runner.placement.exit_barrier import check_in
 from gridagent.runner.placement.notices import CONTACT, TIMEOUT_S, Contact, Holding, send

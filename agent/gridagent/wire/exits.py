@@ -2,11 +2,6 @@
 
 from gridagent.wire.message import Message
 
-#: Exit status of a process that wants its scheduler to requeue the job (sysexits EX_TEMPFAIL).
-EXIT_REQUEUE = 75
-#: Exit status of a released process or a stopped pod, where 0 would mean the job has finished.
-EXIT_LEFT = 76
-
 
 class RankExit(Message):
     """The end of a process that held a rank. One that handed its rank over has none. Times are the node's."""

@@ -14,12 +14,6 @@ from gridagent.wire.owner import Owner
 from gridagent.wire.rulings import Evidence, Ruling
 from gridagent.wire.sizes import FirstBatch, Sizes
 
-#: A runner suspends a blocked rank once a peer has not vouched for it for this long.
-FENCE_S = 10.0
-#: Between SIGTERM and SIGKILL for a rank that survives its job's failure, as under torchrun.
-GRACE_S = 30.0
-#: The same for a rank that gridagent keeps waiting, so that only its signal handler can run.
-SHORT_GRACE_S = 5.0
 #: The variable that marks the launch spec of a rank with a runner.
 MAX_RESTARTS = "GRIDAGENT_MAX_RESTARTS"
 #: `gridctl launch` sets these: the first to 1, the second to the descriptor on which it reads states.
@@ -147,7 +141,7 @@ class Activity(Message):
     split: Split | None = None
     #: For how long it was seen without progress. None: its runner is too old to leave out the time unseen.
     quiet_s: float | None = None
-    together_unix_s: float = 0.0  #: it last got on with the other ranks; see `runner/lockstep.py`
+    together_unix_s: float = 0.0  #: it last got on with the other ranks; see `ProgressTracker`
     trained_unix_s: float = 0.0  #: it last made progress beyond its start-up, in any attempt
     new_checkpoint_unix_s: float | None = None  #: as `checkpoint_unix_s`, of a file whose name is new
     timeout_s: float = 0.0  #: the longest of its process groups, once it has been quiet for a while
@@ -307,3 +301,15 @@ class End(Message):
     needs_person: bool = False  #: another start would end alike, and `why` says what to do instead
     doubts: list[str] = []  #: of a job that has finished: why it is not bit-identical
     diverged: str = ""  #: likewise, as in `Protection`
+
+
+class PeerReport(msgspec.Struct, frozen=True):
+    """What a runner tells the other runners."""
+
+    runner: str
+    state: str
+    attempt: int
+    epoch: int  #: the generation of its rank's `Session`; 0 without one
+    end: End | None = None
+    program: str = ""  #: `Seat.program` of the job's ranks; "": none is known to have a `Session`
+    has_lost_spares: bool = False  #: other nodes have asked it, and no longer do

@@ -6,6 +6,8 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
+from gridagent.job.ending import status_for
+from gridagent.job.view import Cause
 from gridagent.wire.preemption import Preempt
 from gridctl.common.skipping import skip_if_refused
 from gridctl.control.fleet.known import KnownFleet
@@ -25,7 +27,6 @@ from gridctl.runbook import lifetimes
 from gridctl.runbook.engine.calls import to_node
 from gridctl.runbook.lifetimes import End
 
-EXIT_CANCELLED = 143
 _PAUSE_S = 0.3
 _ROLLBACK_S = 15.0
 #: A rank that has agreed to stop may be in its script's own handler for so long after the others have gone.
@@ -132,7 +133,7 @@ class Cancel:
         observed = self._observer.of(name)
         runners = observed.launch.answering if observed.launch else []
         if runners and all(runner.of.borrowed for runner in runners):
-            await end_job(self._ops, name, observed, EXIT_CANCELLED, end.why)
+            await end_job(self._ops, name, observed, status_for(Cause.CANCELLED), end.why)
         await self._fleet.poll.poll_now(self._observer.nodes_of(name, with_spares=True))
         calls = []
         for node in self._fleet.nodes.values():

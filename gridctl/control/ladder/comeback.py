@@ -1,6 +1,6 @@
 """Tell whether a job whose fault has vanished has really got on, without a recovery."""
 
-from gridagent.wire.rulings import blocked_after_s
+from gridagent.job.evidence import blocked_after_s
 from gridctl.detect.job import faults
 from gridctl.detect.job.lost_nodes import has_unknown_rank
 from gridctl.detect.job.observation import JobObservation

@@ -6,10 +6,12 @@ import time
 from msgspec.structs import replace
 
 from gridagent.common.plural import plural
+from gridagent.job.decide import decide
+from gridagent.job.ending import status_for
+from gridagent.job.view import Cause, JobView
 from gridagent.wire.checkpoint import NEEDS_SECOND_START
-from gridagent.wire.exits import EXIT_REQUEUE
 from gridagent.wire.preemption import Preempt
-from gridagent.wire.rulings import Action, Evidence, Ground, rule
+from gridagent.wire.rulings import Evidence, Ground
 from gridctl.common.skipping import skip_if_refused
 from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.fleet.operations import Operations
@@ -97,7 +99,7 @@ def is_armed(fleet: KnownFleet, job: str, observed: JobObservation, nodes: set[s
 class JobRecovery:
     """Recovers one job: tries the ladder's rungs in turn, until the job trains again or is given up.
 
-    It is a task on the controller's event loop, and lives while its job is in trouble. Whatever must outlive
+    It is a task on the controller's event loop, and lives while its job is in fault. Whatever must outlive
     it is in the journal's `LadderRecovery`. Each `_step` observes the job afresh, and acts on what it finds:
 
     * A run holds the job: wait for that run, or discard it if it blocks the recovery.
@@ -218,7 +220,9 @@ class JobRecovery:
         self._fleet.checks.may_start(self._job)
         lines = [fault.text, "all ranks have met this mistake before their first step"]
         lines.append("its ranks are ended; no node is blamed. Correct the script, and start it again")
-        records.give_up(self._state, self._job, lines, by_script=True, status=fault.status or 1)
+        records.give_up(
+            self._state, self._job, lines, by_script=True, status=status_for(Cause.SCRIPT, fault.status)
+        )
         return True
 
     async def _begin(self, fault: Fault, observed: JobObservation) -> LadderRecovery:
@@ -243,7 +247,8 @@ class JobRecovery:
         hang = faults.find(self._observer.of(self._job), self._fleet.policy.hangs, early=True)
         if hang is None or hang.evidence is None:
             return True
-        if (ruling := rule(Action.RESTART, hang.evidence)).acts:
+        ruling = decide(JobView(fault=hang.evidence), time.monotonic()).ruling
+        if ruling is None or ruling.acts:
             return False
         if not recovery.has_waited:
             text = countdown(hang, time.time(), is_armed=armed)
@@ -469,7 +474,7 @@ class JobRecovery:
         lines.append(f"{then}; {self._blame.soundness(observed)}. See the job's log, and start it again")
         if ends:
             self._fleet.checks.may_start(self._job)
-        status = (first.status or 1) if ends else 0
+        status = status_for(Cause.SCRIPT, first.status) if ends else 0
         records.give_up(self._state, self._job, lines, by_script=bool(verdict), status=status)
         return True
 
@@ -626,13 +631,15 @@ class JobRecovery:
             *recovery.refused.values(),
             *(f"run {r.id} is {r.state}: {r.text}" for r in failed if r.text),
         ]
-        records.give_up(self._state, self._job, lines, status=EXIT_REQUEUE, code=code)
+        records.give_up(self._state, self._job, lines, status=status_for(Cause.NO_RECOVERY), code=code)
 
     def _leave_to_person(self, fault: Fault, advice: str) -> None:
         """End the job with status 75, and with the whole reason as its last line."""
         first = self._state.recoveries.open[self._job].fault
         lines = [first.text, advice if fault.text == first.text else f"{fault.text}; {advice}"]
-        records.give_up(self._state, self._job, lines, status=EXIT_REQUEUE, code=NEEDS_PERSON)
+        records.give_up(
+            self._state, self._job, lines, status=status_for(Cause.NEEDS_PERSON), code=NEEDS_PERSON
+        )
 
     async def _after_giving_up(
         self, recovery: LadderRecovery, fault: Fault, observed: JobObservation, *, armed: bool
@@ -658,8 +665,9 @@ class JobRecovery:
         why = f"{recovery.exit_why}: {recovery.fault.text}"
         if recovery.needs_person:
             why = f"{recovery.fault.text.rstrip('.')}; {recovery.exit_why}"
-        ruling = rule(Action.END, self._evidence_now(fault))
-        if not (ruling.acts or self._has_told_some):
+        view = JobView(fault=self._evidence_now(fault), given_up_status=recovery.exit_status)
+        ruling = decide(view, time.monotonic()).ruling
+        if ruling is None or not (ruling.acts or self._has_told_some):
             return False
         journal_ruling(self._state, self._job, ruling, f"end {recovery.began_unix_s}", recovery.incident)
         try:

@@ -1,11 +1,15 @@
-"""Watch all jobs: keep their runners' rosters, end those that are over, and recover any in trouble."""
+"""Watch all jobs: keep their runners' rosters, end those that are over, and recover any in fault."""
 
 import asyncio
 import logging
+import time
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any
 
+from gridagent.job.decide import decide
+from gridagent.job.decision import Decision as JobDecision
+from gridagent.job.view import JobView, Watched
 from gridagent.wire import StreamRecord, plain
 from gridagent.wire.runner import Roster
 from gridctl.common.skipping import skip_if_refused
@@ -15,7 +19,7 @@ from gridctl.control.fleet.operations import Operations
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.ladder import accounts, records, resuming, starts
 from gridctl.control.ladder.blame import Blame
-from gridctl.control.ladder.cancels import EXIT_CANCELLED, Cancel
+from gridctl.control.ladder.cancels import Cancel
 from gridctl.control.ladder.endings import end_job
 from gridctl.control.ladder.job_recovery import JobRecovery, is_armed
 from gridctl.control.ladder.observer import JobObserver
@@ -159,24 +163,28 @@ class Ladder:
         accounts.note_report(self._fleet, launch)
         accounts.note_rulings(self._fleet, launch)
         absent = observed.job.absent if observed.job and observed.ranks else []
-        is_saving = (job, "cancel") in self._tasks or _may_yet_save(observed, launch)
-        if observed.finished_ranks + len(absent) == launch.world_size:
+        watched = Watched(
+            has_finished=observed.finished_ranks + len(absent) == launch.world_size,
+            is_cancelled=faults.is_cancelled(observed),
+            may_yet_save=(job, "cancel") in self._tasks or _may_yet_save(observed, launch),
+        )
+        end = decide(JobView(watched=watched), time.monotonic())
+        if end.is_end and watched.has_finished:
             resuming.note_finished(self._fleet.state, job, observed)
-            self._spawn(job, "end", lambda: self._end_finished(job, observed))
-        elif faults.is_cancelled(observed) and not is_saving:
-            why = "its launcher or scheduler has ended the job"
-            self._spawn(job, "end", lambda: end_job(self._ops, job, observed, EXIT_CANCELLED, why))
+            self._spawn(job, "end", lambda: self._end_finished(job, observed, end))
+        elif end.is_end:
+            self._spawn(job, "end", lambda: end_job(self._ops, job, observed, end.status, end.why))
         elif changes := list(rosters.updates(launch, absent, self._electors(launch))):
             self._spawn(job, "rosters", lambda: self._send_rosters(job, changes))
         elif starts.awaits_test(observed):
             self._spawn(job, "test", lambda: self._test_and_begin(job, observed))
 
-    async def _end_finished(self, job: str, observed: JobObservation) -> None:
+    async def _end_finished(self, job: str, observed: JobObservation, end: JobDecision) -> None:
         """The ranks' last reports may not be in the journal yet."""
         known, found = self._fleet.state.remarks.of(job), observed.job
         doubts = list(dict.fromkeys([*known.doubts, *(found.reported_doubts if found else ())]))
         remarks = Remarks(doubts=doubts, diverged=found.reported_divergence if found else "")
-        await end_job(self._ops, job, observed, 0, "all ranks have finished", remarks=remarks)
+        await end_job(self._ops, job, observed, end.status, end.why, remarks=remarks)
 
     async def _test_and_begin(self, job: str, observed: JobObservation) -> None:
         await starts.test_and_begin(self._ops, self._tests, job, observed)

@@ -2,8 +2,9 @@
 
 import time
 
+from gridagent.job.evidence import rule
 from gridagent.wire.levels import RESTART
-from gridagent.wire.rulings import Action, rule
+from gridagent.wire.rulings import Action
 from gridctl.control.ladder import records
 from gridctl.control.ladder.rungs import rung_of
 from gridctl.detect.job.dead_ranks import KINDS as DEAD_RANKS

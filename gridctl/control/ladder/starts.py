@@ -2,8 +2,9 @@
 
 import asyncio
 
+from gridagent.job.ending import status_for
+from gridagent.job.view import Cause
 from gridagent.wire import plain
-from gridagent.wire.exits import EXIT_REQUEUE
 from gridagent.wire.runner import Begin
 from gridctl.common.skipping import skip_if_refused
 from gridctl.control.fleet.operations import Operations
@@ -38,11 +39,15 @@ async def test_and_begin(ops: Operations, tests: NodeTests, job: str, observed: 
     ops.checks.may_start(job)
     results = await tests.test(gpus_by_node(observed.launch.answering), f"{job} starts", wait_s=_WAIT_S)
     if results[0].is_shared:
-        await end_job(ops, job, observed, EXIT_REQUEUE, f"all nodes fail alike; {results[0].text}")
+        await end_job(
+            ops, job, observed, status_for(Cause.NO_RECOVERY), f"all nodes fail alike; {results[0].text}"
+        )
         return
     tests.quarantine_failed(results)
     if all(result.verdict == FAILED and not has_room_without(result.node, observed) for result in results):
-        await end_job(ops, job, observed, EXIT_REQUEUE, f"no node has passed; {results[0].text}")
+        await end_job(
+            ops, job, observed, status_for(Cause.NO_RECOVERY), f"no node has passed; {results[0].text}"
+        )
         return
     found = {result.node: result for result in results}
     bad = {

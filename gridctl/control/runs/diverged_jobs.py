@@ -8,8 +8,9 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from gridagent.job.evidence import rule
 from gridagent.wire.protection import SPIKE_STEPS
-from gridagent.wire.rulings import Action, Evidence, rule
+from gridagent.wire.rulings import Action, Evidence
 from gridctl.common.skipping import skip_if_refused
 from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.known import KnownFleet

@@ -5,7 +5,8 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from gridagent.wire.rulings import Action, Evidence, Ground, rule
+from gridagent.job.evidence import rule
+from gridagent.wire.rulings import Action, Evidence, Ground
 from gridctl.common.skipping import skip_if_refused
 from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.known import KnownFleet

@@ -2,7 +2,8 @@
 
 import msgspec
 
-from gridagent.wire.rulings import Action, Evidence, Ruling, rule
+from gridagent.job.evidence import rule
+from gridagent.wire.rulings import Action, Evidence, Ruling
 from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.rollout import journal_rollout

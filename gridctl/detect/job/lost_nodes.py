@@ -5,8 +5,9 @@ A node that cannot be heard is lost only once the job is blocked. Until then it 
 
 from collections.abc import Iterator, Sequence
 
-from gridagent.wire.rulings import Action, Evidence, Ground, blocked_after_s, rule
-from gridagent.wire.runner import FENCE_S
+from gridagent.job.evidence import blocked_after_s, rule
+from gridagent.job.timeouts import FENCE_S
+from gridagent.wire.rulings import Action, Evidence, Ground
 from gridctl.detect.job.observation import JobObservation
 from gridctl.model.fleet import GIVEN_UP, Node, Rank
 from gridctl.model.recovery.ladder import Fault

@@ -9,7 +9,8 @@ from collections.abc import Callable, Mapping, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from gridagent.wire.rulings import Action, Evidence, Ground, Wait, rule
+from gridagent.job.evidence import rule
+from gridagent.wire.rulings import Action, Evidence, Ground, Wait
 from gridagent.wire.runner import Awaited
 from gridctl.model.display import units
 from gridctl.model.fleet import Rank, join_names

@@ -10,13 +10,15 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from gridagent.job.timeouts import NO_HOST_S
+from gridagent.wire.heartbeats import Member
 from gridctl.common import shared_files
 from gridctl.common.folder_log import Contended, Entry, FolderLog, HostRecord
 from gridctl.common.job_folder import JOBS, STALE_S, Ending, JobFolder, Term, jobs_in
 from gridctl.common.sealing import HOW_TO_MAKE, SECRET
 from gridctl.errors import UsageError
 from gridctl.launch import jobs
-from gridctl.launch.contact import NO_HOST_S, FolderContact
+from gridctl.launch.contact import FolderContact
 from gridctl.launch.election import Silence
 from gridctl.launch.hosting.channel import TIMEOUT_S
 from gridctl.launch.hosting.guest import Guest
@@ -24,7 +26,7 @@ from gridctl.launch.hosting.host import Host
 from gridctl.launch.hosting.messages import OTHER_JOB
 from gridctl.launch.hosting.mirror import SILENT_S, Mirror
 from gridctl.launch.notices import HostUnreachable, LaunchFailed, say
-from gridctl.launch.records import Member, Seat
+from gridctl.launch.records import Seat
 from gridctl.launch.request import Place
 
 #: A node without a seat leaves a silent host's place to the nodes that still run the job.

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from gridagent.wire.heartbeats import Member
 from gridctl.common import shared_files
 from gridctl.common.job_folder import PARTS, Ending, JobFolder, Term
 from gridctl.launch.address import LOOPBACK
@@ -23,7 +24,7 @@ from gridctl.launch.hosting.messages import (
     proof_of,
 )
 from gridctl.launch.notices import HostHasProblem, HostUnreachable, LaunchFailed
-from gridctl.launch.records import Applicant, Member, Seat, Start, start_file
+from gridctl.launch.records import Applicant, Seat, Start, start_file
 
 _APPLY_S = 0.1
 #: A master that no longer answers has given up, or was ended.

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from gridagent.wire.heartbeats import Member
 from gridctl.common import shared_files
 from gridctl.common.job_folder import JOBS, JobFolder
 from gridctl.common.sealing import SECRET
@@ -32,7 +33,7 @@ from gridctl.launch.hosting.messages import (
 )
 from gridctl.launch.jobs import node_trust
 from gridctl.launch.notices import folder_problem
-from gridctl.launch.records import Applicant, JobRecord, Member, Seat, Start, members_folder, start_file
+from gridctl.launch.records import Applicant, JobRecord, Seat, Start, members_folder, start_file
 from gridctl.launch.waiting_room import WaitingRoom
 
 #: A guest without a seat that is silent for this long has gone, and its place is free again.

@@ -5,8 +5,9 @@ import hmac
 
 import msgspec
 
+from gridagent.wire.heartbeats import Member
 from gridctl.common.job_folder import Ending, Term
-from gridctl.launch.records import Applicant, Member, Seat, Start
+from gridctl.launch.records import Applicant, Seat, Start
 
 #: Why a host does not admit a node. Only the first means that it belongs to another job.
 OTHER_JOB, WRONG_SECRET, FULL, STARTED = "other-job", "wrong-secret", "full", "started"

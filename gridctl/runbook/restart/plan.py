@@ -6,11 +6,13 @@ from typing import Any
 from msgspec.structs import replace
 
 from gridagent.common.plural import plural
+from gridagent.job.evidence import blocked_after_s
+from gridagent.job.timeouts import FENCE_S, KILL_GRACE_S, SHORT_KILL_GRACE_S
 from gridagent.wire import Blocker, LaunchSpec, Member, plain
 from gridagent.wire.levels import Lowering
 from gridagent.wire.preemption import Preempt
-from gridagent.wire.rulings import Evidence, blocked_after_s
-from gridagent.wire.runner import FENCE_S, GRACE_S, SHORT_GRACE_S, AwaitCheckpoint, Roster, Stop, runner_of
+from gridagent.wire.rulings import Evidence
+from gridagent.wire.runner import AwaitCheckpoint, Roster, Stop, runner_of
 from gridctl.model.fleet import ACTIVE_STATES, Job, Node, Spare, join_names, state_of
 from gridctl.model.plans import Call, Cost, Move, Plan, Request, Step
 from gridctl.model.policy import Policy
@@ -261,7 +263,7 @@ class Restart:
         silent = sorted(missed | {runner.node.name for runner in self._silent})
         order = Stop(self._launch.attempt + 1, silent, grace_s=self._grace_s(), evidence=self._evidence)
         seen = {runner.of.id: runner.of.activity for runner in self._launch.answering}
-        deadline_s = _STOP_S + max(GRACE_S, order.grace_s)
+        deadline_s = _STOP_S + max(KILL_GRACE_S, order.grace_s)
         deadline_s += blocked_after_s(max(activity.rhythm_s for activity in seen.values()))
 
         def order_for(member: Member) -> Stop:
@@ -289,8 +291,8 @@ class Restart:
             return 0.0
         waits_for_us = self._resume.saves or (self._resume.wait_s and self._launch.saves_when_asked)
         given = (runner.of.grace_s for runner in self._launch.runners if runner.of.grace_s is not None)
-        grace_s = min(max(given, default=GRACE_S), _GRACE_S_MAX)
-        return min(grace_s, SHORT_GRACE_S) if waits_for_us else grace_s
+        grace_s = min(max(given, default=KILL_GRACE_S), _GRACE_S_MAX)
+        return min(grace_s, SHORT_KILL_GRACE_S) if waits_for_us else grace_s
 
     def _start(self) -> Step:
         launch, rank_of = self._launch, {member.session: rank for rank, member in self._ranks.items()}

@@ -3,7 +3,7 @@
 import json
 from collections.abc import Iterator, Sequence
 
-from gridagent.wire.exits import EXIT_LEFT
+from gridagent.job.status import EXIT_LEFT
 from gridctl.model.cluster.kubernetes import FailureRule, KubeJob, KubePod
 
 _IGNORE = "`{action: Ignore, onPodConditions: [{type: DisruptionTarget}]}`"

@@ -11,8 +11,9 @@ import sys
 
 import pytest
 
+from gridagent.wire.heartbeats import Member
 from gridctl.common import shared_files
-from gridctl.launch.records import Member, members_folder
+from gridctl.launch.records import members_folder
 from support.fleets.agents import wait_for
 from support.fleets.command_line import OnTerminal
 from support.fleets.one_line import (

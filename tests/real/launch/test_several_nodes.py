@@ -7,8 +7,8 @@ import time
 
 import pytest
 
+from gridagent.wire.heartbeats import Member
 from gridctl.common import shared_files
-from gridctl.launch.records import Member
 from support.fleets.agents import wait_for
 from support.fleets.one_line import (
     AGREED,

@@ -4,7 +4,7 @@ import signal
 
 import pytest
 
-from gridagent.common.local.environment import EXIT_REQUEUE
+from gridagent.job.status import EXIT_REQUEUE
 from gridctl.client.api import Client
 from gridctl.errors import Refused
 from gridctl.model import fleet as model

@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator
 
 from gridagent.common import journal
-from gridagent.wire.exits import EXIT_LEFT, EXIT_REQUEUE
+from gridagent.job.status import EXIT_LEFT, EXIT_REQUEUE
 from gridctl.common import shared_files
 from gridctl.control.in_folder import HistoryReader
 from gridctl.control.incidents import digests

@@ -1,68 +1,201 @@
-"""A runner on a simulated machine."""
+"""A runner on a simulated machine: the real one, with simulated ports."""
 
 import itertools
-import os
 import signal
-import socket
-import time
 from pathlib import Path
 from types import MappingProxyType, SimpleNamespace
 
-from gridagent.common.home import AgentConfig
-from gridagent.common.home import Home as AgentHome
-from gridagent.runner import activity, calls, peers, state_pipe, tree
-from gridagent.runner import main as runner
+from gridagent.job.status import shell_status
 from gridagent.runner import options as runner_options
-from gridagent.wire.runner import Awaited, Rendezvous, RunnerStatus, Stack
+from gridagent.runner import tree
+from gridagent.runner.cancellation import Cancellation
+from gridagent.runner.main import Runner
+from gridagent.runner.ports import Ports
+from gridagent.runner.restarts.activity import Monitor
+from gridagent.runner.restarts.checkpoints import CheckpointWatch
+from gridagent.runner.restarts.parts import Parts
+from gridagent.runner.restarts.placement import WithRestarts
+from gridagent.runner.restarts.state_pipe import StatePipe
+from gridagent.runner.worker import Worker
+from gridagent.wire.runner import STATE_PIPE, Awaited, Rendezvous, RunnerStatus, Stack
 from support.simulation.agent import Link
-from support.simulation.clock import CLOCK, THREADING, Future
+from support.simulation.clock import CLOCK
 from support.simulation.machine import LOG, RUNNERS, own_mount
 from support.simulation.script import SOCKETS, Rank, Training
+
+#: The product's default.
+HOLD_S = 600.0
+_ANSWER_S = 2.0
+_PORTS = itertools.count(2000)
 
 
 def _nothing(*_, **__) -> None:
     return None
 
 
-def _stub(**members):
-    """Return a class whose objects have these members, and ignore their arguments."""
-    return lambda *_, **__: SimpleNamespace(**members)
-
-
-def run_runner(command: list[str], training: Training) -> int:
+def run_runner(command: list[str], world) -> int:
     """Do what `gridagent exec` does under `gridctl launch`."""
+    process = CLOCK.process
+    environ = process.environ
     words = dict(word.partition("=")[::2] for word in command[: command.index("--")])
-    os.environ.update({"GRIDAGENT_MAX_RESTARTS": words["--max-restarts"], "GRIDAGENT_AUTO_RESUME": "1"})
-    config = AgentConfig(node=socket.gethostname(), listen=f"{socket.gethostname()}:0")
-    place = int(os.environ["WORLD_SIZE"]), "idle"
-    resumes = bool(training.shards) and "--as-spare" not in words
-    status = RunnerStatus(words["--job"], *place, local_rank=int(os.environ["LOCAL_RANK"]), resumes=resumes)
-    options = runner_options.read_options(os.environ)
-    argv = command[command.index("--") + 1 :]
-    own = runner.Runner(AgentHome(Path(words["--home"])), config, argv, options, status)
-    return own.run(-1 if "--as-spare" in words else int(os.environ["RANK"]))
+    job, host = words["--job"], process.machine.name
+    environ |= {"GRIDAGENT_MAX_RESTARTS": words["--max-restarts"], "GRIDAGENT_AUTO_RESUME": "1"}
+    environ |= {"GRIDAGENT_JOB": job, "GRIDAGENT_SLOT": job}
+    children = _Children(world.training)
+    ports = Ports(
+        clock=CLOCK,
+        process=_OwnProcess(),
+        worker=Worker(children, CLOCK, Cancellation(CLOCK, HOLD_S)),
+        files=_AgentFiles(Path(words["--home"])),
+        environ=environ,
+        say=lambda line: LOG.note(f"says: {line}"),
+        hold_s=HOLD_S,
+    )
+    parts = Parts(
+        runner_id=CLOCK.random.randbytes(8).hex(),
+        host=host,
+        command=_UserCommand(environ),
+        connect=lambda hello: Link("", hello),
+        state_pipe=_StatePipe(int(environ.pop(STATE_PIPE))),
+        network=_Network(world.listeners),
+        rendezvous=SimpleNamespace(reserve=lambda: Rendezvous(host, next(_PORTS)), release=_nothing),
+        monitor=Monitor(_CheckpointWatch("", [], CLOCK), CLOCK, _Probe(children.ranks)),
+        storage=SimpleNamespace(
+            problem=lambda: "the folder does not answer" if own_mount().is_stalled else ""
+        ),
+        resume_args=SimpleNamespace(for_start=lambda _: [], note_failure=_nothing),
+    )
+    is_spare = "--as-spare" in words
+    first = RunnerStatus(
+        job,
+        int(environ["WORLD_SIZE"]),
+        "idle",
+        local_rank=int(environ["LOCAL_RANK"]),
+        resumes=bool(world.training.shards) and not is_spare,
+    )
+    rank = -1 if is_spare else int(environ["RANK"])
+    placement = WithRestarts(ports, parts, runner_options.read_options(environ), first, rank)
+    return shell_status(Runner(ports, placement).run())
 
 
-class _Calls(calls.Calls):
+class _OwnProcess:
+    witness = SimpleNamespace(has_seen_notice=bool)
+    prepare_exit = _nothing
+
     def __init__(self) -> None:
-        super().__init__()
         self._process = CLOCK.process
+        self.pid = self._process.pid
+        self.wake = self._process.news.set
 
-    def put(self, call) -> None:
-        self._waiting.append(call)
-        self._process.news.set()
+    def catch(self, number: int, handler) -> None:
+        self._process.handlers[number] = handler
 
-    def run_next(self, timeout_s: float, _inbox) -> None:
-        if not self._waiting:
+    def wait(self, timeout_s: float, _child) -> None:
+        if timeout_s:
             self._process.wait_for_news(timeout_s)
-        if self._waiting:
-            self._waiting.popleft()()
+
+
+class _AgentFiles:
+    register = unregister = note_start = note_exit = label_output = _nothing
+
+    def __init__(self, home: Path) -> None:
+        self.home = SimpleNamespace(launch=home)
+
+
+class _StatePipe(StatePipe):
+    def _write(self, line: str) -> None:
+        super()._write(line)
+        CLOCK.process.parent.news.set()
+
+
+class _UserCommand:
+    argv = roots = ()
+    wrapper = None
+    program = ""
+    has_torch = bool
+
+    def __init__(self, environ) -> None:
+        self._environ = environ
+
+    def prepare_rank(self, _job, _world_size, *, resume: bool, more=()):
+        return [], {**self._environ, "GRIDAGENT_RESUME": "1" if resume else ""}
+
+
+class _CheckpointWatch(CheckpointWatch):
+    def _scan(self) -> tuple[int, int]:
+        own_mount().read()
+        CLOCK.sleep(0.02)  # by which the runner paces its scans
+        return super()._scan()
+
+
+class _Network:
+    """A `PeerNetwork`. Both ends of a question run in the asker's thread."""
+
+    def __init__(self, listeners: dict) -> None:
+        self._listeners = listeners
+
+    def serve(self, answer) -> int:
+        port = next(_PORTS)
+        self._listeners[CLOCK.process.machine.name, port] = CLOCK.process, answer
+        return port
+
+    def ask(self, peer, node: str) -> bytes:
+        process, answer = self._listeners[peer.host, peer.port]
+        machine = process.machine
+        is_refused = process.status is not None and not machine.is_silent
+        if not CLOCK.process.machine.reaches(machine, RUNNERS) or process.is_stopped:
+            CLOCK.sleep(0.0 if is_refused and not machine.is_on else _ANSWER_S)
+            raise TimeoutError
+        if is_refused:
+            raise ConnectionRefusedError
+        return answer(node)
+
+    def for_each(self, work, contacts) -> None:
+        for contact in contacts:
+            work(contact)
+
+
+class _Children:
+    keep_warm = end_warm = reap_orphans = read_warm_reports = _nothing
+
+    def __init__(self, training: Training) -> None:
+        self.ranks: dict[int, Rank] = {}  #: by pid
+        self._training = training
+
+    def start(self, _command, environ, **_) -> "_Child":
+        rank = Rank(self._training, CLOCK.process.machine, environ)
+        self.ranks[rank.process.pid] = rank
+        LOG.note(f"starts rank {rank.rank} of attempt {rank.attempt}")
+        return _Child(rank, self._training.script)
+
+    def forget(self, child: "_Child") -> str:
+        return child.rank.output
+
+
+class _Probe:
+    read_process = _nothing
+
+    def __init__(self, ranks: dict[int, Rank]) -> None:
+        self._ranks = ranks
+
+    def traffic(self, pid: int, **_) -> tree.Traffic:
+        return tree.Traffic(1, self._ranks[pid].printed_bytes)
+
+    def queued_s(self, _pid: int) -> float:
+        return 0.0
+
+    def waits_for_child(self, _pid: int) -> bool:
+        return False
+
+    def written_files(self, pid: int) -> dict:
+        path = self._ranks[pid].writing
+        return {path: (0, int(1e9 * CLOCK.unix_s()))} if path else {}
 
 
 class _Child:
     """A rank's process, as `Child` and its `Tree` show it."""
 
-    inbox_to_wait_on = True
+    inbox_to_wait_on = is_watched = True
     level_reports = MappingProxyType({})
     task = ""
     split = None
@@ -98,7 +231,7 @@ class _Child:
     @property
     def waiting(self) -> tuple[float, list[Awaited]]:
         rank, script = self.rank, self._script
-        if script.kind == SOCKETS or not rank.collectives or time.monotonic() < rank.entered_s + 10:
+        if script.kind == SOCKETS or not rank.collectives or CLOCK.now_s < rank.entered_s + 10:
             return 0.0, []
         name = "barrier" if rank.fate == "deadlock" else "all_reduce"
         return script.timeout_s, [
@@ -132,124 +265,11 @@ class _Child:
         self.send_signal(signal.SIGKILL)
         return True
 
+    def stacks_bytes(self, _pid: int) -> int:
+        return 0
+
     def stacks(self) -> list[Stack]:
         folder = "/site-packages/torch/distributed" if self.rank.in_collective else ""
         return [Stack(self.pid, [f"{folder}/train.py:1 in {self.rank.place}"], "S", is_rank=True)]
 
     let_survivors_go = divert = _nothing
-
-    def close(self) -> str:
-        return self.rank.output
-
-
-class _Socket:
-    """One runner's connection to another's port. Both ends run in the asker's thread."""
-
-    def __init__(self, answerer: peers.Peers | None = None) -> None:
-        self._answerer = answerer
-        self.sent = self.received = b""
-
-    def __enter__(self):
-        return self
-
-    def __exit__(self, *_) -> None:
-        """Nothing is open."""
-
-    def makefile(self, _mode: str):
-        return self
-
-    settimeout = _nothing
-
-    def read(self, _size: int) -> bytes:
-        return self.received
-
-    readline = read
-
-    def sendall(self, data: bytes) -> None:
-        self.sent = data
-        if self._answerer:
-            other = _Socket()
-            other.received = data
-            self._answerer._answer(other)
-            self.received = other.sent
-
-
-def _replace_runners_network(world) -> None:
-    def connect(address: tuple[str, int], timeout_s: float) -> _Socket:
-        process, answerer = world.listeners[address]
-        machine = process.machine
-        is_refused = process.status is not None and not machine.is_silent
-        if not CLOCK.process.machine.reaches(machine, RUNNERS) or process.is_stopped:
-            time.sleep(0.0 if is_refused and not machine.is_on else timeout_s)
-            raise TimeoutError
-        if is_refused:
-            raise ConnectionRefusedError
-        return _Socket(answerer)
-
-    def listen(own: peers.Peers) -> None:
-        world.listeners[socket.gethostname(), own.port] = CLOCK.process, own
-
-    ports = itertools.count(2000)
-    peers.socket = SimpleNamespace(
-        SOCK_STREAM=0,
-        getaddrinfo=lambda *_, **__: [[0]],
-        create_server=lambda *_, **__: SimpleNamespace(getsockname=lambda: ("", next(ports))),
-        create_connection=connect,
-    )
-    peers.Peers._serve = listen
-    peers.ThreadPoolExecutor = _stub(submit=lambda work, *args: work(*args))
-    peers.wait = _nothing
-    runner.RendezvousPort = lambda host, _: SimpleNamespace(
-        reserve=lambda: Rendezvous(host, next(ports)), release=_nothing
-    )
-
-
-def replace_in_runner(world) -> None:
-    training = world.training
-    ranks: dict[int, Rank] = {}
-
-    def start_child(_command, environ, **_) -> _Child:
-        rank = Rank(training, CLOCK.process.machine, environ)
-        ranks[rank.process.pid] = rank
-        LOG.note(f"starts rank {rank.rank} of attempt {rank.attempt}")
-        return _Child(rank, training.script)
-
-    def prepare_rank(_job, _world_size, *, resume: bool, more=()):
-        return [], {**os.environ, "GRIDAGENT_RESUME": "1" if resume else ""}
-
-    def write_state(pipe: state_pipe.StatePipe, line: str, real=state_pipe.StatePipe._write) -> None:
-        real(pipe, line)
-        CLOCK.process.parent.news.set()
-
-    _replace_runners_network(world)
-    activity.threading = peers.threading = THREADING
-    runner.print_notice = lambda line: LOG.note(f"says: {line}")
-    runner.Witness = _stub(close=_nothing, pids=[], has_seen_notice=lambda: False)
-    runner.ctypes = state_pipe.ctypes = SimpleNamespace(CDLL=_stub(prctl=_nothing))
-    state_pipe.StatePipe._write = write_state
-    runner.Future = Future
-    runner.router_from = _nothing
-    runner.Link = Link
-    runner.Calls = _Calls
-    runner.Children = _stub(
-        start=start_child,
-        forget=_Child.close,
-        keep_warm=_nothing,
-        end_warm=_nothing,
-        reap_orphans=_nothing,
-        read_warm_reports=_nothing,
-    )
-    runner.UserCommand = _stub(
-        argv=[], folder=None, wrapper=None, roots=[], program="", has_torch=bool, prepare_rank=prepare_rank
-    )
-    runner.StorageTest = _stub(problem=lambda: "the folder does not answer" if own_mount().is_stalled else "")
-    runner.announce = _stub(name="/nowhere/entry")
-    runner.announce_start = runner.drain = runner.label = runner.notes.write_child = _nothing
-    activity.stacks = SimpleNamespace(file_of=lambda _: "/nowhere/stacks")
-    activity.tree = SimpleNamespace(
-        traffic=lambda pid, **_: tree.Traffic(1, ranks[pid].printed_bytes),
-        queued_s=lambda _: 0.0,
-        waits_for_child=lambda _: False,
-        read_process=_nothing,
-        written_files=lambda pid: {ranks[pid].writing: (0, time.time_ns())} if ranks[pid].writing else {},
-    )

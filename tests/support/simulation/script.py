@@ -12,9 +12,9 @@ from msgspec.structs import replace
 from gridagent import wire
 from gridagent.common.local.agent_link import LinkError
 from gridagent.common.local.environment import hold_s
+from gridagent.job.status import EXIT_REQUEUE
 from gridagent.node.checkpoint import keys
 from gridagent.runner.reports import RankReport
-from gridagent.wire.exits import EXIT_REQUEUE
 from gridagent.wire.levels import CHECKPOINT
 from support.simulation.agent import Link
 from support.simulation.clock import CLOCK, Event, Process

@@ -15,7 +15,6 @@ from types import SimpleNamespace
 import msgspec
 
 from gridagent.common import journal
-from gridagent.inject.gridagent_levels import script_checkpoints
 from gridagent.node.sessions import server
 from gridagent.wire.runner import STATE_PIPE
 from gridctl.client import routes
@@ -44,7 +43,7 @@ from gridctl.trust import Authority
 from support.simulation.agent import Agent, Network, NoAccounts
 from support.simulation.clock import CLOCK, THREADING, Future, Loop, Process
 from support.simulation.machine import LOG, Machine, own_mount
-from support.simulation.runner import replace_in_runner, run_runner
+from support.simulation.runner import run_runner
 from support.simulation.script import Training
 
 _CONTROLLER_START_S = 1.5
@@ -88,7 +87,6 @@ def install(world: World, seed: int) -> None:
     _replace_system()
     _replace_folder(world)
     _replace_in_launcher(world)
-    replace_in_runner(world)
     _replace_in_controller(world)
 
 
@@ -153,15 +151,10 @@ def _replace_folder(world: World) -> None:
             LOG.note(f"journal: {record['kind']} {' '.join(str(word) for word in words if word)}"[:330])
             world.on_record()
 
-    def before_scan(_folder: str) -> None:
-        own_mount().read()
-        time.sleep(0.01)  # by which the runner paces its scans
-
     _through_mount(shared_files, "names", lambda *_: own_mount().read())
     _through_mount(shared_files, "read", lambda *_: own_mount().read())
     _through_mount(shared_files, "_write", lambda path, *_: own_mount().write(grows=not os.path.exists(path)))
     _through_mount(journal.Journal, "_write", before_record)
-    _through_mount(script_checkpoints, "_entries", before_scan)
     _date_starts()
     real_check = space.SpaceCheck.__init__
 
@@ -224,9 +217,7 @@ def _replace_in_launcher(world: World) -> None:
     def start_runner(command, *, env, pass_fds, **_) -> Process:
         pipe = os.dup(pass_fds[0])
         environ = {**env, STATE_PIPE: str(pipe)}
-        process = Process(
-            "runner", CLOCK.process.machine, lambda: run_runner(command, world.training), environ
-        )
+        process = Process("runner", CLOCK.process.machine, lambda: run_runner(command, world), environ)
         process.on_exit.append(lambda: os.close(pipe))
         return process
 

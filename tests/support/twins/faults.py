@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from gridagent.wire.exits import EXIT_REQUEUE
+from gridagent.job.status import EXIT_REQUEUE
 from gridagent.wire.levels import LIVE
 from gridctl.cli.exits import Exit
 from gridctl.common.job_folder import JobFolder

@@ -10,7 +10,7 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
-from gridagent.wire.exits import EXIT_REQUEUE
+from gridagent.job.status import EXIT_REQUEUE
 from gridagent.wire.levels import CHECKPOINT, LIVE
 from support.twins import faults, jobs, running
 from support.twins.comparison import differences, differences_after_faults

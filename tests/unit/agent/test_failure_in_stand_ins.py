@@ -1,6 +1,6 @@
 """A script's error stays the script's when it passes through a stand-in for a file function."""
 
-from gridagent.runner.failure import describe
+from gridagent.runner.restarts.failure import describe
 
 LEVELS = "/site-packages/gridagent/inject/gridagent_levels"
 

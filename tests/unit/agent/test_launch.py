@@ -7,10 +7,11 @@ import struct
 import sys
 
 import pytest
-
-from gridagent.common.local.environment import EXIT_LEFT, EXIT_REQUEUE, carried_variables, variable_digests
-from gridagent.common.local.names import job_name_error
 from gridagent.job.outcome import GRACE_S, SILENT_S, Outcome
+
+from gridagent.common.local.environment import carried_variables, variable_digests
+from gridagent.common.local.names import job_name_error
+from gridagent.job.status import EXIT_LEFT, EXIT_REQUEUE
 from gridagent.runner import hook
 from gridagent.runner.placement.command import default_job, rewrite_launcher_command
 from gridagent.runner.placement.detect import launcher_name, parse_address

@@ -10,8 +10,8 @@ import pytest
 from gridagent.inject.gridagent_hook import STACKS_SIGNAL
 from gridagent.node.exits.stacks import main_thread, stacks_of
 from gridagent.runner import hook
-from gridagent.runner.progress import Progress, Sample
-from gridagent.runner.storage import StorageTest
+from gridagent.runner.restarts.progress import Progress, Sample
+from gridagent.runner.restarts.storage import StorageTest
 from support.fleets.agents import wait_for
 
 

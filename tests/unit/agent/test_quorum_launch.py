@@ -4,10 +4,11 @@ import argparse
 import os
 
 import pytest
+from gridagent.job.outcome import Outcome
 
 from gridagent.cli import main
-from gridagent.common.local.environment import EXIT_REQUEUE, JOB_VARIABLES
-from gridagent.job.outcome import Outcome
+from gridagent.common.local.environment import JOB_VARIABLES
+from gridagent.job.status import EXIT_REQUEUE
 from gridagent.runner.placement.notices import Ended, Holding
 from gridagent.runner.quorum_options import add_options
 

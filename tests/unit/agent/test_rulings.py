@@ -5,9 +5,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from gridagent.runner.checkpoints import lasting_name
-from gridagent.runner.lockstep import Lockstep
-from gridagent.wire.rulings import SILENCE_S, Action, Evidence, Ground, Wait, rule, wait_s
+from gridagent.job.evidence import rule, wait_s
+from gridagent.job.timeouts import SILENCE_S
+from gridagent.runner.restarts.checkpoints import lasting_name
+from gridagent.runner.restarts.progress_tracker import Lockstep
+from gridagent.wire.rulings import Action, Evidence, Ground, Wait
 
 TIMES_S = st.floats(0, 1e5)
 WAITS = st.builds(

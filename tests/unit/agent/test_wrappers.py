@@ -11,9 +11,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gridagent.common import squeue
-from gridagent.common.local.environment import EXIT_LEFT, TASK
+from gridagent.common.local.environment import TASK
 from gridagent.common.local.program import status_of_task
 from gridagent.inject.gridagent_hook import program_key
+from gridagent.job.status import EXIT_LEFT
 from gridagent.node.sessions.slurm_commands import is_allowed
 from gridagent.node.sessions.state import Session, SessionTable
 from gridagent.node.users.start_as import cgroup_folder

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from gridagent.node.sessions.state import sessionless_rank, with_restarts
-from gridagent.runner.levels import with_report
+from gridagent.runner.restarts.levels import with_report
 from gridagent.train.divergence import WeightWatch
 from gridagent.wire import Protection
 from gridagent.wire.levels import CHECKPOINT, LIVE, LevelReport, LevelStatus

@@ -14,6 +14,7 @@ from obstore.exceptions import AlreadyExistsError
 from obstore.store import LocalStore
 
 from gridagent.common.buckets import delete_all
+from gridagent.wire.heartbeats import Member
 from gridctl.common import shared_files
 from gridctl.common.folder_log import BucketError, Contended, Entry, FolderLog, HostRecord, Piece
 from gridctl.common.job_folder import Ending, JobFolder, Term
@@ -26,7 +27,7 @@ from gridctl.launch.hosting.guest import Guest
 from gridctl.launch.hosting.host import Host
 from gridctl.launch.hosting.messages import FULL, NOT_PRIVATE, OTHER_JOB, WRONG_SECRET
 from gridctl.launch.hosting.mirror import Changes, Mirror
-from gridctl.launch.records import JobRecord, Member, Seat, members_folder
+from gridctl.launch.records import JobRecord, Seat, members_folder
 from gridctl.launch.request import Place
 from support.fleets.agents import wait_for
 from support.services.s3 import moto

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from gridagent.inject.gridagent_levels import START_FOLDER, choosing, pace, saves, self_test
 from gridagent.inject.gridagent_levels.stack import Stack
-from gridagent.runner import failure
+from gridagent.runner.restarts import failure
 from gridagent.wire.levels import CHECKPOINT, LEVELS, LIVE, RESTART, LevelReport, LevelStatus, Lowering
 from gridagent.wire.runner import RunnerStatus
 from gridctl.detect.job import own_faults, repeats

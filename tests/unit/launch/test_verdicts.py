@@ -3,10 +3,6 @@
 import signal
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
-
-from gridctl.launch.records import Member, RunnerExit
 from gridctl.launch.verdicts import (
     WITHOUT_RANKS_S,
     status_of,
@@ -14,6 +10,10 @@ from gridctl.launch.verdicts import (
     why_notice_stops,
     why_stop,
 )
+from hypothesis import given
+from hypothesis import strategies as st
+
+from gridagent.wire.heartbeats import Member, RunnerExit
 
 FINISHED, TERMINATED = RunnerExit(0, True, False), RunnerExit(75, False, True)
 EXITS = st.builds(RunnerExit, st.sampled_from([0, 1, 75, 76, 137]), st.booleans(), st.booleans())

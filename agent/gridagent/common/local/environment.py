@@ -15,16 +15,16 @@ from gridagent.common.log_lines import AGENT_LOG_LEVEL
 from gridagent.common.read_variables import is_among
 from gridagent.common.redact import is_secret, redacted_text
 from gridagent.inject.gridagent_levels import VARIABLES as LEVEL_VARIABLES
+from gridagent.job.status import EXIT_LEFT
 from gridagent.node.exits import process
 from gridagent.runner.options import VARIABLES as RESTART_VARIABLES
 from gridagent.runner.placement.detect import SUPERVISED, describe_launcher
 from gridagent.runner.placement.notices import CONTACT
-from gridagent.wire import LaunchSpec, PodRef, Seat, exits
+from gridagent.wire import LaunchSpec, PodRef, Seat
 from gridagent.wire.preemption import AUTO_RESUME
 from gridagent.wire.runner import LAUNCHED, SKIP_STEPS, TELLS_FAULTS
 from gridagent.wire.sizes import FIRST_BATCH
 
-EXIT_REQUEUE, EXIT_LEFT = exits.EXIT_REQUEUE, exits.EXIT_LEFT
 _HOLD_S = 600.0
 #: Frameworks use these to detect the cluster and their place in it, and whether to start processes.
 LAUNCHER_VARIABLES = (

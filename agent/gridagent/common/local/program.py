@@ -9,11 +9,12 @@ from pathlib import Path
 
 import msgspec
 
-from gridagent.common.local.environment import EXIT_LEFT, TASK, carried_variables, initial_environment
+from gridagent.common.local.environment import TASK, carried_variables, initial_environment
 from gridagent.common.notice import print_notice
 from gridagent.common.script import is_python, is_shell, script_args
 from gridagent.inject import gridagent_status
 from gridagent.inject.gridagent_hook import program_key
+from gridagent.job.status import EXIT_LEFT
 from gridagent.node.exits import notes, process
 from gridagent.runner import hook
 from gridagent.wire.session import Program

@@ -54,14 +54,9 @@ def write(folder: Path, name: str, note: Note) -> None:
 
 
 def write_child(folder: Path, name: int | str, status: int, stop: Note | None) -> None:
-    """Note a child's exit status under its pid or session, and the `stop_note` of a signal to its parent."""
+    """Note a child's exit status under its pid or session, and the note of a signal to its parent."""
     for note in filter(None, (stop, Note("status", time.time(), status=status))):
         write(folder, str(name), note)
-
-
-def stop_note(number: int) -> Note | None:
-    """Return the note for a signal that has just arrived; None unless it asks the job to end."""
-    return Note("stop", time.time(), status=-number) if number in STOP_SIGNALS else None
 
 
 def watch_stop_signals(folder: Path, session: str) -> None:

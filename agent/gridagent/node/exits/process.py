@@ -114,8 +114,3 @@ def stat_fields(pid: int | str) -> list[str]:
         return read_proc(pid, "stat").rpartition(")")[2].split()
     except OSError:
         return []
-
-
-def shell_status(returncode: int) -> int:
-    """Return the status as a shell reports it: 128 and the signal's number, for a negative one."""
-    return 128 - returncode if returncode < 0 else returncode

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from gridagent.common.local.environment import EXIT_REQUEUE
+from gridagent.job.status import EXIT_REQUEUE
 from gridagent.node.exits.notes import DETAIL_CHARS_MAX, STOP_SIGNALS, Note
 from gridagent.wire.exits import RankExit
 

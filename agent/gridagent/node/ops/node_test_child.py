@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 
 from gridagent.node.ops.burn_in import is_product
-from gridagent.runner.task import die_with
+from gridagent.runner.tree import die_with
 from gridagent.wire.node_test import ERROR, PASSED, SKIPPED, WRONG, Part, Run
 from gridagent.wire.runner import Rendezvous
 

@@ -5,6 +5,7 @@ import os
 import subprocess
 import sys
 import time
+from collections.abc import Collection
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
@@ -46,23 +47,28 @@ def check_in(address: tuple[str, int], node_rank: int, launchers: int) -> None:
         store.set(f"{prefix}/{_EXIT_BARRIER}/last_member", "")
 
 
-def release_if_stuck() -> list[int]:
+def check_in_for_all_but(node_ranks: Collection[int], address: tuple[str, int]) -> None:
+    """Check in for each launcher of this worker's job but those that are left. Raises nothing."""
+    launchers = int(os.environ.get("GROUP_WORLD_SIZE", "0"))
+    for node_rank in set(range(launchers)).difference(node_ranks):
+        with contextlib.suppress(RuntimeError, ImportError):  # without its store no launcher waits
+            check_in(address, node_rank, launchers)
+
+
+def release_if_stuck() -> None:
     """Keep torchrun from waiting at its exit barrier for launchers that are gone.
 
     Call it in each of torchrun's workers once training has ended well, if no worker knows which launchers are
     left. In the node's first worker it starts a process that ends with this node's torchrun. If that takes
     long, those processes hold a roll call, and check in for the launchers that do not answer.
-
-    Returns the pid of the started process in a list, or [].
     """
     if os.environ.get("LOCAL_RANK") != "0" or os.environ.get("GROUP_WORLD_SIZE", "1") == "1":
-        return []
+        return
     with contextlib.suppress(OSError, ValueError):
         if store := find_store(os.environ):
             words = [sys.executable, "-P", "-m", __name__, store.host, str(store.port), str(torchrun_pid())]
             quiet = subprocess.DEVNULL
-            return [subprocess.Popen(words, stdin=quiet, stdout=quiet, stderr=quiet, process_group=0).pid]
-    return []
+            subprocess.Popen(words, stdin=quiet, stdout=quiet, stderr=quiet, process_group=0)
 
 
 def _ends_within(pid: int, wait_s: float) -> bool:

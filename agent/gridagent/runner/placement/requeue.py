@@ -15,12 +15,12 @@ from typing import Any
 
 from gridagent.common import squeue
 from gridagent.common.home import DEFAULT_HOME, Home
-from gridagent.common.local.environment import EXIT_LEFT, EXIT_REQUEUE, hold_s, resumes_by_itself
+from gridagent.common.local.environment import resumes_by_itself
 from gridagent.common.local.framing import WireError
 from gridagent.common.notice import print_notice
 from gridagent.common.squeue import REQUEUES_MAX, REQUEUES_MAX_RESUMING
 from gridagent.errors import AgentError
-from gridagent.node.exits.notes import Note
+from gridagent.job.status import EXIT_REQUEUE
 from gridagent.node.users.guest_home import ask_agent
 from gridagent.wire.runner import LAUNCHED
 
@@ -59,16 +59,6 @@ def is_preempted() -> bool:
     """Return whether this task's Slurm job runs on in its grace time."""
     job = _own_job()
     return job is not None and bool(job.preempted_unix_s)
-
-
-def status_after(stop: Note | None, status: int) -> int:
-    """Return a rank's status for its launcher: 75 if it was told to stop and has --auto-resume.
-
-    Such a rank is not done, whatever its own status: it may not have had a `Session` yet, and a script's own
-    handler may exit with 0.
-    """
-    is_stopped = stop is not None and time.time() - stop.t_unix_s < hold_s()
-    return EXIT_REQUEUE if is_stopped and resumes_by_itself() and status != EXIT_LEFT else status
 
 
 def requeue_if_due(status: int, signals: Callable[[], int]) -> None:

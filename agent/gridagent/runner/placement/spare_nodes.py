@@ -7,7 +7,7 @@ import sys
 from collections.abc import Mapping
 
 from gridagent.common.plural import plural
-from gridagent.node.exits.process import shell_status
+from gridagent.job.status import shell_status
 from gridagent.runner.placement.command import (
     default_job,
     launcher_options,

@@ -1,18 +1,19 @@
-"""What a pod knows of its Job's training, and when and how it exits. Pure: the caller passes the time.
+"""What a pod knows of its Job's training. Pure: the caller passes the time.
 
 Pods read each other's `View` and keep the newer of each fact, so no pod is special once training has begun.
 """
 
+import math
 from collections.abc import Collection, Iterable, Sequence
 
 import msgspec
 
-from gridagent.common.local.environment import EXIT_LEFT, EXIT_REQUEUE
-from gridagent.job.outcome import SILENT_S
+from gridagent.job.decision import Decision
+from gridagent.job.timeouts import GOSSIP_DELAY_S, RANKS_SILENT_S
+from gridagent.job.view import AllRanks, JobView, Pod, RankEnd
 from gridagent.runner.placement.pod.layout import Layout
+from gridagent.wire.heartbeats import Stop
 
-#: News that another process has taken a rank arrives well within this time.
-GRACE_S = 10.0
 #: Once a job with a range of sizes could begin, it waits this long for more pods, as torchrun does.
 LAST_CALL_S = 30.0
 
@@ -26,13 +27,6 @@ class RankRecord(msgspec.Struct, frozen=True, array_like=True, order=True):
     recoverable: bool = False  #: the other ranks wait for a replacement
 
 
-class Verdict(msgspec.Struct, frozen=True):
-    """A pod's exit status, and the reason for its log."""
-
-    status: int
-    why: str
-
-
 class View(msgspec.Struct):
     """What one pod tells the others."""
 
@@ -43,13 +37,13 @@ class View(msgspec.Struct):
     master: str = ""  #: the address of the first of them
     ranks: dict[int, RankRecord] = {}
     beat: int = 0  #: rises while any pod has a rank
-    verdict: Verdict | None = None
+    verdict: Stop | None = None  #: the job's end, once some pod is sure of it
 
 
 class Ledger:
-    """Keeps one pod's `View`, merges other pods' views into it, and decides when the pod exits.
+    """Keeps one pod's `View`, merges other pods' views into it, and shows the result to the job core.
 
-    The training has not begun while `view.starters` is empty. It then runs until `verdict` returns a result.
+    The training has not begun while `view.starters` is empty.
 
     Args:
         layout: The Job's pods and ranks.
@@ -61,11 +55,11 @@ class Ledger:
     def __init__(self, layout: Layout, launcher: str, hold_s: float, *, quorum: bool = False) -> None:
         self._quorum = quorum  #: the job trains on, and can finish, without a minority of its ranks
         self._layout = layout
-        self._silent_s = max(hold_s, SILENT_S)
+        self._silent_s = max(hold_s, RANKS_SILENT_S)
         self.view = View(layout.job_uid, layout.index, launcher)
         self._answered_s: dict[int, float] = {}
         self._beat_s = 0.0
-        self._failing_s: float | None = None
+        self._heard_s: dict[tuple[int, RankRecord], float] = {}  #: when each exit of a rank became known
         self._could_begin_s: float | None = None  #: since when enough pods wait for a smaller size
 
     @property
@@ -128,57 +122,29 @@ class Ledger:
         self.view.beat += 1
         self._beat_s = now_s
 
-    def verdict(self, now_s: float) -> Verdict | None:
-        """Return how this pod exits; None while training runs or may run again."""
+    def job_view(self, now_s: float, pod: Pod | None = None) -> JobView:
+        """Return all that this pod knows. `pod` is its own part."""
         own = self.view
-        if own.verdict or not own.starters:
-            return own.verdict
-        records = (own.ranks.get(rank, RankRecord()) for rank in range(self._layout.world_size))
-        ended = {rank: record for rank, record in enumerate(records) if record.ended}
-        if finished := self._finished(ended, now_s):
-            own.verdict = finished
-            return finished
-        return self._failed(ended, now_s)
+        if not own.starters:
+            return JobView(pod=pod)
+        ends = {
+            rank: RankEnd(record.status, self._heard_s.setdefault((rank, record), now_s), record.recoverable)
+            for rank, record in own.ranks.items()
+            if record.ended and rank < self._layout.world_size
+        }
+        others = (index for index in range(len(self._layout.hosts)) if index != own.index)
+        ranks = AllRanks(
+            world_size=self._layout.world_size,
+            ends=ends,
+            alive_s=self._beat_s,
+            silent_s=self._silent_s,
+            delay_s=GOSSIP_DELAY_S,
+            is_quorum=self._quorum,
+            answered_s=[self._answered_s.get(index, -math.inf) for index in others],
+        )
+        return JobView(ordered=own.verdict, ranks=ranks, pod=pod)
 
-    def _finished(self, ended: dict[int, RankRecord], now_s: float) -> Verdict | None:
-        """Return the verdict once all ranks have ended, or a quorum has finished and the rest is silent."""
-        all_ended = len(ended) == self._layout.world_size
-        is_over = all_ended or now_s - self._beat_s > SILENT_S
-        finished = sum(not record.status for record in ended.values())
-        if self._quorum and is_over and 2 * finished > self._layout.world_size:
-            return Verdict(0, "a quorum of the replicas has finished")
-        return (_failure(ended) or Verdict(0, "all ranks have finished")) if all_ended else None
-
-    def _failed(self, ended: dict[int, RankRecord], now_s: float) -> Verdict | None:
-        """Return the verdict once training has seemed lost for `GRACE_S`.
-
-        Only a verdict of which this pod is sure is shared with the other pods.
-        """
-        own = self.view
-        certain = any(record.status and not record.recoverable for record in ended.values())
-        given_up = not self._quorum and any(record.status == EXIT_REQUEUE for record in ended.values())
-        if not (certain or given_up or now_s - self._beat_s > self._silent_s):
-            self._failing_s = None
-            return None
-        since_s = self._failing_s = now_s if self._failing_s is None else self._failing_s
-        if now_s - since_s < GRACE_S:
-            return None
-        # A pod that is cut off sees the same, and must not fail a Job that trains on without it.
-        in_touch = 1 + sum(answered_s > since_s for answered_s in self._answered_s.values())
-        if certain or 2 * in_touch > len(self._layout.hosts):
-            own.verdict = _failure(ended) or Verdict(EXIT_REQUEUE, "no pod has a rank any more")
-        elif now_s - since_s > SILENT_S:
-            return Verdict(EXIT_LEFT, "most pods do not answer, so it is unknown whether training goes on")
-        return own.verdict
-
-
-def _failure(ended: dict[int, RankRecord]) -> Verdict | None:
-    """Return the verdict for the failed ranks, or None if no rank has failed.
-
-    It prefers to name a rank that failed by itself over one that gave up waiting for it.
-    """
-    failed = [(record.status == EXIT_REQUEUE, rank) for rank, record in ended.items() if record.status]
-    if not failed:
-        return None
-    rank = min(failed)[1]
-    return Verdict(ended[rank].status, f"rank {rank} exited with status {ended[rank].status}")
+    def share(self, decision: Decision) -> None:
+        """Have the other pods learn of an end that holds for them too."""
+        if decision.is_certain:
+            self.view.verdict = decision.stop

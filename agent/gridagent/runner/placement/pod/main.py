@@ -1,4 +1,4 @@
-"""Keep a rank or a spare running on each of a pod's GPUs, and exit when the Job's training ends."""
+"""A pod's main process: it places a runner on each GPU, and tells them what the other pods know."""
 
 import contextlib
 import os
@@ -8,25 +8,22 @@ import secrets
 import signal
 import subprocess
 import sys
-import threading
-import time
-from collections import Counter
-
-import msgspec
 
 from gridagent.common.home import AgentConfig, Home
-from gridagent.common.local.environment import EXIT_LEFT, hold_s, seat_from_environment
+from gridagent.common.local.environment import hold_s, seat_from_environment
 from gridagent.common.notice import print_notice
-from gridagent.node.exits import notes
-from gridagent.node.exits.process import shell_status
-from gridagent.node.exits.starts import announce_start
+from gridagent.job.decide import decide
+from gridagent.job.decision import Decision
+from gridagent.job.ports import Clock
+from gridagent.job.status import EXIT_LEFT, shell_status
+from gridagent.job.view import JobView, Pod
 from gridagent.node.users.guest_home import guest_of
-from gridagent.runner.parking import FAILURES_MAX
+from gridagent.runner.placement.pod.channel import Channel, PodNews, RankNews, socket_pair
 from gridagent.runner.placement.pod.layout import Layout
-from gridagent.runner.placement.pod.ledger import GRACE_S, Ledger, RankRecord, Verdict, View
+from gridagent.runner.placement.pod.ledger import Ledger, RankRecord, View
 from gridagent.runner.placement.pod.peers import Peers
 from gridagent.runner.registry import announce
-from gridagent.runner.reports import REPORT_TO, Inbox, RankReport
+from gridagent.runner.reports import IN_POD
 from gridagent.runner.spec import LaunchError, session_environment
 from gridagent.wire.quorum import is_wanted
 
@@ -37,63 +34,28 @@ _REMIND_S = 30.0
 _ASKED = 4
 #: How long to wait for the other pods to start, as torch does for its ranks.
 START_S = 1800.0
-#: How long to stay after the end, for workers to exit and for other pods to learn of it.
-_LINGER_S = 30.0
-_PID_MAX = 1 << 22
+#: How long to stay after the end, for runners to exit and for other pods to learn of it.
+_LINGER_S = 32.0
 
 
-class Worker:
-    """A process of a pod that runs one rank, spare or runner.
+class PlacedRunner:
+    """The process of one GPU's runner.
 
     Args:
-        args: The arguments of `gridagent` that start it.
+        args: The arguments of `gridagent` that start it, beginning with `exec`.
         environment: Its environment.
-        ranks: The ranks that it is taken to hold until its first report.
+        ranks: Those that it is taken to hold until its first news; None with restarts, where it sends none.
     """
 
-    def __init__(self, args: list[str], environment: dict[str, str], ranks: list[int]) -> None:
-        name = f"gridagent-{secrets.token_hex(16)}"
-        self._reports = Inbox(name)
-        self._environment = {**environment, REPORT_TO: name}
-        self._process = subprocess.Popen(
-            [sys.executable, "-m", "gridagent", *args], env=self._environment, process_group=0
-        )
-        self.pid = self._process.pid
-        self.report = RankReport(ranks)
-        self.stop: notes.Note | None = None  #: why the launcher ends it
-        self.outdated_s: float | None = None  #: since when another process is known to have its rank
-
-    def poll(self) -> int | None:
-        """Update `report`, and return the exit status as a shell would; None while the process runs.
-
-        Do not use the worker again once it has returned a status.
-        """
-        status = self._process.poll()
-        for _, data in self._reports.receive():
-            with contextlib.suppress(msgspec.MsgspecError):
-                self.report = msgspec.json.decode(data, type=RankReport)
-        if status is None:
-            return None
-        self._reports.close()
-        self.send_signal(signal.SIGKILL)  # its children may hold the GPU
-        if self.report.ranks:
-            self._note_exit(status)
-        return shell_status(status)
-
-    def send_signal(self, number: int) -> None:
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(self.pid, number)
-
-    def _note_exit(self, status: int) -> None:
-        """Leave a note of the exit for the agent.
-
-        The note does not use the worker's pid: on the node, that number is another process's.
-        """
-        unused_pid = _PID_MAX + 1 + secrets.randbits(30)
-        if not self.report.session:
-            announce_start(self._environment, unused_pid)
-        folder = notes.folder_of(self._environment["GRIDAGENT_SOCKET"])
-        notes.write_child(folder, self.report.session or unused_pid, status, self.stop)
+    def __init__(self, args: list[str], environment: dict[str, str], ranks: list[int] | None) -> None:
+        own_end, its_end = socket_pair()
+        self.channel = Channel(own_end, RankNews)
+        self.news = RankNews(ranks or [])
+        passed = [] if ranks is None else [its_end]
+        options = [f"--pod-channel={descriptor}" for descriptor in passed]
+        command = [sys.executable, "-m", "gridagent", args[0], *options, *args[1:]]
+        self.process = subprocess.Popen(command, env=environment, process_group=0, pass_fds=passed)
+        os.close(its_end)
 
 
 def count_ranks(wanted: str) -> str:
@@ -108,34 +70,36 @@ def count_ranks(wanted: str) -> str:
 
 
 class PodLauncher:
-    """The main process of a pod: keeps a rank or a spare on each GPU until the Job's training ends.
+    """The main process of a pod: keeps a runner on each GPU until the Job's training ends.
 
     `run` waits for the other pods, then trains, and finally lingers so that the others learn of the end. The
-    main thread starts the workers and updates the ledger. A second thread polls other pods, and queues their
+    main thread starts the runners and updates the ledger. A second thread polls other pods, and queues their
     views for it. The constructor and `run` raise `LaunchError`.
 
     Args:
         home: The agent's home on this pod's node.
         layout: The Job's pods and ranks.
         rank_args: The `gridagent` arguments that start a rank.
+        clock: The machine's.
     """
 
-    def __init__(self, home: Home, layout: Layout, rank_args: list[str]) -> None:
+    def __init__(self, home: Home, layout: Layout, rank_args: list[str], clock: Clock) -> None:
         if not os.access(home.pods if guest_of(home) is None else home.launch, os.W_OK):
             raise LaunchError(
                 f"cannot write to {home.pods}: mount the node's folder at that same path (a hostPath volume)"
             )
         self._home = home
+        self._clock = clock
         self._layout = layout
         self._rank_args = rank_args
         self._ledger = Ledger(layout, secrets.token_hex(8), hold_s(), quorum=is_wanted(os.environ))
         self._peers = Peers(layout)
         self._others = [index for index in range(len(layout.hosts)) if index != layout.index]
         self._rounds: queue.SimpleQueue[list[View]] = queue.SimpleQueue()
-        self._workers: dict[int, Worker] = {}  #: by local rank
-        self._runners: list[Worker] = []  #: replace `_workers` with --max-restarts
-        self._failures: Counter[int] = Counter()
+        self._runners: list[PlacedRunner] = []  #: those that have not exited
+        self._statuses: list[int] = []  #: of the others
         self._signal = 0
+        self._is_over = False
         home.launch.mkdir(mode=0o700, exist_ok=True)
         seat = seat_from_environment({**os.environ, "GRIDAGENT_SLOT": layout.job})
         self._entry = announce(home.launch, layout.job, seat)
@@ -143,22 +107,25 @@ class PodLauncher:
     def run(self, *, restarts: bool = False) -> int:
         """Run the pod until the training ends, and return its exit status.
 
-        That is 0 if all ranks have finished, `EXIT_LEFT` if only this pod ends, or else a rank's status. With
-        `restarts`, each GPU gets a runner.
+        That is 0 if all ranks have finished, `EXIT_LEFT` if only this pod ends, or else a rank's status.
         """
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             signal.signal(number, self._stop)
         for number in (signal.SIGUSR1, signal.SIGUSR2):
-            signal.signal(number, self._signal_ranks)
-        threading.Thread(target=self._keep_asking, daemon=True).start()
+            signal.signal(number, self._signal_runners)
+        self._clock.start_thread(self._keep_asking)
         self._wait_for_start()
-        verdict = self._train_with_restarts() if restarts else self._train()
-        self._log(f"exits with status {verdict.status}: {verdict.why}")
+        if not self._signal:
+            self._start_runners(restarts=restarts)
+        while not (decision := self._decide(restarts=restarts)).is_end:
+            pass
+        self._ledger.share(decision)
+        self._log(f"exits with status {decision.status}: {decision.why}")
         self._linger()
-        return verdict.status
+        return decision.status
 
     def _wait_for_start(self) -> None:
-        started_s = reminded_s = time.monotonic()
+        started_s = reminded_s = self._clock.monotonic_s()
         while not (self._ledger.view.starters or self._signal):
             if (now_s := self._tick()) - reminded_s > _REMIND_S:
                 reminded_s = now_s
@@ -173,77 +140,72 @@ class PodLauncher:
                     raise LaunchError(f"gave up waiting for {text}")
                 self._log(f"waits for {text}")
 
-    def _train(self) -> Verdict:
-        local_ranks = range(self._layout.ranks_per_pod)
-        if self._ledger.starts_ranks and not self._signal:
-            self._log("starts its ranks")
-            for local_rank in local_ranks:
-                self._start(local_rank, is_rank=True)
-        while not (verdict := self._ledger.verdict(self._tick())):
-            if self._signal:
-                if not self._workers:
-                    return Verdict(EXIT_LEFT, f"it received {signal.Signals(self._signal).name}")
-                self._end_workers(self._signal)
-            elif not self._home.cordon_flag.exists():
-                for local_rank in local_ranks:
-                    if local_rank not in self._workers and self._failures[local_rank] < FAILURES_MAX:
-                        self._start(local_rank, is_rank=False)
-        return verdict
+    def _start_runners(self, *, restarts: bool) -> None:
+        has_ranks = self._ledger.starts_ranks
+        self._log("starts its ranks" if has_ranks else "starts its spares")
+        args = [self._rank_args[0], *([] if has_ranks else ["--as-spare"]), *self._rank_args[1:]]
+        for local_rank in range(self._layout.ranks_per_pod):
+            environment = self._environment(local_rank)
+            ranks = [int(environment["RANK"])] if has_ranks else []
+            self._runners.append(PlacedRunner(args, environment, None if restarts else ranks))
+        if self._signal:  # it has come meanwhile
+            self._signal_runners(self._signal, None)
 
-    def _train_with_restarts(self) -> Verdict:
-        """Start a runner for each GPU, and wait for all. Runners know by themselves when the job ends."""
-        flags = [] if self._ledger.starts_ranks else ["--as-spare"]
-        self._log("starts its spares" if flags else "starts its ranks")
-        args = [self._rank_args[0], *flags, *self._rank_args[1:]]
-        runners = [Worker(args, self._environment(at), []) for at in range(self._layout.ranks_per_pod)]
-        self._runners = runners
-        statuses = []
-        forwarded = 0
-        while runners:
-            self._tick()
-            for runner in list(runners):
-                if (status := runner.poll()) is not None:
-                    runners.remove(runner)
-                    statuses.append(status)
-                elif self._signal != forwarded:
-                    runner.send_signal(self._signal)
-            forwarded = self._signal
-        if self._signal:
-            return Verdict(EXIT_LEFT, f"it received {signal.Signals(self._signal).name}")
-        status = next(filter(None, statuses), 0)
-        verdict = Verdict(status, "the job has failed" if status else "all ranks have finished")
-        if status != EXIT_LEFT:
-            self._ledger.view.verdict = verdict
-        return verdict
+    def _decide(self, *, restarts: bool) -> Decision:
+        """Runners with restarts know by themselves when the job ends."""
+        now_s = self._tick()
+        statuses = self._statuses if restarts else None
+        pod = Pod(signal=self._signal, has_runners=bool(self._runners), runner_statuses=statuses)
+        return decide(JobView(pod=pod) if restarts else self._ledger.job_view(now_s, pod), now_s)
 
     def _linger(self) -> None:
-        self._end_workers(signal.SIGTERM)
+        self._is_over = True
         own = self._ledger.view
-        until_s = time.monotonic() + _LINGER_S
+        until_s = self._clock.monotonic_s() + _LINGER_S
         unaware = self._others if own.verdict else []
-        while (unaware or self._workers) and self._tick() < until_s:
+        while (unaware or self._runners) and self._tick() < until_s:
             concerned = [own.starters] if own.verdict and own.verdict.status else [own.starters, []]
             views = self._peers.poll(unaware)
             unaware = [view.index for view in views if not view.verdict and view.starters in concerned]
-        for worker in self._workers.values():
-            worker.send_signal(signal.SIGKILL)
+        self._signal_runners(signal.SIGKILL, None)
 
     def _tick(self) -> float:
         """Wait a moment, take in what has happened, and return the time."""
-        time.sleep(_POLL_S)
-        now_s = time.monotonic()
+        self._clock.sleep(_POLL_S)
+        now_s = self._clock.monotonic_s()
         while not self._rounds.empty():
             self._ledger.merge(self._rounds.get(), now_s, self._peers.unscheduled.copy())
-        for local_rank, worker in list(self._workers.items()):
-            if (status := worker.poll()) is not None:
-                self._ended(local_rank, status)
-            elif worker.report.ranks:
-                self._ledger.record(worker.report.ranks, RankRecord(worker.report.epoch))
-                self._ledger.beat(now_s)
-                self._fence_if_replaced(worker, now_s)
+        for runner in list(self._runners):
+            self._follow(runner, now_s)
         self._reap_orphans()
         self._peers.publish(self._ledger.view)
         return now_s
+
+    def _follow(self, runner: PlacedRunner, now_s: float) -> None:
+        status = runner.process.poll()
+        for news in runner.channel.receive():
+            runner.news = news
+            if news.status is not None:
+                self._record_exit(news, news.status)
+        news = runner.news
+        has_rank = bool(news.ranks) and news.status is None
+        if status is not None:
+            self._runners.remove(runner)
+            self._statuses.append(shell_status(status))
+            runner.channel.close()
+            if has_rank and not (self._signal or self._is_over or status == EXIT_LEFT):
+                self._record_exit(news, shell_status(status))  # it could not start its rank, or was killed
+        elif has_rank:
+            self._ledger.record(news.ranks, RankRecord(news.generation))
+            self._ledger.beat(now_s)
+            newest = self._ledger.view.ranks[news.ranks[0]].epoch
+            runner.channel.send(PodNews(news.ranks[0], newest, self._is_over))
+        else:
+            runner.channel.send(PodNews(is_over=self._is_over))
+
+    def _record_exit(self, news: RankNews, status: int) -> None:
+        self._ledger.record(news.ranks, RankRecord(news.generation, True, status, news.is_recoverable))
+        self._log(f"saw rank {news.ranks[0]} exit with status {status}")
 
     def _environment(self, local_rank: int) -> dict[str, str]:
         layout = self._layout
@@ -256,51 +218,15 @@ class PodLauncher:
             **session_environment(self._home, AgentConfig(node="", listen=f"{layout.address}:0"), layout.job),
             "MASTER_ADDR": view.master,
             "GRIDAGENT_SLOT": layout.job,
+            IN_POD: "1",
         }
-
-    def _start(self, local_rank: int, *, is_rank: bool) -> None:
-        environment = self._environment(local_rank)
-        args = self._rank_args if is_rank else ["park", f"--home={self._home.root}"]
-        ranks = [int(environment["RANK"])] if is_rank else []
-        self._workers[local_rank] = Worker(args, environment, ranks)
-
-    def _ended(self, local_rank: int, status: int) -> None:
-        worker = self._workers.pop(local_rank)
-        report = worker.report
-        # A script that saves and exits with 0 on SIGTERM has not finished its training.
-        if worker.stop or self._signal or status == EXIT_LEFT:
-            self._failures[local_rank] = 0
-        elif report.ranks:
-            self._ledger.record(report.ranks, RankRecord(report.epoch, True, status, report.recoverable))
-            self._log(f"saw rank {report.ranks[0]} exit with status {status}")
-            self._failures[local_rank] = 0 if status and report.recoverable else FAILURES_MAX
-        elif status != 128 + signal.SIGKILL:  # which is how the agent ends a spare
-            self._failures[local_rank] += 1
-            self._log(
-                f"saw a spare exit with status {status} ({self._failures[local_rank]} of {FAILURES_MAX})"
-            )
-
-    def _fence_if_replaced(self, worker: Worker, now_s: float) -> None:
-        rank = worker.report.ranks[0]
-        epoch = self._ledger.view.ranks[rank].epoch
-        worker.outdated_s = (worker.outdated_s or now_s) if epoch > worker.report.epoch else None
-        if worker.outdated_s and now_s - worker.outdated_s > GRACE_S and not worker.stop:
-            self._log(f"fences its process of rank {rank}: generation {epoch} trains without it")
-            worker.stop = notes.Note("retired", time.time())
-            worker.send_signal(signal.SIGKILL)
-
-    def _end_workers(self, number: int) -> None:
-        for worker in self._workers.values():
-            if not worker.stop:
-                worker.stop = notes.Note("stop" if self._signal else "ended", time.time(), status=-number)
-                worker.send_signal(number if worker.report.ranks else signal.SIGKILL)
 
     def _reap_orphans(self) -> None:
         """A container's first process inherits the children of every process that dies."""
-        workers = {worker.pid for worker in (*self._workers.values(), *self._runners)}
+        runners = {runner.process.pid for runner in self._runners}
         with contextlib.suppress(ChildProcessError):
             while child := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
-                if child.si_pid in workers:
+                if child.si_pid in runners:
                     return
                 os.waitpid(child.si_pid, 0)
 
@@ -310,16 +236,17 @@ class PodLauncher:
                 gathers = self._layout.index == 0 and not self._ledger.view.starters
                 count = len(self._others) if gathers else min(_ASKED, len(self._others))
                 self._rounds.put(self._peers.poll(random.sample(self._others, count)))
-                time.sleep(_ROUND_S)
+                self._clock.sleep(_ROUND_S)
 
-    def _stop(self, number: int, _frame: object) -> None:
-        self._signal = number
+    def _stop(self, number: int, frame: object) -> None:
+        if number != self._signal:
+            self._signal = number
+            self._signal_runners(number, frame)
 
-    def _signal_ranks(self, number: int, _frame: object) -> None:
-        for worker in (*self._workers.values(), *self._runners):
-            if worker.report.ranks or self._runners:
-                with contextlib.suppress(ProcessLookupError):
-                    os.kill(worker.pid, number)
+    def _signal_runners(self, number: int, _frame: object) -> None:
+        for runner in self._runners:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(runner.process.pid, number)
 
     def _log(self, text: str) -> None:
         print_notice(f"pod {self._layout.index} of {self._layout.job} {text}")

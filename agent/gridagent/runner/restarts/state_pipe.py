@@ -4,6 +4,7 @@ import contextlib
 import ctypes
 import os
 import signal
+from collections.abc import MutableMapping
 
 import msgspec
 
@@ -33,17 +34,15 @@ _ADVICE_CHARS_MAX = 4000
 class StatePipe:
     """Writes a line "STATE STATUS" to `gridctl launch` for each change of the runner's state.
 
-    Under any other launcher it does nothing.
+    Under any other launcher its `descriptor` is -1, and it does nothing.
     """
 
-    def __init__(self) -> None:
-        self._descriptor = int(os.environ.pop(STATE_PIPE, "-1"))
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
         self._news: FolderNews | None = None
-        if self._descriptor >= 0:
-            os.set_inheritable(self._descriptor, False)
-            os.set_blocking(self._descriptor, False)
-            # Nobody else would end the rank of a launcher that was killed.
-            ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+        if descriptor >= 0:
+            os.set_inheritable(descriptor, False)
+            os.set_blocking(descriptor, False)
 
     def tell(self, state: str, status: int) -> None:
         """Report a state, with the exit status of a rank that has failed."""
@@ -87,3 +86,11 @@ class StatePipe:
         if self._descriptor >= 0:
             with contextlib.suppress(OSError):
                 os.write(self._descriptor, f"{line}\n".encode())
+
+
+def open_state_pipe(environ: MutableMapping[str, str]) -> StatePipe:
+    """Return the pipe that the launcher has given this process, and keep its variable from the ranks."""
+    descriptor = int(environ.pop(STATE_PIPE, "-1"))
+    if descriptor >= 0:  # nobody else would end the rank of a launcher that was killed
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    return StatePipe(descriptor)

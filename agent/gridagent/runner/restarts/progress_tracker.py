@@ -1,7 +1,7 @@
-"""Tell whether a rank still gets on together with the other ranks. Pure.
+"""Tell whether a rank's step or collective count advances. Pure.
 
-One that does cannot have been replaced, whatever its runner hears of them. Writing files proves nothing here:
-that is just what a replaced rank must not do.
+A rank whose count advances cannot have been replaced, whatever its runner hears of the others.
+Writing files proves nothing here: that is just what a replaced rank must not do.
 """
 
 #: In a longer gap between two looks, the runner was suspended together with its rank, as by Slurm.
@@ -10,7 +10,7 @@ _GAP_S_MAX = 5.0
 _MONITOR_LAG_S = 2.5
 
 
-class Lockstep:
+class ProgressTracker:
     """Follows one runner's rank. It reads no file, so a file system that hangs cannot deceive it."""
 
     def __init__(self) -> None:

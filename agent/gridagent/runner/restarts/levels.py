@@ -1,7 +1,6 @@
 """A runner's view of its rank's level of protection."""
 
-import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, MutableMapping
 
 import msgspec
 from msgspec.structs import replace
@@ -19,11 +18,11 @@ def level_from(environ: Mapping[str, str]) -> LevelStatus | None:
     return LevelStatus(allowed=environ[LEVEL], why=environ.get(LEVEL_WHY, ""), lowering=lowering)
 
 
-def lowered(status: LevelStatus, lowering: Lowering) -> LevelStatus:
+def lowered(status: LevelStatus, lowering: Lowering, environ: MutableMapping[str, str]) -> LevelStatus:
     """Return the status after a step down, and give that to the processes that start from now on."""
-    os.environ[LEVEL] = lowering.level
-    os.environ[LEVEL_WHY] = lowering.text
-    os.environ[LOWERED] = msgspec.json.encode(lowering).decode()
+    environ[LEVEL] = lowering.level
+    environ[LEVEL_WHY] = lowering.text
+    environ[LOWERED] = msgspec.json.encode(lowering).decode()
     return replace(status, allowed=lowering.level, why=lowering.text, lowering=lowering)
 
 

@@ -38,7 +38,7 @@ class Sample(NamedTuple):
     step: int = 0  #: as its `Session` or its framework reports it
 
 
-class Progress:
+class ProgressMeter:
     """Judges from successive samples whether one process of a rank makes progress.
 
     After each `take`, `has_progressed` says whether training advanced, and `has_worked` whether the processes

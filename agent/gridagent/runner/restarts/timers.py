@@ -1,28 +1,30 @@
 """How long a runner has waited, without the time in which Slurm has suspended the whole job."""
 
-import time
+from gridagent.job.ports import Clock
 
 
 class Timers:
     """Adds up the ticks of a runner's loop.
 
     Args:
+        clock: Measures the ticks.
         tick_s_max: The most that one tick counts. In a longer one, this process itself was suspended.
     """
 
-    def __init__(self, tick_s_max: float) -> None:
+    def __init__(self, clock: Clock, tick_s_max: float) -> None:
+        self._clock = clock
         self._tick_s_max = tick_s_max
         self._tick_s = 0.0
         self._ticked_at_s = 0.0
         self.in_state_s = 0.0
         self.alone_s = 0.0  #: for how long no peer has answered
-        self._suspended_s = 0.0  #: for how long the runner has kept its rank suspended
+        self.suspended_s = 0.0  #: for how long the runner has kept its rank suspended
 
     def start(self) -> None:
-        self._ticked_at_s = time.monotonic()
+        self._ticked_at_s = self._clock.monotonic_s()
 
     def tick(self) -> None:
-        now_s = time.monotonic()
+        now_s = self._clock.monotonic_s()
         self._tick_s = min(now_s - self._ticked_at_s, self._tick_s_max)
         self._ticked_at_s = now_s
         self.in_state_s += self._tick_s
@@ -31,16 +33,8 @@ class Timers:
         self.alone_s = self.alone_s + self._tick_s if is_alone else 0.0
 
     def count_suspended(self, is_suspended: bool) -> None:
-        self._suspended_s = self._suspended_s + self._tick_s if is_suspended else 0.0
+        self.suspended_s = self.suspended_s + self._tick_s if is_suspended else 0.0
 
     def on_new_state(self) -> None:
         self.in_state_s = 0.0
-        self._suspended_s = 0.0
-
-    def waited_s(self, state: str) -> float:
-        """Return for how long a runner in `state` has been waiting for a restart."""
-        if state == "idle":
-            return self.alone_s
-        if state == "running":
-            return self._suspended_s
-        return self.in_state_s
+        self.suspended_s = 0.0

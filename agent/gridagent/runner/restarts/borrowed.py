@@ -22,7 +22,7 @@ from gridagent.wire import LaunchSpec
 from gridagent.wire.runner import RunnerStatus
 
 _ORDER = "GRIDAGENT_BORROWED"
-_COMMAND = (sys.executable, "-P", "-m", "gridagent.runner.borrowed")
+_COMMAND = (sys.executable, "-P", "-m", "gridagent.runner.restarts.borrowed")
 
 
 class Loan(msgspec.Struct, frozen=True):
@@ -77,6 +77,8 @@ def _main() -> None:
     from gridagent.runner.child import Child
     from gridagent.runner.main import Runner
     from gridagent.runner.options import read_options
+    from gridagent.runner.restarts.placement import WithRestarts
+    from gridagent.runner.restarts.system import system_parts
 
     loan = msgspec.json.decode(os.environ.pop(_ORDER), type=Loan)
     launch = loan.launch
@@ -94,11 +96,15 @@ def _main() -> None:
     os.chdir(launch.cwd if os.path.isdir(launch.cwd) else launch.folder)
     status = RunnerStatus(launch.job, launch.world_size, "idle", local_rank=loan.local_rank, borrowed=True)
     status = msgspec.structs.replace(status, attempt=int(os.environ.get(ATTEMPT, "0")))
-    runner = Runner(home, home.config(), launch.argv, options, status, loan.runner, program)
-    runner.run(-1, spare)
+    ports, parts = system_parts(
+        home, home.config(), launch.job, launch.argv, options, borrowed_id=loan.runner, program=program
+    )
+    placement = WithRestarts(ports, parts, options, status, -1, spare)
+    Runner(ports, placement).run()
+    was_cancelled = ports.worker.cancellation.is_requested
     # A swap that is rolled back parks another spare by itself.
     # The site's pool starts a new one for each job.
-    if not (runner.was_cancelled or LENT_BY in parked_with) and (runner.has_held_rank or not spare):
+    if not (was_cancelled or LENT_BY in parked_with) and (placement.has_held_rank or not spare):
         os.chdir(parked_in)
         park = [sys.executable, "-m", "gridagent", "park", f"--gpu={loan.gpu}"]
         os.execve(sys.executable, park, parked_with)

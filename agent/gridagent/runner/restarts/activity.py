@@ -1,18 +1,17 @@
 """Watch a rank from outside. The controller compares all ranks, and decides whether the job hangs."""
 
 import os
-import threading
-import time
 from collections import deque
 from collections.abc import Callable
+from typing import Protocol
 
 from msgspec.structs import replace
 
-from gridagent.node.exits import stacks
-from gridagent.runner import tree
-from gridagent.runner.checkpoints import CheckpointWatch
+from gridagent.job.ports import Clock
 from gridagent.runner.child import Child
-from gridagent.runner.progress import Progress, Sample
+from gridagent.runner.restarts.checkpoints import CheckpointWatch
+from gridagent.runner.restarts.progress import ProgressMeter, Sample
+from gridagent.runner.tree import Process, Traffic
 from gridagent.wire.runner import Activity, AwaitCheckpoint
 
 SAMPLE_S = 1.0
@@ -36,6 +35,20 @@ _KEPT = (
 _Files = dict[str, tuple[int, int]]
 
 
+class Probe(Protocol):
+    """What the kernel says of a process. The module `tree` is the real one."""
+
+    def read_process(self, pid: int) -> Process | None: ...
+
+    def traffic(self, pid: int, *, of_main_thread: bool = False) -> Traffic: ...
+
+    def queued_s(self, pid: int) -> float: ...
+
+    def waits_for_child(self, pid: int) -> bool: ...
+
+    def written_files(self, pid: int) -> _Files: ...
+
+
 class Monitor:
     """Samples what a rank's processes do, and looks for the job's checkpoints.
 
@@ -43,19 +56,20 @@ class Monitor:
     main thread sets `child` and `looks`, and any thread may read `activity`.
     """
 
-    def __init__(self, checkpoints: CheckpointWatch) -> None:
+    def __init__(self, checkpoints: CheckpointWatch, clock: Clock, probe: Probe) -> None:
+        self._clock = clock
+        self._probe = probe
         self._latest: tuple[Child | None, Activity] = None, Activity()
         self.child: Child | None = None  #: None: no rank runs, or it is suspended
         self.looks = False  #: Whether to look for the job's checkpoints. One rank is enough for that.
         self._urgent = False
-        self._ended = threading.Event()
+        self._ended = clock.event()
         self._checkpoints = checkpoints
         self._look_s = 0.0
         self._saved_unix_s = 0.0  #: when a framework last saved for gridctl
-        self._progress = Progress()
-        self._stacks_files: dict[int, str] = {}  #: by pid
+        self._progress = ProgressMeter()
         self._usage: dict[int, tuple[float, int]] = {}  #: pid -> CPU time used or waited for, bytes moved
-        threading.Thread(target=self._run, daemon=True).start()
+        clock.start_thread(self._run)
 
     def activity_of(self, child: Child | None) -> Activity:
         """Return the activity, without what was seen of an earlier process."""
@@ -102,9 +116,9 @@ class Monitor:
             runs: Returns whether the rank still runs. The wait ends when it does not.
         """
         self._urgent = True
-        began_s = wrote_s = time.monotonic()
+        began_s = wrote_s = self._clock.monotonic_s()
         try:
-            while runs() and (now_s := time.monotonic()) < began_s + order.wait_s:
+            while runs() and (now_s := self._clock.monotonic_s()) < began_s + order.wait_s:
                 activity = self.activity
                 if activity.saving or activity.checkpoint_unix_s != before_unix_s:
                     if order.next:
@@ -114,7 +128,7 @@ class Monitor:
                 is_due = now_s - wrote_s > _SAVED_S or now_s - began_s > _SAVED_S_MAX
                 if is_due and not (order.next or activity.saving):
                     return True
-                time.sleep(_POLL_S)
+                self._clock.sleep(_POLL_S)
         finally:
             self._urgent = False
         return False
@@ -124,14 +138,14 @@ class Monitor:
         while True:
             if has_ended := self._ended.wait(SAMPLE_S / 4 if self._urgent else SAMPLE_S):
                 self._ended.clear()
-            if self.looks and (has_ended or self._urgent or time.monotonic() >= self._look_s):
-                began_s = time.monotonic()
+            if self.looks and (has_ended or self._urgent or self._clock.monotonic_s() >= self._look_s):
+                began_s = self._clock.monotonic_s()
                 self._checkpoints.scan((lambda: None) if has_ended else self._written_bytes)
                 # A file system that has stalled once must not put the next look off for hours.
-                scans_s.append(time.monotonic() - began_s)
+                scans_s.append(self._clock.monotonic_s() - began_s)
                 self._look_s = began_s + min(scans_s) / _LOOK_SHARE
             child = self.child
-            self._latest = child, self._sample(child, time.time())
+            self._latest = child, self._sample(child, self._clock.unix_s())
 
     def _note_saves(self, child: Child) -> None:
         saved_unix_s = (report.saved_unix_s for report in child.level_reports.values())
@@ -141,18 +155,17 @@ class Monitor:
         """Return how much the rank has written, other than its output; None if that is unknown."""
         if (child := self.child) is None:
             return None if self._ended.is_set() else 0
-        total = sum(tree.traffic(process.pid).written for process in child.tree.processes())
-        is_known = tree.read_process(child.pid) and os.access(f"/proc/{child.pid}/io", os.R_OK)
+        total = sum(self._probe.traffic(process.pid).written for process in child.tree.processes())
+        is_known = self._probe.read_process(child.pid) and os.access(f"/proc/{child.pid}/io", os.R_OK)
         return total - child.output.size_bytes if is_known else None
 
     def _sample(self, child: Child | None, now_unix_s: float) -> Activity:
         before = self.activity
         is_new = child is not self._latest[0]
         if is_new:
-            self._progress = Progress(before.longest_quiet_s)
-            self._stacks_files = {}
+            self._progress = ProgressMeter(before.longest_quiet_s)
         processes = child.tree.processes() if child else []
-        files = _written_files(processes)
+        files = _written_files(self._probe, processes)
         saved = {path: mark for path, mark in files.items() if self._checkpoints.holds(path)}
         self._checkpoints.learn(saved)
         states = {process.state for process in processes}
@@ -181,41 +194,34 @@ class Monitor:
         )
 
     def _observe(
-        self, child: Child, processes: list[tree.Process], files: _Files, saved: _Files, collectives: int
+        self, child: Child, processes: list[Process], files: _Files, saved: _Files, collectives: int
     ) -> Sample:
         trainers = child.trainers(processes)
-        traffic = {process.pid: tree.traffic(process.pid) for process in processes}
+        traffic = {process.pid: self._probe.traffic(process.pid) for process in processes}
         # On an overloaded node, or under a CPU limit, a process that computes gets little CPU time.
-        usage = {p.pid: (p.cpu_s + tree.queued_s(p.pid), sum(traffic[p.pid])) for p in processes}
+        usage = {p.pid: (p.cpu_s + self._probe.queued_s(p.pid), sum(traffic[p.pid])) for p in processes}
         last = self._usage
         self._usage = usage
         cpu_s = {pid: usage[pid][0] - last[pid][0] for pid in usage.keys() & last.keys()}
         own_cpu_s = sum(cpu_s.get(pid, 0.0) for pid in trainers)
-        own = [tree.traffic(pid, of_main_thread=True) for pid in trainers]
+        own = [self._probe.traffic(pid, of_main_thread=True) for pid in trainers]
         return Sample(
-            t_s=time.monotonic(),
+            t_s=self._clock.monotonic_s(),
             collectives=collectives,
             own_marks=([counts.written for counts in own], saved) if any(map(any, own)) else None,
             all_marks=(child.output.size_bytes, files, sum(counts.stored for counts in traffic.values())),
-            stacks_bytes=sum(map(self._stacks_bytes, trainers)),
+            stacks_bytes=sum(map(child.stacks_bytes, trainers)),
             own_cpu_s=own_cpu_s,
             other_cpu_s=sum(cpu_s.values()) - own_cpu_s,
             moved_bytes=sum(usage[pid][1] - last[pid][1] for pid in cpu_s),
-            waits_for_child=collectives < 0 and any(map(tree.waits_for_child, trainers)),
+            waits_for_child=collectives < 0 and any(map(self._probe.waits_for_child, trainers)),
             is_held=child.report.stalled or any(process.state == "T" for process in processes),
             step=child.step,
         )
 
-    def _stacks_bytes(self, pid: int) -> int:
-        self._stacks_files[pid] = self._stacks_files.get(pid) or stacks.file_of(pid)
-        try:
-            return os.stat(self._stacks_files[pid]).st_size
-        except OSError:
-            return 0
 
-
-def _written_files(processes: list[tree.Process]) -> _Files:
+def _written_files(probe: Probe, processes: list[Process]) -> _Files:
     """Return the files that are open for writing, except the agent's notes, which are no progress."""
-    files = {k: v for p in processes[:_WRITERS_MAX] for k, v in tree.written_files(p.pid).items()}
+    files = {k: v for p in processes[:_WRITERS_MAX] for k, v in probe.written_files(p.pid).items()}
     own = os.path.dirname(os.environ.get("GRIDAGENT_SOCKET", "/-/"))
     return {path: mark for path, mark in files.items() if not path.startswith(f"{own}/exits/")}

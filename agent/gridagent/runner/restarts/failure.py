@@ -1,7 +1,6 @@
 """Find the error in a failed process's last output. Pure.
 
-The controller classifies its lines. The patterns here only pick them, and give a first guess, on which a
-controller of release 0.2 relies.
+The controller classifies its lines. The patterns here only pick them, and give a first guess.
 """
 
 import itertools
@@ -10,9 +9,9 @@ import signal
 
 from msgspec.structs import replace
 
-from gridagent.common.local.environment import EXIT_REQUEUE
 from gridagent.common.log_lines import without_trace_lines
 from gridagent.common.redact import redacted_text
+from gridagent.job.status import EXIT_REQUEUE
 from gridagent.wire.runner import Failure
 
 _TEXT_CHARS_MAX = 300

@@ -2,7 +2,6 @@
 
 import os
 import re
-import time
 from collections.abc import Callable, Iterable, Sequence
 
 from gridagent.inject.gridagent_levels.script_checkpoints import (
@@ -11,6 +10,7 @@ from gridagent.inject.gridagent_levels.script_checkpoints import (
     is_checkpoint,
     scan,
 )
+from gridagent.job.ports import Clock
 
 _FOLDERS_MAX = 16
 #: Files that are written closer together than this belong to one checkpoint.
@@ -35,15 +35,17 @@ class CheckpointWatch:
             the like.
         argv: The script's command. Without `folder`, the folders that it names and the working folder are
             scanned for files that are named like checkpoints.
+        clock: Dates the checkpoints.
     """
 
-    def __init__(self, folder: str, argv: Sequence[str]) -> None:
+    def __init__(self, folder: str, argv: Sequence[str], clock: Clock) -> None:
+        self._clock = clock
         self._given = os.path.abspath(folder) if folder else ""
         self._folders = [self._given] if folder else folders_named_by(argv)
         self._names: set[int] = set()  #: hashes, of all checkpoint files that were ever seen
         self._newest_ns = self._scan()[0]
         self._own_bytes = 0
-        self._looked_unix_s = time.time()
+        self._looked_unix_s = self._clock.unix_s()
         #: When the newest checkpoint was written. The file server has its own clock, so the file's time is
         #: clamped to lie between two scans by this node's clock.
         self.written_unix_s = 0.0
@@ -75,7 +77,7 @@ class CheckpointWatch:
         """
         before_bytes = written_bytes() or 0
         earliest_unix_s = self._looked_unix_s
-        self._looked_unix_s = time.time()
+        self._looked_unix_s = self._clock.unix_s()
         if len(self._names) > _NAMES_MAX:
             self._names.clear()
         names_before = len(self._names)
@@ -86,7 +88,7 @@ class CheckpointWatch:
         if not is_new or before_bytes < self._own_bytes:  # the latter after a restart
             self._own_bytes = 0 if is_new else before_bytes
         if is_new and (self._given or own_bytes is None or own_bytes - self._own_bytes > size_bytes / 4):
-            unix_s = min(max(newest_ns / 1e9, earliest_unix_s), time.time())
+            unix_s = min(max(newest_ns / 1e9, earliest_unix_s), self._clock.unix_s())
             if self.written_unix_s and unix_s - self.written_unix_s > _TOGETHER_S:
                 self.every_s = unix_s - self.written_unix_s
             self.written_unix_s = unix_s

@@ -1,0 +1,1 @@
+"""A runner with `--max-restarts`, which starts its command again when the controller says so."""
