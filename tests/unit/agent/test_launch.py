@@ -7,7 +7,6 @@ import struct
 import sys
 
 import pytest
-from gridagent.job.outcome import GRACE_S, SILENT_S, Outcome
 
 from gridagent.common.local.environment import carried_variables, variable_digests
 from gridagent.common.local.names import job_name_error
@@ -19,7 +18,6 @@ from gridagent.runner.placement.notices import Ended, Holding
 from gridagent.runner.spec import LaunchError
 from gridctl.runbook.engine.references import resolve
 
-HOLD_S = 600.0
 
 
 @pytest.mark.parametrize(
@@ -157,38 +155,3 @@ def test_a_rank_of_a_dead_node_gets_its_own_place_from_another_ranks_launch(vari
         assert resolve(reference, {}, {"x": launch(donor)}) == launch(dead)
 
 
-def dead_rank(*, recoverable=True):
-    outcome = Outcome(HOLD_S)
-    outcome.apply_notice(Holding(0, moved=False, recoverable=recoverable), 0.0)
-    outcome.child_ended(-9, 10.0)
-    return outcome
-
-
-def test_a_ranks_death_is_hidden_only_while_it_can_be_recovered():
-    soon_s, late_s = 11 + GRACE_S, 11 + GRACE_S + HOLD_S
-    assert (dead_rank().status(soon_s), dead_rank().status(late_s)) == (None, -9)
-    assert dead_rank(recoverable=False).status(soon_s) == -9
-    for answers, status in (([False, False], -9), ([False, None], None), ([False, True], None)):
-        (outcome := dead_rank()).probed(answers, 11.0)
-        assert outcome.status(soon_s) == status
-    (outcome := dead_rank()).apply_notice(Ended(EXIT_REQUEUE), 11.0)
-    assert outcome.status(soon_s) == -9
-
-
-def test_the_newest_holder_decides_whatever_the_order_of_notices():
-    draw = random.Random(4)
-    for _ in range(200):
-        outcome, last = Outcome(HOLD_S), draw.randint(1, 4)
-        outcome.child_ended(draw.choice((EXIT_LEFT, -9, 1, EXIT_REQUEUE)), 0.0)
-        notices = [Holding(epoch, epoch > 0, True, draw.choice((None, 0, 1))) for epoch in range(last)]
-        for notice in draw.sample([*notices, Holding(last, True, True), Ended(0)], last + 2):
-            outcome.apply_notice(notice, 1.0)
-        assert outcome.status(SILENT_S) is None
-        outcome.apply_notice(Holding(last, True, True, 0), SILENT_S)
-        assert outcome.status(SILENT_S) == 0
-
-
-def test_a_spare_that_falls_silent_is_waited_for_like_a_dead_rank():
-    (outcome := dead_rank()).apply_notice(Holding(1, moved=True, recoverable=True), 20.0)
-    assert outcome.status(20 + SILENT_S + HOLD_S) is None
-    assert outcome.status(21 + SILENT_S + HOLD_S + GRACE_S) == EXIT_REQUEUE

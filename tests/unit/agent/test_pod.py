@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from gridagent.common.home import Home
+from gridagent.job.decide import decide
 from gridagent.node.evidence import RankProcess, files
 from gridagent.node.ops.cordon import Cordons, CordonState
 from gridagent.runner.placement.pod.layout import FIELDS, Layout, read_layout
@@ -27,12 +28,19 @@ def new_pod(index: int, pods: int = 3, spares: int = 1, life: int = 0) -> Ledger
     return Ledger(place, f"{index}.{life}", hold_s=600)
 
 
+def status_of(pod: Ledger, now_s: float) -> int | None:
+    if not (decision := decide(pod.job_view(now_s), now_s)).is_end:
+        return None
+    pod.share(decision)
+    return decision.status
+
+
 def talk(pods: list[Ledger], from_s: int = 0, to_s: int = 30) -> list[int | None]:
     for now_s in range(from_s, to_s, 5):
         for pod in pods:
             pod.merge([other.view for other in pods if other is not pod], now_s)
-        verdicts = [pod.verdict(now_s) for pod in pods]
-    return [verdict and verdict.status for verdict in verdicts]
+        statuses = [status_of(pod, now_s) for pod in pods]
+    return statuses
 
 
 @pytest.fixture

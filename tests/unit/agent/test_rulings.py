@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from gridagent.job.evidence import rule, wait_s
 from gridagent.job.timeouts import SILENCE_S
 from gridagent.runner.restarts.checkpoints import lasting_name
-from gridagent.runner.restarts.progress_tracker import Lockstep
+from gridagent.runner.restarts.progress_tracker import ProgressTracker
 from gridagent.wire.rulings import Action, Evidence, Ground, Wait
 
 TIMES_S = st.floats(0, 1e5)
@@ -70,17 +70,17 @@ def test_a_timeout_that_the_user_gives_is_kept(wait, given_s, is_finishing) -> N
 
 def test_output_shows_that_a_rank_gets_on_only_where_nothing_better_is_known() -> None:
     for collectives, apart_s in ((7, 20.0), (-1, 0.0)):
-        lockstep = Lockstep()
+        tracker = ProgressTracker()
         for now_s in range(21):
-            lockstep.observe(collectives, 0, 100 + now_s, now_s, now_s + 1.0)
-        assert lockstep.apart_s(20.0) == apart_s
+            tracker.observe(collectives, 0, 100 + now_s, now_s, now_s + 1.0)
+        assert tracker.apart_s(20.0) == apart_s
 
 
 def test_the_time_for_which_a_runner_was_suspended_does_not_count() -> None:
-    lockstep = Lockstep()
+    tracker = ProgressTracker()
     for now_s in (0.0, 1.0, 2.0, 300.0, 301.0):
-        lockstep.observe(7, 0, 0, now_s, now_s)
-    assert lockstep.apart_s(301.0) == 3.0
+        tracker.observe(7, 0, 0, now_s, now_s)
+    assert tracker.apart_s(301.0) == 3.0
 
 
 @pytest.mark.parametrize(
@@ -110,7 +110,7 @@ def test_the_time_of_its_start_makes_no_new_checkpoint(first, second, is_same) -
 def test_only_a_ranks_own_progress_calls_the_restart_of_a_hang_off(
     collectives, planned_unix_s, progress_unix_s, is_spared
 ) -> None:
-    lockstep = Lockstep()
-    lockstep.observe(collectives, 0, 500, 1.0, 101.0)
-    assert lockstep.has_broken_silence(planned_unix_s, progress_unix_s) is is_spared
-    assert not lockstep.has_broken_silence(101.0, progress_unix_s)
+    tracker = ProgressTracker()
+    tracker.observe(collectives, 0, 500, 1.0, 101.0)
+    assert tracker.has_broken_silence(planned_unix_s, progress_unix_s) is is_spared
+    assert not tracker.has_broken_silence(101.0, progress_unix_s)

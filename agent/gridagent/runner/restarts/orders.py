@@ -61,7 +61,7 @@ class Orders:
         self._worker = ports.worker
         self._environ = ports.environ
         self._waiting: deque[Callable[[], None]] = deque()
-        status.link.handlers |= {
+        handlers: dict[str, Callable[[dict[str, Any]], Any]] = {
             "roster": lambda args: self._in_main_thread(self._set_roster, msgspec.convert(args, Roster)),
             "begin": lambda args: self._in_main_thread(self.begin, msgspec.convert(args, Begin)),
             "park": lambda _: self._in_main_thread(self._park, Park()),
@@ -74,6 +74,7 @@ class Orders:
             "seal": self._seal,
             "describe": self._describe,
         }
+        status.link.handlers |= handlers
 
     @property
     def are_waiting(self) -> bool:
