@@ -115,7 +115,7 @@ def test_the_training_side_brings_only_torch_msgspec_and_cryptography() -> None:
         " common.log_lines common.read_variables common.lanes.marks"
         " common.host.fsync common.host.reserve common.host.open_files common.host.memory"
         " node.checkpoint.keys node.checkpoint.hashes node.checkpoint.snapshot_file node.checkpoint.rpc"
-        " runner.reports runner.options runner.borrowed runner.hook runner.containers runner.tree"
+        " runner.reports runner.options runner.restarts.borrowed runner.hook runner.containers runner.tree"
         " runner.placement.detect runner.placement.notices runner.placement.exit_barrier"
         " runner.placement.place"
     ).split()

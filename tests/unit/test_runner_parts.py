@@ -12,11 +12,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from gridagent.common.clock import SystemClock
 from gridagent.errors import AgentError
 from gridagent.inject.gridagent_collectives import is_waiting
 from gridagent.inject.gridagent_levels.script_checkpoints import is_checkpoint
 from gridagent.inject.gridagent_warm import leading_imports
-from gridagent.runner import options
+from gridagent.runner import options, tree
 from gridagent.runner.child import Child
 from gridagent.runner.children import Children
 from gridagent.runner.output import last_iteration
@@ -140,7 +141,7 @@ def test_checkpoints_are_told_from_logs(tmp_path):
     saved = ["iter_0000100/common.bin", "global_step7/mp_rank_00.pt", "checkpoint-500/x.json", "a/last.ckpt"]
     assert all(map(is_checkpoint, saved))
     assert not any(map(is_checkpoint, ["checkpoints/train.log", "ckpt/events.out.tfevents.1", "a/loss.txt"]))
-    watch = CheckpointWatch("", ["python", "train.py", f"--out={tmp_path}"])
+    watch = CheckpointWatch("", ["python", "train.py", f"--out={tmp_path}"], SystemClock())
     (tmp_path / "train.log").touch()
     watch.scan(lambda: 1000)
     (tmp_path / "of-another-job.pt").write_bytes(bytes(9000))
@@ -313,7 +314,7 @@ def test_a_rank_that_waits_for_a_cpu_is_not_idle():
     pin = f"import os\nos.sched_setaffinity(0, [{min(os.sched_getaffinity(0))}])\n"
     rival = subprocess.Popen([sys.executable, "-c", f"{pin}while True: pass"])
     starved = start_alone("-c", f"{pin}os.closerange(3, 1024)\nos.nice(15)\nwhile True: pass")
-    monitor = Monitor(CheckpointWatch("", []))
+    monitor = Monitor(CheckpointWatch("", [], SystemClock()), SystemClock(), tree)
     monitor.child = starved
     try:
         wait_for("busy samples", lambda: monitor.activity.busy_unix_s > monitor.activity.progress_unix_s + 2)
@@ -327,7 +328,7 @@ def test_a_rank_that_waits_for_a_cpu_is_not_idle():
 
 
 def test_a_checkpoint_just_before_a_death_is_noticed(tmp_path):
-    monitor = Monitor(CheckpointWatch("", ["train.py", str(tmp_path)]))
+    monitor = Monitor(CheckpointWatch("", ["train.py", str(tmp_path)], SystemClock()), SystemClock(), tree)
     save = f"open({str(tmp_path / 'last.pt')!r}, 'wb').write(bytes(9000))"
     monitor.child = child = start_alone("-c", save)
     assert child._process.wait() == 0

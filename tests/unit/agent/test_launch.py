@@ -10,14 +10,11 @@ import pytest
 
 from gridagent.common.local.environment import carried_variables, variable_digests
 from gridagent.common.local.names import job_name_error
-from gridagent.job.status import EXIT_LEFT, EXIT_REQUEUE
 from gridagent.runner import hook
 from gridagent.runner.placement.command import default_job, rewrite_launcher_command
 from gridagent.runner.placement.detect import launcher_name, parse_address
-from gridagent.runner.placement.notices import Ended, Holding
 from gridagent.runner.spec import LaunchError
 from gridctl.runbook.engine.references import resolve
-
 
 
 @pytest.mark.parametrize(
@@ -153,5 +150,3 @@ def test_a_rank_of_a_dead_node_gets_its_own_place_from_another_ranks_launch(vari
         dead, donor = draw.sample(range(per_node * nodes), 2)
         reference = {"$launch": {"sha256": "x", "as": {"rank": dead, "local_rank": 0}}}
         assert resolve(reference, {}, {"x": launch(donor)}) == launch(dead)
-
-

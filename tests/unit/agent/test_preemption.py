@@ -2,8 +2,10 @@
 
 import concurrent.futures
 import os
+import signal
 import time
 from datetime import UTC, datetime
+from types import SimpleNamespace
 
 import pytest
 import torch.distributed as dist
@@ -12,9 +14,11 @@ from hypothesis import strategies as st
 
 from gridagent.common import squeue
 from gridagent.common.local.surroundings import for_a_spare
-from gridagent.node.exits.notes import Note
+from gridagent.job.decide import decide
+from gridagent.job.view import JobView
 from gridagent.node.sessions import node_notice
-from gridagent.runner.placement.requeue import status_after, why_not_requeue
+from gridagent.runner.cancellation import Cancellation
+from gridagent.runner.placement.requeue import why_not_requeue
 from gridagent.runner.placement.spare_nodes import split_tasks
 from gridagent.runner.spec import LaunchError
 from gridagent.train.preemption.boundary import Agreement
@@ -97,12 +101,16 @@ def test_a_notice_from_before_the_boot_or_long_past_is_none(tmp_path) -> None:
     assert node_notice.read_notice(path) is None
 
 
-def test_only_a_rank_that_resumes_by_itself_and_was_just_stopped_is_not_done(monkeypatch) -> None:
-    now, long_ago = Note("stop", time.time()), Note("stop", time.time() - 3600)
-    assert status_after(now, 0) == 0
-    monkeypatch.setenv("GRIDAGENT_AUTO_RESUME", "1")
-    assert [status_after(now, status) for status in (0, -15, 76)] == [75, 75, 76]
-    assert [status_after(stop, 0) for stop in (None, long_ago)] == [0, 0]
+def test_only_a_rank_that_resumes_by_itself_and_was_just_stopped_is_not_done() -> None:
+    def status_after(number: int, status: int, age_s: float = 0.0, resumes_within_s: float = 600.0) -> int:
+        clock = SimpleNamespace(unix_s=lambda: 1000.0)
+        (cancellation := Cancellation(clock, resumes_within_s)).record(number)
+        clock.unix_s = lambda: 1000.0 + age_s
+        return decide(JobView(cancel=cancellation.view(has_rank=True, rank_status=status)), 0.0).status
+
+    assert status_after(signal.SIGTERM, 0, resumes_within_s=0.0) == 0
+    assert [status_after(signal.SIGTERM, status) for status in (0, -15, 76)] == [75, 75, 76]
+    assert status_after(signal.SIGHUP, 0) == status_after(signal.SIGTERM, 0, age_s=3600) == 0
 
 
 def tasks_of(count, task, nodes="2"):

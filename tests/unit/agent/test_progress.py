@@ -10,13 +10,13 @@ import pytest
 from gridagent.inject.gridagent_hook import STACKS_SIGNAL
 from gridagent.node.exits.stacks import main_thread, stacks_of
 from gridagent.runner import hook
-from gridagent.runner.restarts.progress import Progress, Sample
+from gridagent.runner.restarts.progress import ProgressMeter, Sample
 from gridagent.runner.restarts.storage import StorageTest
 from support.fleets.agents import wait_for
 
 
 def trained(*, start_up_s=0, collectives=True):
-    progress = Progress()
+    progress = ProgressMeter()
     for t_s in range(start_up_s + 20):
         step = max(0, t_s - start_up_s)
         progress.take(Sample(t_s, step if collectives else -1, step, step))
@@ -50,7 +50,7 @@ def test_writing_the_stacks_is_no_progress():
 
 
 def test_any_write_counts_during_the_start_up():
-    assert goes_on(Progress(), Sample(0, -1, 0, 0))
+    assert goes_on(ProgressMeter(), Sample(0, -1, 0, 0))
 
 
 def test_a_silent_start_up_is_no_usual_pause_but_an_evaluation_is():

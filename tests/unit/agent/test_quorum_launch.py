@@ -7,8 +7,6 @@ import pytest
 
 from gridagent.cli import main
 from gridagent.common.local.environment import JOB_VARIABLES
-from gridagent.job.status import EXIT_REQUEUE
-from gridagent.runner.placement.notices import Ended, Holding
 from gridagent.runner.quorum_options import add_options
 
 

@@ -3,11 +3,15 @@
 import signal
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
 from gridagent.job.decide import decide
 from gridagent.job.ending import accepts, binds
 from gridagent.job.timeouts import FIRST_ROSTER_S, WITHOUT_RANKS_S
 from gridagent.job.view import JobView, LostBatchNode, Nodes, OwnNode, SilentHost
-from gridagent.wire.heartbeats import Stop
+from gridagent.wire.heartbeats import Member, RunnerExit, Stop
 
 FINISHED, TERMINATED = RunnerExit(0, True, False), RunnerExit(75, False, True)
 EXITS = st.builds(RunnerExit, st.sampled_from([0, 1, 75, 76, 137]), st.booleans(), st.booleans())
@@ -155,7 +159,9 @@ def test_a_node_that_trains_follows_no_order_that_rests_on_its_silence() -> None
         (node(exits=[FINISHED]), {"lost_host": Stop(75, "")}, 0),
     ],
 )
-def test_a_node_without_runners_leaves_by_itself_only_if_no_leader_will_end_it(member, fields, status) -> None:
+def test_a_node_without_runners_leaves_by_itself_only_if_no_leader_will_end_it(
+    member, fields, status
+) -> None:
     assert status_in(JobView(own_node=OwnNode(member=member, **fields))) == status
 
 
@@ -170,6 +176,10 @@ def test_a_node_without_runners_leaves_by_itself_only_if_no_leader_will_end_it(m
         (200, True, True, True, 75),
     ],
 )
-def test_only_a_blocked_node_gives_up_on_its_host(silent_s, has_bucket, has_ranks, is_blocked, status) -> None:
-    host = SilentHost(name="h", silent_s=silent_s, has_bucket=has_bucket, has_ranks=has_ranks, is_blocked=is_blocked)
+def test_only_a_blocked_node_gives_up_on_its_host(
+    silent_s, has_bucket, has_ranks, is_blocked, status
+) -> None:
+    host = SilentHost(
+        name="h", silent_s=silent_s, has_bucket=has_bucket, has_ranks=has_ranks, is_blocked=is_blocked
+    )
     assert status_in(JobView(host=host)) == status

@@ -70,7 +70,6 @@ def test_a_dead_replica_ends_as_its_job_does(own, others):
     assert followed.status(103) == (others and own)
 
 
-
 @pytest.mark.parametrize(("own", "status"), [(3, 3), (-9, -9), (0, 0), (EXIT_LEFT, 0)])
 def test_a_rank_that_never_trained_is_not_waited_for(own, status):
     (followed := Followed(HOLD_S)).on_child_exit(own, 1.0)
