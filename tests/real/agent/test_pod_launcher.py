@@ -10,12 +10,14 @@ from support.fleets.agents import DEADLINE_S, free_port, wait_for
 
 LAUNCHER = """
 import sys
+from gridagent.common.clock import SystemClock
 from gridagent.common.home import Home
 from gridagent.runner.placement.pod.layout import Layout
 from gridagent.runner.placement.pod.main import PodLauncher
 hosts, index, port = ["127.0.0.11", "127.0.0.12", "127.0.0.13"], int(sys.argv[1]), int(sys.argv[2])
 layout = Layout("lm", "uid", index, hosts[index], hosts, 1, 1, port + 1)
-sys.exit(PodLauncher(Home("."), layout, ["exec", "--home=.", "--", "sh", "-c", sys.argv[3]]).run())
+words = ["exec", "--home=.", "--", "sh", "-c", sys.argv[3]]
+sys.exit(PodLauncher(Home("."), layout, words, SystemClock()).run())
 """
 SCRIPT = """trap 'exit 0' TERM; echo $RANK/$WORLD_SIZE >>started
 until [ -s status ]; do sleep .1; done; exit $((RANK * $(cat status)))"""

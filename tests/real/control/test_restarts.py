@@ -189,13 +189,14 @@ def test_a_spare_task_of_the_job_replaces_a_lost_node_and_ends_with_the_job():
 
 POD = """
 import sys
+from gridagent.common.clock import SystemClock
 from gridagent.common.home import Home
 from gridagent.runner.placement.pod.layout import Layout
 from gridagent.runner.placement.pod.main import PodLauncher
 hosts, index, port = [f"127.0.0.{10 + at}" for at in range(4)], int(sys.argv[1]), int(sys.argv[2])
 layout = Layout("night", "uid", index, hosts[index], hosts, 1, 1, port + 1)
 words = ["exec", f"--home={sys.argv[3]}", "--job=night", "--", *sys.argv[4:]]
-sys.exit(PodLauncher(Home(sys.argv[3]), layout, words).run(restarts=True))
+sys.exit(PodLauncher(Home(sys.argv[3]), layout, words, SystemClock()).run(restarts=True))
 """
 
 
