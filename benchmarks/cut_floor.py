@@ -174,7 +174,7 @@ def make_state(megabytes: int, seed: int) -> Any:
     """The demo's model, wide enough, with its AdamW moments and generators, as a rank holds it."""
     import torch
 
-    from gridagent.train.state.inventory import RankState
+    from gridagent.train.rank.inventory import RankState
     from gridctl.demo.model import ByteModel, Text
 
     torch.set_num_threads(1)

@@ -17,7 +17,8 @@ from unittest import mock
 
 from budget import Pair, added_share, running_pair
 
-from gridagent.inject.gridagent_levels import CHECKPOINT, LIVE, self_test, stack
+from gridagent.inject.constants import CHECKPOINT, LIVE
+from gridagent.inject.levels import self_test, stack
 from gridagent.runner.hook import with_hook
 
 STEP_S, LAYER_S, ROUND_S = 0.1, 0.05, 2.0

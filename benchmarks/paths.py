@@ -23,7 +23,7 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 from cut_floor import make_state
 
 from gridagent.train import CONTEXT
-from gridagent.train.state.inventory import RankState
+from gridagent.train.rank.inventory import RankState
 from gridagent.train.transport.encrypted import KeyPair, Listener, connect
 from gridagent.train.transport.negotiation import open_transport
 from gridagent.train.transport.transfer import receive_state, send_state

@@ -8,8 +8,8 @@ import torch
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from gridagent.node.checkpoint import keys, snapshot_file
+from gridagent.train.rank.inventory import StateEntry
 from gridagent.train.replication import snapshots
-from gridagent.train.state.inventory import StateEntry
 from gridagent.wire.protection import EscrowKey, Snapshot, SnapshotKey
 
 ROUNDS = 7

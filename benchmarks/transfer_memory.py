@@ -33,7 +33,7 @@ def end(role: str, pipe: Connection, megabytes: int) -> None:
     import torch
     from torch import nn
 
-    from gridagent.train.state.inventory import RankState
+    from gridagent.train.rank.inventory import RankState
     from gridagent.train.transport.encrypted import KeyPair, Listener, connect
     from gridagent.train.transport.streams import Streams
     from gridagent.train.transport.transfer import receive_state, send_state

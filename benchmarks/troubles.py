@@ -24,7 +24,7 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 
 from gridagent.common.journal import read
-from gridagent.inject import gridagent_phases
+from gridagent.inject.monitor import phases
 from gridctl.journal.incidents import Incidents
 from support.fleets.forkserver import JOBS
 from support.fleets.one_line import COMMAND, Training, workstation
@@ -96,10 +96,10 @@ def trials(part: str, job: str, count: int, step_s: float) -> None:
 
 def steps_per_s(step: Callable[[], Any], *, samples: bool) -> tuple[float, float]:
     """Return the rate of steps in one second, and the sampler's share of a core."""
-    ending, sampler, used_s = threading.Event(), gridagent_phases.Sampler(), [0.0]
+    ending, sampler, used_s = threading.Event(), phases.Sampler(), [0.0]
 
     def sample() -> None:
-        while not ending.wait(gridagent_phases.SAMPLE_S):
+        while not ending.wait(phases.SAMPLE_S):
             sampler.sample()
         used_s[0] = time.thread_time()
 

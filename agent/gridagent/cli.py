@@ -189,7 +189,7 @@ def _resumes(arguments: argparse.Namespace, home: Home, job: str) -> bool:
 
 def _exec(arguments: argparse.Namespace) -> int:
     from gridagent.common.local.environment import resumes_by_itself
-    from gridagent.inject.gridagent_levels import JOB_ID
+    from gridagent.inject.constants import JOB_ID
     from gridagent.node.users.guest_home import guest_of, home_of_caller
     from gridagent.node.users.names import job_of
     from gridagent.runner import start
@@ -342,7 +342,7 @@ def _park(arguments: argparse.Namespace) -> int:
     if level_of(os.environ) != LIVE:
         print_notice("this spare waits for a restart, since the job's ranks cannot move live")
         return EXIT_FAILED
-    from gridagent.train import park
+    from gridagent.train.programs import park
     from gridagent.train.supervisors import REPORTER
 
     status = EXIT_FAILED

@@ -18,7 +18,7 @@ import torch.distributed.checkpoint as dcp
 from drilled import sized
 
 from gridagent.train import Session
-from gridagent.train.state.inventory import entry_bytes
+from gridagent.train.rank.inventory import entry_bytes
 
 FOLDER, MEGABYTES, ROWS, ROUNDS, PEERS_ROUNDS = Path(sys.argv[1]), *map(int, sys.argv[3:7])
 OUT = FOLDER / "out"

@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 
 from gridagent.common.buckets import delete_all
-from gridagent.inject.gridagent_levels import saves
+from gridagent.inject.framework_saves import saves
 from gridctl.common.folder_log import BucketError, bucket_errors, open_folder_bucket
 from gridctl.common.sealing import Seal, WrongSecret
 from gridctl.launch.notices import say

@@ -12,8 +12,8 @@ import msgspec
 from msgspec.structs import replace
 
 from gridagent.common.plural import plural
-from gridagent.inject.gridagent_levels.saves import can_resume, newest_save_unix_s
-from gridagent.inject.gridagent_levels.stack import visible_gpu
+from gridagent.inject.framework_saves.saves import can_resume, newest_save_unix_s
+from gridagent.inject.levels.stack import visible_gpu
 from gridagent.wire.levels import CHECKPOINT, LEVELS, LIVE, RESTART
 from gridctl.common import shared_files
 from gridctl.common.job_folder import JOBS, LEADER_SILENT_S, STALE_S, Ending, JobFolder

@@ -1,14 +1,14 @@
 """Decide the highest level of protection that a job may have, and keep a step down for its later starts.
 
-The ranks may lower it further, once they know their stack (`gridagent_levels/choosing.py`).
+The ranks may lower it further, once they know their stack (`inject/levels/choosing.py`).
 """
 
 import contextlib
 from dataclasses import dataclass
 from pathlib import Path
 
-from gridagent.inject import gridagent_levels as names
-from gridagent.inject.gridagent_levels.frameworks import BY_NAME
+from gridagent.inject import constants as names
+from gridagent.inject.frameworks import BY_NAME
 from gridagent.wire.levels import CHECKPOINT, LIVE, Lowering
 from gridctl.common import shared_files
 from gridctl.common.job_folder import JobFolder

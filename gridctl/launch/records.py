@@ -87,8 +87,8 @@ class Start(msgspec.Struct, frozen=True, kw_only=True):
     level: str = "live"  #: the highest that its ranks may have
     level_why: str = ""
     lowering: str = ""  #: the `Lowering` that keeps it there, as JSON
-    save_every: str = ""  #: as `gridagent_levels.SAVE_EVERY`
-    space_bytes: int = 0  #: as `gridagent_levels.SAVE_SPACE`
+    save_every: str = ""  #: as `gridagent.inject.constants.SAVE_EVERY`
+    space_bytes: int = 0  #: as `gridagent.inject.constants.SAVE_SPACE`
     folder_lack: str = ""  #: why the job has neither keys nor a controller; see `folder_test.py`
     ranks: list[int] = []  #: on each node, if the nodes differ in that
     first_address: str = (

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from gridagent.inject.gridagent_levels import saves
+from gridagent.inject.framework_saves import saves
 from gridagent.wire.levels import RESTART
 from gridctl.common import job_progress, shared_files
 from gridctl.common.job_folder import JobFolder

@@ -18,7 +18,7 @@ from pathlib import Path
 from gridagent.common.local.environment import ALWAYS_COMPARED, identifying_digests
 from gridagent.common.read_variables import patterns_read_by
 from gridagent.common.script import is_direct, is_python, script_args
-from gridagent.inject.gridagent_levels.frameworks import FRAMEWORKS
+from gridagent.inject.frameworks import FRAMEWORKS
 from gridagent.runner.hook import is_own_python
 from gridagent.runner.placement.command import starts_launcher
 from gridagent.wire.levels import SESSION

@@ -6,7 +6,7 @@ from pathlib import Path
 import obstore.store
 import pytest
 
-from gridagent.inject.gridagent_levels.saves import RunSaves
+from gridagent.inject.framework_saves.saves import RunSaves
 from gridagent.node.checkpoint import snapshot_file, snapshot_signature
 from gridagent.node.checkpoint.rpc import CheckpointError
 from gridagent.wire import Snapshot

@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 
 from gridagent.train import CONTEXT, Session
-from gridagent.train.state.inventory import StateEntry, digests
+from gridagent.train.rank.inventory import StateEntry, digests
 from gridagent.train.transport import partial
 from gridagent.train.variables.variables import describe
 

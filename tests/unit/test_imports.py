@@ -108,7 +108,7 @@ def test_the_training_side_brings_only_torch_msgspec_and_cryptography() -> None:
     packages = (
         "torch msgspec cryptography gridagent.train gridagent.wire gridagent.job gridagent.inject"
         " gridagent.common.local gridagent.common.network gridagent.node.exits gridagent.node.users"
-        " gridagent.node.output gridagent_levels"  # its other name
+        " gridagent.node.output"
     ).split()
     modules = (
         "errors common.notice common.plural common.redact common.script common.duration common.log_level"

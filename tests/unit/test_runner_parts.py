@@ -14,9 +14,9 @@ from hypothesis import strategies as st
 
 from gridagent.common.clock import SystemClock
 from gridagent.errors import AgentError
-from gridagent.inject.gridagent_collectives import is_waiting
-from gridagent.inject.gridagent_levels.script_checkpoints import is_checkpoint
-from gridagent.inject.gridagent_warm import leading_imports
+from gridagent.inject.files.script_checkpoints import is_checkpoint
+from gridagent.inject.monitor.collectives import is_waiting
+from gridagent.inject.warm import leading_imports
 from gridagent.runner import options, tree
 from gridagent.runner.child import Child
 from gridagent.runner.children import Children
@@ -241,7 +241,7 @@ def test_what_a_full_inbox_has_missed_comes_with_the_next_report(tmp_path):
     os.mkfifo(go := tmp_path / "go")
     missed = tmp_path / "missed"
     code = (
-        "from gridagent.inject.gridagent_levels.report import tell, tell_step\n"
+        "from gridagent.inject.report import tell, tell_step\n"
         "for step in range(1000): tell_step(step, None)\n"
         f"tell(loaded='live'); open({str(missed)!r}, 'w'); open({str(go)!r}).read(); tell_step(1000, 0.5)"
     )

@@ -13,8 +13,8 @@ import msgspec
 
 from gridagent.common.local.environment import TASK
 from gridagent.common.script import is_direct, script_args
-from gridagent.inject.gridagent_hook import HOOK
-from gridagent.inject.gridagent_levels import END_SIGNAL
+from gridagent.inject.constants import END_SIGNAL
+from gridagent.inject.hook import HOOK
 from gridagent.node.exits.process import catches
 from gridagent.node.exits.stacks import file_of, main_thread, stacks_of
 from gridagent.node.output.capture import open_channels
@@ -44,7 +44,7 @@ class Attachment(enum.Enum):
 
 
 class Collectives(msgspec.Struct, tag=True):
-    """A process's report on its collectives, sent by site/gridagent_collectives.py."""
+    """A process's report on its collectives, sent by inject/monitor/collectives.py."""
 
     begun: int
     pending: bool
@@ -302,7 +302,7 @@ class Child:
         """Call it once the command has succeeded. What it has left running then outlives the runner."""
         if folder and self.task and self.tree.processes():
             with contextlib.suppress(OSError), open(f"{folder}/left-{self.task}", "w", encoding="ascii"):
-                pass  # gridagent_collectives.py looks for it
+                pass  # inject/monitor/collectives.py looks for it
 
     def stacks_bytes(self, pid: int) -> int:
         """Return how much one of its processes has written for `stacks`, which is no progress."""

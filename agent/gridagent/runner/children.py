@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 from gridagent.common.host.memory import limit_and_free_bytes
 from gridagent.common.log_level import trace_log
-from gridagent.inject.gridagent_warm import EXIT_NOT_WARM
+from gridagent.inject.warm import EXIT_NOT_WARM
 from gridagent.runner.child import Attachment, Child
 from gridagent.runner.hook import for_rank
 from gridagent.runner.output import Writer

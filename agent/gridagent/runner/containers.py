@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from gridagent.common.notice import print_notice
 from gridagent.common.script import is_python
-from gridagent.inject.gridagent_hook import HOOK
+from gridagent.inject.hook import HOOK
 from gridagent.node.exits import process
 from gridagent.runner.hook import SITE, lent_folders
 from gridagent.runner.tree import Tree

@@ -18,10 +18,11 @@ import msgspec
 
 from gridagent.common.redact import is_secret, redacted_text
 from gridagent.common.script import is_direct
-from gridagent.inject.gridagent_hook import HOOK
+from gridagent.inject import BOOT_FOLDER
+from gridagent.inject.hook import HOOK
 from gridagent.runner.placement.place import local_world_size, rank_variables
 
-SITE = Path(__file__).parents[1] / "inject"
+SITE = Path(BOOT_FOLDER)
 #: A wrapper changes these variables, so their original values are needed to run it again from the training
 #: process's environment.
 WRAPPER_VARIABLES = re.compile(
@@ -45,7 +46,7 @@ class Wrapper(msgspec.Struct, frozen=True):
 
 
 class Settings(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The settings that site/gridagent_hook.py reads at the start of each Python."""
+    """The settings that inject/hook.py reads at the start of each Python."""
 
     python_tag: str = ""
     folders: list[str] = []  #: from which a Python of that tag borrows gridagent

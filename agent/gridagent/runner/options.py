@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from gridagent.common import duration
 from gridagent.errors import AgentError
-from gridagent.inject.gridagent_levels import RESUME_ARGS
+from gridagent.inject.constants import RESUME_ARGS
 from gridagent.wire.quorum import is_wanted
 from gridagent.wire.runner import MAX_RESTARTS
 from gridagent.wire.sizes import Sizes, parse_sizes

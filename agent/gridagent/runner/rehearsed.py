@@ -19,7 +19,7 @@ from gridagent.common.script import is_python, script_args
 from gridagent.errors import Refused
 from gridagent.wire.rehearsal import FOLDER_VARIABLE, SETTINGS, Program, Start
 
-_BUILT_IN = ["-m", "gridagent.train.rehearsal.job"]
+_BUILT_IN = ["-m", "gridagent.train.programs.rehearsal_job"]
 _TAIL_BYTES = 2000
 _TAIL_LINES = 6
 _PR_SET_PDEATHSIG = 1

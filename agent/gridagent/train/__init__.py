@@ -3,19 +3,17 @@
 import os
 
 from gridagent.common.log_level import set_up_agent_log
-from gridagent.inject.gridagent_levels import workers
-from gridagent.inject.gridagent_levels.effects import EFFECTS
-from gridagent.inject.gridagent_levels.output_guard import hold_outputs_if_resuming
 from gridagent.train.collectives.failures import StepAborted
 from gridagent.train.collectives.group import GroupError
-from gridagent.train.context import CONTEXT
-from gridagent.train.data import worker_rng
+from gridagent.train.collectives.own_groups import alias_grid_backend
 from gridagent.train.errors import SessionError
 from gridagent.train.frameworks import enable
 from gridagent.train.frameworks.accelerate import AccelerateSession
-from gridagent.train.own_groups import alias_grid_backend
+from gridagent.train.injected import EFFECTS, hold_outputs_if_resuming, workers
+from gridagent.train.loaders import worker_rng
+from gridagent.train.rank.context import CONTEXT
+from gridagent.train.rank.inventory import StateError
 from gridagent.train.session import Session
-from gridagent.train.state.inventory import StateError
 
 __all__ = [
     "CONTEXT",

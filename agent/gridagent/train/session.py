@@ -33,51 +33,49 @@ from gridagent.common.local.names import job_name_error
 from gridagent.common.local.surroundings import seal
 from gridagent.common.notice import print_notice
 from gridagent.common.plural import plural
-from gridagent.inject.gridagent_levels.continuing import START_UP
-from gridagent.inject.gridagent_levels.output_guard import OUTPUTS, Protected
-from gridagent.inject.gridagent_levels.report import tell
 from gridagent.node.output.capture import label
 from gridagent.runner.hook import read_settings
 from gridagent.runner.reports import RankReport, keep_reporting
-from gridagent.train import device, gpu_choice, trace
 from gridagent.train.checkpoint.resuming import Resuming
 from gridagent.train.checkpoint.saving import Saver
 from gridagent.train.collectives.group import ForwardingGroup
 from gridagent.train.collectives.mismatch import MismatchWatch
 from gridagent.train.collectives.startup import Phase
-from gridagent.train.context import CONTEXT
-from gridagent.train.costs import GUARD_TIME, CostMeter
+from gridagent.train.common import device, gpu_choice, trace
+from gridagent.train.common.costs import GUARD_TIME, CostMeter
+from gridagent.train.common.guard import Guard
+from gridagent.train.common.support import NOTICES, untested
 from gridagent.train.data.feeds import Feeds
-from gridagent.train.data.loaders import unwrapped
 from gridagent.train.data.loops import Loops
-from gridagent.train.doubts import Doubts
+from gridagent.train.data.resizing import Resizing
 from gridagent.train.engines import state_of
 from gridagent.train.errors import SessionError
-from gridagent.train.exit import close_at_exit, note_end, requeue
-from gridagent.train.guard import Guard
 from gridagent.train.handover import startup_transfer
 from gridagent.train.handover.parts import Parts
 from gridagent.train.handover.requests import Handovers
 from gridagent.train.handover.standby import Standbys
+from gridagent.train.injected import OUTPUTS, START_UP, Protected, tell
+from gridagent.train.loaders.adapters import unwrapped
 from gridagent.train.preemption.stopping import Preemptions
 from gridagent.train.proof.proving import Proofs
 from gridagent.train.quorum.eligibility import refuse
+from gridagent.train.rank.context import CONTEXT
+from gridagent.train.rank.exit import close_at_exit, note_end, requeue
+from gridagent.train.rank.inventory import RankState, digests
+from gridagent.train.rank.runtime import Runtime
 from gridagent.train.rehearsal.tracer import tracer_for
 from gridagent.train.replication.snapshots import Snapshots, diverged_entry
-from gridagent.train.report import ModeWatch, StructureWatch, build_hello, describe
-from gridagent.train.resizing import Resizing
-from gridagent.train.runtime import Runtime
-from gridagent.train.state.inventory import RankState, digests
+from gridagent.train.reporting.doubts import Doubts
+from gridagent.train.reporting.report import ModeWatch, StructureWatch, build_hello, describe
+from gridagent.train.reporting.step_reports import StepReporter, as_number
 from gridagent.train.step.attempt import Attempts
 from gridagent.train.step.fsdp import fully_sharded
 from gridagent.train.step.mode import RankFacts
 from gridagent.train.step.rebalance import Rebalancer
 from gridagent.train.step.shrink import Shares
 from gridagent.train.step.skips import Skips
-from gridagent.train.step_reports import StepReporter, as_number
+from gridagent.train.step.warm_up import WarmUp
 from gridagent.train.supervisors import REPORTER
-from gridagent.train.support import NOTICES, untested
-from gridagent.train.warm_up import WarmUp
 from gridagent.wire import levels
 from gridagent.wire.losses import LossWatch
 from gridagent.wire.protection import RecoveryMode

@@ -20,7 +20,7 @@ from gridagent.runner.placement.detect import SUPERVISED
 from gridagent.runner.placement.exit_barrier import check_in
 from gridagent.runner.placement.notices import CONTACT, TIMEOUT_S, Contact, Holding, send
 from gridagent.runner.reports import RankReport, keep_reporting
-from gridagent.train.runtime import Runtime
+from gridagent.train.rank.runtime import Runtime
 
 _KEY = "gridagent/supervisors"
 _COUNT, _FIRST = f"{_KEY}/count", f"{_KEY}/first"

@@ -2,8 +2,8 @@
 
 from collections.abc import Mapping
 
-from gridagent.inject.gridagent_levels import CHECKPOINT, LEVEL, LEVELS, LIVE, RESTART, SESSION
-from gridagent.inject.gridagent_levels.lost_training import GIVEN_UP_S_MAX, minutes_text
+from gridagent.inject.constants import CHECKPOINT, LEVEL, LEVELS, LIVE, RESTART, SESSION
+from gridagent.inject.resume.lost_training import GIVEN_UP_S_MAX, minutes_text
 from gridagent.wire.message import Message
 
 __all__ = [

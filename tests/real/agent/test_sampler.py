@@ -7,12 +7,12 @@ import threading
 
 import pytest
 
-from gridagent.inject.gridagent_phases import stack_of
+from gridagent.inject.monitor.phases import stack_of
 
 #: Collections are frequent, and each lets the main thread run on, into and out of deep calls.
 BUSY_SCRIPT = """\
 import gc, threading, time
-from gridagent.inject.gridagent_phases import Sampler
+from gridagent.inject.monitor.phases import Sampler
 
 def descend(depth):
     return descend(depth - 1) if depth else time.sleep(0.001)
@@ -53,7 +53,7 @@ def test_a_stack_begins_with_the_innermost_call_and_the_collector_stays_off() ->
 
 WAITING_SCRIPT = """\
 import threading, time
-from gridagent.inject.gridagent_phases import Sampler
+from gridagent.inject.monitor.phases import Sampler
 
 def get_batch():
     turn.acquire()

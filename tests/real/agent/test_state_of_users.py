@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from gridagent import wire
 from gridagent.common.home import AgentConfig, Home
 from gridagent.common.local import framing
-from gridagent.inject.gridagent_levels.memfd import memfd_create
+from gridagent.inject.memfd import memfd_create
 from gridagent.node.checkpoint.rpc import CheckpointError, RpcConnection
 from gridagent.node.checkpoint.server import GUEST_CONNECTIONS_MAX, GUEST_MESSAGE_BYTES_MAX
 from gridagent.node.checkpoint.snapshot_file import WriterKeys

@@ -117,7 +117,7 @@ SPARE = """
 import json, os, sys
 from gridagent import wire
 from gridagent.common.local.environment import carried_variables
-from gridagent.train import park
+from gridagent.train.programs import park
 env, argv = carried_variables(json.loads(sys.argv[2]), ()), ["python", sys.argv[1]]
 launch = wire.LaunchSpec(job="lm", rank=3, world_size=4, local_rank=1, argv=argv, cwd="/", env=env)
 park.run_as_rank(wire.Specialise(handover="h", launch=launch, epoch=0, step=5))

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from gridagent.inject.gridagent_levels import self_test, stack
-from gridagent.inject.gridagent_warm import EXIT_NOT_WARM
+from gridagent.inject.levels import self_test, stack
+from gridagent.inject.warm import EXIT_NOT_WARM
 from gridagent.runner.child import Child
 from gridagent.runner.hook import with_hook
 

@@ -185,7 +185,7 @@ def test_a_session_is_not_restarted_without_the_state_of_its_long_training(machi
     training = judged(machine, 1, "checkpoints = 10" if is_ours else 'checkpoints = "off"')
     end_step = ("train/session.py", "        now_s = time.perf_counter()\n")
     agent = plant(machine, *([(end_step, "1 / (self.step - 55)")] if is_ours else []))
-    with open(agent / "inject/gridagent_levels/lost_training.py", "a") as module:
+    with open(agent / "inject/resume/lost_training.py", "a") as module:
         module.write("GIVEN_UP_S_MAX = 2.0\n")
     if not is_ours:
         set_step(training, "kill", 80)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from gridagent.inject.gridagent_levels import self_test, stack
+from gridagent.inject.levels import self_test, stack
 from gridagent.runner.hook import with_hook
 from support.marks import in_full, in_rotation
 

@@ -21,7 +21,7 @@ from gridagent.train.checkpoint.reader import CheckpointReader
 from gridagent.train.checkpoint.shards import Placement
 from gridagent.train.checkpoint.staging import Stager, StagingBuffer
 from gridagent.train.checkpoint.writer import CheckpointWriter
-from gridagent.train.state.inventory import RankState, digests
+from gridagent.train.rank.inventory import RankState, digests
 from gridctl.assess.checkpoints import Marks, assemble
 from gridctl.model.recovery.checkpoints import Checkpoint
 from gridctl.trust.escrow import Escrow

@@ -22,7 +22,7 @@ from gridagent.train.checkpoint.pretrained import record_models
 from gridagent.train.checkpoint.shards import Placement
 from gridagent.train.checkpoint.staging import Stager, StagingBuffer
 from gridagent.train.checkpoint.writer import CheckpointWriter
-from gridagent.train.state.inventory import RankState
+from gridagent.train.rank.inventory import RankState
 from gridctl.backup.export import export
 from gridctl.backup.offline import OfflineSource
 from gridctl.home import Home

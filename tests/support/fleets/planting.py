@@ -22,7 +22,7 @@ def plant(machine: Workstation, *faults: tuple[tuple[str, str], str]) -> Path:
 
 def without_adapters(machine: Workstation) -> Path:
     """Have the self-test of the level `checkpoint` fail, so that the frameworks save in their own formats."""
-    line = ("inject/gridagent_levels/choosing.py", "        is_tried = ")
+    line = ("inject/levels/choosing.py", "        is_tried = ")
     return plant(machine, (line, "return Choice(CHECKPOINT, 'the self-test fails', framework_saves=True)"))
 
 

@@ -133,8 +133,8 @@ def gloo_on_demand():
 
 def warming():
     """Only rank 0 knows the job's sizes, as if rank 1 were a spare."""
-    from gridagent.train import device
     from gridagent.train.collectives import message_sizes, nccl
+    from gridagent.train.common import device
 
     _registry()
     device.bind(DEVICE)
@@ -162,7 +162,7 @@ def warming():
 
 def device_of_an_older_torch():
     """Before 2.9 the device's own module serves."""
-    from gridagent.train import device
+    from gridagent.train.common import device
 
     del torch.accelerator.memory_reserved
     device.bind(DEVICE)
@@ -317,7 +317,7 @@ def mismatch():
 
 
 def recording_on_a_full_gpu():
-    from gridagent.train import device
+    from gridagent.train.common import device
     from gridagent.train.proof.recorder import Recorder
 
     device.bind(DEVICE)
@@ -331,7 +331,7 @@ def recording_on_a_full_gpu():
 
 
 def variable_on_a_full_gpu():
-    from gridagent.train import device
+    from gridagent.train.common import device
     from gridagent.train.variables import arrays
 
     device.bind(DEVICE)
@@ -378,8 +378,8 @@ def buffers_of_an_attempt():
 
 def room_for_a_communicator():
     """The cache holds what was freed, and training's peak is small."""
-    from gridagent.train import device
     from gridagent.train.collectives import nccl
+    from gridagent.train.common import device
 
     device.bind(DEVICE)
     torch.empty(device.free_bytes() - (64 << 20), dtype=torch.uint8, device=DEVICE)
@@ -391,8 +391,8 @@ def room_for_a_communicator():
 
 
 def connection_beside_training():
-    from gridagent.train import device
     from gridagent.train.collectives import nccl
+    from gridagent.train.common import device
 
     _registry()
     device.bind(DEVICE)
@@ -406,7 +406,7 @@ def connection_beside_training():
 
 
 def allocator_of_a_spare():
-    from gridagent.train import allocator
+    from gridagent.train.common import allocator
 
     ones()
     allocator.follow_environment()
@@ -476,8 +476,8 @@ def hook_of_a_failed_step():
 
 def late_optimizer_state():
     """State of a parameter that got no gradient in a spare's warm-up arrives in host memory."""
-    from gridagent.train import device
-    from gridagent.train.state.inventory import RankState, StateEntry, digests
+    from gridagent.train.common import device
+    from gridagent.train.rank.inventory import RankState, StateEntry, digests
 
     device.bind(DEVICE)
     source, target = (
@@ -511,10 +511,10 @@ def transport():
 
 def staging_waits_for_the_step():
     """The script trains on a stream of its own, and its last step is still queued."""
-    from gridagent.train import device
     from gridagent.train.checkpoint.shards import Placement
     from gridagent.train.checkpoint.staging import Stager, StagingBuffer
-    from gridagent.train.state.inventory import RankState
+    from gridagent.train.common import device
+    from gridagent.train.rank.inventory import RankState
 
     device.bind(DEVICE)
     model = torch.nn.Linear(2, 2, device=DEVICE)
@@ -534,7 +534,7 @@ def staging_waits_for_the_step():
 
 def prefetched_variable():
     """A variable is saved with what a stream of the script has yet to write, even if that stream is new."""
-    from gridagent.train import device
+    from gridagent.train.common import device
     from gridagent.train.variables.kinds import Registered
     from gridagent.train.variables.variables import Variables
 
@@ -557,8 +557,8 @@ def prefetched_variable():
 
 def side_streams():
     """A late write of another stream is in what is read, and does not land on what is restored."""
-    from gridagent.train import device
-    from gridagent.train.state.inventory import RankState
+    from gridagent.train.common import device
+    from gridagent.train.rank.inventory import RankState
     from gridagent.train.step.buddy import Buddy
 
     device.bind(DEVICE)
@@ -584,7 +584,8 @@ def side_streams():
 
 
 def what_cannot_move():
-    from gridagent.train import Session, numerics
+    from gridagent.train import Session
+    from gridagent.train.rank import numerics
 
     dist.init_process_group("grid")
     model = torch.nn.Sequential(*(torch.nn.Linear(2, 2, device=f"{KIND}:{index}") for index in range(2)))

@@ -14,7 +14,8 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
-from gridagent.inject.gridagent_levels import FRAMEWORK_SAVES, SAVE_EVERY, SAVES_FOLDER, saving
+from gridagent.inject.constants import FRAMEWORK_SAVES, SAVE_EVERY, SAVES_FOLDER
+from gridagent.inject.framework_saves import saving
 
 STEPS, SAMPLES = 14, 10
 
@@ -162,7 +163,7 @@ def main(framework: str) -> None:
     module = importlib.import_module(
         "transformers.trainer" if framework == "trainer" else "lightning.pytorch"
     )
-    importlib.import_module(f"gridagent.inject.gridagent_levels.{framework}").install(module)
+    importlib.import_module(f"gridagent.inject.framework_saves.{framework}").install(module)
     train = with_trainer if framework == "trainer" else with_lightning
     for case in CASES[framework]:
         weights, files, _ = outcome(train, case, "off", -1)

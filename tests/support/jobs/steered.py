@@ -17,9 +17,9 @@ import traceback
 from pathlib import Path
 
 from gridagent.train import CONTEXT, Session
-from gridagent.train.auto import run_script
 from gridagent.train.frameworks.run import wrap
 from gridagent.train.handover import driver
+from gridagent.train.programs.script import run_script
 from gridagent.train.step.attempt import Attempts
 from gridagent.train.step.between_steps import CollectiveLog
 

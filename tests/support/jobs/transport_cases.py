@@ -7,8 +7,9 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from gridagent.train import CONTEXT, device
-from gridagent.train.state.inventory import StateEntry
+from gridagent.train import CONTEXT
+from gridagent.train.common import device
+from gridagent.train.rank.inventory import StateEntry
 from gridagent.train.transport import pair, partial
 from gridagent.train.transport.encrypted import ChannelError, KeyPair, Listener, connect
 from gridagent.train.transport.negotiation import open_transport

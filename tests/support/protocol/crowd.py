@@ -14,12 +14,12 @@ from typing import Any
 from gridagent import wire
 from gridagent.common.host.open_files import make_room
 from gridagent.train.handover import events as ev
-from gridagent.train.handover.channels import Channels
 from gridagent.train.handover.messages import HandoverResult, Party, Plan, from_wire, to_wire
 from gridagent.train.handover.protocol import Coordinator, Member
 from gridagent.train.handover.records import RecordFile
-from gridagent.train.handover.star import Star
+from gridagent.train.transport.channels import Channels
 from gridagent.train.transport.encrypted import ChannelError, EncryptedSocket, KeyPair, connect
+from gridagent.train.transport.star import Star
 
 HANDOVER = "ho-crowd"
 MOVED = 8  #: the last ranks: one node's

@@ -6,7 +6,7 @@ from contextlib import closing, contextmanager
 from typing import Any
 
 from gridagent.train import CONTEXT
-from gridagent.train.state.inventory import RankState
+from gridagent.train.rank.inventory import RankState
 from gridagent.train.transport.encrypted import ChannelError, KeyPair, Listener, connect
 from gridagent.train.transport.fault_injection import Damage
 from gridagent.train.transport.interface import Transport

@@ -17,8 +17,8 @@ from gridagent import wire
 from gridagent.node.checkpoint.rpc import CheckpointError
 from gridagent.train.checkpoint.export import write
 from gridagent.train.checkpoint.shards import Placement
+from gridagent.train.rank.inventory import RankState, entry_bytes
 from gridagent.train.state.hashes import hash_of
-from gridagent.train.state.inventory import RankState, entry_bytes
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 ORDER = wire.Checkpointing("ab" * 8, "default", "0" * 64, wire.Schedule())

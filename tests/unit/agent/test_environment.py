@@ -102,8 +102,8 @@ def test_a_script_cannot_change_what_its_process_was_started_with() -> None:
 BECOME = """
 import os, sys
 from gridagent import wire
-from gridagent.train import park
-from gridagent.train.context import CONTEXT
+from gridagent.train.programs import park
+from gridagent.train.rank.context import CONTEXT
 first = CONTEXT.identity.environment
 launch = wire.LaunchSpec(job="lm", rank=1, world_size=3, argv=["python", sys.argv[1]], cwd="/",
                          env={"MYJOB_LR": "2", "GRIDAGENT_CUDA_INNER": "gloo"})

@@ -2,11 +2,14 @@
 
 from gridagent.runner.restarts.failure import describe
 
-LEVELS = "/site-packages/gridagent/inject/gridagent_levels"
+INJECT = "/site-packages/gridagent/inject"
 
 
 def test_a_missing_file_in_a_repeated_step_is_not_blamed_on_gridagent():
-    files = ["/work/train.py", *(f"{LEVELS}/{name}.py" for name in ("stand_in", "output_guard", "leftovers"))]
+    files = [
+        "/work/train.py",
+        *(f"{INJECT}/{name}.py" for name in ("patching", "files/guard", "files/leftovers")),
+    ]
     frames = "".join(f'  File "{file}", line 7, in call\n' for file in files)
     output = f"Traceback (most recent call last):\n{frames}FileNotFoundError: [Errno 2] No such file\n"
     failure = describe(1, output, 0.0)

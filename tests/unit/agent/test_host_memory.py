@@ -21,8 +21,8 @@ from gridagent.node.checkpoint.stores import OwnFolder
 from gridagent.node.ops.snapshot_store import SnapshotStore
 from gridagent.node.ops.snapshots import Snapshots
 from gridagent.train.checkpoint.staging import StagingBuffer
+from gridagent.train.rank.inventory import StateEntry, StateError
 from gridagent.train.replication import snapshots
-from gridagent.train.state.inventory import StateEntry, StateError
 from gridctl.launch import scratch
 from support.fleets.agents import wait_for
 

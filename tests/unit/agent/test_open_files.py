@@ -7,7 +7,7 @@ import lzma
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridagent.inject.gridagent_levels import open_files
+from gridagent.inject.fingerprints import open_files
 
 
 @given(

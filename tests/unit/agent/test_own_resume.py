@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch.optim import optimizer as optimizers
 
-from gridagent.inject.gridagent_levels.own_resume import OwnResume
+from gridagent.inject.resume.own_resume import OwnResume
 
 
 def build():

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from gridagent.inject.gridagent_levels import lost_training, plain_loop
+from gridagent.inject.resume import lost_training, plain_loop
 from gridagent.wire.runner import USES_ALL_RESTARTS
 
 

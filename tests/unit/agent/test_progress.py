@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from gridagent.inject.gridagent_hook import STACKS_SIGNAL
+from gridagent.inject.hook import STACKS_SIGNAL
 from gridagent.node.exits.stacks import main_thread, stacks_of
 from gridagent.runner import hook
 from gridagent.runner.restarts.progress import ProgressMeter, Sample

@@ -7,8 +7,8 @@ import pytest
 import torch
 from torch.optim.swa_utils import AveragedModel
 
-from gridagent.inject.gridagent_levels import resume_check
-from gridagent.inject.gridagent_levels.saves import RunSaves
+from gridagent.inject.framework_saves.saves import RunSaves
+from gridagent.inject.resume import resume_check
 
 
 class Callback:

@@ -1,6 +1,6 @@
 """A start-up's last file is told from the training's first, however close they are."""
 
-from gridagent.inject.gridagent_levels.start_up_times import StartUpTimes, note_start_up, now_ns
+from gridagent.inject.files.start_up_times import StartUpTimes, note_start_up, now_ns
 
 
 def test_a_file_that_is_written_just_before_the_training_is_the_start_ups(tmp_path):

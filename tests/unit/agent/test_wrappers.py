@@ -13,7 +13,8 @@ from hypothesis import strategies as st
 from gridagent.common import squeue
 from gridagent.common.local.environment import TASK
 from gridagent.common.local.program import status_of_task
-from gridagent.inject.gridagent_hook import program_key
+from gridagent.inject.hook import program_key
+from gridagent.inject.monitor import exit_status
 from gridagent.job.status import EXIT_LEFT
 from gridagent.node.sessions.slurm_commands import is_allowed
 from gridagent.node.sessions.state import Session, SessionTable
@@ -189,6 +190,6 @@ def test_a_wrapper_cannot_hide_how_the_training_has_ended(tmp_path, scripts, sta
     environ = hook.with_hook({**os.environ, **PLACE}, hook.wrapper_of(["sh"], []))
     environ |= {TASK: task, "GRIDAGENT_SOCKET": str(socket)}
     for script in scripts:
-        code = f"import os, sys, gridagent_status; gridagent_status.watch_exit()\n{script}"
+        code = f"import os, sys, {exit_status.__name__} as status; status.watch_exit()\n{script}"
         subprocess.run([sys.executable, "-c", code], env=environ, check=False)
     assert status_of_task(socket, task, 0) == status

@@ -15,7 +15,7 @@ from gridagent.train.checkpoint import staging
 from gridagent.train.checkpoint.loading import vitals
 from gridagent.train.checkpoint.shards import Placement
 from gridagent.train.checkpoint.staging import Stager, StagingBuffer, TornCopyError
-from gridagent.train.state.inventory import RankState, StateEntry
+from gridagent.train.rank.inventory import RankState, StateEntry
 from gridagent.wire import Checkpointing, Copy, Schedule, Shard
 from gridctl.assess.cadence import Conditions, advise, daly_s, young_s
 from gridctl.assess.checkpoints import (

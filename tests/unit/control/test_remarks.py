@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from gridagent.node.sessions.state import sessionless_rank, with_restarts
 from gridagent.runner.restarts.levels import with_report
-from gridagent.train.divergence import WeightWatch
+from gridagent.train.reporting.divergence import WeightWatch
 from gridagent.wire import Protection
 from gridagent.wire.levels import CHECKPOINT, LIVE, LevelReport, LevelStatus
 from gridagent.wire.protection import BEGAN_AGAIN, NOT_IDENTICAL, Restarts

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from gridagent.inject.gridagent_levels.first_start import FirstStart
+from gridagent.inject.files.first_start import FirstStart
 
 
 def refuses_folder() -> str:

@@ -9,8 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from gridagent.inject.gridagent_levels import START_FOLDER, choosing, pace, saves, self_test
-from gridagent.inject.gridagent_levels.stack import Stack
+from gridagent.inject.constants import START_FOLDER
+from gridagent.inject.framework_saves import pace, saves
+from gridagent.inject.levels import choosing, self_test
+from gridagent.inject.levels.stack import Stack
 from gridagent.runner.restarts import failure
 from gridagent.wire.levels import CHECKPOINT, LEVELS, LIVE, RESTART, LevelReport, LevelStatus, Lowering
 from gridagent.wire.runner import RunnerStatus
@@ -125,7 +127,7 @@ def crash(*files: str) -> str:
 
 SCRIPT, TORCH = "/home/ann/train.py", "/v/lib/python3.12/site-packages/torch/nn/module.py"
 OURS = "/v/lib/python3.12/site-packages/gridagent/train/state/packing.py"
-AROUND = "/v/gridagent/inject/gridagent_levels/trainer.py"
+AROUND = "/v/gridagent/inject/framework_saves/trainer.py"
 CTYPES = "/usr/lib/python3.12/ctypes/__init__.py"
 SEGV = -signal.SIGSEGV
 

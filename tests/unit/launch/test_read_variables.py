@@ -7,7 +7,7 @@ import pytest
 
 from gridagent.common.local.environment import identifying_digests
 from gridagent.common.read_variables import may_be_read, patterns_read_by
-from gridagent.inject.gridagent_levels.environ_reads import EnvironReads
+from gridagent.inject.environ_reads import EnvironReads
 from gridctl.launch.script import inspect
 
 ENVIRON = dict.fromkeys(["LR", "CFG_DEPTH", "TICKET", "HOME", "RANK", "HF_TOKEN", "OMP_NUM_THREADS"], "1")

@@ -9,8 +9,9 @@ import torch
 from safetensors.torch import save_file
 
 from gridagent.errors import AgentError
-from gridagent.inject.gridagent_levels import START_FOLDER, resume_choice
-from gridagent.inject.gridagent_levels.script_checkpoints import newest_complete, written_since
+from gridagent.inject.constants import START_FOLDER
+from gridagent.inject.files.script_checkpoints import newest_complete, written_since
+from gridagent.inject.resume import resume_choice
 from gridagent.runner.options import resume_words
 
 STATE = {"weight": torch.ones(500)}

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from gridagent.train.costs import GuardTime
+from gridagent.train.common.costs import GuardTime
 from gridagent.wire import Cadence, Checkpointing, Costs, Protection, Replication, Saving, Schedule
 from gridctl.config.files import load_policy
 from gridctl.errors import ConfigError

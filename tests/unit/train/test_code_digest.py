@@ -10,7 +10,7 @@ SCRIPT = """
 import json, msgspec, torch
 import beside
 from inner import deep
-from gridagent.train.code_digest import script_digest, script_sources
+from gridagent.train.common.code_digest import script_digest, script_sources
 DIGEST = script_digest(script_sources(""))
 """
 
@@ -53,7 +53,7 @@ def test_a_script_that_is_named_relative_to_its_folder_is_found(
     lines = [
         "import os",
         "os.chdir('/')",
-        "from gridagent.train.code_digest import script_digest, script_sources",
+        "from gridagent.train.common.code_digest import script_digest, script_sources",
     ]
     lines.append(f"DIGEST = script_digest(script_sources({str(tmp_path)!r}))")
     digests = []
@@ -65,7 +65,7 @@ def test_a_script_that_is_named_relative_to_its_folder_is_found(
 
 
 def test_an_odd_module_or_a_missing_file_does_not_stop_the_script(monkeypatch: pytest.MonkeyPatch) -> None:
-    from gridagent.train.code_digest import script_digest, script_sources
+    from gridagent.train.common.code_digest import script_digest, script_sources
 
     class Odd:
         def __getattr__(self, name: str) -> str:

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridagent.train.costs import SnapshotCosts, WholeSteps
+from gridagent.train.common.costs import SnapshotCosts, WholeSteps
 
 
 def measured(*snapshots: tuple[float, float]) -> SnapshotCosts:

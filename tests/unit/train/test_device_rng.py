@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from gridagent.train.checkpoint.loading import with_device_rng
-from gridagent.train.state.inventory import StateEntry
+from gridagent.train.rank.inventory import StateEntry
 from gridagent.train.state.rng import DEVICE_RNG
 
 

@@ -13,7 +13,7 @@ from support.fleets.agents import DEADLINE_S
 COMPANIONS = Path(sys.prefix) / "companions"
 HEAD = """\
 import os, pathlib, subprocess
-from gridagent.inject.gridagent_levels.output_guard import OUTPUTS, Protected
+from gridagent.inject.files.guard import OUTPUTS, Protected
 OUTPUTS.hold(Protected.FROM_LIBRARIES)
 """
 needs_trackers = pytest.mark.skipif(not COMPANIONS.exists(), reason="needs `make .venv/companions`")

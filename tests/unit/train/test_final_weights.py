@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from gridagent.train.final_weights import FinalWeights
+from gridagent.train.checkpoint.final_weights import FinalWeights
 
 
 def model_of(seed, width=3, dtype=torch.float32):

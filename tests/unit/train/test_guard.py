@@ -5,7 +5,7 @@ import signal
 import pytest
 
 from gridagent.train import SessionError, StepAborted
-from gridagent.train.guard import Guard
+from gridagent.train.common.guard import Guard
 
 
 def test_each_error_is_passed_on_and_only_the_first_is_logged(caplog) -> None:

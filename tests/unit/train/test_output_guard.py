@@ -5,7 +5,6 @@ import os
 import random
 import shutil
 import subprocess
-import sys
 import tempfile
 from pathlib import Path
 
@@ -14,8 +13,9 @@ import safetensors.numpy  # noqa: F401  (the start-up hook reports a later impor
 import torch
 from torch.utils.file_baton import FileBaton
 
-from gridagent.inject.gridagent_levels.output_guard import Outputs, Protected
+from gridagent.inject.files.guard import Outputs, Protected
 from gridagent.runner.hook import SITE
+from support.pythons import older_pythons
 
 CHANGES = [
     "os.remove('out/log')",
@@ -244,20 +244,12 @@ def test_a_folder_outlives_the_untrained_weights_in_it(folder):
     assert os.listdir(folder) == []
 
 
-def pythons_with_bound_pathlib():
-    """Before 3.11, pathlib keeps the functions of `os` and `io` that it has found at its import."""
-    pyenv = Path(os.environ.get("PYENV_ROOT", Path.home() / ".pyenv"))
-    found = [*Path(sys.prefix).glob("python-3.10/bin/python"), *pyenv.glob("versions/3.*/bin/python")]
-    by_release = {tuple(path.resolve().name.removeprefix("python").split(".")): path for path in found}
-    return [str(by_release["3", minor]) for minor in ("8", "9", "10") if ("3", minor) in by_release]
-
-
-@pytest.mark.parametrize("python", pythons_with_bound_pathlib())
+@pytest.mark.parametrize("python", older_pythons())
 @pytest.mark.parametrize("protected", HELD)
 def test_nor_through_pathlib_on_an_older_python(python, protected):
     code = f"""
 from pathlib import Path
-from gridagent_levels.output_guard import OUTPUTS, Protected
+from gridagent.inject.files.guard import OUTPUTS, Protected
 OUTPUTS.hold(Protected.{protected.name})
 log = Path("out/log")
 log.write_text("new"); log.open("a").write("new"); log.unlink(); log.rename("out/a"); log.replace("out/b")
@@ -269,5 +261,5 @@ assert log.read_text() == "old"
 Path("out/later").write_text("new"); Path("out/later").unlink()
 """
     before = tree()
-    subprocess.run([python, "-B", "-c", f"import sys; sys.path.append({str(SITE)!r})\n{code}"], check=True)
+    subprocess.run([python, "-B", "-c", code], env={"PYTHONPATH": str(SITE)}, check=True)
     assert tree() == before

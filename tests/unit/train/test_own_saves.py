@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from gridagent.train.own_saves import OwnSaves
+from gridagent.train.rank.own_saves import OwnSaves
 
 
 def test_the_boundary_after_a_regular_save_is_known_beforehand() -> None:

@@ -21,7 +21,7 @@ from gridagent.train.quorum.mesh import Mesh
 from gridagent.train.quorum.messages import Contribution, Decision, Part
 from gridagent.train.quorum.reading import Reading, Seeds
 from gridagent.train.quorum.voter import Voter
-from gridagent.train.state.inventory import RankState
+from gridagent.train.rank.inventory import RankState
 from gridagent.train.transport.encrypted import KeyPair
 from gridagent.wire.quorum import Admit, QuorumSettings, Ticket
 

@@ -2,8 +2,8 @@
 
 import sys
 
-from gridagent.train.code_digest import is_installed
-from gridagent.train.run_keys import is_another_run, key_of_call, nearest
+from gridagent.train.checkpoint.run_keys import is_another_run, key_of_call, nearest
+from gridagent.train.common.code_digest import is_installed
 from gridagent.train.variables.process import is_script
 
 SCRIPT = """

@@ -2,9 +2,9 @@
 
 from types import SimpleNamespace
 
-from gridagent.train.process import Context
-from gridagent.train.runtime import Runtime
-from gridagent.train.state.inventory import RankState
+from gridagent.train.rank.inventory import RankState
+from gridagent.train.rank.process import Context
+from gridagent.train.rank.runtime import Runtime
 
 
 def test_a_spare_is_released_even_if_it_takes_its_rank_at_once():

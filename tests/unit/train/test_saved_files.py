@@ -7,10 +7,10 @@ import types
 
 import pytest
 
-from gridagent.inject.gridagent_levels import SAVES_FOLDER
-from gridagent.inject.gridagent_levels.output_guard import OUTPUTS, Protected
-from gridagent.inject.gridagent_levels.saves import RunSaves
-from gridagent.train.saved_files import LostSteps, SavedFiles
+from gridagent.inject.constants import SAVES_FOLDER
+from gridagent.inject.files.guard import OUTPUTS, Protected
+from gridagent.inject.framework_saves.saves import RunSaves
+from gridagent.train.rank.saved_files import LostSteps, SavedFiles
 
 
 def test_later_saves_are_put_aside_also_by_the_next_process(tmp_path, monkeypatch):

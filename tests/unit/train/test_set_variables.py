@@ -5,7 +5,7 @@ import sys
 
 PRELUDE = """
 import ctypes, os, random, subprocess
-from gridagent.train.set_variables import set_variables
+from gridagent.train.common.set_variables import set_variables
 """
 
 

@@ -12,9 +12,9 @@ import torch.distributed as dist
 
 from gridagent import wire
 from gridagent.train.collectives.inner import inner_group
+from gridagent.train.rank.inventory import StateEntry, StateError, digests
 from gridagent.train.replication import snapshots, splitting
-from gridagent.train.state.host_copy import HostCopy, TornError, on_host
-from gridagent.train.state.inventory import StateEntry, StateError, digests
+from gridagent.train.transport.host_copy import HostCopy, TornError, on_host
 
 SECRET = b"s" * 32
 

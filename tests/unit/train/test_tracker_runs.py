@@ -9,7 +9,7 @@ import pytest
 
 HEAD = """\
 import os, sys
-from gridagent.inject.gridagent_levels.tracker_runs import open_run
+from gridagent.inject.effects.tracker_runs import open_run
 def report(name):
     run = open_run("tracker")
     print(name, run.id, flush=True)

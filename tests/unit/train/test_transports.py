@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
-from gridagent.train import device
-from gridagent.train.state.inventory import RankState, StateEntry, digests
+from gridagent.train.common import device
+from gridagent.train.rank.inventory import RankState, StateEntry, digests
 from gridagent.train.transport import backend, pair, partial, streams
 from gridagent.train.transport.encrypted import ChannelError
 from gridagent.train.transport.fault_injection import Damage

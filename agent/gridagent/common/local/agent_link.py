@@ -9,7 +9,6 @@ import logging
 import os
 import select
 import socket
-import sys
 import threading
 import time
 import weakref
@@ -22,6 +21,7 @@ from gridagent import wire
 from gridagent.common.local import command_progress, framing
 from gridagent.common.log_level import trace_log
 from gridagent.errors import GridagentError
+from gridagent.inject.monitor import phases
 from gridagent.node.users.allowance import STEPS_MAX
 from gridagent.node.users.names import own_uid
 from gridagent.wire.runner import Split
@@ -258,5 +258,4 @@ def _with_file(message: Any, files: deque[FileIO]) -> Any:
 
 def _own_split() -> Split | None:
     """Return what the hook's sampler has counted, if this Python has run the hook."""
-    phases = sys.modules.get("gridagent_phases")
-    return Split(*counted) if phases and (counted := phases.split()) else None
+    return Split(*counted) if (counted := phases.split()) else None

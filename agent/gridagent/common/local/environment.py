@@ -14,7 +14,7 @@ from fnmatch import fnmatchcase, translate
 from gridagent.common.log_lines import AGENT_LOG_LEVEL
 from gridagent.common.read_variables import is_among
 from gridagent.common.redact import is_secret, redacted_text
-from gridagent.inject.gridagent_levels import VARIABLES as LEVEL_VARIABLES
+from gridagent.inject.constants import VARIABLES as LEVEL_VARIABLES
 from gridagent.job.status import EXIT_LEFT
 from gridagent.node.exits import process
 from gridagent.runner.options import VARIABLES as RESTART_VARIABLES
@@ -186,7 +186,7 @@ NOT_COMPARED = (
     ),
     *("*_PORT", "*_PORT_*_TCP*", "*_PORT_*_UDP*", "container", "CONTAINER_*", "DOCKER_*", "SINGULARITY*"),
     *("APPTAINER*", "USER_PATH", "ENROOT_*", "PYXIS_*", "NV_*"),
-    # search paths: a script's code is compared by content, see `train/code_digest.py`
+    # search paths: a script's code is compared by content, see `train/common/code_digest.py`
     *(
         "PATH",
         "MANPATH",

@@ -12,8 +12,8 @@ import msgspec
 from gridagent.common.local.environment import TASK, carried_variables, initial_environment
 from gridagent.common.notice import print_notice
 from gridagent.common.script import is_python, is_shell, script_args
-from gridagent.inject import gridagent_status
-from gridagent.inject.gridagent_hook import program_key
+from gridagent.inject import hook as injected_hook
+from gridagent.inject.monitor import exit_status
 from gridagent.job.status import EXIT_LEFT
 from gridagent.node.exits import notes, process
 from gridagent.runner import hook
@@ -31,9 +31,9 @@ def own_roots() -> list[str]:
 
 def own_program_key() -> str:
     """Return where the hook must park a spare for this process; "" if the hook does not reach that far."""
-    if "gridagent_hook" not in sys.modules:
+    if not injected_hook.has_run:
         return ""
-    return hook.read_settings(os.environ).program or program_key(sys.orig_argv)
+    return hook.read_settings(os.environ).program or injected_hook.program_key(sys.orig_argv)
 
 
 def own_program() -> Program | None:
@@ -42,7 +42,7 @@ def own_program() -> Program | None:
     if settings.wrapper is None or settings.program or not (words := script_args(sys.orig_argv)):
         return None
     variables = hook.without_site(initial_environment() or os.environ)
-    started_in = getattr(sys.modules.get("gridagent_hook"), "started_in", "") or os.getcwd()
+    started_in = injected_hook.started_in or os.getcwd()
     program = Program(words, started_in, carried_variables(variables, settings.wrapper.env_allow))
     try:
         return program if len(msgspec.msgpack.encode(program)) < _PROGRAM_BYTES_MAX else None
@@ -86,7 +86,7 @@ def status_of_task(socket: Path, task: str, status: int) -> int:
     notes.remove(folder, task)
     hidden = hidden_status_of(socket, task)
     with contextlib.suppress(OSError):
-        os.unlink(gridagent_status.file_of(str(socket), task))
+        os.unlink(exit_status.file_of(str(socket), task))
     if hidden and not (status or noted):
         how = f"exited with status {hidden}" if hidden > 0 else "was killed"
         print_notice(f"the training process {how}, though its command has exited with 0")
@@ -95,8 +95,8 @@ def status_of_task(socket: Path, task: str, status: int) -> int:
 
 def hidden_status_of(socket: Path, task: str) -> int:
     """Return how a wrapper's training process has ended, if it has; 0 if that was well, or is unknown."""
-    written = notes.read_file(Path(gridagent_status.file_of(str(socket), task)))
-    return gridagent_status.hidden_status(written.decode(errors="replace").split())
+    written = notes.read_file(Path(exit_status.file_of(str(socket), task)))
+    return exit_status.hidden_status(written.decode(errors="replace").split())
 
 
 def warn_of_foreign_rank() -> None:

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from gridagent.common.local.environment import JOB_VARIABLES, LENT_BY, LENT_TO, initial_environment
-from gridagent.inject.gridagent_hook import HOOK
+from gridagent.inject.hook import HOOK
 from gridagent.node.checkpoint.keys import wrap
 from gridagent.node.users.names import own_uid
 from gridagent.runner import hook

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from gridagent.inject.gridagent_levels.signals import has_native_handler
+from gridagent.inject.signals import has_native_handler
 from gridagent.node.users.claims import SECONDS_MAX
 from gridagent.node.users.untrusted import read_start
 

@@ -10,7 +10,7 @@ import re
 import threading
 import time
 
-from gridagent.inject.gridagent_hook import STACKS_FILE, STACKS_SIGNAL
+from gridagent.inject.hook import STACKS_FILE, STACKS_SIGNAL
 from gridagent.node.exits import process
 
 _ANSWER_S, _POLL_S = 1.0, 0.02

@@ -266,7 +266,13 @@ class Checkpoints:
         return found
 
     async def _sandbox(self, terms: Terms, owner: Owner | None) -> Vitals:
-        argv = ["-m", "gridagent.train.checkpoint_trial", self.ensure_server(), terms.offer, terms.tenant]
+        argv = [
+            "-m",
+            "gridagent.train.programs.checkpoint_trial",
+            self.ensure_server(),
+            terms.offer,
+            terms.tenant,
+        ]
         with tempfile.TemporaryFile() as stderr:
             child = await asyncio.create_subprocess_exec(
                 sys.executable,

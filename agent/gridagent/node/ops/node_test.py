@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from gridagent.common.home import AgentConfig
 from gridagent.common.redact import redacted_text
 from gridagent.errors import Refused
-from gridagent.inject.gridagent_levels.memfd import memfd_create
+from gridagent.inject.memfd import memfd_create
 from gridagent.node.ops import arguments
 from gridagent.node.sessions.server import Sessions
 from gridagent.wire import OpRequest, plain

@@ -24,7 +24,7 @@ import msgspec
 from gridagent.common.home import AgentConfig
 from gridagent.common.redact import redacted_text
 from gridagent.errors import OpFailed, Refused
-from gridagent.inject.gridagent_levels.memfd import memfd_create
+from gridagent.inject.memfd import memfd_create
 from gridagent.node.ops import arguments
 from gridagent.node.ops.cordon import Cordons
 from gridagent.node.ops.evidence import CollectEvidence

@@ -4,7 +4,7 @@ import os
 import re
 from collections.abc import Callable, Iterable, Sequence
 
-from gridagent.inject.gridagent_levels.script_checkpoints import (
+from gridagent.inject.files.script_checkpoints import (
     NOT_STATE,
     folders_named_by,
     is_checkpoint,

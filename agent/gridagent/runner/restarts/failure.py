@@ -30,10 +30,10 @@ _CRASH = re.compile(r"^Fatal Python error: .*\n\s*Stack .*\n((?:  File .*\n)+)",
 _OF_AGENT = re.compile(r"/gridagent/(?:\w+/)*\w+\.py$")
 #: These run the script or its trainer, and so are in every traceback.
 _AROUND_SCRIPT = re.compile(
-    r"/(?:gridagent_warm|auto|park|cli|__main__|gridagent_levels/(?:trainer|lightning))\.py$"
+    r"/(?:gridagent_warm|inject/warm|programs/script|park|cli|__main__|framework_saves/(?:trainer|lightning))\.py$"
 )
 #: These stand in for Python's file functions, and pass their errors on to the script.
-_STAND_IN = re.compile(r"/gridagent_levels/(?:stand_in|output_guard|first_start|leftovers)\.py$")
+_STAND_IN = re.compile(r"/inject/(?:patching|files/(?:guard|first_start|leftovers))\.py$")
 _STANDARD_LIBRARY = re.compile(r"/lib\w*/python3[\w.]*/(?!site-packages/|dist-packages/)|^<")
 _OUT_OF_MEMORY = re.compile(
     r"MemoryError|out of memory|can't allocate memory|Cannot allocate memory|std::bad_alloc|ALLOC_FAILED"
@@ -66,11 +66,11 @@ def describe(status: int, output: str, t_unix_s: float, *, oom_killed: bool = Fa
     else:
         files = [file for file, _ in _FRAME.findall(tracebacks[-1])] if failure.where else []
     files = [file for file in files if not _STANDARD_LIBRARY.search(file)]
-    if files and files[-1].endswith("/gridagent_levels/leftovers.py"):  # it only takes errors away
+    if files and files[-1].endswith("/inject/files/leftovers.py"):  # it only takes errors away
         files = [file for file in files if not _STAND_IN.search(file)]
     return replace(
         failure,
-        is_from_agent=bool(files and _OF_AGENT.search(files[-1]) and "gridagent_warm" not in files[-1]),
+        is_from_agent=bool(files and _OF_AGENT.search(files[-1]) and "warm.py" not in files[-1]),
         is_through_agent=any(_OF_AGENT.search(file) and not _AROUND_SCRIPT.search(file) for file in files),
     )
 

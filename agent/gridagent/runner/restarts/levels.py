@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping, MutableMapping
 import msgspec
 from msgspec.structs import replace
 
-from gridagent.inject.gridagent_levels import LEVEL_WHY, LOWERED
+from gridagent.inject.constants import LEVEL_WHY, LOWERED
 from gridagent.wire.levels import LEVEL, LEVELS, RESTART, LevelReport, LevelStatus, Lowering
 from gridagent.wire.protection import BEGAN_AGAIN
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from gridagent import wire
 from gridagent.common.local.agent_link import LinkError
-from gridagent.inject.gridagent_levels import SAVE_SIGNAL
+from gridagent.inject.constants import SAVE_SIGNAL
 from gridagent.job.decide import decide
 from gridagent.job.decision import Verdict
 from gridagent.job.view import JobView, State

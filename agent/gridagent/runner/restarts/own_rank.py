@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from gridagent.inject.gridagent_levels import START_FOLDER
+from gridagent.inject.constants import START_FOLDER
 from gridagent.job.ending import status_for
 from gridagent.job.status import EXIT_KILLED, EXIT_LEFT, EXIT_REQUEUE, shell_status
 from gridagent.job.timeouts import KILL_GRACE_S

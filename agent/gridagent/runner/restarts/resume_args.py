@@ -5,8 +5,10 @@ import time
 from collections.abc import Sequence
 
 from gridagent.common.notice import print_notice
-from gridagent.inject.gridagent_levels import SAVES_FOLDER, resume_choice, script_checkpoints
-from gridagent.inject.gridagent_levels.start_up_times import is_later_start
+from gridagent.inject.constants import SAVES_FOLDER
+from gridagent.inject.files import script_checkpoints
+from gridagent.inject.files.start_up_times import is_later_start
+from gridagent.inject.resume import resume_choice
 from gridagent.runner.options import PLACEHOLDER
 from gridagent.wire.runner import Failure
 

@@ -5,11 +5,18 @@ import os
 from pathlib import Path
 
 from gridagent.common.local.environment import ATTEMPT
-from gridagent.inject.gridagent_levels import ACCEPTS_CHANGES, SAVES_FOLDER, START_FOLDER
-from gridagent.inject.gridagent_levels.fingerprint import DATA, FILES, TRAINED, TRAINING_DATA
 from gridagent.node.checkpoint.rpc import CheckpointError
 from gridagent.train.data.feeds import Feeds
-from gridagent.train.state.inventory import RankState
+from gridagent.train.injected import (
+    ACCEPTS_CHANGES,
+    DATA,
+    FILES,
+    SAVES_FOLDER,
+    START_FOLDER,
+    TRAINED,
+    TRAINING_DATA,
+)
+from gridagent.train.rank.inventory import RankState
 from gridagent.train.variables.variables import describe
 from gridagent.wire.checkpoint import NEEDS_SECOND_START
 

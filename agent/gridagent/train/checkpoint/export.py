@@ -24,7 +24,7 @@ from gridagent.train.checkpoint.export_files import Written, write_module
 from gridagent.train.checkpoint.pretrained import Model
 from gridagent.train.checkpoint.reader import ChunkReader, key_of
 from gridagent.train.checkpoint.shards import Piece, dtype_of, global_shape, plain_name
-from gridagent.train.state.inventory import FINGERPRINT, VARIABLES
+from gridagent.train.rank.inventory import FINGERPRINT, VARIABLES
 from gridagent.train.state.packing import memory_of, unpack_on_host
 from gridagent.train.state.tensors import PART_MARK
 from gridagent.wire import Item, Manifest

@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from gridagent.node.checkpoint.rpc import CheckpointError
-from gridagent.train.state.inventory import RankState, StateEntry, tensor_entries
+from gridagent.train.rank.inventory import RankState, StateEntry, tensor_entries
 from gridagent.train.state.modules import unwrap
 from gridagent.train.state.optimizers import indexed
 from gridagent.wire import Item

@@ -14,8 +14,8 @@ from gridagent.train.checkpoint.saving import WAIT_TIMEOUT_S
 from gridagent.train.checkpoint.shards import Placement
 from gridagent.train.checkpoint.staging import Stager, StagingBuffer
 from gridagent.train.checkpoint.writer import CheckpointWriter
-from gridagent.train.runtime import Runtime
-from gridagent.train.state.inventory import RankState, StateEntry
+from gridagent.train.rank.inventory import RankState, StateEntry
+from gridagent.train.rank.runtime import Runtime
 from gridagent.train.transport import partial
 
 

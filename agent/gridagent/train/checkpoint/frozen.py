@@ -14,10 +14,10 @@ from torch import Tensor
 
 from gridagent.common.host.memory import MemoryClaim
 from gridagent.node.checkpoint.rpc import CheckpointError, RpcConnection
-from gridagent.train import device
 from gridagent.train.checkpoint.shards import CHUNK_BYTES, SMALL_BYTES, aligned, digest_of, hashes_of
+from gridagent.train.common import device
+from gridagent.train.rank.inventory import StateEntry
 from gridagent.train.state.fingerprint import checksum
-from gridagent.train.state.inventory import StateEntry
 from gridagent.train.state.packing import memory_of
 from gridagent.wire import Chunk, Hash, Item
 

@@ -9,14 +9,12 @@ from torch import Tensor
 from gridagent.common.host.memory import MemoryClaim
 from gridagent.common.plural import plural
 from gridagent.node.checkpoint.rpc import CheckpointError
-from gridagent.train import device
 from gridagent.train.checkpoint.reader import CheckpointReader, key_of
 from gridagent.train.checkpoint.repartition import Repartition
+from gridagent.train.checkpoint.runs import EARLIER_RUNS
 from gridagent.train.checkpoint.shards import Piece, Placement, box_of, digest_of, dtype_of, hashes_of
-from gridagent.train.runs import EARLIER_RUNS
-from gridagent.train.state.checks import only_weights
-from gridagent.train.state.fingerprint import checksum
-from gridagent.train.state.inventory import (
+from gridagent.train.common import device
+from gridagent.train.rank.inventory import (
     FINGERPRINT,
     RankState,
     StateEntry,
@@ -25,6 +23,8 @@ from gridagent.train.state.inventory import (
     received_tree,
     tree_entries,
 )
+from gridagent.train.state.checks import only_weights
+from gridagent.train.state.fingerprint import checksum
 from gridagent.train.state.packing import memory_of, unpack
 from gridagent.train.state.rng import DEVICE_RNG
 from gridagent.train.transport import partial

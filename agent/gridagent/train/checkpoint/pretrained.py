@@ -13,7 +13,7 @@ import msgspec
 from torch import nn
 
 from gridagent.train.checkpoint.shards import plain_name, state_keys
-from gridagent.train.state.inventory import RankState
+from gridagent.train.rank.inventory import RankState
 from gridagent.train.state.modules import unwrap
 from gridagent.train.state.optimizers import indexed
 

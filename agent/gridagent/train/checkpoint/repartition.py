@@ -7,7 +7,7 @@ from gridagent.common.host.memory import MemoryClaim
 from gridagent.node.checkpoint.rpc import CheckpointError
 from gridagent.train.checkpoint.reader import ChunkReader
 from gridagent.train.checkpoint.shards import Piece, dtype_of
-from gridagent.train.state.inventory import RankState
+from gridagent.train.rank.inventory import RankState
 from gridagent.train.state.modules import unwrap
 from gridagent.train.state.optimizers import indexed
 from gridagent.train.state.partitions import Partition, overlaps

@@ -19,17 +19,15 @@ from msgspec.structs import replace
 from gridagent import wire
 from gridagent.common.local.environment import hold_s, resumes_by_itself
 from gridagent.common.notice import print_notice
-from gridagent.inject.gridagent_levels.leftovers import repeating_s
-from gridagent.inject.gridagent_levels.report import say
 from gridagent.node.checkpoint.rpc import CheckpointError, RpcConnection
-from gridagent.train import runs
-from gridagent.train.checkpoint import acceptance
+from gridagent.train.checkpoint import acceptance, runs
+from gridagent.train.checkpoint.run_keys import is_another_run
 from gridagent.train.checkpoint.saving import LIBRARIES, RUN_KEY, Saver, provenance
 from gridagent.train.data.feeds import Feeds
-from gridagent.train.exit import requeue
-from gridagent.train.run_keys import is_another_run
-from gridagent.train.runtime import Runtime
-from gridagent.train.saved_files import LostSteps
+from gridagent.train.injected import repeating_s, say
+from gridagent.train.rank.exit import requeue
+from gridagent.train.rank.runtime import Runtime
+from gridagent.train.rank.saved_files import LostSteps
 from gridagent.train.step.ddp import bind_bucket_views
 from gridagent.train.variables.restoring import BUILT_DIFFERENTLY
 from gridagent.train.variables.variables import describe

@@ -22,20 +22,19 @@ from msgspec.structs import replace
 from gridagent import wire
 from gridagent.common.local.agent_link import LIVENESS_SOCKETS
 from gridagent.common.redact import redacted_argv
-from gridagent.inject.gridagent_levels import SAVE_EVERY, SAVES_FOLDER
-from gridagent.inject.gridagent_levels.report import say_size
 from gridagent.node.checkpoint.rpc import CheckpointError, RpcConnection
 from gridagent.train.checkpoint.finite import DivergedError, FiniteCheck
-from gridagent.train.guard import Guard
-from gridagent.train.job_store import job_store
-from gridagent.train.own_saves import OwnSaves
-from gridagent.train.process import Identity
-from gridagent.train.runtime import Runtime
-from gridagent.train.state.inventory import StateEntry
+from gridagent.train.common.guard import Guard
+from gridagent.train.common.job_store import job_store
+from gridagent.train.common.support import version_of
+from gridagent.train.injected import SAVE_EVERY, SAVES_FOLDER, say_size
+from gridagent.train.rank.inventory import StateEntry
+from gridagent.train.rank.own_saves import OwnSaves
+from gridagent.train.rank.process import Identity
+from gridagent.train.rank.runtime import Runtime
 from gridagent.train.state.shares import SHARES
 from gridagent.train.step.fsdp import fully_sharded
 from gridagent.train.step.shrink import share_entries
-from gridagent.train.support import version_of
 from gridagent.train.transport import partial
 from gridagent.wire import Schedule
 from gridagent.wire.checkpoint import CHECKPOINT_FORMAT

@@ -16,8 +16,8 @@ from msgspec.structs import replace
 from torch import Size, Tensor, nn
 from torch.distributed.checkpoint.metadata import ChunkStorageMetadata
 
+from gridagent.train.rank.inventory import RankState, StateEntry, is_sharded
 from gridagent.train.state.hashes import hash_of
-from gridagent.train.state.inventory import RankState, StateEntry, is_sharded
 from gridagent.train.state.modules import unwrap
 from gridagent.train.state.optimizers import indexed, partitioned
 from gridagent.train.state.tensors import PART_MARK

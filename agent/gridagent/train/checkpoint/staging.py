@@ -21,15 +21,15 @@ from torch import Tensor
 
 from gridagent.common.host import memory
 from gridagent.common.host.memory import STEP_BYTES, MemoryClaim
-from gridagent.inject.gridagent_levels.memfd import memfd_create
 from gridagent.node.checkpoint.rpc import CheckpointError
 from gridagent.train.checkpoint.frozen import FrozenPart, FrozenWeights
 from gridagent.train.checkpoint.shards import CHUNK_BYTES, SMALL_BYTES, Piece, Placement, aligned, dtype_of
+from gridagent.train.injected import memfd_create
+from gridagent.train.rank.inventory import StateEntry, flat_bytes
 from gridagent.train.state.fingerprint import checksum
-from gridagent.train.state.host_copy import HostCopy, TornError
-from gridagent.train.state.inventory import StateEntry, flat_bytes
 from gridagent.train.state.packing import memory_of
 from gridagent.train.transport import frames
+from gridagent.train.transport.host_copy import HostCopy, TornError
 from gridagent.train.transport.pieces import chunks
 from gridagent.wire import PARTS, Item
 

@@ -8,8 +8,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from gridagent.train import device
 from gridagent.train.collectives.no_compile import untraced
+from gridagent.train.common import device
 
 
 class Completion:

@@ -34,13 +34,13 @@ import torch.distributed as dist
 from torch import Tensor
 
 from gridagent.errors import GridagentError
-from gridagent.train import device, trace
 from gridagent.train.collectives import nccl, sockets
 from gridagent.train.collectives.device_work import DeviceWork, InFlight
 from gridagent.train.collectives.fake_group import work_of
 from gridagent.train.collectives.no_compile import untraced
 from gridagent.train.collectives.waits import EndCallback, Waits
-from gridagent.train.costs import GUARD_TIME
+from gridagent.train.common import device, trace
+from gridagent.train.common.costs import GUARD_TIME
 
 #: Polling interval for waits that have not ended.
 _POLL_S = 0.05

@@ -32,7 +32,6 @@ from torch.distributed import PrefixStore, ProcessGroup, Store
 from torch.distributed import distributed_c10d as c10d
 
 from gridagent.errors import GridagentError
-from gridagent.train import device, trace
 from gridagent.train.collectives import message_sizes, nccl, own_connections, sockets
 from gridagent.train.collectives.device_work import Completion, DeviceWork
 from gridagent.train.collectives.failures import FailureHandler, StepAborted, tensors_in
@@ -46,7 +45,8 @@ from gridagent.train.collectives.inner import (
 )
 from gridagent.train.collectives.no_compile import untraced
 from gridagent.train.collectives.startup import Phase, Recording
-from gridagent.train.costs import GUARD_TIME
+from gridagent.train.common import device, trace
+from gridagent.train.common.costs import GUARD_TIME
 
 #: Every collective of `ProcessGroup` in torch 2.9 to 2.16, forwarded one by one.
 COLLECTIVES = (

@@ -10,9 +10,9 @@ import torch.distributed as dist
 from torch.distributed import PrefixStore, ProcessGroup, Store
 
 from gridagent.common.host.open_files import make_room
-from gridagent.train import device, trace
 from gridagent.train.collectives import nccl, sockets
 from gridagent.train.collectives.failures import tensors_in
+from gridagent.train.common import device, trace
 
 _LEAVING_TAG = 0x67726970
 _LEAVING_S = 60.0

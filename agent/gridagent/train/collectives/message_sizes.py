@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from gridagent.train import device
+from gridagent.train.common import device
 
 _KINDS = ("allreduce", "allgather", "reducescatter", "broadcast")
 #: Sizes are noted as powers of two. Larger ones count as this, 128 MiB, to bound the memory and the pause.

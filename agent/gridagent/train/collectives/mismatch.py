@@ -20,9 +20,9 @@ import torch
 from torch.distributed import distributed_c10d as c10d
 
 import gridagent
-from gridagent.inject.gridagent_phases import stack_of
 from gridagent.train.collectives.group import ForwardingGroup, GroupRegistry
 from gridagent.train.collectives.tally import named, poll_interval_s
+from gridagent.train.injected import stack_of
 
 _POLL_S, _WAITED_S = 0.5, 2.0
 #: The longer a rank has waited, the less often it says so: its peer may well be evaluating.

@@ -18,10 +18,10 @@ import torch.distributed as dist
 from torch.distributed import ProcessGroup, Store
 
 from gridagent.common.notice import print_notice
-from gridagent.train import device, trace
 from gridagent.train.collectives import message_sizes
 from gridagent.train.collectives.keyed_store import KeyedStore
-from gridagent.train.set_variables import set_variables
+from gridagent.train.common import device, trace
+from gridagent.train.common.set_variables import set_variables
 from gridagent.wire.session import COMMUNICATOR_BYTES
 
 _HANDLING = "TORCH_NCCL_ASYNC_ERROR_HANDLING"

@@ -92,7 +92,7 @@ class Recording:
 
     @property
     def outcomes(self) -> list[bytes]:
-        """Of the training runs that the job has ended: see `train/runs.py`."""
+        """Of the training runs that the job has ended: see `checkpoint/runs.py`."""
         return self._runs().parts
 
     @property

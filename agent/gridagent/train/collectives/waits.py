@@ -11,7 +11,7 @@ from queue import SimpleQueue
 
 import torch
 
-from gridagent.train import device
+from gridagent.train.common import device
 
 #: Called when a wait ends, with the reason for its failure or "".
 EndCallback = Callable[[str], None]

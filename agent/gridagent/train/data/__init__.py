@@ -1,1 +1,1 @@
-"""Resume data loaders and loop counters."""
+"""Feed a training loop, and resume its position and its counters."""

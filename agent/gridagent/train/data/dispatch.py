@@ -8,9 +8,9 @@ import importlib
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from gridagent.train.context import CONTEXT
-from gridagent.train.data.loaders import PreparedLoader
-from gridagent.train.wrapping import replaced
+from gridagent.train.common.wrapping import replaced
+from gridagent.train.loaders.adapters import PreparedLoader
+from gridagent.train.rank.context import CONTEXT
 
 
 def dispatches(loader: Any) -> bool:

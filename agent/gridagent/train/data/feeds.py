@@ -13,9 +13,9 @@ from typing import Any
 
 from gridagent import wire
 from gridagent.train.collectives.group import GroupRegistry
-from gridagent.train.data.batch import Opaque, Sample, contents
-from gridagent.train.data.loaders import ReplayedLoader, describe_position, unwrapped
-from gridagent.train.state.inventory import (
+from gridagent.train.loaders.adapters import ReplayedLoader, describe_position, unwrapped
+from gridagent.train.loaders.batch import Opaque, Sample, contents
+from gridagent.train.rank.inventory import (
     RankState,
     StateEntry,
     load_object,
@@ -23,10 +23,9 @@ from gridagent.train.state.inventory import (
     received_tree,
     tree_entries,
 )
+from gridagent.train.rank.saved_objects import Fetched, Packed, Probe, SavedObject, packed, read_loaders
 from gridagent.train.state.packing import PackError
 from gridagent.train.state.rng import Rng, scramble
-from gridagent.train.step.buddy import Fetched, Packed, Probe, packed, read_loaders
-from gridagent.train.step.undo import SavedObject
 
 _END = object()
 

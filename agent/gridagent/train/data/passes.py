@@ -9,12 +9,12 @@ from collections.abc import Callable
 from typing import Any
 
 from gridagent.train.data.feeds import Feed, Feeds
-from gridagent.train.data.loaders import unwrapped
 from gridagent.train.data.loops import Loops
 from gridagent.train.data.trail import Trail
-from gridagent.train.state.inventory import RankState
+from gridagent.train.loaders.adapters import unwrapped
+from gridagent.train.rank.inventory import RankState
+from gridagent.train.rank.saved_objects import Packed, read_loaders
 from gridagent.train.state.rng import Rng
-from gridagent.train.step.buddy import Packed, read_loaders
 
 
 class Passes:

@@ -11,8 +11,8 @@ import msgspec
 
 from gridagent import wire
 from gridagent.train.data.feeds import Feeds
-from gridagent.train.runtime import Runtime
-from gridagent.train.step.buddy import Packed, Probe, read_loaders
+from gridagent.train.rank.runtime import Runtime
+from gridagent.train.rank.saved_objects import Packed, Probe, read_loaders
 from gridagent.train.transport.encrypted import EncryptedSocket
 from gridagent.train.variables.variables import Sent
 

@@ -5,7 +5,7 @@ from operator import attrgetter
 from typing import Any
 
 from gridagent.train.engines import deepspeed, fsdp1, megatron
-from gridagent.train.state.inventory import RankState
+from gridagent.train.rank.inventory import RankState
 from gridagent.train.state.optimizers import with_local_optimizers
 
 _name = attrgetter("__name__")

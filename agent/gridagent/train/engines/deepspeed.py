@@ -12,13 +12,13 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from gridagent.train.common.support import missing
+from gridagent.train.common.wrapping import replaced, wrap
 from gridagent.train.engines.zero_layout import ZeroLayout
 from gridagent.train.state.engine import Engine
 from gridagent.train.state.instances import instances
 from gridagent.train.state.optimizers import indexed, mark_wrapped
 from gridagent.train.state.partitions import Partition
-from gridagent.train.support import missing
-from gridagent.train.wrapping import replaced, wrap
 
 _MOVED = ("_is_gradient_accumulation_boundary", "_global_grad_norm", "loss_scaler", "loss_scale_config")
 _TRACE = "_PartitionedParameterCoordinator__"

@@ -7,9 +7,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from gridagent.train.common.wrapping import wrap
 from gridagent.train.state.engine import Engine
 from gridagent.train.state.optimizers import indexed, mark_wrapped
-from gridagent.train.wrapping import wrap
 
 
 def _is(value: Any, name: str) -> bool:

@@ -1,7 +1,7 @@
 """Adapters that give a framework's training loop a `Session`, so that its scripts need no change.
 
 To add a framework: write a module with `install(module)`, built on `run.Run`, and list it in
-`gridagent_levels/frameworks.py`.
+`inject/frameworks.py`.
 """
 
 import importlib
@@ -12,11 +12,9 @@ from typing import Any
 
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from gridagent.inject.gridagent_hook import ImportWatch
-from gridagent.inject.gridagent_levels import FRAMEWORK_SAVES, SAVES_FOLDER
-from gridagent.inject.gridagent_levels.frameworks import BY_MODULE, add_callback
-from gridagent.train.context import CONTEXT
-from gridagent.train.support import NOTICES
+from gridagent.train.common.support import NOTICES
+from gridagent.train.injected import BY_MODULE, FRAMEWORK_SAVES, SAVES_FOLDER, ImportWatch, add_callback
+from gridagent.train.rank.context import CONTEXT
 from gridagent.wire.levels import LIVE, RESTART, level_of
 
 #: Importing a framework takes seconds, so its adapter is installed only once the script has done that.

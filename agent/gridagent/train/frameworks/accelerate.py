@@ -7,16 +7,16 @@ from typing import Any
 
 import torch.distributed as dist
 
+from gridagent.train.common.support import NOTICES, missing, untested
+from gridagent.train.common.wrapping import wrap
 from gridagent.train.data.dispatch import DispatchedLoader, dispatches
-from gridagent.train.data.loaders import LoaderSettings
+from gridagent.train.data.resizing import Resizing
 from gridagent.train.errors import SessionError
-from gridagent.train.resizing import Resizing
+from gridagent.train.loaders.adapters import LoaderSettings
+from gridagent.train.rank.inventory import RankState
 from gridagent.train.session import Session
 from gridagent.train.state.engine import CountsBatches
-from gridagent.train.state.inventory import RankState
 from gridagent.train.step.attempt import Attempts
-from gridagent.train.support import NOTICES, missing, untested
-from gridagent.train.wrapping import wrap
 
 _PRIVATE = "_models _optimizers _schedulers _dataloaders _custom_objects step gradient_state"
 

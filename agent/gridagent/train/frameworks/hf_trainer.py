@@ -18,11 +18,13 @@ from typing import Any
 
 from torch import Tensor
 
-from gridagent.inject.gridagent_levels.saves import note_own_save
-from gridagent.train import runs
+from gridagent.train.checkpoint import runs
 from gridagent.train.collectives.failures import StepAborted
+from gridagent.train.common.support import NOTICES
+from gridagent.train.common.wrapping import replaced, wrap, wrapped
 from gridagent.train.data.dispatch import DispatchedLoader
 from gridagent.train.data.feeds import Feed
+from gridagent.train.data.resizing import Resizing
 from gridagent.train.frameworks.eval_workers import EvalWorkers
 from gridagent.train.frameworks.run import (
     Counters,
@@ -40,12 +42,10 @@ from gridagent.train.frameworks.run import (
 from gridagent.train.frameworks.set_up import SetUp, Unsupported, require
 from gridagent.train.frameworks.start_hooks import observing
 from gridagent.train.frameworks.trainer_best import keep_best, read_best
-from gridagent.train.resizing import Resizing
+from gridagent.train.injected import note_own_save
 from gridagent.train.state import earlier
-from gridagent.train.support import NOTICES
 from gridagent.train.variables.bytecode import position_in
 from gridagent.train.variables.interpreter import call_from_line, variables_of
-from gridagent.train.wrapping import replaced, wrap, wrapped
 
 _MODULE = "transformers.trainer"
 _METHODS = (

@@ -16,11 +16,10 @@ from collections.abc import Callable, Iterator
 from types import ModuleType, SimpleNamespace
 from typing import Any
 
-from gridagent.inject.gridagent_levels.effects import EFFECTS
-from gridagent.inject.gridagent_levels.saves import checkpoint_folders, note_own_save
-from gridagent.train import runs
+from gridagent.train.checkpoint import runs
 from gridagent.train.collectives.failures import StepAborted
-from gridagent.train.context import CONTEXT
+from gridagent.train.common.support import NOTICES
+from gridagent.train.common.wrapping import replaced, wrap
 from gridagent.train.data.feeds import Feed
 from gridagent.train.frameworks import lightning_folders, lightning_sizes
 from gridagent.train.frameworks.eval_workers import EvalWorkers
@@ -41,10 +40,10 @@ from gridagent.train.frameworks.run import (
 )
 from gridagent.train.frameworks.set_up import SetUp, Unsupported, require
 from gridagent.train.frameworks.start_hooks import observing
+from gridagent.train.injected import EFFECTS, checkpoint_folders, note_own_save
+from gridagent.train.rank.context import CONTEXT
 from gridagent.train.state import earlier
-from gridagent.train.support import NOTICES
 from gridagent.train.variables.process import package_of
-from gridagent.train.wrapping import replaced, wrap
 
 #: What Lightning keeps on the script's module while it calls it.
 _MODULE_INTERNALS = ("forward", "_current_fx_name", "_compiler_ctx", "training_step", "validation_step")
@@ -125,7 +124,7 @@ class _Adapter:
         ]
 
     def _open_held_loggers(self, trainer: Any) -> None:
-        """Lightning names the folder of checkpoints after their runs, which `effects.py` holds back."""
+        """Lightning names the folder of checkpoints after their runs, which `inject/effects/` holds back."""
         kinds = self.package.loggers
         self.rank_zero_only.rank = trainer.global_rank
         for logger in trainer.loggers if EFFECTS.held else ():

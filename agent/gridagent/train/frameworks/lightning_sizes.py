@@ -11,12 +11,12 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from gridagent.runner.options import read_sizes
-from gridagent.train import runs
-from gridagent.train.data.loaders import ReplayedLoader
+from gridagent.train.checkpoint import runs
+from gridagent.train.common.wrapping import wrap
+from gridagent.train.data.resizing import Resizing
 from gridagent.train.frameworks.run import Counters
-from gridagent.train.resizing import Resizing
+from gridagent.train.loaders.adapters import ReplayedLoader
 from gridagent.train.state.engine import CountsBatches
-from gridagent.train.wrapping import wrap
 
 #: By their owners' names in `Progress`. None: all of its numbers.
 _BATCH_COUNTS = {"batches.total": None, "batches.current": None, "fit": ("max_batches",)}

@@ -9,12 +9,12 @@ from typing import Any
 import torch
 
 from gridagent.train.collectives.fake_group import FakeGroup
-from gridagent.train.context import CONTEXT
-from gridagent.train.data.loaders import LoaderSettings, ReplayedLoader, with_samplers
-from gridagent.train.data.sampler_state import noting_changes
+from gridagent.train.common.wrapping import wrap, wrapped
 from gridagent.train.frameworks.set_up import Unsupported, require
+from gridagent.train.loaders.adapters import LoaderSettings, ReplayedLoader, with_samplers
+from gridagent.train.loaders.sampler_state import noting_changes
+from gridagent.train.rank.context import CONTEXT
 from gridagent.train.state.rng import Rng
-from gridagent.train.wrapping import wrap, wrapped
 
 _META = (
     *("fx", "name", "prog_bar", "logger", "on_step", "on_epoch", "enable_graph", "add_dataloader_idx"),

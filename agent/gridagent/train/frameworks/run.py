@@ -12,27 +12,23 @@ from typing import Any
 import torch.distributed as dist
 from torch import nn
 
-from gridagent.inject.gridagent_levels import FRAMEWORK_SAVES, trainer_parts
-from gridagent.inject.gridagent_levels.continuing import START_UP
-from gridagent.inject.gridagent_levels.output_guard import OUTPUTS
-from gridagent.inject.gridagent_levels.report import leave, tell
-from gridagent.inject.gridagent_levels.stepping_down import step_down
-from gridagent.train import runs
+from gridagent.train.checkpoint import runs
 from gridagent.train.collectives.fake_group import FakeGroup
 from gridagent.train.collectives.group import ForwardingGroup
-from gridagent.train.context import CONTEXT
+from gridagent.train.common.support import NOTICES, untested
+from gridagent.train.common.wrapping import wrap, wrapped
+from gridagent.train.data.resizing import Resizing
 from gridagent.train.frameworks import start_hooks
+from gridagent.train.injected import FRAMEWORK_SAVES, OUTPUTS, START_UP, leave, step_down, tell, trainer_parts
 from gridagent.train.quorum.eligibility import refuse
-from gridagent.train.resizing import Resizing
+from gridagent.train.rank.context import CONTEXT
 from gridagent.train.session import Session
 from gridagent.train.state import earlier
 from gridagent.train.state.modules import unwrap
+from gridagent.train.state.packing import SCALARS
 from gridagent.train.state.rng import Rng
-from gridagent.train.support import NOTICES, untested
 from gridagent.train.variables.bytecode import nested_codes
 from gridagent.train.variables.process import TRACKERS, package_of
-from gridagent.train.variables.scopes import SCALARS
-from gridagent.train.wrapping import wrap, wrapped
 from gridagent.wire.levels import CHECKPOINT, LEVEL
 from gridagent.wire.quorum import is_wanted
 

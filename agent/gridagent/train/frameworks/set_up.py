@@ -4,9 +4,9 @@ import contextlib
 import logging
 from types import TracebackType
 
-from gridagent.train.context import CONTEXT
+from gridagent.train.common.support import missing
 from gridagent.train.frameworks.run import is_warming
-from gridagent.train.support import missing
+from gridagent.train.rank.context import CONTEXT
 
 _log = logging.getLogger("gridagent.train")
 

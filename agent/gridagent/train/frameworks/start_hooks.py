@@ -9,8 +9,8 @@ from collections.abc import Iterator
 import torch
 from torch import nn
 
+from gridagent.train.rank.inventory import RankState, local
 from gridagent.train.state.fingerprint import checksum_of_all
-from gridagent.train.state.inventory import RankState, local
 from gridagent.train.state.rng import Rng
 from gridagent.train.step.undo import Window
 from gridagent.train.variables.variables import is_same

@@ -18,16 +18,16 @@ from typing import Any
 from torch import Tensor, nn
 
 from gridagent.train.collectives.failures import StepAborted
-from gridagent.train.context import CONTEXT
+from gridagent.train.common.support import NOTICES, missing
+from gridagent.train.common.wrapping import replaced, wrap
 from gridagent.train.data.feeds import Feed
-from gridagent.train.data.loaders import LoaderWithEpochs
+from gridagent.train.data.resizing import Resizing
 from gridagent.train.frameworks.run import Run, is_shadowing, is_warming, session_blocker
-from gridagent.train.resizing import Resizing
+from gridagent.train.loaders.adapters import LoaderWithEpochs
+from gridagent.train.rank.context import CONTEXT
 from gridagent.train.state import earlier
 from gridagent.train.state.rng import Rng
 from gridagent.train.step.fsdp import forget_step
-from gridagent.train.support import NOTICES, missing
-from gridagent.train.wrapping import replaced, wrap
 
 _log = logging.getLogger("gridagent.train")
 #: Attributes of the metrics processor and the validation data that measure this process or belong to it.

@@ -15,11 +15,11 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from gridagent.train import device
 from gridagent.train.collectives import nccl
 from gridagent.train.collectives.group import GroupRegistry
+from gridagent.train.common import device
 from gridagent.train.errors import HandoverError
-from gridagent.train.runtime import Runtime
+from gridagent.train.rank.runtime import Runtime
 
 _POLL_S = 0.05
 #: Groups are told apart by a hash of this size. One that collides with a used one is connected needlessly.

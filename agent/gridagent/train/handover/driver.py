@@ -14,13 +14,10 @@ from typing import Any, Protocol
 
 from gridagent import wire
 from gridagent.common.local import command_progress
-from gridagent.train import trace
 from gridagent.train.collectives.keyed_store import new_secret
+from gridagent.train.common import trace
 from gridagent.train.errors import HandoverError
-from gridagent.train.exit import end_process, end_soon, requeue
-from gridagent.train.handover.channels import Channels
 from gridagent.train.handover.events import (
-    COORDINATOR,
     Cancel,
     CaptureDone,
     CaptureFailed,
@@ -71,10 +68,13 @@ from gridagent.train.handover.recovery import align, dead_sources, publish_stand
 from gridagent.train.handover.rendezvous import Rendezvous
 from gridagent.train.handover.state_source import StateSource
 from gridagent.train.handover.timings import CutoverLog
+from gridagent.train.rank.exit import end_process, end_soon, requeue
 from gridagent.train.step.shrink import adopters_in
+from gridagent.train.transport.channels import Channels
 from gridagent.train.transport.encrypted import ChannelError, PeerGoneError
 from gridagent.train.transport.fault_injection import Damage, damage_from_environment
 from gridagent.train.transport.pieces import TransferError
+from gridagent.train.transport.star import COORDINATOR
 from gridagent.train.transport.transfer import TransferReport
 from gridagent.train.variables.variables import MISSED_MAX
 

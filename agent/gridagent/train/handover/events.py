@@ -2,11 +2,10 @@
 
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import Final, TypeAlias
+from typing import TypeAlias
 
 from gridagent.train.handover.messages import Entry, HandoverResult, Message
-
-COORDINATOR: Final = "chair"  #: address of the coordinator's machine; members are addressed by their party id
+from gridagent.train.transport.star import COORDINATOR
 
 
 class Phase(IntEnum):

@@ -10,15 +10,15 @@ from torch.distributed import Store, TCPStore
 
 from gridagent import wire
 from gridagent.common.host.open_files import make_room
-from gridagent.train import device, trace
 from gridagent.train.collectives import nccl
 from gridagent.train.collectives.group import GroupRegistry
 from gridagent.train.collectives.inner import inner_group
 from gridagent.train.collectives.keyed_store import KeyedStore
+from gridagent.train.common import device, trace
+from gridagent.train.common.set_variables import set_variables
 from gridagent.train.handover.devices import DeviceConnection
 from gridagent.train.handover.rendezvous import Rendezvous, connect_store, host_store
-from gridagent.train.runtime import Runtime
-from gridagent.train.set_variables import set_variables
+from gridagent.train.rank.runtime import Runtime
 from gridagent.train.step.shrink import ShrunkGroup
 
 #: Shares of the join's deadline: for building the groups once all members have arrived, and connecting NCCL.

@@ -3,12 +3,12 @@
 from dataclasses import dataclass
 
 from gridagent.train.checkpoint.saving import Saver
-from gridagent.train.costs import CostMeter
+from gridagent.train.common.costs import CostMeter
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.handover.standby import Standbys
 from gridagent.train.proof.proving import Proofs
+from gridagent.train.rank.runtime import Runtime
 from gridagent.train.replication.snapshots import Snapshots
-from gridagent.train.runtime import Runtime
 from gridagent.train.step.attempt import Attempts
 from gridagent.train.step.shrink import Shares
 from gridagent.wire.losses import LossWatch

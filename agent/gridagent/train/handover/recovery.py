@@ -10,11 +10,11 @@ are blocked, once `align` has brought them there.
 from torch.distributed import Store
 
 from gridagent import wire
-from gridagent.train import trace
+from gridagent.train.common import trace
 from gridagent.train.errors import HandoverError
 from gridagent.train.handover.rendezvous import Rendezvous
+from gridagent.train.rank.runtime import Runtime
 from gridagent.train.replication.follower import Follower
-from gridagent.train.runtime import Runtime
 from gridagent.train.step.attempt import Attempts
 
 

@@ -12,13 +12,13 @@ from gridagent.common.local.environment import hold_s
 from gridagent.common.notice import print_notice
 from gridagent.train.collectives import sockets
 from gridagent.train.errors import HandoverError
-from gridagent.train.exit import end_process, end_soon, requeue
-from gridagent.train.handover.channels import MEET_TIMEOUT_S
 from gridagent.train.handover.driver import Driver
 from gridagent.train.handover.events import Refuse
 from gridagent.train.handover.parts import Parts
 from gridagent.train.proof.proving import PURPOSE
+from gridagent.train.rank.exit import end_process, end_soon, requeue
 from gridagent.train.state.hashes import known_hashes
+from gridagent.train.transport.channels import MEET_TIMEOUT_S
 from gridagent.train.transport.encrypted import KeyPair
 
 #: A source receives Commit within this time after the others resume, or it is not frozen at all.

@@ -9,17 +9,17 @@ import msgspec
 
 from gridagent import wire
 from gridagent.common.local import command_progress
-from gridagent.train import device
+from gridagent.train.common import device
+from gridagent.train.common.guard import Guard
 from gridagent.train.data import preview
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.errors import HandoverError
-from gridagent.train.guard import Guard
-from gridagent.train.handover.channels import MEET_TIMEOUT_S, Channels
+from gridagent.train.rank.runtime import Runtime
 from gridagent.train.replication.follower import Follower
 from gridagent.train.replication.leader import Leader
-from gridagent.train.runtime import Runtime
 from gridagent.train.step.attempt import Attempts
 from gridagent.train.step.eligibility import wrapper_optimizer
+from gridagent.train.transport.channels import MEET_TIMEOUT_S, Channels
 from gridagent.train.transport.interface import Transport
 
 _POLL_S = 0.1

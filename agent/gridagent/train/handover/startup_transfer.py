@@ -10,7 +10,7 @@ from gridagent import wire
 from gridagent.common.local.agent_link import Link
 from gridagent.train.collectives.startup import Recording
 from gridagent.train.errors import HandoverError
-from gridagent.train.handover.channels import Channels
+from gridagent.train.transport.channels import Channels
 
 _FRAME_BYTES = 1 << 20
 

@@ -17,19 +17,19 @@ from gridagent.common.host.memory import MemoryClaim
 from gridagent.common.local.environment import hold_s
 from gridagent.train.data import preview
 from gridagent.train.errors import HandoverError
-from gridagent.train.exit import requeue
-from gridagent.train.handover.channels import Channels
 from gridagent.train.handover.parts import Parts
+from gridagent.train.rank.exit import requeue
+from gridagent.train.rank.inventory import RankState, StateEntry, StateError, digests
+from gridagent.train.rank.runtime import Runtime
+from gridagent.train.rank.saved_files import LostSteps
 from gridagent.train.replication import splitting
 from gridagent.train.replication.reconstruct import own_state, rebuild_peer_state
-from gridagent.train.runtime import Runtime
-from gridagent.train.saved_files import LostSteps
 from gridagent.train.state.fingerprint import BEGUN
-from gridagent.train.state.inventory import RankState, StateEntry, StateError, digests
 from gridagent.train.state.shares import SHARES, unpack_shares
 from gridagent.train.step.attempt import Attempts
 from gridagent.train.step.shrink import adopters_in
 from gridagent.train.transport import partial
+from gridagent.train.transport.channels import Channels
 from gridagent.train.transport.fault_injection import Damage
 from gridagent.train.transport.interface import Transport
 from gridagent.train.transport.partial import Head

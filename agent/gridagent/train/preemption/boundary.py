@@ -9,8 +9,8 @@ from typing import Any
 
 from gridagent.node.checkpoint.rpc import CheckpointError
 from gridagent.train.checkpoint.saving import Saver
-from gridagent.train.job_store import job_store
-from gridagent.train.runtime import Runtime
+from gridagent.train.common.job_store import job_store
+from gridagent.train.rank.runtime import Runtime
 from gridagent.wire.preemption import Saved
 
 #: The longest that the training thread waits to learn the boundary, beyond the store's own pace.

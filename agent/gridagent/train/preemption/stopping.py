@@ -17,13 +17,13 @@ from msgspec.structs import replace
 
 from gridagent.common.local.environment import hold_s, resumes_by_itself
 from gridagent.common.notice import print_notice
-from gridagent.inject.gridagent_levels.signals import HeldSignals, flush_files
 from gridagent.node.checkpoint.rpc import CheckpointError
 from gridagent.runner.options import read_options
 from gridagent.train.checkpoint.saving import Saver
-from gridagent.train.exit import note_end, requeue
+from gridagent.train.injected import HeldSignals, flush_files
 from gridagent.train.preemption.boundary import CommonCheckpoint
-from gridagent.train.runtime import Runtime
+from gridagent.train.rank.exit import note_end, requeue
+from gridagent.train.rank.runtime import Runtime
 from gridagent.wire import plain
 from gridagent.wire.preemption import Preempt, Preemption
 

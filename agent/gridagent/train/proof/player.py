@@ -11,7 +11,7 @@ from gridagent.train.collectives.failures import finished_work
 from gridagent.train.proof import tape
 from gridagent.train.proof.comparison import Marking, Observation, Pass
 from gridagent.train.proof.tape import Call, End, StepEnd
-from gridagent.train.state.inventory import RankState
+from gridagent.train.rank.inventory import RankState
 from gridagent.train.transport.interface import Transport
 
 

@@ -18,20 +18,20 @@ import msgspec
 
 from gridagent import wire
 from gridagent.common.local import command_progress
+from gridagent.train.common.guard import Guard
 from gridagent.train.data import preview
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.errors import HandoverError
-from gridagent.train.guard import Guard
-from gridagent.train.handover.channels import MEET_TIMEOUT_S, Channels
 from gridagent.train.proof.recorder import Recorder
 from gridagent.train.proof.replaying import Replaying
+from gridagent.train.rank.inventory import VARIABLES, StateEntry, StateError, entry_bytes
+from gridagent.train.rank.runtime import Runtime
 from gridagent.train.replication.leader import Leader
 from gridagent.train.replication.reconstruct import assemble, variable_doubts
-from gridagent.train.runtime import Runtime
-from gridagent.train.state.inventory import VARIABLES, StateEntry, StateError, entry_bytes
 from gridagent.train.step.attempt import Attempts
 from gridagent.train.step.eligibility import wrapper_optimizer
 from gridagent.train.transport import partial
+from gridagent.train.transport.channels import MEET_TIMEOUT_S, Channels
 from gridagent.train.transport.encrypted import ChannelError
 from gridagent.train.transport.interface import Transport
 from gridagent.train.transport.pieces import TransferError

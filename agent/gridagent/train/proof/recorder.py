@@ -9,11 +9,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gridagent.train import device
+from gridagent.train.common import device
 from gridagent.train.proof import tape
 from gridagent.train.proof.comparison import Marking
 from gridagent.train.proof.tape import Call, End, Message, StepEnd
-from gridagent.train.state.inventory import RankState
+from gridagent.train.rank.inventory import RankState
 from gridagent.train.transport.interface import Transport
 
 #: The rank waits this long for the link to take something, and then trains on without the proof.

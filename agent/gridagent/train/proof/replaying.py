@@ -8,15 +8,15 @@ from msgspec.structs import replace
 
 from gridagent import wire
 from gridagent.common.plural import plural
-from gridagent.inject.gridagent_levels.output_guard import OUTPUTS
-from gridagent.train import device
+from gridagent.train.common import device
 from gridagent.train.data.feeds import Feeds
+from gridagent.train.injected import OUTPUTS
 from gridagent.train.proof import comparison, tape
 from gridagent.train.proof.comparison import Pass
 from gridagent.train.proof.player import Player, Recording
+from gridagent.train.rank.inventory import StateEntry, StateError
+from gridagent.train.rank.runtime import Runtime
 from gridagent.train.replication.follower import Follower
-from gridagent.train.runtime import Runtime
-from gridagent.train.state.inventory import StateEntry, StateError
 from gridagent.train.step.attempt import Attempts
 from gridagent.train.step.fsdp import make_eval_reset
 from gridagent.train.step.undo import Window

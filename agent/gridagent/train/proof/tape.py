@@ -19,7 +19,7 @@ from torch import Tensor
 import gridagent
 from gridagent.train.collectives.failures import OUTPUT_FIRST, tensors_in
 from gridagent.train.proof.comparison import Mark, Marking
-from gridagent.train.state.inventory import RankState, StateEntry
+from gridagent.train.rank.inventory import RankState, StateEntry
 from gridagent.train.state.modules import unwrap
 from gridagent.train.state.rng import Rng
 from gridagent.train.state.tensors import parts
@@ -34,7 +34,8 @@ _OWN, _TORCH = os.path.dirname(gridagent.__file__) + os.sep, os.path.dirname(tor
 #: A spare saves no distributed checkpoint.
 _NOT_RECORDED = (_TORCH + "distributed/checkpoint/",)
 _OWN_PLUMBING = tuple(
-    f"{_OWN}train/{part}" for part in ("collectives/", "proof/", "frameworks/", "engines/", "wrapping.py")
+    f"{_OWN}train/{part}"
+    for part in ("collectives/", "proof/", "frameworks/", "engines/", "common/wrapping.py")
 )
 #: Wrappers that only pass a call on.
 _PASSING = ("typing_extensions.py", "deepspeed/comm/torch.py", "deepspeed/comm/comm.py")

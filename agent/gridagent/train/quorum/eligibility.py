@@ -7,8 +7,8 @@ import torch.distributed as dist
 from torch import nn
 
 from gridagent.train.errors import SessionError
+from gridagent.train.rank.inventory import RankState, is_sharded
 from gridagent.train.state.instances import instances
-from gridagent.train.state.inventory import RankState, is_sharded
 from gridagent.train.state.optimizers import partitioned
 
 #: A replica's gradient is one msgpack value, which must stay below 4 GiB.

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from gridagent.train.errors import SessionError
 from gridagent.train.quorum.messages import Contribution
-from gridagent.train.state.inventory import RankState, is_sharded, like_parameter, local
+from gridagent.train.rank.inventory import RankState, is_sharded, like_parameter, local
 from gridagent.train.state.packing import memory_of
 
 #: About this many elements of each parameter are compared between the replicas.

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch.utils.data import IterableDataset
 
-from gridagent.train import device
+from gridagent.train.common import device
 from gridagent.train.errors import SessionError
 
 #: By loader: how often each pass over it was asked for a batch. Keys with a space: where epochs began.

@@ -9,12 +9,12 @@ import msgspec
 
 from gridagent import wire
 from gridagent.train.errors import SessionError
-from gridagent.train.exit import end_soon
 from gridagent.train.handover.requests import check_spare_handover
 from gridagent.train.quorum.membership import admit
 from gridagent.train.quorum.mesh import Mesh
-from gridagent.train.runtime import Runtime
-from gridagent.train.state.inventory import StateEntry, inventory_digest
+from gridagent.train.rank.exit import end_soon
+from gridagent.train.rank.inventory import StateEntry, inventory_digest
+from gridagent.train.rank.runtime import Runtime
 from gridagent.train.step.mode import RankFacts, choose_mode
 from gridagent.wire.protection import RecoveryMode
 from gridagent.wire.quorum import QUORUM_STEPS, Admit, QuorumStatus

@@ -14,15 +14,13 @@ import torch
 
 from gridagent import wire
 from gridagent.common.notice import print_notice
-from gridagent.inject.gridagent_levels.output_guard import OUTPUTS, Protected
 from gridagent.node.output.capture import label
 from gridagent.runner.reports import RankReport, keep_reporting
-from gridagent.train.context import CONTEXT
-from gridagent.train.data.loaders import unwrapped
+from gridagent.train.common.guard import Guard
 from gridagent.train.data.loops import Loops
 from gridagent.train.errors import SessionError
-from gridagent.train.exit import close_at_exit, note_end, requeue
-from gridagent.train.guard import Guard
+from gridagent.train.injected import OUTPUTS, Protected
+from gridagent.train.loaders.adapters import unwrapped
 from gridagent.train.quorum import eligibility, membership, record, without_agent
 from gridagent.train.quorum.agreement import Rules
 from gridagent.train.quorum.eligibility import refuse
@@ -34,8 +32,10 @@ from gridagent.train.quorum.reporting import Reporting
 from gridagent.train.quorum.stepping import Stepping
 from gridagent.train.quorum.voter import Voter
 from gridagent.train.quorum.watch import Watch
-from gridagent.train.runtime import Runtime
-from gridagent.train.state.inventory import RankState, digests
+from gridagent.train.rank.context import CONTEXT
+from gridagent.train.rank.exit import close_at_exit, note_end, requeue
+from gridagent.train.rank.inventory import RankState, digests
+from gridagent.train.rank.runtime import Runtime
 from gridagent.train.step.process_age import process_age_s
 from gridagent.train.supervisors import REPORTER
 from gridagent.wire.quorum import QuorumSettings, QuorumStatus

@@ -6,10 +6,10 @@ from copy import copy as shallow_copy
 import msgspec
 from torch import Tensor
 
-from gridagent.train import device
+from gridagent.train.common import device
 from gridagent.train.quorum.gradients import Packed
 from gridagent.train.quorum.reading import Positions
-from gridagent.train.state.inventory import RankState, StateEntry, StateError
+from gridagent.train.rank.inventory import RankState, StateEntry, StateError
 
 #: These stay as they are from the beginning of a step until it is committed, so they need no copy.
 _STEADY = ("parameters", "optimizer")

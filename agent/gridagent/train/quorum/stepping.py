@@ -3,7 +3,7 @@
 import time
 
 from gridagent.common.notice import print_notice
-from gridagent.train import trace
+from gridagent.train.common import trace
 from gridagent.train.errors import SessionError
 from gridagent.train.quorum.eligibility import refuse
 from gridagent.train.quorum.gradients import Gradients
@@ -12,8 +12,8 @@ from gridagent.train.quorum.reading import Reading, Seeds
 from gridagent.train.quorum.replica import Replica
 from gridagent.train.quorum.shared_state import Copy, SharedState
 from gridagent.train.quorum.watch import Watch
-from gridagent.train.runtime import Runtime
-from gridagent.train.state.inventory import StateEntry
+from gridagent.train.rank.inventory import StateEntry
+from gridagent.train.rank.runtime import Runtime
 
 
 class Stepping:

@@ -10,10 +10,10 @@ from msgspec.structs import replace
 
 from gridagent.common.local.environment import hold_s
 from gridagent.common.notice import print_notice
-from gridagent.train.exit import requeue
 from gridagent.train.quorum.mesh import Mesh
 from gridagent.train.quorum.voter import Voter
-from gridagent.train.runtime import Runtime
+from gridagent.train.rank.exit import requeue
+from gridagent.train.rank.runtime import Runtime
 from gridagent.train.transport.encrypted import ChannelError
 from gridagent.wire.quorum import QuorumStatus
 

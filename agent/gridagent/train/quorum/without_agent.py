@@ -8,12 +8,11 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from gridagent.inject.gridagent_levels.continuing import START_UP
-from gridagent.inject.gridagent_levels.output_guard import OUTPUTS, Protected
 from gridagent.train.collectives import fake_dcp
 from gridagent.train.collectives.fake_group import FakeGroup, install_rendezvous
 from gridagent.train.collectives.group import GroupRegistry
 from gridagent.train.errors import SessionError
+from gridagent.train.injected import OUTPUTS, START_UP, Protected
 from gridagent.train.quorum import membership
 from gridagent.train.quorum.mesh import Mesh
 from gridagent.train.transport.encrypted import KeyPair

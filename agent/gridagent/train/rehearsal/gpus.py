@@ -2,7 +2,7 @@
 
 import json
 
-from gridagent.train import device, gpu_choice
+from gridagent.train.common import device, gpu_choice
 
 if __name__ == "__main__":
     found = []

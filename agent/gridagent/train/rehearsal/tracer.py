@@ -15,11 +15,11 @@ import msgspec
 import torch
 import torch.distributed as dist
 
-from gridagent.train import device
-from gridagent.train.data.loaders import ReplayedLoader
-from gridagent.train.runtime import Runtime
-from gridagent.train.state.inventory import digests, tree_entries
-from gridagent.train.wrapping import wrap
+from gridagent.train.common import device
+from gridagent.train.common.wrapping import wrap
+from gridagent.train.loaders.adapters import ReplayedLoader
+from gridagent.train.rank.inventory import digests, tree_entries
+from gridagent.train.rank.runtime import Runtime
 from gridagent.wire.rehearsal import (
     FOLDER_VARIABLE,
     NO_STEP,

@@ -16,8 +16,8 @@ import torch
 import torch.distributed as dist
 
 from gridagent.train.collectives.failures import CollectiveError
-from gridagent.train.job_store import job_store
-from gridagent.train.runtime import Runtime
+from gridagent.train.common.job_store import job_store
+from gridagent.train.rank.runtime import Runtime
 from gridagent.train.step.buddy_exchange import world_call
 from gridagent.train.step.mode import AGREED_MODES, Choice
 from gridagent.wire.protection import RecoveryMode

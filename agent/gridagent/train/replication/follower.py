@@ -9,11 +9,10 @@ from msgspec.structs import replace
 
 from gridagent import wire
 from gridagent.common.local.environment import hold_s
-from gridagent.train import device
+from gridagent.train.common import device
 from gridagent.train.data.feeds import Feeds
-from gridagent.train.exit import end_process
-from gridagent.train.runtime import Runtime
-from gridagent.train.state.inventory import (
+from gridagent.train.rank.exit import end_process
+from gridagent.train.rank.inventory import (
     StateEntry,
     StateError,
     is_sharded,
@@ -21,6 +20,7 @@ from gridagent.train.state.inventory import (
     local,
     received_tree,
 )
+from gridagent.train.rank.runtime import Runtime
 from gridagent.train.state.optimizers import indexed, put_back_groups
 from gridagent.train.state.tensors import is_wrapper
 from gridagent.train.transport import partial

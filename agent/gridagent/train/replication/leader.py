@@ -25,9 +25,9 @@ from msgspec.structs import replace
 from torch import Tensor
 
 from gridagent import wire
-from gridagent.train import device
-from gridagent.train.runtime import Runtime
-from gridagent.train.state.inventory import RankState, StateEntry, StateError, local, tree_entries
+from gridagent.train.common import device
+from gridagent.train.rank.inventory import RankState, StateEntry, StateError, local, tree_entries
+from gridagent.train.rank.runtime import Runtime
 from gridagent.train.state.modules import unwrap
 from gridagent.train.state.optimizers import SCALER_ATTRIBUTES, indexed, is_wrapped, plain_groups
 from gridagent.train.state.tensors import parts

@@ -6,20 +6,21 @@ from dataclasses import replace
 import msgspec
 from torch import Tensor
 
-from gridagent.train.runtime import Runtime
-from gridagent.train.state.fingerprint import checksum
-from gridagent.train.state.inventory import (
+from gridagent.train.rank.inventory import (
     RankState,
     StateEntry,
     StateError,
     rng_entries_of,
     variable_entries,
 )
+from gridagent.train.rank.runtime import Runtime
+from gridagent.train.rank.saved_objects import Packed, SavedObject, packed
+from gridagent.train.state.fingerprint import checksum
 from gridagent.train.state.rng import Rng
 from gridagent.train.state.shares import SHARES, pack_shares
 from gridagent.train.step.attempt import Attempts
-from gridagent.train.step.buddy import Boundary, Buddy, Packed, PeerState, packed
-from gridagent.train.step.undo import SavedObject, Window
+from gridagent.train.step.buddy import Boundary, Buddy, PeerState
+from gridagent.train.step.undo import Window
 from gridagent.train.variables.records import Stuck, carried_forward
 from gridagent.train.variables.variables import Sent
 

@@ -27,22 +27,22 @@ from gridagent.common.host.memory import MemoryClaim, check_snapshot_fits
 from gridagent.common.local.agent_link import Link, LinkError
 from gridagent.node.checkpoint import snapshot_file
 from gridagent.node.checkpoint.rpc import CheckpointError
-from gridagent.train.costs import CostMeter, Stopwatch, Stored
-from gridagent.train.guard import Guard
-from gridagent.train.own_saves import OwnSaves
+from gridagent.train.common.costs import CostMeter, Stopwatch, Stored
+from gridagent.train.common.guard import Guard
+from gridagent.train.rank.inventory import StateEntry, StateError, digests
+from gridagent.train.rank.own_saves import OwnSaves
+from gridagent.train.rank.runtime import Runtime
 from gridagent.train.replication import splitting
 from gridagent.train.replication.agreement import Agreement, Proposal
 from gridagent.train.replication.splitting import Split
-from gridagent.train.runtime import Runtime
 from gridagent.train.state.hashes import HashMissing, known_hashes
-from gridagent.train.state.host_copy import HostCopy, TornError, on_host
-from gridagent.train.state.inventory import StateEntry, StateError, digests
 from gridagent.train.state.shares import SHARES, unpack_shares
 from gridagent.train.state.tensors import computable
 from gridagent.train.step.eligibility import wrapper_optimizer
 from gridagent.train.step.mode import Choice, RankFacts, acceptable_modes, choose_mode, wanted_mode
 from gridagent.train.transport import partial
 from gridagent.train.transport.encrypted import FRAME_BYTES_MAX, Buffer
+from gridagent.train.transport.host_copy import HostCopy, TornError, on_host
 from gridagent.train.transport.partial import Head
 from gridagent.wire.protection import EscrowKey, RecoveryMode, SnapshotKey
 

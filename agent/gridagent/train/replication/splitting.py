@@ -16,8 +16,8 @@ import torch
 from torch import Tensor
 
 from gridagent.node.checkpoint import keys
+from gridagent.train.rank.inventory import StateEntry, StateError, inventory_digest
 from gridagent.train.state.fingerprint import checksum_of_all
-from gridagent.train.state.inventory import StateEntry, StateError, inventory_digest
 from gridagent.train.state.packing import memory_of
 from gridagent.train.transport import partial
 from gridagent.train.transport.encrypted import Buffer

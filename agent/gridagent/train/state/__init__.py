@@ -1,1 +1,1 @@
-"""List, pack, compare and digest a rank's state."""
+"""Pack, compare and digest the parts of a rank's state: tensors, optimizers, random states."""

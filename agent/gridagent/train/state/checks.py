@@ -5,14 +5,14 @@ from collections.abc import Callable, Mapping
 
 import msgspec
 
-from gridagent.inject.gridagent_levels.fingerprint import (
+from gridagent.train.common.guard import Guard
+from gridagent.train.injected import (
     OPTIMIZER_STATE,
     WEIGHTS,
     Difference,
     Fingerprinter,
     Subject,
 )
-from gridagent.train.guard import Guard
 from gridagent.train.state.tensors import StateError
 
 #: A state that differs in one of these is not trained on.

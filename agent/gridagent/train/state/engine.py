@@ -5,8 +5,8 @@ from typing import Any
 
 from torch import Tensor
 
+from gridagent.train.state.packing import SCALARS
 from gridagent.train.state.partitions import Partition
-from gridagent.train.variables.scopes import SCALARS
 
 
 class CountsBatches:

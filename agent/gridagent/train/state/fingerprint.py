@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 from torch._utils import _flatten_dense_tensors
 
-from gridagent.train import device
+from gridagent.train.common import device
 from gridagent.train.state.packing import memory_of
 
 _log = logging.getLogger("gridagent.train")

@@ -6,7 +6,7 @@ from typing import Any
 
 from torch import nn
 
-from gridagent.train.set_variables import set_variables
+from gridagent.train.common.set_variables import set_variables
 
 _ALLOW_FP8_STATE = "NVTE_ALLOW_UNSAFE_PICKLE_EXTRA_STATE"
 

@@ -20,7 +20,8 @@ import torch
 from torch import nn
 
 from gridagent.errors import GridagentError
-from gridagent.train.device import selected
+from gridagent.train.common.device import selected
+from gridagent.train.injected import NOTHING, is_name_of_nothing
 from gridagent.train.state.tensors import StateError, describe_unreadable, flatten, is_wrapper, shard_of
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -48,6 +49,7 @@ _DECODE_ERRORS = (
     msgspec.MsgspecError, LookupError, TypeError, ValueError, AttributeError, RuntimeError, ArithmeticError,
     SyntaxError,
 )  # fmt: skip
+SCALARS = frozenset((bool, int, float, str, bytes, type(None)))
 
 
 class PackError(GridagentError):
@@ -388,6 +390,8 @@ class _Reader:
             raise PackError(f"{path}: {name} cannot be rebuilt: {type(error).__name__}: {error}") from error
 
     def _unknown(self, plain: Any, name: str, path: str) -> Any:
+        if is_name_of_nothing(name):
+            return NOTHING
         if self._strict:
             raise PackError(
                 f"{path}: received a {name}, but this process has none to load it into: put one there before"

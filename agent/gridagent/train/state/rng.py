@@ -15,7 +15,7 @@ import msgspec
 import torch
 from torch import Tensor
 
-from gridagent.train import device
+from gridagent.train.common import device
 from gridagent.train.state.packing import memory_of
 
 #: Without an index, because the rank's next process may have another. No registered name has a colon.

@@ -18,17 +18,17 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
-from gridagent.inject.gridagent_levels.output_guard import OUTPUTS
-from gridagent.train import trace
 from gridagent.train.collectives.failures import FailureHandler, StepAborted
-from gridagent.train.costs import Stopwatch
+from gridagent.train.common import trace
+from gridagent.train.common.costs import Stopwatch
 from gridagent.train.data.feeds import Feed, Feeds
 from gridagent.train.data.loops import Loops
 from gridagent.train.data.passes import Passes
 from gridagent.train.errors import SessionError
-from gridagent.train.exit import requeue
-from gridagent.train.runtime import Runtime
-from gridagent.train.state.inventory import StateError
+from gridagent.train.injected import OUTPUTS
+from gridagent.train.rank.exit import requeue
+from gridagent.train.rank.inventory import StateError
+from gridagent.train.rank.runtime import Runtime
 from gridagent.train.step.batches import StepBatches
 from gridagent.train.step.between_steps import CollectiveLog
 from gridagent.train.step.buddy_exchange import BuddyExchange

@@ -3,10 +3,10 @@
 from collections import deque
 from typing import Any
 
-from gridagent.train.data.batch import Batch, tensor_addresses
-from gridagent.train.state.inventory import RankState
+from gridagent.train.loaders.batch import Batch, tensor_addresses
+from gridagent.train.rank.inventory import RankState
+from gridagent.train.rank.saved_objects import Packed, read_loaders
 from gridagent.train.state.rng import Rng
-from gridagent.train.step.buddy import Packed, read_loaders
 from gridagent.train.variables.baseline import Snapshot
 
 

@@ -20,20 +20,24 @@ import msgspec
 import torch
 from torch import Tensor
 
-from gridagent.train import device
+from gridagent.train.common import device
 from gridagent.train.errors import SessionError
-from gridagent.train.state.fingerprint import fingerprint
-from gridagent.train.state.inventory import RankState, StateEntry, StateError, tree_entries
-from gridagent.train.state.packing import memory_of, unpack
-from gridagent.train.state.rng import Rng
-from gridagent.train.state.shares import SHARES, Share, pack_shares
-from gridagent.train.step.undo import (
-    BufferCopy,
-    Buffers,
+from gridagent.train.rank.inventory import RankState, StateError
+from gridagent.train.rank.saved_objects import (
+    Fetched,
+    Packed,
+    Part,
+    Probe,
     SavedObject,
     digest_of,
+    packed,
+    read_loaders,
     save_trees,
 )
+from gridagent.train.state.fingerprint import fingerprint
+from gridagent.train.state.rng import Rng
+from gridagent.train.state.shares import SHARES, Share, pack_shares
+from gridagent.train.step.undo import BufferCopy, Buffers
 from gridagent.train.variables.baseline import Snapshot
 from gridagent.train.variables.variables import Sent
 
@@ -46,54 +50,6 @@ _DRIFTING = (
     " on all ranks"
 )
 _NO_STEP_YET = "no step has finished since the rank started sending buddy state"
-
-
-class Part(msgspec.Struct, frozen=True, array_like=True):
-    """A tensor as bytes."""
-
-    dtype: str
-    shape: tuple[int, ...]
-    data: bytes
-
-    @classmethod
-    def from_tensor(cls, tensor: Tensor) -> "Part":
-        """Copy a tensor's bytes."""
-        dtype = str(tensor.dtype).removeprefix("torch.")
-        return cls(dtype, tuple(tensor.shape), bytes(memory_of(device.on_host(tensor).contiguous())))
-
-    def tensor(self) -> Tensor:
-        """Return a new tensor with these bytes."""
-        empty = torch.empty(self.shape, dtype=getattr(torch, self.dtype), device="cpu")
-        memory_of(empty)[:] = self.data
-        return empty
-
-
-class Packed(msgspec.Struct, frozen=True, array_like=True):
-    """A registered object's state. A large tensor is None in `tensors`, and its digest is in `large`."""
-
-    data: bytes
-    tensors: list[Part | None] = []
-    large: list[bytes] = []
-
-    def value(self) -> Any:
-        """Return the state, which must hold no large tensor. Raises `PackError`."""
-        return unpack(self.data, [part.tensor() for part in self.tensors if part])
-
-
-class Fetched(msgspec.Struct, frozen=True, array_like=True):
-    """The first batch that a loader gave after a step boundary."""
-
-    digest: str
-    rng: bytes  #: the random states before the fetch; empty if the loader drew no random number
-
-
-class Probe(msgspec.Struct, frozen=True, array_like=True):
-    """A loader's state at the start of `step`, the batch that followed, and the registered objects then."""
-
-    step: int
-    state: Packed
-    fetched: Fetched
-    trees: dict[str, Packed]
 
 
 class BuddyState(msgspec.Struct, frozen=True, array_like=True):
@@ -444,23 +400,3 @@ class Buddy:
 def _as_loader(shares: dict[int, Share]) -> dict[str, Packed]:
     """Return adopted shares, which travel and are checked like one more loader's position."""
     return {SHARES: Packed(pack_shares(shares))} if shares else {}
-
-
-def read_loaders(loaders: dict[str, Any]) -> dict[str, Packed]:
-    """Read the loaders' positions. Raises `StateError`, and whatever their own code raises."""
-    return {
-        name: _packed_entries(tree_entries(name, "other", loader.state_dict()))
-        for name, loader in loaders.items()
-    }
-
-
-def packed(kept: SavedObject) -> Packed:
-    """Convert a saved object to the form used in buddy states and fingerprints."""
-    parts = [None if copy is None else Part.from_tensor(copy) for copy in kept.copies]
-    return Packed(kept.packed, parts, kept.large_digests())
-
-
-def _packed_entries(entries: list[StateEntry]) -> Packed:
-    plain, *rest = [entry.data for entry in entries]
-    assert isinstance(plain, bytes)
-    return Packed(plain, [Part.from_tensor(tensor) for tensor in rest if isinstance(tensor, Tensor)])

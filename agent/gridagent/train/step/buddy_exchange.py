@@ -15,11 +15,12 @@ from torch import Tensor
 
 from gridagent.train.collectives.failures import CollectiveError
 from gridagent.train.collectives.sockets import real_group
-from gridagent.train.runtime import Runtime
+from gridagent.train.rank.inventory import StateError
+from gridagent.train.rank.runtime import Runtime
+from gridagent.train.rank.saved_objects import Fetched
 from gridagent.train.state.fingerprint import BEGUN, MarkFile
-from gridagent.train.state.inventory import StateError
 from gridagent.train.state.packing import memory_of
-from gridagent.train.step.buddy import Boundary, Buddy, Fetched
+from gridagent.train.step.buddy import Boundary, Buddy
 from gridagent.train.step.fsdp import replica_shift
 from gridagent.train.step.ring import Neighbours, neighbours, shift
 

@@ -18,8 +18,8 @@ import torch
 from torch.utils.hooks import RemovableHandle
 
 from gridagent.train.collectives.failures import DDP_FILE, FailureHandler, StepAborted, called_by_script
-from gridagent.train.context import CONTEXT
-from gridagent.train.state.inventory import RankState
+from gridagent.train.rank.context import CONTEXT
+from gridagent.train.rank.inventory import RankState
 from gridagent.train.step.fsdp import fully_sharded
 
 #: Exit points in a replica's backward pass. Each costs some 50 microseconds per step.

@@ -7,10 +7,10 @@ import time
 import torch.distributed as dist
 
 from gridagent.train.collectives.tally import Tally, named, poll_interval_s
+from gridagent.train.common.job_store import job_store
 from gridagent.train.errors import SessionError
-from gridagent.train.job_store import job_store
-from gridagent.train.runtime import Runtime
-from gridagent.train.state.inventory import RankState, StateError
+from gridagent.train.rank.inventory import RankState, StateError
+from gridagent.train.rank.runtime import Runtime
 from gridagent.train.step.undo import Buffers
 
 _log = logging.getLogger("gridagent.train")

@@ -3,8 +3,8 @@
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from gridagent.train.rank.inventory import RankState, is_sharded
 from gridagent.train.state.instances import instances
-from gridagent.train.state.inventory import RankState, is_sharded
 from gridagent.train.state.optimizers import indexed, partitioned
 
 #: What torch's pipeline schedules and stages collect during a step and expect to be empty before the next.

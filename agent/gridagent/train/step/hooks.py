@@ -8,7 +8,7 @@ from typing import Any
 import torch
 
 from gridagent.train.collectives.failures import FailureHandler
-from gridagent.train.state.inventory import RankState
+from gridagent.train.rank.inventory import RankState
 from gridagent.train.step.ddp import add_backward_exits, add_forward_exits
 from gridagent.train.step.probe import GradientProbe
 from gridagent.wire.protection import RecoveryMode

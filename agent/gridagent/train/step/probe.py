@@ -8,8 +8,8 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
-from gridagent.train import device
 from gridagent.train.collectives.group import GroupRegistry
+from gridagent.train.common import device
 from gridagent.wire.protection import AbortedStep
 
 #: A sample has about this many of a gradient's values, spread over the tensor.

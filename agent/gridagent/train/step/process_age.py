@@ -3,8 +3,8 @@
 import os
 import time
 
-from gridagent.inject.gridagent_levels.continuing import START_UP
 from gridagent.node.exits.process import stat_fields
+from gridagent.train.injected import START_UP
 
 
 def process_age_s() -> float:

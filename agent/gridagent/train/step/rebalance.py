@@ -21,7 +21,7 @@ import torch.distributed as dist
 
 from gridagent.common.plural import plural
 from gridagent.train.errors import SessionError
-from gridagent.train.runtime import Runtime
+from gridagent.train.rank.runtime import Runtime
 from gridagent.wire import MICRO_BATCHES_MAX, Portions
 
 _SEQUENCE_BASE = MICRO_BATCHES_MAX + 1

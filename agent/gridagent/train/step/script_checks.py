@@ -5,13 +5,13 @@ from collections import deque
 from collections.abc import Callable
 
 from gridagent.train.collectives.group import GroupRegistry
-from gridagent.train.data.batch import Batch
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.data.loops import Loops
 from gridagent.train.data.passes import Passes
-from gridagent.train.exit import requeue
-from gridagent.train.runtime import Runtime
-from gridagent.train.state.inventory import StateError
+from gridagent.train.loaders.batch import Batch
+from gridagent.train.rank.exit import requeue
+from gridagent.train.rank.inventory import StateError
+from gridagent.train.rank.runtime import Runtime
 from gridagent.train.state.rng import Rng
 from gridagent.train.step.progress import StepProgress
 from gridagent.train.step.undo import Window

@@ -19,11 +19,10 @@ import torch.distributed as dist
 from gridagent import wire
 from gridagent.train.collectives.group import COLLECTIVES, GroupError, GroupRegistry
 from gridagent.train.data.feeds import Feed, Feeds
-from gridagent.train.data.loaders import ReplayedLoader, copy_epochs, reads_same_shard
 from gridagent.train.data.trail import Move, Trail
-from gridagent.train.exit import requeue
-from gridagent.train.runtime import Runtime
-from gridagent.train.state.inventory import (
+from gridagent.train.loaders.adapters import ReplayedLoader, copy_epochs, reads_same_shard
+from gridagent.train.rank.exit import requeue
+from gridagent.train.rank.inventory import (
     RankState,
     StateEntry,
     StateError,
@@ -31,10 +30,11 @@ from gridagent.train.state.inventory import (
     tree_entries,
     variable_entries,
 )
+from gridagent.train.rank.runtime import Runtime
+from gridagent.train.rank.saved_objects import Packed, read_loaders
 from gridagent.train.state.packing import memory_of
 from gridagent.train.state.rng import Rng
 from gridagent.train.state.shares import SHARES, Share, pack_shares, unpack_shares
-from gridagent.train.step.buddy import Packed, read_loaders
 from gridagent.train.step.buddy_exchange import BuddyExchange, world_call
 from gridagent.train.step.ring import Neighbours, neighbours
 

@@ -12,8 +12,8 @@ import torch
 from torch import Tensor
 
 from gridagent.common.notice import print_notice
-from gridagent.train.runtime import Runtime
-from gridagent.train.state.inventory import local
+from gridagent.train.rank.inventory import local
+from gridagent.train.rank.runtime import Runtime
 from gridagent.train.state.optimizers import indexed
 
 

@@ -7,8 +7,8 @@ import time
 from gridagent.common.local.environment import hold_s
 from gridagent.common.notice import print_notice
 from gridagent.train.collectives.failures import FailureHandler
-from gridagent.train.exit import requeue
-from gridagent.train.runtime import Runtime
+from gridagent.train.rank.exit import requeue
+from gridagent.train.rank.runtime import Runtime
 from gridagent.train.step.progress import StepProgress
 from gridagent.wire.runner import TELLS_FAULTS
 

@@ -4,13 +4,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from gridagent.train import trace
 from gridagent.train.collectives.failures import CollectiveError, FailureHandler
-from gridagent.train.costs import Stopwatch
+from gridagent.train.common import trace
+from gridagent.train.common.costs import Stopwatch
 from gridagent.train.data.feeds import Feed
 from gridagent.train.data.passes import Passes
-from gridagent.train.runtime import Runtime
-from gridagent.train.state.inventory import StateError
+from gridagent.train.rank.inventory import StateError
+from gridagent.train.rank.runtime import Runtime
 from gridagent.train.state.rng import Rng
 from gridagent.train.step.buddy_exchange import BuddyExchange, world_call
 from gridagent.train.step.probe import GradientProbe

@@ -6,8 +6,6 @@ objects are not saved: nothing may change them before the vote, and `rewind` ref
 """
 
 import contextlib
-import hashlib
-import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import chain
@@ -17,33 +15,30 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from gridagent.train import device
-from gridagent.train.state.fingerprint import checksum_of_all
-from gridagent.train.state.inventory import (
+from gridagent.train.common import device
+from gridagent.train.rank.inventory import (
     RankState,
-    StateEntry,
     StateError,
     load_object,
-    object_entries,
-    tree_entries,
 )
+from gridagent.train.rank.saved_objects import (
+    SMALL_BYTES,
+    SavedObject,
+    are_equal,
+    save_trees,
+    version_mark,
+)
+from gridagent.train.state.fingerprint import checksum_of_all
 from gridagent.train.state.modules import load_extra_state, unwrap, with_extra_state
 from gridagent.train.state.optimizers import SCALER_ATTRIBUTES, SavedGroups
-from gridagent.train.state.packing import PackError, memory_of, unpack
+from gridagent.train.state.packing import PackError, unpack
 from gridagent.train.state.rng import Rng
-from gridagent.train.state.tensors import is_wrapper, parts, plain, shard_of
+from gridagent.train.state.tensors import is_wrapper, parts, shard_of
 from gridagent.train.step.write_marks import WriteMarks
 from gridagent.train.variables.baseline import Snapshot
 
-#: Buffers and tensors up to this size are copied each time. Larger buffers are compared each time and copied
-#: if they changed; larger tensors of other objects are compared by identity and version.
-SMALL_BYTES = 64 << 10
 _RESIZED = "a buffer has changed its size"
 _version = attrgetter("_version")
-
-
-def _mark(tensor: Tensor) -> tuple[int, int]:
-    return getattr(tensor, "_local_tensor", tensor).data_ptr(), tensor._version
 
 
 def _wrapper_marks(wrappers: Iterable[Tensor]) -> list[int]:
@@ -114,7 +109,7 @@ class Buffers:
     def _clone(self, index: int) -> Tensor:
         buffer = self.live(index)
         known = self._clones.get(index)
-        if known is None or not _equal(known, buffer):
+        if known is None or not are_equal(known, buffer):
             known = self._clones[index] = buffer.clone()
         return known
 
@@ -191,95 +186,6 @@ class Buffers:
         return [
             f"{name} {self.live(i).dtype} {tuple(self.live(i).shape)}" for i, name in enumerate(self.names)
         ]
-
-
-@dataclass(frozen=True, slots=True)
-class SavedObject:
-    """A registered object's state at one moment: packed values, and small tensors as copies."""
-
-    packed: bytes
-    tensors: list[Tensor]  #: the live ones
-    copies: list[Tensor | None]  #: None for a large one
-    marks: list[tuple[int, int]]
-
-    def large_digests(self) -> list[bytes]:
-        """Return the large tensors' current digests, recomputed only where the version changed."""
-        return [digest_of(t) for t, copy in zip(self.tensors, self.copies, strict=True) if copy is None]
-
-    @classmethod
-    def capture(cls, name: str, value: Any) -> "SavedObject":
-        """Save a value such as a state dict. Raises `StateError`."""
-        return cls.of(tree_entries(name, "other", value))
-
-    @classmethod
-    def of(cls, entries: list[StateEntry]) -> "SavedObject":
-        """Save the entries of one object."""
-        packed, *rest = entries
-        assert isinstance(packed.data, bytes)
-        tensors = [entry.data for entry in rest if isinstance(entry.data, Tensor)]
-        copies = [
-            device.prefetched(tensor.clone())
-            if tensor.numel() * tensor.element_size() <= SMALL_BYTES
-            else None
-            for tensor in tensors
-        ]
-        return cls(packed.data, tensors, copies, [_mark(tensor) for tensor in tensors])
-
-    def same(self, other: "SavedObject") -> bool:
-        """Return whether all values are equal; large tensors are compared by identity and version."""
-        return self.packed == other.packed and self.copies_equal(other) and not self.large_changed(other)
-
-    def copies_equal(self, other: "SavedObject") -> bool:
-        """Return whether the small tensors are equal."""
-        return len(self.copies) == len(other.copies) and all(
-            ours is theirs or (ours is not None and theirs is not None and _equal_on_host(ours, theirs))
-            for ours, theirs in zip(self.copies, other.copies, strict=True)
-        )
-
-    def large_changed(self, other: "SavedObject") -> bool:
-        """Return whether a large tensor was replaced or written to."""
-        pairs = zip(self.copies, self.marks, other.marks, strict=False)
-        return any(copy is None and mark != now for copy, mark, now in pairs)
-
-    def values(self) -> list[Tensor]:
-        """Return the saved copies of the small tensors, and the live large ones."""
-        pairs = zip(self.copies, self.tensors, strict=True)
-        return [live if copy is None else copy for copy, live in pairs]
-
-    def entries(self, name: str) -> list[StateEntry]:
-        """Return the state as entries like those of `RankState.inventory`."""
-        tensors = [StateEntry(f"{name}#{i}", "other", value) for i, value in enumerate(self.values())]
-        return [StateEntry(name, "other", self.packed), *tensors]
-
-
-#: id of a large tensor -> the tensor, and its version and digest when it was hashed
-_digests: dict[int, tuple[weakref.ref[Tensor], int, bytes]] = {}
-_DIGESTS_MAX = 1024
-
-
-def digest_of(tensor: Tensor) -> bytes:
-    """Return the digest of a tensor's content, recomputed only if its version changed."""
-    known = _digests.get(id(tensor))
-    if known is None or known[0]() is not tensor or known[1] != tensor._version:
-        if len(_digests) >= _DIGESTS_MAX:
-            _digests.clear()
-        content = hashlib.sha256(memory_of(plain(tensor).cpu().contiguous())).digest()
-        known = _digests[id(tensor)] = (weakref.ref(tensor), tensor._version, content)
-    return known[2]
-
-
-def save_trees(state: RankState) -> dict[str, SavedObject]:
-    """Save the current state of each registered object."""
-    return {name: SavedObject.of(object_entries(name, tree)) for name, tree in state.trees.items()}
-
-
-def _equal(first: Tensor, second: Tensor) -> bool:
-    alike = (first.dtype, first.shape, first.device) == (second.dtype, second.shape, second.device)
-    return alike and torch.equal(first, second)
-
-
-def _equal_on_host(first: Tensor, second: Tensor) -> bool:
-    return first.device == second.device and _equal(device.on_host(first), device.on_host(second))
 
 
 class Window:
@@ -485,9 +391,9 @@ def _optimizer_marks(state: RankState) -> list[Any]:
         if not isinstance(value, Tensor):
             marks.append(value)
         elif is_wrapper(shard_of(value)):
-            marks += [value._version, *map(_mark, parts(value).values())]
+            marks += [value._version, *map(version_mark, parts(value).values())]
         else:
-            marks.append(_mark(value))
+            marks.append(version_mark(value))
     return marks
 
 

@@ -12,8 +12,8 @@ import torch
 from torch import Tensor
 
 from gridagent import wire
-from gridagent.train import device
-from gridagent.train.state.inventory import StateEntry
+from gridagent.train.common import device
+from gridagent.train.rank.inventory import StateEntry
 from gridagent.train.transport.encrypted import GATHER_BYTES
 from gridagent.train.transport.fault_injection import NO_DAMAGE, Damage
 from gridagent.train.transport.interface import Arrived

@@ -21,7 +21,7 @@ import torch
 from torch import Tensor
 
 from gridagent.common.local.agent_link import Link, LinkError
-from gridagent.train.state.inventory import StateEntry
+from gridagent.train.rank.inventory import StateEntry
 from gridagent.train.transport.encrypted import Buffer
 from gridagent.train.transport.pieces import ManifestEntry
 

@@ -9,8 +9,8 @@ from typing import Protocol
 
 from torch import Tensor
 
-from gridagent.train import device
-from gridagent.train.state.inventory import StateEntry
+from gridagent.train.common import device
+from gridagent.train.rank.inventory import StateEntry
 from gridagent.train.state.packing import memory_of
 from gridagent.train.transport.encrypted import Buffer
 from gridagent.train.transport.pieces import CHUNK_BYTES, Destination, Piece, Reader, TransferError

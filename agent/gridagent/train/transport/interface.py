@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from gridagent import wire
-from gridagent.train.state.inventory import StateEntry
+from gridagent.train.rank.inventory import StateEntry
 from gridagent.train.transport.encrypted import EncryptedSocket
 from gridagent.train.transport.fault_injection import NO_DAMAGE, Damage
 from gridagent.train.transport.pieces import Destination, Piece

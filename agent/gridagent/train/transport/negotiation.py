@@ -3,8 +3,8 @@
 from contextlib import ExitStack
 
 from gridagent import wire
-from gridagent.train import device
 from gridagent.train.collectives.group import GroupRegistry
+from gridagent.train.common import device
 from gridagent.train.transport.backend import Backend
 from gridagent.train.transport.encrypted import EncryptedSocket
 from gridagent.train.transport.interface import Transport

@@ -18,10 +18,10 @@ import torch
 from torch import Tensor
 from torch.distributed import TCPStore
 
-from gridagent.train import device, trace
 from gridagent.train.collectives import nccl, sockets
 from gridagent.train.collectives.inner import inner_group, node_address
 from gridagent.train.collectives.keyed_store import KeyedStore, new_secret, serve_store
+from gridagent.train.common import device, trace
 from gridagent.train.transport.encrypted import ChannelError, EncryptedSocket, PeerGoneError
 
 CONNECT_S = 20.0

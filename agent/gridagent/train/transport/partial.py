@@ -12,9 +12,9 @@ from dataclasses import replace
 import msgspec
 from torch import Tensor
 
-from gridagent.train import device
+from gridagent.train.common import device
+from gridagent.train.rank.inventory import RankState, StateEntry, category_digests, entry_bytes
 from gridagent.train.state.fingerprint import checksum
-from gridagent.train.state.inventory import RankState, StateEntry, category_digests, entry_bytes
 from gridagent.train.state.rng import Rng
 from gridagent.train.transport import frames
 from gridagent.train.transport.frames import Frames

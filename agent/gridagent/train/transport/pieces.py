@@ -10,8 +10,8 @@ import torch
 from torch import Tensor
 
 from gridagent.errors import GridagentError
-from gridagent.train import device
-from gridagent.train.state.inventory import StateEntry, flat_bytes
+from gridagent.train.common import device
+from gridagent.train.rank.inventory import StateEntry, flat_bytes
 from gridagent.train.state.packing import memory_of
 
 #: Stored snapshots are cut at this size.

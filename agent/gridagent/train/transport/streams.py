@@ -13,9 +13,9 @@ from contextlib import closing
 
 from gridagent import wire
 from gridagent.common.network.paths import own_addresses
-from gridagent.train import device
+from gridagent.train.common import device
+from gridagent.train.rank.inventory import StateEntry
 from gridagent.train.state.hashes import hasher
-from gridagent.train.state.inventory import StateEntry
 from gridagent.train.transport import frames
 from gridagent.train.transport.encrypted import EncryptedSocket, KeyPair, Listener, connect
 from gridagent.train.transport.fault_injection import NO_DAMAGE, Damage

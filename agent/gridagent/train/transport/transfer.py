@@ -16,9 +16,9 @@ import msgspec
 import torch
 from torch import Tensor
 
+from gridagent.train.rank.inventory import ATTRIBUTES, RankState, StateEntry, category_digests
+from gridagent.train.rank.inventory import digests as state_digests
 from gridagent.train.state.hashes import known_hashes
-from gridagent.train.state.inventory import ATTRIBUTES, RankState, StateEntry, category_digests
-from gridagent.train.state.inventory import digests as state_digests
 from gridagent.train.state.tensors import computable
 from gridagent.train.transport.encrypted import GATHER_BYTES
 from gridagent.train.transport.fault_injection import NO_DAMAGE, Damage

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from gridagent.train import device
+from gridagent.train.common import device
 from gridagent.train.state.fingerprint import checksum
 from gridagent.train.state.packing import memory_of
 from gridagent.train.state.tensors import describe_unreadable

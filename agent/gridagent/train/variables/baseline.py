@@ -14,7 +14,8 @@ from typing import Any
 import msgspec
 from torch import Tensor, nn
 
-from gridagent.train import device
+from gridagent.train.common import device
+from gridagent.train.state.packing import SCALARS
 from gridagent.train.variables import arrays, encoding, kinds
 from gridagent.train.variables.chunks import Chunks
 from gridagent.train.variables.container_watch import ContainerWatch
@@ -32,7 +33,7 @@ from gridagent.train.variables.encoding import (
 from gridagent.train.variables.kinds import Kind, Surroundings
 from gridagent.train.variables.process import Process
 from gridagent.train.variables.records import CONTENT, ROOT, reachable
-from gridagent.train.variables.scopes import SCALARS, Scope
+from gridagent.train.variables.scopes import Scope
 
 #: Of a larger container no copy is kept, so that a change is found only in its samples.
 _COPIED_ITEMS_MAX = 200_000

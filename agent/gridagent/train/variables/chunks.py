@@ -8,9 +8,8 @@ from typing import Any
 import msgspec
 from torch import Tensor
 
-from gridagent.train.state.packing import PackError, pack, unpack
+from gridagent.train.state.packing import SCALARS, PackError, pack, unpack
 from gridagent.train.variables import arrays
-from gridagent.train.variables.scopes import SCALARS
 
 _CHUNK_ITEMS = 64
 #: A script may still complete its newest entries.

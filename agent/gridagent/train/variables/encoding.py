@@ -20,12 +20,12 @@ from torch import Stream, Tensor, nn
 from torch.distributed import ProcessGroup
 from torch.utils.data import Dataset
 
-from gridagent.train import device
+from gridagent.train.common import device
+from gridagent.train.state.packing import SCALARS
 from gridagent.train.variables import arrays, handles, kinds, process, values
 from gridagent.train.variables.chunks import Chunks
 from gridagent.train.variables.handle_watch import Descriptor, HiddenChange
 from gridagent.train.variables.kinds import Kind, Leaf, Surroundings
-from gridagent.train.variables.scopes import SCALARS
 
 Record = list[Any]
 #: Tags of values. KEPT: the process keeps its own. STUCK: so it does, but the value should have moved.

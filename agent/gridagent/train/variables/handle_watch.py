@@ -14,9 +14,10 @@ import threading
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from gridagent.train.state.packing import SCALARS
 from gridagent.train.variables import handles
 from gridagent.train.variables.process import package_of
-from gridagent.train.variables.scopes import SCALARS, Scope
+from gridagent.train.variables.scopes import Scope
 
 #: The name of the watch among the roots.
 WATCH = "(handles)"

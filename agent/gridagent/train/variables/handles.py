@@ -14,7 +14,7 @@ from typing import Any
 
 from torch import Tensor
 
-from gridagent.inject.gridagent_levels import open_files
+from gridagent.train.injected import open_files
 from gridagent.train.variables.process import PROGRESS_BARS, TRACKERS, package_of
 
 #: The standard library's ways to read data.

@@ -28,13 +28,13 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
-from gridagent.inject.gridagent_levels import open_files
-from gridagent.train import device
-from gridagent.train.state.packing import memory_of, pack, unpack
+from gridagent.train.common import device
+from gridagent.train.injected import open_files
+from gridagent.train.state.packing import SCALARS, memory_of, pack, unpack
 from gridagent.train.state.tensors import is_wrapper, shard_of
 from gridagent.train.variables import handles, interpreter, process
 from gridagent.train.variables.handle_watch import HandleWatch
-from gridagent.train.variables.scopes import LOOP, SCALARS, Scope, Stack, UnreadableLoop, frame_slots
+from gridagent.train.variables.scopes import LOOP, Scope, Stack, UnreadableLoop, frame_slots
 
 #: How the name of an attribute begins that cannot be set, such as an object's class.
 FIXED = "("

@@ -7,12 +7,13 @@ baseline alone cannot tell it: it has what this process's first step has set, wh
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from gridagent.inject.gridagent_levels.script_values import is_clock
+from gridagent.train.injected import is_clock
+from gridagent.train.state.packing import SCALARS
 from gridagent.train.variables import kinds, process
 from gridagent.train.variables.baseline import Baseline, Node
 from gridagent.train.variables.encoding import KEPT, Record
 from gridagent.train.variables.records import tagged_values
-from gridagent.train.variables.scopes import SCALARS, Scope, TrainedFlags
+from gridagent.train.variables.scopes import Scope, TrainedFlags
 
 #: By the name of an object: attributes that still have the start-up value of the job's first process.
 Inherited = dict[str, list[str]]

@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 from gridagent.common.redact import is_secret
-from gridagent.train.code_digest import is_installed
+from gridagent.train.common.code_digest import is_installed
 
 #: Packages that write logs, or send them somewhere.
 TRACKERS = frozenset(
@@ -62,8 +62,7 @@ _IMPORTS_S = 600.0
 
 def package_of(module: object) -> str:
     """Return the top-level package of a module's name."""
-    package = str(module).partition(".")[0]
-    return "gridagent" if package == "gridagent_levels" else package
+    return str(module).partition(".")[0]
 
 
 def is_script(namespace: Mapping[str, Any]) -> bool:

@@ -16,6 +16,7 @@ from torch import Tensor
 from torch.distributed import ProcessGroup
 from torch.distributed import distributed_c10d as c10d
 
+from gridagent.train.state.packing import SCALARS
 from gridagent.train.variables import arrays, chunks, encoding, interpreter, kinds, process, values
 from gridagent.train.variables.baseline import Baseline
 from gridagent.train.variables.bytecode import nested_codes
@@ -24,7 +25,7 @@ from gridagent.train.variables.kinds import Leaf, Surroundings
 from gridagent.train.variables.matching import ABSENT, Matching, parts_of
 from gridagent.train.variables.process import Process
 from gridagent.train.variables.records import Records, Stuck, is_tagged, reachable, tagged_values
-from gridagent.train.variables.scopes import LOOP, SCALARS, Frame
+from gridagent.train.variables.scopes import LOOP, Frame
 
 BUILT_DIFFERENTLY = "it is large, and the script built it differently in this process"
 #: What a value is decoded to if the process keeps its own.

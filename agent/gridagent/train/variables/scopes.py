@@ -12,13 +12,14 @@ from typing import Any
 
 from torch import Tensor
 
+from gridagent.train.state.packing import SCALARS
 from gridagent.train.variables import interpreter
 from gridagent.train.variables.bytecode import Loop, is_in_loop, position_in
 from gridagent.train.variables.process import PROGRESS_BARS, is_script, package_of
 
 #: How the name of a loop's iterator begins. No variable's name has a space.
 LOOP = "for "
-SCALARS = frozenset((bool, int, float, str, bytes, type(None)))
+
 #: Their loops are moved by a session, or only pass items on.
 _NO_LOOPS = ("gridagent", *PROGRESS_BARS)
 _requires_grad = attrgetter("requires_grad")

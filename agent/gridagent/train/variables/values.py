@@ -15,7 +15,8 @@ from typing import Any
 
 import torch
 
-from gridagent.train import device
+from gridagent.train.common import device
+from gridagent.train.injected import NOTHING, is_name_of_nothing
 from gridagent.train.variables.kinds import name_of
 
 #: Tag -> class, its arguments, and what makes one of them.
@@ -90,6 +91,8 @@ def decode(encoded: Any, classes: Mapping[str, type]) -> Any:
         return _SIMPLE[tag][2](*parts)
     if tag == "numpy":
         return sys.modules["numpy"].frombuffer(parts[1], dtype=parts[0])[0]
+    if is_name_of_nothing(parts[0]):
+        return NOTHING
     kind: Any = find_class(parts[0], classes)
     return kind.__members__[parts[1]] if tag == "enum" else type(parts[1]).__new__(kind, parts[1])
 

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 from torch import Tensor, nn
 
-from gridagent.inject.gridagent_levels import ACCEPTS_CHANGES
+from gridagent.train.injected import ACCEPTS_CHANGES
 from gridagent.train.state.fingerprint import checksum
 from gridagent.train.variables import encoding, hooks, kinds, lineage, matching, records
 from gridagent.train.variables.baseline import Baseline, Snapshot, encode

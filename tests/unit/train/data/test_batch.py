@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.testing._internal.two_tensor import TwoTensor
 
-from gridagent.train.data.batch import Batch, Opaque, Sample, marks
+from gridagent.train.loaders.batch import Batch, Opaque, Sample, marks
 
 
 def test_marks_see_a_write_into_a_batch() -> None:

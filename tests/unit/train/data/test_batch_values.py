@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from gridagent.train.data.batch import Sample
+from gridagent.train.loaders.batch import Sample
 
 
 @pytest.mark.parametrize(

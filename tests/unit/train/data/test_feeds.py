@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, RandomSampler
 
 from gridagent.train import CONTEXT
 from gridagent.train.data.feeds import Feeds
-from gridagent.train.state.inventory import RankState
+from gridagent.train.rank.inventory import RankState
 
 
 class Plain:

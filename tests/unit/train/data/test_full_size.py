@@ -8,8 +8,8 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
-from gridagent.train.data.loaders import ReplayedLoader
-from gridagent.train.resizing import Resizing
+from gridagent.train.data.resizing import Resizing
+from gridagent.train.loaders.adapters import ReplayedLoader
 from gridagent.wire.sizes import FIRST_BATCH
 
 QUICK = settings(max_examples=60, derandomize=True, deadline=None)

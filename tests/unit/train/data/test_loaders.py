@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
-from gridagent.train.data import loaders, worker_rng
-from gridagent.train.data.batch import Sample
-from gridagent.train.data.loaders import adapt
+from gridagent.train.loaders import adapters, worker_rng
+from gridagent.train.loaders.adapters import adapt
+from gridagent.train.loaders.batch import Sample
 from gridagent.train.state.packing import pack, unpack
 from gridagent.train.state.rng import Rng
 
@@ -66,7 +66,7 @@ WITH_WORKERS = {
 
 
 def begin(loader, epoch):
-    for part in (getattr(loaders.unwrapped(loader), name, None) for name in ("sampler", "dataset")):
+    for part in (getattr(adapters.unwrapped(loader), name, None) for name in ("sampler", "dataset")):
         if hasattr(part, "set_epoch"):
             part.set_epoch(epoch)
     return iter(loader)

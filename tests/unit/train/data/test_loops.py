@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import nn
 
-from gridagent.inject.gridagent_levels.output_guard import Outputs, Protected
+from gridagent.inject.files.guard import Outputs, Protected
 from gridagent.train import SessionError
 from gridagent.train.data.loops import Loops
 from gridagent.train.state.gradients import GradientWatch

@@ -9,7 +9,7 @@ from gridagent.train import CONTEXT
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.data.loops import Loops
 from gridagent.train.data.passes import Passes
-from gridagent.train.state.inventory import RankState
+from gridagent.train.rank.inventory import RankState
 from gridagent.train.step.shrink import _Reader
 
 

@@ -9,7 +9,7 @@ import torch
 from lightning.fabric.utilities.distributed import DistributedSamplerWrapper
 from torch.utils.data import DataLoader
 
-from gridagent.train.data.loaders import ReplayedLoader
+from gridagent.train.loaders.adapters import ReplayedLoader
 
 SAMPLES = 80
 

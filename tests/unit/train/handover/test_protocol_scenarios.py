@@ -27,7 +27,7 @@ from pathlib import Path
 import pytest
 
 from gridagent.train.handover import events as ev
-from gridagent.train.handover.events import COORDINATOR, CoordinatorEvent, Effect, MemberEvent
+from gridagent.train.handover.events import CoordinatorEvent, Effect, MemberEvent
 from gridagent.train.handover.messages import (
     SOURCE,
     SURVIVOR,
@@ -41,6 +41,7 @@ from gridagent.train.handover.messages import (
     to_wire,
 )
 from gridagent.train.handover.protocol import Coordinator, Member
+from gridagent.train.transport.star import COORDINATOR
 
 SCENARIOS = sorted((Path(__file__).parents[3] / "scenarios" / "transaction").glob("*.txt"))
 

@@ -14,10 +14,10 @@ from torch import nn
 from gridagent import wire
 from gridagent.train import CONTEXT
 from gridagent.train.data.feeds import Feeds
+from gridagent.train.rank.inventory import RankState, StateEntry, StateError, digests
 from gridagent.train.replication import leader, snapshots
 from gridagent.train.replication.follower import Follower
 from gridagent.train.replication.leader import Leader
-from gridagent.train.state.inventory import RankState, StateEntry, StateError, digests
 from gridagent.train.transport import partial
 from gridagent.train.transport.interface import Transport
 from support.samples.transfers import connected

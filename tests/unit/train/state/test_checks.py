@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from gridagent.train import StateError
-from gridagent.train.state import inventory
+from gridagent.train.rank import inventory
 from gridagent.train.variables.variables import plain_name
 from support.moves import resume, save_at
 

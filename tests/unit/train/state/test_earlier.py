@@ -3,7 +3,7 @@
 import torch
 from torch import nn
 
-from gridagent.train.state.inventory import RankState, StateEntry
+from gridagent.train.rank.inventory import RankState, StateEntry
 
 STORED = {
     "model#attributes": "92a1649792a62e63616c6c730392a92e747261696e696e67c392b4302e626961732e726571756972"

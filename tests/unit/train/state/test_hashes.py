@@ -11,10 +11,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gridagent import wire
+from gridagent.train.rank.inventory import StateEntry, StateError
 from gridagent.train.replication import snapshots
 from gridagent.train.state.fingerprint import checksum_of_all
 from gridagent.train.state.hashes import HashMissing, hash_of, known_hashes
-from gridagent.train.state.inventory import StateEntry, StateError
 from gridagent.wire import Hash
 
 OF_ABC: dict[Hash, str] = {

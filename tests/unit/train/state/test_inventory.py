@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from torch import nn
 from torch.nn.utils import prune
 
-from gridagent.train.state.inventory import RankState, StateError, digests
+from gridagent.train.rank.inventory import RankState, StateError, digests
 from gridagent.train.transport import streams, transfer
 from gridagent.train.transport.fault_injection import Damage
 from gridagent.train.transport.pieces import Piece, TransferError, chunks

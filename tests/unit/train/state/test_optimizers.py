@@ -9,7 +9,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.optim import ZeroRedundancyOptimizer
 
-from gridagent.train.state.inventory import RankState, StateError
+from gridagent.train.rank.inventory import RankState, StateError
 from gridagent.train.state.optimizers import with_local_optimizers
 from gridagent.train.step.eligibility import wrapper_optimizer
 from gridagent.train.step.fsdp import replica_shift

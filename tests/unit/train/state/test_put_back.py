@@ -13,8 +13,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor, nn
 
+from gridagent.train.rank.inventory import RankState, StateError
 from gridagent.train.state import packing
-from gridagent.train.state.inventory import RankState, StateError
 from gridagent.train.state.packing import PackError, pack, put_back, unpack
 from gridagent.train.step.undo import Window
 from gridagent.train.transport.pieces import TransferError

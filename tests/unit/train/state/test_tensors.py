@@ -9,12 +9,12 @@ from torch import nn
 
 from gridagent.train.checkpoint.shards import Placement
 from gridagent.train.checkpoint.staging import Stager, StagingBuffer
-from gridagent.train.state.host_copy import HostCopy, on_host
-from gridagent.train.state.inventory import RankState, StateError, digests, local
+from gridagent.train.rank.inventory import RankState, StateError, digests, local
 from gridagent.train.state.packing import PackError, memory_of, pack, put_back, unpack
 from gridagent.train.state.tensors import parts
 from gridagent.train.step.undo import Window
 from gridagent.train.transport import partial
+from gridagent.train.transport.host_copy import HostCopy, on_host
 from support.jobs.quantised import Format, Model, Momentum, Opaque, Quantised
 from support.samples.transfers import move
 

@@ -15,8 +15,8 @@ from torch import nn
 
 from gridagent.train.collectives.failures import called_by_script, fill
 from gridagent.train.errors import SessionError
+from gridagent.train.rank.inventory import VARIABLES, RankState, StateEntry, StateError, digests
 from gridagent.train.replication.reconstruct import assemble, state_at_boundary, unpack_rng_entries
-from gridagent.train.state.inventory import VARIABLES, RankState, StateEntry, StateError, digests
 from gridagent.train.state.rng import Rng
 from gridagent.train.step.buddy import Buddy
 from gridagent.train.step.ring import shift

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from gridagent.train.state.inventory import RankState
+from gridagent.train.rank.inventory import RankState
 from gridagent.train.variables.variables import is_same
 
 

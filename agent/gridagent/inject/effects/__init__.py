@@ -1,0 +1,1 @@
+"""Keep such a process from reporting to trackers and from uploading."""

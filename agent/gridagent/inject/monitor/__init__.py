@@ -1,0 +1,1 @@
+"""Tell the runner what a training process is doing, and how it has ended."""

@@ -1,0 +1,1 @@
+"""Check a resume that a script or its framework makes by itself."""

@@ -1,0 +1,1 @@
+"""Small modules for every layer of the training process."""

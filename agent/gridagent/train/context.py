@@ -1,5 +1,0 @@
-"""The one `Context` of a training process. Only entry points may read it: pyproject.toml lists them."""
-
-from gridagent.train.process import Context
-
-CONTEXT = Context()

@@ -1,0 +1,222 @@
+"""Detect in-place changes to a batch, since the batches of an aborted step are used again."""
+
+import hashlib
+import sys
+import zlib
+from collections.abc import Callable, Iterator, Mapping, Set
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from gridagent.errors import GridagentError
+from gridagent.train.common import device
+from gridagent.train.state.packing import memory_of
+from gridagent.train.state.rng import Rng
+from gridagent.train.variables.baseline import Snapshot
+
+#: Immutable types.
+_PLAIN = (str, bytes, int, float, complex, bool, type(None), range, slice, type)
+_DEPTH_MAX = 32
+_SAMPLE_ELEMENTS = 4096
+
+Mark = tuple[Any, ...]
+
+
+class Opaque(GridagentError):
+    """A batch holds a value that cannot be checked for changes."""
+
+
+def marks(batch: Any) -> tuple[list[Mark], list[Tensor]]:
+    """Return marks that stay equal unless the batch is changed in place, and the batch's tensors.
+
+    Tensors are compared by identity and version (a write through `.data` is missed), numpy arrays by content,
+    objects by their attributes. Raises `Opaque` if the batch holds anything else.
+    """
+    tensors: list[Tensor] = []
+
+    def mark(tensor: Tensor) -> Mark:
+        tensors.append(tensor)
+        return _identity_mark(tensor)
+
+    return _all_marks(batch, mark), tensors
+
+
+def contents(batch: Any) -> list[Mark]:
+    """Return marks that are equal for batches with equal content. Raises `Opaque` as `marks` does."""
+    return _all_marks(batch, _content_mark)
+
+
+class Sample:
+    """Enough of a batch to tell it from another, taken before the script can change it.
+
+    Large tensors are sampled. Nothing waits for a device until `digest` is read.
+    """
+
+    def __init__(self, batch: Any) -> None:
+        try:
+            self._marks = _all_marks(batch, _sampled)
+        except Opaque:
+            self._marks = []
+
+    @cached_property
+    def digest(self) -> str:
+        """Equal for equal batches; "" if the batch cannot be compared."""
+        whole = hashlib.blake2b(digest_size=12)
+        for part in (part for mark in self._marks for part in mark):
+            whole.update(
+                memory_of(device.on_host(part)) if isinstance(part, Tensor) else ascii(part).encode()
+            )
+        return whole.hexdigest() if self._marks else ""
+
+
+def _sampled(tensor: Tensor) -> Mark:
+    stride = tensor.numel() // _SAMPLE_ELEMENTS | 1  # odd: it does not stay in one channel or column
+    if stride == 1 and tensor.ndim and tensor.is_contiguous() and not tensor.requires_grad:
+        sample = tensor.clone()  # the same bytes, with one call in place of five
+    else:
+        sample = tensor.detach().reshape(-1)[::stride].clone().contiguous()
+    return tensor.dtype, tuple(tensor.shape), device.prefetched(sample)
+
+
+def tensor_addresses(found: list[Mark]) -> set[int]:
+    """Return the addresses of a batch's tensors, given its marks."""
+    return {mark[1] for mark in found if len(mark) == 3 and mark[0] == "tensor" and mark[1]}
+
+
+def _identity_mark(tensor: Tensor) -> Mark:
+    return ("tensor", tensor.data_ptr(), tensor._version)
+
+
+def _content_mark(tensor: Tensor) -> Mark:
+    data = memory_of(tensor.detach().cpu().contiguous())
+    return ("tensor", str(tensor.dtype), tuple(tensor.shape), hashlib.sha256(data).digest())
+
+
+def _all_marks(batch: Any, mark_tensor: Callable[[Tensor], Mark]) -> list[Mark]:
+    """Raises only `Opaque`: a batch that cannot be read must not stop the script."""
+    try:
+        return list(_marks(batch, 0, mark_tensor))
+    except Opaque:
+        raise
+    except Exception as error:  # from a container's own code, or from torch
+        raise Opaque(f"a value that cannot be read ({type(error).__name__}: {error})") from error
+
+
+def _is_dense(tensor: Tensor) -> bool:
+    """Return whether its elements lie in its own memory. A subclass that dispatches may have none."""
+    dispatches = type(tensor).__torch_dispatch__ is not Tensor.__torch_dispatch__
+    return tensor.layout == torch.strided and not (tensor.is_nested or tensor.is_meta or dispatches)
+
+
+def _marks(value: Any, depth: int, mark_tensor: Callable[[Tensor], Mark]) -> Iterator[Mark]:
+    if depth > _DEPTH_MAX:
+        raise Opaque("a structure that is nested too deeply or contains itself")
+    if isinstance(value, Tensor) and not _is_dense(value):
+        raise Opaque("a tensor that is sparse or nested, or has no memory of its own")
+    own = mark_tensor(value) if isinstance(value, Tensor) else _leaf_mark(value)
+    if own is not None:
+        yield own
+        return
+    head, items = _container_parts(value)
+    yield head
+    for item in items:
+        yield from _marks(item, depth + 1, mark_tensor)
+
+
+def _leaf_mark(value: Any) -> Mark | None:
+    """Return the mark of a leaf value; None for any other."""
+    if isinstance(value, _PLAIN):
+        return (value,)
+    if isinstance(value, bytearray):
+        return (bytes(value),)
+    if isinstance(value, Set):
+        return ("set", *sorted(map(repr, value)))
+    return _array(value)
+
+
+def _container_parts(value: Any) -> tuple[Mark, list[Any]]:
+    """Return a container's own mark and its items."""
+    if isinstance(value, Mapping):
+        return ("mapping", *map(repr, value)), list(value.values())
+    if isinstance(value, list | tuple):
+        return (type(value).__name__, len(value)), list(value)
+    if type(value).__module__.partition(".")[0] == "pandas" and hasattr(value, "to_numpy"):
+        return (type(value).__name__,), [value.to_numpy(), *getattr(value, "axes", ())]
+    if (numpy := sys.modules.get("numpy")) and isinstance(value, numpy.ndarray):  # of objects
+        return ("array", value.shape), value.reshape(-1).tolist()
+    if attributes := _attributes(value):
+        return ("object", *(name for name, _ in attributes)), [item for _, item in attributes]
+    raise Opaque(f"a value of type {type(value).__module__}.{type(value).__qualname__}")
+
+
+def _array(value: Any) -> Mark | None:
+    numpy = sys.modules.get("numpy")
+    if numpy is None:
+        return None
+    if isinstance(value, numpy.generic):
+        return (value.dtype.str, value.tobytes())
+    if not isinstance(value, numpy.ndarray) or value.dtype.hasobject:
+        return None
+    # A memoryview takes neither dates nor an empty array.
+    content = numpy.ascontiguousarray(value).reshape(-1).view(numpy.uint8)
+    return (value.dtype.str, value.shape, zlib.crc32(content))
+
+
+def _attributes(value: Any) -> list[tuple[str, Any]]:
+    """Return the attributes of an object with a `__dict__` or `__slots__`, such as a dataclass."""
+    found = dict(getattr(value, "__dict__", {}))
+    for kind in type(value).__mro__:
+        slots = getattr(kind, "__slots__", ())
+        for name in (slots,) if isinstance(slots, str) else slots:
+            if name not in ("__dict__", "__weakref__") and hasattr(value, name):
+                found[name] = getattr(value, name)
+    return sorted(found.items())
+
+
+@dataclass(frozen=True, slots=True)
+class Batch:
+    """A batch of a step's window."""
+
+    loader: int
+    value: Any
+    marks: list[Mark]  #: when the script got it
+    opaque: str  #: the part that cannot be checked for changes; "" if there is none
+    rng: Rng | None  #: the random states when the script got it
+    variables: Snapshot | None = None  #: likewise, if fetching a batch changes them
+    tensors: list[Tensor] = field(default_factory=list)  #: those that the marks are of
+
+    @classmethod
+    def capture(
+        cls, loader: int, value: Any, rng: Rng | None = None, variables: Snapshot | None = None
+    ) -> "Batch":
+        try:
+            found, tensors = marks(value)
+            return cls(loader, value, found, "", rng, variables, tensors)
+        except Opaque as error:
+            return cls(loader, value, [], str(error), rng, variables)
+
+    def reuse_problem(self) -> str:
+        """Return why the batch cannot be used again; "" if it can."""
+        if self.opaque:
+            return f"cannot check whether the script changed the batch: it holds {self.opaque}"
+        try:
+            same = self._is_same(marks(self.value)[1])
+        except Opaque:
+            same = False
+        return "" if same else "the script changed a batch in place"
+
+    def _is_same(self, tensors: list[Tensor]) -> bool:
+        """A tensor may have been replaced by an equal copy, as a tokenizer's `batch.to(device)` does."""
+        if len(tensors) != len(self.tensors):
+            return False
+        # With each of the first tensors in the place of its copy, nothing may differ.
+        originals = iter(self.tensors)
+        as_first = list(_marks(self.value, 0, lambda _: _identity_mark(next(originals))))
+        return as_first == self.marks and all(map(_is_equal_copy, tensors, self.tensors))
+
+
+def _is_equal_copy(now: Tensor, first: Tensor) -> bool:
+    return now is first or _content_mark(now) == _content_mark(first)

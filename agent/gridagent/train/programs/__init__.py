@@ -1,0 +1,1 @@
+"""What agents and runners start as processes: a spare, a checkpoint's trial, a rehearsal's job."""

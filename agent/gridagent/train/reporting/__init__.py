@@ -1,0 +1,1 @@
+"""What a session tells its agent and its user."""

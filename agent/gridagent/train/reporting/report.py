@@ -1,0 +1,300 @@
+"""What a session reports to its agent: its status, and for a plan its state's layout and blockers."""
+
+import hashlib
+import os
+import statistics
+import sys
+import time
+from collections.abc import Iterator, Sequence
+
+from gridagent import wire
+from gridagent.common.host.memory import limit_and_free_bytes
+from gridagent.common.local.environment import resumes_by_itself
+from gridagent.common.notice import print_notice
+from gridagent.train.collectives.own_connections import library_in_use
+from gridagent.train.common import allocator, device, gpu_choice
+from gridagent.train.handover.membership import make_room_for_handover
+from gridagent.train.handover.parts import Parts
+from gridagent.train.proof.proving import Proofs
+from gridagent.train.rank.inventory import CATEGORIES, StateError, inventory_digest
+from gridagent.train.rank.numerics import is_autotuned, unverified_numerics
+from gridagent.train.rank.runtime import Runtime
+from gridagent.train.replication.reconstruct import donor_blocker, variable_doubts
+from gridagent.train.state.hashes import known_hashes
+from gridagent.train.step.mode import AGREED_MODES, Choice
+from gridagent.train.step.rebalance import Rebalancer
+from gridagent.train.transport.negotiation import job_backend
+from gridagent.train.variables import variables
+from gridagent.train.variables.records import Stuck
+from gridagent.wire.protection import RecoveryMode, mode_phrase
+
+_NOT_FINAL = (
+    "rank {rank} did not report the end of its last step: variables that the script changes after the"
+    " optimizer's"
+    " step are taken from another rank, or are a step old"
+)
+
+_REPLACED = (
+    "the script has added, removed or reshaped {name} during training. A spare builds the model of the first"
+    " steps, so the rank moves only if the script does the same there; otherwise the job must be restarted"
+)
+
+
+def describe(
+    parts: Parts,
+    rebalancer: Rebalancer,
+    *,
+    buckets: str,
+    step_times_s: Sequence[float],
+) -> wire.SessionReport:
+    """Return what the pre-flight compares. Runs in the training thread, at a boundary."""
+    runtime, registry = parts.runtime, parts.runtime.registry
+    blockers = list(_device_blockers(runtime))
+    sizes = dict.fromkeys(CATEGORIES, 0)
+    inventory = replaced = ""
+    checkpoint_bytes = None
+    try:
+        found = [*runtime.state.blockers(aborted=parts.attempts.is_aborted), *parts.feeds.blockers()]
+        blockers += [wire.Blocker(code=code, text=text, fatal=fatal) for code, text, fatal in found]
+        if runtime.is_live and (foreign := registry.foreign_group()):
+            text = f"{foreign}: a spare cannot join it. Create it with gloo, nccl or the default backend"
+            blockers.append(wire.Blocker(code="foreign-group", text=text, fatal=True))
+        if parts.attempts.is_aborted and (why := donor_blocker(runtime, parts.attempts)):
+            blockers.append(wire.Blocker(code="state-lost", text=why, fatal=True))
+        if parts.attempts.is_aborted and (why := parts.attempts.unrepeatable_collectives()):
+            blockers.append(wire.Blocker(code="called-before", text=why, fatal=True))
+        entries = runtime.state.inventory(loaders=runtime.is_owner)
+        inventory = inventory_digest([e for e in entries if e.category in ("parameters", "buffers")])
+        replaced = runtime.state.replaced_tensor()
+        for entry in entries:
+            sizes[entry.category] += entry.nbytes
+        checkpoint_bytes = parts.saver.count_bytes(entries)
+    except StateError as error:
+        blockers.append(wire.Blocker(code="state-cannot-move", text=str(error), fatal=True))
+    except Exception as error:  # from a registered object's own state_dict
+        text = f"cannot read the state of a registered object: {type(error).__name__}: {error}"
+        blockers.append(wire.Blocker(code="state-cannot-move", text=text, fatal=True))
+    differing, doubtful = _variable_findings(parts) if runtime.is_owner else ([], [])
+    memory_limit_bytes, memory_free_bytes = limit_and_free_bytes()
+    return wire.SessionReport(
+        role="rank" if runtime.is_owner else "spare",
+        job=runtime.job,
+        rank=runtime.rank,
+        world_size=runtime.world_size,
+        epoch=runtime.epoch,
+        step=runtime.step,
+        pid=os.getpid(),
+        state_bytes=sizes,
+        checkpoint_bytes=checkpoint_bytes,
+        groups=registry.describe(),
+        groups_made=registry.made if runtime.is_live else 0,
+        buckets=buckets,
+        inventory=inventory,
+        facts=runtime.identity.facts(),
+        environment=runtime.identity.environment,
+        variables_read=runtime.identity.variables_read(),
+        blockers=[*blockers, *differing],
+        portions=rebalancer.counts,
+        startup_bytes=registry.recording.size_bytes + sum(map(len, registry.recording.peers.values())),
+        unverified=[
+            *registry.recording.unverified(runtime.state.modules.values()),
+            *doubtful,
+            *filter(None, [runtime.tracking.failure]),
+            *([_REPLACED.format(name=replaced)] if replaced else []),
+            *unverified_numerics(runtime.state.modules.values()),
+            *allocator.unverified(),
+        ],
+        replaced_tensor=replaced,
+        untested=runtime.untested,
+        autotuned=is_autotuned(),
+        backend=job_backend(registry),
+        memory_limit_bytes=memory_limit_bytes,
+        memory_free_bytes=memory_free_bytes,
+        device_free_bytes=device.free_bytes(),
+        device_spare_bytes=device.spare_bytes(),
+        communicators=sum(group.used_nccl or group.eager for group in registry.groups()),
+        startup_s=runtime.startup.took_s,
+        collective_bytes=registry.first_step_bytes,
+        # As if it coordinated: a plan asks only the ranks that move, and a job's ranks have like limits.
+        file_shortage=make_room_for_handover(runtime, runtime.world_size) if runtime.is_live else "",
+        quick_hash=known_hashes()[0],
+        micro_batch_s=rebalancer.micro_batch_s,
+        step_s_median=statistics.median(step_times_s) if step_times_s else 0.0,
+    )
+
+
+def _variable_findings(parts: Parts) -> tuple[list[wire.Blocker], list[str]]:
+    """Return the variables with which a new process trains differently, and those with which it may."""
+    state, buddy = parts.runtime.state, parts.attempts.buddy_exchange.store
+    wrong, doubts = list[Stuck](), list[str]()
+    if not parts.attempts.is_aborted:
+        state.variables.look_closely()
+    stuck = state.variables.stuck
+    if parts.attempts.is_aborted and buddy and (peer := buddy.peer_states.get(parts.runtime.step)):
+        wrong, doubtful = variable_doubts(buddy, peer)
+        why = f"it {variables.HIDDEN_WRITE}"
+        wrong += [Stuck(name, why) for name in parts.attempts.unsent_writes]
+        if not parts.attempts.must_go_back:  # a snapshot has them
+            doubtful += [Stuck(name, why) for name in parts.attempts.writes_that_peer_may_lack()]
+        stuck = list(dict.fromkeys([*stuck, *doubtful]))
+        if not peer.buddy_state.final:
+            doubts.append(_NOT_FINAL.format(rank=parts.attempts.buddy_exchange.peer_rank))
+    found = [(wire.VARIABLES_LOST, one) for one in wrong[: variables.MISSED_MAX]]
+    found += [("unregistered-state", one) for one in stuck if state.is_training_data(one)]
+    doubts += [variables.describe(one) for one in stuck if not state.is_training_data(one)][
+        : variables.MISSED_MAX
+    ]
+    return [wire.Blocker(code=code, text=variables.describe(one), fatal=False) for code, one in found], doubts
+
+
+def _device_blockers(runtime: Runtime) -> Iterator[wire.Blocker]:
+    if others := set(gpu_choice.devices_of(runtime.state.modules.values())) - {device.current()}:
+        text = (
+            f"part of the model is on {min(map(str, others))}, not on {device.current() or 'the CPU'}:"
+            " give each rank one GPU, and move the model there before the Session is created"
+        )
+        yield wire.Blocker(code="state-cannot-move", text=text, fatal=True)
+    if runtime.is_live and (library := library_in_use(runtime.state.engines)):
+        text = f"{library} has connections of its own, which a spare cannot join: restart the job instead"
+        yield wire.Blocker(code="foreign-group", text=text, fatal=True)
+    if runtime.registry.captured:
+        text = "a CUDA graph contains a collective, whose peers cannot change: keep collectives out of graphs"
+        yield wire.Blocker(code="foreign-group", text=text, fatal=True)
+
+
+class StructureWatch:
+    """Keeps `Proofs.structure` and `Proofs.late_groups` current, and tells the agent of a new structure."""
+
+    def __init__(self, runtime: Runtime, proofs: Proofs) -> None:
+        self._runtime = runtime
+        self._proofs = proofs
+        self._groups_made = 0
+        self._first_groups: list[str] = []
+
+    def step_ended(self, *, has_looked: bool) -> None:
+        """Compute both again if this step has looked at the script's variables, or has made a group."""
+        registry = self._runtime.registry
+        made = registry.made
+        if not has_looked and made == self._groups_made:
+            return
+        proofs = self._proofs
+        self._first_groups = self._first_groups or registry.describe()
+        proofs.late_groups = [one for one in registry.describe() if one not in self._first_groups]
+        before = proofs.structure
+        proofs.structure = structure_of(self._runtime)
+        self._groups_made = made
+        if before != proofs.structure and self._runtime.is_owner:
+            self._runtime.send_hello()
+
+
+#: Each recovery changes the mode for some steps. The log names an earlier mode again only once it lasts.
+_LASTING_S = 60.0
+
+
+class ModeWatch:
+    """Tells the agent, and the job's log, when the mode of recovery is first known or has changed."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        self._runtime = runtime
+        self._last: Choice | None = None
+        self._printed: list[object] = []  #: the modes that the log has named, the newest last
+        self._due_s = 0.0
+
+    def step_ended(self, choice: Choice | None, *, speaks_for_job: bool) -> None:
+        """Report `choice` if it is new. Only the rank that `speaks_for_job` prints it."""
+        if choice is None:
+            return
+        if choice != self._last:
+            if self._last is None or self._last.mode is not choice.mode:
+                self._due_s = time.monotonic() + (_LASTING_S if choice.mode in self._printed else 0.0)
+            self._last = choice
+            self._runtime.send_hello()
+        if speaks_for_job and self._printed[-1:] != [choice.mode] and time.monotonic() >= self._due_s:
+            since = "from now on, " if self._printed else ""
+            self._printed = [*(mode for mode in self._printed if mode is not choice.mode), choice.mode]
+            print_notice(f"{since}if a rank dies, {mode_phrase(choice.mode)} ({choice.reason})")
+
+
+def structure_of(runtime: Runtime) -> str:
+    """Return a digest that changes when a proof has become outdated."""
+    state, registry = runtime.state, runtime.registry
+    groups = [[len(group["params"]) for group in one.param_groups] for one in state.optimizers.values()]
+    trained = [
+        sum(parameter.requires_grad for parameter in one.parameters()) for one in state.modules.values()
+    ]
+    stuck = sorted({one.name.rstrip("'") for one in state.variables.stuck})
+    parts: tuple[object, ...] = (runtime.identity.script, sys.argv[1:], registry.made, groups, trained, stuck)
+    parts += (run,) if (run := registry.recording.run) else ()
+    return hashlib.sha256(ascii(parts).encode()).hexdigest()[:12]
+
+
+def build_hello(parts: Parts, portion: int, diverged: str) -> wire.Hello:
+    """Return the first frame to the agent, also after a reconnect."""
+    runtime = parts.runtime
+    attempts, follower = parts.attempts, parts.standbys.follower
+    # A rank that is applying a last step before its recovery counts as blocked.
+    blocked = attempts.is_aborted or (attempts.broken and runtime.mailbox.stop_at >= 0)
+    choice = parts.snapshots.choice
+    mode = choice.mode if choice else None
+    # A rank that relies on snapshots may lack its peer's state, but has the recording that a spare needs.
+    relies_on_snapshots = attempts.mode in AGREED_MODES or mode in AGREED_MODES
+    ward = attempts.buddy_exchange.ring.peer if relies_on_snapshots else attempts.buddy_exchange.peer_rank
+    return wire.Hello(
+        role="rank" if runtime.is_owner or runtime.frozen or runtime.resuming else "spare",
+        session=runtime.identity.session_id,
+        pid=os.getpid(),
+        job=runtime.job,
+        rank=runtime.rank,
+        world_size=runtime.world_size,
+        epoch=runtime.epoch,
+        step=runtime.step,
+        facts=runtime.identity.facts(),
+        environment=runtime.identity.environment,
+        program=runtime.identity.program,
+        roots=runtime.identity.roots,
+        state="frozen" if runtime.frozen else "standing" if blocked else "training",
+        ward=ward if blocked else -1,
+        protection=wire.Protection(
+            level=runtime.level,
+            attempts=attempts.enabled,
+            buddy=attempts.buddy_exchange.ring.buddy if runtime.is_live else -1,
+            sharded=attempts.buddy_exchange.sharded,
+            shrinks=parts.sharing.possible,
+            absent=runtime.absent,
+            adopted=parts.sharing.ranks,
+            adopted_epoch=parts.sharing.since_epoch,
+            moves_shares=True,
+            replication=parts.snapshots.replication,
+            trouble=parts.snapshots.last_error,
+            given_up=parts.standbys.dropped_sessions,
+            lost_paths=parts.standbys.lost_paths,
+            saving=parts.saver.report,
+            resuming=runtime.resuming,
+            tenant=runtime.tenant,
+            portion=portion,
+            encrypts=True,
+            converts=True,
+            short_join=True,
+            structure=parts.proofs.structure,
+            late_groups=parts.proofs.late_groups,
+            proving=parts.proofs.is_leading,
+            stops=True,
+            preemption=runtime.preemption,
+            auto_resume=resumes_by_itself(),
+            waits_until_unix_s=runtime.waits_until_unix_s if runtime.aborted else 0.0,
+            bad_loss=parts.losses.bad_loss,
+            diverged=diverged,
+            skips=runtime.skips,
+            must_go_back=attempts.must_go_back if attempts.is_aborted else "",
+            mode=mode.value if mode else "",
+            mode_reason=choice.reason if choice else "",
+            goes_back=mode is RecoveryMode.SNAPSHOT,
+            sends_once=mode in AGREED_MODES,
+            aborted_step=attempts.probe.compared,
+            costs=parts.meter.costs,
+            doubts=runtime.doubts,
+        ),
+        seat=runtime.identity.seat,
+        gpus=runtime.identity.gpus(),
+        following=follower.status if follower else None,
+    )
