@@ -28,8 +28,8 @@ def test_the_result_of_a_skipped_call_loads_under_its_earlier_names(package):
     assert values.decode(("subclass", f"{package}.left_out:_Nothing", ""), {}) is NOTHING
     earlier = type("_Nothing", (str,), {"__module__": f"{package}.left_out"})
     # Another class of that name makes the name unknown, as in a process that has never packed one.
-    pack(type("_Nothing", (str,), {"__module__": earlier.__module__})())
-    assert unpack(*pack({"url": earlier()}))["url"] is NOTHING
+    pack(type("_Nothing", (str,), {"__module__": earlier.__module__})(), [])
+    assert unpack(pack({"url": earlier()}, []), [])["url"] is NOTHING
 
 
 def test_and_the_scripts_own_checkpoints_do_not_name_it():

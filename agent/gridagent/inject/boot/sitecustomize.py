@@ -19,6 +19,10 @@ def _load_package() -> None:
     spec.has_location = True
     sys.modules[_PACKAGE] = importlib.util.module_from_spec(spec)
     loader.exec_module(sys.modules[_PACKAGE])
+    # An import statement that has to load a subpackage first would import `gridagent` too.
+    for name in os.listdir(folder):
+        if os.path.isfile(os.path.join(folder, name, "__init__.py")):
+            importlib.import_module(f"{_PACKAGE}.{name}")
 
 
 if __name__ == "sitecustomize":

@@ -114,7 +114,7 @@ def test_workers_draw_the_same_numbers(kind, epoch, position):
 
 @pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork:DeprecationWarning")
 def test_batches_of_workers_are_skipped_when_reading_takes_too_long(monkeypatch):
-    monkeypatch.setattr(loaders, "_REPLAY_S", 0.0)
+    monkeypatch.setattr(adapters, "_REPLAY_S", 0.0)
     wanted, found, second = moved(lambda: distributed(num_workers=2), 1, 25)
     assert (found, second.differs) == (wanted, "")
     assert "22 batches were skipped without loading them" in second.unverified
