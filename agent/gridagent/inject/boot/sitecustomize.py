@@ -19,10 +19,26 @@ def _load_package() -> None:
     spec.has_location = True
     sys.modules[_PACKAGE] = importlib.util.module_from_spec(spec)
     loader.exec_module(sys.modules[_PACKAGE])
-    # An import statement that has to load a subpackage first would import `gridagent` too.
-    for name in os.listdir(folder):
-        if os.path.isfile(os.path.join(folder, name, "__init__.py")):
-            importlib.import_module(f"{_PACKAGE}.{name}")
+    _import_on_access(_PACKAGE, folder)
+
+
+def _import_on_access(package: str, folder: str) -> None:
+    """Load a package's subpackages now, and its modules when they are asked for as its attributes.
+
+    An import statement that has to load a parent, or one of the names after `import`, would do that through
+    `__import__`, which imports `gridagent` too.
+    """
+    names = os.listdir(folder)
+
+    def get_module(name: str) -> object:
+        if f"{name}.py" not in names or name.startswith("_"):
+            raise AttributeError(f"module {package!r} has no attribute {name!r}")
+        return importlib.import_module(f"{package}.{name}")
+
+    vars(importlib.import_module(package))["__getattr__"] = get_module
+    for name in names:
+        if "." not in name and os.path.isfile(os.path.join(folder, name, "__init__.py")):
+            _import_on_access(f"{package}.{name}", os.path.join(folder, name))
 
 
 if __name__ == "sitecustomize":
