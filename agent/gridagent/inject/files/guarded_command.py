@@ -32,7 +32,7 @@ def changed_by_move(words: list[str]) -> list[str]:
     if not operands:
         return []
     named = [word.partition("=")[2] for word in words if word.startswith("--target-directory=")]
-    named += [after for word, after in zip(words, words[1:]) if word == "-t"]  # noqa: B905, RUF007 - Python 3.8
+    named += [after for word, after in zip(words, words[1:]) if word == "-t"]
     target = named[0] if named else operands[-1]
     sources = [word for word in operands if word != target]
     if "-T" in words or not os.path.isdir(target):

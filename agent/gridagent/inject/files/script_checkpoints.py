@@ -100,7 +100,7 @@ def scan(folders: Sequence[str], holds: Callable[[str], bool]) -> Iterator[tuple
 def _entries(folder: str) -> list[os.DirEntry[str]]:
     """List a folder's first entries. The limit keeps a data set from being listed in full."""
     with contextlib.suppress(OSError, ValueError), os.scandir(folder) as entries:
-        return [entry for entry, _ in zip(entries, range(_ENTRIES_MAX // 4))]  # noqa: B905 - Python 3.8
+        return [entry for entry, _ in zip(entries, range(_ENTRIES_MAX // 4))]
     return []
 
 

@@ -109,7 +109,7 @@ def _words_of(file: io.TextIOWrapper) -> list[int]:
     return list((ctypes.c_size_t * count).from_address(id(file)))
 
 
-@functools.lru_cache(maxsize=None)  # noqa: UP033 - Python 3.8 lacks functools.cache
+@functools.lru_cache(maxsize=None)
 def _layout() -> tuple[int, int]:
     """Return in which words this Python keeps a text file's decoded text, and its `newline`.
 

@@ -116,7 +116,7 @@ class Values:
     def _parts_of(self, value: Any) -> Iterator[tuple[str, Any]]:
         kind = type(value)
         if kind is types.FunctionType:
-            for name, cell in zip(value.__code__.co_freevars, value.__closure__ or ()):  # noqa: B905
+            for name, cell in zip(value.__code__.co_freevars, value.__closure__ or ()):
                 with contextlib.suppress(ValueError):  # it is not assigned yet
                     yield f".{name}", cell.cell_contents
             return
@@ -254,7 +254,7 @@ def _may_hold_data(value: Any) -> bool:
     return _is_file(value) if type(value) is str else type(value) not in _SCALARS
 
 
-@functools.lru_cache(maxsize=None)  # noqa: UP033 - Python 3.8 lacks functools.cache
+@functools.lru_cache(maxsize=None)
 def _is_script(module: str) -> bool:
     """Return whether a module is the user's, and not an installed library's."""
     file = getattr(sys.modules.get(module), "__file__", None) or ""

@@ -50,7 +50,7 @@ def with_callback(
         make_check: Returns the run's check. It is called once `resume` has been.
     """
 
-    @functools.lru_cache(maxsize=None)  # noqa: UP033 - Python 3.8 lacks functools.cache
+    @functools.lru_cache(maxsize=None)
     def begin() -> tuple[RunSaves, bool]:
         check()
         return begin_run(output)

@@ -171,7 +171,7 @@ def _keep_folders(trainer: Any, folders: list[str]) -> None:
     own_folders = checkpoint_folders(trainer)
     if len(folders) != len(own_folders):
         return
-    for callback, earlier, own in zip(trainer.checkpoint_callbacks, folders, own_folders):  # noqa: B905
+    for callback, earlier, own in zip(trainer.checkpoint_callbacks, folders, own_folders):
         if earlier and earlier != own and os.path.isdir(earlier):
             callback.dirpath = earlier
             if own and os.path.realpath(own) != os.path.realpath(earlier):  # the script may look there
@@ -369,7 +369,7 @@ class _Checkpoints:
         if "metrics" not in position:  # an earlier release has saved it
             return
         trainer = self._trainer
-        for callback, step in zip(trainer.checkpoint_callbacks, position["saved_steps"]):  # noqa: B905
+        for callback, step in zip(trainer.checkpoint_callbacks, position["saved_steps"]):
             setattr(callback, _SAVED_STEP, step)
         for name, value in position["metrics"].items():
             trainer.callback_metrics.setdefault(

@@ -101,10 +101,8 @@ class RunSaves:
 
     def fingerprint_of(self, path: str) -> str:
         """Return this rank's fingerprint of a save; "" if it has none, or the save was written over since."""
-        with (
-            contextlib.suppress(FileNotFoundError),
-            open(self._fingerprint_file(path), encoding="utf-8") as file,
-        ):
+        file_path = self._fingerprint_file(path)
+        with contextlib.suppress(FileNotFoundError), open(file_path, encoding="utf-8") as file:
             if _written_ns(path) <= os.fstat(file.fileno()).st_mtime_ns + _WRITTEN_LATER_NS:
                 return file.read()
         return ""
@@ -169,10 +167,8 @@ class RunSaves:
     def _read(self) -> dict[str, dict[str, Any]]:
         if INDEX not in os.listdir(self._folder):
             return {}
-        with (
-            contextlib.suppress(ValueError),
-            open(os.path.join(self._folder, INDEX), encoding="utf-8") as file,
-        ):
+        file_path = os.path.join(self._folder, INDEX)
+        with contextlib.suppress(ValueError), open(file_path, encoding="utf-8") as file:
             return dict(json.load(file))
         return {}
 
@@ -287,9 +283,7 @@ def write_moved_index(folder: str, index: bytes, earlier_folder: str) -> None:
 
 
 def _runs_in(folder: str) -> list[dict[str, Any]]:
-    with (
-        contextlib.suppress(OSError, ValueError),
-        open(os.path.join(folder, INDEX), encoding="utf-8") as file,
-    ):
+    file_path = os.path.join(folder, INDEX)
+    with contextlib.suppress(OSError, ValueError), open(file_path, encoding="utf-8") as file:
         return list(json.load(file).values())
     return []

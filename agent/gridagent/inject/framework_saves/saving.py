@@ -394,7 +394,7 @@ class Saver:
             self._signals.pass_on(number)
 
 
-@functools.lru_cache(maxsize=None)  # noqa: UP033 - Python 3.8 lacks functools.cache
+@functools.lru_cache(maxsize=None)
 def _signals_of_process() -> HeldSignals:
     return HeldSignals({signal.SIGTERM})
 

@@ -37,7 +37,7 @@ def hidden_status(lines: list[str]) -> int:
     return int(lines[-1]) % 256 if lines and lines[-1].isdecimal() and "0" not in lines else 0
 
 
-@functools.lru_cache(maxsize=None)  # noqa: UP033 - Python 3.8 lacks functools.cache
+@functools.lru_cache(maxsize=None)
 def watch_exit() -> None:
     """Record how this process exits in its task's file. Does nothing without a task.
 

@@ -378,10 +378,8 @@ class PlainLoop:
     def _ran_ns(self, until_ns: int) -> int:
         """Return for how long the script had run by then, since it last began from nothing."""
         starts_ns = [self._job_began_ns]
-        with (
-            contextlib.suppress(OSError, ValueError),
-            open(os.path.join(self._folder, _STARTS_FILE), "rb") as file,
-        ):
+        file_path = os.path.join(self._folder, _STARTS_FILE)
+        with contextlib.suppress(OSError, ValueError), open(file_path, "rb") as file:
             starts_ns += map(int, file)
         return until_ns - max((began_ns for began_ns in starts_ns if began_ns <= until_ns), default=until_ns)
 
