@@ -52,6 +52,8 @@ class Term(msgspec.Struct, frozen=True, kw_only=True):
     lost_without_ranks: list[str] = []  #: of those: spares, and nodes that a restart has replaced
     attempt: int = 0  #: the newest in which any node has started a rank
     finished: dict[str, int] = {}  #: node -> its number of ranks, once they have all finished that attempt
+    #: While all ranks are there and wait for one's pause, this differs after each look. Otherwise it is 0.
+    pause_looks: int = 0
     is_ending: bool = False  #: the whole job ends, and not only some of its nodes
     told_alone: list[str] = []  #: the nodes that were told to end, while others go on
     stop: tuple[int, str] | None = None  #: all ranks must stop now: the job's status, and why

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from gridagent.job import ending as end_rules
 from gridagent.job.decide import decide
+from gridagent.job.fence import is_pausing
 from gridagent.job.status import EXIT_INTERRUPTED, EXIT_REQUEUE, EXIT_STOPPED, can_be_continued
 from gridagent.job.timeouts import BATCH_NODE_LOST_S
 from gridagent.job.view import JobView, LostBatchNode, Nodes
@@ -119,6 +120,9 @@ class Leader:
 
     def _tick(self) -> None:
         self._beats.read()
+        # At once, since the controller may be slow to answer what follows.
+        pause_looks = self.record.pause_looks + 1 if is_pausing(self._beats.fresh) else 0
+        self.record = replace(self.record, pause_looks=pause_looks)
         live = self._beats.live
         lost = sorted(member.name for member in self._beats.gone)
         unprotected = self._tend_controller()

@@ -83,6 +83,7 @@ class Membership:
         self._news: list[str] | None = None  #: the leader's, as last seen
         self._has_warned = False  #: as the leader, that the job is unprotected
         self._beat = 0
+        self._pause_looks = 0  #: the leader's, as last seen
         self._gave_way_s = float("-inf")
         self._problem = ""
         self._wake = threading.Event()
@@ -193,7 +194,10 @@ class Membership:
         """While the leader takes this node for lost, a spare may be given its ranks."""
         before = self.folder_news
         heard_s = before.heard_s if self._seat.node in record.lost else asked_s
-        self.folder_news = FolderNews(heard_s, max(before.attempt, record.attempt))
+        is_pause_news = record.pause_looks not in (0, self._pause_looks)
+        self._pause_looks = record.pause_looks
+        paused_s = heard_s if is_pause_news else before.paused_s
+        self.folder_news = FolderNews(heard_s, max(before.attempt, record.attempt), paused_s)
         if record.attempt > before.attempt:
             self._on_news()
 

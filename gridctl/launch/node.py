@@ -307,6 +307,8 @@ class Node:
             attempt=runners.attempt,
             idle=runners.idle,
             finished=runners.finished,
+            sound=runners.sound,
+            pauses_of=runners.pauses_of,
             cut_short_attempt=runners.cut_short_attempt,
             exits=list(runners.exits),
             failure=runners.failure,

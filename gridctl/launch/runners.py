@@ -21,6 +21,7 @@ from gridagent.wire.runner import (
     HAS_STARTED,
     HAS_VERDICT,
     LAUNCHED,
+    PAUSES,
     REPLACES,
     SAVES,
     STATE_PIPE,
@@ -91,6 +92,7 @@ class _Runner:
         self.has_roster = False
         self.is_suspended = False
         self.is_saving = False
+        self.pauses_of = 0  #: see `Member`
         self.attempt = 0  #: in which it has last started a rank
         self.levels: list[LevelStatus] = []  #: that it has reported as rank 0, and nobody has taken yet
         self.notices: list[str] = []  #: of its rank's failures, likewise
@@ -115,28 +117,28 @@ class _Runner:
         with contextlib.suppress(BlockingIOError, ConnectionResetError):  # it has exited with news unread
             *lines, self._unread = (self._unread + os.read(self.pipe, 1 << 16)).split(b"\n")
             for line in map(bytes.decode, lines):
-                if line == HAS_ROSTER:
-                    self.has_roster = True
-                    continue
-                if line == SAVES:
-                    self.is_saving = True
-                    continue
-                if line in (SUSPENDED, CONTINUED):
-                    self.is_suspended = line == SUSPENDED
-                    continue
-                if line.startswith(HAS_STARTED):
-                    self.attempt = int(line.removeprefix(HAS_STARTED))
-                    continue
-                if line.startswith(HAS_FAILED):
-                    self.notices.append(msgspec.json.decode(line.removeprefix(HAS_FAILED), type=str))
-                    continue
-                if line.startswith(HAS_VERDICT):
-                    self.end = msgspec.json.decode(line.removeprefix(HAS_VERDICT), type=End)
-                    continue
-                if line.startswith(HAS_LEVEL):
-                    self.levels.append(msgspec.json.decode(line.removeprefix(HAS_LEVEL), type=LevelStatus))
-                    continue
-                self._enter(*line.split())
+                word, _, rest = line.partition(" ")
+                self._take(word, rest)
+
+    def _take(self, word: str, rest: str) -> None:
+        if word == HAS_ROSTER:
+            self.has_roster = True
+        elif word == SAVES:
+            self.is_saving = True
+        elif word in (SUSPENDED, CONTINUED):
+            self.is_suspended = word == SUSPENDED
+        elif word == PAUSES:
+            self.pauses_of = int(rest)
+        elif word == HAS_STARTED:
+            self.attempt = int(rest)
+        elif word == HAS_FAILED:
+            self.notices.append(msgspec.json.decode(rest, type=str))
+        elif word == HAS_VERDICT:
+            self.end = msgspec.json.decode(rest, type=End)
+        elif word == HAS_LEVEL:
+            self.levels.append(msgspec.json.decode(rest, type=LevelStatus))
+        else:
+            self._enter(word, rest)
 
     def _enter(self, state: str, status: str) -> None:
         # A restart stops a spare too, and may be cut short before it has given it a rank.
@@ -200,6 +202,18 @@ class Runners:
         if waiting < self.busy or any(one.status and not one.has_finished for one in self.exits):
             return 0
         return waiting + sum(one.has_finished for one in self.exits)
+
+    @property
+    def sound(self) -> int:
+        """How many ranks run freely here, or have finished."""
+        running = self._running.values()
+        waiting = sum(one.state in ("running", "finished") and not one.is_suspended for one in running)
+        return waiting + sum(one.has_finished for one in self.exits)
+
+    @property
+    def pauses_of(self) -> int:
+        """See `Member`."""
+        return max((runner.pauses_of for runner in self._running.values()), default=0)
 
     @property
     def is_suspended(self) -> bool:

@@ -2,12 +2,18 @@
 
 Peers on other nodes vouch for a rank. A node with all ranks has none, and two other witnesses instead: the
 spares, which ask its runners each second, and the job's folder, which its launcher reads. Either suffices.
+
+A job that pauses, as for an evaluation, looks blocked. The folder tells the two apart: it shows whether all
+ranks are there, and whether one of them keeps the others waiting.
 """
+
+from collections.abc import Sequence
 
 from gridagent.job.decision import Decision, Verdict
 from gridagent.job.evidence import rule
 from gridagent.job.timeouts import FENCE_S, GOSSIP_DELAY_S, RESTART_CALLED_OFF_S
 from gridagent.job.view import JobView, OwnRunner, State
+from gridagent.wire.heartbeats import Member
 from gridagent.wire.rulings import Action, Evidence, Ground
 
 _FOLDER_AND_SPARES = "its spares and its folder"
@@ -84,3 +90,8 @@ def _have_all_peers_vouched(runner: OwnRunner) -> bool:
     """A peer that has not been asked yet may be the successor itself."""
     are_all_asked = all(peer.report or peer.silent_unix_s for peer in runner.peers)
     return are_all_asked and not any(peer.is_ahead(runner.report) for peer in runner.peers)
+
+
+def is_pausing(fresh: Sequence[Member]) -> bool:
+    """Return whether these heartbeats show all ranks of the job, and one that may be pausing."""
+    return 0 < max((member.pauses_of for member in fresh), default=0) <= sum(one.sound for one in fresh)

@@ -15,6 +15,10 @@ AFTER_TIMEOUT_S = 15.0
 
 #: A runner suspends a blocked rank once a peer has not vouched for it for this long.
 FENCE_S = 10.0
+#: A rank that has not got on for this long, and waits in no collective, may be pausing by its own choice.
+PAUSE_S = 2.0
+#: Another node may have read of a pause in the job's folder up to this much later than this one.
+PAUSE_NEWS_DELAY_S = 6.0
 #: Between SIGTERM and SIGKILL for a rank that survives its job's failure, as under torchrun.
 KILL_GRACE_S = 30.0
 #: The same for a rank that gridagent keeps waiting, so that only its signal handler can run.

@@ -43,6 +43,8 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     busy: int = 0  #: runners that have a rank, or are starting
     idle: int = 0
     finished: int = 0  #: the number of its ranks, once they have all exited with status 0
+    sound: int = 0  #: ranks that run freely, or have finished
+    pauses_of: int = 0  #: if one of them may be pausing: the job's number of ranks
     has_roster: bool = False  #: a controller has told its runners that it has seen all ranks
     attempt: int = 0  #: the newest in which it has started a rank
     cut_short_attempt: int | None = None  #: see `launch/runners.py`

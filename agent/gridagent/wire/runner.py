@@ -24,6 +24,8 @@ REPLACES = "GRIDAGENT_REPLACES"
 HAS_ROSTER = "roster"
 #: Lines in that pipe: the runner has suspended its rank, or has let it go on.
 SUSPENDED, CONTINUED = "suspended", "continued"
+#: Begins a line in that pipe. The job's number of ranks follows if the rank may be pausing, and else 0.
+PAUSES = "pauses"
 #: Begins a line in that pipe: the runner has started a rank, in the attempt that follows.
 HAS_STARTED = "started"
 #: A line in that pipe: the rank was told to end, and saves first.
@@ -63,6 +65,7 @@ class FolderNews(Message):
 
     heard_s: float  #: when the folder last showed that the node counts as alive, by its monotonic clock
     attempt: int  #: the newest in which any node has started a rank
+    paused_s: float = 0.0  #: when the folder last showed that all ranks are there, and wait for one's pause
 
 
 class Peer(Message):
@@ -142,6 +145,7 @@ class Activity(Message):
     #: For how long it was seen without progress. None: its runner is too old to leave out the time unseen.
     quiet_s: float | None = None
     together_unix_s: float = 0.0  #: it last got on with the other ranks; see `ProgressTracker`
+    paused_unix_s: float = 0.0  #: as `FolderNews.paused_s`
     trained_unix_s: float = 0.0  #: it last made progress beyond its start-up, in any attempt
     new_checkpoint_unix_s: float | None = None  #: as `checkpoint_unix_s`, of a file whose name is new
     timeout_s: float = 0.0  #: the longest of its process groups, once it has been quiet for a while

@@ -11,6 +11,7 @@ from gridagent.wire.rulings import Action, Evidence, Ground
 from gridctl.detect.job.observation import JobObservation
 from gridctl.model.fleet import GIVEN_UP, Node, Rank
 from gridctl.model.recovery.ladder import Fault
+from gridctl.model.recovery.launches import Runner
 
 #: A stalled job waits this long for a silent node, whose agent may be restarting.
 SILENT_S = 6.0
@@ -132,6 +133,12 @@ def has_unknown_rank(observed: JobObservation) -> bool:
     return observed.launch is not None and count < observed.launch.world_size
 
 
+def _has_just_paused(runner: Runner) -> bool:
+    """Return whether the job's folder has shown the runner that all ranks are there, and one only pauses."""
+    paused_unix_s = runner.local(runner.of.activity.paused_unix_s)
+    return runner.is_running and runner.node.seen_unix_s - paused_unix_s < MISSED_S
+
+
 def _is_blocked(observed: JobObservation, silent: str) -> bool:
     """Return whether the ranks that can be seen have ceased to get on.
 
@@ -139,6 +146,8 @@ def _is_blocked(observed: JobObservation, silent: str) -> bool:
     It may then be this controller that is cut off.
     """
     nodes = observed.nodes
+    if any(map(_has_just_paused, observed.holders.values())):
+        return False
     #: For each rank that is seen: for how long it has not got on, and the length of its steps.
     seen = [
         (runner.node.seen_unix_s - runner.together_unix_s, runner.of.activity.rhythm_s)

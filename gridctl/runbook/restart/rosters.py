@@ -17,6 +17,8 @@ from gridctl.model.recovery.launches import Launch, Runner
 _IN_FLIGHT_S = 1.0
 #: The skew of a node's clock is known better than this.
 _SKEW_S = 2.0
+#: The lowest ranks usually work longest.
+_AWAITED_MAX = 2
 
 
 class Ring:
@@ -74,13 +76,14 @@ def updates(
 
 
 def _awaited(holders: list[Runner]) -> list[Peer]:
-    """Return a runner that has gone with its rank while others had finished, if there is one.
+    """Return runners whose ranks have yet to finish, once others have.
 
-    A runner whose peers have all finished exits with 0. One that asks this peer stays for the restart.
+    A runner whose peers have all finished exits with 0. One that asks these stays, in case of a restart.
     """
-    if not any(runner.of.state == "finished" for runner in holders):
+    unfinished = [runner for runner in holders if runner.of.state != "finished"]
+    if len(unfinished) == len(holders):
         return []
-    return [as_peer(runner) for runner in holders if runner.of.gone and runner.of.state == "running"][:1]
+    return [as_peer(runner) for runner in unfinished[:_AWAITED_MAX]]
 
 
 def _news_of(origin: Origin, runner: Runner) -> Origin | None:

@@ -51,6 +51,7 @@ _OF_RANKS = ("kill_rank", "raise_error", "hang_rank", "deadlock", "kill_runner",
 #: Runners that cannot hear each other take a job that is quiet for this long for blocked.
 _BLOCKED_S = 8.0
 _SILENCING = ("cut_control", "cut_node", "stall_mount", "stall_mounts")
+_HIDING_FOLDER = ("stall_mount", "stall_mounts", "exceed_quota")
 _HOST_PATIENCE_S = 40.0
 #: A bucket gets the journal within this time.
 _MIRROR_S = 2.0
@@ -70,6 +71,7 @@ _TELL_S = 1.0
 _PAGE_S = 20.0
 #: A bug is tried this often: three times, once more on another node, and one level lower.
 _TRIES_OF_BUG = 5
+Span = tuple[float, float]
 
 
 def patience_s(job: Job, episodes: list[Episode]) -> float:
@@ -83,24 +85,29 @@ def patience_s(job: Job, episodes: list[Episode]) -> float:
 def is_harmed(job: Job, episodes: list[Episode]) -> bool:
     """Return whether the job has had a fault.
 
-    A node that is cut off from the control network while the job pauses looks exactly like a lost one.
-    So does a job's only node that has lost its folder, while the spare is long cut off from it.
+    A node that has lost both the control network and the job's folder looks exactly like a lost one, if it
+    is the only node or the job pauses just then. Without a shared folder, the one brings the other.
     """
     training = job.world.training
     steps_s = [t_s for t_s, _, _ in training.stepped]
     longest_s = max(_BLOCKED_S, 1.5 * training.script.step_s)
     pauses = [(a, b) for a, b in itertools.pairwise([0.0, *steps_s, time.monotonic()]) if b - a > longest_s]
-    cuts = [one for one in episodes if one.name == "cut_control"]
-    is_ambiguous = any(
-        cut.began_s < end_s and begin_s < cut.ended_s for cut in cuts for begin_s, end_s in pauses
-    )
-    stalls = [one for one in episodes if one.name == "stall_mount" and job.nodes == 1]
-    long_cuts = [cut for cut in cuts if cut.ended_s - cut.began_s > _BLOCKED_S]
-    is_ambiguous |= any(
-        cut.began_s < stall.ended_s and stall.began_s < cut.ended_s for cut in long_cuts for stall in stalls
-    )
-    has_timed_out = any("Timed out" in rank.output for rank in training.ranks)
+    cuts = [(one.began_s, one.ended_s) for one in episodes if one.name == "cut_control"]
+    outages = [(one.began_s, one.ended_s + _READ_S) for one in episodes if one.name in _HIDING_FOLDER]
+    unheard = _overlaps(cuts, outages) if job.keeper == FOLDER else cuts
+    is_ambiguous = bool(_overlaps(unheard, pauses))
+    if job.nodes == 1:
+        long_cuts = [(began_s, ended_s) for began_s, ended_s in cuts if ended_s - began_s > _BLOCKED_S]
+        stalls = [(one.began_s, one.ended_s) for one in episodes if one.name == "stall_mount"]
+        is_ambiguous |= bool(_overlaps(long_cuts, stalls))
+    # A script's own pause and a stalled folder may add up to more than its timeout, under torchrun too.
+    has_timed_out = any(rank.has_timed_out and not rank.was_held_up for rank in training.ranks)
     return is_ambiguous or has_timed_out or any(one.is_harmful for one in episodes)
+
+
+def _overlaps(first: list[Span], second: list[Span]) -> list[Span]:
+    both = ((max(a[0], b[0]), min(a[1], b[1])) for a, b in itertools.product(first, second))
+    return [(began_s, ended_s) for began_s, ended_s in both if began_s < ended_s]
 
 
 def healthy_job_is_left_alone(job: Job, episodes: list[Episode]) -> Iterator[str]:
@@ -160,8 +167,6 @@ def spares_are_used(job: Job, episodes: list[Episode]) -> Iterator[str]:
     requeued = [one for one in seated if one.launcher.status == EXIT_REQUEUE and one.name not in struck]
     if not requeued or training.has_finished or job.keeper != FOLDER or not training.stepped:
         return
-    if _has_let_runners_go(job, episodes):
-        return
     ended_s = min(machine.left_s for machine in requeued)
     recent = [one for one in episodes if one.began_s < ended_s and one.ended_s > training.stepped[-1][0] - 90]
     if any(one.name in (*_DISABLING, *_SILENCING, "suspend_job", "kill_controller") for one in recent):
@@ -172,15 +177,6 @@ def spares_are_used(job: Job, episodes: list[Episode]) -> Iterator[str]:
     knows_job = any(one.seated_s < training.stepped[-1][0] - _JOIN_S for one in sound)
     if knows_job and len(sound) >= job.nodes and sum(one.is_harmful for one in recent) <= 2:
         yield f"the job was given up although it had {', '.join(one.name for one in sound)}"
-
-
-def _has_let_runners_go(job: Job, episodes: list[Episode]) -> bool:
-    """While rank 0 works alone, finished runners that do not ask it have exited, and spares too."""
-    script = job.world.training.script
-    all_ask_rank_0 = job.nodes == 1 or script.world_size == 2
-    has_lost_node = any(one.name in _OF_NODES for one in episodes)
-    is_harmed = any(one.is_harmful for one in episodes)
-    return bool(script.export_s) and is_harmed and (has_lost_node or not all_ask_rank_0)
 
 
 def _has_given_host_up(job: Job, machine: Machine, episodes: list[Episode]) -> bool:
@@ -204,13 +200,11 @@ def _right_statuses(job: Job, episodes: list[Episode], ended_s: float) -> set[in
     lacks_node = any(one.name in _OF_NODES for one in episodes) or bool(recent & {"cut_control", "cut_agent"})
     is_preempted = any(one.name == PREEMPT for one in episodes)  # a job in a pause saves only after that
     allowed = {EXIT_REQUEUE} if lacks_node or is_preempted or recent & {*_DISABLING} else set()
-    if _has_let_runners_go(job, episodes):
-        allowed.add(EXIT_REQUEUE)
     saved_s = max((t_s for t_s, _ in training.writes if t_s < stepped_s - 10), default=0.0)
     if training.script.keeps_one_file and training.script.kind != SESSION:
         saved_s = 0.0  # a rewritten file is no progress
     failures = [rank for rank in training.ranks if rank.ended_s > saved_s and (rank.fate or rank.was_struck)]
-    has_timed_out = any("Timed out" in rank.output for rank in training.ranks if rank.ended_s > stepped_s)
+    has_timed_out = any(rank.has_timed_out for rank in training.ranks if rank.ended_s > stepped_s)
     # As under torchrun, a rank's failure ends a job that gridctl cannot recover, or that keeps failing.
     if ((failures or has_timed_out) and recent & {*_DISABLING}) or len(failures) > 2:
         allowed |= {1, 137, EXIT_REQUEUE}

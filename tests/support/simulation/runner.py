@@ -255,6 +255,8 @@ class _Child:
 
     def send_signal(self, number: int) -> list[tree.Process]:
         found = self.processes()
+        if number in (signal.SIGSTOP, signal.SIGCONT):
+            self.rank.training.suspended_s = CLOCK.now_s
         self.rank.process.send_signal(number)
         return found
 

@@ -77,6 +77,7 @@ class Training:
         self.stepped: list[tuple[float, int, int]] = []  #: time, attempt and step, of rank 0
         self.writes: list[tuple[float, int]] = []  #: time and attempt of each write to a checkpoint
         self.has_finished = False
+        self.suspended_s = 0.0  #: when a runner last stopped or continued its rank
 
     def living(self) -> list["Rank"]:
         return [rank for rank in self.ranks if rank.process.status is None]
@@ -98,7 +99,7 @@ class Rank:
     """One process of the script. Its attributes are what its runner can see of it."""
 
     def __init__(self, training: Training, machine: Machine, environ) -> None:
-        self._training = training
+        self.training = training
         self._script = training.script
         self.machine = machine
         self.rank = int(environ["RANK"])
@@ -118,6 +119,8 @@ class Rank:
         self.report = RankReport()
         self.fate = ""  #: "raise", "hang" or "deadlock": what a fault makes it do at its next step
         self.was_struck = False  #: by a fault's signal
+        self.has_timed_out = False
+        self.was_held_up = False  #: in its last collective, gridctl had suspended some rank
         self._busy_s = 0.0
         self._busy_since_s: float | None = None
         self._is_told_to_end = False
@@ -153,12 +156,12 @@ class Rank:
         if script.handles_sigterm:
             self.process.handlers[signal.SIGTERM] = self._on_sigterm
         if script.kind == SESSION:
-            self._session = Session(self, self._training)
+            self._session = Session(self, self.training)
             if not self._session.begin():
                 return EXIT_REQUEUE
         elif script.resumes:
             self.machine.mount.read()
-            self.step = self._training.saved_step
+            self.step = self.training.saved_step
         while self.step < script.steps:
             self._step()
             if self._is_told_to_end:
@@ -170,7 +173,7 @@ class Rank:
         if script.export_s:
             self.place = "export"
             self.compute(script.export_s)
-        self._training.has_finished |= not script.last_status
+        self.training.has_finished |= not script.last_status
         return script.last_status
 
     def _on_sigterm(self, *_) -> None:
@@ -191,7 +194,7 @@ class Rank:
         self.step += 1
         self.printed_bytes += 20
         if self.rank == 0:
-            self._training.stepped.append((time.monotonic(), self.attempt, self.step))
+            self.training.stepped.append((time.monotonic(), self.attempt, self.step))
         is_due = self.step % script.save_every == 0 or self.step == script.steps
         if self._session:
             self._session.end_step(saves=is_due)
@@ -222,6 +225,8 @@ class Rank:
         while not self._has_met():
             self.changed.clear()
             if until_s and time.monotonic() >= until_s:
+                self.has_timed_out = True
+                self.was_held_up = self.training.suspended_s > self.entered_s
                 raise Failed(_TIMED_OUT)
             self.changed.wait(until_s and until_s - time.monotonic())
         self.in_collective = False
@@ -248,17 +253,17 @@ class Rank:
             return False
         finally:
             self.writing = ""
-        self._training.writes.append((time.monotonic(), self.attempt))
+        self.training.writes.append((time.monotonic(), self.attempt))
         return True
 
     def _save(self) -> None:
-        path = self._training.folder / ("last.pt" if self._script.keeps_one_file else f"step-{self.step}.pt")
+        path = self.training.folder / ("last.pt" if self._script.keeps_one_file else f"step-{self.step}.pt")
         if self.write(str(path)):
             for older in sorted(path.parent.iterdir(), key=os.path.getmtime)[:-1]:
                 older.unlink()
             path.write_bytes(b"state")
             os.utime(path, (time.time(), time.time()))
-            self._training.saved_step = self.step
+            self.training.saved_step = self.step
 
 
 class Session:

@@ -23,6 +23,7 @@ _FIRST_CONTINUED = 2_000_000
 _FIRST_EXPORTING = 3_000_000
 #: A healthy pause stays this far below the job's timeout, or the half hour of a job without one.
 _PAUSE_SHARE_MAX = 0.55
+_EVALUATION = {80: (120.0, False)}
 
 
 @dataclass
@@ -220,6 +221,30 @@ def _cut_agent_in_pause(job: Job, faults: Faults) -> None:
     faults.begin("cut_agent", length_s=40, machine=follower).join()
 
 
+def _cut_in_pause(rank: int, fault: str = "cut_control", then: str = "") -> Callable[[Job, Faults], None]:
+    """Rank 0 evaluates for two minutes. The cut lasts longer, and `then` strikes the other node amid both."""
+
+    def strike(job: Job, faults: Faults) -> None:
+        ranks = sorted(job.world.training.living(), key=lambda one: one.rank)
+        while ranks[0].place != "evaluate":
+            time.sleep(0.2)
+        cut = faults.begin(fault, length_s=200, machine=ranks[rank].machine)
+        time.sleep(40)
+        if then:
+            faults.begin(then, machine=ranks[1 - rank].machine)
+        cut.join()
+
+    return strike
+
+
+def _kill_in_export(job: Job, faults: Faults) -> None:
+    """Only rank 0's neighbours ask it of their own accord."""
+    while not (last := [rank for rank in job.world.training.living() if rank.place == "export"]):
+        time.sleep(1.0)
+    time.sleep(40)
+    faults.begin("kill_rank", machine=last[0].machine).join()
+
+
 def _replace_all_between_saves(job: Job, faults: Faults) -> None:
     """In the end no runner is left that was there when the newest checkpoint was written."""
     while not (job.world.training.writes or job.start_number > 1):
@@ -360,6 +385,13 @@ KNOWN = {
     ),
     "killed-long-after-a-cut": Story(_script(SESSION), 2, 0, _kill_long_after_a_cut, 400),
     "agent-cut-in-pause": Story(_script(pauses={80: (70.0, False)}), 2, 1, _cut_agent_in_pause, 400),
+    "evaluator-cut-off": Story(_script(pauses=_EVALUATION), 2, 1, _cut_in_pause(0), 400),
+    "waiter-cut-off": Story(_script(SESSION, pauses=_EVALUATION), 2, 1, _cut_in_pause(1), 400),
+    "cut-off-without-torch": Story(_script(SOCKETS, pauses=_EVALUATION), 2, 1, _cut_in_pause(0), 400),
+    "killed-beside-cut-off-evaluator": Story(
+        _script(pauses={80: (65.0, False)}, save_every=81), 2, 1, _cut_in_pause(0, then="kill_rank"), 400
+    ),
+    "killed-in-export": Story(_script(world_size=6, steps=60, export_s=100.0), 3, 1, _kill_in_export, 400),
     "last-founder-lost": Story(_script(SESSION), 2, 0, _lose_last_founder_after_restart, 500),
     "full-while-resuming": Story(_script(SESSION), 2, 0, _fill_folder_while_resuming, 500),
     "restart-called-off": Story(_script(), 2, 1, _call_restart_off, 900),

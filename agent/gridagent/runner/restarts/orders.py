@@ -12,6 +12,7 @@ from gridagent.common.local.agent_link import LinkError
 from gridagent.inject.constants import SAVE_SIGNAL
 from gridagent.job.decide import decide
 from gridagent.job.decision import Verdict
+from gridagent.job.timeouts import FENCE_S, PAUSE_NEWS_DELAY_S
 from gridagent.job.view import JobView, State
 from gridagent.runner.options import Options
 from gridagent.runner.placement import place
@@ -169,7 +170,16 @@ class Orders:
         if order.silent:
             fenced_s = max(blocked_s, self._status.peers.fenced_at_s(order.silent))
             self._clock.sleep(max(0.0, fenced_s - self._clock.monotonic_s()))
+            self._outwait_pause()
         return rendezvous
+
+    def _outwait_pause(self) -> None:
+        """A rank on a silent node runs on for as long as the folder tells it that the job only pauses."""
+        progress = self._status.progress
+        while (
+            left_s := FENCE_S + PAUSE_NEWS_DELAY_S - progress.since_pause_s(self._clock.monotonic_s())
+        ) > 0:
+            self._clock.sleep(left_s + _POLL_S)
 
     def _begin_stop(self, order: Stop) -> None:
         now = self._status.now

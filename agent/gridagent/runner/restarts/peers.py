@@ -23,6 +23,8 @@ _ROUND_S = 1.0
 _TIMEOUT_S = 2.0
 #: The runners of one node cannot be cut off from each other, so one that has a rank asks less often.
 _ONE_NODE_ROUND_S = 2.0
+#: All runners that have finished ask the last ones that have not. Those get no more questions than this.
+_QUESTIONS_PER_S = 100
 _LINE_BYTES_MAX = 4096
 _ASKERS_MAX = 1024
 _THREADS = 8
@@ -98,6 +100,7 @@ class Peers:
         self._network = network
         self._clock = clock
         self._own_report = own_report
+        self.world_size = 0  #: of its job
         self._node = ""
         self._asked_s: dict[str, float] = {}  #: node -> when this runner last vouched for it
 
@@ -145,10 +148,15 @@ class Peers:
     def _keep_asking(self) -> None:
         with contextlib.suppress(RuntimeError):  # Python is exiting
             while True:
-                contacts = self.contacts
-                self._network.for_each(self._ask, contacts)
-                is_calm = contacts and self.is_on_only_node and self._own_report().state == State.RUNNING
-                self._clock.sleep(_ONE_NODE_ROUND_S if is_calm else _ROUND_S)
+                self._network.for_each(self._ask, self.contacts)
+                self._clock.sleep(self._round_s())
+
+    def _round_s(self) -> float:
+        state = self._own_report().state
+        if state == State.FINISHED:
+            return max(_ROUND_S, self.world_size / _QUESTIONS_PER_S)
+        is_calm = self.contacts and self.is_on_only_node and state == State.RUNNING
+        return _ONE_NODE_ROUND_S if is_calm else _ROUND_S
 
     def _ask(self, contact: PeerContact) -> None:
         sent_s = self._clock.monotonic_s()

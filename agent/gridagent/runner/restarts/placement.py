@@ -205,7 +205,7 @@ class WithRestarts:
 
     def _own_runner(self) -> OwnRunner:
         status, now = self._status, self._status.now
-        folder = self._parts.state_pipe.folder_news()
+        folder = status.exchange_folder_news()
         return OwnRunner(
             report=status.for_peers(),
             hold_s=self._ports.hold_s,

@@ -16,6 +16,7 @@ class ProgressTracker:
     def __init__(self) -> None:
         self.together_unix_s = 0.0  #: when the rank last got on; 0: it has never run
         self._together_s = float("-inf")
+        self._paused_s = float("-inf")
         self._observed_s = float("inf")
         self._mark: object = None
 
@@ -25,6 +26,7 @@ class ProgressTracker:
         """Take the rank's counts. Its output counts only if neither collectives nor steps are known."""
         if (gap_s := now_s - self._observed_s) > _GAP_S_MAX:
             self._together_s += gap_s
+            self._paused_s += gap_s
         self._observed_s = now_s
         mark = (collectives, step) if collectives > 0 or step else output_bytes
         if mark != self._mark:
@@ -46,3 +48,10 @@ class ProgressTracker:
     def apart_s(self, now_s: float) -> float:
         """Return for how long the rank has not got on."""
         return now_s - self._together_s
+
+    def note_pause(self, paused_s: float) -> None:
+        """Take the last moment at which the job was known to pause by itself."""
+        self._paused_s = max(self._paused_s, paused_s)
+
+    def since_pause_s(self, now_s: float) -> float:
+        return now_s - self._paused_s

@@ -16,6 +16,7 @@ from gridagent.wire.runner import (
     HAS_ROSTER,
     HAS_STARTED,
     HAS_VERDICT,
+    PAUSES,
     SAVES,
     STATE_PIPE,
     SUSPENDED,
@@ -40,6 +41,7 @@ class StatePipe:
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
         self._news: FolderNews | None = None
+        self._pauses_of = 0
         if descriptor >= 0:
             os.set_inheritable(descriptor, False)
             os.set_blocking(descriptor, False)
@@ -57,6 +59,12 @@ class StatePipe:
 
     def tell_suspended(self, is_suspended: bool) -> None:
         self._write(SUSPENDED if is_suspended else CONTINUED)
+
+    def tell_pause(self, world_size: int) -> None:
+        """Report that the rank of a job with so many may be pausing; with 0, that it is not."""
+        if world_size != self._pauses_of:
+            self._pauses_of = world_size
+            self._write(f"{PAUSES} {world_size}")
 
     def tell_saving(self) -> None:
         self._write(SAVES)

@@ -10,6 +10,7 @@ from gridagent import wire
 from gridagent.common.local.environment import seat_from_environment
 from gridagent.job.evidence import blocked_after_s
 from gridagent.job.status import shell_status
+from gridagent.job.timeouts import FENCE_S, PAUSE_S, SILENCE_S
 from gridagent.job.view import State
 from gridagent.runner.options import Options, read_sizes
 from gridagent.runner.ports import Ports
@@ -26,6 +27,7 @@ from gridagent.wire.runner import (
     SHUTDOWN_TIMEOUT,
     USES_ALL_RESTARTS,
     End,
+    FolderNews,
     Origin,
     PeerReport,
     RunnerStatus,
@@ -66,6 +68,7 @@ class OwnStatus:
         self._published_s = 0.0
         self.link = parts.connect(self._hello)
         self.peers = Peers(parts.network, ports.clock, self.for_peers)
+        self.peers.world_size = first.world_size
         self.change(port=self.peers.start())
 
     @property
@@ -87,9 +90,10 @@ class OwnStatus:
 
     @property
     def blocked_in_s(self) -> float:
-        """In how many seconds the rank counts as blocked, unless it gets on with the others."""
-        rhythm_s = self._parts.monitor.activity.rhythm_s
-        return blocked_after_s(rhythm_s) - self.progress.apart_s(self._clock.monotonic_s())
+        """In how many seconds the rank counts as blocked, unless it gets on or its job pauses."""
+        now_s = self._clock.monotonic_s()
+        left_s = blocked_after_s(self._parts.monitor.activity.rhythm_s) - self.progress.apart_s(now_s)
+        return max(left_s, FENCE_S - self.progress.since_pause_s(now_s))
 
     @property
     def who(self) -> str:
@@ -115,6 +119,18 @@ class OwnStatus:
         if (is_suspended := self._ports.worker.is_suspended) != self.now.suspended:
             self.change(suspended=is_suspended)
             self._parts.state_pipe.tell_suspended(is_suspended)
+
+    def exchange_folder_news(self) -> FolderNews | None:
+        """Tell the launcher whether the rank may be pausing, and return what it has read in the folder."""
+        activity = self._parts.monitor.activity
+        apart_s = self.progress.apart_s(self._clock.monotonic_s())
+        is_free = self.holds_rank and not (activity.in_collective or activity.stopped_unix_s)
+        is_stalled = self._ports.worker.child is not None and self._ports.worker.child.report.stalled
+        may_pause = is_free and not is_stalled and PAUSE_S < apart_s < (self.now.hang_s or SILENCE_S)
+        self._parts.state_pipe.tell_pause(self.now.world_size if may_pause else 0)
+        if (news := self._parts.state_pipe.folder_news()) and news.paused_s:
+            self.progress.note_pause(news.paused_s)
+        return news
 
     def for_peers(self) -> PeerReport:
         """Return what the runner tells its peers. Any thread may ask."""
@@ -150,7 +166,10 @@ class OwnStatus:
 
     def _hello(self) -> wire.Hello:
         activity = self._parts.monitor.activity_of(self._ports.worker.child)
-        activity = replace(activity, together_unix_s=self.progress.together_unix_s)
+        paused_unix_s = self._clock.unix_s() - self.progress.since_pause_s(self._clock.monotonic_s())
+        activity = replace(
+            activity, together_unix_s=self.progress.together_unix_s, paused_unix_s=max(0.0, paused_unix_s)
+        )
         status = self._published or replace(self.now, parking=self._ports.worker.is_spare)
         about = self._parts.runner_id, self._ports.process.pid, status.job, status.rank, status.world_size
         roots = self._parts.command.roots
