@@ -8,7 +8,6 @@ import contextlib
 import io
 import os
 import tarfile
-import tempfile
 import time
 from collections.abc import Iterator
 from fnmatch import fnmatch
@@ -19,7 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 import gridctl
-from gridagent.common.host.fsync import sync_folder
+from gridagent.common.host.fsync import atomic_write
 from gridagent.wire import DEFAULT_TENANT
 from gridctl.backup import keyring_keys, status
 from gridctl.backup.contents import MANIFEST, Manifest, read_manifest, unpack
@@ -69,25 +68,19 @@ def create(home: Home, target: Path, passphrase: str, who: str, *, history: bool
         keys = status.key_ids(home)  # first: a key that appears meanwhile then counts as lacking
         trust = {path: path.read_bytes() for path in _files(home.trust, _NOT_TRUST)}
     manifest = _manifest(home, keys, passphrase, who)
-    descriptor, draft = tempfile.mkstemp(".part", f".{target.name}.", target.parent)
     try:
-        with open(descriptor, "wb") as file:
+        with atomic_write(target) as file:
             with writing(file, passphrase) as archive:
                 _add(archive, MANIFEST, io.BytesIO(msgspec.json.encode(manifest)))
                 for path, content in trust.items():
                     _add(archive, f"config/{path.relative_to(home.config)}", io.BytesIO(content))
                 _add_home(archive, home, history=history)
             file.flush()
-            os.fsync(descriptor)
-        summary = replace(unpack(Path(draft), passphrase, home, only=()).summary, path=str(target))
-        os.rename(draft, target)
+            summary = replace(unpack(Path(file.name), passphrase, home, only=()).summary, path=str(target))
     except OSError as error:
         raise BackupError(
             f"no backup was written: {error.filename or target}: {error.strerror or error}"
         ) from error
-    finally:
-        Path(draft).unlink(missing_ok=True)
-    sync_folder(target.parent)
     status.remember(home, summary)
     return summary
 

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from gridagent.common.host.fsync import write_file
 from gridctl.client import launched
 from gridctl.common import contexts
 from gridctl.home import Home
@@ -70,7 +71,8 @@ def _cached_names(home: Home, view: str, field: str) -> list[str]:
             if age_s > STALE_S:
                 return []
         else:
-            _write_cache(cache, [name for item in items if _is_shell_safe(name := str(item[field]))])
+            names = [name for item in items if _is_shell_safe(name := str(item[field]))]
+            write_file(cache, json.dumps(names).encode(), None, durable=False)
     found: list[str] = json.loads(cache.read_text(encoding="utf-8"))
     return found
 
@@ -85,12 +87,6 @@ def _age_s(path: Path) -> float:
         return max(0.0, time.time() - path.stat().st_mtime)
     except OSError:
         return float("inf")
-
-
-def _write_cache(path: Path, names: list[str]) -> None:
-    temporary = path.with_suffix(f".{os.getpid()}")
-    temporary.write_text(json.dumps(names), encoding="utf-8")
-    temporary.replace(path)
 
 
 def _ask(home: Home, target: str) -> bytes:

@@ -8,14 +8,13 @@ import base64
 import contextlib
 import json
 import logging
-import os
-import secrets
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
+from gridagent.common.host.fsync import atomic_write
 from gridctl.errors import ConfigError, GridctlError, NoResponse, Refused, UsageError
 
 END = b'["end", null]\n'
@@ -53,7 +52,7 @@ def values(
 
     Raises the answer's error, `NoResponse` if it stops before its end, or `OSError` for `out`.
     """
-    with _whole_file(out) if out else contextlib.nullcontext() as write:
+    with atomic_write(out, durable=False) if out else contextlib.nullcontext() as file:
         for line in filter(None, lines):
             try:
                 what, content = json.loads(line)
@@ -66,8 +65,8 @@ def values(
                 yield value
             elif what == "warning":
                 warn(content)
-            elif what == "file" and write:
-                write(base64.b64decode(content))
+            elif what == "file" and file:
+                file.write(base64.b64decode(content))
             elif what == "error":
                 raise _error(content)
             elif what == "end":
@@ -81,18 +80,3 @@ def _error(content: dict[str, Any]) -> GridctlError:
     for note in content["notes"]:
         error.add_note(note)
     return error
-
-
-@contextlib.contextmanager
-def _whole_file(out: Path) -> Iterator[Callable[[bytes], object]]:
-    part = out.with_name(f".gridctl-{secrets.token_hex(4)}.part")
-    try:
-        with os.fdopen(os.open(part, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-            yield file.write
-        part.replace(out)
-    except OSError as error:
-        error.filename = str(out)
-        raise
-    finally:
-        with contextlib.suppress(OSError):
-            part.unlink()

@@ -1,13 +1,13 @@
 """Connect to a home's controller, or start it as a detached process with its own log."""
 
 import contextlib
-import fcntl
 import os
 import sys
 import threading
 import time
 from typing import TYPE_CHECKING
 
+from gridagent.common.locks import open_lock
 from gridctl.client import routes
 from gridctl.client.api import Client, controller_pid, is_listening
 from gridctl.client.transport import SOCKET
@@ -239,17 +239,15 @@ def take_lock(home: Home, timeout_s: float = 0.0) -> int:
 
     Raises `GridctlError` if another controller still holds it after `timeout_s`.
     """
-    fd = os.open(home.lock, os.O_RDWR | os.O_CREAT, 0o600)
     until_s = time.monotonic() + timeout_s
     while True:
         try:
-            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fd = open_lock(home.lock)
             break
         except BlockingIOError:
             if time.monotonic() < until_s:
                 time.sleep(POLL_S)
                 continue
-            os.close(fd)
             pid = controller_pid(home)
             stop = f". To stop process {pid}: `gridctl controller stop`" if pid.isdigit() else ""
             raise GridctlError(

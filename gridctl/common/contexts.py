@@ -6,13 +6,12 @@ contexts/.current            the name that `gridctl context use` chose
 """
 
 import json
-import os
 import re
-import threading
 from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from gridagent.common.host.fsync import write_file
 from gridctl.errors import ConfigError, UsageError
 
 #: Names the controller of this machine's home.
@@ -97,6 +96,4 @@ def check_url(text: str) -> str:
 
 
 def _replace(path: Path, text: str) -> None:
-    part = path.with_name(f"{path.name}.{os.getpid()}.{threading.get_ident()}")
-    part.write_text(text + "\n", encoding="utf-8")
-    part.replace(path)
+    write_file(path, f"{text}\n".encode(), None, durable=False)

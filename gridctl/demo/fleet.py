@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from gridagent.common.host.fsync import write_file
 from gridctl.client.api import Client, is_listening
 from gridctl.demo.errors import DemoError
 from gridctl.errors import ConfigError
@@ -224,9 +225,7 @@ class DemoFleet:
 
     def stop_job(self, job: str, step: int, timeout_s: float = 150.0) -> None:
         """Make every rank of the job stop before `step`, and wait for that. `timeout_s` is for each step."""
-        file = self.root / job / "stop"
-        file.with_suffix(".new").write_text(str(step))
-        file.with_suffix(".new").rename(file)
+        write_file(self.root / job / "stop", str(step).encode(), None, durable=False)
         done = [self.root / job / f"digests-{rank}.json" for rank in range(self.world_size)]
         reached = -1
 

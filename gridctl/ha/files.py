@@ -4,7 +4,6 @@ A change in any home reaches all. If two homes change one file at once, logs are
 the first change to reach the database wins, and the second is kept as NAME.conflict.
 """
 
-import fcntl
 import hashlib
 import os
 from collections.abc import Iterator
@@ -14,6 +13,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from gridagent.common.locks import hold_lock
 from gridctl.config.ha_settings import ha_folder
 from gridctl.home import Home
 from gridctl.trust import write_file
@@ -61,8 +61,7 @@ class SharedFiles:
 
     def sync(self, cluster: "Cluster") -> list[str]:
         """Pull and push changes; return the files whose local change lost. Raises `NoDatabase`, `OSError`."""
-        with (self._home.trust / "lock").open("w") as lock:  # the CA's, so that its files fit each other
-            fcntl.flock(lock, fcntl.LOCK_EX)
+        with hold_lock(self._home.trust / "lock", wait=True):  # the CA's, so that its files fit each other
             synced, lost = self._load(), []
             while True:
                 if (version := cluster.state().files_version) < synced.version:

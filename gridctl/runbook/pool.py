@@ -4,11 +4,13 @@ The pool only refills *slots*: places in which it has seen a rank or a spare tha
 A spare's slot lasts. A rank's slot ends with its job, whose user may want the GPUs for the next one.
 """
 
+import math
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
+from gridagent.common.backoff import backoff_s
 from gridagent.common.plural import plural
 from gridagent.wire import NodeStatus, Owner, RankStatus, SpareStatus
 from gridctl.model.fleet import ACTIVE_STATES, Job, Node
@@ -174,7 +176,7 @@ def why_vacant(
             return f"it is unknown who uses GPU {gpu}"
         if count or any(gpu in occupant.gpus for occupant in occupants):
             return f"GPU {gpu} is in use"
-    if slot.tries and now_unix_s < slot.tried_unix_s + _BACK_OFF_S * 2 ** (slot.tries - 1):
+    if slot.tries and now_unix_s < slot.tried_unix_s + backoff_s(slot.tries, _BACK_OFF_S, math.inf):
         return f"backing off after {plural(slot.tries, 'attempt')}"
     return ""
 

@@ -11,7 +11,7 @@ from typing import Literal
 
 import msgspec
 
-from gridagent.common.locks import lock_if_supported
+from gridagent.common.locks import lock_descriptor
 from gridctl.trust.errors import TrustError
 
 FILE = "acts.jsonl"
@@ -49,7 +49,7 @@ def note(trust_dir: Path, action: TrustAction) -> None:
     try:
         fd = os.open(trust_dir / FILE, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o600)
         try:
-            lock_if_supported(fd, wait=True)
+            lock_descriptor(fd, wait=True, if_supported=True)
             size = os.fstat(fd).st_size
             if size and os.pread(fd, 1, size - 1) != b"\n":
                 line = b"\n" + line  # end a partial line left by a full disk

@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from gridagent.common import identity
-from gridagent.common.locks import lock_if_supported
+from gridagent.common.locks import hold_lock
 from gridctl.trust import certificates
 from gridctl.trust.action_log import read_acts
 
@@ -21,8 +21,7 @@ from gridctl.trust.action_log import read_acts
 @contextmanager
 def locked(trust: Path) -> Iterator[None]:
     """Hold the lock under which the authority changes its files."""
-    with (trust / "lock").open("w") as lock:
-        lock_if_supported(lock.fileno(), wait=True)
+    with hold_lock(trust / "lock", wait=True, if_supported=True):
         yield
 
 

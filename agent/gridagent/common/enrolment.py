@@ -6,7 +6,6 @@ SHA-256 of the fleet's root certificate, so the node authenticates the controlle
 
 import base64
 import binascii
-import fcntl
 import hmac
 import http.client
 import json
@@ -30,6 +29,7 @@ from cryptography.x509.oid import NameOID
 from gridagent.common import identity
 from gridagent.common.host.fsync import sync_folder
 from gridagent.common.identity import IdentityError, Peer, write_file
+from gridagent.common.locks import open_lock
 
 T = TypeVar("T")
 
@@ -314,9 +314,11 @@ def request_json(
 @contextmanager
 def join_lock(path: Path) -> Iterator[None]:
     """Keep a second join out of the home. Raises `IdentityError`."""
-    with path.open("w") as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise IdentityError(f"another `gridagent join` holds {path}") from None
+    try:
+        descriptor = open_lock(path)
+    except BlockingIOError:
+        raise IdentityError(f"another `gridagent join` holds {path}") from None
+    try:
         yield
+    finally:
+        os.close(descriptor)

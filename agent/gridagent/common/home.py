@@ -1,7 +1,6 @@
 """The agent's home: one folder with configuration, certificates, spool and operation journal."""
 
 import contextlib
-import fcntl
 import os
 from pathlib import Path
 from typing import Annotated
@@ -9,6 +8,7 @@ from typing import Annotated
 import msgspec
 
 from gridagent.common import toml_file
+from gridagent.common.locks import open_lock
 from gridagent.common.network.paths import spelled, why_unusable
 from gridagent.common.notice import print_notice
 from gridagent.common.toml_hints import usable
@@ -149,15 +149,13 @@ class Home:
         try:
             for folder in (self.root, self.spool, self.ops, self.launch, self.handovers):
                 folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-            self._lock_fd = os.open(self.root / "agent.lock", os.O_RDWR | os.O_CREAT, 0o600)
-        except OSError as error:
-            raise ConfigError(f"cannot use the home {self.root}: {error}") from error
-        try:
-            fcntl.flock(self._lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            self._lock_fd = open_lock(self.root / "agent.lock")
         except BlockingIOError:
             raise ConfigError(
                 f"another agent is running in {self.root}; stop it first, or give this one its own --home"
             ) from None
+        except OSError as error:
+            raise ConfigError(f"cannot use the home {self.root}: {error}") from error
         path = self.socket.absolute()  # sessions get the absolute path: their working directory differs
         if len(os.fsencode(path)) > SOCKET_PATH_BYTES_MAX:
             raise ConfigError(f"{path} is too long for a Unix socket; use a shorter --home")

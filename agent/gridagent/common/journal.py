@@ -27,7 +27,7 @@ from typing import Any, Protocol
 import msgspec
 
 from gridagent.common.host.fsync import make_folder, sync_folder
-from gridagent.common.locks import lock_if_supported
+from gridagent.common.locks import open_lock
 from gridagent.common.repeats import decode_shared
 from gridagent.errors import GridagentError
 
@@ -531,12 +531,11 @@ def _segments_from(segments: list[Path], seq: int) -> list[Path]:
 
 def _lock(directory: Path) -> int:
     """Take the writer's lock. The kernel releases it however the process ends."""
-    fd = os.open(directory / "writer.lock", os.O_RDWR | os.O_CREAT, 0o600)
+    path = directory / "writer.lock"
     try:
-        lock_if_supported(fd, wait=False)
+        fd = open_lock(path, if_supported=True)
     except BlockingIOError:
-        holder = os.pread(fd, 32, 0).decode(errors="replace").strip()
-        os.close(fd)
+        holder = path.read_text(errors="replace")[:32].strip()
         raise JournalLocked(
             f"the journal {directory} is being written by process {holder or 'unknown'};"
             " only one writer is allowed: stop that process, or use another folder"

@@ -1,12 +1,12 @@
 """`gridctl incident report|compare|record`. They read the journal's files and need no controller."""
 
 import enum
-import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from gridagent.common.host.fsync import write_file
 from gridagent.common.plural import plural
 from gridctl.cli import complete
 from gridctl.cli.context import Console
@@ -127,17 +127,7 @@ def _reports(home: Home, *incidents: str) -> "list[IncidentReport]":
 
 def _write(path: Path, text: str) -> None:
     """Write a file atomically with mode 0600: it quotes node logs, which only the owner should share."""
-    temporary = path.with_name(f".{path.name}.{os.getpid()}")
-    try:
-        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-        with os.fdopen(descriptor, "w", encoding="utf-8", newline="\n") as file:
-            file.write(text)
-        temporary.replace(path)
-    except OSError as error:
-        error.filename = str(path)
-        raise
-    finally:
-        temporary.unlink(missing_ok=True)
+    write_file(path, text.encode(), 0o600, durable=False)
 
 
 VERBS = (report, compare, record)

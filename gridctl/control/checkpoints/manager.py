@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import math
 import re
 import time
 from collections import defaultdict
@@ -10,6 +11,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from gridagent.common.backoff import backoff_s
 from gridagent.common.plural import plural
 from gridagent.wire import CHECKPOINT_TIERS, Item, StreamRecord
 from gridagent.wire.rehearsal import is_rehearsal
@@ -243,7 +245,7 @@ class CheckpointManager:
             audit = Audit(what="checkpoint-restore", state="failed", id=checkpoint, who=POLICY, text=why)
             self._fleet.state.write(replace(audit, rest={"session": session, "failure": why}))
             return
-        if begun_unix_s and 0 <= time.time() - begun_unix_s[-1] < 2.0 ** len(begun_unix_s):
+        if begun_unix_s and 0 <= time.time() - begun_unix_s[-1] < backoff_s(len(begun_unix_s), 2.0, math.inf):
             self._last_progress.pop(job, None)
             return
         gate = Gate(who=POLICY, reason="auto", yes=True)

@@ -15,6 +15,7 @@ from typing import Any, Literal
 import msgspec
 from msgspec.structs import replace
 
+from gridagent.common.backoff import backoff_s
 from gridctl.common.skipping import skip_if_refused
 from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.known import KnownFleet
@@ -297,7 +298,7 @@ class Notifier:
         retry = self.retries.setdefault(notice.key, Retry(now_unix_s))
         first = retry.count == 0
         retry.count += 1
-        wait_s = max(error.retry_after_s, min(RETRY_MAX_S, RETRY_S * 2.0 ** min(retry.count - 1, 20)))
+        wait_s = max(error.retry_after_s, backoff_s(retry.count, RETRY_S, RETRY_MAX_S))
         retry.next_unix_s, retry.text = now_unix_s + wait_s, str(error)
         if now_unix_s + wait_s - retry.since_unix_s > GIVE_UP_S:
             del self.retries[notice.key]

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from gridagent.common.backoff import backoff_s
 from gridagent.wire.proof import IDENTICAL
 from gridagent.wire.rehearsal import is_rehearsal
 from gridctl.common.skipping import skip_if_refused
@@ -159,7 +160,7 @@ class Prover:
         except (GridctlError, AgentError) as error:
             watch.obstacle = str(error)
             watch.tries += 1
-            watch.next_s = time.monotonic() + min(RETRY_S * 2 ** min(watch.tries - 1, 16), RETRY_MAX_S)
+            watch.next_s = time.monotonic() + backoff_s(watch.tries, RETRY_S, RETRY_MAX_S)
             return
         watch.obstacle, watch.tries = "", 0
         watch.spike = None if spike and reason == spike[1] else watch.spike

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
+from gridagent.common.backoff import backoff_s
 from gridagent.wire import LaunchSpec, SessionReport
 from gridagent.wire.rehearsal import is_rehearsal
 from gridctl.common.tasks import cancel_all
@@ -236,7 +237,7 @@ class Protector:
                     await self._run(job, what, request, effort)
             except (GridctlError, AgentError) as error:
                 effort.obstacle, effort.tries = str(error), effort.tries + 1
-                effort.next_s = time.monotonic() + min(RETRY_S * 2 ** min(effort.tries - 1, 16), RETRY_MAX_S)
+                effort.next_s = time.monotonic() + backoff_s(effort.tries, RETRY_S, RETRY_MAX_S)
                 if effort.tries > 1:  # the first may well have met a recovery
                     self._note(job, f"{what} of {job.name} are not set yet: {error}", what)
             else:

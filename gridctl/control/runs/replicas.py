@@ -8,6 +8,7 @@ import secrets
 import time
 from collections.abc import Iterator
 
+from gridagent.common.backoff import backoff_s
 from gridagent.common.plural import plural
 from gridagent.wire.quorum import QUORUM_STEPS
 from gridctl.assess.handover_limits import HOUR_S
@@ -124,8 +125,9 @@ class ReplicaKeeper:
             key, text = [LEFT_OUT, incident.id, error.code], f"not replaced yet: {error.text}"
             state.write_once(Note(incident=incident.id, code=error.code, text=text, key=key))
         finally:
-            backoff_s = RETRY_S * 2 ** min(len(incident.plans) - len(incident.runs), 6)
-            self._retry_s[incident.id] = time.monotonic() + max(wait_s, backoff_s)
+            unused_plans = len(incident.plans) - len(incident.runs)
+            pause_s = backoff_s(1 + unused_plans, RETRY_S, 64 * RETRY_S)
+            self._retry_s[incident.id] = time.monotonic() + max(wait_s, pause_s)
 
     def _restraints(self, incident: Incident, absence: Absence, for_s: float) -> Iterator[tuple[str, str]]:
         """Yield (code, text) for what leaves the replica to a person."""

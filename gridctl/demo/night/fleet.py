@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from gridagent.common.host.fsync import write_file
 from gridctl.client.api import Client, is_listening
 from gridctl.demo.errors import DemoError
 from gridctl.demo.fleet import POLL_S, READY_S, START_S, DemoFleet, read_log
@@ -173,8 +174,7 @@ class NightFleet(DemoFleet):
     def finish(self, job: str = JOB) -> int:
         """End the job normally, and return its number of steps."""
         stop = max(self.last_step(job, rank) for rank in range(self.world_size)) + 10
-        (self.root / job / "stop.new").write_text(str(stop))
-        (self.root / job / "stop.new").rename(self.root / job / "stop")
+        write_file(self.root / job / "stop", str(stop).encode(), None, durable=False)
         done = [self.root / job / f"digests-{rank}.json" for rank in range(self.world_size)]
         self.until(lambda: all(path.exists() for path in done), "the job to finish")
         self.until(lambda: None not in self.exit_statuses(job), "its launchers to exit")

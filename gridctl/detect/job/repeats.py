@@ -5,6 +5,7 @@ from itertools import pairwise
 
 from msgspec.structs import replace
 
+from gridagent.common.backoff import backoff_s
 from gridctl.model.recovery.ladder import Fault
 
 #: After this long with progress, an error is taken for a passing one, and tried again.
@@ -115,7 +116,7 @@ def pause_s(fault: Fault, earlier: Sequence[Fault]) -> float:
     failures = len(in_a_row(fault, earlier))
     if failures < 2 or fault.kind in ("lost", "stopped", "interrupted", "hang"):
         return 0.0
-    return min(_PAUSE_S_MAX, _PAUSE_S_MIN * 2.0 ** min(failures - 2, 10))
+    return backoff_s(failures - 1, _PAUSE_S_MIN, _PAUSE_S_MAX)
 
 
 def failing_since_unix_s(fault: Fault, earlier: Sequence[Fault]) -> float | None:

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
-from gridagent.common.locks import lock_if_supported
+from gridagent.common.locks import open_lock
 from gridctl.errors import GridctlError
 from gridctl.history.storage.catalog import NAME, Catalog, CatalogError, File, parse, serialise
 
@@ -158,16 +158,15 @@ class LocalStore:
         try:
             staging.mkdir(mode=0o700, parents=True, exist_ok=True)
             check_free_space(self.root)
-            lock = os.open(self.root / "writer.lock", os.O_RDWR | os.O_CREAT, 0o600)
+            lock = open_lock(self.root / "writer.lock", if_supported=True)
+        except BlockingIOError:
+            raise StoreError(f"another process is compacting {self.root}: wait for it to finish") from None
         except OSError as error:
             raise _unwritable(self.root, error) from error
         try:
-            lock_if_supported(lock, wait=False)
             shutil.rmtree(staging)  # what a killed writer left behind
             staging.mkdir(mode=0o700)
             yield staging
-        except BlockingIOError:
-            raise StoreError(f"another process is compacting {self.root}: wait for it to finish") from None
         finally:
             os.close(lock)
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from gridagent.common.backoff import backoff_s
 from gridctl.errors import GridctlError
 from gridctl.ports.kubernetes.client import PAGE, Kube, failure
 from gridctl.ports.kubernetes.errors import KubeRefused
@@ -43,7 +44,7 @@ class Watch:
     ) -> None:
         self._kube, self._resource, self._namespace, self._decode = kube, resource, namespace, decode
         self._objects, self._problems, self._id = objects, problems, (resource, namespace)
-        self._retry_s = _RETRY_MIN_S
+        self._failures = 0
         self.tried = asyncio.Event()  #: it has come up or failed once
         self.error: Exception | None = None  #: why it is down
         problems[self._id] = "Kubernetes has not answered yet"
@@ -58,8 +59,9 @@ class Watch:
                     version = await self._follow(version)
             except Exception as error:
                 self._failed(error)
-            await asyncio.sleep(self._retry_s * random.uniform(0.5, 1))
-            self._retry_s = min(2 * self._retry_s, _RETRY_MAX_S)
+            self._failures += 1
+            pause_s = backoff_s(self._failures, _RETRY_MIN_S, _RETRY_MAX_S)
+            await asyncio.sleep(pause_s * random.uniform(0.5, 1))
 
     def _failed(self, error: Exception) -> None:
         expected = isinstance(error, GridctlError)
@@ -106,7 +108,7 @@ class Watch:
             self.tried.set()
             async for line in _lines(response.aiter_bytes()):
                 version = self._apply(msgspec.json.decode(line, type=_Event))
-        self._retry_s = _RETRY_MIN_S
+        self._failures = 0
         await asyncio.sleep(began + _RETRY_MIN_S - time.monotonic())  # a server may end each one at once
         return version
 

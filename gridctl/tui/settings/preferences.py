@@ -1,7 +1,6 @@
 """The console's user and their preferences, with each list's sort order and columns, kept across restarts."""
 
 import contextlib
-import os
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -9,6 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
+from gridagent.common.host.fsync import write_file
 from gridctl.errors import UsageError
 from gridctl.home import Home
 from gridctl.model.policy import Policy
@@ -52,9 +52,7 @@ class SavedLayouts:
             return
         with contextlib.suppress(OSError):
             self._file.parent.mkdir(parents=True, exist_ok=True)
-            new = self._file.with_name(f"{self._file.name}.{os.getpid()}.new")
-            new.write_bytes(msgspec.json.encode(self.layouts))
-            new.replace(self._file)
+            write_file(self._file, msgspec.json.encode(self.layouts), None, durable=False)
 
 
 def _no_replay(what: str) -> Player:

@@ -18,6 +18,7 @@ from io import FileIO
 from typing import Any
 
 from gridagent import wire
+from gridagent.common.backoff import backoff_s
 from gridagent.common.local import command_progress, framing
 from gridagent.common.log_level import trace_log
 from gridagent.errors import GridagentError
@@ -138,7 +139,7 @@ class Link:
     # ------------------------------------------------------------------------------------- the thread
 
     def _run(self) -> None:
-        wait_s = 0.05
+        failures = 0
         while not self.is_closed:
             sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
             LIVENESS_SOCKETS.add(sock)
@@ -148,7 +149,7 @@ class Link:
                 with self._send_lock:  # a change during the hello is sent after it, not lost
                     sock.sendall(framing.frame(self._hello()))
                     self._sock = sock
-                wait_s = 0.05
+                failures = 0
                 self._serve(sock)
             except OSError:
                 pass  # no agent is listening
@@ -156,8 +157,8 @@ class Link:
                 _log.exception("error on the connection to the agent; reconnecting")
             finally:
                 sock.close()
-            time.sleep(wait_s)
-            wait_s = min(wait_s * 2, 1.0)
+            failures += 1
+            time.sleep(backoff_s(failures, first_s=0.05, max_s=1.0))
 
     def _serve(self, sock: socket.socket) -> None:
         self.connected.set()

@@ -1,7 +1,6 @@
 """Gather and archive the items, most volatile first, each with a time and size limit."""
 
 import contextlib
-import fcntl
 import gzip
 import hashlib
 import io
@@ -18,6 +17,7 @@ from pathlib import Path
 
 import msgspec
 
+from gridagent.common.locks import hold_lock
 from gridagent.common.log_level import trace_log
 from gridagent.common.redact import redacted, redacted_argv, redacted_text
 from gridagent.node.evidence import CollectionResult, Order, RankProcess, files, tools
@@ -58,18 +58,14 @@ def collect(order: Order) -> CollectionResult:
     part = folder / f"{order.id}.part"
     try:
         folder.mkdir(mode=0o700, exist_ok=True)
-        with (folder / "lock").open("w") as lock:
-            try:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                return CollectionResult(
-                    error="another collection is running on this node; wait for it to finish"
-                )
+        with hold_lock(folder / "lock"):
             _remove_leftovers(folder)
             with tempfile.TemporaryDirectory(prefix="work-", dir=folder, ignore_cleanup_errors=True) as work:
                 outcome = _pack(order, part, work)
             _prune_archives(folder, keep=part.with_suffix(".tar.gz"))
             return outcome
+    except BlockingIOError:
+        return CollectionResult(error="another collection is running on this node; wait for it to finish")
     except OSError as error:
         trace_log.debug("the collection of evidence failed", exc_info=True)
         with contextlib.suppress(OSError):

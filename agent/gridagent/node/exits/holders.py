@@ -10,6 +10,7 @@ from pathlib import Path
 
 import msgspec
 
+from gridagent.common.host.fsync import write_file
 from gridagent.node.exits.process import identity
 from gridagent.wire.exposure import Gone
 
@@ -56,10 +57,7 @@ class Holders:
             del self._known[name]
             self._ended_s.pop(name, None)
         with contextlib.suppress(OSError):  # no fsync: a stalled job may be waiting for this agent
-            draft = self._file.with_suffix(".part")
-            draft.touch(0o600)
-            draft.write_bytes(msgspec.json.encode(self._known))
-            draft.replace(self._file)
+            write_file(self._file, msgspec.json.encode(self._known), 0o600, durable=False)
             self._changed = False
 
     def running(self) -> dict[str, int]:

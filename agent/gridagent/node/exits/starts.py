@@ -11,6 +11,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
+from gridagent.common.host.fsync import write_file
 from gridagent.common.local.environment import seat_from_environment
 from gridagent.node.exits import notes, process
 from gridagent.node.exits.notes import Note
@@ -62,9 +63,8 @@ def announce_start(environment: Mapping[str, str], pid: int, error: str = "") ->
         notes.write(folder, str(pid), Note("raised", now_unix_s, error))
     with contextlib.suppress(OSError):
         folder.mkdir(mode=0o700, exist_ok=True)
-        part = folder / f"{pid}.part"
-        part.write_bytes(msgspec.json.encode(_Stored(seen, pid, process.identity(pid))))
-        part.replace(folder / f"{pid}.start")
+        stored = _Stored(seen, pid, process.identity(pid))
+        write_file(folder / f"{pid}.start", msgspec.json.encode(stored), None, durable=False)
 
 
 class Starts:

@@ -10,6 +10,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
+from gridagent.common.host.fsync import write_file
 from gridagent.node.exits import notes, process
 from gridagent.node.exits.notes import Note
 from gridagent.node.exits.starts import Starts
@@ -165,11 +166,9 @@ class Exits:
 
     def _save(self, session: str, stored: _Stored) -> bool:
         """Replace the file, without waiting for the disk: a handover may be waiting for the agent."""
-        part = self._folder / f"{session}.part"
         try:
             self._folder.mkdir(mode=0o700, exist_ok=True)
-            part.write_bytes(msgspec.json.encode(stored))
-            part.replace(self._folder / f"{session}.json")
+            write_file(self._folder / f"{session}.json", msgspec.json.encode(stored), None, durable=False)
         except OSError:
             return False
         return True

@@ -16,6 +16,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 
 from gridagent.common import enrolment, identity
+from gridagent.common.backoff import backoff_s
 from gridagent.common.enrolment import JoinToken, NotNow
 from gridagent.common.home import Home
 from gridagent.common.identity import IdentityError, Peer
@@ -180,7 +181,9 @@ def _is_revoked(own: Peer, urls: str, ca: x509.Certificate) -> bool:
 
 
 def _patiently(attempt: Callable[[], Peer], wait_s: float) -> Peer:
-    deadline_s, pause_s, said = time.monotonic() + wait_s, 0.5, ""
+    deadline_s = time.monotonic() + wait_s
+    failures = 0
+    said = ""
     while True:
         try:
             return attempt()
@@ -189,5 +192,6 @@ def _patiently(attempt: Callable[[], Peer], wait_s: float) -> Peer:
                 raise
             if str(error) != said:
                 print_notice(f"waiting: {(said := str(error))}")
+        failures += 1
+        pause_s = backoff_s(failures, first_s=0.5, max_s=_PAUSE_MAX_S)
         time.sleep(random.uniform(pause_s / 2, pause_s))  # a whole fleet must not retry in step
-        pause_s = min(2 * pause_s, _PAUSE_MAX_S)

@@ -15,13 +15,14 @@ import shutil
 import signal
 import subprocess
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
 from gridagent.common.home import AgentConfig
+from gridagent.common.locks import hold_lock
 from gridagent.common.redact import redacted_text
 from gridagent.errors import OpFailed, Refused
 from gridagent.inject.memfd import memfd_create
@@ -211,20 +212,9 @@ def missing_command_text(key: str, example: str) -> str:
     return f"no command configured on this node: add {key} = {example} to agent.toml and restart the agent"
 
 
-@contextlib.contextmanager
-def _hold_lock(path: Path) -> Iterator[int]:
-    """Hold the lock, shared with any child that inherits the descriptor. Raises `BlockingIOError`."""
-    fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    try:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        yield fd
-    finally:
-        os.close(fd)
-
-
 def _is_held(path: Path) -> bool:
     try:
-        with _hold_lock(path):
+        with hold_lock(path):
             return False
     except BlockingIOError:
         return True
@@ -235,7 +225,7 @@ async def _run_command(command: Sequence[str], limit_s: float, lock: Path) -> Re
 
     It writes to a memfd and keeps running if the agent dies. Raises `OpFailed` if it had to be killed.
     """
-    with open(memfd_create("output"), "rb", buffering=0) as output, _hold_lock(lock) as held:
+    with open(memfd_create("output"), "rb", buffering=0) as output, hold_lock(lock) as held:
         fcntl.fcntl(output, fcntl.F_SETFL, os.O_APPEND)
         try:
             child = subprocess.Popen(

@@ -12,15 +12,12 @@ import os
 import re
 import shutil
 import stat
-import tempfile
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from io import FileIO
 from pathlib import Path
-from typing import BinaryIO
 
 from gridagent.common.home import AgentConfig, Home
-from gridagent.common.host.fsync import sync_folder
 from gridagent.common.host.memory import size_of
 from gridagent.common.identity import write_file
 from gridagent.errors import OpFailed
@@ -240,18 +237,3 @@ def _make_own(root: Path) -> None:
     root.mkdir(mode=0o700, exist_ok=True)
     if (info := root.lstat()).st_uid != os.getuid() or not stat.S_ISDIR(info.st_mode):
         raise OpFailed(f"{root} is not a folder owned by this user: remove it")
-
-
-@contextlib.contextmanager
-def atomic_write(path: Path) -> Iterator[BinaryIO]:
-    """Yield a file that durably replaces `path` on success and is discarded otherwise."""
-    descriptor, draft = tempfile.mkstemp(".part", dir=path.parent)
-    try:
-        with open(descriptor, "wb") as file:
-            yield file
-            file.flush()
-            os.fsync(descriptor)
-        os.replace(draft, path)
-        sync_folder(path.parent)
-    finally:
-        Path(draft).unlink(missing_ok=True)

@@ -12,6 +12,7 @@ from typing import Any, BinaryIO
 import msgspec
 
 from gridagent.common import identity
+from gridagent.common.host.fsync import atomic_write
 from gridagent.common.host.memory import MemoryClaim, pressure
 from gridagent.common.lanes.client import PeerClient
 from gridagent.common.lanes.pacing import Flow
@@ -22,7 +23,7 @@ from gridagent.node.checkpoint import snapshot_signature
 from gridagent.node.checkpoint.orders import Orders
 from gridagent.node.checkpoint.rpc import CheckpointError
 from gridagent.node.ops import arguments
-from gridagent.node.ops.snapshot_store import MEMORY_KEPT, SnapshotStore, atomic_write
+from gridagent.node.ops.snapshot_store import MEMORY_KEPT, SnapshotStore
 from gridagent.node.sessions.server import Sessions
 from gridagent.node.sessions.state import Session
 from gridagent.node.telemetry.spool import Spool

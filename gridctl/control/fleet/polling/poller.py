@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 
 import msgspec
 
+from gridagent.common.backoff import backoff_s
 from gridagent.wire import NodeStatus, StreamRecord
 from gridagent.wire.batches import STATUS_S
 from gridctl.common.skipping import skip_if_refused
@@ -76,8 +77,7 @@ def pause_s(failures: int, chance: float) -> float:
 
     `chance` in [0, 1) shortens it by up to a quarter.
     """
-    backoff_s = POLL_S * 2.0 ** min(max(failures - 1, 0), 8)
-    return min(backoff_s, PAUSE_S_MAX) * (1 - JITTER * chance)
+    return backoff_s(failures, POLL_S, PAUSE_S_MAX) * (1 - JITTER * chance)
 
 
 class Poll:

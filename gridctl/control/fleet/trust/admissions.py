@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import os
 import re
 import time
 from collections.abc import Iterator, Sequence
@@ -11,6 +10,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from gridagent.common.host.fsync import write_file
 from gridagent.common.toml_file import TomlError
 from gridctl.common import toml_file
 from gridctl.config.files import Fleet, FleetNode, load_fleet, load_tenants
@@ -240,6 +240,4 @@ def _write(path: Path, text: str) -> None:
 
     toml_file.document(path, text)
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    temporary = path.with_suffix(f".{os.getpid()}")
-    temporary.write_text(text, encoding="utf-8")
-    temporary.replace(path)
+    write_file(path, text.encode(), None)

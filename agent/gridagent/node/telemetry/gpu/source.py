@@ -18,6 +18,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 
 import msgspec
 
+from gridagent.common.backoff import backoff_s
 from gridagent.common.plural import plural
 from gridagent.node.telemetry import STARTING, WORKING, Condition, Reading
 from gridagent.node.telemetry.gpu.process import Child, ChildGone, Children
@@ -60,16 +61,16 @@ class _Backoff:
 
     def __init__(self, timing: Timing) -> None:
         self._timing = timing
-        self._length_s = 0.0
+        self._failures = 0
         self.until_s = float("-inf")
 
     def fail(self, now_s: float) -> None:
-        longer_s = max(self._length_s * 2, self._timing.pause_min_s)
-        self._length_s = min(longer_s, self._timing.pause_max_s)
-        self.until_s = now_s + self._length_s
+        self._failures += 1
+        self.until_s = now_s + backoff_s(self._failures, self._timing.pause_min_s, self._timing.pause_max_s)
 
     def succeed(self) -> None:
-        self._length_s, self.until_s = 0.0, float("-inf")
+        self._failures = 0
+        self.until_s = float("-inf")
 
 
 class _Gpu:

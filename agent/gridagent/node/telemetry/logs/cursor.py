@@ -1,6 +1,5 @@
 """The base of log sources: a cursor in the agent's home, so that a restart repeats and skips no line."""
 
-import os
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -8,6 +7,7 @@ from typing import TypeVar
 
 import msgspec
 
+from gridagent.common.host.fsync import write_file
 from gridagent.node.telemetry import Reading
 from gridagent.node.telemetry.host.polled import Probe
 from gridagent.node.telemetry.host.sysfs import Tree, note
@@ -47,11 +47,10 @@ class LogProbe(Probe):
         """Save the position that the spool has reached. A write error is reported once and loses no line."""
         if self._acknowledged is None or self._acknowledged == self._saved:
             return []
-        part = self._cursor.with_suffix(".part")
         try:
             self._cursor.parent.mkdir(mode=0o700, exist_ok=True)
-            part.write_bytes(msgspec.json.encode(self._acknowledged))
-            os.replace(part, self._cursor)  # not fsynced: lines may repeat after a machine crash
+            # Lines may repeat after a machine crash.
+            write_file(self._cursor, msgspec.json.encode(self._acknowledged), None, durable=False)
             self._saved = self._acknowledged
         except OSError as error:
             if str(error) != self._write_error:
