@@ -1,6 +1,5 @@
 """The metrics for Prometheus, from their HELP texts."""
 
-import re
 from collections.abc import Iterator
 from unittest import mock
 
@@ -78,9 +77,9 @@ def _agent() -> Iterator[tuple[str, str]]:
     status = mock.MagicMock(ranks=[mock.MagicMock()], sources=[mock.MagicMock()])
     samples = prometheus.Samples()
     samples.take({"device": "gpu:0", "uuid": "GPU-0", "v": {}})
-    text = prometheus.render(status, samples, openmetrics=False)
-    for name, meaning, sample in re.findall(r"^# HELP (\w+) (.*)\n.*\n(.*)", text, re.MULTILINE):
-        yield _series(name, ",".join(re.findall(r'(\w+)="', sample))), prose(meaning)
+    for family in prometheus.node_families(status, samples):
+        labels = dict(next(iter(family.points)))
+        yield _series(family.name, ",".join(labels)), prose(family.text)
 
 
 def _device(value: str) -> tuple[str, str, str]:

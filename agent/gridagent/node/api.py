@@ -38,7 +38,7 @@ from gridagent.node.ops.snapshots import Snapshots
 from gridagent.node.output.store import OutputStore
 from gridagent.node.sessions.peers import Meetings
 from gridagent.node.sessions.server import Sessions
-from gridagent.node.telemetry.prometheus import OPENMETRICS, PLAIN, Samples, render, wants_openmetrics
+from gridagent.node.telemetry.prometheus import Samples, encode, node_families
 from gridagent.node.telemetry.spool import Spool
 from gridagent.node.tpm.device import Tpm
 from gridagent.runner.spec import LaunchError, Launches
@@ -382,10 +382,9 @@ class Service:
             trace_log.info("skipped journaling the %s (%s): %s", note["event"], refused.code, refused)
 
     async def _metrics(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
-        openmetrics = wants_openmetrics(",".join(request.headers.getall("Accept", [])))
-        text = render(self._node.status(), self._node.samples, openmetrics=openmetrics)
-        headers = {"Content-Type": OPENMETRICS if openmetrics else PLAIN, "Vary": "Accept"}
-        return web.Response(body=text.encode(), headers=headers)
+        families = node_families(self._node.status(), self._node.samples)
+        page = encode(families, ",".join(request.headers.getall("Accept", [])))
+        return web.Response(body=page.body, headers={"Content-Type": page.content_type, "Vary": "Accept"})
 
 
 @web.middleware

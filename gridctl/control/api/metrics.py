@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 from aiohttp import web
 from cryptography import x509
 
-from gridagent.node.telemetry.prometheus import PLAIN, Family
+from gridagent.node.telemetry.prometheus import Family, encode
 from gridctl import __version__
 from gridctl.control.api.call import Call
 from gridctl.control.controller import Controller
@@ -58,7 +58,8 @@ async def metrics(since_unix_s: float, call: Call[None]) -> web.StreamResponse:
     if fleet.role.name != "standby":  # whose view may be old, and would count everything twice
         _add_nodes(page, controller, nodes)
         _add_work(page, controller, nodes)
-    return web.Response(body=page.text().encode(), headers={"Content-Type": PLAIN})
+    body, content_type = encode(page.families.values())
+    return web.Response(body=body, headers={"Content-Type": content_type})
 
 
 async def targets(call: Call[None]) -> list[dict[str, object]]:
@@ -72,22 +73,17 @@ async def targets(call: Call[None]) -> list[dict[str, object]]:
 class _Page:
     def __init__(self, fleet: str) -> None:
         self._fleet = fleet
-        self._families = {
+        self.families = {
             name: Family(f"gridctl_{name}", "counter" if name.endswith("_total") else "gauge", text)
             for name, text in METRICS.items()
         }
 
     def add(self, name: str, value: float, **labels: str) -> None:
-        self._families[name].add(float(value), fleet=self._fleet, **labels)
+        self.families[name].add(float(value), fleet=self._fleet, **labels)
 
     def count(self, name: str, label: str, found: Iterable[str], always: Iterable[str] = ()) -> None:
         for value, count in {**dict.fromkeys(always, 0), **Counter(found)}.items():
             self.add(name, count, **{label: value})
-
-    def text(self) -> str:
-        return "".join(
-            f"{line}\n" for one in self._families.values() for line in one.lines(openmetrics=False)
-        )
 
 
 def _add_process(page: _Page, controller: Controller) -> None:

@@ -71,10 +71,10 @@ def exported():
     own = dict(re.findall(r"`gridctl_(\w+)\{([\w,]+)\}`", guide))
     found = {f"gridctl_{name}": {"fleet", "instance", *own.get(name, "").split(",")} for name in METRICS}
     for family in _rank_families(status("n1", ranks=[replace(rank(0), loss=1.0)])):
-        name, labels = list(family.lines(openmetrics=False))[-1].split("{")
+        labels = dict(next(iter(family.points)))
         # The scrape job's name takes the label "job".
-        own = re.findall(r"(\w+)=", labels.replace("job=", "exported_job="))
-        found[name] = {"fleet", "node", "instance", *own}
+        own = ["exported_job" if label == "job" else label for label in labels]
+        found[family.name] = {"fleet", "node", "instance", *own}
     return found
 
 

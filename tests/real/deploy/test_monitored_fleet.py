@@ -162,7 +162,7 @@ def test_the_page_and_the_dashboard_show_jobs_and_spares() -> None:
     assert shown["Spares ready"] == {"Spares ready": 1}
     assert shown["Jobs that are not training"] == {"none": 1}
     assert (shown["Nodes"]["ready"], shown["Spares"]["parked"]) == (2, 1)
-    assert f'gridctl_job_state{{fleet="testfleet",training_job="{JOB}",state="training"}} 1.0' in page
+    assert f'gridctl_job_state{{fleet="testfleet",state="training",training_job="{JOB}"}} 1.0' in page
     assert 'gridctl_spares{fleet="testfleet",state="parked"} 1.0' in page
     assert set(re.findall(r"^gridctl_(\w+)", page, re.M)) == set(METRICS)
     check_labels(page)

@@ -4,13 +4,15 @@ import math
 import re
 import time
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from gridagent.node.telemetry import metric_names
 from gridagent.wire import NodeStatus
 
-OPENMETRICS = "application/openmetrics-text; version=1.0.0; charset=utf-8"
-PLAIN = "text/plain; version=0.0.4; charset=utf-8"
+if TYPE_CHECKING:
+    from prometheus_client import Metric
+
 #: More values than any real node has indicate a mistake and are dropped.
 SAMPLES_MAX = 10_000
 
@@ -21,28 +23,6 @@ _NAME = re.compile(r"[a-z][a-z0-9_]{0,99}")
 _GPU = re.compile(r"gpu:([0-9]{1,4})")
 #: The fields of a sample that identify the GPU.
 _IDENTITY_FIELDS = ("pci", "uuid", "serial", "model")
-
-
-def wants_openmetrics(accept: str) -> bool:
-    """Return whether an Accept header ranks OpenMetrics at least as high as plain text."""
-    openmetrics = plain = 0.0
-    for choice in accept.lower().split(","):
-        kind, *parameters = (part.strip() for part in choice.split(";"))
-        given = dict(parameter.partition("=")[::2] for parameter in parameters)
-        weight = _weight(given.get("q", "1"))
-        if kind == "application/openmetrics-text" and given.get("version", "1.0.0").strip('"') == "1.0.0":
-            openmetrics = max(openmetrics, weight)
-        elif kind in ("text/plain", "text/*", "*/*"):
-            plain = max(plain, weight)
-    return openmetrics > 0 and openmetrics >= plain
-
-
-def _weight(text: str) -> float:
-    try:
-        weight = float(text)
-    except ValueError:
-        return 0.0
-    return weight if 0 <= weight <= 1 else 0.0
 
 
 class Samples:
@@ -158,12 +138,16 @@ def _sort_key(device: str) -> tuple[str, int, str]:
     return ("gpu", int(match[1]), "") if match else (device.partition(":")[0], -1, device)
 
 
+@dataclass(eq=False)
 class Family:
-    """One metric: name, type ("gauge", "counter" or "unknown"), help, unit, and values with their labels."""
+    """One metric, and its values. All of them have the same label names."""
 
-    def __init__(self, name: str, kind: str, text: str, unit: str = "") -> None:
-        self.name, self.kind, self.text, self.unit = name, kind, text, unit
-        self.points: dict[str, float] = {}  #: label text -> value, so that no series appears twice
+    name: str
+    kind: str  #: "gauge", "counter" or "unknown"
+    text: str
+    unit: str = ""
+    #: By their labels, since prometheus-client would let a series appear twice.
+    points: dict[tuple[tuple[str, str], ...], float] = field(default_factory=dict)
 
     @classmethod
     def from_metric(cls, named: metric_names.ExportedMetric) -> "Family":
@@ -176,30 +160,49 @@ class Family:
         return self.name.removesuffix("_total") if self.kind == "counter" else self.name
 
     def add(self, value: float, **labels: str) -> None:
-        """Set the value for these labels."""
-        self.points[_labels(labels)] = value
+        """Set the value for these labels. A long label is truncated, and invalid Unicode becomes "?"."""
+        texts = (text[:LABEL_CHARS_MAX].encode(errors="replace").decode() for text in labels.values())
+        self.points[tuple(zip(labels, texts, strict=True))] = value
 
-    def lines(self, *, openmetrics: bool) -> list[str]:
-        """Render the family. The plain format has no units and calls the unknown type "untyped"."""
-        title = self.title if openmetrics else self.name
-        kind = self.kind if openmetrics or self.kind != "unknown" else "untyped"
-        head = [f"# HELP {title} {_escaped(self.text)}", f"# TYPE {title} {kind}"]
-        if openmetrics and self.unit:
-            head.append(f"# UNIT {title} {self.unit}")
-        return head + [f"{self.name}{labels} {_number(value)}" for labels, value in self.points.items()]
+    def collect(self) -> list["Metric"]:
+        """Return the family as a collector of prometheus-client does."""
+        from prometheus_client import Metric
+
+        metric = Metric(self.title, self.text, self.kind, self.unit)
+        for labels, value in self.points.items():
+            metric.add_sample(self.name, dict(labels), value)
+        return [metric]
 
 
-def render(status: NodeStatus, samples: Samples, *, openmetrics: bool) -> str:
-    """Render the node's whole /metrics page."""
+class Page(NamedTuple):
+    """The response to a scrape."""
+
+    body: bytes
+    content_type: str
+
+
+def encode(families: Iterable[Family], accept: str = "") -> Page:
+    """Encode families in the format that an Accept header asks for; by default Prometheus's text format."""
+    from prometheus_client import CollectorRegistry  # here, since many nodes are never scraped
+    from prometheus_client.exposition import choose_encoder
+
+    registry = CollectorRegistry()
+    for family in families:
+        registry.register(family)
+    encoder, content_type = choose_encoder(accept)
+    return Page(encoder(registry), content_type)
+
+
+def node_families(status: NodeStatus, samples: Samples) -> list[Family]:
+    """Return all that a node's /metrics page holds."""
     families = [
-        *_node_families(status),
+        *_agent_families(status),
         *_coverage_families(status),
         *_rank_families(status),
         samples.gpus(),
         *samples.families(status.node),
     ]
-    lines = [line for family in _distinct(families) for line in family.lines(openmetrics=openmetrics)]
-    return "\n".join([*lines, "# EOF"] if openmetrics else lines) + "\n"
+    return list(_distinct(families))
 
 
 def _distinct(families: Iterable[Family]) -> Iterator[Family]:
@@ -212,7 +215,7 @@ def _distinct(families: Iterable[Family]) -> Iterator[Family]:
             yield family
 
 
-def _node_families(status: NodeStatus) -> list[Family]:
+def _agent_families(status: NodeStatus) -> list[Family]:
     info = Family("gridagent_info", "gauge", "Always 1; the labels identify the agent.")
     info.add(1.0, node=status.node, version=status.version, boot=status.boot_id)
     cordoned = Family("gridagent_cordoned", "gauge", "1 while the node is cordoned.")
@@ -264,19 +267,3 @@ def _rank_families(status: NodeStatus) -> list[Family]:
         if rank.loss is not None:
             loss.add(rank.loss, **labels)
     return [step, epoch, loss, duration, up]
-
-
-def _labels(labels: Mapping[str, str]) -> str:
-    if not labels:
-        return ""
-    return "{" + ",".join(f'{name}="{_escaped(value)}"' for name, value in labels.items()) + "}"
-
-
-def _number(value: float) -> str:
-    return repr(value) if math.isfinite(value) else "NaN" if math.isnan(value) else f"{value:+}".title()
-
-
-def _escaped(value: str) -> str:
-    """Truncate and escape a label value or help text for both formats; invalid Unicode becomes "?"."""
-    value = value[:LABEL_CHARS_MAX].encode(errors="replace").decode()
-    return value.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n")
