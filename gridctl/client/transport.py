@@ -1,4 +1,7 @@
-"""Connections to a home's controllers: the Unix socket, or HTTPS with the user's certificate."""
+"""Connections to a home's controllers: the Unix socket, or HTTPS with the user's certificate.
+
+They use http.client, since importing httpx would make every command take almost twice as long.
+"""
 
 import fcntl
 import os

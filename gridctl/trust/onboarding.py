@@ -1,6 +1,5 @@
 """Obtain and renew a person's certificate. The key is made on their machine and never leaves it."""
 
-import json
 import ssl
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -46,26 +45,13 @@ def join(invitation: people.Invitation, trust_dir: Path) -> Certified:
     tls = ssl.create_default_context(cafile=trust_dir / "ca.crt")
     tls.minimum_version = ssl.TLSVersion.TLSv1_3
     key, csr = enrolment.new_request(invitation.name)
-    body = json.dumps({"secret": invitation.secret, "role": invitation.role, "csr": csr})
-    answer = _post(invitation.url, tls, body)
+    body = {"secret": invitation.secret, "role": invitation.role, "csr": csr}
+    answer = enrolment.post(invitation.url, tls, "/v1/join", lambda _: body).fields
     if answer.get("leader"):  # a standby, which has not spent the invitation
-        answer = _post(answer["leader"], tls, body)
+        answer = enrolment.post(answer["leader"], tls, "/v1/join", lambda _: body).fields
     if "code" in answer:
         raise IdentityError(f"the controller refused: {answer.get('text')}")
     return _verified(answer, key, trust_dir)
-
-
-def _post(url: str, tls: ssl.SSLContext, body: str) -> dict[str, Any]:
-    with enrolment.connect(url, tls) as connection:
-        der = connection.sock.getpeercert(True) if isinstance(connection.sock, ssl.SSLSocket) else None
-        server = identity.read_peer(x509.load_der_x509_certificate(der or b""))
-        if server.role != "operator":
-            raise IdentityError(f"expected the controller at {url}, but {server} answered")
-        connection.request("POST", "/v1/join", body)
-        try:
-            return dict(json.load(connection.getresponse()))
-        except (ValueError, TypeError):
-            raise IdentityError(f"{url} did not answer with JSON: see the controller's log") from None
 
 
 def renew(name: str, trust_dir: Path, send: Callable[[dict[str, str]], dict[str, Any]]) -> Certified:

@@ -111,8 +111,8 @@ def test_the_training_side_brings_only_torch_msgspec_and_cryptography() -> None:
         " gridagent.node.output"
     ).split()
     modules = (
-        "errors common.backoff common.notice common.plural common.redact common.script common.duration common.log_level"
-        " common.log_lines common.read_variables common.lanes.marks"
+        "errors common.notice common.plural common.redact common.script common.duration common.log_level"
+        " common.backoff common.log_lines common.read_variables common.lanes.marks"
         " common.host.fsync common.host.reserve common.host.open_files common.host.memory"
         " node.checkpoint.keys node.checkpoint.hashes node.checkpoint.snapshot_file node.checkpoint.rpc"
         " runner.reports runner.options runner.restarts.borrowed runner.hook runner.containers runner.tree"

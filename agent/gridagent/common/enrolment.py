@@ -7,7 +7,6 @@ SHA-256 of the fleet's root certificate, so the node authenticates the controlle
 import base64
 import binascii
 import hmac
-import http.client
 import json
 import os
 import re
@@ -26,7 +25,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from gridagent.common import identity
+from gridagent.common import https, identity
 from gridagent.common.host.fsync import sync_folder
 from gridagent.common.identity import IdentityError, Peer, write_file
 from gridagent.common.locks import open_lock
@@ -152,11 +151,12 @@ def at_any(urls: str, attempt: Callable[[str], T]) -> T:
 
 def _renew_at(url: str, trust: Path, own: Peer) -> Peer:
     key, csr = new_request(own.name)
-    with connect(url, identity.client_context(trust)) as connection:
-        controller = identity.peer_of(connection.sock, trust)
-        if controller.role != "operator":
-            raise IdentityError(f"expected the controller at {url}, but {controller} answered")
-        answer = request_json(connection, "POST", "/v1/renew", {"csr": csr})
+
+    def compose(connected: ssl.SSLSocket) -> dict[str, str]:
+        identity.peer_of(connected, trust)  # which also refuses a revoked controller
+        return {"csr": csr}
+
+    answer = post(url, identity.client_context(trust), "/v1/renew", compose).accepted()
     ca = x509.load_pem_x509_certificate((trust / "ca.crt").read_bytes())
     chain, crl, peer = verify_response(answer, ca, key, own.name)
     try:
@@ -173,29 +173,32 @@ def _join_into(folder: Path, token: JoinToken) -> Peer:
     write_file(folder / "node.key", key_pem(key), 0o600)  # before the token is spent: the disk may be full
     ca = pinned_ca(token)
     write_file(folder / "ca.crt", ca.public_bytes(serialization.Encoding.PEM), 0o644)
-    with verified_controller(token.url, ca) as connection:
-        answer = request_json(connection, "POST", "/v1/join", {"secret": token.secret, "csr": csr})
+    body = {"secret": token.secret, "csr": csr}
+    answer = post(token.url, verifying_context(ca), "/v1/join", lambda _: body).accepted()
     chain, crl, peer = verify_response(answer, ca, key, token.node)
     write_file(folder / "node.crt", chain, 0o644)
     write_file(folder / "crl.pem", crl, 0o644)
     return peer
 
 
-@contextmanager
-def verified_controller(
-    url: str, ca: x509.Certificate, timeout_s: float = TIMEOUT_S
-) -> Iterator[http.client.HTTPSConnection]:
-    """Connect, without a certificate, to a controller that `ca` certifies. Only then may a secret be sent."""
+def verifying_context(ca: x509.Certificate) -> ssl.SSLContext:
+    """Return the context of a client that has no certificate, and accepts servers that `ca` certifies."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.verify_flags |= ssl.VERIFY_X509_STRICT
     context.load_verify_locations(cadata=ca.public_bytes(serialization.Encoding.DER))
-    with connect(url, context, timeout_s) as connection:
-        der = connection.sock.getpeercert(True) if isinstance(connection.sock, ssl.SSLSocket) else None
-        controller = identity.read_peer(x509.load_der_x509_certificate(der or b""))
-        if controller.role != "operator":
-            raise IdentityError(f"expected the controller at {url}, but {controller} answered")
-        yield connection
+    return context
+
+
+def revocation_lists(url: str, ca: x509.Certificate) -> bytes:
+    """Fetch a controller's revocation lists, as PEM; b"" if it sends none. Raises `IdentityError`."""
+
+    def check(connected: ssl.SSLSocket) -> bytes:
+        _check_is_controller(url, connected)
+        return b""
+
+    answer = _request("GET", url, verifying_context(ca), "/v1/ca", check).accepted()
+    return str(answer.get("crl") or "").encode()
 
 
 def pinned_ca(token: JoinToken) -> x509.Certificate:
@@ -204,8 +207,7 @@ def pinned_ca(token: JoinToken) -> x509.Certificate:
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
-    with connect(token.url, context) as connection:
-        answer = request_json(connection, "GET", "/v1/ca", None)
+    answer = _request("GET", token.url, context, "/v1/ca").accepted()
     try:
         ca = x509.load_pem_x509_certificate(str(answer["ca"]).encode())
     except (KeyError, ValueError):
@@ -267,48 +269,83 @@ def _write_config(path: Path, token: JoinToken) -> None:
 # HTTP
 
 
-@contextmanager
-def connect(
-    url: str, context: ssl.SSLContext, timeout_s: float = TIMEOUT_S
-) -> Iterator[http.client.HTTPSConnection]:
-    """Connect to a controller. Raises `IdentityError`, also if the connection fails later."""
+@dataclass(frozen=True)
+class Answer:
+    """A controller's response: its status code and its JSON."""
+
+    status: int
+    fields: dict[str, Any]
+
+    def accepted(self) -> dict[str, Any]:
+        """Return the fields. Raises `IdentityError` for a refusal."""
+        if self.status != 200:
+            reason = "".join(filter(str.isprintable, str(self.fields.get("text", self.status))))  # untrusted
+            final = self.fields.get("code") in ("forbidden", "bad-request")
+            raise (IdentityError if final else NotNow)(f"the controller refused: {reason[:500]}")
+        return self.fields
+
+
+def post(
+    url: str,
+    context: ssl.SSLContext,
+    path: str,
+    compose: Callable[[ssl.SSLSocket], dict[str, Any]],
+    timeout_s: float = TIMEOUT_S,
+) -> Answer:
+    """Post what `compose` returns. It is called once the server has proved to be a controller.
+
+    Raises `IdentityError`, which is `NotNow` if there is no response.
+    """
+
+    def checked_body(connected: ssl.SSLSocket) -> bytes:
+        _check_is_controller(url, connected)
+        return json.dumps(compose(connected)).encode()
+
+    return _request("POST", url, context, path, checked_body, timeout_s)
+
+
+def _check_is_controller(url: str, connected: ssl.SSLSocket) -> None:
+    """Refuse a node: it has a server certificate from the same root."""
+    server = identity.read_peer(x509.load_der_x509_certificate(connected.getpeercert(True) or b""))
+    if server.role != "operator":
+        raise IdentityError(f"expected the controller at {url}, but {server} answered")
+
+
+def _request(
+    method: str,
+    url: str,
+    context: ssl.SSLContext,
+    path: str,
+    compose: Callable[[ssl.SSLSocket], bytes] | None = None,
+    timeout_s: float = TIMEOUT_S,
+) -> Answer:
     parts = urllib.parse.urlsplit(url)
     if parts.scheme != "https" or not parts.hostname:
         raise IdentityError(f"{url!a} is not an https URL")
-    connection = http.client.HTTPSConnection(parts.hostname, parts.port, context=context, timeout=timeout_s)
     try:
-        connection.connect()
-        yield connection
+        response = https.request(
+            method,
+            f"https://{parts.netloc}{path}",
+            context,
+            timeout_s=timeout_s,
+            connect_s=min(timeout_s, TIMEOUT_S),
+            bytes_max=_RESPONSE_BYTES_MAX,
+            compose=compose,
+        )
     except ssl.SSLCertVerificationError as error:
         raise IdentityError(
             f"the certificate of {url} was rejected: {error.verify_message} (if it is not yet valid or"
             " has expired, compare this machine's clock with the controller's)"
         ) from error
-    except (OSError, http.client.HTTPException) as error:
+    except OSError as error:
         raise NotNow(f"no response from {url}: {error!r}") from error
-    finally:
-        connection.close()
-
-
-def request_json(
-    connection: http.client.HTTPSConnection, method: str, path: str, body: dict[str, Any] | None
-) -> dict[str, Any]:
-    """Return the controller's answer. Raises `IdentityError` for a refusal."""
-    payload = None if body is None else json.dumps(body)
-    connection.request(method, path, payload, {"Content-Type": "application/json"})
-    response = connection.getresponse()
-    raw = response.read(_RESPONSE_BYTES_MAX)
     try:
-        answer = json.loads(raw)
+        fields = json.loads(response.body)
     except ValueError:
-        answer = None
-    if not isinstance(answer, dict):
-        raise IdentityError(f"{path} returned status {response.status} and no JSON")
-    if response.status != 200:
-        reason = "".join(filter(str.isprintable, str(answer.get("text", response.status))))  # untrusted
-        final = answer.get("code") in ("forbidden", "bad-request")
-        raise (IdentityError if final else NotNow)(f"the controller refused: {reason[:500]}")
-    return answer
+        fields = None
+    if not isinstance(fields, dict):
+        raise IdentityError(f"{url}{path} returned status {response.status} and no JSON")
+    return Answer(response.status, fields)
 
 
 @contextmanager

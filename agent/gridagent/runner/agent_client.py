@@ -1,12 +1,10 @@
 """Query the local agent from a command on the same node."""
 
-import contextlib
-import http.client
 import json
 from http import HTTPStatus
 from typing import Any
 
-from gridagent.common import identity
+from gridagent.common import https, identity
 from gridagent.common.home import Home
 from gridagent.errors import AgentError
 from gridagent.node.users.guest_home import GuestHome
@@ -20,21 +18,15 @@ def query_agent(home: Home, method: str = "GET", path: str = "/v1/status") -> di
     if isinstance(home, GuestHome):  # a guest has no certificate, and can only ask for the status
         return home.status()
     try:
-        host, _, port = home.url_file.read_text().removeprefix("https://").rpartition(":")
-        connection = http.client.HTTPSConnection(
-            host.strip("[]"), int(port), timeout=TIMEOUT_S, context=identity.client_context(home.trust)
-        )
-        connection.request(method, path)
-        with contextlib.closing(connection):
-            response = connection.getresponse()
-            body = response.read()
+        url = home.url_file.read_text().strip() + path
+        response = https.request(method, url, identity.client_context(home.trust), timeout_s=TIMEOUT_S)
         if response.status != HTTPStatus.OK:
             raise AgentError(
                 f"the agent in {home.root} refused {method} {path} with status {response.status}:"
-                f" {_reason(body)!a}"
+                f" {_reason(response.body)!a}"
             )
-        answer: dict[str, Any] = json.loads(body)
-    except (OSError, ValueError, http.client.HTTPException, identity.IdentityError) as error:
+        answer: dict[str, Any] = json.loads(response.body)
+    except (OSError, ValueError, identity.IdentityError) as error:
         raise AgentError(f"no response from the agent in {home.root} ({error}); is it running?") from error
     return answer
 

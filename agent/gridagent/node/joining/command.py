@@ -169,9 +169,8 @@ def _is_revoked(own: Peer, urls: str, ca: x509.Certificate) -> bool:
     """Ask the controller: a revoked node is never sent the list that names it."""
 
     def ask(url: str) -> bool:
-        with enrolment.verified_controller(url, ca) as connection:
-            crl = enrolment.request_json(connection, "GET", "/v1/ca", None).get("crl")
-        return bool(crl) and identity.read_lists(str(crl).encode(), ca).revokes(own)
+        crl = enrolment.revocation_lists(url, ca)
+        return bool(crl) and identity.read_lists(crl, ca).revokes(own)
 
     try:
         return enrolment.at_any(urls, ask)

@@ -3,10 +3,12 @@
 import json
 import os
 import shutil
+import ssl
 import time
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from cryptography import x509
 from cryptography.hazmat.primitives import serialization
@@ -46,11 +48,12 @@ def certify(
     key, csr = enrolment.new_request(wish.names[0][:63], _read_key(pending))
     # Kept until the end: if the answer is lost, the same key shows that this is not a second join.
     write_file(pending, enrolment.key_pem(key), 0o600)
-    with enrolment.verified_controller(url, ca, min(timeout_s, enrolment.TIMEOUT_S)) as connection:
-        _refuse_revoked(home, ca, url, connection.sock.getpeercert(True) or b"")
-        connection.sock.settimeout(timeout_s)
-        body = {**proof, **vars(wish), "csr": csr, "source": connection.sock.getsockname()[0]}
-        answer = enrolment.request_json(connection, "POST", "/v1/join", body)
+
+    def compose(connected: ssl.SSLSocket) -> dict[str, Any]:
+        _refuse_revoked(home, ca, url, connected.getpeercert(True) or b"")
+        return {**proof, **vars(wish), "csr": csr, "source": connected.getsockname()[0]}
+
+    answer = enrolment.post(url, enrolment.verifying_context(ca), "/v1/join", compose, timeout_s).accepted()
     chain, crl, peer = enrolment.verify_response(answer, ca, key, answer.get("node", wish.names[0]))
     listen = answer.get("listen", wish.address)
     configure(home, peer.name, listen)
