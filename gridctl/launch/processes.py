@@ -7,7 +7,8 @@ import select
 import signal
 import time
 from collections.abc import Collection, Iterator
-from pathlib import Path
+
+import psutil
 
 from gridagent.common.local.environment import TASK
 from gridagent.runner.tree import Tree, descendants
@@ -69,8 +70,8 @@ def left_by_ranks() -> list[int]:
     """Return the descendants that a rank has started, such as an upload in the background."""
     found = []
     for pid in descendants():
-        with contextlib.suppress(OSError):
-            if f"\0{TASK}=".encode() in b"\0" + Path(f"/proc/{pid}/environ").read_bytes():
+        with contextlib.suppress(psutil.Error, OSError):
+            if TASK in psutil.Process(pid).environ():
                 found.append(pid)
     return found
 

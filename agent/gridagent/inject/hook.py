@@ -28,7 +28,8 @@ HOOK = "GRIDAGENT_HOOK"
 #: See `exits/stacks.py`. The signal is SIGRTMAX-3, which no common library uses.
 STACKS_FILE, STACKS_SIGNAL = "gridagent-stacks", 61
 #: gridagent, and what it needs in a training process besides torch.
-_LENT = ("gridagent", "msgspec", "cryptography", "cffi", "_cffi_backend", "pycparser", "blake3")
+#: Only a borrowed spare's runner needs psutil.
+_LENT = ("gridagent", "msgspec", "cryptography", "cffi", "_cffi_backend", "pycparser", "blake3", "psutil")
 #: Launchers that would join the job themselves if they saw a rank's variables, and then start the rank.
 _EAGER_LAUNCHERS = ("trl.cli",)
 

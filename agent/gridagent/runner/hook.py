@@ -77,7 +77,7 @@ def read_settings(environ: Mapping[str, str]) -> Settings:
 
 def lent_folders() -> list[str]:
     """Return the folders with gridagent and with the packages that it needs."""
-    specs = filter(None, map(find_spec, ("gridagent", "msgspec", "cryptography")))
+    specs = filter(None, map(find_spec, ("gridagent", "msgspec", "cryptography", "psutil")))
     return list(dict.fromkeys(str(Path(spec.origin).parents[1]) for spec in specs if spec.origin))
 
 

@@ -1,4 +1,8 @@
-"""A rank's processes, as /proc shows them."""
+"""A rank's processes, and what they do.
+
+Functions import psutil themselves, since a training process loads this file and may lack it. What psutil does
+not tell is read from /proc.
+"""
 
 import contextlib
 import ctypes
@@ -10,34 +14,49 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import NamedTuple
 
-from gridagent.node.exits.process import catches, read_proc, stat_fields
+from gridagent.node.exits.process import catches, read_proc
 
 _KILL_POLL_S = 0.01
 _PR_SET_PDEATHSIG = 1
+#: psutil's status -> the kernel's letter, which messages and reports carry.
+_LETTERS = {
+    "running": "R",
+    "sleeping": "S",
+    "disk-sleep": "D",
+    "stopped": "T",
+    "tracing-stop": "t",
+    "zombie": "Z",
+    "dead": "X",
+}
 
 
 class Process(NamedTuple):
-    """One line of /proc/PID/stat."""
+    """A process at one moment."""
 
     pid: int
-    state: str
+    state: str  #: as ps prints it
     parent: int
     cpu_s: float
 
 
 def read_process(pid: int) -> Process | None:
-    """Read a process's state from /proc, or return None if it has exited.
+    """Read a process's state, or return None if it has exited or is hidden.
 
-    A zombie counts as exited, unless one of its threads still holds its memory.
+    A zombie counts as exited, unless one of its threads still holds its memory. Nothing that is read here
+    needs the process's memory, so it does not block on one that is stuck.
     """
+    import psutil
+
     try:
-        fields = stat_fields(pid)
-        cpu_s = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-        state = fields[0]
-        threads = int(fields[17])
-    except IndexError:
+        process = psutil.Process(pid)
+        with process.oneshot():
+            state = _LETTERS.get(process.status(), "?")
+            if state in "ZX" and process.num_threads() <= 1:
+                return None
+            times = process.cpu_times()
+            return Process(pid, state, process.ppid(), times.user + times.system)
+    except (psutil.Error, OSError, IndexError, ValueError):  # the last: a tree without a root has the pid -1
         return None
-    return None if state in "ZX" and threads <= 1 else Process(pid, state, int(fields[1]), cpu_s)
 
 
 class Tree:
@@ -58,7 +77,9 @@ class Tree:
 
     def processes(self) -> list[Process]:
         """Return the live members. Processes that are known not to be members are not read again."""
-        pids = {int(name) for name in os.listdir("/proc") if name.isdecimal()}
+        import psutil
+
+        pids = set(psutil.pids())
         # Another thread may have seen a new child of this process before it was among the others.
         members = [pid for pid in self._members if pid == self._root or pid not in self._others]
         new = list(filter(None, map(read_process, pids.difference(self._outsiders, members))))
@@ -145,7 +166,10 @@ def waits_for_child(pid: int) -> bool:
 
 
 def written_files(pid: int) -> dict[str, tuple[int, int]]:
-    """Return path -> size and time of the files that a process has open for writing. This may block."""
+    """Return path -> size and time of the files that a process has open for writing. This may block.
+
+    psutil's `open_files` would also stat those that are only read, and so hang with the data's file system.
+    """
     found = {}
     with contextlib.suppress(OSError), os.scandir(f"/proc/{pid}/fd") as entries:
         for entry in entries:

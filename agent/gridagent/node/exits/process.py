@@ -1,4 +1,7 @@
-"""What Linux tells about a process that is not our child."""
+"""What Linux tells about a process that is not our child.
+
+Training processes use this file, so it does without psutil.
+"""
 
 import contextlib
 import fcntl
