@@ -1,6 +1,6 @@
 """Connections to a home's controllers: the Unix socket, or HTTPS with the user's certificate.
 
-They use http.client, since importing httpx would make every command take almost twice as long.
+They use http.client, since importing httpx would add half to the time of a command such as `gridctl jobs`.
 """
 
 import fcntl
