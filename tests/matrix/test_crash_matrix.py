@@ -30,7 +30,7 @@ RESULTS: dict[tuple[str, str], str] = {}
 HEAD = """# Crash matrix
 
 Written by `tests/matrix/test_crash_matrix.py` ({when}, {cells} cells, {failed} failed).
-`make matrix` runs it.
+`make matrix` runs a fifth of the cells, and `make matrix WHOLE=1` all.
 
 Each cell is one real swap under a real controller: three DDP ranks run on three nodes, rank 1 moves to a
 spare on a fourth node, and rank 0 is the coordinator. The test pauses the swap at the row's point, kills the
@@ -76,7 +76,7 @@ def fleet() -> Iterator[CrashFleet]:
             TABLE.write_text(table(), encoding="utf-8")
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize(("point", "victim"), CELLS, ids=[f"{p.id}/{v}" for p, v in CELLS])
 def test_cell(fleet: CrashFleet, point: Point, victim: str) -> None:
     RESULTS[point.id, victim] = "FAILED"

@@ -131,7 +131,7 @@ print(type(found).__name__, found.node_rank(), found.local_rank(), found.creates
 SRUN = {"NTASKS": "4", "NTASKS_PER_NODE": "2", "PROCID": "3", "LOCALID": "1", "NODEID": "1", "JOB_NAME": "lm"}
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("cluster", "variables"),
     [

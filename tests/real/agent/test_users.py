@@ -222,7 +222,7 @@ def test_evidence_has_only_the_dumps_that_are_the_users_own(agent: Agent) -> Non
     assert any("alice/dump0: Permission denied" in item.get("note", "") for item in done.value["items"])
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_pod_runs_under_its_own_user(agent: Agent) -> None:
     node = agent.fleet.agent("of-pods", "sources = []")
     (node.home / "pods").mkdir(mode=0o755)

@@ -43,8 +43,8 @@ def back_up(home: Home, folder: Path) -> tuple[str, ...]:
     return words
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("parallelism", ["fsdp", "ddp"])
-@pytest.mark.matrix
 def test_a_restored_home_exports_and_resumes_a_checkpoint_that_is_newer_than_its_backup(
     fleet: CheckpointFleet, tmp_path: Path, parallelism: str
 ) -> None:

@@ -80,7 +80,7 @@ def test_the_demo_swap_is_bit_identical(folder: Path) -> None:
     assert list(folder.iterdir()) == []
 
 
-@pytest.mark.matrix  # as long as the demo itself; train/test_damage.py has all kinds of damage
+@pytest.mark.rotating
 def test_a_corrupted_transfer_is_detected_and_training_continues(folder: Path) -> None:
     child = demo(folder, "--yes", "--reason", "a drill", "--sabotage", "moment", "-o", "json")
     output, narration = child.communicate(timeout=DEADLINE_S)
@@ -131,6 +131,7 @@ def test_a_missing_package_is_named_before_anything_starts(folder: Path, missing
     assert list(folder.iterdir()) == []
 
 
+@pytest.mark.rotating
 def test_the_traceback_of_a_child_is_printed_as_lines(folder: Path, tmp_path: Path) -> None:
     (tmp_path / "numpy.py").write_text('raise RuntimeError("a broken numpy \\x1b[2J")')
     for_children = f"import os; os.environ['PYTHONPATH'] = {str(tmp_path)!r}"
@@ -157,7 +158,7 @@ def taken_port() -> Iterator[int]:
         yield listener.getsockname()[1]
 
 
-@pytest.mark.matrix  # the next test also restarts a job on another port
+@pytest.mark.rotating
 def test_a_job_whose_port_is_taken_starts_on_another(
     agents: fleet.DemoFleet, taken_port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -170,7 +171,7 @@ def test_a_job_whose_port_is_taken_starts_on_another(
         assert [row[0] for row in fleet.read_log(agents.root / "demo", rank)] == [0, 1]
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_the_demo_gives_up_when_every_port_is_taken(
     agents: fleet.DemoFleet, taken_port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -182,6 +183,7 @@ def test_the_demo_gives_up_when_every_port_is_taken(
     assert "EADDRINUSE" in raised.value.__notes__[0]
 
 
+@pytest.mark.rotating
 def test_an_interrupted_demo_leaves_nothing(folder: Path) -> None:
     child = demo(folder, "--yes", "--reason", "a test")
     assert child.stderr is not None
@@ -199,7 +201,7 @@ def test_an_interrupted_demo_leaves_nothing(folder: Path) -> None:
     assert list(folder.iterdir()) == []
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("framework", ["trainer", "lightning", "accelerate", "deepspeed"])
 def test_the_demo_is_bit_identical_with_a_framework(folder: Path, framework: str, monkeypatch) -> None:
     if framework == "deepspeed":
@@ -248,7 +250,7 @@ def test_your_own_script_is_bit_identical(folder: Path) -> None:
     assert_only_the_script_is_left(folder)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("script", "identical", "text"),
@@ -272,7 +274,7 @@ def test_other_scripts_get_their_answer(folder: Path, script: str, identical: bo
     assert_only_the_script_is_left(folder)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_an_interrupted_script_leaves_nothing(folder: Path) -> None:
     child = own_script(
         folder, "import os, signal\nos.fork() or os.setsid()\nopen('ran', 'w')\nsignal.pause()\n"

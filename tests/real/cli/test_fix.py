@@ -98,7 +98,7 @@ def stall_step(incident):
     return incident.findings[0]["death"]["step"]
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_frozen_rank_is_fenced_and_replaced_in_one_command(crashing):
     with running(crashing) as (home, client, run):
         spare = crashing.park(run)
@@ -127,7 +127,7 @@ def test_a_frozen_rank_is_fenced_and_replaced_in_one_command(crashing):
         run.finish()
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("fault", ["dead rank", "lost node", "lost shard"])
 def test_a_job_that_can_only_restart_is_restarted(fault):
     """That a shard has no copy is known only to the planner, so there the restart is the fallback."""

@@ -273,7 +273,7 @@ def test_an_agent_keeps_the_deadline_without_a_controller() -> None:
         assert_clean(made)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.timeout(1800)
 def test_a_pass_counts_against_nothing_and_ends_the_plans_note() -> None:
     with idle_fleet() as made:
@@ -305,7 +305,7 @@ def test_a_pass_counts_against_nothing_and_ends_the_plans_note() -> None:
         assert not [note for note in client.preview(Request(node="n2")).notes if "rehears" in note]
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.timeout(1800)
 def test_state_that_stays_behind_fails_although_the_losses_agree() -> None:
     with idle_fleet() as made:
@@ -323,7 +323,7 @@ def test_state_that_stays_behind_fails_although_the_losses_agree() -> None:
         assert f"failed: see `gridctl rehearsals {found['id']}`" in plan.notes[-1]
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.timeout(1800)
 def test_a_local_rehearsal_of_fsdp_is_journaled(fleet: SwapFleet) -> None:
     command = ("--local", "--", "python", str(SCRIPT), "fsdp")

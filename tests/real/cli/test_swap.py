@@ -101,6 +101,7 @@ def test_a_person_moves_a_rank_and_looks_at_it_afterwards() -> None:
         assert data(root, "journal", "verify")["ok"] is True
 
 
+@pytest.mark.rotating
 def test_a_script_detaches_aborts_and_finds_the_old_members_training(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OMP_STEP_S", "1")  # the spare warms up for longer than the abort takes to come
     with swap_fleet() as fleet:

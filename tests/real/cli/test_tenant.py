@@ -69,7 +69,7 @@ def test_a_job_stays_in_its_tenants_domain_and_loads_only_what_it_may(crashing: 
         is_identical(it, checkpoint.step)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_job_rolls_back_to_another_tenants_snapshots_only_if_allowed(crashing: CrashFleet) -> None:
     with drill(crashing, Job(world=3), spares=0) as it:
         tenant(it.home, "add zeta --nodes n3")
@@ -88,7 +88,7 @@ def test_a_job_rolls_back_to_another_tenants_snapshots_only_if_allowed(crashing:
         it.finish()
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_rank_moves_to_another_tenants_node_once_that_is_allowed_and_patched() -> None:
     with Tpms() as tpms, swap_fleet() as fleet:
 
@@ -120,7 +120,7 @@ def test_a_rank_moves_to_another_tenants_node_once_that_is_allowed_and_patched()
         fleet.finish_job()
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_rank_keeps_its_slurm_account_on_a_spare_outside_the_job(monkeypatch: pytest.MonkeyPatch) -> None:
     with closing(Cluster()) as slurm, swap_fleet() as fleet:
         slurm.up()
@@ -141,7 +141,7 @@ def test_a_rank_keeps_its_slurm_account_on_a_spare_outside_the_job(monkeypatch: 
         assert data(fleet.root, "tenant", "show", "acme")["jobs"] == {JOB: "account physics"}
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_an_admin_changes_tenants_from_a_laptop_and_in_the_console(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -10,7 +10,7 @@ from support.fleets.fleet import Job
 from support.fleets.swap_fleet import controller_of, wait_for
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_the_plan_and_the_postmortem_of_a_killed_rank(crashing):
     home = crashing.home()
     client = controller_of(home)

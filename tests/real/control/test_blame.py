@@ -8,7 +8,7 @@ import pytest
 
 from gridctl.demo.night.fleet import JOB
 from support.fleets.restarting import restart_fleet
-from support.marks import in_full
+from support.marks import in_rotation
 
 STALE = "raise OSError(116, 'Stale file handle', 'data/shard-7')"
 NOT_READY = "raise RuntimeError('cudaGetDeviceCount(). Error 802: system not yet initialized')"
@@ -22,7 +22,9 @@ def cordoned(fleet):
     return [status.node for status in fleet.statuses() if status.cordoned]
 
 
-@pytest.mark.parametrize(("error", "ranks"), [(STALE, [1]), *in_full((NOT_READY, [0, 1, 2]), (NETWORK, [0]))])
+@pytest.mark.parametrize(
+    ("error", "ranks"), [(STALE, [1]), *in_rotation((NOT_READY, [0, 1, 2]), (NETWORK, [0]))]
+)
 def test_an_outage_costs_no_job_no_node_and_none_of_the_restarts(error, ranks):
     with restart_fleet(spares=1) as fleet:
         fleet.run_one_by_one("--max-restarts=2")
@@ -36,8 +38,8 @@ def test_an_outage_costs_no_job_no_node_and_none_of_the_restarts(error, ranks):
         assert fleet.digest().waiting == []
 
 
-@pytest.mark.parametrize("error", ["raise ValueError('bad')", *in_full(LAUNCH_FAILURE, "os.abort()")])
-@pytest.mark.parametrize("is_the_node", [True, *in_full(False)])
+@pytest.mark.parametrize("error", ["raise ValueError('bad')", *in_rotation(LAUNCH_FAILURE, "os.abort()")])
+@pytest.mark.parametrize("is_the_node", [True, *in_rotation(False)])
 def test_a_failure_is_the_scripts_only_if_it_follows_it_to_another_node(error, is_the_node):
     with restart_fleet(spares=1) as fleet:
         fleet.run_one_by_one("--max-restarts=9")
@@ -70,7 +72,7 @@ def test_a_child_that_keeps_printing_hides_no_hang():
         assert "rank 1 on n2 is at <string>:1 in <module>, from lockstep.py:" in page
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.skipif(
     not os.access(FREEZER, os.W_OK), reason="needs root, and the freezer of cgroups version 1"
 )

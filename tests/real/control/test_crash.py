@@ -89,6 +89,7 @@ def test_a_controller_killed_three_times_in_one_run_does_nothing_twice(fleet: Sw
     assert verify(fleet.home.journal).ok
 
 
+@pytest.mark.rotating
 def test_an_automatic_run_is_resumed_by_each_new_controller_and_does_nothing_twice(
     fleet: SwapFleet,
 ) -> None:
@@ -110,6 +111,7 @@ def test_an_automatic_run_is_resumed_by_each_new_controller_and_does_nothing_twi
     assert verify(fleet.home.journal).ok
 
 
+@pytest.mark.rotating
 def test_an_abort_before_the_cutover_changes_nothing(fleet: SwapFleet) -> None:
     client = fleet.controller()
     plan, run, journal = started(fleet, client)
@@ -124,6 +126,7 @@ def test_an_abort_before_the_cutover_changes_nothing(fleet: SwapFleet) -> None:
     fleet.finish_job()
 
 
+@pytest.mark.rotating
 def test_a_killed_controller_s_run_can_be_rolled_back(fleet: SwapFleet) -> None:
     client = fleet.controller()
     _, run, journal = started(fleet, client)
@@ -140,7 +143,7 @@ def test_a_killed_controller_s_run_can_be_rolled_back(fleet: SwapFleet) -> None:
     fleet.finish_job()
 
 
-@pytest.mark.matrix  # test_crash_sample.py also kills a spare
+@pytest.mark.rotating
 @pytest.mark.parametrize("fleet", [True], indirect=True, ids=["executed"])  # as the agent starts a spare
 def test_the_death_of_the_spare_rolls_the_run_back_and_the_next_plan_works(fleet: SwapFleet) -> None:
     client = fleet.controller()
@@ -158,7 +161,7 @@ def test_the_death_of_the_spare_rolls_the_run_back_and_the_next_plan_works(fleet
     fleet.finish_job()
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_rank_that_never_acknowledges_ends_in_an_abort(fleet: SwapFleet) -> None:
     client = fleet.controller()
     survivor = fleet.agents["n3"].client().status().ranks[0]
@@ -174,6 +177,7 @@ def test_a_rank_that_never_acknowledges_ends_in_an_abort(fleet: SwapFleet) -> No
     fleet.finish_job()
 
 
+@pytest.mark.rotating
 def test_the_cutover_is_consistent_when_the_coordinators_agent_dies(fleet: SwapFleet) -> None:
     client = fleet.controller()
     plan, run, journal = started(fleet, client)

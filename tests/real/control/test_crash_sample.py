@@ -1,4 +1,4 @@
-"""A sample of the crash matrix, one cell of every outcome; `make matrix` runs all of it (tests/matrix)."""
+"""The cells of the crash matrix (tests/matrix) that CI runs."""
 
 from collections.abc import Iterator
 
@@ -8,9 +8,7 @@ from support.fleets.crash import POINTS, Cell
 from support.fleets.crash_fleet import CrashFleet
 
 CELLS = [
-    ("join-survivor2", "controller, rolled back"),  # old
     ("PREPARED-source1", "source"),  # recovered
-    ("DECIDED-chair", "target"),  # returned
     ("ENDING-chair", "source's agent"),  # new
 ]
 

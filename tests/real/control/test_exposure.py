@@ -38,7 +38,7 @@ def test_a_node_is_purged_before_its_repair_and_flagged_while_it_cannot_be() -> 
         assert (second.exists(), kept.exists()) == (True, True)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_quarantined_node_is_purged_when_it_answers_unless_it_is_another_machine() -> None:
     with site_of(2) as site:
         site.data("nodes")
@@ -55,7 +55,7 @@ def test_a_quarantined_node_is_purged_when_it_answers_unless_it_is_another_machi
         assert windows(site.home) == {("n1", "repair", "closed"), ("n2", "repair", "open")}
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_process_that_lingers_flags_the_repair() -> None:
     with site_of(1) as site:
         peer = site.fleet.agents["n1"]
@@ -69,7 +69,7 @@ def test_a_process_that_lingers_flags_the_repair() -> None:
         assert windows(site.home) == {("n1", "repair", "open")}
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_window_outlasts_its_process_until_the_node_says_so() -> None:
     with swap_fleet() as fleet:
         fleet.nodes("n1", "n2", "n3")

@@ -27,10 +27,13 @@ SCENARIOS = [
     "probes lanes",
     pytest.param("setup", marks=NEEDS_MPTCP),
     *(
-        pytest.param(name, marks=pytest.mark.matrix)
+        pytest.param(name, marks=pytest.mark.rotating)
         for name in ("losses", "own_faults", "congestion", "planning")
     ),
-    *(pytest.param(name, marks=[pytest.mark.matrix, NEEDS_MPTCP]) for name in ("troubled_setup", "console")),
+    *(
+        pytest.param(name, marks=[pytest.mark.rotating, NEEDS_MPTCP])
+        for name in ("troubled_setup", "console")
+    ),
 ]
 
 
@@ -39,7 +42,7 @@ def test_on_two_links(names: str) -> None:
     print(run_apart("support.fleets.fabric_site", *names.split()))
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_mark_that_is_rewritten_on_the_way_degrades_its_path() -> None:
     run_apart_as_root("support.fleets.fabric_site", "rewritten_marks")
 

@@ -73,7 +73,7 @@ def test_shrink_grow_and_shrink_again(crashing: CrashFleet) -> None:
         assert check_exact(it) == [3, 2, 3, 2]
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_grow_that_fails_half_way_leaves_the_shrunken_job_training(crashing: CrashFleet) -> None:
     with drill(crashing, JOB, policy=POLICY) as it:
         shrink(it, 0)
@@ -102,7 +102,7 @@ def test_a_grow_that_fails_half_way_leaves_the_shrunken_job_training(crashing: C
         assert check_exact(it) == [3, 2, 3]
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_spare_that_would_read_other_samples_does_not_join(crashing: CrashFleet) -> None:
     with drill(crashing, JOB, policy=POLICY) as it:
         shrink(it, 1)
@@ -115,7 +115,7 @@ def test_a_spare_that_would_read_other_samples_does_not_join(crashing: CrashFlee
         assert check_exact(it) == [3, 2]
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_ranks_come_back_singly_or_together_and_without_their_old_nodes(crashing: CrashFleet) -> None:
     with drill(crashing, FOUR, policy=POLICY) as it:
         shrink(it, 1)
@@ -133,7 +133,7 @@ def test_ranks_come_back_singly_or_together_and_without_their_old_nodes(crashing
         assert "get lost ranks back" in str(data(it.home.state, "ask", "swaps"))
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_the_last_process_gives_two_ranks_back_from_the_console(crashing: CrashFleet) -> None:
     async def play(person: Person) -> None:
         await person.presses("colon")
@@ -159,7 +159,7 @@ def test_the_last_process_gives_two_ranks_back_from_the_console(crashing: CrashF
         assert check_exact(it) == [3, 2, 1, 3]
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_grown_job_keeps_its_standby_and_snapshots_and_follows_an_undisturbed_one(
     crashing: CrashFleet,
 ) -> None:
@@ -183,7 +183,7 @@ def test_a_grown_job_keeps_its_standby_and_snapshots_and_follows_an_undisturbed_
                 assert float.fromhex(ours[step]) == pytest.approx(float.fromhex(theirs[step]), rel=1e-3)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_an_unattended_job_grows_back_by_itself(crashing: CrashFleet) -> None:
     with drill(crashing, JOB, policy=POLICY) as it:
         shrink(it, 1)

@@ -157,7 +157,7 @@ def test_an_agent_before_0_4_0_is_refused(tmp_path: Path) -> None:
         assert node.error == "its agent has version 0.3.0: upgrade gridctl-agent to 0.4.0 or newer"
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("release", RELEASES[RELEASES.index("8e324db7") :])
 def test_agents_of_an_earlier_release_report_a_fault_and_swap(release: str, tmp_path: Path) -> None:
     unpack_code(release, tmp_path)

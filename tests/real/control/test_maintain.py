@@ -71,7 +71,7 @@ def test_limits_hold_and_a_killed_controller_does_nothing_twice(site: Site) -> N
     assert site.data("incidents") == [], "no incident was opened"
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_it_stops_at_the_end_of_its_window(site: Site) -> None:
     site.do("freeze")
     planned = site.data("maintain", "plan", "--nodes", "n1", "--window", "now+1h", *BRIEF)
@@ -135,7 +135,7 @@ def test_an_overdue_repair_is_escalated(site: Site, tickets: list[Any]) -> None:
     assert not site.fleet.node(2).client().status().quarantined
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_manual_work_while_the_agent_is_down(site: Site) -> None:
     """Work that has started can be finished even after the maintenance is cancelled."""
     name = site.begin("n[1-2]", "--work", "replace")
@@ -177,7 +177,7 @@ def test_a_node_whose_agent_dies_during_the_work_is_quarantined(site: Site) -> N
     assert (site.called("renew"), cordoned(site)) == (["n1"], ["n1"])
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_deferred_reset_runs_in_the_window_after_the_service(site: Site) -> None:
     boot = site.root / "proc/sys/kernel/random/boot_id"
     boot.parent.mkdir(parents=True)
@@ -197,7 +197,7 @@ def test_a_deferred_reset_runs_in_the_window_after_the_service(site: Site) -> No
     assert site.data("incidents") == []
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_an_error_counted_at_the_very_end_of_the_load_test_is_detected(site: Site, stub: Stub) -> None:
     """Meanwhile n2 passes the built-in load test."""
     for name in ("processes", "sram_parity", "remap_unc"):
@@ -210,7 +210,7 @@ def test_an_error_counted_at_the_very_end_of_the_load_test_is_detected(site: Sit
     site.says(name, "n2", "renewed")
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_the_slurm_job_script_runs_without_slurm(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     """Two ranks and a spare, whose processes are started by hand."""
     monkeypatch.chdir(site.root)

@@ -83,7 +83,7 @@ class NoSessions:
     spares = runners = list
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize(("fabric", "said"), [("corrupt", "a wrong sum"), ("silent", "its collectives with")])
 def test_gpus_are_tested_one_process_each(request, fabric, said):
     gpus = find_gpus(request.config)
@@ -100,7 +100,7 @@ def test_gpus_are_tested_one_process_each(request, fabric, said):
         assert said in results[2]["why"]
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_spare_that_fails_the_sites_check_is_not_used_until_it_has_passed():
     with fleet_of(spares=2, broken=["n4"]) as fleet:
         fleet.until(lambda: fleet.quarantined(), "the quarantine")
@@ -113,7 +113,7 @@ def test_a_spare_that_fails_the_sites_check_is_not_used_until_it_has_passed():
         assert fleet.quarantined() == {}
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("is_a_node", [True, False])
 def test_repeated_failures_have_the_nodes_tested_before_the_script_is_blamed(is_a_node):
     with fleet_of(spares=1) as fleet:
@@ -136,8 +136,8 @@ def test_repeated_failures_have_the_nodes_tested_before_the_script_is_blamed(is_
         assert "its nodes have passed their test" in " ".join(page.split())
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("bad", [["127.0.0.2"], [], ["127.0.0.1", "127.0.0.2", "127.0.0.3"]], ids=len)
-@pytest.mark.matrix
 def test_a_job_starts_on_the_nodes_that_pass(tmp_path, bad):
     with workstation(tmp_path / "project") as machine:
         training = Training(machine.folder, COUNTER, 2)

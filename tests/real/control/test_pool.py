@@ -105,7 +105,7 @@ def test_a_lost_node_is_tested_once_and_refilled_unless_it_fails_or_a_person_has
     assert {row["node"]: row["state"] for row in site.data("spares", "slots")}["n1"] == "spare"
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_spare_that_dies_is_replaced_but_not_during_a_freeze(site: Site) -> None:
     park(site, "n1")
     site.do("freeze")
@@ -116,7 +116,7 @@ def test_a_spare_that_dies_is_replaced_but_not_during_a_freeze(site: Site) -> No
     wait_for("another is parked", lambda: spares(site, "n1"))
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_node_that_is_switched_on_again_gets_its_spare_back() -> None:
     def open_kinds() -> list[str]:
         return [found["kind"] for found in site.data("incidents")]
@@ -139,7 +139,7 @@ def test_a_node_that_is_switched_on_again_gets_its_spare_back() -> None:
         assert (site.called("load"), cordon_reason(site, "n1"), open_kinds()) == (["n1"], "", [])
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_what_a_run_has_left_on_a_node_is_ended_and_replaced() -> None:
     with swap_fleet() as fleet:
         *_, agent = fleet.nodes("n1", "n2", "n3")
@@ -172,7 +172,7 @@ def test_what_a_run_has_left_on_a_node_is_ended_and_replaced() -> None:
         assert (new.node, new.session != old.session) == ("n3", True)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_repeats_lead_to_quarantine_without_a_test(site: Site) -> None:
     def decision(node: str, kind: str, ago_s: float) -> tuple[str, dict[str, Any]]:
         return "decision", {"type": "decision", "node": node, "kind": kind, "t_unix_s": time.time() - ago_s}
@@ -184,7 +184,7 @@ def test_repeats_lead_to_quarantine_without_a_test(site: Site) -> None:
     assert site.called("load") == []
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_node_returns_after_an_automatic_swap_and_the_job_gives_it_back() -> None:
     def states() -> dict[str, str]:
         return {row.node: row.state for row in client.view("slots", SlotRow)}

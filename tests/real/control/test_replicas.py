@@ -123,7 +123,7 @@ def test_a_spare_replaces_a_dead_replica_without_a_person(site: Site):
     assert rows == [{"runbook": "rejoin", "outcome": "commit", "pause_ms": None}]
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_live_replica_is_swapped_and_the_other_verbs_refuse(site: Site):
     site.start()
     for words in ("standby add lm 1", "snapshot lm --every 5", "checkpoint start lm --every 5", "grow lm"):
@@ -137,7 +137,7 @@ def test_a_live_replica_is_swapped_and_the_other_verbs_refuse(site: Site):
     site.finish(0, 1, 2)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_failed_tries_end_at_the_cap_also_after_a_restart(site: Site):
     site.start(policy="[quorum]\njob_hour = 1\n")
     (site.fleet.out / "broken").touch()
@@ -155,7 +155,7 @@ def test_failed_tries_end_at_the_cap_also_after_a_restart(site: Site):
     site.finish(0, 1, 2)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_job_below_its_quorum_stalls_until_spares_come(site: Site):
     site.start(4, spares=0, policy="[quorum]\nsilent_s = 1\n")
     site.fleet.agents["n4"].end(signal.SIGKILL)
@@ -171,7 +171,7 @@ def test_a_job_below_its_quorum_stalls_until_spares_come(site: Site):
     site.finish(0, 1, 2, 3)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_only_a_person_has_a_frozen_replica_killed(site: Site):
     site.start(timeout_s=8)
     site.kill(2, signal.SIGSTOP)
@@ -182,7 +182,7 @@ def test_only_a_person_has_a_frozen_replica_killed(site: Site):
     assert site.whole() == ["n1", "n2", "n0"]
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_all_ranks_of_a_sharded_replica_are_replaced(site: Site):
     site.start(shards=2, spares=2)
     site.kill(3)
@@ -191,7 +191,7 @@ def test_all_ranks_of_a_sharded_replica_are_replaced(site: Site):
     site.finish(1, 3, 5)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_only_the_attested_key_is_admitted(site: Site):
     with Tpms() as tpms:
         site.fleet.nodes("n9", config=tpms.start("n9", trusted=True).config)
@@ -205,7 +205,7 @@ def test_only_the_attested_key_is_admitted(site: Site):
         assert values["attest"][0]["keys"] == [values["admit"][0]["peers"][1]["key"]]
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_torchrun_outlives_a_replaced_and_a_missing_replica():
     with swap_fleet(execute=True) as fleet, (fleet.out / "torchrun.log").open("wb") as log:
         site = Site(fleet)

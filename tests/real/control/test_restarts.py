@@ -15,7 +15,6 @@ from gridctl.demo.night.fleet import JOB
 from support.fleets.restarting import LOCKSTEP, RestartFleet, restart_fleet
 from support.programs import need
 
-matrix = pytest.mark.matrix
 RESTARTS = "--max-restarts=9"
 
 
@@ -44,8 +43,10 @@ def test_a_crash_costs_no_spare_and_the_loss_of_rank_0s_node_costs_one():
     ("code", "why", "first"),
     [
         ("raise ValueError(f'bad batch {os.getpid()}')", "the same exception came twice", "ValueError: bad"),
-        pytest.param("raise MemoryError", "it is out of memory", "MemoryError", marks=matrix),
-        pytest.param("os._exit(3)", "3 times without progress", "exited with status 3", marks=matrix),
+        pytest.param("raise MemoryError", "it is out of memory", "MemoryError", marks=pytest.mark.rotating),
+        pytest.param(
+            "os._exit(3)", "3 times without progress", "exited with status 3", marks=pytest.mark.rotating
+        ),
     ],
 )
 def test_a_failure_of_the_script_pages_with_the_first_failure_and_blames_no_node(code, why, first):
@@ -60,7 +61,7 @@ def test_a_failure_of_the_script_pages_with_the_first_failure_and_blames_no_node
         assert cordoned(fleet) == []
 
 
-@matrix
+@pytest.mark.rotating
 def test_a_script_that_saves_just_before_its_third_failure_has_made_progress():
     code = (
         "attempt = int(os.environ.get('GRIDAGENT_ATTEMPT', '0'))\n"
@@ -76,7 +77,7 @@ def test_a_script_that_saves_just_before_its_third_failure_has_made_progress():
         assert fleet.digest().waiting == []
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_without_auto_the_ranks_wait_for_a_person_to_confirm_the_restart():
     with restart_fleet("") as fleet:
         fleet.run_one_by_one(RESTARTS)
@@ -90,7 +91,7 @@ def test_without_auto_the_ranks_wait_for_a_person_to_confirm_the_restart():
         fleet.until(lambda: fleet.data("incidents") == [], "the controller to see that progress")
 
 
-@matrix
+@pytest.mark.matrix
 def test_a_long_evaluation_or_save_is_no_hang_but_a_deadlock_is():
     save = "with open(folder / 'big.pt', 'wb', 0) as f: [(f.write(b'x'), time.sleep(0.5)) for _ in range(24)]"
     with restart_fleet() as fleet:
@@ -106,7 +107,7 @@ def test_a_long_evaluation_or_save_is_no_hang_but_a_deadlock_is():
         assert (fleet.pid_of(1), fleet.rungs()) == (pid, ["restart"])
 
 
-@matrix
+@pytest.mark.rotating
 def test_a_command_that_is_no_python_is_found_stopped_and_leaves_no_process():
     with restart_fleet() as fleet:
         fleet.run_one_by_one(RESTARTS, command=["sh", "-c", '"$@"; exit $?', "sh", *LOCKSTEP])
@@ -117,7 +118,7 @@ def test_a_command_that_is_no_python_is_found_stopped_and_leaves_no_process():
         assert "rank 1 on n2 is stopped" in fleet.notes()
 
 
-@matrix
+@pytest.mark.rotating
 def test_the_cap_on_restarts_holds_across_controllers():
     with restart_fleet() as fleet:
         fleet.run_one_by_one("--max-restarts=1")
@@ -129,7 +130,7 @@ def test_the_cap_on_restarts_holds_across_controllers():
         assert "used all 1 of its restarts" in fleet.notes()
 
 
-@matrix
+@pytest.mark.rotating
 def test_a_job_that_a_person_ends_is_not_restarted_and_pages_nobody():
     with restart_fleet() as fleet:
         fleet.run_one_by_one(RESTARTS)
@@ -138,7 +139,7 @@ def test_a_job_that_a_person_ends_is_not_restarted_and_pages_nobody():
         assert (fleet.data("run", "list"), fleet.digest().waiting) == ([], [])
 
 
-@matrix
+@pytest.mark.rotating
 def test_a_killed_runner_is_replaced_and_does_not_count_against_the_jobs_end():
     with restart_fleet() as fleet:
         fleet.run_one_by_one(RESTARTS)
@@ -150,7 +151,7 @@ def test_a_killed_runner_is_replaced_and_does_not_count_against_the_jobs_end():
         assert fleet.digest().waiting == []
 
 
-@matrix
+@pytest.mark.rotating
 def test_with_no_rung_left_the_job_is_requeued_and_a_person_is_paged():
     with restart_fleet() as fleet:
         fleet.run_one_by_one(RESTARTS)
@@ -160,7 +161,7 @@ def test_with_no_rung_left_the_job_is_requeued_and_a_person_is_paged():
         assert fleet.digest().waiting
 
 
-@matrix
+@pytest.mark.rotating
 def test_a_spare_task_of_the_job_replaces_a_lost_node_and_ends_with_the_job():
     with restart_fleet() as fleet:
         port = {"MASTER_ADDR": "127.0.0.10", "MASTER_PORT": str(free_port()), "WORLD_SIZE": "4"}
@@ -209,7 +210,7 @@ class PodNodes(RestartFleet):
         """The last pod is the spare."""
 
 
-@matrix
+@pytest.mark.matrix
 def test_pods_survive_a_crash_and_the_loss_of_index_0():
     with restart_fleet(spares=1, kind=PodNodes) as fleet:
         port, script = str(free_port()), [*LOCKSTEP, str(fleet.folder)]
@@ -231,7 +232,7 @@ def test_pods_survive_a_crash_and_the_loss_of_index_0():
         assert fleet.ended() == [-9, 0, 0, 0]
 
 
-@matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("words", "options", "save_steps"),
     [
@@ -257,7 +258,7 @@ def test_a_node_is_left_after_the_next_checkpoint(words, options, save_steps):
         assert fleet.ended() == [0, 0, 0]
 
 
-@matrix
+@pytest.mark.rotating
 def test_megatron_lms_own_flags_lose_no_iteration_to_a_swap():
     command = [sys.executable, str(Path(__file__).parents[2] / "support/jobs/like_pretrain.py")]
     with restart_fleet("", spares=1) as fleet:
@@ -274,7 +275,7 @@ def test_megatron_lms_own_flags_lose_no_iteration_to_a_swap():
         assert steps == list(range(len(steps)))
 
 
-@matrix
+@pytest.mark.rotating
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 def test_a_rank_that_is_cut_off_writes_nothing_once_its_successor_runs():
     need("nft", "ip")
@@ -283,7 +284,7 @@ def test_a_rank_that_is_cut_off_writes_nothing_once_its_successor_runs():
     assert subprocess.run(command, env={**os.environ, "PYTHONPATH": path}, check=False).returncode == 0
 
 
-@matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("cause", ["notice", "maintenance"])
 def test_with_a_range_and_no_spare_a_job_leaves_a_node_and_returns_to_it(cause):
     def size():

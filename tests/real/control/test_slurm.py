@@ -145,7 +145,7 @@ def test_manual_changes_in_slurm_are_not_overridden(cluster: Cluster, home: Home
     ]
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_the_reason_of_a_drain_that_is_over_counts_for_nothing(cluster: Cluster, home: Home) -> None:
     cluster("scontrol", "update", "NodeName=n4", "State=DRAIN", "Reason=bad cable")
     cluster("scontrol", "update", "NodeName=n4", "State=RESUME")
@@ -162,7 +162,7 @@ def test_the_reason_of_a_drain_that_is_over_counts_for_nothing(cluster: Cluster,
         cluster("scontrol", "cancel_reboot", "n4")
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_block_is_a_rack_and_no_switch() -> None:
     if release() < (23, 11):
         pytest.skip("topology/block needs Slurm 23.11: run .ci/newer-slurm")

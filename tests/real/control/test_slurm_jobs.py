@@ -83,7 +83,7 @@ def parked(site: Site) -> list[str]:
     return sorted(item["node"] for item in site.data("spares") if item["state"] == "parked")
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_every_node_is_serviced_and_the_job_never_stops(cluster: Cluster, site: Site) -> None:
     """In the middle slurmctld is killed and restarted, and slurmrestd stays down."""
     job = Training(cluster, site, 4, "--spares 1")
@@ -113,7 +113,7 @@ def test_every_node_is_serviced_and_the_job_never_stops(cluster: Cluster, site: 
     gridctl(site.home.state, "audit", "verify")
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_manual_changes_in_slurm_during_a_maintenance_are_not_overridden(
     cluster: Cluster, site: Site
 ) -> None:
@@ -145,7 +145,7 @@ def test_a_script_that_fails_at_its_start_ends_the_job_with_its_spare(cluster: C
     )
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_pool_is_held_and_released(cluster: Cluster, site: Site) -> None:
     cluster("scontrol", "update", "NodeName=n1", "State=DRAIN", "Reason=bad cable")
     assert "n[2-3]" in site.do("spares", "hold", "1", "--per-rack")
@@ -156,7 +156,7 @@ def test_a_pool_is_held_and_released(cluster: Cluster, site: Site) -> None:
     wait_for("Slurm has them back", lambda: not cluster("squeue", "-h") and not parked(site))
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_rank_goes_to_the_pool_in_another_rack_and_its_node_leaves_the_job(
     cluster: Cluster, site: Site
 ) -> None:
@@ -180,7 +180,7 @@ def test_a_rank_goes_to_the_pool_in_another_rack_and_its_node_leaves_the_job(
     )
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_one_node_after_the_other_leaves_a_live_job_for_repair(cluster: Cluster, site: Site) -> None:
     """Each comes back as a job of the pool, and takes the next one's rank."""
     job = Training(cluster, site, 4, "--spares 1")
@@ -199,7 +199,7 @@ def test_one_node_after_the_other_leaves_a_live_job_for_repair(cluster: Cluster,
     job.finish()
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_setting_an_evacuated_node_down_ends_no_job(cluster: Cluster, site: Site) -> None:
     job = Training(cluster, site, 4, "--spares 1")
     wait_for("the spare is parked", lambda: parked(site) == ["n4"])
@@ -210,7 +210,7 @@ def test_setting_an_evacuated_node_down_ends_no_job(cluster: Cluster, site: Site
     job.finish()
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("launcher", ["", TORCHRUN], ids=["srun", "srun-torchrun"])
 def test_srun_sees_neither_a_swap_nor_a_kill(
     cluster: Cluster, site: Site, launcher: str, monkeypatch: pytest.MonkeyPatch
@@ -245,7 +245,7 @@ def test_down_only_drains_unless_the_job_that_it_would_end_is_named(cluster: Clu
     wait_for("it has ended", lambda: "JobState=NODE_FAIL" in cluster("scontrol", "show", "job", number))
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_somebody_elses_drains_become_swaps_and_stay_theirs(cluster: Cluster, site: Site) -> None:
     """Two nodes are drained at once. With one spare, the second waits until the first is resumed."""
 

@@ -14,7 +14,7 @@ from support.fleets.fleet import Job
 from support.fleets.followed_logs import followed_logs
 from support.fleets.slurm_site import EXPORTS, BatchJob, SlurmSite, slurm_site
 from support.fleets.swap_fleet import wait_for
-from support.marks import in_full
+from support.marks import in_rotation
 from support.services.slurm import state
 from support.services.unix_users import ALICE, BOB
 from support.shell import PYTHON
@@ -48,7 +48,7 @@ def is_requeued(job: BatchJob, before: str) -> None:
     job.is_protected()
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_rank_borrows_from_the_pool_loses_no_step_to_a_preemption_and_ends_with_scancel() -> None:
     with slurm_site(nodes=3) as site:
         site.hold("n3")
@@ -85,7 +85,7 @@ def test_a_rank_borrows_from_the_pool_loses_no_step_to_a_preemption_and_ends_wit
         assert [path for path in stored if secret in path.read_bytes()] == []
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_the_manuals_script_is_swapped_preempted_loses_a_node_and_reaches_its_time_limit() -> None:
     with slurm_site(UNATTENDED) as site:
         cluster, job = site.cluster, BatchJob(site, TWO, "-N3")
@@ -113,7 +113,7 @@ def test_the_manuals_script_is_swapped_preempted_loses_a_node_and_reaches_its_ti
         assert {run["who"] for run in site.data("run", "list")} == {"policy"}
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("runbook", "step", "how"),
     [
@@ -143,7 +143,7 @@ def test_a_cancel_leaves_nothing_behind(runbook: str, step: str, how: str) -> No
         wait_for("Slurm is done with it", lambda: job.field("State") == "CANCELLED")
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_rank_leaves_a_spare_before_its_time_limit_and_the_pool_serves_the_next_user() -> None:
     with slurm_site("auto = true\n[caps]\nnode_day = 9\nrack_hour = 9\n") as site:
         job = BatchJob(site, TWO, "-N2", "-wn[1-2]", line=LINE)
@@ -171,7 +171,7 @@ def test_a_rank_leaves_a_spare_before_its_time_limit_and_the_pool_serves_the_nex
         other.finish()
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_drained_batch_host_is_freed_at_the_deadline() -> None:
     with slurm_site("auto = true\n") as site:
         job = BatchJob(site, TWO, "-N3")
@@ -191,7 +191,7 @@ def test_a_drained_batch_host_is_freed_at_the_deadline() -> None:
         job.finish()
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("more", ["", "--max-restarts 2"])
 def test_torchrun_with_a_spare_node_keeps_its_size_and_follows_slurms_signal(more: str) -> None:
     torchrun = (
@@ -217,7 +217,7 @@ def test_torchrun_with_a_spare_node_keeps_its_size_and_follows_slurms_signal(mor
         job.finish()
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("line", ["", LINE, LINE.replace("--auto-resume", "--auto-resume --max-restarts 2")])
 def test_a_job_that_is_preempted_while_it_starts_is_requeued(line: str) -> None:
     with slurm_site(nodes=3) as site:
@@ -228,7 +228,7 @@ def test_a_job_that_is_preempted_while_it_starts_is_requeued(line: str) -> None:
         job.finish()
 
 
-@pytest.mark.parametrize(("option", "requeues"), [*in_full(("--requeue", 5)), ("--no-requeue", 0)])
+@pytest.mark.parametrize(("option", "requeues"), [*in_rotation(("--requeue", 5)), ("--no-requeue", 0)])
 def test_status_75_is_requeued_a_few_times_if_the_job_allows_it(option: str, requeues: int) -> None:
     with slurm_site(nodes=2) as site:
         job = BatchJob(site, TWO, "-N2", option, line="srun gridagent exec -- sh -c 'exit 75'")

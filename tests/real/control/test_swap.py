@@ -64,7 +64,7 @@ def test_a_node_leaves_its_job_and_everything_is_in_the_journal() -> None:
         assert len(bytes.fromhex(act["key_ids"]["1"])) == 16
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_spare_parked_without_the_jobs_variables_is_not_bit_identical(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -133,7 +133,7 @@ def panels(folder: Path, port: int) -> dict[str, dict[str, float]]:
     return found
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_the_page_and_the_dashboard_show_jobs_and_spares() -> None:
     with swap_fleet() as fleet:
         fleet.nodes("n1", "n2")

@@ -130,11 +130,10 @@ def exercise(fleet: CrashFleet, server: Postgres, cases: list[tuple[str, str, st
 
 
 def test_a_sample(crashing: CrashFleet, server: Postgres) -> None:
-    cases = [("swap", "cut", "frozen"), ("takeover", "join", "killed"), ("swap", "join", "cut-off")]
-    exercise(crashing, server, cases)
+    exercise(crashing, server, [("swap", "cut", "frozen")])
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("first", range(0, len(CASES), SEEDS_PER_JOB))
 def test_every_fault_at_every_phase(server: Postgres, first: int) -> None:

@@ -153,7 +153,7 @@ def the_next_leader_has_the_files(fleet: SwapFleet, trio: Trio) -> None:
     trio.heal()
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_the_audit_key_is_shared_and_a_lost_database_is_replaced(fleet: SwapFleet, server: Postgres) -> None:
     with controllers(server, fleet.home) as trio:
         first, second, _ = (member.home for member in trio.members)
@@ -173,7 +173,7 @@ def test_the_audit_key_is_shared_and_a_lost_database_is_replaced(fleet: SwapFlee
         gridctl(trio.members[2].home.state, "audit", "verify")
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_the_next_leader_carries_out_an_abort_and_a_decision(fleet: SwapFleet, server: Postgres) -> None:
     fleet.nodes("n3", "n4")
     fleet.home.policy_file.write_text("auto = true\n")

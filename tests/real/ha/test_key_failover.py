@@ -15,7 +15,7 @@ from support.services.postgres import Postgres
 from support.services.root_key import PASSPHRASE, authority_with_root_key
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_the_next_leader_has_the_new_issuer_and_needs_the_shares(server: Postgres, tmp_path: Path) -> None:
     with fleet() as world:
         home = Home.at(world.root / "c")

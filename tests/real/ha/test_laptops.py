@@ -22,6 +22,7 @@ from support.services.postgres import Postgres
 pytestmark = pytest.mark.matrix
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("fault", FAULTS)
 def test_invitations_approvals_and_revocations_outlast_the_leader(server: Postgres, fault: str) -> None:
     with swap_fleet() as fleet:

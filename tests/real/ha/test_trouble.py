@@ -49,6 +49,7 @@ def cordon(fleet: SwapFleet) -> None:
     client.lease(fence=fence, ttl_s=0.0)
 
 
+@pytest.mark.rotating
 def test_a_lost_database_is_paged_and_a_killed_sender_is_repeated(fleet: SwapFleet, server: Postgres) -> None:
     with closing(Pager()) as pager, controllers(server, fleet.home, timeout_s=5.0, outage_s=3.0) as trio:
         fleet.home.notify_file.write_text(pager.config)
@@ -95,6 +96,7 @@ class Firewall(Link):
         return any(fd.resolve().name in names for fd in Path(f"/proc/{pid}/fd").iterdir())
 
 
+@pytest.mark.rotating
 def test_a_leader_without_nodes_gives_way_only_to_one_with(fleet: SwapFleet, server: Postgres) -> None:
     (host, port), file = fleet.agents["n1"].url.removeprefix("https://").split(":"), fleet.home.fleet_file
     with closing(Firewall(int(port), host)) as wall:
@@ -109,6 +111,7 @@ def test_a_leader_without_nodes_gives_way_only_to_one_with(fleet: SwapFleet, ser
             assert trio.leader() is not connected
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("moment", ["before", "after"])
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_drain_is_made_once(
@@ -155,6 +158,7 @@ def test_a_drain_is_made_once(
             assert "drain" not in state(slurm, "n1")
 
 
+@pytest.mark.rotating
 def test_a_standby_answers_and_its_backup_restores_alone(fleet: SwapFleet, server: Postgres) -> None:
     backup, new = str(fleet.out / "backup"), Home.at(fleet.root / "new")
     stdin, passphrase = ("--passphrase-file", "-"), "correct horse battery"
@@ -196,6 +200,7 @@ def test_a_standby_answers_and_its_backup_restores_alone(fleet: SwapFleet, serve
             client.stop()
 
 
+@pytest.mark.rotating
 def test_an_asynchronous_replica_is_reported_and_the_controllers_still_start(fleet: SwapFleet) -> None:
     def warnings() -> str:
         return " ".join(text for state, text in checks(fleet.home) if state == "warn")
@@ -213,6 +218,7 @@ def test_an_asynchronous_replica_is_reported_and_the_controllers_still_start(fle
         wait_for("doctor warns again", lambda: "set synchronous_commit = on" in warnings())
 
 
+@pytest.mark.rotating
 def test_a_replica_that_is_away_counts_and_a_plain_proxy_does_not(server: Postgres) -> None:
     with closing(Link(server.port)) as link, closing(Database(server.url("postgres", link.port))) as database:
         assert database.hazards() == []
@@ -222,6 +228,7 @@ def test_a_replica_that_is_away_counts_and_a_plain_proxy_does_not(server: Postgr
         assert "asynchronously" in found[0]
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("mode", ["session", "transaction"])
 def test_a_pooler_is_reported(fleet: SwapFleet, server: Postgres, mode: str) -> None:
     root = fleet.home.state

@@ -191,6 +191,6 @@ def test_a_writer_that_is_killed_loses_nothing_that_it_acknowledged(tmp_path: Pa
     killed(tmp_path, 10)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_writer_that_is_killed_two_hundred_times(tmp_path: Path) -> None:
     killed(tmp_path, 200)

@@ -14,6 +14,7 @@ from gridctl.history.storage.compact import HistoryPaths, compact
 from gridctl.home import Home
 from gridctl.model.policy import Retention
 from support.fleets.command_line import gridctl
+from support.marks import in_full
 from support.samples.incident_story import INCIDENT, write
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="a disk is mounted by root only")
@@ -99,7 +100,9 @@ def test_all_can_be_read(stuck: Path) -> None:
     gridctl(home, "history", "export", str(stuck.parent / "x.duckdb"))
 
 
-@pytest.mark.parametrize("leave", [0, 8_192, 200_000], ids=["nothing fits", "a bit", "only the journal"])
+@pytest.mark.parametrize(
+    "leave", [*in_full(0, 8_192), 200_000], ids=["nothing fits", "a bit", "only the journal"]
+)
 def test_an_import_that_does_not_fit_can_be_tried_again(disk: Path, leave: int) -> None:
     new, whole = disk / "new", str(disk / "whole.duckdb")
     new.mkdir()

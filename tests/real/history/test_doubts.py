@@ -21,6 +21,7 @@ from gridctl.home import Home
 from gridctl.journal.incidents import Incidents
 from gridctl.model.policy import Retention
 from support.fleets.command_line import data, gridctl
+from support.marks import in_full
 from support.samples.incident_story import NOW, STORY, write
 
 INCIDENT = "i-11aa22bb"
@@ -69,10 +70,12 @@ def forge(place: HistoryPaths, table: str, select: str) -> None:
     ("table", "select"),
     [
         ("gates", "SELECT * REPLACE ('bob' AS who) FROM it"),
-        ("gates", "FROM it WHERE false"),
         ("records", f"SELECT * REPLACE (if(seq = {GATE}, '{{}}'::JSON, data) AS data) FROM it"),
-        ("records", f"FROM it WHERE seq <> {GATE}"),
-        ("records", f"FROM it UNION ALL FROM it WHERE seq = {GATE}"),
+        *in_full(
+            ("gates", "FROM it WHERE false"),
+            ("records", f"FROM it WHERE seq <> {GATE}"),
+            ("records", f"FROM it UNION ALL FROM it WHERE seq = {GATE}"),
+        ),
     ],
 )
 def test_a_forged_archive_file_is_detected_and_rebuilt(place: HistoryPaths, table: str, select: str) -> None:
@@ -107,8 +110,9 @@ def test_every_reader_warns_of_a_modified_segment(place: HistoryPaths) -> None:
     assert "nothing was exported" in gridctl(home, "history", "export", str(home / "x"), expect=1).stderr
 
 
-@pytest.mark.parametrize("days", [0, 30, 100])
-@pytest.mark.parametrize("left", [None, b"{"])
+@pytest.mark.parametrize(
+    ("days", "left"), [(30, b"{"), *in_full((0, None), (0, b"{"), (30, None), (100, None), (100, b"{"))]
+)
 def test_telemetry_outlives_its_catalog(
     place: HistoryPaths, monkeypatch: pytest.MonkeyPatch, days: int, left: bytes | None
 ) -> None:

@@ -83,6 +83,7 @@ def test_an_old_home_can_be_read_compacted_and_appended_to(
     assert (everything(other), figures(other)) == (everything(place), figures(place))
 
 
+@pytest.mark.rotating
 def test_questions_and_reports_work_on_an_old_home(earlier: tuple[str, HistoryPaths]) -> None:
     _, place = earlier
     history = History(place.journal, place.store, place.spool)

@@ -55,7 +55,7 @@ def texts(history: History) -> tuple[str, str]:
     return markdown.write(made), page.write(made)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("how", [*DAMAGE])
 def test_a_file_damaged_during_a_report_loses_no_journal_data(home: Path, how: str) -> None:
     sound = texts(History(home / "journal"))
@@ -86,11 +86,9 @@ ASKED = [
 
 
 @pytest.mark.parametrize("table", ["samples", "progress", "rises"])
-@pytest.mark.parametrize("sql", ASKED)
-def test_any_query_of_a_damaged_file_is_an_error_not_an_empty_result(
-    home: Path, table: str, sql: str
-) -> None:
+def test_any_query_of_a_damaged_file_is_an_error_not_an_empty_result(home: Path, table: str) -> None:
     (file,) = (home / "history" / table).glob("*.parquet")
     file.write_bytes(file.read_bytes()[:200])
-    with pytest.raises(HistoryError, match=f"{file.name} is damaged"):
-        History(home / "journal").query(sql.format(table=table))
+    for sql in ASKED:
+        with pytest.raises(HistoryError, match=f"{file.name} is damaged"):
+            History(home / "journal").query(sql.format(table=table))

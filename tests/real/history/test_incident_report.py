@@ -25,6 +25,7 @@ from gridctl.history.report.excerpt import excerpt
 from gridctl.history.report.facts import IncidentReport
 from gridctl.history.report.plots import NOT_STORED
 from gridctl.history.report.source import Source, read
+from support.marks import in_full
 from support.samples.incident_story import HOSTILE, INCIDENT, NOW, STORY, UNCORDON, write
 
 ZONE = ZoneInfo("Europe/Zurich")
@@ -249,7 +250,7 @@ def places(value: Any, above: tuple[Any, ...] = ()) -> Iterator[tuple[Any, ...]]
         yield from places(inner, (*above, key))
 
 
-@pytest.mark.parametrize("seed", range(25))
+@pytest.mark.parametrize("seed", [*range(3), *in_full(*range(3, 25))])
 def test_a_journal_with_random_values_breaks_no_report(tmp_path: Path, seed: int) -> None:
     chance = random.Random(seed)
     story = copy.deepcopy(STORY)

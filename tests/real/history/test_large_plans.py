@@ -29,7 +29,7 @@ def place_in(folder: Path) -> HistoryPaths:
     return HistoryPaths(folder / "journal", folder / "spool", LocalStore(folder / "history"))
 
 
-@pytest.mark.parametrize("ranks", [256, pytest.param(1024, marks=pytest.mark.matrix)])
+@pytest.mark.parametrize("ranks", [256, pytest.param(1024, marks=pytest.mark.rotating)])
 def test_a_plan_of_an_earlier_release(tmp_path: Path, ranks: int) -> None:
     plan, place = as_before(plan_for(large_fleet(ranks))), place_in(tmp_path)
     with Journal(place.journal) as journal:

@@ -14,7 +14,7 @@ from gridctl.history.storage.archive import line_of
 from gridctl.history.storage.compact import HistoryPaths, compact
 from gridctl.home import Home
 from gridctl.model.policy import Retention
-from support.marks import in_full
+from support.marks import in_rotation
 
 READERS = 6
 
@@ -95,7 +95,7 @@ def test_readers_beside_a_writer_that_appends_and_one_that_compacts(tmp_path: Pa
             assert int(out.split()[1]) == 24
 
 
-@pytest.mark.parametrize("seed", [1, *in_full(2)])
+@pytest.mark.parametrize("seed", [1, *in_rotation(2)])
 def test_a_compactor_that_is_killed_at_any_point_loses_nothing(tmp_path: Path, seed: int) -> None:
     chance = random.Random(seed)
     place = HistoryPaths.for_home(Home.at(tmp_path), Retention())

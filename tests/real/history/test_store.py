@@ -3,8 +3,10 @@
 import hashlib
 import json
 import os
+import shutil
 import time
 from collections.abc import Callable
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -20,12 +22,15 @@ from gridctl.history.storage.compact import Compacted, HistoryPaths, compact
 from gridctl.history.storage.stats import stats
 from gridctl.home import Home
 from gridctl.model.policy import Retention
+from support.marks import first_in_ci, in_rotation
 
 DAY_S = 86_400.0
 NOW = 1_790_000_000.0
 #: Tables and views that depend only on the journal.
 JOURNAL_VIEWS = ("records", "row_incidents", "row_runs", "events", "incidents", "runs", "steps")
 ODD = "i\n\x1b[31m'; DROP \u2028\U0001f600\x00"
+
+Rows = dict[str, list[tuple[Any, ...]]]
 
 
 def place_in(folder: Path) -> HistoryPaths:
@@ -48,7 +53,7 @@ def run_compaction(place: HistoryPaths, **more: Any) -> Compacted:
     return compact(place, Retention(), **more)
 
 
-def everything(place: HistoryPaths) -> dict[str, Any]:
+def everything(place: HistoryPaths) -> Rows:
     history = History(place.journal, place.store, place.spool)
     return {view: sorted(_rows(history, view), key=repr) for view in JOURNAL_VIEWS}
 
@@ -71,6 +76,29 @@ def place(tmp_path: Path) -> HistoryPaths:
     return made
 
 
+@pytest.fixture(scope="module")
+def before(tmp_path_factory: pytest.TempPathFactory) -> Rows:
+    """What the journal of `place` and `archived` answers before any compaction."""
+    made = place_in(tmp_path_factory.mktemp("plain"))
+    write(made)
+    return everything(made)
+
+
+@pytest.fixture(scope="module")
+def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("archived")
+    write(place_in(folder))
+    run_compaction(place_in(folder))
+    return folder
+
+
+@pytest.fixture
+def archived(original: Path, tmp_path: Path) -> HistoryPaths:
+    """Like `place`, after one compaction."""
+    shutil.copytree(original, tmp_path, dirs_exist_ok=True)
+    return place_in(tmp_path)
+
+
 @pytest.mark.quick
 def test_queries_return_the_same_before_and_after_archiving(place: HistoryPaths) -> None:
     before, content = everything(place), lines(place)
@@ -82,64 +110,62 @@ def test_queries_return_the_same_before_and_after_archiving(place: HistoryPaths)
     assert run_compaction(place).records == 0
 
 
-def test_newer_records_are_read_from_the_journal(place: HistoryPaths) -> None:
-    run_compaction(place)
-    history = History(place.journal)
+def test_newer_records_are_read_from_the_journal(archived: HistoryPaths) -> None:
+    history = History(archived.journal)
     assert history.query("SELECT count(*) FROM events")[1] == [(120,)]
-    with Journal(place.journal) as log:
+    with Journal(archived.journal) as log:
         log.append("incident", "x", {"incident": "new", "state": "open"})
         assert history.incident("new")["state"] == "open"
         log.append("incident", "x", {"incident": "new", "state": "closed"})
         assert history.incident("new")["state"] == "closed"
-        assert run_compaction(place).sealed_seq == 122
+        assert run_compaction(archived).sealed_seq == 122
         assert history.incident("new")["state"] == "closed"
 
 
-def test_every_byte_of_the_chain_is_in_parquet(place: HistoryPaths) -> None:
-    run_compaction(place)
-    content = lines(place)
-    for path in place.journal.glob("*.jsonl"):
+def test_every_byte_of_the_chain_is_in_parquet(archived: HistoryPaths) -> None:
+    content = lines(archived)
+    for path in archived.journal.glob("*.jsonl"):
         path.unlink()
-    history = History(place.journal)
+    history = History(archived.journal)
     rows = history.query("SELECT seq, t_unix_s, kind, actor, data, prev FROM records ORDER BY seq")[1]
     assert b"".join(line_of(*row)[0] for row in rows) == content
 
 
-def test_records_have_a_file_per_day_and_incidents_one_per_past_month(place: HistoryPaths) -> None:
-    run_compaction(place)
-    catalog = place.store.catalog()
+def test_records_have_a_file_per_day_and_incidents_one_per_past_month(archived: HistoryPaths) -> None:
+    catalog = archived.store.catalog()
     assert (
         len({file.period for file in catalog.files_for("records")}) == len(catalog.files_for("records")) == 4
     )
     assert all(len(file.period) == len("2026-03") for file in catalog.files_for("incidents"))
     assert catalog.replaced == ()  # a past month is written only once
     for file in catalog.files:
-        path = Path(place.store.url(file.path))
+        path = Path(archived.store.url(file.path))
         assert file.sha256 == hashlib.sha256(path.read_bytes()).hexdigest()
         assert path.stat().st_mode & 0o077 == 0
     first, *_ = catalog.files_for("records")
-    rows = History(place.journal).query(f"SELECT seq FROM read_parquet('{place.store.url(first.path)}')")[1]
+    rows = History(archived.journal).query(
+        f"SELECT seq FROM read_parquet('{archived.store.url(first.path)}')"
+    )[1]
     assert rows == sorted(rows)
 
 
-def test_readers_of_an_older_catalog_keep_their_files_for_a_while(place: HistoryPaths) -> None:
-    run_compaction(place)
-    older = {file.path for file in place.store.catalog().files}
-    with Journal(place.journal, lambda: NOW - 100 * DAY_S) as log:
+def test_readers_of_an_older_catalog_keep_their_files_for_a_while(archived: HistoryPaths) -> None:
+    older = {file.path for file in archived.store.catalog().files}
+    with Journal(archived.journal, lambda: NOW - 100 * DAY_S) as log:
         log.append("incident", "x", {"incident": "late", "state": "open"})
-    run_compaction(place)
-    catalog = place.store.catalog()
+    run_compaction(archived)
+    catalog = archived.store.catalog()
     gone = {file.path for file in catalog.replaced}
     assert gone
     assert gone >= older - {file.path for file in catalog.files}
-    assert all(Path(place.store.url(path)).exists() for path in gone)
-    text = json.loads((Path(place.store.where) / "catalog.json").read_bytes())
+    assert all(Path(archived.store.url(path)).exists() for path in gone)
+    text = json.loads((Path(archived.store.where) / "catalog.json").read_bytes())
     for file in text["replaced"]:
         file["t_unix_s"] -= 3600
-    (Path(place.store.where) / "catalog.json").write_text(json.dumps(text))
-    run_compaction(place)
-    assert not any(Path(place.store.url(path)).exists() for path in gone)
-    assert place.store.catalog().replaced == ()
+    (Path(archived.store.where) / "catalog.json").write_text(json.dumps(text))
+    run_compaction(archived)
+    assert not any(Path(archived.store.url(path)).exists() for path in gone)
+    assert archived.store.catalog().replaced == ()
 
 
 def test_a_clock_that_jumps_loses_nothing(tmp_path: Path) -> None:
@@ -154,14 +180,19 @@ def test_a_clock_that_jumps_loses_nothing(tmp_path: Path) -> None:
     assert place.store.catalog().files_for("records")[0].rows in (1, 4)
 
 
-@pytest.mark.parametrize("table", ["records", "incidents"])
-@pytest.mark.parametrize("how", ["cut", "changed", "gone", "empty"])
+@pytest.mark.parametrize(
+    ("table", "how"),
+    [
+        ("records", "changed"),
+        ("incidents", "cut"),
+        *in_rotation(*product(["records"], ["cut", "gone", "empty"])),
+        *in_rotation(*product(["incidents"], ["changed", "gone", "empty"])),
+    ],
+)
 def test_a_damaged_file_is_reported_bypassed_and_rebuilt(
-    place: HistoryPaths, table: str, how: str, caplog: pytest.LogCaptureFixture
+    archived: HistoryPaths, before: Rows, table: str, how: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    before = everything(place)
-    run_compaction(place)
-    path = Path(place.store.url(place.store.catalog().files_for(table)[0].path))
+    path = Path(archived.store.url(archived.store.catalog().files_for(table)[0].path))
     content = path.read_bytes()
     if how == "gone":
         path.unlink()
@@ -169,127 +200,119 @@ def test_a_damaged_file_is_reported_bypassed_and_rebuilt(
         path.write_bytes(b"PAR1" + bytes(len(content) - 8) + b"PAR1")
     else:
         path.write_bytes(content[: len(content) // 2] if how == "cut" else b"")
-    assert everything(place) == before
+    assert everything(archived) == before
     if how == "changed":
         assert str(path) in caplog.text
     else:
-        assert str(path) in stats(place, Retention()).problem
-    found = run_compaction(place, rebuild=True)
+        assert str(path) in stats(archived, Retention()).problem
+    found = run_compaction(archived, rebuild=True)
     assert found.damaged == (str(path),)
-    assert stats(place, Retention()).problem == ""
-    assert everything(place) == before
+    assert stats(archived, Retention()).problem == ""
+    assert everything(archived) == before
 
 
-def test_compaction_rebuilds_a_damaged_file_automatically(place: HistoryPaths) -> None:
-    run_compaction(place)
-    path = Path(place.store.url(place.store.catalog().files_for("records")[-1].path))
+def test_compaction_rebuilds_a_damaged_file_automatically(archived: HistoryPaths) -> None:
+    path = Path(archived.store.url(archived.store.catalog().files_for("records")[-1].path))
     path.write_bytes(b"PAR1" + bytes(path.stat().st_size - 8) + b"PAR1")
-    with Journal(place.journal, lambda: NOW - 97 * DAY_S - 1) as log:  # on the same day as that file
+    with Journal(archived.journal, lambda: NOW - 97 * DAY_S - 1) as log:  # on the same day as that file
         log.append("note", "x", {"text": "more"})
-    assert run_compaction(place).damaged == (str(path),)
-    assert len(everything(place)["events"]) == 121
+    assert run_compaction(archived).damaged == (str(path),)
+    assert len(everything(archived)["events"]) == 121
 
 
-def test_a_changed_bit_is_found_by_the_next_compaction(place: HistoryPaths) -> None:
-    before = everything(place)
-    run_compaction(place)
-    path = Path(place.store.url(place.store.catalog().files_for("records")[1].path))
+def test_a_changed_bit_is_found_by_the_next_compaction(archived: HistoryPaths, before: Rows) -> None:
+    path = Path(archived.store.url(archived.store.catalog().files_for("records")[1].path))
     content = bytearray(path.read_bytes())
     content[len(content) // 3] ^= 4
     path.write_bytes(content)
-    assert run_compaction(place).damaged == (str(path),)
-    assert everything(place) == before
-    assert run_compaction(place).damaged == ()
+    assert run_compaction(archived).damaged == (str(path),)
+    assert everything(archived) == before
+    assert run_compaction(archived).damaged == ()
 
 
 @pytest.mark.parametrize(
-    "content", [b"", b"{", b'{"version": 0}', b"\xff\xfe", b"[]", b'{"version": 2, "files": 1}']
+    "content", [b"{", *in_rotation(b"", b'{"version": 0}', b"\xff\xfe", b"[]", b'{"version": 2, "files": 1}')]
 )
-def test_a_damaged_catalog_hides_nothing_of_the_journal(place: HistoryPaths, content: bytes) -> None:
-    before = everything(place)
-    run_compaction(place)
-    path = Path(place.store.where) / "catalog.json"
-    path.write_bytes(content)
-    assert everything(place) == before
-    with pytest.raises(CatalogError, match=r"catalog.json.*--rebuild"):
-        run_compaction(place)
-    assert str(path) in stats(place, Retention()).problem
-    assert run_compaction(place, rebuild=True).sealed_seq == 120
-    assert everything(place) == before
-
-
-@pytest.mark.parametrize("put", [os.mkfifo, lambda path: os.symlink(path, path)])
-def test_a_catalog_that_is_not_a_regular_file_hides_and_blocks_nothing(
-    place: HistoryPaths, put: Callable[[Path], None]
+def test_a_damaged_catalog_hides_nothing_of_the_journal(
+    archived: HistoryPaths, before: Rows, content: bytes
 ) -> None:
-    before = everything(place)
-    run_compaction(place)
-    path = Path(place.store.where) / "catalog.json"
+    path = Path(archived.store.where) / "catalog.json"
+    path.write_bytes(content)
+    assert everything(archived) == before
+    with pytest.raises(CatalogError, match=r"catalog.json.*--rebuild"):
+        run_compaction(archived)
+    assert str(path) in stats(archived, Retention()).problem
+    assert run_compaction(archived, rebuild=True).sealed_seq == 120
+    assert everything(archived) == before
+
+
+@pytest.mark.parametrize("put", first_in_ci(os.mkfifo, lambda path: os.symlink(path, path)))
+def test_a_catalog_that_is_not_a_regular_file_hides_and_blocks_nothing(
+    archived: HistoryPaths, before: Rows, put: Callable[[Path], None]
+) -> None:
+    path = Path(archived.store.where) / "catalog.json"
     path.unlink()
     put(path)
-    assert everything(place) == before
-    assert str(path) in stats(place, Retention()).problem
+    assert everything(archived) == before
+    assert str(path) in stats(archived, Retention()).problem
     with pytest.raises(CatalogError, match=r"catalog\.json"):
-        run_compaction(place)
-    assert run_compaction(place, rebuild=True).sealed_seq == 120
-    assert everything(place) == before
+        run_compaction(archived)
+    assert run_compaction(archived, rebuild=True).sealed_seq == 120
+    assert everything(archived) == before
 
 
-def test_a_fifo_in_the_store_counts_as_damaged_and_blocks_nothing(place: HistoryPaths) -> None:
-    before = everything(place)
-    run_compaction(place)
-    path = next(Path(place.store.where).glob("records/*.parquet"))
+def test_a_fifo_in_the_store_counts_as_damaged_and_blocks_nothing(
+    archived: HistoryPaths, before: Rows
+) -> None:
+    path = next(Path(archived.store.where).glob("records/*.parquet"))
     path.unlink()
     os.mkfifo(path)
-    place.spool.mkdir(exist_ok=True)
-    os.mkfifo(place.spool / "0000000001.jsonl")
-    assert everything(place) == before
-    assert run_compaction(place).damaged == (str(path),)
-    assert everything(place) == before
+    archived.spool.mkdir(exist_ok=True)
+    os.mkfifo(archived.spool / "0000000001.jsonl")
+    assert everything(archived) == before
+    assert run_compaction(archived).damaged == (str(path),)
+    assert everything(archived) == before
 
 
 @pytest.mark.parametrize("of", ["files", "replaced"])
 @pytest.mark.parametrize(
-    "path", ["../journal/00000001.jsonl", "/etc/passwd", "records/../../journal/x.parquet"]
+    "path", first_in_ci("../journal/00000001.jsonl", "/etc/passwd", "records/../../journal/x.parquet")
 )
-def test_a_catalog_names_nothing_outside_the_store(place: HistoryPaths, of: str, path: str) -> None:
+def test_a_catalog_names_nothing_outside_the_store(
+    archived: HistoryPaths, before: Rows, of: str, path: str
+) -> None:
     """Files that the catalog lists as replaced get deleted."""
-    before = everything(place)
-    run_compaction(place)
-    segments = sorted(place.journal.iterdir())
-    catalog = Path(place.store.where) / "catalog.json"
+    segments = sorted(archived.journal.iterdir())
+    catalog = Path(archived.store.where) / "catalog.json"
     text = json.loads(catalog.read_bytes())
     text["replaced"] = [{"path": "records/x.parquet", "t_unix_s": 0.0}]
     text[of][0]["path"] = path
     catalog.write_text(json.dumps(text))
     with pytest.raises(CatalogError, match="damaged"):
-        run_compaction(place)
-    assert sorted(place.journal.iterdir()) == segments
-    assert everything(place) == before
+        run_compaction(archived)
+    assert sorted(archived.journal.iterdir()) == segments
+    assert everything(archived) == before
 
 
-def test_a_newer_catalog_is_left_alone(place: HistoryPaths) -> None:
-    run_compaction(place)
-    path = Path(place.store.where) / "catalog.json"
+def test_a_newer_catalog_is_left_alone(archived: HistoryPaths) -> None:
+    path = Path(archived.store.where) / "catalog.json"
     text = json.loads(path.read_bytes())
     path.write_text(json.dumps({**text, "version": VERSION + 1}))
     with pytest.raises(CatalogError, match="use a newer gridctl"):
-        run_compaction(place, rebuild=True)
-    assert len(everything(place)["events"]) == 120
+        run_compaction(archived, rebuild=True)
+    assert len(everything(archived)["events"]) == 120
 
 
-def test_an_older_catalog_is_migrated(place: HistoryPaths) -> None:
-    before = everything(place)
-    run_compaction(place)
-    path = Path(place.store.where) / "catalog.json"
+def test_an_older_catalog_is_migrated(archived: HistoryPaths, before: Rows) -> None:
+    path = Path(archived.store.where) / "catalog.json"
     text = json.loads(path.read_bytes())
     for file in text["files"]:
         file["day"] = file.pop("period")
     path.write_text(json.dumps({**text, "version": 1}))
-    assert place.store.catalog().files == msgspec.structs.replace(place.store.catalog()).files
-    assert everything(place) == before
-    run_compaction(place)
-    assert everything(place) == before
+    assert archived.store.catalog().files == msgspec.structs.replace(archived.store.catalog()).files
+    assert everything(archived) == before
+    run_compaction(archived)
+    assert everything(archived) == before
 
 
 def test_a_damaged_segment_is_archived_up_to_the_damage(place: HistoryPaths) -> None:
@@ -305,31 +328,28 @@ def test_a_damaged_segment_is_archived_up_to_the_damage(place: HistoryPaths) -> 
     assert run_compaction(place).sealed_seq == 120
 
 
-def test_a_truncated_or_replaced_journal_is_reported(place: HistoryPaths, tmp_path: Path) -> None:
-    run_compaction(place)
-    last = sorted(place.journal.glob("*.jsonl"))[-1]
+def test_a_truncated_or_replaced_journal_is_reported(archived: HistoryPaths, tmp_path: Path) -> None:
+    last = sorted(archived.journal.glob("*.jsonl"))[-1]
     last.unlink()
-    assert "no longer has record 120" in run_compaction(place).problem
+    assert "no longer has record 120" in run_compaction(archived).problem
     with pytest.raises(Exception, match="only copy"):
-        run_compaction(place, rebuild=True)
-    assert len(everything(place)["events"]) == 120
-    for path in place.journal.glob("*.jsonl"):
+        run_compaction(archived, rebuild=True)
+    assert len(everything(archived)["events"]) == 120
+    for path in archived.journal.glob("*.jsonl"):
         path.unlink()
-    write(place, first=NOW)
-    assert "differs from the archive" in run_compaction(place).problem
+    write(archived, first=NOW)
+    assert "differs from the archive" in run_compaction(archived).problem
 
 
-def test_row_tables_built_by_a_different_select_are_rebuilt(place: HistoryPaths) -> None:
-    before = everything(place)
-    run_compaction(place)
-    path = Path(place.store.where) / "catalog.json"
+def test_row_tables_built_by_a_different_select_are_rebuilt(archived: HistoryPaths, before: Rows) -> None:
+    path = Path(archived.store.where) / "catalog.json"
     text = json.loads(path.read_bytes())
     text["made_by"] = {"incidents": "another", "gone": "long ago"}
     path.write_text(json.dumps(text))
-    assert everything(place) == before
-    run_compaction(place)
-    assert everything(place) == before
-    assert "gone" not in place.store.catalog().made_by
+    assert everything(archived) == before
+    run_compaction(archived)
+    assert everything(archived) == before
+    assert "gone" not in archived.store.catalog().made_by
 
 
 def test_an_unwritable_store_is_reported(place: HistoryPaths) -> None:

@@ -109,7 +109,7 @@ def test_a_watch_survives_a_restart_and_410_and_drops_what_was_deleted_meanwhile
     assert (statuses, set(loop.pods())) == ([410], {"kept", "reborn"})
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_silent_connection_makes_the_view_stale(stage, loop, monkeypatch, tmp_path):
     monkeypatch.setattr(watch, "WATCH_S", 1)
     with closing(Link(stage.api.port)) as link:

@@ -169,7 +169,7 @@ def test_an_eviction_waits_for_the_swap_or_for_the_deadline(site: Site) -> None:
     assert steps == list(range(len(steps)))
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_proposal_follows_the_drains_and_is_no_fault(site: Site) -> None:
     site.begin(spares=2)
     site.api.kubectl("cordon", "d1")
@@ -200,7 +200,7 @@ def test_a_proposal_follows_the_drains_and_is_no_fault(site: Site) -> None:
     wait_for("the budget ends with the job", lambda: not site.api.call("GET", site.budgets)["items"])
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_nodes_take_turns_within_rollout_freeze_and_caps(site: Site) -> None:
     site.begin(spares=2, policy='auto = true\n[rollout]\nstage = "canary"\ncanary_jobs = ["other"]')
     site.api.kubectl("cordon", "d0")
@@ -224,7 +224,7 @@ def test_nodes_take_turns_within_rollout_freeze_and_caps(site: Site) -> None:
     assert site.runs() == [(first[0], "policy", "done"), (second, "policy", "done")]
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_budgets_outlast_a_silent_agent_tampering_and_a_read_only_controller(site: Site) -> None:
     site.begin(spares=0)
     site.guards("d0", "d1")
@@ -250,7 +250,7 @@ def test_budgets_outlast_a_silent_agent_tampering_and_a_read_only_controller(sit
     site.guards()
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_under_our_own_cordon_the_guard_ends_too_even_in_a_freeze(site: Site) -> None:
     site.begin(spares=0)
     gridctl(site.root, "cordon", "d1", *YES)
@@ -262,7 +262,7 @@ def test_under_our_own_cordon_the_guard_ends_too_even_in_a_freeze(site: Site) ->
     assert site.incidents("d1") == []
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_missing_permission_is_named_and_a_faulty_node_is_still_cordoned(site: Site) -> None:
     site.begin(spares=1, without="poddisruptionbudgets")
     site.api.kubectl("cordon", "d1")
@@ -276,7 +276,7 @@ def test_a_missing_permission_is_named_and_a_faulty_node_is_still_cordoned(site:
     assert site.cordoned() == (["d1"], ["d1"])
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_persons_cordon_outlasts_ours_and_their_vacated_node_may_be_switched_off(site: Site) -> None:
     def spec() -> dict[str, Any]:
         return site.api.call("GET", "/api/v1/nodes/d1")["spec"]

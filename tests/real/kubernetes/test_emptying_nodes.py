@@ -91,7 +91,7 @@ def test_an_autoscalers_taint_outlasts_our_cordon(bench: Bench) -> None:
     assert bench.shown("n1") == view.why_barred("n2", 0.0) == ""
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_maintenance_names_the_missing_permission_and_does_no_work(bench: Bench) -> None:
     rule = {"apiGroups": ["", "batch"], "resources": ["*"], "verbs": ["get", "list", "watch"]}
     with site_of(1, f'[kubernetes]\nkubeconfig = "{bench.api.kubeconfig_allowed([rule])}"\n') as site:

@@ -79,6 +79,7 @@ def test_kubectl_drain_is_a_live_swap_even_on_the_controllers_node(release: Rele
         job.finish()
 
 
+@pytest.mark.rotating
 def test_a_job_trains_through_helm_upgrade_and_can_still_be_moved(release: Release, tmp_path: Path) -> None:
     with Training(release.cluster, tmp_path, "upgraded") as job:
         job.trains()
@@ -96,6 +97,7 @@ def test_a_job_trains_through_helm_upgrade_and_can_still_be_moved(release: Relea
         job.finish()
 
 
+@pytest.mark.rotating
 def test_a_deleted_pod_and_a_node_that_is_cut_off_cost_no_step(release: Release, tmp_path: Path) -> None:
     def recover(*args: str) -> None:
         def plan() -> str:
@@ -131,6 +133,7 @@ def test_a_deleted_pod_and_a_node_that_is_cut_off_cost_no_step(release: Release,
         job.finish(lines_lost_max=2)
 
 
+@pytest.mark.rotating
 def test_a_missing_permission_is_named(release: Release) -> None:
     def named() -> bool:
         return "watch jobs.batch in namespace default" in release.run("doctor", "-o", "json").stdout
@@ -146,6 +149,7 @@ def test_a_missing_permission_is_named(release: Release) -> None:
     wait_for("doctor is content", lambda: not named())
 
 
+@pytest.mark.rotating
 def test_a_wrong_policy_is_named_and_the_next_upgrade_repairs_it(release: Release) -> None:
     wrong = ["--reuse-values", "--set", "config.policy=atuo = true"]
     release.cluster.helm("upgrade", "gridctl", CHART, "-n", release.namespace, *wrong)
@@ -153,6 +157,7 @@ def test_a_wrong_policy_is_named_and_the_next_upgrade_repairs_it(release: Releas
     release.helm("upgrade")
 
 
+@pytest.mark.rotating
 def test_the_first_person_gets_a_context_through_a_forwarded_port(release: Release, tmp_path: Path) -> None:
     cluster = release.cluster
     (hosts := tmp_path / "hosts").write_text(f"127.0.0.1 gridctl-0.gridctl.{release.namespace}.svc\n")
@@ -173,6 +178,7 @@ def test_the_first_person_gets_a_context_through_a_forwarded_port(release: Relea
         cluster.stop("forward")
 
 
+@pytest.mark.rotating
 def test_one_controller_becomes_two_on_postgresql(release: Release) -> None:
     """It comes last: the database ends with it."""
     need("postgres")

@@ -170,6 +170,7 @@ def test_a_deleted_pod_a_killed_pod_and_the_controllers_pod_are_replaced(job) ->
     assert [path.name for path in training.job().starts.iterdir()] == ["1"]
 
 
+@pytest.mark.rotating
 def test_a_deletion_a_kill_and_a_suspension_change_no_loss(job, tmp_path) -> None:
     training = job.start(SESSION)
     training.advances(30)
@@ -193,6 +194,7 @@ def test_a_deletion_a_kill_and_a_suspension_change_no_loss(job, tmp_path) -> Non
     training.check_against_torchrun(tmp_path / "reference")
 
 
+@pytest.mark.rotating
 def test_without_a_spare_the_job_waits_for_the_pods_successor(job) -> None:
     job.manifest["spec"] |= {"completions": 2, "parallelism": 2}
     job.container["command"].remove("--spares=1")
@@ -205,6 +207,7 @@ def test_without_a_spare_the_job_waits_for_the_pods_successor(job) -> None:
     assert job.outcome()[0] == "Complete"
 
 
+@pytest.mark.rotating
 def test_pods_that_share_no_folder_outlive_a_deleted_pod(job, tmp_path) -> None:
     """gridctl's folder is each pod's own. The volume only lets the test read the script's losses."""
     job.manifest["spec"] |= {"completions": 2, "parallelism": 2}
@@ -227,6 +230,7 @@ def test_pods_that_share_no_folder_outlive_a_deleted_pod(job, tmp_path) -> None:
     training.check_against_torchrun(tmp_path / "reference")
 
 
+@pytest.mark.rotating
 def test_a_script_that_always_fails_fails_the_job(job) -> None:
     training = job.start(COUNTER)
     for rank in range(2):
@@ -236,6 +240,7 @@ def test_a_script_that_always_fails_fails_the_job(job) -> None:
     assert [path.name for path in training.job().starts.iterdir()] == ["1"]
 
 
+@pytest.mark.rotating
 def test_pods_with_their_nodes_network_meet_by_rdzv_id(job) -> None:
     job.manifest["spec"]["template"]["spec"]["hostNetwork"] = True
     training = job.start(COUNTER, "--rdzv-id=lm")
@@ -244,6 +249,7 @@ def test_pods_with_their_nodes_network_meet_by_rdzv_id(job) -> None:
     assert {holder(training, rank) for rank in range(2)} < set(job.cluster.nodes)
 
 
+@pytest.mark.rotating
 def test_a_pod_that_mounts_the_sites_socket_joins_its_fleet(cluster, memory, tmp_path) -> None:
     def launched(*flags: str) -> SiteJob:
         made = SiteJob(cluster, tmp_path, "site")
@@ -272,6 +278,7 @@ def test_a_pod_that_mounts_the_sites_socket_joins_its_fleet(cluster, memory, tmp
             wait_for("it begins anew", lambda: [step for step, _ in losses(tmp_path, 0)].count(0) == 2)
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("script", ["with_trainer", "own_loop fsdp 1"])
 def test_without_room_for_a_pod_the_job_goes_on_two_and_returns_to_four(job, tmp_path, script) -> None:
     training = ResizedTraining(job.folder, *script.split())

@@ -29,6 +29,7 @@ def client(cluster: Cluster, memory: Path) -> Iterator[Client]:
         yield found
 
 
+@pytest.mark.rotating
 def test_the_ranks_of_index_0_move_and_the_job_completes_without_their_node(cluster, client, tmp_path):
     with Training(cluster, tmp_path, "move", ranks_per_pod=2) as job:
         ready(client, job)
@@ -49,6 +50,7 @@ def test_the_ranks_of_index_0_move_and_the_job_completes_without_their_node(clus
         job.finish()
 
 
+@pytest.mark.rotating
 def test_a_deleted_pod_is_recovered_and_its_successor_is_the_next_spare(cluster, client, memory, tmp_path):
     with Training(cluster, tmp_path, "deleted") as job:
         ready(client, job)
@@ -77,6 +79,7 @@ def test_a_deleted_pod_is_recovered_and_its_successor_is_the_next_spare(cluster,
         ), output
 
 
+@pytest.mark.rotating
 def test_a_container_that_runs_on_a_node_that_is_cut_off_is_fenced(cluster, client, tmp_path):
     with Training(cluster, tmp_path, "cut") as job:
         ready(client, job)
@@ -98,6 +101,7 @@ def test_a_container_that_runs_on_a_node_that_is_cut_off_is_fenced(cluster, clie
         job.finish(lines_lost_max=1)
 
 
+@pytest.mark.rotating
 def test_a_refused_swap_names_a_fix_that_works(cluster, client, tmp_path):
     job = Training(cluster, tmp_path, "strict")
     del job.job["spec"]["podFailurePolicy"]

@@ -35,6 +35,7 @@ def is_quiet(client):
     return all(run.ended_unix_s for run in client.view("runs", Run))
 
 
+@pytest.mark.rotating
 def test_a_job_is_swapped_suspended_preempted_and_loses_a_node(cluster, memory, tmp_path):
     def suspend(wanted):
         cluster.kubectl("patch", "job", job.name, "-p", f'{{"spec": {{"suspend": {wanted}}}}}')
@@ -74,6 +75,7 @@ def test_a_job_is_swapped_suspended_preempted_and_loses_a_node(cluster, memory, 
         job.finish(lines_lost_max=1, repeats=True)  # a snapshot goes before an unproven replica
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("fault", ["drain", "kill", "kill-unseen"])
 def test_a_job_that_is_deleted_while_it_moves_leaves_nothing_behind(cluster, memory, tmp_path, fault):
     def is_moving():

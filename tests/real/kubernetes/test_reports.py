@@ -112,7 +112,7 @@ def test_the_command_line_and_the_console_show_cordons_and_jobs(site, stage):
     sit(site.fleet, play)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_new_leader_repeats_nothing(site):
     site.configure()
     with postgres() as server, controllers(server, site.fleet.home, timeout_s=10.0) as trio:
@@ -122,7 +122,7 @@ def test_a_new_leader_repeats_nothing(site):
         site.check_reported_once(lambda: trio.leader().strike("killed"))
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_node_that_falls_silent_or_leaves_the_fleet_is_unknown(site):
     site.configure()
     site.fleet.controller()
@@ -133,7 +133,7 @@ def test_a_node_that_falls_silent_or_leaves_the_fleet_is_unknown(site):
     wait_for("it has left", lambda: "no longer enrolled" in site.faulty(site.watched, "Unknown")["message"])
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_read_only_controller_writes_nothing(site):
     site.configure(head="read_only = true")
     client = site.fleet.controller()
@@ -144,7 +144,7 @@ def test_a_read_only_controller_writes_nothing(site):
     assert set(site.conditions(site.watched)) == set(site.conditions(site.blind)) == {"Ready"}
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_doctor_names_missing_permissions_and_the_rest_keeps_working(site):
     site.fleet.write_fleet_file()
     client = site.fleet.controller()

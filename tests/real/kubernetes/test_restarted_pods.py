@@ -15,6 +15,7 @@ from support.kubernetes.training import Training, losses, script
 pytestmark = [pytest.mark.matrix, pytest.mark.timeout(1200)]
 
 
+@pytest.mark.rotating
 def test_a_crash_a_drain_and_a_node_that_is_cut_off_need_nobody(cluster, memory, tmp_path):
     def nodes():
         return [rank.node for rank in in_state(client, "training").ranks]
@@ -58,6 +59,7 @@ def test_a_crash_a_drain_and_a_node_that_is_cut_off_need_nobody(cluster, memory,
             assert len(set(map(tuple, rows))) == len(dict(rows)), "a step redone differs"
 
 
+@pytest.mark.rotating
 def test_a_job_with_a_range_begins_without_the_pod_that_has_no_node_and_grows(cluster, memory, tmp_path):
     training = ResizedTraining(tmp_path, "plain")
     job = Training(cluster, tmp_path, "elastic")

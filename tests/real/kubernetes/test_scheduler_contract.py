@@ -137,7 +137,7 @@ def test_a_quarantine_is_mirrored_once_even_across_a_restart(admin: Admin) -> No
         )
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_maintenance_waits_for_the_work_of_others_and_skips_their_drains(admin: Admin) -> None:
     admin.run_on("n1")
     admin.drain("n2")

@@ -36,6 +36,7 @@ def reaches(client: Client, name: str, node: str, phase: str) -> None:
     wait_for(f"{node} is {phase}", poll)
 
 
+@pytest.mark.rotating
 def test_each_node_is_empty_for_its_work_and_then_hosts_the_spare(cluster: Cluster, tmp_path: Path) -> None:
     with (
         tempfile.TemporaryDirectory(dir="/dev/shm") as memory,

@@ -151,7 +151,7 @@ def test_six_failures_are_refused_with_their_causes_and_the_next_spare_takes_the
         assert it.finish() == 0
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("shadow", [False, True])
 def test_no_state_is_sent_under_another_key_than_the_quoted_one(fleet, shadow: bool) -> None:
     with training(fleet, 3) as it:
@@ -171,7 +171,7 @@ def test_no_state_is_sent_under_another_key_than_the_quoted_one(fleet, shadow: b
         assert it.finish() == 0
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_warn_reports_and_goes_on_and_require_outdates_an_earlier_plan(fleet) -> None:
     with training(fleet, 3, mode="off") as it:
         plan = it.plan(node="n2")
@@ -195,7 +195,7 @@ def test_warn_reports_and_goes_on_and_require_outdates_an_earlier_plan(fleet) ->
         assert it.finish() == 0
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("changed", [False, True])
 def test_a_standby_is_attested_when_it_is_added_and_when_it_takes_over(fleet, changed: bool) -> None:
     with training(fleet, 3, 4, head="auto = true\n") as it:
@@ -214,7 +214,7 @@ def test_a_standby_is_attested_when_it_is_added_and_when_it_takes_over(fleet, ch
         assert it.finish() == 0
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_snapshots_and_their_keys_go_only_to_attested_nodes(fleet) -> None:
     with training(fleet, 3, kind="fsdp") as it:
         plan = it.plan(runbook="replicate", cadence=Cadence(memory_steps=5))
@@ -234,7 +234,7 @@ def test_snapshots_and_their_keys_go_only_to_attested_nodes(fleet) -> None:
         it.finish()
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_checkpoints_keys_are_wrapped_to_the_quoted_key(fleet) -> None:
     with training(fleet) as it:
         checkpoints.do(it, "start", "--every", "10", *YES)

@@ -304,7 +304,7 @@ def killed_at(count: int, what: str, home: Path, token: str = "") -> bool:
     return done.returncode != 0
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_kill_9_in_a_join_leaves_all_or_nothing(controller: Controller, tmp_path: Path) -> None:
     outcomes = []
     for count in range(1, 200):

@@ -54,7 +54,7 @@ def reachable(site: Site) -> set[str]:
     return {node["name"] for node in data(site.home.state, "nodes") if node["reachable"]}
 
 
-@pytest.mark.parametrize(("count", "started"), [(64, 4), pytest.param(256, 64, marks=pytest.mark.matrix)])
+@pytest.mark.parametrize(("count", "started"), [(64, 4), pytest.param(256, 64, marks=pytest.mark.rotating)])
 def test_a_fleet_joins_at_once_with_one_token(count: int, started: int) -> None:
     switches = {"r1": "gpu-[001-032]", "r2": f"gpu-[033-{count:03}]"}
     with new_site("".join(f'[[switch]]\nname = "{k}"\nnodes = "{v}"\n' for k, v in switches.items())) as site:
@@ -189,7 +189,7 @@ def test_a_node_waits_for_the_controller_and_follows_it() -> None:
         assert renew(site.root / "h1").name == "h1"
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_names_and_racks_come_from_slurm() -> None:
     with (
         closing(Cluster()) as slurm,
@@ -204,7 +204,7 @@ def test_names_and_racks_come_from_slurm() -> None:
         assert "not know x1" in gridctl(site.home.state, "enroll", "x1", "--slurm", expect=Exit.USAGE).stderr
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_the_leader_dies_while_nodes_join() -> None:
     with new_site() as site, postgres() as server:
         end(site.watch())

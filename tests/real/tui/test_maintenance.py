@@ -135,7 +135,7 @@ def test_a_whole_window_by_keyboard_leaves_the_job_bit_identical(monkeypatch: py
         assert trace == site.fleet.start_alone(run.job, stop=last).finish()
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_failed_node_returns_from_quarantine_and_the_rest_is_replanned_and_cancelled() -> None:
     async def play(person: Newcomer) -> None:
         await person.presses("2", "space", "G", "space", "a", "w")

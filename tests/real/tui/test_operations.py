@@ -70,7 +70,7 @@ def test_a_silence_a_cordon_and_the_lists_of_the_site() -> None:
         assert not client.request(routes.NOTIFY).silences
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_job_is_protected_and_restored_bit_identically() -> None:
     async def apply(person: Person, line: str) -> None:
         person.app.command(line)
@@ -107,7 +107,7 @@ def test_a_job_is_protected_and_restored_bit_identically() -> None:
         is_identical(it, saved[0].step)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_node_is_drained_resumed_and_reserved_in_slurm() -> None:
     async def play(person: Person) -> None:
         await person.presses("A")

@@ -2,6 +2,8 @@
 
 import signal
 
+import pytest
+
 from gridctl.model.runs import Incident, Run
 from support.fleets.command_line import OnTerminal, data
 from support.fleets.console_person import Person, sit
@@ -82,6 +84,7 @@ def test_from_a_node_to_a_verified_swap_with_keys_alone() -> None:
         fleet.finish_job()
 
 
+@pytest.mark.rotating
 def test_the_terminal_dies_in_the_middle_and_the_run_goes_on() -> None:
     with swap_fleet() as fleet:
         fleet.nodes("n1", "n2", "n3", "n4")
