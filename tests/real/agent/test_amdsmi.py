@@ -13,6 +13,7 @@ from gridagent.node.telemetry.gpu.nvml_gpu import FAST as NVML_FAST
 from gridagent.node.telemetry.gpu.nvml_gpu import SLOW as NVML_SLOW
 from gridagent.node.telemetry.gpu.source import Timing
 from gridagent.node.telemetry.registry import open_source
+from support.marks import first_in_ci
 from support.services.amdsmi_stub import AmdStub, compiled, library, stub
 from support.services.gpu_source import BRISK, CALM, Readings, listen
 
@@ -82,7 +83,7 @@ def test_firmware_counters_keep_their_slow_interval_across_a_child_restart(stub:
     listening(stub, test)
 
 
-@pytest.mark.parametrize("code", [1, 2, 3, 10, 31, 40, 52])
+@pytest.mark.parametrize("code", first_in_ci(1, 2, 3, 10, 31, 40, 52))
 def test_unsupported_metrics_are_null_without_an_error(stub: AmdStub, code: int) -> None:
     for name in ("temp", "util", "power_limit", "ecc_enabled", "bad_pages", "width", "processes"):
         stub.set(f"0/{name}", f"!{code}")
@@ -262,6 +263,7 @@ def test_missing_gpus_are_reported_and_an_unlisted_one_is_unknown(
     listening(stub, test, timing=BRISK, expected=2)
 
 
+@pytest.mark.matrix
 def test_a_missing_driver_is_reported_once_and_retried(stub: AmdStub) -> None:
     stub.set("init", "!34")
 
@@ -280,7 +282,7 @@ def test_a_missing_driver_is_reported_once_and_retried(stub: AmdStub) -> None:
     listening(stub, test)
 
 
-@pytest.mark.parametrize("library_is", ["absent", "damaged", "older"])
+@pytest.mark.parametrize("library_is", first_in_ci("absent", "damaged", "older"))
 def test_a_missing_or_mismatched_library_is_reported(
     stub: AmdStub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, library_is: str
 ) -> None:

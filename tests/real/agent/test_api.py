@@ -160,6 +160,7 @@ def run(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S)
 
 
+@pytest.mark.matrix
 def test_the_command_line_reports_errors_without_a_traceback(
     world: Fleet, agent: Agent, tmp_path: Path
 ) -> None:

@@ -16,6 +16,7 @@ from gridagent.node.telemetry.gpu.nvml import Nvml
 from gridagent.node.telemetry.gpu.nvml_gpu import FAST, LINKS, SLOW
 from gridagent.node.telemetry.gpu.source import HUNG_MAX, Timing
 from gridagent.node.telemetry.registry import open_source
+from support.marks import first_in_ci
 from support.services.gpu_source import BRISK, CALM, Readings, listen
 from support.services.nvml_stub import Stub, compiled, library, stub
 
@@ -107,7 +108,7 @@ def test_slow_metrics_are_read_repeatedly(stub: Stub) -> None:
     listening(test, timing=Timing(interval_s=0.02, slow_s=0.1))
 
 
-@pytest.mark.parametrize("code", [2, 3, 4, 13, 27])
+@pytest.mark.parametrize("code", first_in_ci(2, 3, 4, 13, 27))
 def test_unsupported_metrics_are_null_without_an_error(stub: Stub, code: int) -> None:
     for name in ("temp", "sbe", "remap_unc", "field230", "field38", "field45", "links", "mig", "throttle"):
         stub.set(f"0/{name}", f"!{code}")
@@ -406,7 +407,7 @@ def test_nvlink_errors_are_summed_over_the_links_where_the_totals_stay_zero(stub
     listening(test, timing=Timing(interval_s=0.02, slow_s=0.05, read_s=60))
 
 
-@pytest.mark.parametrize(("code", "supported"), [(2, 0), (3, 0), (4, None), (999, None)])
+@pytest.mark.parametrize(("code", "supported"), first_in_ci((2, 0), (3, 0), (4, None), (999, None)))
 def test_a_driver_without_recovery_actions_is_told_from_one_that_withholds_them(
     stub: Stub, code: int, supported: int | None
 ) -> None:

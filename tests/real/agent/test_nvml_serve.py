@@ -81,6 +81,7 @@ def test_a_hung_driver_blocks_neither_the_agent_nor_its_shutdown(agent: Agent, s
     assert agent.end() == 0
 
 
+@pytest.mark.matrix
 def test_a_hanging_child_does_not_outlive_a_killed_agent(agent: Agent, stub: Stub) -> None:
     assert agent.process is not None
     stub.set("3/temp", "hang")

@@ -11,6 +11,7 @@ from gridagent.node.output import recorder
 from gridagent.node.output.store import OutputStore
 from gridagent.wire.output import OutputQuery
 from support.fleets.swap_fleet import wait_for
+from support.marks import first_in_ci
 
 pytestmark = pytest.mark.quick
 START = """import os, sys, pathlib
@@ -87,7 +88,7 @@ print("a" * 200_000); print("b" * 200_000, file=sys.stderr)"""
     assert (done.stdout.count(b"a"), done.stderr.count(b"b")) == (200_000, 200_000)
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", first_in_ci(*range(5)))
 def test_following_and_tail_agree_with_what_was_printed(tmp_path, monkeypatch, seed):
     monkeypatch.setattr(recorder, "PART_BYTES", 3000)
     monkeypatch.setattr(recorder, "PARTS_MAX", 1000)

@@ -19,6 +19,7 @@ import pytest
 from gridagent import wire
 from gridagent.common.local import framing
 from support.fleets.agents import DEADLINE_S, Agent, Fleet, Refused, SessionPeer, meeting, wait_for, world
+from support.marks import first_in_ci
 
 __all__ = ["world"]  # a fixture
 
@@ -95,7 +96,7 @@ def test_odd_values_do_no_harm(world: Fleet, agent: Agent) -> None:
     assert "Traceback" not in agent.log
 
 
-@pytest.mark.parametrize("name", ["../x\x1b[2J", "", "a b", "x" * 10_000])
+@pytest.mark.parametrize("name", first_in_ci("../x\x1b[2J", "", "a b", "x" * 10_000))
 @pytest.mark.parametrize("at", ["hello", "progress"])
 def test_a_session_with_an_invalid_job_name_is_refused(
     world: Fleet, agent: Agent, name: str, at: str
@@ -414,6 +415,7 @@ def test_no_secret_reaches_the_disk(world: Fleet, agent: Agent) -> None:
         agent.client().op("handover.specialise", specialise(spec, spare), id="s1")
 
 
+@pytest.mark.matrix
 def test_parked_spares_report_and_outlive_the_agent(world: Fleet, agent: Agent) -> None:
     pytest.importorskip("torch")
     client = agent.client()

@@ -244,7 +244,7 @@ def test_a_pod_runs_under_its_own_user(agent: Agent) -> None:
     assert launcher.returncode == 0
 
 
-@pytest.mark.parametrize("user", [ROOT, ALICE], ids=["root", "guest"])
+@pytest.mark.parametrize("user", [pytest.param(ROOT, marks=pytest.mark.matrix), ALICE], ids=["root", "guest"])
 def test_a_pod_that_mounts_its_jobs_folder_is_served_and_sees_no_other_job(agent: Agent, user: User) -> None:
     node = agent.fleet.agent(f"of-jobs-{user.uid}", "sources = []")
     (pods := node.home / "pods").mkdir(mode=0o755)

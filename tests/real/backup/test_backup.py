@@ -61,6 +61,7 @@ def test_format_1_restores_without_a_keyring_and_never_twice(tmp_path: Path) -> 
     assert run(words, environment, PASSPHRASE).returncode == Exit.REFUSED
 
 
+@pytest.mark.matrix
 def test_any_cut_or_changed_byte_is_reported_as_such(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(envelope, "_unlock", functools.cache(envelope._unlock))  # scrypt takes a second
     good, path, rng = FORMAT_1.read_bytes(), tmp_path / "backup", random.Random(1)
@@ -107,6 +108,7 @@ def test_the_keyrings_keys_reach_another_machine_through_a_backup_from_cron(tmp_
         on(other, "new", "init", "--renew-issuer")
 
 
+@pytest.mark.matrix
 def test_an_older_backup_repeats_no_work_and_undoes_no_revocation(tmp_path: Path) -> None:
     with closing(CrashFleet(1)) as fleet:
         old, new, node, authority = fleet.home(), Home.at(fleet.root / "new"), fleet.node(1), fleet.authority

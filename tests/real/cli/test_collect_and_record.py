@@ -113,6 +113,7 @@ def findings(fleet: SwapFleet) -> list[tuple[str, str, str]]:
     return [(d["node"], d["kind"], d["device"].removeprefix("pci:")) for d in records]
 
 
+@pytest.mark.matrix
 def test_a_recording_ends_after_its_time_and_has_the_nodes_that_were_named(fleet: SwapFleet) -> None:
     line = "a line of two\u2028lines"
     log = fleet.root / "a.log"
@@ -141,6 +142,7 @@ def test_a_recording_ends_after_its_time_and_has_the_nodes_that_were_named(fleet
     wait_for("the line ended no stream", lambda: client.health()["followed"]["n1"] > seen)
 
 
+@pytest.mark.matrix
 def test_a_recording_is_closed_properly_when_the_controller_dies(fleet: SwapFleet) -> None:
     fleet.nodes("n1")
     client = fleet.controller()

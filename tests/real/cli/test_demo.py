@@ -17,6 +17,7 @@ import pytest
 from gridctl.cli.exits import Exit
 from gridctl.demo import DemoError, fleet, recording
 from support.fleets.swap_fleet import wait_for
+from support.marks import first_in_ci
 
 DEADLINE_S = 400.0
 
@@ -119,7 +120,7 @@ def test_a_folder_too_deep_for_sockets_is_named(folder: Path) -> None:
     assert list(deep.iterdir()) == []
 
 
-@pytest.mark.parametrize("missing", [["torch"], ["numpy"], ["torch", "numpy"]], ids="+".join)
+@pytest.mark.parametrize("missing", first_in_ci(["torch"], ["numpy"], ["torch", "numpy"]), ids="+".join)
 def test_a_missing_package_is_named_before_anything_starts(folder: Path, missing: list[str]) -> None:
     hide = f"import sys; sys.modules.update(dict.fromkeys({missing}))"
     child = demo(folder, "--yes", "--reason", "a test", setup=hide)

@@ -4,6 +4,7 @@ import csv
 import io
 import json
 from collections.abc import Callable, Iterator
+from itertools import cycle
 from typing import Any
 
 import msgspec
@@ -18,6 +19,7 @@ from gridctl.cli.page import to_full_builtins
 from gridctl.home import Home
 from support.fleets.command_line import data
 from support.fleets.swap_fleet import SwapFleet, parked, swap_fleet, training
+from support.marks import first_in_ci
 
 BECAUSE = ["--yes", "--reason", "a test"]
 #: Commands that need no name from the fleet.
@@ -131,9 +133,12 @@ def maintenance_commands(fleet: SwapFleet, all_forms: Callable[..., None]) -> No
         all_forms(command)
 
 
+@pytest.mark.parametrize("is_whole", first_in_ci(False, True), ids=["in turn", "all"])
 def test_every_command_prints_real_values_in_every_format(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], is_whole: bool
 ) -> None:
+    """In CI each command prints one format, and the formats take turns."""
+    turns = cycle(Format)
     monkeypatch.setenv("OMP_STEP_S", "0.3")  # leaves the cores to the commands
     with swap_fleet() as fleet:
         fleet.nodes("n1", "n2", "n3", "n4", config='reboot = ["true"]')
@@ -147,7 +152,7 @@ def test_every_command_prints_real_values_in_every_format(
         done = set()
 
         def all_forms(command: str, *arguments: str) -> None:
-            for form in Format:
+            for form in Format if is_whole else [next(turns)]:
                 printed(fleet, capsys, form, *command.split(), *arguments)
             done.add(command)
 

@@ -90,6 +90,7 @@ def test_where_no_controller_can_start_the_freeze_goes_straight_to_the_agents(fl
         fleet.agents["n2"].start()
 
 
+@pytest.mark.matrix
 def test_a_full_disk_and_no_controller(fleet: SwapFleet, small: Path) -> None:
     with home_in(fleet, small) as home:
         fill(small)
@@ -98,6 +99,7 @@ def test_a_full_disk_and_no_controller(fleet: SwapFleet, small: Path) -> None:
         assert all("fleet" in by for by in frozen(fleet))
 
 
+@pytest.mark.matrix
 def test_a_full_disk_and_a_controller_that_passes_the_freeze_on(fleet: SwapFleet, small: Path) -> None:
     with home_in(fleet, small) as home:
         gridctl(home.config, "fleet")
@@ -118,6 +120,7 @@ def test_a_full_disk_and_a_controller_that_passes_the_freeze_on(fleet: SwapFleet
         assert frozen(fleet) == [{}, {}]
 
 
+@pytest.mark.matrix
 def test_a_viewer_sees_and_freezes_nothing(fleet: SwapFleet) -> None:
     with home_in(fleet, fleet.root / "viewer", fleet.trust_of("viewer")) as home:
         assert [node["reachable"] for node in data(home.config, "nodes")] == [True, True]

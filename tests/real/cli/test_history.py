@@ -113,6 +113,7 @@ def test_sql_reads_the_views_and_nothing_else(home: Path, query: str) -> None:
     assert (home / "journal/00000001.jsonl").read_bytes() == before
 
 
+@pytest.mark.matrix
 def test_a_query_has_a_memory_limit_and_can_be_interrupted(home: Path) -> None:
     large = "SELECT * FROM (SELECT random() AS r FROM range(100000000)) ORDER BY r LIMIT 1 OFFSET 50000000"
     refused = gridctl(home, "sql", large, expect=Exit.ERROR)
@@ -132,6 +133,7 @@ def test_a_wrong_select_shows_where(home: Path) -> None:
     assert "LINE 1: SELECT node, nosuch FROM nodes" in refused.stderr.splitlines()
 
 
+@pytest.mark.matrix
 def test_the_schema_is_printed(home: Path) -> None:
     every = data(home, "sql", "--schema")
     assert {

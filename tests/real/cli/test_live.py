@@ -300,6 +300,7 @@ def test_the_shell_completes_names_of_the_live_fleet(fleet: SwapFleet) -> None:
     assert (done.stdout.split(), done.stderr) == (["n1", "n2"], "")
 
 
+@pytest.mark.matrix
 def test_a_controller_is_started_where_none_runs_and_the_doctor_starts_none(fleet: SwapFleet) -> None:
     gridctl(fleet.root, "fleet")
     before = fleet.controller_pid()

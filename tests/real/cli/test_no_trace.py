@@ -163,6 +163,7 @@ def test_a_preview_shows_its_calls_and_cannot_be_applied(fleet: SwapFleet) -> No
     assert plan["id"] in [record.data.get("id") for record in journal.read(fleet.home.journal)]
 
 
+@pytest.mark.matrix
 def test_no_action_of_a_read_only_console_leaves_a_trace(fleet: SwapFleet) -> None:
     names = {"node": "n2", "job": JOB, "fleet": "fleet"}
     previews = []

@@ -40,6 +40,7 @@ def test_console_commands_and_cli_commands_work_in_a_pipe(fleet: SwapFleet) -> N
     assert fleet.agents["n1"].client().status().frozen == []
 
 
+@pytest.mark.matrix
 def test_every_view_has_a_plain_form(fleet: SwapFleet) -> None:
     subjects = {"node": "n1", "rack": "r1", "gpu": "n1/0"}
     typed = [f":{name} {subjects.get(name, 'x') * place.about}" for name, place in PLACES.items()]

@@ -19,6 +19,7 @@ from gridctl.trust import Authority
 from support.fleets.agents import Agent
 from support.fleets.command_line import gridctl
 from support.fleets.swap_fleet import JOB, SwapFleet, swap_fleet
+from support.marks import first_in_ci
 from support.services.trust_parties import forge
 
 #: Status fields that change by themselves.
@@ -102,11 +103,11 @@ def test_a_plan_is_refused_and_nothing_has_changed(
 
 @pytest.mark.parametrize(
     ("who", "words"),
-    [
+    first_in_ci(
         ("stranger", "has no certificate that verifies against this home's CA"),
         ("late", "has expired; get a new one with `gridctl grant`"),
         ("early", "is not valid yet, or the local clock is wrong"),
-    ],
+    ),
 )
 def test_a_rejected_certificate_is_reported_as_such_and_not_as_a_network_error(
     fleet: SwapFleet, tmp_path: Path, who: str, words: str

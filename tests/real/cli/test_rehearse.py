@@ -22,6 +22,7 @@ from support.fleets.console_person import Person, sit
 from support.fleets.journal_records import records, until
 from support.fleets.swap_fleet import SwapFleet, parked, swap_fleet, training, wait_for
 from support.manual import page_shows
+from support.marks import first_in_ci
 
 NODES, YES = ("--nodes", "n[1-3]"), ("--yes", "--reason", "a test")
 SCRIPT = Path(__file__).parents[2] / "support/jobs/rehearsed.py"
@@ -123,6 +124,7 @@ async def confirms(person: Person, word: str) -> None:
     await person.presses("enter", "x", "tab", "enter")
 
 
+@pytest.mark.matrix
 def test_the_console_checks_the_nodes_then_starts_on_the_marked_ones(fleet: SwapFleet) -> None:
     client, busy = fleet.controller(), hanging(fleet)
 
@@ -213,6 +215,7 @@ def test_a_failing_script_is_quoted_and_its_arguments_are_not_journaled(fleet: S
     assert_clean(fleet)
 
 
+@pytest.mark.matrix
 def test_the_deadline_stops_it(fleet: SwapFleet) -> None:
     command = ("--deadline", "1s", "--", "python", f"{fleet.out}/hangs.py")
     assert "deadline of 1 s" in gridctl(fleet.root, "rehearse", *NODES, *YES, *command, expect=6).stdout
@@ -227,6 +230,7 @@ def test_a_freeze_stops_it(fleet: SwapFleet) -> None:
     gridctl(fleet.root, "thaw", *YES)
 
 
+@pytest.mark.matrix
 def test_the_next_controller_cleans_up(fleet: SwapFleet) -> None:
     name = hanging(fleet)
     fleet.kill_controller()
@@ -245,7 +249,7 @@ def test_it_gives_way_to_a_real_job(fleet: SwapFleet) -> None:
     wait_for("the job is gone", lambda: fleet.agents["n2"].client().status().ranks[0].state == "lost")
 
 
-@pytest.mark.parametrize("reason", ["the swap's", "a person's"])
+@pytest.mark.parametrize("reason", first_in_ci("the swap's", "a person's"))
 def test_a_restarted_agent_cleans_up_and_lifts_only_the_rehearsals_cordon(reason: str) -> None:
     with swap_fleet() as made:
         (agent,) = made.nodes("n1", config=f'rehearsal_folders = ["{made.out}"]\n')
@@ -264,6 +268,7 @@ def test_a_restarted_agent_cleans_up_and_lifts_only_the_rehearsals_cordon(reason
         assert agent.client().status().cordoned == (reason == "a person's")
 
 
+@pytest.mark.matrix
 def test_an_agent_keeps_the_deadline_without_a_controller() -> None:
     with swap_fleet() as made:
         client = made.nodes("n1")[0].client()

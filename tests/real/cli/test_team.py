@@ -286,6 +286,7 @@ def test_the_console_asks_for_approval_and_gives_it(fleet: SwapFleet, team: Team
     assert audits(fleet, "approve")[-1]["who"] == "ann"
 
 
+@pytest.mark.matrix
 def test_six_items_in_the_console_wait_for_approval(fleet: SwapFleet, team: Team) -> None:
     bob = Client(team["bob"])
     names = []
@@ -320,6 +321,7 @@ def test_six_items_in_the_console_wait_for_approval(fleet: SwapFleet, team: Team
     assert assigned() == [(name, "ann", "x (approved by bob)") for name in names]
 
 
+@pytest.mark.matrix
 def test_the_audit_names_the_owner_once_each_target_and_who_invited_an_approver(
     fleet: SwapFleet, team: Team
 ) -> None:
@@ -342,6 +344,7 @@ def test_the_audit_names_the_owner_once_each_target_and_who_invited_an_approver(
     assert rows["approve"]["text"].endswith(f"twin was invited by {owner} (who asks)")
 
 
+@pytest.mark.matrix
 def test_no_circle_with_an_open_console(fleet: SwapFleet) -> None:
     home = Home.at(fleet.root / "new")
     Authority.ephemeral(home.trust, "new")

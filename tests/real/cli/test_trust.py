@@ -122,6 +122,7 @@ def test_a_viewer_certificate_is_granted_and_revoked(home: Path) -> None:
     ]
 
 
+@pytest.mark.matrix
 def test_a_grant_of_ones_own_identity_is_refused(home: Path) -> None:
     make_fleet(home)
     me = own_identity(home / "trust")
@@ -131,6 +132,7 @@ def test_a_grant_of_ones_own_identity_is_refused(home: Path) -> None:
     gridctl(home, *given)
 
 
+@pytest.mark.matrix
 def test_every_trust_action_is_journaled_once_across_restarts(home: Path) -> None:
     make_fleet(home)
     token = data(
@@ -180,6 +182,7 @@ def test_a_person_makes_a_fleet_and_adds_nodes(home: Path) -> None:
     assert states == {**silent, "journal": "warn", "backup": "warn", "controller": "unknown"}
 
 
+@pytest.mark.matrix
 def test_a_controller_whose_home_is_deleted_ends(home: Path) -> None:
     make_fleet(home)
     gridctl(home, "nodes")
@@ -193,6 +196,7 @@ def test_a_controller_whose_home_is_deleted_ends(home: Path) -> None:
     wait_for("the controller ends", ended)
 
 
+@pytest.mark.matrix
 def test_the_doctor_exits_with_7_if_something_needs_fixing(home: Path) -> None:
     make_fleet(home)
     (home / "trust/operator.key").chmod(0o644)
@@ -200,6 +204,7 @@ def test_the_doctor_exits_with_7_if_something_needs_fixing(home: Path) -> None:
     assert "chmod 600" in done.stdout
 
 
+@pytest.mark.matrix
 def test_init_sets_where_the_controller_will_listen(home: Path) -> None:
     init, listen = ["init", "--passphrase-file", "-", "--listen"], f"127.0.0.1:{free_port()}"
     gridctl(home, *init, "0.0.0.0:7000", types=PASSPHRASE, expect=Exit.USAGE)

@@ -22,9 +22,8 @@ def cordoned(fleet):
     return [status.node for status in fleet.statuses() if status.cordoned]
 
 
-@pytest.mark.parametrize(
-    ("error", "ranks"), [(STALE, [1]), *in_rotation((NOT_READY, [0, 1, 2]), (NETWORK, [0]))]
-)
+@pytest.mark.rotating
+@pytest.mark.parametrize(("error", "ranks"), [(STALE, [1]), (NOT_READY, [0, 1, 2]), (NETWORK, [0])])
 def test_an_outage_costs_no_job_no_node_and_none_of_the_restarts(error, ranks):
     with restart_fleet(spares=1) as fleet:
         fleet.run_one_by_one("--max-restarts=2")
@@ -56,6 +55,7 @@ def test_a_failure_is_the_scripts_only_if_it_follows_it_to_another_node(error, i
         assert ("rank 1 on n4" in fleet.notes(), cordoned(fleet)) == (True, [])
 
 
+@pytest.mark.rotating
 def test_a_child_that_keeps_printing_hides_no_hang():
     loop = "while sleep 0.5; do date | tee -a log; done"
     chatty = f"import subprocess; subprocess.Popen({loop!r}, shell=True, cwd=folder)"

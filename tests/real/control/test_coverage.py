@@ -125,6 +125,7 @@ def test_gpus_on_the_bus_are_unmonitored_without_the_python_package(
     assert [source.code for source in client.status().sources if source.name == "nvml"] == ["no-package"]
 
 
+@pytest.mark.matrix
 def test_a_job_that_cannot_start_opens_an_incident(fleet: SwapFleet, tmp_path: Path) -> None:
     def deaths() -> list[Incident]:
         return [i for i in client.view("incidents", Incident) if i.kind == "job_died" and i.findings]

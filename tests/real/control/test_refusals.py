@@ -140,6 +140,7 @@ def test_a_plan_is_stale_once_the_fleet_has_changed(fleet: SwapFleet, client: Cl
         agent.lease("slurm", fence, 0.0)
 
 
+@pytest.mark.matrix
 def test_an_expired_plan(fleet: SwapFleet, client: Client) -> None:
     fleet.home.policy_file.write_text("plan_expiry_s = 0.01\n")
     try:
@@ -233,6 +234,7 @@ def policy_rejected(client: Client) -> bool:
     return False
 
 
+@pytest.mark.matrix
 def test_a_modified_journal_blocks_planning(fleet: SwapFleet) -> None:
     with home_of(fleet, fleet.root / "changed") as other:
         other.plan(Request(node="n2"))
@@ -259,6 +261,7 @@ def test_a_hung_rank_cannot_be_moved(fleet: SwapFleet, client: Client) -> None:
         os.kill(source.pid, signal.SIGCONT)
 
 
+@pytest.mark.matrix
 def test_a_silent_node_is_unknown_and_not_failed(fleet: SwapFleet, client: Client) -> None:
     agent = fleet.agents["n2"]
     assert agent.process is not None
@@ -310,6 +313,7 @@ def test_one_controller_for_a_home(fleet: SwapFleet, client: Client) -> None:
     assert client.health()["pid"] == fleet.controller_pid()
 
 
+@pytest.mark.matrix
 def test_two_operators_at_once(fleet: SwapFleet, client: Client) -> None:
     """The second learns who holds the lease; a suspended spare keeps the first one's run going."""
     (spare,) = fleet.agents["n4"].client().status().spares

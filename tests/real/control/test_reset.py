@@ -135,6 +135,7 @@ def test_a_gpu_is_reset_once_evidence_was_taken_and_the_node_stays_cordoned(site
         )
 
 
+@pytest.mark.matrix
 def test_a_reset_without_evidence_needs_a_waiver(site: Site) -> None:
     (site.agent.home / "evidence").write_text("no folder")
     plan = site.plan("gpu:1")
@@ -161,6 +162,7 @@ def test_a_reset_without_evidence_needs_a_waiver(site: Site) -> None:
         site.plan("gpu:7")
 
 
+@pytest.mark.matrix
 def test_another_gpu_that_now_has_the_same_index_is_not_reset(site: Site) -> None:
     plan = site.plan("gpu:0", waiver="a drill")
     assert any("gpu:0 is GPU-00000000-0000-4000-8000-000000000000" in note for note in plan.notes)
@@ -200,6 +202,7 @@ def test_a_gpu_is_not_reset_twice_when_controller_and_agent_are_killed(site: Sit
     assert len(site.calls) == 1
 
 
+@pytest.mark.matrix
 def test_the_gpu_is_not_reported_back_while_a_dead_agents_reset_command_runs(site: Site) -> None:
     site.hold()
     plan = site.plan("gpu:1", waiver="a drill")
@@ -310,6 +313,7 @@ def refusal(client: Client, run: str = "run-1", **args: str) -> str:
     return caught.value.code
 
 
+@pytest.mark.matrix
 def test_a_gpu_comes_back_under_a_driver_without_recovery_actions(site: Site) -> None:
     script = site.folder / "reset.sh"
     script.write_text(script.read_text().replace("echo 0 >", "echo '!2' >"))  # NVML's "invalid argument"

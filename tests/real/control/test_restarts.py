@@ -39,14 +39,13 @@ def test_a_crash_costs_no_spare_and_the_loss_of_rank_0s_node_costs_one():
         fleet.until(fleet.parked, "the spare to return to the pool")
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("code", "why", "first"),
     [
         ("raise ValueError(f'bad batch {os.getpid()}')", "the same exception came twice", "ValueError: bad"),
-        pytest.param("raise MemoryError", "it is out of memory", "MemoryError", marks=pytest.mark.rotating),
-        pytest.param(
-            "os._exit(3)", "3 times without progress", "exited with status 3", marks=pytest.mark.rotating
-        ),
+        ("raise MemoryError", "it is out of memory", "MemoryError"),
+        ("os._exit(3)", "3 times without progress", "exited with status 3"),
     ],
 )
 def test_a_failure_of_the_script_pages_with_the_first_failure_and_blames_no_node(code, why, first):

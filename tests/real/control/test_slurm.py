@@ -174,6 +174,7 @@ def test_a_block_is_a_rack_and_no_switch() -> None:
     ]
 
 
+@pytest.mark.matrix
 def test_a_rebooted_node_stays_out_until_it_is_resumed(cluster: Cluster, home: Home) -> None:
     do(home, "reboot", "n4")
     wait_for("Slurm reboots it", (cluster.root / "reboot.ran").exists)
@@ -188,6 +189,7 @@ def test_a_rebooted_node_stays_out_until_it_is_resumed(cluster: Cluster, home: H
     cluster.idle()
 
 
+@pytest.mark.matrix
 def test_slurmrestd_down_a_token_expired_and_slurmctld_killed(
     cluster: Cluster, home: Home, crashing: CrashFleet
 ) -> None:

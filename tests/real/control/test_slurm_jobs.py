@@ -135,6 +135,7 @@ def test_manual_changes_in_slurm_during_a_maintenance_are_not_overridden(
     assert [state(cluster, node) for node in ("n1", "n2")] == ["drained bad cable"] * 2
 
 
+@pytest.mark.matrix
 def test_a_script_that_fails_at_its_start_ends_the_job_with_its_spare(cluster: Cluster, site: Site) -> None:
     there = f"--home {site.root}/$SLURMD_NODENAME --job llm --spares 1"
     cluster.hook("rank", f"{AGENT} exec {there} -- {PYTHON} -c 'exit(9)'")

@@ -112,6 +112,7 @@ def test_with_auto_enabled_a_failing_node_is_evacuated_without_an_operator() -> 
         fleet.finish_job()
 
 
+@pytest.mark.matrix
 def test_a_running_controller_picks_up_a_site_override_of_an_xid() -> None:
     with swap_fleet() as fleet:
         log = fleet.root / "kern.log"
@@ -141,6 +142,7 @@ def closed(client: Client, name: str) -> bool:
     return client.get("incident", name, Incident).state == "closed"
 
 
+@pytest.mark.matrix
 def test_a_controller_suspended_past_its_lease_stops_acting() -> None:
     with swap_fleet() as fleet:
         fleet.nodes("n1", "n2", "n3", "n4")

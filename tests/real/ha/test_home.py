@@ -216,6 +216,7 @@ def test_the_next_leader_carries_out_an_abort_and_a_decision(fleet: SwapFleet, s
         fleet.finish_job()
 
 
+@pytest.mark.matrix
 def test_two_leaders_archive_each_sample_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     began_s = int(time.time()) - 2000
 

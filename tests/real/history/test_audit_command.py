@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from gridagent.common.journal import Journal, read
 from gridctl.history.audit.verify import audit
 from gridctl.trust.checkpoints import AuditKey, append
-from support.fleets.command_line import COMMAND
+from support.fleets import forkserver
 from support.services.secret_service import secret_service
 
 WRITER = """
@@ -41,14 +41,8 @@ def keyring() -> Iterator[dict[str, str]]:
 
 
 def gridctl(environment: dict[str, str], home: Path, *arguments: str, expect: int = 0) -> str:
-    done = subprocess.run(
-        [*COMMAND, *arguments],
-        env={**environment, "GRIDCTL_HOME": str(home), "PYTHONPATH": os.pathsep.join(sys.path)},
-        capture_output=True,
-        text=True,
-        timeout=120,
-        check=False,
-    )
+    more = {"GRIDCTL_HOME": str(home), "PYTHONPATH": os.pathsep.join(sys.path)}
+    done = forkserver.run(list(arguments), environment | more, "")
     assert done.returncode == expect, (arguments, done.stdout, done.stderr)
     return done.stdout
 
@@ -94,6 +88,7 @@ def test_signed_and_verified_on_another_machine(keyring: dict[str, str], tmp_pat
     )  # an empty folder must not verify as "ok"
 
 
+@pytest.mark.matrix
 def test_doctor_reports_whether_the_chain_is_signed(keyring: dict[str, str], tmp_path: Path) -> None:
     def doctor() -> dict[str, tuple[str, str]]:
         checks = json.loads(gridctl(keyring, tmp_path, "doctor", "-o", "json", expect=7))

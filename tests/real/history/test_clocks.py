@@ -21,7 +21,6 @@ from gridctl.history.report.source import read as sources
 from gridctl.history.storage.compact import HistoryPaths, compact
 from gridctl.home import Home
 from gridctl.model.policy import Policy, Retention
-from support.marks import first_in_ci, in_rotation
 from support.samples.incident_story import INCIDENT, NOW, STORY
 
 SET = {"back an hour": -3600.0, "to 1970": -NOW, "before 1970": -NOW - 1e6, "to 2200": 5e9, "no time": 1e300}
@@ -38,8 +37,9 @@ def write(folder: Path, first: int, by_s: float) -> None:
             )
 
 
-@pytest.mark.parametrize("first", [*in_rotation(3, 8), 16])
-@pytest.mark.parametrize("by_s", first_in_ci(*SET.values()), ids=SET)
+@pytest.mark.rotating
+@pytest.mark.parametrize("first", [3, 8, 16])
+@pytest.mark.parametrize("by_s", SET.values(), ids=SET)
 def test_every_query_works_and_no_duration_is_negative(tmp_path: Path, first: int, by_s: float) -> None:
     write(tmp_path / "journal", first, by_s)
     assert audit(tmp_path / "journal", []).ok

@@ -144,6 +144,7 @@ print(json.dumps([duckdb.__version__, rows, counted]))
 """
 
 
+@pytest.mark.matrix
 @pytest.mark.skipif(
     not (DUCKDB_1 / "duckdb").is_dir(), reason="no older DuckDB: `make .venv/duckdb-1` gets a wheel of 20 MB"
 )

@@ -14,7 +14,7 @@ from gridctl.history.storage.compact import HistoryPaths, compact
 from gridctl.home import Home
 from gridctl.model.policy import Retention
 from support.fleets.command_line import gridctl
-from support.marks import in_full
+from support.marks import first_in_ci
 from support.samples.incident_story import INCIDENT, write
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="a disk is mounted by root only")
@@ -49,7 +49,7 @@ def fill(disk: Path, leave: int = 0) -> None:
         file.write(bytes(free.f_bavail * free.f_frsize - leave))
 
 
-@pytest.fixture(params=["full", "read-only"])
+@pytest.fixture(params=first_in_ci("full", "read-only"))
 def stuck(request: pytest.FixtureRequest, disk: Path) -> Path:
     if request.param == "full":
         fill(disk)
@@ -89,6 +89,7 @@ def test_a_failed_write_is_reported_and_leaves_nothing(stuck: Path) -> None:
         assert names(stuck) == before, verb
 
 
+@pytest.mark.matrix
 def test_all_can_be_read(stuck: Path) -> None:
     home = stuck / "home"
     assert json.loads(gridctl(home, "history", "stats", "-o", "json").stdout)["problem"] == ""
@@ -100,9 +101,8 @@ def test_all_can_be_read(stuck: Path) -> None:
     gridctl(home, "history", "export", str(stuck.parent / "x.duckdb"))
 
 
-@pytest.mark.parametrize(
-    "leave", [*in_full(0, 8_192), 200_000], ids=["nothing fits", "a bit", "only the journal"]
-)
+@pytest.mark.matrix
+@pytest.mark.parametrize("leave", [0, 8_192, 200_000], ids=["nothing fits", "a bit", "only the journal"])
 def test_an_import_that_does_not_fit_can_be_tried_again(disk: Path, leave: int) -> None:
     new, whole = disk / "new", str(disk / "whole.duckdb")
     new.mkdir()

@@ -101,6 +101,7 @@ def test_verification_fails_with_a_key_that_has_signed_nothing(place: HistoryPat
     gridctl(place.journal.parent, "audit", "verify", "--key", "00" * 32, expect=7)
 
 
+@pytest.mark.matrix
 def test_every_reader_warns_of_a_modified_segment(place: HistoryPaths) -> None:
     home, (segment,) = place.journal.parent, place.journal.glob("*.jsonl")
     segment.write_bytes(segment.read_bytes().replace(b"ann@desk", b"bob@desk", 1))
@@ -141,6 +142,7 @@ def test_the_losses_around_a_handover_are_kept_forever(
         assert source.samples
 
 
+@pytest.mark.matrix
 def test_a_verdict_is_an_audited_action_and_keeps_the_title(tmp_path: Path) -> None:
     fields = {"incident": INCIDENT, "node": "n2", "kind": "ecc_dbe", "who": "eve", "reason": "looked"}
     write(tmp_path / "journal", (9e4, "incident", fields | {"state": "closed", "verdict": "false_alarm"}))

@@ -15,6 +15,7 @@ from gridctl.history.storage.compact import HistoryPaths, compact
 from gridctl.history.storage.spool import Spool
 from gridctl.home import Home
 from gridctl.model.policy import Retention
+from support.marks import first_in_ci
 from support.samples.incident_story import INCIDENT, NOW, write
 
 DAMAGE: dict[str, Callable[[bytes], bytes]] = {
@@ -85,7 +86,7 @@ ASKED = [
 ]
 
 
-@pytest.mark.parametrize("table", ["samples", "progress", "rises"])
+@pytest.mark.parametrize("table", first_in_ci("samples", "progress", "rises"))
 def test_any_query_of_a_damaged_file_is_an_error_not_an_empty_result(home: Path, table: str) -> None:
     (file,) = (home / "history" / table).glob("*.parquet")
     file.write_bytes(file.read_bytes()[:200])

@@ -21,6 +21,7 @@ from gridctl.journal.handling import _gpus_of
 from gridctl.model.plans import Plan
 from gridctl.model.policy import Retention
 from gridctl.runbook.engine.gates import digest
+from support.marks import first_in_ci
 from support.samples.large_jobs import as_before, large_fleet
 from support.samples.runbook_world import plan_for
 
@@ -29,7 +30,8 @@ def place_in(folder: Path) -> HistoryPaths:
     return HistoryPaths(folder / "journal", folder / "spool", LocalStore(folder / "history"))
 
 
-@pytest.mark.parametrize("ranks", [256, pytest.param(1024, marks=pytest.mark.rotating)])
+@pytest.mark.rotating
+@pytest.mark.parametrize("ranks", [256, 1024])
 def test_a_plan_of_an_earlier_release(tmp_path: Path, ranks: int) -> None:
     plan, place = as_before(plan_for(large_fleet(ranks))), place_in(tmp_path)
     with Journal(place.journal) as journal:
@@ -86,6 +88,7 @@ def shuffled(value: Any, rng: random.Random) -> Any:
     return [shuffled(item, rng) for item in value] if isinstance(value, list) else value
 
 
+@pytest.mark.matrix
 def test_a_large_plan_has_the_same_row_whatever_its_texts_and_key_order() -> None:
     rng, database, select = random.Random(1), duckdb.connect(), rows()["plans"]
     keys = ["steps", "members", "moves", "relied_on", "request", "waiver", "rank"]
@@ -113,12 +116,12 @@ def test_a_large_plan_has_the_same_row_whatever_its_texts_and_key_order() -> Non
 
 @pytest.mark.parametrize(
     ("forged", "first"),
-    [
+    first_in_ci(
         ("SELECT * REPLACE (if(seq = 3, 'eve', who) AS who) FROM {0}", 3),
         ("SELECT * REPLACE (if(seq = 5, '[]'::JSON, data) AS data) FROM {0}", 5),
         ("FROM {0} WHERE seq <> 2", 2),
         ("FROM {0} UNION ALL SELECT * REPLACE (6 AS seq) FROM {0} WHERE seq = 1", 6),
-    ],
+    ),
 )
 def test_an_audit_in_batches_finds_a_changed_row(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, forged: str, first: int

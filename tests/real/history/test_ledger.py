@@ -65,6 +65,7 @@ def seconds(home: Home) -> dict[str, float]:
     return {use: gpu_h * 900 for use, gpu_h in ledger(home, "lm").jobs["lm"].gpu_h.items()}
 
 
+@pytest.mark.matrix
 def test_the_ledger_survives_downsampling(home: Home) -> None:
     first_launch(home)
     second_launch(home)

@@ -74,6 +74,7 @@ def append(log: Journal, number: int) -> None:
         log.append("incident", "x", {"incident": f"i{number}", "state": state, "text": "y" * 200})
 
 
+@pytest.mark.matrix
 def test_readers_beside_a_writer_that_appends_and_one_that_compacts(tmp_path: Path) -> None:
     place = HistoryPaths.for_home(Home.at(tmp_path), Retention())
     done = tmp_path / "done"
@@ -95,14 +96,14 @@ def test_readers_beside_a_writer_that_appends_and_one_that_compacts(tmp_path: Pa
             assert int(out.split()[1]) == 24
 
 
-@pytest.mark.parametrize("seed", [1, *in_rotation(2)])
-def test_a_compactor_that_is_killed_at_any_point_loses_nothing(tmp_path: Path, seed: int) -> None:
+@pytest.mark.parametrize(("seed", "kills"), [(1, 3), *in_rotation((1, 12), (2, 12))])
+def test_a_compactor_that_is_killed_at_any_point_loses_nothing(tmp_path: Path, seed: int, kills: int) -> None:
     chance = random.Random(seed)
     place = HistoryPaths.for_home(Home.at(tmp_path), Retention())
     child = started(COMPACT, tmp_path)
     moments = iter(range(10**9))
     with Journal(place.journal, lambda: 1.7e9 + 5000.0 * next(moments), segment_bytes=8000) as log:
-        for number in range(12):
+        for number in range(kills):
             append(log, number)
             # Wait until the compaction has written a random number of files.
             seen, more = files(place), chance.randrange(1, 6)
@@ -114,7 +115,7 @@ def test_a_compactor_that_is_killed_at_any_point_loses_nothing(tmp_path: Path, s
             child = started(COMPACT, tmp_path)
     end(child)
     found = compact(place, Retention())
-    assert (found.sealed_seq, found.problem, found.damaged) == (24, "", ())
+    assert (found.sealed_seq, found.problem, found.damaged) == (2 * kills, "", ())
     history = History(place.journal)
     sealed = history.query("SELECT seq, t_unix_s, kind, actor, data, prev FROM records ORDER BY seq")[1]
     content = b"".join(path.read_bytes() for path in sorted(place.journal.glob("0*.jsonl")))

@@ -116,6 +116,7 @@ def test_the_figures_of_a_week(home: Path) -> None:
     assert movers["n2"][0] == 0 < movers["n2"][1]
 
 
+@pytest.mark.matrix
 def test_operator_overrides_are_listed(home: Path) -> None:
     found = json.loads(gridctl(home, "review", "--week", "2026-W10", "--format", "json").stdout)["overrides"]
     assert [(one["incident"], one["what"].split(":")[0]) for one in found] == [
@@ -139,6 +140,7 @@ class Page(HTMLParser):
         self.fetched += [value or "" for name, value in attrs if name in ("src", "href")]
 
 
+@pytest.mark.matrix
 def test_the_page_opens_offline_and_shows_hostile_text_as_text(home: Path, tmp_path: Path) -> None:
     out = tmp_path / "week.html"
     gridctl(home, "review", "--week", "2026-W10", "--format", "html", "--out", str(out))

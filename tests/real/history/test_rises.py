@@ -119,6 +119,7 @@ def test_a_damaged_file_of_rises_is_rebuilt(place: HistoryPaths) -> None:
     assert ask(place, RISES) == [("n1", "nic:mlx5_0/1", "link_downed_total", 2.0)]
 
 
+@pytest.mark.matrix
 def test_an_export_contains_rises_and_an_import_recomputes_them(place: HistoryPaths, tmp_path: Path) -> None:
     import duckdb
 
@@ -138,6 +139,7 @@ def finding(day: float, device: str) -> tuple[float, str, dict[str, Any]]:
     return day, "finding", {**about, "t_unix_s": TODAY + day * DAY_S, "incident": ""}
 
 
+@pytest.mark.matrix
 def test_covariance_counts_ports_without_findings(place: HistoryPaths, tmp_path: Path) -> None:
     now = TODAY
     facts = {"node": "n1", "rack": "r1", "node_class": "c", "driver": "d", "gpus": 8, "devices": {}}

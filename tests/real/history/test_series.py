@@ -11,6 +11,7 @@ from gridagent.wire import StreamRecord
 from gridctl.history.storage.spool import line_of
 from gridctl.history.storage.tables import spooled_samples
 from gridctl.history.storage.telemetry import sample_lines, series
+from support.marks import first_in_ci
 
 NAMES = ["a", "A", "", "b.c", 'q"', "*", "温度", "d,e", "\0"]
 
@@ -23,7 +24,7 @@ def spool_line(sample: dict) -> str:
     return line[3].decode() if (line := line_of(record)) else ""
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", first_in_ci(*range(4)))
 def test_transposed_lines_equal_grouped_values(tmp_path: Path, seed: int) -> None:
     chance, samples = random.Random(seed), []
     for tick in chance.sample(range(4000), 3000):

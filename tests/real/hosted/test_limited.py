@@ -164,6 +164,7 @@ def test_no_route_shows_another_tenants_job(site: Site) -> None:
             assert site.names["fault"] in repr(log)
 
 
+@pytest.mark.matrix
 def test_the_node_scorecard_measures_only_the_tenants_swaps(site: Site) -> None:
     (own,) = site.data(site.ann, "scorecard nodes")["cards"]
     assert own["metrics"]["handoff_ms"]["figure"]["source"] == "measured"

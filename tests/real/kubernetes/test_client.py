@@ -73,6 +73,7 @@ def test_the_view_follows_pages_changes_and_its_own_namespaces(stage, loop, monk
     assert list(loop.pods()) == ["g"]
 
 
+@pytest.mark.matrix
 def test_a_watch_survives_a_restart_and_410_and_drops_what_was_deleted_meanwhile(stage, loop, monkeypatch):
     before = {name: stage.pod(name) for name in ("kept", "gone", "reborn")}
     old_version = stage.api.call("GET", f"{stage.pods}/kept")["metadata"]["resourceVersion"]

@@ -42,6 +42,7 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.matrix
 @given(st.dictionaries(st.text(), VALUES))
 def test_a_merged_file_reads_back_the_same(document: dict[str, object]) -> None:
     assert tomllib.loads(as_toml(document)) == document

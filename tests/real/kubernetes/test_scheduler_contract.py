@@ -112,6 +112,7 @@ def mirrored(site: Site, node: str) -> list[str]:
     return [f"{'drain' if record['drain'] else 'resume'} {record['state']}" for record in records]
 
 
+@pytest.mark.matrix
 def test_a_quarantine_is_mirrored_once_even_across_a_restart(admin: Admin) -> None:
     once = ["drain begun", "drain done"]
     with site_of(2, admin.fleet_toml) as site:

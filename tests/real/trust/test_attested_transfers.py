@@ -98,6 +98,19 @@ def replace_spare(it: Drill) -> None:
     it.park(3)
 
 
+def test_a_replayed_quote_is_refused_and_an_attested_spare_takes_the_rank(fleet) -> None:
+    with training(fleet, 3) as it:
+        plan = to_n3(it)
+        with fleet.replaying("n3", of="n3"):
+            assert_refused(it, it.apply(plan), "replayed", "replayed")
+        it.park(4)
+        it.do(node="n2", to="n4")
+        handovers = data(it.home.state, "audit", "show", "--what", "handover")
+        assert ("n4", "attested") in {(*row["to_nodes"], *row["attestation"]) for row in handovers}
+        assert it.finish() == 0
+
+
+@pytest.mark.matrix
 def test_six_failures_are_refused_with_their_causes_and_the_next_spare_takes_the_rank(fleet) -> None:
     tpm = fleet.tpms.by_name["n3"]
     with training(fleet, 3, 5) as it:

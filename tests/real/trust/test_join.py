@@ -323,6 +323,7 @@ def test_kill_9_in_a_join_leaves_all_or_nothing(controller: Controller, tmp_path
     assert outcomes == sorted(outcomes)
 
 
+@pytest.mark.matrix
 def test_kill_9_in_a_renewal_leaves_one_whole_pair(controller: Controller, tmp_path: Path) -> None:
     first = join(controller.token().encode(), tmp_path / "n1")
     renewed = []

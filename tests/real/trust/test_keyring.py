@@ -12,6 +12,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 
 from gridctl.trust import Authority, TrustError, certificates, rootkey
+from support.marks import first_in_ci
 from support.services.secret_service import clean_environment, secret_service
 
 # Each action runs in its own process, as with `gridctl`: a keyring is chosen once per process.
@@ -104,6 +105,7 @@ def test_the_root_key_is_stored_only_in_the_keyring(service: dict[str, str], tmp
     assert (trust / "issuer.crt").read_bytes() != before
 
 
+@pytest.mark.matrix
 def test_two_fleets_share_a_keyring(service: dict[str, str], tmp_path: Path) -> None:
     for name in "ab":
         status, stderr = run_action(service, "init", tmp_path / name / "trust")
@@ -191,7 +193,9 @@ class PlaintextKeyring(KeyringBackend):
 
 @pytest.mark.parametrize(
     "backend",
-    ["plain_backend.PlaintextKeyring", "keyring.backends.null.Keyring", "keyring.backends.fail.Keyring"],
+    first_in_ci(
+        "plain_backend.PlaintextKeyring", "keyring.backends.null.Keyring", "keyring.backends.fail.Keyring"
+    ),
 )
 def test_no_other_keyring_gets_the_root_key(no_service: dict[str, str], tmp_path: Path, backend: str) -> None:
     secret_file = tmp_path / "plain.txt"

@@ -69,6 +69,7 @@ def test_people_split_unlock_hand_over_and_merge_a_key(tmp_path: Path) -> None:
         assert data(home, "audit", "show", "--what", "key-unlock")[-1]["who"] == "bob"
 
 
+@pytest.mark.matrix
 def test_a_stolen_issuer_is_replaced_and_the_nodes_join_again(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Authority, "ephemeral", authority_with_root_key)
     with new_site() as site, new_site() as outdated:

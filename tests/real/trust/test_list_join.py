@@ -54,9 +54,9 @@ def reachable(site: Site) -> set[str]:
     return {node["name"] for node in data(site.home.state, "nodes") if node["reachable"]}
 
 
-@pytest.mark.parametrize(("count", "started"), [(64, 4), pytest.param(256, 64, marks=pytest.mark.rotating)])
+@pytest.mark.parametrize(("count", "started"), [(8, 2), pytest.param(256, 64, marks=pytest.mark.rotating)])
 def test_a_fleet_joins_at_once_with_one_token(count: int, started: int) -> None:
-    switches = {"r1": "gpu-[001-032]", "r2": f"gpu-[033-{count:03}]"}
+    switches = {"r1": "gpu-[001-004]", "r2": f"gpu-[005-{count:03}]"}
     with new_site("".join(f'[[switch]]\nname = "{k}"\nnodes = "{v}"\n' for k, v in switches.items())) as site:
         site.watch()
         nodes, port = f"gpu-[001-{count:03}]", free_port()

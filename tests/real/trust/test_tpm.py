@@ -17,7 +17,7 @@ from gridctl.home import Home
 from gridctl.trust.tpm.structures import AttestationKey, NotAttested
 from gridctl.trust.tpm.verifier import verify
 from support.fleets.agents import fleet
-from support.marks import in_full
+from support.marks import first_in_ci, in_full
 from support.services.swtpm import INDEXES, Maker, Tpms, measured
 
 
@@ -194,7 +194,7 @@ def test_a_larger_key_is_used_if_only_its_ca_is_known(tpms: Tpms, kind: str) -> 
 
 @pytest.mark.parametrize(
     ("index", "algorithm", "rest"),
-    [(0x1C00012, "0001", "0800 00000000 0000"), (0x1C00014, "0023", "0003 0010 0000 0000")],
+    first_in_ci((0x1C00012, "0001", "0800 00000000 0000"), (0x1C00014, "0023", "0003 0010 0000 0000")),
     ids=["H-1", "H-2"],
 )
 def test_a_high_range_key_is_derived_as_its_maker_did(tpms: Tpms, index, algorithm, rest) -> None:

@@ -149,6 +149,7 @@ def test_a_read_only_console_cannot_be_armed(fleet: SwapFleet, client: Client) -
         fleet.write_fleet_file()
 
 
+@pytest.mark.matrix
 def test_a_refused_action_is_reported_and_changes_nothing(fleet: SwapFleet, client: Client) -> None:
     async def play(person: Person) -> None:
         for command, message in (

@@ -97,6 +97,7 @@ def test_every_request_needs_the_token(server: Server) -> None:
     asyncio.run(ask())
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGKILL])
 def test_no_console_process_outlives_the_server(server: Server, number: int) -> None:
     async def connect_and_signal() -> list[int]:
@@ -123,6 +124,7 @@ def test_no_console_process_outlives_the_server(server: Server, number: int) -> 
         time.sleep(0.05)
 
 
+@pytest.mark.matrix
 def test_a_port_in_use_is_reported(server: Server, fleet: SwapFleet) -> None:
     port = server.base.rpartition(":")[2]
     words = [*COMMAND, "tui", "--serve", "--port", port]

@@ -130,6 +130,7 @@ def home(
         yield laptop(fleet.home, tmp_path / "laptop", "vic", "viewer")
 
 
+@pytest.mark.matrix
 def test_keys_work_during_a_slow_query_and_escape_ends_its_process(home: Home, scratch: Path) -> None:
     user = User(home)
 
@@ -155,6 +156,7 @@ def test_keys_work_during_a_slow_query_and_escape_ends_its_process(home: Home, s
     play(user, test)
 
 
+@pytest.mark.matrix
 def test_from_a_closed_incident_to_its_report_the_audit_and_its_replay(tmp_path: Path) -> None:
     incident_story.write(tmp_path / "journal")
     user = User(Home.at(tmp_path))

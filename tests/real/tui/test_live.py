@@ -13,6 +13,7 @@ from gridctl.home import Home
 from support.fleets.command_line import OnTerminal, data, gridctl
 from support.fleets.console_person import Person, sit
 from support.fleets.swap_fleet import SwapFleet, swap_fleet
+from support.marks import first_in_ci
 
 RESTORED = "\x1b[?1049l"
 
@@ -67,7 +68,7 @@ def test_a_spare_that_no_plan_would_take_is_not_shown_as_ready(fleet: SwapFleet)
         fleet.home.policy_file.unlink()
 
 
-@pytest.mark.parametrize(("number", "code"), [(signal.SIGHUP, 129), (signal.SIGTERM, 143)])
+@pytest.mark.parametrize(("number", "code"), first_in_ci((signal.SIGHUP, 129), (signal.SIGTERM, 143)))
 def test_a_signal_restores_the_terminal(fleet: SwapFleet, number: int, code: int) -> None:
     terminal = console(fleet, "--theme", "mono")
     terminal.sees(r"2 nodes:")
@@ -76,6 +77,7 @@ def test_a_signal_restores_the_terminal(fleet: SwapFleet, number: int, code: int
     assert RESTORED in terminal.screen
 
 
+@pytest.mark.matrix
 def test_a_lost_controller_is_shown_as_stale_and_replaced(fleet: SwapFleet) -> None:
     terminal = console(fleet)
     terminal.sees(r"2 nodes:")

@@ -53,7 +53,8 @@ def test_the_watchdog_finds_the_fault_and_no_swap_is_called_identical(tmp_path: 
     assert not simulation.home.state.exists()
 
 
-@pytest.mark.parametrize("killed", [pytest.param(False, marks=pytest.mark.matrix), True])
+@pytest.mark.matrix
+@pytest.mark.parametrize("killed", [False, True])
 def test_it_ignores_the_home_and_the_context_and_leaves_nothing(tmp_path: Path, killed: bool) -> None:
     with tempfile.TemporaryDirectory(dir="/tmp") as scratch:
         more = {"TERM": "xterm-256color", "TMPDIR": scratch, "HOME": str(tmp_path), "GRIDCTL_CONTEXT": "gone"}

@@ -129,6 +129,7 @@ def test_keys_navigate_the_console_and_the_shell_works_afterwards(tmux: Tmux) ->
     tmux.sees(r"\nwhole")
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
 def test_the_shell_works_after_a_signal(tmux: Tmux, number: int) -> None:
     pid = tmux.runs("tui")
@@ -139,12 +140,14 @@ def test_the_shell_works_after_a_signal(tmux: Tmux, number: int) -> None:
     tmux.sees(rf"\ncode {128 + number}")
 
 
+@pytest.mark.matrix
 def test_a_terminal_that_is_closed_leaves_no_process(tmux: Tmux) -> None:
     pid = tmux.runs("tui")
     tmux.close()
     until("its end", lambda: gone(pid))
 
 
+@pytest.mark.matrix
 def test_the_screen_is_intact_after_many_resizes(tmux: Tmux) -> None:
     tmux.runs("tui")
     for width, height in [(1, 1), (300, 100), (20, 3), (80, 24), (2, 50), (250, 2), (1, 1), (120, 36)] * 3:
@@ -154,6 +157,7 @@ def test_the_screen_is_intact_after_many_resizes(tmux: Tmux) -> None:
     assert "VERDICT" in whole
 
 
+@pytest.mark.matrix
 def test_ctrl_l_clears_output_of_other_programs(tmux: Tmux) -> None:
     tmux.runs("tui")
     tmux.keys("1")
@@ -166,6 +170,7 @@ def test_ctrl_l_clears_output_of_other_programs(tmux: Tmux) -> None:
     until("a clean screen", lambda: "Broadcast" not in tmux.screen())
 
 
+@pytest.mark.matrix
 def test_the_mouse_can_be_switched_and_is_given_back_at_the_end(tmux: Tmux) -> None:
     tmux.runs("tui")
     for key, flag in (("M", "1"), ("M", "0"), ("M", "1"), ("q", "0")):
@@ -173,6 +178,7 @@ def test_the_mouse_can_be_switched_and_is_given_back_at_the_end(tmux: Tmux) -> N
         until(key, lambda flag=flag: tmux("display-message", "-p", "#{mouse_any_flag}").strip() == flag)  # type: ignore[misc]
 
 
+@pytest.mark.matrix
 def test_no_colour_where_none_is_wanted(fleet: SwapFleet) -> None:
     made = Tmux(fleet)
     try:
@@ -187,6 +193,7 @@ def test_no_colour_where_none_is_wanted(fleet: SwapFleet) -> None:
         made.close()
 
 
+@pytest.mark.matrix
 def test_a_copy_reaches_tmux(tmux: Tmux) -> None:
     tmux("set", "-s", "set-clipboard", "on")
     tmux.runs("tui")
@@ -197,6 +204,7 @@ def test_a_copy_reaches_tmux(tmux: Tmux) -> None:
     until("the buffer", lambda: tmux("show-buffer").strip() == "n1")
 
 
+@pytest.mark.matrix
 def test_a_terminal_without_a_size_gets_the_default_size(fleet: SwapFleet) -> None:
     pid, master = pty.fork()
     if pid == 0:

@@ -104,6 +104,7 @@ def test_the_controller_serves_a_nodes_findings_and_a_jobs_steps(fleet: SwapFlee
         client(fleet).get("findings", "n9", list[Finding])
 
 
+@pytest.mark.matrix
 def test_a_checkpoint_reported_by_the_script_is_in_console_and_history(fleet: SwapFleet) -> None:
     (fleet.out / "save").touch()
     terminal = console(fleet)
