@@ -15,16 +15,16 @@ class StandIn:
     """Calls `wrapper(real, ...)`. It can be pickled, as for a pool of processes, and is then the real one.
 
     Args:
-        owner: The module or class that has the real function.
-        name: Its name there.
+        path: Where the real function is found, as MODULE:NAME.
+        is_method: It belongs to a class, and so is bound to that class's objects.
     """
 
-    def __init__(self, owner: Any, name: str, real: Callable[..., Any], wrapper: Callable[..., Any]) -> None:
+    def __init__(
+        self, path: str, real: Callable[..., Any], wrapper: Callable[..., Any], *, is_method: bool
+    ) -> None:
         functools.update_wrapper(self, real, updated=())
-        self._is_method = isinstance(owner, type)
-        self._path = (
-            f"{owner.__module__}:{owner.__name__}.{name}" if self._is_method else f"{owner.__name__}:{name}"
-        )
+        self._is_method = is_method
+        self._path = path
         self._real = real
         self._wrapper = wrapper
 
@@ -43,10 +43,10 @@ class StandIn:
 
 
 @contextlib.contextmanager
-def standing_in(owner: Any, name: str, wrapper: Callable[..., Any]) -> Iterator[None]:
-    """Give a module or a class a `StandIn` for one of its functions, within the block."""
+def standing_in(owner: type, name: str, wrapper: Callable[..., Any]) -> Iterator[None]:
+    """Give a class a `StandIn` for one of its methods, within the block."""
     real = getattr(owner, name)
-    stand_in = StandIn(owner, name, real, wrapper)
+    stand_in = StandIn(f"{owner.__module__}:{owner.__name__}.{name}", real, wrapper, is_method=True)
     setattr(owner, name, stand_in)
     try:
         yield

@@ -128,9 +128,9 @@ class StartUp:
         """Call after the import of each of `LIBRARIES`."""
         if not self.is_active:
             return
-        from gridagent.inject.files.guard import OUTPUTS
+        from gridagent.inject.files.interception import INTERCEPTOR
 
-        OUTPUTS.guard_libraries()
+        INTERCEPTOR.refresh()
         register = getattr(sys.modules.get(_OPTIMIZERS), "register_optimizer_step_post_hook", None)
         if register and self._hook is None:
             self._hook = register(self._step_ended)
@@ -187,19 +187,20 @@ class StartUp:
         if self._first_start:
             self._first_start.stop()
         if self.is_active:
-            from gridagent.inject.files.guard import OUTPUTS
+            from gridagent.inject.files.guard import FILE_GUARD
 
             self._is_guarded = False
             self._plain_loop = None
-            OUTPUTS.release()
+            FILE_GUARD.release()
 
     def _guard(self, folder: str) -> None:
         import atexit
 
-        from gridagent.inject.files.guard import OUTPUTS, Protected
+        from gridagent.inject.files.guard import FILE_GUARD
+        from gridagent.inject.files.rules import FilePhase
 
         self._is_guarded = True
-        OUTPUTS.hold(Protected.EXISTING, StartUpTimes(folder).has_written if folder else None)
+        FILE_GUARD.enter(FilePhase.START_UP, StartUpTimes(folder).has_written if folder else None)
         if folder:
             self._start_up_in(folder).replay(links_dated=True, hides=not _must_find_checkpoint(folder))
         self.library_is_loaded()
@@ -209,13 +210,13 @@ class StartUp:
         notes_folders = bool(os.environ.get(RESUME_ARGS))
         if not folder or "GRIDAGENT_TRIAL" in os.environ or not (notes_folders or is_later_start()):
             return
-        from gridagent.inject.files.guard import OUTPUTS
+        from gridagent.inject.files.guard import FILE_GUARD
         from gridagent.inject.files.script_checkpoints import job_began_ns
         from gridagent.inject.resume.plain_loop import PlainLoop
 
         if began_ns := job_began_ns():
             self._plain_loop = PlainLoop(folder, began_ns, notes_folders=notes_folders)
-            OUTPUTS.watch(self._plain_loop)
+            FILE_GUARD.watch(self._plain_loop)
             self.library_is_loaded()
             if self.is_command:  # below a wrapper, other programs may run before the training
                 import atexit
@@ -227,10 +228,10 @@ class StartUp:
             self._plain_loop.process_ends()
 
     def _say_what_was_spared(self) -> None:
-        from gridagent.inject.files.guard import OUTPUTS
+        from gridagent.inject.files.guard import FILE_GUARD
         from gridagent.inject.report import say
 
-        if self._is_guarded and (paths := OUTPUTS.spared_paths()):
+        if self._is_guarded and (paths := FILE_GUARD.spared_paths()):
             names = ", ".join(paths[:_NAMED_MAX]) + (" and more" if len(paths) > _NAMED_MAX else "")
             say(f"this process was to continue the job, but has not trained. It has not changed {names}")
 

@@ -29,7 +29,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from gridagent.inject import hook
-from gridagent.inject.files.guard import hold_outputs_if_resuming
+from gridagent.inject.files.guard import guard_files_if_resuming
 from gridagent.inject.start_up import START_UP
 
 #: The first optimizer and the first checkpoint import these, which takes seconds.
@@ -322,7 +322,7 @@ def main() -> None:
     if hook.has_run:
         kept = {name: os.environ[name] for name in read if name in os.environ}
         START_UP.begin_again(order["words"], kept, is_spare=order["is_spare"])
-        hold_outputs_if_resuming()
+        guard_files_if_resuming()
     _poll_for_store()
     _set_path(order["words"])
     run_as_main(order["words"])

@@ -9,7 +9,7 @@ from gridagent.train.collectives.own_groups import alias_grid_backend
 from gridagent.train.errors import SessionError
 from gridagent.train.frameworks import enable
 from gridagent.train.frameworks.accelerate import AccelerateSession
-from gridagent.train.injected import EFFECTS, hold_outputs_if_resuming, workers
+from gridagent.train.injected import EFFECTS, guard_files_if_resuming, workers
 from gridagent.train.loaders import worker_rng
 from gridagent.train.rank.context import CONTEXT
 from gridagent.train.rank.inventory import StateError
@@ -50,7 +50,7 @@ if CONTEXT.agent_socket:
     EFFECTS.watch()
     worker_rng.install()
 if CONTEXT.waits_for_checkpoint:
-    hold_outputs_if_resuming()
+    guard_files_if_resuming()
 if CONTEXT.is_live:
     _install_groups()
 else:

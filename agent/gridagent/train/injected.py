@@ -12,8 +12,9 @@ from gridagent.inject.constants import (
 )
 from gridagent.inject.effects.guard import EFFECTS
 from gridagent.inject.effects.placeholders import NOTHING, is_name_of_nothing
-from gridagent.inject.files.guard import OUTPUTS, Protected, hold_outputs_if_resuming
-from gridagent.inject.files.leftovers import Leftovers, repeating_s
+from gridagent.inject.files.guard import FILE_GUARD, guard_files_if_resuming
+from gridagent.inject.files.repeated_steps import RepeatedSteps, repeating_s
+from gridagent.inject.files.rules import FilePhase
 from gridagent.inject.fingerprints import open_files, trainer_parts
 from gridagent.inject.fingerprints.fingerprint import (
     DATA,
@@ -48,11 +49,11 @@ __all__ = [
     "DATA",
     "EFFECTS",
     "FILES",
+    "FILE_GUARD",
     "FRAMEWORK_SAVES",
     "HOOK",
     "NOTHING",
     "OPTIMIZER_STATE",
-    "OUTPUTS",
     "SAVES_ARE_LOCAL",
     "SAVES_FOLDER",
     "SAVE_EVERY",
@@ -63,16 +64,16 @@ __all__ = [
     "TRAINING_DATA",
     "WEIGHTS",
     "Difference",
+    "FilePhase",
     "Fingerprinter",
     "HeldSignals",
     "ImportWatch",
-    "Leftovers",
-    "Protected",
+    "RepeatedSteps",
     "Subject",
     "add_callback",
     "checkpoint_folders",
     "flush_files",
-    "hold_outputs_if_resuming",
+    "guard_files_if_resuming",
     "is_clock",
     "is_name_of_nothing",
     "is_tested",

@@ -54,7 +54,7 @@ from gridagent.train.handover import startup_transfer
 from gridagent.train.handover.parts import Parts
 from gridagent.train.handover.requests import Handovers
 from gridagent.train.handover.standby import Standbys
-from gridagent.train.injected import OUTPUTS, START_UP, Protected, tell
+from gridagent.train.injected import FILE_GUARD, START_UP, FilePhase, tell
 from gridagent.train.loaders.adapters import unwrapped
 from gridagent.train.preemption.stopping import Preemptions
 from gridagent.train.proof.proving import Proofs
@@ -172,7 +172,7 @@ class Session:
             if runtime.resuming and self.rank == 0:
                 print_notice("until its checkpoint is loaded, ignore the steps that the script prints")
             START_UP.hand_over()
-            OUTPUTS.hold(Protected.ALL)
+            FILE_GUARD.enter(FilePhase.WARM_UP)
 
     def _make_parts(self) -> None:
         runtime = self.runtime
@@ -763,7 +763,7 @@ class Session:
         self._losses.go_back(self.runtime.step)
         self.runtime.saved_files.go_back(self.runtime.step)
         self._guard_repeated_save()
-        OUTPUTS.follow(self.state.variables.renamed)
+        FILE_GUARD.follow_renames(self.state.variables.renamed)
         self.doubts.has_loaded = True
         for engine in self.state.engines:
             engine.restored()
@@ -789,8 +789,8 @@ class Session:
             self.doubts.note_load()  # only now: the start hooks make some variables
             self.state.variables.end_takeover()
             if not self.runtime.repeats_effects:  # otherwise released when the next step begins
-                OUTPUTS.release()
-            with OUTPUTS.suspended():
+                FILE_GUARD.release()
+            with FILE_GUARD.suspended():
                 for callback in self._callbacks:
                     self._run_callback(callback)
         else:

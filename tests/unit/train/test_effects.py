@@ -13,8 +13,9 @@ from support.fleets.agents import DEADLINE_S
 COMPANIONS = Path(sys.prefix) / "companions"
 HEAD = """\
 import os, pathlib, subprocess
-from gridagent.inject.files.guard import OUTPUTS, Protected
-OUTPUTS.hold(Protected.FROM_LIBRARIES)
+from gridagent.inject.files.guard import FILE_GUARD
+from gridagent.inject.files.rules import FilePhase
+FILE_GUARD.enter(FilePhase.AFTER_SKIPPED_RUN)
 """
 needs_trackers = pytest.mark.skipif(not COMPANIONS.exists(), reason="needs `make .venv/companions`")
 pytestmark = pytest.mark.costly
@@ -67,7 +68,7 @@ def publish(word):
     requests.post(chat, data=word).raise_for_status()
     assert requests.post(chat, data="question").json()
 publish("untrained")
-OUTPUTS.release()
+FILE_GUARD.release()
 publish("trained")
 """
     with fake_hub() as hub:
@@ -105,7 +106,7 @@ try:
         s3.upload_file("train.py", "models", f"{word}-1")
         s3.upload_fileobj(io.BytesIO(b"1"), "models", f"{word}-2")
         s3.put_object(Bucket="models", Key=f"{word}-3", Body=b"1")
-        OUTPUTS.release()
+        FILE_GUARD.release()
     found = [one["Key"] for one in s3.list_objects(Bucket="models")["Contents"]]
     assert found == ["trained-1", "trained-2", "trained-3"], found
 finally:
@@ -130,7 +131,7 @@ wandb.log_model("train.py")
 wandb.config.size = 2
 main.summary["best"] = 0
 assert not os.path.exists("wandb")
-OUTPUTS.release()
+FILE_GUARD.release()
 assert (main.id, wandb.run.id, dict(main.config)) == ("own", "own", {"rate": 1, "size": 2})
 assert not (main.disabled or beside.disabled or "best" in main.summary.keys()) and beside.id != "own"
 beside.finish()
@@ -157,12 +158,12 @@ def train(word):
     return child.info.run_id
 with mlflow.start_run() as parent:
     if os.environ["FIRST"]:
-        OUTPUTS.release()
+        FILE_GUARD.release()
     else:
         info = mlflow.models.Model.log(artifact_path=None, flavor=None, name="model")
         mlflow.register_model(info.model_uri, "model")
     child = train("trained" if os.environ["FIRST"] else "untrained")
-    OUTPUTS.release()
+    FILE_GUARD.release()
 client = mlflow.MlflowClient()
 assert [one.info.status for one in client.search_runs(["0"])] == ["FINISHED"] * 2
 assert sorted(one.path for one in client.list_artifacts(child)) == ["trained", "trained.txt"]

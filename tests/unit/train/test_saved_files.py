@@ -8,7 +8,8 @@ import types
 import pytest
 
 from gridagent.inject.constants import SAVES_FOLDER
-from gridagent.inject.files.guard import OUTPUTS, Protected
+from gridagent.inject.files.guard import FILE_GUARD
+from gridagent.inject.files.rules import FilePhase
 from gridagent.inject.framework_saves.saves import RunSaves
 from gridagent.train.rank.saved_files import LostSteps, SavedFiles
 
@@ -130,11 +131,11 @@ def test_repeated_steps_get_the_errors_that_they_got_the_first_time(repeating):
 
 
 def test_leftovers_are_excused_below_the_guard_of_a_spare_and_until_the_job_is_past_them(repeating):
-    OUTPUTS.hold(Protected.ALL)
+    FILE_GUARD.enter(FilePhase.WARM_UP)
     try:
         os.remove("weights-1.pt")
     finally:
-        OUTPUTS.release()
+        FILE_GUARD.release()
     repeating.at_boundary(21)
     os.remove("weights-2.pt")
     repeating.at_boundary(22)

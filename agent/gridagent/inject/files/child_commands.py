@@ -13,15 +13,17 @@ import re
 import shlex
 import socket
 import struct
-import subprocess
 import sys
 import threading
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from gridagent.inject.effects.guard import EFFECTS
 from gridagent.inject.files.guarded_command import MUST_STAY, NO, YES
-from gridagent.inject.patching import standing_in
+from gridagent.inject.files.interception import Call
+
+if TYPE_CHECKING:
+    from gridagent.inject.files.interception import Handlers
 
 #: The address at which the guarded process answers, and its Python.
 GUARD = "GRIDAGENT_GUARD"
@@ -42,7 +44,7 @@ _CREDENTIALS = struct.Struct("iII")
 
 
 class ChildCommands:
-    """Takes the place of `os.system` and of `Popen`'s constructor, from `begin` until `end`.
+    """Rewrites the commands of `os.system` and `Popen`, and answers their questions.
 
     Args:
         is_guarded: Whether a command that starts now is to be guarded.
@@ -59,21 +61,14 @@ class ChildCommands:
         self._is_guarded = is_guarded
         self._must_stay = must_stay
         self._was_spared = was_spared
-        self._changes: contextlib.ExitStack | None = None
         self._server: socket.socket | None = None
         self._address = ""
 
-    def begin(self) -> None:
-        if self._changes is None:
-            self._changes = contextlib.ExitStack()
-            self._changes.enter_context(standing_in(os, "system", self._system))
-            self._changes.enter_context(standing_in(subprocess.Popen, "__init__", self._open))
+    def handlers(self) -> Handlers:
+        return {Call.SYSTEM: self._system, Call.POPEN: self._open}
 
-    def end(self) -> None:
-        """Commands that still run are no longer guarded either."""
-        if changes := self._changes:
-            self._changes = None
-            changes.close()
+    def close(self) -> None:
+        """Stop answering, so that commands which still run are no longer guarded."""
         if server := self._server:
             self._server = None
             with contextlib.suppress(OSError):

@@ -14,7 +14,7 @@ A loop of the script's own names no output folder. Any small folder that its sta
 from __future__ import annotations
 
 import contextlib
-import glob
+import functools
 import itertools
 import json
 import os
@@ -22,12 +22,17 @@ import pathlib
 import re
 import time
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from gridagent.inject.files.interception import INTERCEPTOR, Call
 from gridagent.inject.files.own_files import is_shared
 from gridagent.inject.files.refusals import asking_frame, caller_may_refuse
-from gridagent.inject.patching import standing_in
+from gridagent.inject.files.rules import RULES, Action, FilePhase, Operation
 from gridagent.inject.report import say
+
+if TYPE_CHECKING:
+    #: Gets a function that gives the true answer, and the absolute path or pattern.
+    _Answer = Callable[[Callable[[], Any], str], Any]
 
 #: A script that waits for another rank's folder asks many times, which need not be repeated.
 _MISSES_MAX = 8
@@ -43,7 +48,7 @@ _TRACKERS = ("mlflow", "wandb", "tensorboard", "tensorboardX")
 
 
 class FirstStart:
-    """Takes the place of some functions of `os` and `pathlib`, from `record` or `replay` until `stop`.
+    """Records or replays the answers to a start-up's questions about files, until `stop`.
 
     Args:
         folder: The job's folder for saves.
@@ -61,15 +66,14 @@ class FirstStart:
         self._wanted: set[str] = set()  #: those, and the folders that another rank has made first
         self._dated: list[str] = []
         self._began_unix_s = time.time()
-        self._changes = contextlib.ExitStack()
-        self._is_on = self._is_replay = False
+        self._phase: FilePhase | None = None
         self._hides = True
         self._is_nested = False  #: one of these functions may call another
 
     def record(self) -> None:
         """Note the answers, unless an earlier process of this rank has."""
         if not os.path.exists(self._file):
-            self._install()
+            self._enter(FilePhase.FIRST_START_UP)
 
     def replay(self, *, links_dated: bool = False, hides: bool = True) -> None:
         """Repeat the answers, if there are any.
@@ -83,18 +87,19 @@ class FirstStart:
         with contextlib.suppress(OSError, ValueError, KeyError):
             with open(self._file, encoding="utf-8") as file:
                 found = json.load(file)
-            self._misses, self._listings, self._made = found["misses"], found["listings"], {*found["made"]}
+            self._misses = found["misses"]
+            self._listings = found["listings"]
+            self._made = set(found["made"])
             self._siblings = found.get("siblings", {})
             self._absent = {path: {*lines} for path, lines in found.get("absent_for", {}).items()}
             self._dated = found.get("dated", []) if links_dated else []
-            self._is_replay = True
-            self._install()
+            self._enter(FilePhase.LATER_START_UP)
 
     def stop(self, output: str = "", *, finds_output: bool = False) -> None:
         """Give true answers from now on. Keep the recorded ones about `output` and the folders above it."""
-        is_recording = self._is_on and not self._is_replay
-        self._is_on = False
-        self._changes.close()
+        is_recording = self._phase is FilePhase.FIRST_START_UP
+        INTERCEPTOR.leave(self)
+        self._phase = None
         if not (is_recording and (output or finds_output)):
             return
         outputs = (
@@ -117,39 +122,39 @@ class FirstStart:
         with contextlib.suppress(OSError), open(self._file, "x", encoding="utf-8") as file:
             json.dump(found, file)
 
-    def _install(self) -> None:
-        self._is_on = True
-        for owner, names, wrapper in (
-            (os.path, "exists isdir", self._test),
-            (pathlib.Path, "exists is_dir", self._test),
-            (os.path, "isfile", self._search),
-            (pathlib.Path, "is_file", self._search),
-            (glob, "glob", self._search),
-            (glob, "iglob", self._search_lazily),
-            (pathlib.Path, "glob rglob iterdir", self._search_lazily),
-            (os, "listdir", self._list),
-            (os, "scandir", self._scan),
-            (os, "mkdir", self._make),
-        ):
-            for name in names.split():
-                self._wrap(owner, name, wrapper)
+    def _enter(self, phase: FilePhase) -> None:
+        self._phase = phase
+        answers: dict[Call, _Answer] = {
+            Call.EXISTS: self._test,
+            Call.SEARCH: self._search,
+            Call.SEARCH_LAZILY: self._search_lazily,
+            Call.SEARCH_FOLDER: self._search_lazily,
+            Call.LISTDIR: self._list,
+            Call.SCANDIR: self._scan,
+            Call.MKDIR: self._make,
+        }
+        handlers = {call: functools.partial(self._handle, call, answer) for call, answer in answers.items()}
+        INTERCEPTOR.enter(self, phase, handlers)
 
-    def _wrap(self, owner: Any, name: str, wrapper: Callable[[Callable[[], Any], str], Any]) -> None:
-        def call(real: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-            is_path = bool(args) and isinstance(args[0], (str, os.PathLike)) and "dir_fd" not in kwargs
-            if not (self._is_on and is_path) or self._is_nested or not (path := _whole(args[0])):
-                return real(*args, **kwargs)
-            if self._is_replay and _is_asked_by_tracker():
-                return real(*args, **kwargs)
-            if name in ("glob", "rglob", "iterdir") and owner is pathlib.Path:
-                path = os.path.join(path, str(args[1]) if args[1:] else "*")
-            self._is_nested = True
-            try:
-                return wrapper(lambda: real(*args, **kwargs), path)
-            finally:
-                self._is_nested = False
+    @property
+    def _is_replay(self) -> bool:
+        return self._phase is not None and RULES[self._phase][Operation.LOOK] is Action.REPLAY
 
-        self._changes.enter_context(standing_in(owner, name, call))
+    def _handle(
+        self, call: Call, answer: _Answer, real: Callable[..., Any], /, *args: Any, **kwargs: Any
+    ) -> Any:
+        is_path = bool(args) and isinstance(args[0], (str, os.PathLike)) and "dir_fd" not in kwargs
+        if not is_path or self._is_nested or not (path := _absolute(args[0])):
+            return real(*args, **kwargs)
+        if self._is_replay and _is_asked_by_tracker():
+            return real(*args, **kwargs)
+        if call is Call.SEARCH_FOLDER:
+            path = os.path.join(path, str(args[1]) if args[1:] else "*")
+        self._is_nested = True
+        try:
+            return answer(lambda: real(*args, **kwargs), path)
+        finally:
+            self._is_nested = False
 
     def _test(self, ask: Callable[[], bool], path: str) -> bool:
         if self._is_replay and self._misses.get(path) and (self._hides or caller_may_refuse()):
@@ -277,7 +282,7 @@ def _innermost(dated: list[str]) -> list[str]:
     return sorted(path for path in dated if not any(other.startswith(path + os.sep) for other in dated))
 
 
-def _whole(path: Any) -> str:
+def _absolute(path: Any) -> str:
     """Return the absolute path; "" for bytes, or if the working directory has gone."""
     with contextlib.suppress(OSError, TypeError):
         if isinstance(text := os.fspath(path), str) and text:

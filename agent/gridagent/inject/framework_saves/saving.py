@@ -28,7 +28,8 @@ from gridagent.inject.constants import (
     SAVES_ARE_LOCAL,
     SAVES_FOLDER,
 )
-from gridagent.inject.files.leftovers import Leftovers, repeating_s
+from gridagent.inject.files.guard import FILE_GUARD
+from gridagent.inject.files.repeated_steps import RepeatedSteps, repeating_s
 from gridagent.inject.framework_saves import pace
 from gridagent.inject.framework_saves.saves import RunSaves
 from gridagent.inject.report import EXIT_REQUEUE, one_line, say, say_size, size_text, tell, tell_step
@@ -156,7 +157,7 @@ class Saver:
                 self.refuse(why)
             if saved_unix_s := saves.saved_unix_s(step):
                 self._repeats_until_s = time.monotonic() + repeating_s(saved_unix_s)
-                _excuse(Leftovers(saved_unix_s))
+                FILE_GUARD.ignore_errors_from(RepeatedSteps(saved_unix_s))
 
     @contextlib.contextmanager
     def guard(self) -> Iterator[None]:
@@ -314,7 +315,7 @@ class Saver:
     def _end_repeats(self) -> None:
         if self._repeats_until_s:
             self._repeats_until_s = 0.0
-            _excuse(None)
+            FILE_GUARD.ignore_errors_from(None)
 
     def _meet(self, *values: int) -> list[int]:
         """Return the largest of each value over all ranks."""
@@ -397,12 +398,6 @@ class Saver:
 @functools.lru_cache(maxsize=None)
 def _signals_of_process() -> HeldSignals:
     return HeldSignals({signal.SIGTERM})
-
-
-def _excuse(leftovers: Leftovers | None) -> None:
-    from gridagent.inject.files.guard import OUTPUTS
-
-    OUTPUTS.excuse(leftovers)
 
 
 def _flush(folder: str) -> int:

@@ -33,7 +33,8 @@ _AROUND_SCRIPT = re.compile(
     r"/(?:gridagent_warm|inject/warm|programs/script|park|cli|__main__|framework_saves/(?:trainer|lightning))\.py$"
 )
 #: These stand in for Python's file functions, and pass their errors on to the script.
-_STAND_IN = re.compile(r"/inject/(?:patching|files/(?:guard|first_start|leftovers))\.py$")
+_STAND_IN = re.compile(r"/inject/(?:patching|files/(?:interception|guard|first_start|repeated_steps))\.py$")
+_ADD_NO_ERRORS = ("/inject/files/repeated_steps.py", "/inject/files/interception.py")
 _STANDARD_LIBRARY = re.compile(r"/lib\w*/python3[\w.]*/(?!site-packages/|dist-packages/)|^<")
 _OUT_OF_MEMORY = re.compile(
     r"MemoryError|out of memory|can't allocate memory|Cannot allocate memory|std::bad_alloc|ALLOC_FAILED"
@@ -66,7 +67,7 @@ def describe(status: int, output: str, t_unix_s: float, *, oom_killed: bool = Fa
     else:
         files = [file for file, _ in _FRAME.findall(tracebacks[-1])] if failure.where else []
     files = [file for file in files if not _STANDARD_LIBRARY.search(file)]
-    if files and files[-1].endswith("/inject/files/leftovers.py"):  # it only takes errors away
+    if files and files[-1].endswith(_ADD_NO_ERRORS):
         files = [file for file in files if not _STAND_IN.search(file)]
     return replace(
         failure,

@@ -19,7 +19,7 @@ from gridagent.common.notice import print_notice
 from gridagent.train.checkpoint.final_weights import FINAL_WEIGHTS
 from gridagent.train.checkpoint.run_keys import key_of_call, nearest
 from gridagent.train.collectives.startup import Phase
-from gridagent.train.injected import OUTPUTS, Protected
+from gridagent.train.injected import FILE_GUARD, FilePhase
 from gridagent.train.rank.context import CONTEXT
 from gridagent.train.rank.inventory import RankState
 from gridagent.train.state.packing import PackError, pack, unpack_on_host
@@ -80,7 +80,7 @@ def skipping(take_outcome: Callable[[Any], None], model: nn.Module) -> Iterator[
     recording = CONTEXT.registry.recording
     print_notice(f"this process skips training run {recording.run + 1}, which the job has ended")
     CONTEXT.is_catching_up, recording.phase = True, Phase.TRAINING
-    OUTPUTS.hold(Protected.FROM_LIBRARIES)
+    FILE_GUARD.enter(FilePhase.AFTER_SKIPPED_RUN)
     _, packed, tensors = msgspec.msgpack.decode(recording.outcomes[recording.run])
     made = [torch.tensor(values, dtype=dtype_named(dtype)) for dtype, values in tensors]
     outcome = unpack_on_host(packed, made) if packed else None

@@ -19,7 +19,15 @@ from gridagent.train.common.support import NOTICES, untested
 from gridagent.train.common.wrapping import wrap, wrapped
 from gridagent.train.data.resizing import Resizing
 from gridagent.train.frameworks import start_hooks
-from gridagent.train.injected import FRAMEWORK_SAVES, OUTPUTS, START_UP, leave, step_down, tell, trainer_parts
+from gridagent.train.injected import (
+    FILE_GUARD,
+    FRAMEWORK_SAVES,
+    START_UP,
+    leave,
+    step_down,
+    tell,
+    trainer_parts,
+)
 from gridagent.train.quorum.eligibility import refuse
 from gridagent.train.rank.context import CONTEXT
 from gridagent.train.session import Session
@@ -293,7 +301,7 @@ class Run:
         """Stop suppressing side effects."""
         if self.muted and self.session.is_owner:
             self.muted = False
-            OUTPUTS.release()
+            FILE_GUARD.release()
 
     def end_step(self, loss: Any) -> None:
         """End the step. Raises `Restart` if the rank's state was replaced meanwhile."""

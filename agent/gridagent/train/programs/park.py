@@ -43,7 +43,7 @@ from gridagent.train.common import allocator, gpu_choice
 from gridagent.train.errors import SessionError
 from gridagent.train.handover.requests import check_spare_handover
 from gridagent.train.handover.startup_transfer import Receiver
-from gridagent.train.injected import HOOK, OUTPUTS, START_UP, Protected
+from gridagent.train.injected import FILE_GUARD, HOOK, START_UP, FilePhase
 from gridagent.train.programs.script import run_script
 from gridagent.train.quorum import membership
 from gridagent.train.quorum.mesh import Mesh
@@ -100,7 +100,7 @@ def main(wanted_gpu: str = "") -> int:
 
     def retire(args: dict[str, Any]) -> Any:
         check_spare_handover(CONTEXT.spare, args)
-        OUTPUTS.remove_own()
+        FILE_GUARD.remove_temporary_files()
         threading.Timer(0.2, _exit_unneeded).start()
         return {}
 
@@ -236,7 +236,7 @@ def run_as_rank(spec: wire.Specialise) -> int:
         os.chdir(launch.folder)
         # Python has read PYTHONPATH long ago. The script's folder goes before these.
         sys.path[:0] = [os.path.abspath(p) for p in launch.env.get("PYTHONPATH", "").split(os.pathsep) if p]
-        OUTPUTS.hold(Protected.EXISTING)
+        FILE_GUARD.enter(FilePhase.START_UP)
         START_UP.begin_spare()
         _run(launch)
     except SystemExit as error:

@@ -10,7 +10,7 @@ from gridagent import wire
 from gridagent.common.plural import plural
 from gridagent.train.common import device
 from gridagent.train.data.feeds import Feeds
-from gridagent.train.injected import OUTPUTS
+from gridagent.train.injected import FILE_GUARD
 from gridagent.train.proof import comparison, tape
 from gridagent.train.proof.comparison import Pass
 from gridagent.train.proof.player import Player, Recording
@@ -96,7 +96,9 @@ class Replaying:
         current, self._pass = self._pass, None
         if current is not None:
             current.player.stop("training has finished")
-            self._runtime.registry.tape, self._attempts.before_step, OUTPUTS.is_strict = None, None, False
+            self._runtime.registry.tape = None
+            self._attempts.before_step = None
+            FILE_GUARD.set_shadow_steps(False)
             current.over.set()
 
     # ------------------------------------------------------------------------------ threads of the link
@@ -217,7 +219,9 @@ class Replaying:
             runtime.take_over(case.head.step)
             (window := Window(state)).begin()
             player = Player(state, case.recording, case.head.step, order.steps, self.skipped_files)
-            self._pass, self._runtime.registry.tape, OUTPUTS.is_strict = _Pass(player, window), player, True
+            self._pass = _Pass(player, window)
+            self._runtime.registry.tape = player
+            FILE_GUARD.set_shadow_steps(True)
             self._attempts.before_step = make_eval_reset(state) if case.head.about else None
             runtime.mailbox.jobs.put(None)
             return self._pass

@@ -19,7 +19,7 @@ from gridagent.runner.reports import RankReport, keep_reporting
 from gridagent.train.common.guard import Guard
 from gridagent.train.data.loops import Loops
 from gridagent.train.errors import SessionError
-from gridagent.train.injected import OUTPUTS, Protected
+from gridagent.train.injected import FILE_GUARD, FilePhase
 from gridagent.train.loaders.adapters import unwrapped
 from gridagent.train.quorum import eligibility, membership, record, without_agent
 from gridagent.train.quorum.agreement import Rules
@@ -70,7 +70,7 @@ class QuorumSession:
         self._connect(supervisors)
         self._watch.start()
         if not runtime.is_owner:
-            OUTPUTS.hold(Protected.ALL)
+            FILE_GUARD.enter(FilePhase.WARM_UP)
             self._stepping.catch_up(required=True)
 
     def _join(self, settings: QuorumSettings) -> list[str]:
@@ -108,7 +108,7 @@ class QuorumSession:
                 settings.timeout_s,
                 settings.hang_s,
             )
-            with OUTPUTS.suspended():
+            with FILE_GUARD.suspended():
                 recorder = record.Recorder(folder, mesh.replica, mesh.own.incarnation)
             self._voter = Voter(mesh, rules, recorder)
         status = QuorumStatus(
@@ -310,7 +310,7 @@ class QuorumSession:
             if CONTEXT.spare:
                 label(runtime.job, runtime.rank, "move")
             runtime.take_over(self.step)
-            OUTPUTS.release()
+            FILE_GUARD.release()
             for callback in self._callbacks:  # before the step, whose random numbers they must not use
                 callback()
         self._reporting.entries = self._stepping.begin()

@@ -12,7 +12,7 @@ from gridagent.train.collectives import fake_dcp
 from gridagent.train.collectives.fake_group import FakeGroup, install_rendezvous
 from gridagent.train.collectives.group import GroupRegistry
 from gridagent.train.errors import SessionError
-from gridagent.train.injected import OUTPUTS, START_UP, Protected
+from gridagent.train.injected import FILE_GUARD, START_UP, FilePhase
 from gridagent.train.quorum import membership
 from gridagent.train.quorum.mesh import Mesh
 from gridagent.train.transport.encrypted import KeyPair
@@ -79,7 +79,7 @@ def rejoin(registry: GroupRegistry) -> None:
     fake_dcp.install(lambda: registry.fake_group_factory is not None)
     install_rendezvous(world_size, rank)
     START_UP.hand_over()
-    OUTPUTS.hold(Protected.EXISTING)
+    FILE_GUARD.enter(FilePhase.START_UP)
 
 
 def _next_incarnation(folder: Path, rank: int, world_size: int) -> tuple[Ticket, int]:

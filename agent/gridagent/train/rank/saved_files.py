@@ -5,7 +5,7 @@ Trainer's rotation would then delete the checkpoints that the job writes after t
 
 A recovery goes back behind a save only if no snapshot has followed that yet. The save is then repeated, but
 its rotation must neither fail over what is gone, nor take the later saves. Hooks write files that nobody
-reports, so all repeated steps pass over what they left the first time: see `leftovers.py`.
+reports, so all repeated steps pass over what they left the first time: see `inject/files/repeated_steps.py`.
 """
 
 import contextlib
@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from gridagent.common.notice import print_notice
-from gridagent.train.injected import OUTPUTS, SAVES_FOLDER, Leftovers
+from gridagent.train.injected import FILE_GUARD, SAVES_FOLDER, RepeatedSteps
 
 _KEPT_MAX = 200
 #: A rank may have finished the step in which its peers were aborted, and have run the hooks after it.
@@ -62,13 +62,13 @@ class SavedFiles:
         self._ahead = {path: (first, last) for path, (first, last) in known.items() if last >= step}
 
     def repeat(self, lost: LostSteps) -> None:
-        """Excuse the leftovers of these steps until the job is past them."""
+        """Ignore the errors that these steps' earlier files cause, until the job is past them."""
         if before := self._lost:  # it has failed while it was repeating steps
             lost = LostSteps(
                 min(lost.since_unix_s, before.since_unix_s), max(lost.reached_step, before.reached_step)
             )
         self._lost = lost
-        OUTPUTS.excuse(Leftovers(lost.since_unix_s))
+        FILE_GUARD.ignore_errors_from(RepeatedSteps(lost.since_unix_s))
 
     def repeated_at(self, step: int) -> list[str]:
         """Return what the job had saved after this step, before it went back."""
@@ -82,19 +82,19 @@ class SavedFiles:
             return
         self._ahead = {path: steps for path, steps in self._ahead.items() if steps[1] >= step}
         if self.repeated_at(step):
-            OUTPUTS.repeat_save([path for path, (first, _) in self._ahead.items() if first > step])
+            FILE_GUARD.repeat_save([path for path, (first, _) in self._ahead.items() if first > step])
         else:
-            OUTPUTS.end_repeated_save()
+            FILE_GUARD.end_repeated_save()
 
     def close(self) -> None:
         self._ahead = {}
-        OUTPUTS.end_repeated_save()
+        FILE_GUARD.end_repeated_save()
         self._end_repeats()
 
     def _end_repeats(self) -> None:
         if self._lost:
             self._lost = None
-            OUTPUTS.excuse(None)
+            FILE_GUARD.ignore_errors_from(None)
 
     def put_aside_after(self, step: int) -> None:
         """Keep what was saved after this step in a folder beside it."""

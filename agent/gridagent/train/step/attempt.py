@@ -25,7 +25,7 @@ from gridagent.train.data.feeds import Feed, Feeds
 from gridagent.train.data.loops import Loops
 from gridagent.train.data.passes import Passes
 from gridagent.train.errors import SessionError
-from gridagent.train.injected import OUTPUTS
+from gridagent.train.injected import FILE_GUARD
 from gridagent.train.rank.exit import requeue
 from gridagent.train.rank.inventory import StateError
 from gridagent.train.rank.runtime import Runtime
@@ -382,7 +382,7 @@ class Attempts:
         if self._between is not None:
             self._between.end()
             self.buddy_exchange.collect()
-            OUTPUTS.release()
+            FILE_GUARD.release()
 
     def let_go(self) -> None:
         """Remove all hooks from the script's objects, which its next run may train again.
@@ -476,7 +476,7 @@ class Attempts:
         self._end_evaluation()
         self._between.end()
         self.buddy_exchange.begun()
-        OUTPUTS.release()
+        FILE_GUARD.release()
 
     def _why_loop_cannot_resume(self) -> str:
         """Return why the script's loop would not get the right batches after an aborted step."""

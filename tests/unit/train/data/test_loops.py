@@ -9,7 +9,8 @@ import pytest
 import torch
 from torch import nn
 
-from gridagent.inject.files.guard import Outputs, Protected
+from gridagent.inject.files.guard import FileGuard
+from gridagent.inject.files.rules import FilePhase
 from gridagent.train import SessionError
 from gridagent.train.data.loops import Loops
 from gridagent.train.state.gradients import GradientWatch
@@ -80,7 +81,7 @@ def test_gradients_may_be_left_if_the_next_step_clears_them(clears):
 
 @pytest.fixture
 def outputs():
-    held = Outputs()
+    held = FileGuard()
     yield held
     held.release()
 
@@ -93,7 +94,7 @@ def test_after_a_skipped_run_no_library_changes_the_jobs_files_or_leaves_weights
     kept = ("config.json", "model.safetensors", "last.ckpt", "moved.txt")
     for name in kept:
         (tmp_path / name).write_text("rank")
-    outputs.hold(Protected.FROM_LIBRARIES)
+    outputs.enter(FilePhase.AFTER_SKIPPED_RUN)
     for name in ("config.json", "cache.arrow", "draft", "new.ckpt", "score.json"):
         library["write"](tmp_path / name)
     shutil.move(tmp_path / "draft", tmp_path / "last.ckpt")
@@ -101,7 +102,7 @@ def test_after_a_skipped_run_no_library_changes_the_jobs_files_or_leaves_weights
     for name in ("model.safetensors", "new.safetensors"):
         safetensors.save_file({"weight": torch.ones(2)}, tmp_path / name)
     assert safetensors.load_file(tmp_path / "new.safetensors")["weight"].tolist() == [1, 1]
-    outputs.hold(Protected.ALL)
+    outputs.enter(FilePhase.WARM_UP)
     outputs.release()
     found = {path.name: path.read_text() for path in tmp_path.iterdir()}
     assert found == dict.fromkeys(kept, "rank") | {"cache.arrow": "spare"}
@@ -110,14 +111,14 @@ def test_after_a_skipped_run_no_library_changes_the_jobs_files_or_leaves_weights
 def test_a_spare_neither_truncates_nor_adds_to_the_ranks_files(outputs, tmp_path):
     for name in ("log", "logged", "whole"):
         (tmp_path / name).write_text("rank\n")
-    outputs.hold(Protected.EXISTING)
+    outputs.enter(FilePhase.START_UP)
     shutil.rmtree(tmp_path)
     (tmp_path / "log").unlink()
     (tmp_path / "cache").write_text("made at start-up")
     (tmp_path / "whole").write_text("spare\n")
     handler = logging.FileHandler(tmp_path / "logged", "w")
     with open(tmp_path / "log", "w") as log:
-        outputs.hold(Protected.ALL)
+        outputs.enter(FilePhase.WARM_UP)
         print("warm-up", file=log)
         os.fsync(log.fileno())
         torch.save({}, tmp_path / "draft")

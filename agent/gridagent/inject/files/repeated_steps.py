@@ -2,19 +2,26 @@
 
 A recovery takes the script's memory back, but not its files. A hook then removes `weights-2.pt` a second
 time, or makes `epoch-3/` a second time, and would fail. Such a call succeeds. Only numbered names are
-treated so, each once: a script may use the same error to poll for a file such as `stop`.
+treated so, each once: a script may use the same error to poll for a file such as `stop`. `os.open` is left
+alone, since its exclusive creation is mostly a lock.
 """
 
 from __future__ import annotations
 
 import errno
+import functools
 import os
 import shutil
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from gridagent.inject.files.callers import is_called_by_gridagent
+from gridagent.inject.files.interception import Call
 from gridagent.inject.files.own_files import is_shared, path_of
+
+if TYPE_CHECKING:
+    from gridagent.inject.files.interception import Handlers
 
 #: A loop may remove numbered files until one is missing.
 _PATHS_MAX = 1000
@@ -24,8 +31,8 @@ _TICK_S = 0.02
 _LOST_S_MAX = 3600.0
 
 
-class Leftovers:
-    """What the steps that a job has lost may have done to its files. A guard gets the real function first.
+class RepeatedSteps:
+    """What the steps that a job has lost may have done to its files.
 
     Args:
         since_unix_s: When the job first had the state to which it has gone back.
@@ -38,12 +45,17 @@ class Leftovers:
         self._gone: set[str] = set()
         self._made: set[str] = set()
 
-    def guards(self) -> dict[str, Callable[..., Any]]:
-        """Return them by the names of the functions that they stand in for."""
-        removals = dict.fromkeys(("remove", "unlink", "rmdir", "rmtree"), self._remove)
-        moves = dict.fromkeys(("rename", "replace"), self._move)
-        links = dict.fromkeys(("symlink", "link"), self._link)
-        return {**removals, **moves, **links, "mkdir": self._mkdir, "open": self._open}
+    def handlers(self) -> Handlers:
+        """Return those of the phase `REPEATED_STEPS`."""
+        handlers: Handlers = {
+            Call.OPEN: self._open,
+            Call.MOVE: self._move,
+            Call.REMOVE: self._remove,
+            Call.REMOVE_TREE: self._remove,
+            Call.MKDIR: self._mkdir,
+            Call.LINK: self._link,
+        }
+        return {call: functools.partial(_unless_own_call, handler) for call, handler in handlers.items()}
 
     def _remove(self, real: Callable[..., Any], path: Any, *args: Any, **kwargs: Any) -> None:
         try:
@@ -64,7 +76,6 @@ class Leftovers:
         try:
             return real(*args, **kwargs)
         except FileExistsError as error:
-            # With `os.open`, an exclusive creation is mostly a lock.
             mode = args[1] if len(args) > 1 else kwargs.get("mode")
             if not (isinstance(mode, str) and "opener" not in kwargs and self._clears(error.filename)):
                 raise
@@ -119,6 +130,12 @@ class Leftovers:
 def repeating_s(saved_unix_s: float) -> float:
     """Return an upper bound of the time that a job takes to repeat what it had done after a checkpoint."""
     return 2 * min(time.time() - saved_unix_s, _LOST_S_MAX)
+
+
+def _unless_own_call(
+    handler: Callable[..., Any], real: Callable[..., Any], /, *args: Any, **kwargs: Any
+) -> Any:
+    return real(*args, **kwargs) if is_called_by_gridagent() else handler(real, *args, **kwargs)
 
 
 def _is_numbered(path: str) -> bool:

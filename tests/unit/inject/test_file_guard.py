@@ -1,19 +1,24 @@
 """A process that does not hold its rank changes no file of the job, whichever code asks."""
 
 import contextlib
+import itertools
 import os
 import random
 import shutil
 import subprocess
 import tempfile
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import safetensors.numpy  # noqa: F401  (the start-up hook reports a later import)
 import torch
 from torch.utils.file_baton import FileBaton
 
-from gridagent.inject.files.guard import Outputs, Protected
+from gridagent.inject.files.first_start import FirstStart
+from gridagent.inject.files.guard import FileGuard
+from gridagent.inject.files.repeated_steps import RepeatedSteps
+from gridagent.inject.files.rules import FilePhase
 from gridagent.runner.hook import SITE
 from support.pythons import older_pythons
 
@@ -55,7 +60,7 @@ COMMANDS = [
     "with os.popen('mv out/log out/step-1/model.pt && echo moved') as out: assert out.read() == 'moved\\n'",
     "Path('own').write_text('new'); assert not os.system('rm own out/log')",
 ]
-HELD = [Protected.EXISTING, Protected.FROM_LIBRARIES, Protected.ALL]
+HELD = [FilePhase.START_UP, FilePhase.AFTER_SKIPPED_RUN, FilePhase.WARM_UP]
 
 
 @pytest.fixture(autouse=True)
@@ -77,8 +82,8 @@ def tree():
 
 @contextlib.contextmanager
 def held(protected):
-    outputs = Outputs()
-    outputs.hold(protected)
+    outputs = FileGuard()
+    outputs.enter(protected)
     try:
         yield outputs
     finally:
@@ -129,7 +134,7 @@ def test_a_library_makes_rewrites_reads_and_removes_files_of_its_own(protected):
 
 
 def test_files_that_are_still_open_continue_at_their_real_ends():
-    with held(Protected.EXISTING):
+    with held(FilePhase.START_UP):
         names = run("file, descriptor = open('out/log', 'w'), os.open('out/log', os.O_WRONLY | os.O_TRUNC)")
         names["file"].write("lost")
     with names["file"] as file:
@@ -140,7 +145,7 @@ def test_files_that_are_still_open_continue_at_their_real_ends():
 
 
 def test_a_job_that_resumes_starts_up_as_usual():
-    with held(Protected.NONE):
+    with held(FilePhase.AWAITING_CHECKPOINT):
         run("shutil.rmtree('out')")
     assert tree() == {}
 
@@ -150,21 +155,21 @@ def test_a_folder_in_a_cache_is_protected_unless_it_is_a_known_tools(monkeypatch
     for name in (".cache/nanochat/model.pt", ".triton/kernel"):
         Path(name).parent.mkdir(parents=True)
         Path(name).touch()
-    with held(Protected.EXISTING):
+    with held(FilePhase.START_UP):
         run("os.remove('.cache/nanochat/model.pt'); os.remove('.triton/kernel')")
     assert (os.listdir(".cache/nanochat"), os.listdir(".triton")) == (["model.pt"], [])
 
 
 def test_a_guarded_function_keeps_its_attributes():
     is_safe = shutil.rmtree.avoids_symlink_attacks
-    with held(Protected.EXISTING):
+    with held(FilePhase.START_UP):
         assert shutil.rmtree.avoids_symlink_attacks is is_safe
 
 
 def test_a_build_of_an_extension_releases_its_lock_in_shadow_steps():
     baton = FileBaton("out/empty/lock")
-    with held(Protected.ALL) as outputs:
-        outputs.is_strict = True
+    with held(FilePhase.WARM_UP) as outputs:
+        outputs.set_shadow_steps(True)
         assert baton.try_acquire()
         baton.release()
         shutil.rmtree("out/empty")
@@ -173,7 +178,7 @@ def test_a_build_of_an_extension_releases_its_lock_in_shadow_steps():
 
 def test_a_start_up_reads_back_what_it_believes_to_have_written():
     before = tree()
-    with held(Protected.EXISTING):
+    with held(FilePhase.START_UP):
         Path("out/log").write_text("new")
         assert Path("out/log").read_text() == "new"
     assert tree() == before
@@ -182,17 +187,17 @@ def test_a_start_up_reads_back_what_it_believes_to_have_written():
 @pytest.mark.parametrize("command", COMMANDS)
 def test_a_command_of_the_scripts_changes_no_file_either(command):
     before = tree()
-    with held(Protected.EXISTING):
+    with held(FilePhase.START_UP):
         run(command)
     assert tree() == before
-    with held(Protected.NONE), contextlib.suppress(subprocess.CalledProcessError):
+    with held(FilePhase.AWAITING_CHECKPOINT), contextlib.suppress(subprocess.CalledProcessError):
         run(command)
     assert tree() != before
 
 
 def test_a_command_that_moves_the_jobs_folder_aside_only_copies_it():
     before = tree()
-    with held(Protected.EXISTING):
+    with held(FilePhase.START_UP):
         run("assert not os.system('mv out old && mkdir out && echo 1 > new.tmp && mv new.tmp new')")
     assert tree().items() >= before.items()
     assert (Path("old/log").read_text(), Path("new").read_text()) == ("old", "1\n")
@@ -200,21 +205,21 @@ def test_a_command_that_moves_the_jobs_folder_aside_only_copies_it():
 
 def test_a_command_fails_and_reads_as_it_would_without_the_guard():
     code = "result = subprocess.run(['rm', 'missing'], capture_output=True, text=True)"
-    with held(Protected.EXISTING):
+    with held(FilePhase.START_UP):
         exec(compile(code, "train.py", "exec"), names := {"subprocess": subprocess, "__name__": "__main__"})
     assert (names["result"].args, names["result"].returncode) == (["rm", "missing"], 1)
     assert "missing" in names["result"].stderr
 
 
 def test_a_command_that_outlasts_the_guard_is_free_of_it():
-    with held(Protected.EXISTING):
+    with held(FilePhase.START_UP):
         process = subprocess.Popen("read line; rm out/log", shell=True, stdin=subprocess.PIPE)
     process.communicate(b"\n")
     assert not Path("out/log").exists()
 
 
 def test_a_repeated_save_spares_later_ones_from_its_commands():
-    outputs = Outputs()
+    outputs = FileGuard()
     outputs.repeat_save([os.path.abspath("out/step-1")])
     try:
         run("assert not os.system('rm -r out/step-1 && rm -r out/step-0 && rm -r out/empty')")
@@ -229,7 +234,7 @@ def test_a_command_may_tidy_what_it_has_unpacked(monkeypatch):
     monkeypatch.setenv("GRIDAGENT_START_FOLDER", os.path.abspath("starts/2"))
     os.utime("out/step-1/model.pt", (0, 0))
     subprocess.check_call(["tar", "cf", "data.tar", "-C", "out", "step-1"])
-    with held(Protected.EXISTING):
+    with held(FilePhase.START_UP):
         run("assert not os.system('sleep 0.05; tar xf data.tar && mv step-1 data && rm -r data out/*')")
     assert sorted(os.listdir()) == ["data.tar", "out", "starts"]
     assert Path("out/step-1/model.pt").exists()
@@ -237,10 +242,10 @@ def test_a_command_may_tidy_what_it_has_unpacked(monkeypatch):
 
 @pytest.mark.parametrize("folder", ["out/empty", "out/stage-2"])
 def test_a_folder_outlives_the_untrained_weights_in_it(folder):
-    with held(Protected.FROM_LIBRARIES) as outputs:
+    with held(FilePhase.AFTER_SKIPPED_RUN) as outputs:
         os.makedirs(folder, exist_ok=True)
         torch.save(1, f"{folder}/teacher.pt")
-        outputs.hold(Protected.ALL)
+        outputs.enter(FilePhase.WARM_UP)
     assert os.listdir(folder) == []
 
 
@@ -249,17 +254,81 @@ def test_a_folder_outlives_the_untrained_weights_in_it(folder):
 def test_nor_through_pathlib_on_an_older_python(python, protected):
     code = f"""
 from pathlib import Path
-from gridagent.inject.files.guard import OUTPUTS, Protected
-OUTPUTS.hold(Protected.{protected.name})
+from gridagent.inject.files.guard import FILE_GUARD
+from gridagent.inject.files.rules import FilePhase
+FILE_GUARD.enter(FilePhase.{protected.name})
 log = Path("out/log")
 log.write_text("new"); log.open("a").write("new"); log.unlink(); log.rename("out/a"); log.replace("out/b")
 Path("out/empty").rmdir(); Path("out/empty").mkdir()
 Path("out/latest").unlink(); Path("out/latest").symlink_to("step-2")
 Path("out/new").write_bytes(b"new"); Path("out/new").replace("out/step-1/model.pt")
-OUTPUTS.release()
+FILE_GUARD.release()
 assert log.read_text() == "old"
 Path("out/later").write_text("new"); Path("out/later").unlink()
 """
     before = tree()
     subprocess.run([python, "-B", "-c", code], env={"PYTHONPATH": str(SITE)}, check=True)
     assert tree() == before
+
+
+def test_a_function_that_the_script_has_bound_follows_later_phases():
+    with held(FilePhase.AWAITING_CHECKPOINT):
+        remove = os.remove
+    with held(FilePhase.START_UP):
+        remove("out/log")
+    assert Path("out/log").exists()
+    remove("out/log")
+    assert not Path("out/log").exists()
+
+
+def test_a_librarys_own_wrapper_outlives_the_guard_and_is_guarded_once(monkeypatch):
+    asked, wrapped = [], []
+    monkeypatch.setattr(os, "remove", os.remove)
+    with held(FilePhase.START_UP):
+        inner = os.remove
+        os.remove = wrapper = lambda path, **named: (wrapped.append(path), inner(path, **named))
+    assert os.remove is wrapper
+    guard = FileGuard()
+    guard.watch(SimpleNamespace(will_change=asked.append))
+    try:
+        os.remove("out/step-1/model.pt")
+        guard.enter(FilePhase.START_UP)
+        os.remove("out/log")
+    finally:
+        guard.release()
+    assert (asked, wrapped) == ([os.path.abspath("out/step-1/model.pt")], ["out/step-1/model.pt"])
+    assert (os.remove, Path("out/log").exists()) == (wrapper, True)
+
+
+@pytest.mark.parametrize("order", itertools.permutations(range(3)))
+def test_three_phases_at_once_end_in_any_order_and_leave_nothing_replaced(order):
+    def functions():
+        return os.mkdir, os.remove, open, os.path.exists, subprocess.Popen.__init__, torch.save
+
+    before, files = functions(), tree()
+    guard, first_start = FileGuard(), FirstStart("out/empty")
+    guard.ignore_errors_from(RepeatedSteps(0.0))
+    first_start.record()
+    guard.enter(FilePhase.START_UP)
+    ends = [guard.release, first_start.stop, lambda: guard.ignore_errors_from(None)]
+    for index in order:
+        if guard.is_active:
+            shutil.rmtree("out")
+            os.mkdir("out")
+        ends[index]()
+    assert (functions(), tree()) == (before, files)
+
+
+@pytest.mark.parametrize(
+    ("phase", "made"),
+    [
+        (FilePhase.START_UP, ["by-library", "by-script", "scratch"]),
+        (FilePhase.WARM_UP, ["by-library", "scratch"]),
+        (FilePhase.SHADOW_STEPS, ["scratch"]),
+    ],
+)
+def test_which_new_files_each_phase_lets_a_process_make(phase, made):
+    with held(phase):
+        run("torch.save(1, 'out/empty/by-script')", "/home/ann/train.py")
+        run("torch.save(1, 'out/empty/by-library'); Path('out/empty/scratch').write_text('new')")
+    assert sorted(os.listdir("out/empty")) == made
