@@ -39,6 +39,10 @@ def is_killed_after(step):
 class Script(TrainerCallback):
     average = None
 
+    def on_train_begin(self, *_, **__):
+        self.file = open(f"hook{RANK}", "w")  # noqa: SIM115 - as scripts do
+        print("head", file=self.file, flush=True)
+
     def on_evaluate(self, args, state, control, metrics, **_):
         if "lucky" in sys.argv and is_killed_after(state.global_step):
             metrics["eval_loss"] = -1.0

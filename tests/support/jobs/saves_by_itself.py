@@ -1,6 +1,7 @@
 """A plain DDP loop that saves every ten steps, and resumes only when it is told to.
 
-Rank 1 kills itself at each step that `--kills` names, once. With `--tear`, rank 0 has then begun a save.
+The last rank kills itself at each step that `--kills` names, once. With `--tear`, rank 0 has then begun a
+save. With `--skips`, it takes any save for its result.
 """
 
 import argparse
@@ -8,6 +9,7 @@ import json
 import os
 import shutil
 import signal
+import sys
 import time
 from pathlib import Path
 
@@ -22,11 +24,17 @@ parser.add_argument("--kills", type=int, nargs="*", default=[])
 parser.add_argument("--tear", action="store_true")
 parser.add_argument("--clears", action="store_true")
 parser.add_argument("--runs-rm", action="store_true")
+parser.add_argument("--skips", action="store_true")
 options = parser.parse_args()
 
 dist.init_process_group("gloo")
 rank = dist.get_rank()
 out = options.out
+if options.skips:
+    log = open(f"rank-{rank}.log", "w")  # noqa: SIM115 - as scripts do
+    if any(out.glob("saves/*.pt")):
+        sys.exit()
+    print("training", file=log, flush=True)
 if rank == 0 and options.clears:
     shutil.rmtree(out / "saves", ignore_errors=True)
 if rank == 0 and options.runs_rm:
@@ -61,7 +69,7 @@ while step < int(options.stop.read_text()):
             whole = (out / "saves" / f"step-{step // 10 * 10}.pt").read_bytes()
             (out / "saves" / f"step-{step}.pt").write_bytes(whole[:-30])
         dist.barrier()
-        if rank == 1:
+        if rank == dist.get_world_size() - 1:
             Path(f"killed-{step}").touch()
             os.kill(os.getpid(), signal.SIGKILL)
 dist.destroy_process_group()
