@@ -10,7 +10,7 @@ import transformers
 
 from gridagent.train import CONTEXT
 from gridagent.train.checkpoint.loading import LoadedState
-from gridagent.train.checkpoint.saving import Saver
+from gridagent.train.checkpoint.saving import CheckpointSaver
 from gridagent.train.state.checks import StateChecks
 
 LAYERS, BYTES_PER_PARAMETER = 12, 12
@@ -39,7 +39,7 @@ class Announce(transformers.TrainerCallback):
 for method in ("take", "after_load", "after_start_hooks"):
     timed(StateChecks, method)
 for method in ("save_now", "wait_until_stored"):
-    timed(Saver, method)
+    timed(CheckpointSaver, method)
 timed(LoadedState, "__init__")  # the command `load` as a whole also waits for the warm-up
 
 width = int((int(sys.argv[1]) * 1e6 / BYTES_PER_PARAMETER / LAYERS / 12) ** 0.5) // 4 * 4

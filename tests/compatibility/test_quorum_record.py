@@ -6,7 +6,7 @@ import msgspec
 import torch
 
 from gridagent.train.quorum import record
-from gridagent.train.quorum.gradients import Packed, Shard, combine
+from gridagent.train.quorum.gradients import HostTensor, Shard, combine
 from gridagent.train.quorum.messages import Contribution, Part
 
 STORED = Path(__file__).parent / "d4f620e2/quorum-record"
@@ -23,7 +23,7 @@ def test_the_same_gradients_have_the_digest_that_they_had():
     given = []
     for part in record.read(STORED)[4].parts:
         values = torch.tensor([0.1, -7.3, 1e-9]) + len(given)
-        gradients = [Packed.of(values), None, Packed.of(values.bfloat16())]
-        shard = Shard(gradients, [Packed.of(torch.tensor(part.step))], b"fingerprint")
+        gradients = [HostTensor.of(values), None, HostTensor.of(values.bfloat16())]
+        shard = Shard(gradients, [HostTensor.of(torch.tensor(part.step))], b"fingerprint")
         given.append(Contribution(part, msgspec.msgpack.encode([shard])))
     assert combine(given)[1] == "3639721af126f8adf6672751f5381d8e"

@@ -241,9 +241,10 @@ def test_what_a_full_inbox_has_missed_comes_with_the_next_report(tmp_path):
     os.mkfifo(go := tmp_path / "go")
     missed = tmp_path / "missed"
     code = (
-        "from gridagent.inject.report import tell, tell_step\n"
+        "from gridagent.inject.report import tell_runner, tell_step\n"
         "for step in range(1000): tell_step(step, None)\n"
-        f"tell(loaded='live'); open({str(missed)!r}, 'w'); open({str(go)!r}).read(); tell_step(1000, 0.5)"
+        f"tell_runner(loaded='live'); open({str(missed)!r}, 'w');"
+        f" open({str(go)!r}).read(); tell_step(1000, 0.5)"
     )
     child = start_alone("-c", code)
     wait_for("its level is told", missed.exists)

@@ -73,11 +73,13 @@ BY_MODULE = {module: framework for framework in FRAMEWORKS for module in framewo
 
 def add_callback(module: ModuleType) -> None:
     """Give the trainer of a module its callback, if there is one for it. Never raises."""
-    from gridagent.inject.report import one_line, tell
+    from gridagent.inject.report import one_line, tell_runner
 
     if not (callback := BY_MODULE[module.__name__].callback):
         return
     try:
         importlib.import_module(f"gridagent.inject.framework_saves.{callback}").install(module)
     except Exception as error:
-        tell(level=RESTART, why=f"gridagent's callback does not fit {module.__name__} ({one_line(error)})")
+        tell_runner(
+            level=RESTART, why=f"gridagent's callback does not fit {module.__name__} ({one_line(error)})"
+        )

@@ -65,7 +65,7 @@ def start() -> None:
         _forget("park")
         os.execv(sys.executable, [sys.executable, "-P", "-m", "gridagent", *settings["park"]])
     if settings.get("python_tag") == sys.implementation.cache_tag:  # the compiled packages fit no other
-        sys.meta_path.append(_Lender(settings["folders"]))
+        sys.meta_path.append(_FallbackFinder(settings["folders"]))
     if settings:
         with contextlib.suppress(OSError, AttributeError, ValueError):  # a sandbox may lack either call
             # Other threads run on during the dump, and reading their frames can crash the process.
@@ -123,7 +123,7 @@ def _hide_place(place: dict[str, str]) -> None:
     _remember("hidden", {name: os.environ.pop(name) for name in place if name in os.environ})
 
 
-class _Lender:
+class _FallbackFinder:
     """An import finder that lends gridagent and its dependencies to a Python that lacks them.
 
     It comes last among the finders, so that it hides none of this Python's own packages.

@@ -22,7 +22,7 @@ _NOTABLE_BYTES = 100
 _unsent: dict[str, object] = {}
 
 
-def tell(**fields: object) -> None:
+def tell_runner(**fields: object) -> None:
     """Send some fields of a `wire.levels.LevelReport`. The runner keeps the others. Never raises."""
     _send(fields, timeout_s=0.1)
 
@@ -52,10 +52,10 @@ def say(text: str) -> None:
             print(f"gridagent: {text}", file=sys.stderr, flush=True)
 
 
-def leave(why: str) -> NoReturn:
+def exit_for_requeue(why: str) -> NoReturn:
     """End this rank, and so the job, with the status that keeps all its state for another start."""
     say(f"the job CANNOT CONTINUE: {why}")
-    tell(leaving=why)
+    tell_runner(leaving=why)
     os._exit(EXIT_REQUEUE)
 
 

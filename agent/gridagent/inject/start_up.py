@@ -25,7 +25,7 @@ from gridagent.inject.constants import (
     SAVES_FOLDER,
     SESSION,
 )
-from gridagent.inject.effects.guard import EFFECTS
+from gridagent.inject.effects.guard import EFFECT_GUARD
 from gridagent.inject.environ_reads import EnvironReads
 from gridagent.inject.files.start_up_times import StartUpTimes, is_later_start, note_start_up, now_ns
 
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from torch.utils.hooks import RemovableHandle
 
     from gridagent.inject.files.first_start import FirstStart
-    from gridagent.inject.resume.plain_loop import PlainLoop
+    from gridagent.inject.resume.plain_loop import ResumeWatcher
 
 _OPTIMIZERS = "torch.optim.optimizer"
 #: The modules with what a guard must replace.
@@ -57,7 +57,7 @@ class StartUp:
         self._continues = False  #: the job has a later step for this process's first run
         self._began_ns = 0  #: only rank 0 knows, and only until training begins
         self._first_start: FirstStart | None = None
-        self._plain_loop: PlainLoop | None = None
+        self._plain_loop: ResumeWatcher | None = None
         self._hook: RemovableHandle | None = None
 
     def begin(self, words: Sequence[str], *, is_rank: bool, may_train: bool) -> None:
@@ -76,7 +76,7 @@ class StartUp:
             if os.environ.get(LEVEL) == RESTART:
                 self._watch(folder)
                 return
-            EFFECTS.watch()
+            EFFECT_GUARD.watch()
             has_session = may_train or os.environ.get(FRAMEWORK) == SESSION
             if has_session and os.environ.get(LEVEL, LIVE) == LIVE:
                 self.reads.begin()
@@ -212,10 +212,10 @@ class StartUp:
             return
         from gridagent.inject.files.guard import FILE_GUARD
         from gridagent.inject.files.script_checkpoints import job_began_ns
-        from gridagent.inject.resume.plain_loop import PlainLoop
+        from gridagent.inject.resume.plain_loop import ResumeWatcher
 
         if began_ns := job_began_ns():
-            self._plain_loop = PlainLoop(folder, began_ns, notes_folders=notes_folders)
+            self._plain_loop = ResumeWatcher(folder, began_ns, notes_folders=notes_folders)
             FILE_GUARD.watch(self._plain_loop)
             self.library_is_loaded()
             if self.is_command:  # below a wrapper, other programs may run before the training

@@ -9,7 +9,7 @@ from gridagent.train.collectives.own_groups import alias_grid_backend
 from gridagent.train.errors import SessionError
 from gridagent.train.frameworks import enable
 from gridagent.train.frameworks.accelerate import AccelerateSession
-from gridagent.train.injected import EFFECTS, guard_files_if_resuming, workers
+from gridagent.train.injected import EFFECT_GUARD, guard_files_if_resuming, workers
 from gridagent.train.loaders import worker_rng
 from gridagent.train.rank.context import CONTEXT
 from gridagent.train.rank.inventory import StateError
@@ -47,7 +47,7 @@ set_up_agent_log()
 if CONTEXT.agent_socket and not CONTEXT.takes_quorum_steps:
     workers.install()
 if CONTEXT.agent_socket:
-    EFFECTS.watch()
+    EFFECT_GUARD.watch()
     worker_rng.install()
 if CONTEXT.waits_for_checkpoint:
     guard_files_if_resuming()

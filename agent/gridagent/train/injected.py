@@ -10,7 +10,7 @@ from gridagent.inject.constants import (
     SAVES_FOLDER,
     START_FOLDER,
 )
-from gridagent.inject.effects.guard import EFFECTS
+from gridagent.inject.effects.guard import EFFECT_GUARD
 from gridagent.inject.effects.placeholders import NOTHING, is_name_of_nothing
 from gridagent.inject.files.guard import FILE_GUARD, guard_files_if_resuming
 from gridagent.inject.files.repeated_steps import RepeatedSteps, repeating_s
@@ -29,7 +29,7 @@ from gridagent.inject.fingerprints.fingerprint import (
     of_weights,
 )
 from gridagent.inject.fingerprints.script_values import is_clock
-from gridagent.inject.framework_saves.fallback import step_down
+from gridagent.inject.framework_saves.fallback import fall_back_to_callback
 from gridagent.inject.framework_saves.saves import checkpoint_folders, note_own_save
 from gridagent.inject.frameworks import BY_MODULE, add_callback
 from gridagent.inject.hook import HOOK
@@ -38,7 +38,7 @@ from gridagent.inject.levels.stack import is_tested
 from gridagent.inject.memfd import memfd_create
 from gridagent.inject.monitor import phases
 from gridagent.inject.monitor.phases import stack_of
-from gridagent.inject.report import leave, say, say_size, tell
+from gridagent.inject.report import exit_for_requeue, say, say_size, tell_runner
 from gridagent.inject.signals import HeldSignals, flush_files
 from gridagent.inject.start_up import START_UP
 from gridagent.inject.warm import run_as_main
@@ -47,7 +47,7 @@ __all__ = [
     "ACCEPTS_CHANGES",
     "BY_MODULE",
     "DATA",
-    "EFFECTS",
+    "EFFECT_GUARD",
     "FILES",
     "FILE_GUARD",
     "FRAMEWORK_SAVES",
@@ -72,12 +72,13 @@ __all__ = [
     "Subject",
     "add_callback",
     "checkpoint_folders",
+    "exit_for_requeue",
+    "fall_back_to_callback",
     "flush_files",
     "guard_files_if_resuming",
     "is_clock",
     "is_name_of_nothing",
     "is_tested",
-    "leave",
     "memfd_create",
     "note_own_save",
     "of_weights",
@@ -88,8 +89,7 @@ __all__ = [
     "say",
     "say_size",
     "stack_of",
-    "step_down",
-    "tell",
+    "tell_runner",
     "trainer_parts",
     "workers",
 ]

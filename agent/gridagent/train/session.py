@@ -36,14 +36,14 @@ from gridagent.common.plural import plural
 from gridagent.node.output.capture import label
 from gridagent.runner.hook import read_settings
 from gridagent.runner.reports import RankReport, keep_reporting
-from gridagent.train.checkpoint.resuming import Resuming
-from gridagent.train.checkpoint.saving import Saver
+from gridagent.train.checkpoint.resuming import CheckpointRestorer
+from gridagent.train.checkpoint.saving import CheckpointSaver
 from gridagent.train.collectives.group import ForwardingGroup
 from gridagent.train.collectives.mismatch import MismatchWatch
-from gridagent.train.collectives.startup import Phase
+from gridagent.train.collectives.startup import ProcessPhase
 from gridagent.train.common import device, gpu_choice, trace
 from gridagent.train.common.costs import GUARD_TIME, CostMeter
-from gridagent.train.common.guard import Guard
+from gridagent.train.common.guard import ErrorBoundary
 from gridagent.train.common.support import NOTICES, untested
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.data.loops import Loops
@@ -51,10 +51,10 @@ from gridagent.train.data.resizing import Resizing
 from gridagent.train.engines import state_of
 from gridagent.train.errors import SessionError
 from gridagent.train.handover import startup_transfer
-from gridagent.train.handover.parts import Parts
+from gridagent.train.handover.parts import SessionParts
 from gridagent.train.handover.requests import Handovers
 from gridagent.train.handover.standby import Standbys
-from gridagent.train.injected import FILE_GUARD, START_UP, FilePhase, tell
+from gridagent.train.injected import FILE_GUARD, START_UP, FilePhase, tell_runner
 from gridagent.train.loaders.adapters import unwrapped
 from gridagent.train.preemption.stopping import Preemptions
 from gridagent.train.proof.proving import Proofs
@@ -65,7 +65,7 @@ from gridagent.train.rank.inventory import RankState, digests
 from gridagent.train.rank.runtime import Runtime
 from gridagent.train.rehearsal.tracer import tracer_for
 from gridagent.train.replication.snapshots import Snapshots, diverged_entry
-from gridagent.train.reporting.doubts import Doubts
+from gridagent.train.reporting.doubts import SaveWarnings
 from gridagent.train.reporting.report import ModeWatch, StructureWatch, build_hello, describe
 from gridagent.train.reporting.step_reports import StepReporter, as_number
 from gridagent.train.step.attempt import Attempts
@@ -95,6 +95,9 @@ class Session:
     The script's other variables move with the rank too. Register an object if an exported checkpoint should
     have it, such as a scheduler, a grad scaler, an EMA or a dict.
 
+    Create it on every rank, after `init_process_group` and before the first step, once the script has built
+    these objects and loaded its own checkpoint. A process has one at a time.
+
     Example:
         session = Session(model=model, optimizer=optimizer, loader=loader, scheduler=scheduler)
 
@@ -104,7 +107,7 @@ class Session:
             on all ranks.
 
     Raises:
-        SessionError: there is no process group, or it is not one of gridagent's.
+        SessionError: there is no process group, or it is not one of gridagent's, or there is a session.
         StateError: a number or a string is passed.
     """
 
@@ -147,8 +150,8 @@ class Session:
         self.restored: Callable[[], None] = lambda: None  #: likewise, once the rank's state is in place
         self.is_closed = False
         self._final_digests: dict[str, str] | None = None
-        self._reporting = Guard("report to the agent")
-        self._watching_signals = Guard("watch for a preemption")
+        self._reporting = ErrorBoundary("report to the agent")
+        self._watching_signals = ErrorBoundary("watch for a preemption")
         self._batches_taken = 0  #: batches since the last step ended
         self._resizing = self._make_resizing()
         self._resizing.adopt_engines(self.state.engines)
@@ -160,7 +163,7 @@ class Session:
         CONTEXT.is_catching_up = False
         self._connect(unsupported_reason)
         NOTICES.has_own_session = not self.is_adapted
-        tell(level=CONTEXT.level if runtime.link else levels.RESTART, framework=levels.SESSION)
+        tell_runner(level=CONTEXT.level if runtime.link else levels.RESTART, framework=levels.SESSION)
         if resumes_by_itself():
             with self._watching_signals:
                 self._preemptions.watch()
@@ -178,13 +181,13 @@ class Session:
         runtime = self.runtime
         self.feeds = Feeds(self.state, runtime.registry)  #: what the script reads through `batches`
         self.loops = Loops()
-        self.doubts = Doubts(runtime, self.feeds)
+        self.doubts = SaveWarnings(runtime, self.feeds)
         self._is_starting_up = True
         self.state.own_objects.append(self)
         self.state.after_earlier = self.loops.reassign
         self._meter = CostMeter(runtime.send_hello)
         self.snapshots = Snapshots(runtime, self._meter)
-        self.saver = Saver(runtime)
+        self.saver = CheckpointSaver(runtime)
         self.rebalancer = Rebalancer(runtime)
         self.attempts = Attempts(runtime, self.feeds, self.loops, self.snapshots, self._meter.in_step)
         self.standbys = Standbys(runtime, self.feeds, self.attempts)
@@ -197,12 +200,12 @@ class Session:
         if CONTEXT.last_run:
             self.saver.status, self.saver.taken = CONTEXT.last_run.checkpoints
         self._is_unsaved_run = bool(self.saver.status and self.saver.status.order.schedule.every_steps)
-        self._resuming = Resuming(runtime, self.feeds, self.saver, lambda: CONTEXT.session)
+        self._resuming = CheckpointRestorer(runtime, self.feeds, self.saver, lambda: CONTEXT.session)
         self._preemptions = Preemptions(runtime, self.saver)
         self._losses = LossWatch(self._has_bad_weights, self.feeds.position)
         self._reporter = StepReporter(CONTEXT, runtime, self._resizing, self.saver, self._losses)
         self._skips = Skips(runtime, self.proofs.interrupt)
-        self._parts = Parts(
+        self._parts = SessionParts(
             runtime,
             self.feeds,
             self.attempts,
@@ -314,12 +317,12 @@ class Session:
     @property
     def generation(self) -> int:
         """The job's generation, which rises with each handover."""
-        return self.runtime.epoch
+        return self.runtime.generation
 
     @property
-    def first_epoch(self) -> int:
+    def first_generation(self) -> int:
         """The generation in which all processes of the job started this run together."""
-        return self.runtime.first_epoch
+        return self.runtime.first_generation
 
     @property
     def is_owner(self) -> bool:
@@ -336,12 +339,12 @@ class Session:
         return self.runtime.takeovers
 
     @property
-    def attention(self) -> bool:
+    def has_requests(self) -> bool:
         """Whether a request is waiting for the end of the step."""
-        return self.runtime.mailbox.attention
+        return self.runtime.mailbox.has_requests
 
     @property
-    def standing(self) -> bool:
+    def is_blocked(self) -> bool:
         """Whether the training thread is blocked, at a boundary or in an aborted step."""
         return self.runtime.mailbox.blocked
 
@@ -351,7 +354,7 @@ class Session:
         return self.runtime.stores
 
     @property
-    def resuming(self) -> Resuming | None:
+    def resuming(self) -> CheckpointRestorer | None:
         """The checkpoint loader while this process waits for a checkpoint, else None."""
         return self._resuming if self.runtime.resuming else None
 
@@ -359,6 +362,8 @@ class Session:
         """Register a function to call when this process has taken its rank over from another.
 
         A spare must not write the job's files before that. So open logs, writers and trackers there.
+        Register it before the first step, on the ranks that need it. It runs in the training thread, and
+        never in a process that has started with its rank.
 
         Args:
             callback: takes no arguments. If it raises, the error is logged and training continues.
@@ -368,8 +373,9 @@ class Session:
     def attempt(self, *, end_step: bool = False) -> Attempts:
         """Return a context manager for all the work of one batch.
 
-        Call `end_step()` as the last line of the block, in the last batch of a step. If a peer dies, the
-        step is aborted: the block is left, and `batches` yields the step's batches again.
+        Use it on every rank, for every training batch. Call `end_step()` as the last line of the block, in
+        the last batch of a step. If a peer dies, the step is aborted: the block is left without an error,
+        and `batches` or `steps` yields the step again.
 
         Example:
             with session.attempt():
@@ -398,7 +404,8 @@ class Session:
     def epochs(self, stop: int, *, start: int = 0) -> Iterator[int]:
         """Yield the data's epochs, like `range(start, stop)`.
 
-        A process that takes a rank over continues in that rank's epoch.
+        Use it on every rank, as the loop around `batches`. A process that takes a rank over continues in
+        that rank's epoch.
 
         Args:
             stop: the first epoch that is not run.
@@ -411,7 +418,8 @@ class Session:
     def steps(self, stop: int) -> Iterator[int]:
         """Yield the index of each step, for a loop without epochs.
 
-        A process that takes a rank over continues at that rank's step. An aborted step is yielded again.
+        Use it on every rank. Only `end_step` advances the index. A process that takes a rank over continues
+        at that rank's step. An aborted step is yielded again.
 
         Example:
             for step in session.steps(10_000):
@@ -427,7 +435,7 @@ class Session:
     def batches(self, loader: Any) -> Iterator[Any]:
         """Iterate over `loader`, and continue at the right batch after a takeover.
 
-        The batches of an aborted step are yielded again.
+        Use it on every rank, as the loop around `attempt`. The batches of an aborted step are yielded again.
 
         Args:
             loader: the loader that was given to the session, or another one, such as an evaluation's.
@@ -450,7 +458,8 @@ class Session:
     def accumulation(self, at_full_size: int = 1) -> int:
         """Return how many batches make a step, so that the global batch is the same at every size.
 
-        A job with `--nnodes MIN:MAX` changes its size only if its loop follows this number.
+        Call it on every rank, before the first step. A job with `--nnodes MIN:MAX` changes its size only if
+        its loop follows this number.
 
         Args:
             at_full_size: how many batches make a step on MAX nodes.
@@ -465,8 +474,8 @@ class Session:
     def shares(self, batch: Any, loader_of: Callable[[int], Any]) -> Iterator[Any]:
         """Let a DDP job continue without a dead rank when no spare is left.
 
-        Yields `batch`. Once the job has shrunk, some ranks first yield dead ranks' batches. Run forward
-        and backward for each.
+        Call it on every rank, within `attempt`. It yields `batch`. Once the job has shrunk, some ranks first
+        yield dead ranks' batches. Run forward and backward for each, and the optimizer after the loop.
 
         Args:
             batch: this rank's own.
@@ -492,7 +501,10 @@ class Session:
         """Add samples or tokens to this rank's weight in a quorum step. Synchronous ranks weigh the same."""
 
     def end_step(self, loss: Any = None, grad_norm: Any = None) -> None:
-        """Mark the boundary after an optimizer step. Call it on every rank.
+        """Mark the boundary after an optimizer step.
+
+        Call it on every rank, once for each step, after the optimizer and the scheduler. It may block while
+        a rank moves. In a process that gives its rank away, it does not return.
 
         A tensor on a GPU costs a synchronisation. If that matters, pass None in most steps.
 
@@ -517,7 +529,7 @@ class Session:
         step_s = now_s - self.runtime.boundary_s
         self.runtime.boundary_s = now_s
         self.runtime.step += 1
-        CONTEXT.registry.recording.phase = Phase.TRAINING
+        CONTEXT.registry.recording.phase = ProcessPhase.TRAINING
         self._batches_taken = 0
         if self.attempts.used:
             self.attempts.ended()
@@ -540,7 +552,7 @@ class Session:
             self._end_warm_up_step()
         elif self.proofs.replaying.is_in_pass:
             self.proofs.replaying.step_ended(loss)
-        elif self.runtime.mailbox.attention:
+        elif self.runtime.mailbox.has_requests:
             self._at_boundary()
         if self.runtime.takeovers != takeovers:
             self.loops.resume(self.runtime.step, restored=True)
@@ -635,6 +647,7 @@ class Session:
     def saved(self, path: str | os.PathLike[str], size_bytes: int | None = None) -> None:
         """Report a checkpoint of the steps done so far to the console and the history. Call it on one rank.
 
+        Call it once the files are complete, and after the `end_step` of the last step that they hold.
         Nothing is read or verified, and the call does not wait. The report is lost if the agent is down.
         gridctl soon takes a snapshot, so that a recovery does not repeat the save.
 
@@ -658,8 +671,9 @@ class Session:
     def close(self) -> dict[str, str]:
         """End the session after the last step and return the digests of the final state, by category.
 
-        The digests also go to the agent, as proof of the run's result. They are empty if part of the state
-        cannot be digested. A script that has no use for them need not call this.
+        Call it on every rank, before `destroy_process_group`. A second call returns the same digests. They
+        also go to the agent, as proof of the run's result, and are empty if part of the state cannot be
+        digested. A script that has no use for them need not call this.
         """
         self.finish(with_digests=not self.is_adapted)  # a framework's adapter has no use for them
         return self._final_digests or {}
@@ -671,7 +685,7 @@ class Session:
             self._close_parts()
         if with_digests and self._final_digests is None:
             self._final_digests = {}
-            with Guard("digest of the final state"):
+            with ErrorBoundary("digest of the final state"):
                 self._final_digests = digests(self.state.inventory())
         if not was_closed:
             self._leave_job()
@@ -680,7 +694,7 @@ class Session:
         if self.resuming is not None:
             self.resuming.closing()
         self.handovers.refuse("training has finished")
-        closing = Guard("clean-up")
+        closing = ErrorBoundary("clean-up")
         for part in (self._preemptions, self._skips, self.standbys, self.proofs, self.snapshots):
             with closing:
                 part.close()
@@ -697,11 +711,14 @@ class Session:
             with self._reporting:
                 note_end("finished")
             farewell = wire.Farewell(
-                reason="finished", step=runtime.step, epoch=runtime.epoch, digests=self._final_digests or {}
+                reason="finished",
+                step=runtime.step,
+                epoch=runtime.generation,
+                digests=self._final_digests or {},
             )
             with self._reporting:
                 runtime.link.close(farewell)
-        closing = Guard("clean-up")
+        closing = ErrorBoundary("clean-up")
         for close in (self.attempts.buddy_exchange.close, self.attempts.stop, self.state.variables.release):
             with closing:
                 close()
@@ -719,10 +736,10 @@ class Session:
                 runtime.link.handlers.clear()
             CONTEXT.link = None
             CONTEXT.last_run = runtime
-        self.attempts.let_go()
+        self.attempts.drop_references()
         _report_to_launchers(runtime, lambda: ranks, bool, lambda: None)
         CONTEXT.session = None
-        runtime.let_go()
+        runtime.drop_references()
 
     # ----------------------------------------------------------------------- the step boundary
 
@@ -769,11 +786,11 @@ class Session:
             engine.restored()
         self.restored()
 
-    def _enter_generation(self, epoch: int) -> None:
+    def _enter_generation(self, generation: int) -> None:
         """Enter the generation that has just started. A spare becomes the owner of its rank."""
-        self.runtime.epoch = epoch
-        trace.info("entered generation %s", epoch)
-        if epoch > self.runtime.first_epoch:
+        self.runtime.generation = generation
+        trace.info("entered generation %s", generation)
+        if generation > self.runtime.first_generation:
             _watch_for_mismatches()
         if not self.runtime.is_owner:
             self.runtime.is_owner = True
@@ -844,7 +861,7 @@ class Session:
     def _digest(self) -> dict[str, Any]:
         return {
             "step": self.runtime.step,
-            "epoch": self.runtime.epoch,
+            "epoch": self.runtime.generation,
             "digests": digests(self.state.inventory()),
         }
 
@@ -858,8 +875,9 @@ def _report_to_launchers(
     def pod_report() -> RankReport:
         has_rank = (runtime.is_owner or CONTEXT.spare is None) and not runtime.frozen
         held = [runtime.rank, *runtime.absent] if has_rank else []
-        epoch = max(runtime.epoch, runtime.admitted_epoch)  # a launcher ends a rank that is behind its peers
-        about = (held, epoch, recoverable(), CONTEXT.identity.session_id, runtime.aborted)
+        # A launcher ends a rank that is behind its peers.
+        generation = max(runtime.generation, runtime.admitted_generation)
+        about = (held, generation, recoverable(), CONTEXT.identity.session_id, runtime.aborted)
         program = CONTEXT.identity.seat.program
         return RankReport(*about, leaving=runtime.leaving, program=program, size_limits=size_limits())
 

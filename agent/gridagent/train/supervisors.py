@@ -35,7 +35,7 @@ class Reporter:
         self._ranks: Callable[[], list[int]] = list
         self._recoverable: Callable[[], bool] = bool
         self._contacts: list[Contact] = []
-        self._shared_epoch = -1
+        self._shared_generation = -1
         self._replica: ReplicaReporter | None = None
         self._sent: dict[int, tuple[Holding, float]] = {}
         self._lock, self._stopped = threading.Lock(), threading.Event()
@@ -94,12 +94,12 @@ class Reporter:
     def _report(self, runtime: Runtime, status: int | None = None) -> None:
         # The store may be gone with a dead rank or the process group; the next generation has a new one.
         with contextlib.suppress(RuntimeError, ValueError):
-            if self._shared_epoch != (epoch := runtime.epoch) and self._exchange(runtime):
-                self._shared_epoch = epoch
+            if self._shared_generation != (generation := runtime.generation) and self._exchange(runtime):
+                self._shared_generation = generation
         recoverable = self._recoverable()
         for rank in self._ranks() if self._contacts else []:
             notice = Holding(
-                runtime.epoch, _is_moved(runtime, rank), recoverable, status, rank != runtime.rank
+                runtime.generation, _is_moved(runtime, rank), recoverable, status, rank != runtime.rank
             )
             last, sent_s = self._sent.get(rank, (None, 0.0))
             if notice == last and not (notice.moved and time.monotonic() - sent_s > _HEARTBEAT_S):

@@ -10,12 +10,12 @@ from support.fleets.one_line import Training, Workstation
 
 PLANTED = Path(__file__).parents[2] / "support" / "jobs" / "planted.py"
 SNAPSHOT = "replication.splitting:checksums"  # between two collectives of the ranks' meeting
-CHECKPOINT = "checkpoint.saving:Saver._stager"
+CHECKPOINT = "checkpoint.saving:CheckpointSaver._stager"
 DIGEST = "session:digests"
 OTHERS = (
-    "step_reports:LossWatch.take",
-    "costs:CostMeter.step_ended",
-    "report:StructureWatch.step_ended",
+    "reporting.step_reports:LossWatch.take",
+    "common.costs:CostMeter.step_ended",
+    "reporting.report:StructureWatch.step_ended",
     "proof.proving:Proofs.step_ended",
     "proof.proving:Proofs.close",
 )
@@ -62,7 +62,7 @@ def test_the_job_trains_on_and_reports_what_fails(machine) -> None:
 
 @pytest.mark.rotating
 def test_after_an_error_in_a_meeting_the_job_keeps_its_votes(machine, tmp_path) -> None:
-    target = "replication.agreement:Agreement.meet"
+    target = "replication.agreement:SnapshotAgreement.meet"
     training = started(machine, target)
     machine.launchers[0].says(f"planted in {target}")
     training.advances(30)

@@ -23,7 +23,9 @@ def plant(machine: Workstation, *faults: tuple[tuple[str, str], str]) -> Path:
 def without_adapters(machine: Workstation) -> Path:
     """Have the self-test of the level `checkpoint` fail, so that the frameworks save in their own formats."""
     line = ("inject/levels/choosing.py", "        is_tried = ")
-    return plant(machine, (line, "return Choice(CHECKPOINT, 'the self-test fails', framework_saves=True)"))
+    return plant(
+        machine, (line, "return LevelChoice(CHECKPOINT, 'the self-test fails', framework_saves=True)")
+    )
 
 
 def status_after_restarts(launcher: Launcher) -> int:

@@ -162,7 +162,7 @@ class Regroup:
     def run(self) -> None:
         number = 0
         while True:
-            while not (self.session.attempts.is_aborted and self.session.standing):
+            while not (self.session.attempts.is_aborted and self.session.is_blocked):
                 time.sleep(0.002)
             self.once(number)
             number += 1

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from gridagent.train.handover import events as ev
 from gridagent.train.handover.events import Phase
-from gridagent.train.handover.messages import TARGET, Entry
+from gridagent.train.handover.messages import TARGET, DecisionRecord
 from gridagent.train.handover.protocol import Member
 from support.protocol.world import (
     BEGUN,
@@ -130,7 +130,7 @@ def _deaths(model: Model, world: World, i: int) -> Iterator[Step]:
     if mid == DEAD:
         return
     yield Step(model, world, name, "is killed").excuse().kill(i)
-    writing: Entry | None = model.machines.values[world[0]]._writing if i == 0 else None
+    writing: DecisionRecord | None = model.machines.values[world[0]]._writing if i == 0 else None
     if writing is not None:
         yield Step(model, world, name, "is killed after its write").excuse().append(writing).kill(i)
     if i and not channel & BROKEN:

@@ -1,5 +1,6 @@
-"""Replicas that run the real `Agreement` over a seeded, simulated network. Safety is checked at each event.
+"""Replicas that run the real `QuorumAgreement` over a seeded, simulated network.
 
+Safety is checked at each event.
 Links delay, break, and fall silent in one direction. Processes pause, die and are replaced, also while the
 old process still runs. Each gradient's payload is unique, so a step shows exactly what it is made of.
 """
@@ -8,7 +9,7 @@ import itertools
 import random
 from collections import Counter, defaultdict, deque
 
-from gridagent.train.quorum.agreement import Agreement, Rules
+from gridagent.train.quorum.agreement import QuorumAgreement, Rules
 from gridagent.train.quorum.messages import Part
 
 TIMEOUT_S = 1.0
@@ -28,7 +29,7 @@ class Process:
 
 
 class Replicas:
-    def __init__(self, seed, kind=Agreement):
+    def __init__(self, seed, kind=QuorumAgreement):
         self.random, self.kind = random.Random(seed), kind
         count = self.random.choice((3, 3, 4, 4, 5))
         needed = count // 2 + 1 + (self.random.random() < 0.1)

@@ -59,7 +59,7 @@ def _plain(msg: ms.Message) -> ms.Message:
 
 
 def _identity(value: Any) -> Any:
-    if isinstance(value, ms.Entry):
+    if isinstance(value, ms.DecisionRecord):
         return value.kind
     if isinstance(value, tuple):
         return tuple(_identity(item) for item in value)
@@ -299,7 +299,7 @@ class Step:
         if isinstance(msg, ms.Arm | ms.Go) and kinds:
             raise Violation(f"{type(msg).__name__} was sent after the outcome")
 
-    def append(self, entry: ms.Entry) -> "Step":
+    def append(self, entry: ms.DecisionRecord) -> "Step":
         """Make a record durable."""
         entries = (*self.model.disks.values[self.disk], entry)
         kinds = [e.kind for e in entries]

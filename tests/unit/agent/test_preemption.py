@@ -21,7 +21,7 @@ from gridagent.runner.cancellation import Cancellation
 from gridagent.runner.placement.requeue import why_not_requeue
 from gridagent.runner.placement.spare_nodes import split_tasks
 from gridagent.runner.spec import LaunchError
-from gridagent.train.preemption.boundary import Agreement
+from gridagent.train.preemption.boundary import StoreAgreement
 from gridagent.wire.loans import Surroundings
 
 JOB = squeue.QueuedJob("7", "RUNNING", 0, 1000, 87_400, 0, True, "n1", "gpu")
@@ -151,7 +151,7 @@ def test_all_ranks_get_the_greatest_or_none_does_and_they_can_try_again() -> Non
 
     def greatest(rank, wait_s=60.0):
         until_s = time.monotonic() + wait_s
-        return Agreement(store, "stop", rank, ranks).greatest(
+        return StoreAgreement(store, "stop", rank, ranks).greatest(
             "step", 10 + rank, lambda: time.monotonic() < until_s
         )
 

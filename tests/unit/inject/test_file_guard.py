@@ -300,7 +300,7 @@ def test_a_librarys_own_wrapper_outlives_the_guard_and_is_guarded_once(monkeypat
     assert (os.remove, Path("out/log").exists()) == (wrapper, True)
 
 
-@pytest.mark.parametrize("order", itertools.permutations(range(3)))
+@pytest.mark.parametrize("order", list(itertools.permutations(range(3))))
 def test_three_phases_at_once_end_in_any_order_and_leave_nothing_replaced(order):
     def functions():
         return os.mkdir, os.remove, open, os.path.exists, subprocess.Popen.__init__, torch.save

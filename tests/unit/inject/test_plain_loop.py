@@ -33,7 +33,7 @@ def has_begun_again(
         (top / name).write_bytes(content)
         os.utime(top / name, (launched_unix_s + after_s,) * 2)
     (saves := top / ".job" / "saves").mkdir(parents=True)
-    loop = plain_loop.PlainLoop(str(saves), int(1e9 * launched_unix_s), notes_folders=False)
+    loop = plain_loop.ResumeWatcher(str(saves), int(1e9 * launched_unix_s), notes_folders=False)
     for name in read:
         loop.will_read(str(top / name))
     if use:
@@ -122,7 +122,7 @@ def test_a_script_is_ended_only_if_it_gives_up_long_training_unasked(monkeypatch
     os.utime(saved, (time.time() - 10,) * 2)
     (saves := tmp_path / ".job" / "saves").mkdir(parents=True)
     ran_s = lost_training.GIVEN_UP_S_MAX + (-30 if case == "short" else 30)
-    loop = plain_loop.PlainLoop(str(saves), int(1e9 * (time.time() - ran_s)), notes_folders=False)
+    loop = plain_loop.ResumeWatcher(str(saves), int(1e9 * (time.time() - ran_s)), notes_folders=False)
     loop.step_ended()
     if case in ("resumed late", "downloaded"):
         (tmp_path / "fetched.pt").write_bytes(b"state")

@@ -6,13 +6,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gridagent.train.collectives.mismatch import VOTE, Waiting, deadlock
-from gridagent.train.proof.comparison import Marking, Observation, Pass, distance, judge, without_repeat
+from gridagent.train.proof.comparison import Observation, Pass, PendingMark, distance, judge, without_repeat
 
 VALUES = torch.randn(1000, generator=torch.Generator().manual_seed(0))
 
 
 def mark(tensor):
-    return Marking(tensor).finish()
+    return PendingMark(tensor).finish()
 
 
 def steps(ours, **more):

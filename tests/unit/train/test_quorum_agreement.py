@@ -4,12 +4,12 @@ from collections import Counter
 
 import pytest
 
-from gridagent.train.quorum.agreement import Agreement, Rules
+from gridagent.train.quorum.agreement import QuorumAgreement, Rules
 from support.marks import in_full
 from support.protocol.replicas import Replicas, combine
 
 
-def disturbed(seed, kind=Agreement):
+def disturbed(seed, kind=QuorumAgreement):
     world = Replicas(seed, kind)
     for _ in range(30):
         world.run(world.random.choice((3, 10, 40, 250)))
@@ -55,18 +55,18 @@ def test_only_a_side_with_a_quorum_trains(seeds):
         train(world, world.alive)
 
 
-class VotesAtOnce(Agreement):
+class VotesAtOnce(QuorumAgreement):
     def advance(self, now_s):
         self.voting = True
         return super().advance(now_s)
 
 
-class ForgetsWhatWasApplied(Agreement):
+class ForgetsWhatWasApplied(QuorumAgreement):
     def _is_usable(self, part):
         return part.step >= self.open_step - self.rules.staleness_steps
 
 
-class CommitsAlone(Agreement):
+class CommitsAlone(QuorumAgreement):
     def _propose(self, step):
         super()._propose(step)
         self._commit(self.slot, 0.0)
@@ -95,7 +95,7 @@ def test_a_quorum_that_hears_each_other_trains_whatever_the_other_links_do(seeds
     [((0, 1, 2), 1, []), ((), 1, []), ((1, 2), 1, [0]), ((1,), 1, [0, 2]), ((1, 2), 30, [])],
 )
 def test_only_a_script_that_stands_still_behind_another_is_hung(moving, pace_s, hung):
-    replicas = [Agreement(replica, 0, Rules(3, 2, 0, 2, 5, hang_s=60), combine) for replica in range(3)]
+    replicas = [QuorumAgreement(replica, 0, Rules(3, 2, 0, 2, 5, hang_s=60), combine) for replica in range(3)]
 
     def hung_after(times_s):
         for now_s in times_s:

@@ -14,12 +14,12 @@ from gridagent.train import GroupError, SessionError
 from gridagent.train.collectives.group import ForwardingGroup, GroupRegistry
 from gridagent.train.quorum import eligibility, record
 from gridagent.train.quorum.agreement import Rules
-from gridagent.train.quorum.gradients import Packed, Shard, combine, shards_of
+from gridagent.train.quorum.gradients import HostTensor, Shard, combine, shards_of
 from gridagent.train.quorum.isolation import Isolation
 from gridagent.train.quorum.membership import admit
 from gridagent.train.quorum.mesh import Mesh
 from gridagent.train.quorum.messages import Contribution, Decision, Part
-from gridagent.train.quorum.reading import Reading, Seeds
+from gridagent.train.quorum.reading import QuorumReader, Seeds
 from gridagent.train.quorum.voter import Voter
 from gridagent.train.rank.inventory import RankState
 from gridagent.train.transport.encrypted import KeyPair
@@ -34,7 +34,7 @@ def test_the_mean_is_that_of_all_samples_at_the_first_loss_scale(seed):
     scales = [2.0 ** rng.randrange(4) for _ in batches]
     given = []
     for replica, (batch, scale) in enumerate(zip(batches, scales, strict=True)):
-        shard = Shard([Packed.of(batch.mean(0) * scale), None], [], b"", scale)
+        shard = Shard([HostTensor.of(batch.mean(0) * scale), None], [], b"", scale)
         given.append(Contribution(Part(replica, 0, len(batch)), msgspec.msgpack.encode([shard])))
     used, unused = shards_of(combine(given)[0])[0].gradients
     torch.testing.assert_close(used.tensor(), torch.cat(batches).mean(0) * scales[0])
@@ -45,7 +45,7 @@ def test_the_mean_is_that_of_all_samples_at_the_first_loss_scale(seed):
 def test_a_rank_that_skips_gets_the_batches_and_numbers_of_one_that_did_not(seed):
     def read(positions):
         torch.manual_seed(seed)
-        reading, seen = Reading(Seeds({})), []
+        reading, seen = QuorumReader(Seeds({})), []
         reading.positions = positions
         for _ in range(4):
             for batch in reading.batches("loader", DataLoader(range(11), batch_size=2, shuffle=True)):
@@ -60,7 +60,7 @@ def test_a_rank_that_skips_gets_the_batches_and_numbers_of_one_that_did_not(seed
 
 def test_records_are_merged_and_gaps_and_damage_are_named(tmp_path):
     def write(replica, steps, samples=1):
-        recorder = record.Recorder(tmp_path / "run", replica, 0)
+        recorder = record.QuorumRecorder(tmp_path / "run", replica, 0)
         for step in steps:
             recorder.write(Decision(step, [Part(0, step, samples)]))
         recorder.close()
@@ -133,7 +133,7 @@ def test_only_an_admitted_key_gets_the_state_and_only_a_dead_replica_is_replaced
 
 
 def test_a_replacement_must_begin_with_the_jobs_epoch():
-    job, new = Reading(Seeds({})), Reading(Seeds({}))
+    job, new = QuorumReader(Seeds({})), QuorumReader(Seeds({}))
     loader = DataLoader(range(8), sampler=DistributedSampler(range(8), 2, 0))
     loader.sampler.set_epoch(job.first_epoch(3))
     next(job.batches("loader", loader))
@@ -147,7 +147,7 @@ def test_a_replacement_must_begin_with_the_jobs_epoch():
 
 def test_a_voter_listens_before_it_sends_its_first_status(tmp_path):
     heard = queue.SimpleQueue()
-    with closing(record.Recorder(tmp_path, 0, 1)) as recorder, ExitStack() as stack:
+    with closing(record.QuorumRecorder(tmp_path, 0, 1)) as recorder, ExitStack() as stack:
         mesh = Mesh(0, KeyPair(), 60)
         stack.callback(mesh.hang_up)
         mesh.replica, mesh.counterparts = 0, range(3)

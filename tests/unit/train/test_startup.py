@@ -9,7 +9,7 @@ import torch
 
 from gridagent.train.collectives.fake_group import FakeGroup
 from gridagent.train.collectives.group import ForwardingGroup, GroupRegistry
-from gridagent.train.collectives.startup import Phase
+from gridagent.train.collectives.startup import ProcessPhase
 
 
 class Peers(FakeGroup):
@@ -65,13 +65,13 @@ def test_a_spare_that_takes_other_branches_gets_each_sites_own_results(seed: int
 
 def test_during_training_a_site_is_recorded_once_and_answers_every_call() -> None:
     live = group_of(None)
-    live.registry.recording.phase = Phase.TRAINING
+    live.registry.recording.phase = ProcessPhase.TRAINING
     first = run(live, [1, 0, 0, 0, 0])[0]
     recorded = live.registry.recording.dump()
     run(live, [50, 0, 0, 0, 0])
     assert live.registry.recording.dump() == recorded
     spare = group_of(recorded)
-    spare.registry.recording.phase = Phase.TRAINING
+    spare.registry.recording.phase = ProcessPhase.TRAINING
     assert run(spare, [3, 0, 0, 0, 0])[0] == first * 3
 
 

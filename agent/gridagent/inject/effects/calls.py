@@ -1,4 +1,4 @@
-"""The calls by which a script reports or publishes, and what becomes of each while `EFFECTS` are held.
+"""The calls by which a script reports or publishes, and what becomes of each while `EFFECT_GUARD` are held.
 
 A rule gets the real function and its arguments. To add a library, give it a row here, and list its module in
 `guard.py`. A name that a release lacks is passed over.
@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Any
 
 from gridagent.inject.effects import trackers
-from gridagent.inject.effects.guard import EFFECTS
+from gridagent.inject.effects.guard import EFFECT_GUARD
 from gridagent.inject.effects.placeholders import NOTHING, drop
 from gridagent.inject.effects.tracker_runs import is_script_frame
 from gridagent.inject.patching import calling_frame, is_injected
@@ -26,7 +26,7 @@ _READING_METHODS = ("GET", "HEAD", "OPTIONS")
 
 def _upload(real: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Leave the call out, and say so."""
-    if not EFFECTS.held:
+    if not EFFECT_GUARD.held:
         return real(*args, **kwargs)
     _say_left_out(real.__name__)
     if not kwargs.get("run_as_future"):
@@ -45,11 +45,11 @@ def _say_left_out(what: str) -> None:
 
 def _create(real: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """The job has created it already, and the script may need the answer."""
-    return real(*args, **{**kwargs, "exist_ok": True}) if EFFECTS.held else real(*args, **kwargs)
+    return real(*args, **{**kwargs, "exist_ok": True}) if EFFECT_GUARD.held else real(*args, **kwargs)
 
 
 def _s3_call(real: Callable[..., Any], client: Any, operation: str, /, *args: Any, **kwargs: Any) -> Any:
-    if EFFECTS.held and operation in _S3_WRITES:
+    if EFFECT_GUARD.held and operation in _S3_WRITES:
         _say_left_out(operation)
         return {}
     return real(client, operation, *args, **kwargs)
@@ -57,7 +57,7 @@ def _s3_call(real: Callable[..., Any], client: Any, operation: str, /, *args: An
 
 def _message(real: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Leave out a request that only tells: it is no GET, and the script does not read the answer."""
-    if EFFECTS.is_between_runs and not _only_reads(real, args, kwargs) and _discards_answer(real):
+    if EFFECT_GUARD.is_between_runs and not _only_reads(real, args, kwargs) and _discards_answer(real):
         return _upload(real, *args, **kwargs)
     return real(*args, **kwargs)
 
@@ -80,7 +80,7 @@ def _discards_answer(real: Callable[..., Any]) -> bool:
 
 
 def _mail(real: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    return _upload(real, *args, **kwargs) if EFFECTS.is_between_runs else real(*args, **kwargs)
+    return _upload(real, *args, **kwargs) if EFFECT_GUARD.is_between_runs else real(*args, **kwargs)
 
 
 def _summary_writers() -> dict[str, Callable[..., Any]]:

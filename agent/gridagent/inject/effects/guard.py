@@ -32,7 +32,7 @@ CLIENTS = ("requests.sessions", "httpx", "urllib.request", "smtplib")
 _FLUSH_S = 5.0
 
 
-class Effects:
+class EffectGuard:
     """Whether the process's effects are held, and what waits for their release. One per process."""
 
     def __init__(self) -> None:
@@ -106,4 +106,4 @@ def _try(failure: str, action: Callable[[], object]) -> None:
         random.setstate(state)
 
 
-EFFECTS = Effects()
+EFFECT_GUARD = EffectGuard()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from gridagent.inject.effects.guard import EFFECTS
+from gridagent.inject.effects.guard import EFFECT_GUARD
 
 
 class _Nothing(str):
@@ -31,7 +31,7 @@ NOTHING = _Nothing()
 
 def drop(real: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Make the call, unless effects are held."""
-    return NOTHING if EFFECTS.held else real(*args, **kwargs)
+    return NOTHING if EFFECT_GUARD.held else real(*args, **kwargs)
 
 
 def is_name_of_nothing(name: str) -> bool:

@@ -23,7 +23,7 @@ from types import FrameType
 from typing import Any
 
 from gridagent.inject.constants import JOB_ID, SAVES_ARE_LOCAL, SAVES_FOLDER, START_FOLDER
-from gridagent.inject.effects.guard import EFFECTS
+from gridagent.inject.effects.guard import EFFECT_GUARD
 from gridagent.inject.files.start_up_times import is_later_start
 
 #: These call the script back, at another moment in a later process than in the first.
@@ -55,7 +55,9 @@ class TrackedRun:
 
     def close(self) -> None:
         """Note that the script has ended it. An error, as after a peer's death, does not count."""
-        if not (EFFECTS.held or sys.exc_info()[1] or hasattr(sys, "last_value") or self.note["is_closed"]):
+        if not (
+            EFFECT_GUARD.held or sys.exc_info()[1] or hasattr(sys, "last_value") or self.note["is_closed"]
+        ):
             self.note["is_closed"] = True
             self.write()
 
@@ -91,7 +93,7 @@ def open_run(*kind: object) -> TrackedRun | None:
         atexit.register(_close_all)
     if note := _earlier(wanted):
         run = TrackedRun({**note, "start": _start(), "is_closed": False}, is_continued=True)
-        if not EFFECTS.held:
+        if not EFFECT_GUARD.held:
             run.write()
     else:
         run = _new(wanted, _digest(os.environ[JOB_ID], wanted["kind"], words, loops))
@@ -110,7 +112,9 @@ def _earlier(wanted: dict[str, str]) -> dict[str, Any] | None:
     passed_unix_s = max((one["t_unix_s"] for one in notes if one["id"] in _OPENED), default=0.0)
     # What another process has opened in this start is that one's own, unless this one takes its place.
     free = [
-        one for one in notes if one["id"] not in _OPENED and (EFFECTS.was_held or one["start"] != _start())
+        one
+        for one in notes
+        if one["id"] not in _OPENED and (EFFECT_GUARD.was_held or one["start"] != _start())
     ]
     if os.environ.get(SAVES_ARE_LOCAL):  # another node may have closed a run since
         free = [one for one in free if one["loops"] == wanted["loops"]]
@@ -131,7 +135,7 @@ def _new(wanted: dict[str, str], stem: str) -> TrackedRun:
         note["id"] = _digest(stem, number)
         if note["id"] not in _OPENED and _write(_file_of(note["id"]), note):
             break
-    return TrackedRun(note, is_continued=EFFECTS.was_held or is_later_start())
+    return TrackedRun(note, is_continued=EFFECT_GUARD.was_held or is_later_start())
 
 
 def _close_all() -> None:

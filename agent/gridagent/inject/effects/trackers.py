@@ -17,7 +17,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
-from gridagent.inject.effects.guard import EFFECTS
+from gridagent.inject.effects.guard import EFFECT_GUARD
 from gridagent.inject.effects.placeholders import NOTHING, drop
 from gridagent.inject.effects.tracker_runs import TrackedRun, is_script_frame, open_run
 from gridagent.inject.patching import calling_frame, is_injected
@@ -43,8 +43,8 @@ def close(real: Callable[..., Any], run: Any, /, *args: Any, **kwargs: Any) -> A
 
 
 def _forget(key: object) -> None:
-    EFFECTS.on_release.pop(key, None)
-    EFFECTS.on_exit.pop(key, None)
+    EFFECT_GUARD.on_release.pop(key, None)
+    EFFECT_GUARD.on_exit.pop(key, None)
     if tracked := _RUNS.pop(key, None):
         tracked.close()
 
@@ -68,7 +68,7 @@ def open_wandb(real: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     if wandb.run is not None and reinit in (True, "finish_previous"):
         wandb.run.finish()
     elif wandb.run is not None and reinit != "create_new":  # W&B returns the open run
-        return wandb.run if id(wandb.run) in EFFECTS.on_release else real(**given)
+        return wandb.run if id(wandb.run) in EFFECT_GUARD.on_release else real(**given)
     has_own_id = (
         _wandb_setting(given, "run_id", "id")
         or _wandb_setting(given, "resume") in (True, "auto", "must")
@@ -78,12 +78,12 @@ def open_wandb(real: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     if tracked and not has_own_id:
         given["id"] = tracked.id
         given["name"] = tracked.facts.get("name") or given.get("name")
-    is_continued = tracked.is_continued if tracked else EFFECTS.was_held
+    is_continued = tracked.is_continued if tracked else EFFECT_GUARD.was_held
     is_rewound = _wandb_setting(given, "resume_from") or _wandb_setting(given, "fork_from")
     if is_continued and not is_rewound and _wandb_setting(given, "resume") in (None, False, "never"):
         given["resume"] = "allow"
     start = functools.partial(_start_wandb, real, tracked, may_begin_anew=is_continued and not has_own_id)
-    return _HeldWandbRun(real, given, start, tracked).run if EFFECTS.held else start(given)
+    return _HeldWandbRun(real, given, start, tracked).run if EFFECT_GUARD.held else start(given)
 
 
 def _wandb_setting(given: dict[str, Any], name: str, argument: str = "") -> Any:
@@ -109,7 +109,7 @@ def _start_wandb(
         _RUNS[id(run)] = tracked
         tracked.keep(name=run.name or "", dir=run.dir, entity=run.entity or "", project=run.project or "")
     # Any other exit code would call the run failed, although the job goes on.
-    EFFECTS.on_exit[id(run)] = functools.partial(_finish_unnoted, run)
+    EFFECT_GUARD.on_exit[id(run)] = functools.partial(_finish_unnoted, run)
     return run
 
 
@@ -159,7 +159,7 @@ class _HeldWandbRun:
                 setattr(wandb, name, methods[name])
         _pass_on(run.config, lambda: None if self._real is None else self._real.config, {})
         _pass_on(run, lambda: self._real, {**facts, **methods})
-        EFFECTS.on_release[id(run)] = self._open
+        EFFECT_GUARD.on_release[id(run)] = self._open
 
     def _method(self, name: str) -> Callable[..., Any]:
         disabled = getattr(self.run, name)
@@ -172,7 +172,7 @@ class _HeldWandbRun:
             if name in _WANDB_SETTINGS:
                 self._settings.append((name, args, kwargs))
             if name in ("finish", "_finish"):
-                EFFECTS.on_release.pop(id(self.run), None)
+                EFFECT_GUARD.on_release.pop(id(self.run), None)
                 return type(self.run).finish(self.run) if name == "_finish" else disabled(*args, **kwargs)
             return NOTHING if name == "log_artifact" else disabled(*args, **kwargs)
 
@@ -240,12 +240,12 @@ def open_mlflow(real: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         _PARAMETERS[run.info.run_id] = set(run.data.params)
         _draw_as_for_name(client, given)
         reopen = functools.partial(client.update_run, run.info.run_id, "RUNNING")
-        if EFFECTS.held:
-            EFFECTS.on_release[run.info.run_id] = reopen
+        if EFFECT_GUARD.held:
+            EFFECT_GUARD.on_release[run.info.run_id] = reopen
         else:
             reopen()
     _RUNS[run.info.run_id] = tracked
-    EFFECTS.on_exit[run.info.run_id] = sys.modules["mlflow"].flush_async_logging
+    EFFECT_GUARD.on_exit[run.info.run_id] = sys.modules["mlflow"].flush_async_logging
     return run
 
 
@@ -320,11 +320,11 @@ def open_file_writer(real: Callable[..., Any], writer: Any, /, *args: Any, **kwa
     def start() -> None:
         if (alive := reference()) is not None:
             real(alive, *args, **kwargs)
-            EFFECTS.on_exit[id(alive)] = lambda: getattr(reference(), "flush", NOTHING)()
+            EFFECT_GUARD.on_exit[id(alive)] = lambda: getattr(reference(), "flush", NOTHING)()
 
-    if not EFFECTS.held:
+    if not EFFECT_GUARD.held:
         start()
         return
     writer.event_writer = _Unopened(str(args[0] if args else kwargs.get("log_dir") or kwargs.get("logdir")))
     writer._default_metadata = {}  # tensorboardX's
-    EFFECTS.on_release[id(writer)] = start
+    EFFECT_GUARD.on_release[id(writer)] = start

@@ -18,7 +18,7 @@ import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from gridagent.inject.effects.guard import EFFECTS
+from gridagent.inject.effects.guard import EFFECT_GUARD
 from gridagent.inject.files.guarded_command import MUST_STAY, NO, YES
 from gridagent.inject.files.interception import Call
 
@@ -140,4 +140,4 @@ class ChildCommands:
 
 
 def _is_held_upload(line: str) -> bool:
-    return EFFECTS.held and bool(_UPLOADS.search(line))
+    return EFFECT_GUARD.held and bool(_UPLOADS.search(line))

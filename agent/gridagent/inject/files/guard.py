@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
 from gridagent.inject.constants import RESUME
-from gridagent.inject.effects.guard import EFFECTS
+from gridagent.inject.effects.guard import EFFECT_GUARD
 from gridagent.inject.files.callers import is_called_by_gridagent, is_called_by_script
 from gridagent.inject.files.child_commands import ChildCommands
 from gridagent.inject.files.interception import INTERCEPTOR, Call, unguarded
@@ -118,7 +118,7 @@ class FileGuard:
         self._watcher = None
         INTERCEPTOR.enter(self, phase, self._handlers())
         if self._action(Operation.WRITE) in _PROTECTIVE:
-            EFFECTS.hold(is_between_runs=phase is FilePhase.AFTER_SKIPPED_RUN)
+            EFFECT_GUARD.hold(is_between_runs=phase is FilePhase.AFTER_SKIPPED_RUN)
         if self._action(Operation.CREATE) is Action.TEMPORARY:
             atexit.register(self.remove_temporary_files)
         if self._action(Operation.CREATE) is Action.DIVERT:
@@ -233,7 +233,7 @@ class FileGuard:
         self._undiverted = []
         self._own = OwnFiles()
         _redirect(files, lambda path: os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o666))
-        EFFECTS.release()
+        EFFECT_GUARD.release()
 
     def spared_paths(self) -> list[str]:
         """Return the job's files that this process believes to have changed or removed."""
@@ -264,14 +264,14 @@ class FileGuard:
     def suspended(self) -> Iterator[None]:
         """Suspend the diversion: files opened within the block are the real ones."""
         was_active = self.is_active
-        were_held = EFFECTS.held
+        were_held = EFFECT_GUARD.held
         self.is_active = False
-        EFFECTS.held = False
+        EFFECT_GUARD.held = False
         try:
             yield
         finally:
             self.is_active = was_active
-            EFFECTS.held = were_held
+            EFFECT_GUARD.held = were_held
 
     # ---------------------------------------------------------------------------------- what to do
 

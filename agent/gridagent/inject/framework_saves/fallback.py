@@ -17,7 +17,7 @@ from gridagent.inject.framework_saves.saves import RunSaves, has_saves
 from gridagent.inject.framework_saves.saving import Unprotected, begin_run, give_up
 from gridagent.inject.framework_saves.shield import changed
 from gridagent.inject.levels import choosing
-from gridagent.inject.report import leave, one_line, say, tell
+from gridagent.inject.report import exit_for_requeue, one_line, say, tell_runner
 from gridagent.inject.resume.resume_check import ResumeCheck
 from gridagent.inject.start_up import START_UP
 
@@ -68,7 +68,7 @@ def with_callback(
     waits_for_checkpoint = os.environ.get(RESUME) == "1"
     if not _has_adapter():
         if waits_for_checkpoint:
-            leave("its state is in gridctl's checkpoint, and this Python cannot load gridagent")
+            exit_for_requeue("its state is in gridctl's checkpoint, and this Python cannot load gridagent")
         # A run that is left to the script stays watched, in case that it begins again.
         is_left_to_script = not try_to_attach(may_resume=True) or begin()[0].why_left_to_script()
         stays_watched = is_left_to_script and START_UP.is_watched
@@ -142,7 +142,7 @@ def _guarding_start_hooks(owner: object, name: str) -> Iterator[None]:
             START_UP.end_resuming()
 
 
-def step_down(why: str) -> None:
+def fall_back_to_callback(why: str) -> None:
     """Have the run take checkpoints through its callback, if that can serve it.
 
     The process stays without an adapter, and so do the job's later processes: they must load these saves.
@@ -152,4 +152,4 @@ def step_down(why: str) -> None:
     os.environ[LEVEL] = CHECKPOINT
     os.environ[FRAMEWORK_SAVES] = "1"
     choosing.rule_out_adapter(why)
-    tell(why=why)
+    tell_runner(why=why)

@@ -27,9 +27,9 @@ from gridagent.inject.constants import LIGHTNING
 from gridagent.inject.framework_saves import epoch_averages, fallback, streams
 from gridagent.inject.framework_saves.lightning_start import as_at_first
 from gridagent.inject.framework_saves.saves import RunSaves, checkpoint_folders, lead_to
-from gridagent.inject.framework_saves.saving import Saver, Unprotected, count_bytes
-from gridagent.inject.framework_saves.shield import Shield, changed
-from gridagent.inject.report import say, tell
+from gridagent.inject.framework_saves.saving import FrameworkSaver, Unprotected, count_bytes
+from gridagent.inject.framework_saves.shield import SaveErrorTrap, changed
+from gridagent.inject.report import say, tell_runner
 from gridagent.inject.resume import resume_check
 from gridagent.inject.start_up import START_UP
 
@@ -143,7 +143,7 @@ def _resume(call: inspect.BoundArguments, saves: RunSaves, *, is_first_run: bool
     if position is None:
         say("that checkpoint has no random state and no place in the epoch, so later losses may differ")
         _count_last_epoch_once(call.args[0].fit_loop)
-    tell(is_busy=True)
+    tell_runner(is_busy=True)
     START_UP.is_resuming = True
     return position
 
@@ -250,7 +250,7 @@ class _Checkpoints:
     def __init__(self, trainer: Any, saves: RunSaves, position: dict[str, Any] | None) -> None:
         self._trainer = trainer
         self._saves = saves
-        self._saver: Saver | None = None
+        self._saver: FrameworkSaver | None = None
         self._position = position  #: to which a resumed run has yet to return
         self._epoch_state = position["epoch_state"] if position else None  #: the random state as it began
         self._fetch_state: dict[str, Any] | None = None  #: before the batch at which a save is due
@@ -285,7 +285,7 @@ class _Checkpoints:
         self._step = trainer.global_step
         device = trainer.strategy.root_device
         size = functools.partial(count_bytes, model, trainer.optimizers)
-        self._saver = Saver(LIGHTNING, self._saves, device, size, trainer.global_step)
+        self._saver = FrameworkSaver(LIGHTNING, self._saves, device, size, trainer.global_step)
         loading = [one for one in trainer.callbacks if _overrides(one, "load_state_dict")]
         loading += [one for one in (*trainer.callbacks, model) if _overrides(one, "on_load_checkpoint")]
         self._saver.saved_owners = tuple("model" if one is model else type(one).__name__ for one in loading)
@@ -395,7 +395,7 @@ class _Checkpoints:
         if not self._saver.begin_save(trainer.global_step, must_wait=not (can_return and self._has_stepped)):
             return
         folder = os.path.join(self._saves.new_path(), f"checkpoint-{trainer.global_step}")
-        shield = Shield(folder)
+        shield = SaveErrorTrap(folder)
         with shield.noting():
             os.makedirs(folder, exist_ok=True)
             position = {
@@ -446,7 +446,7 @@ class _Checkpoints:
         yield from batches
 
 
-def _save_within(shield: Shield, trainer: Any, path: str) -> None:
+def _save_within(shield: SaveErrorTrap, trainer: Any, path: str) -> None:
     """Save, have the file written before this returns, and keep the errors in `shield`."""
     strategy = trainer.strategy
     is_sharded = any(kind.__name__ in _SHARDING for kind in type(strategy).__mro__)

@@ -32,7 +32,7 @@ from gridagent.inject.files.guard import FILE_GUARD
 from gridagent.inject.files.repeated_steps import RepeatedSteps, repeating_s
 from gridagent.inject.framework_saves import pace
 from gridagent.inject.framework_saves.saves import RunSaves
-from gridagent.inject.report import EXIT_REQUEUE, one_line, say, say_size, size_text, tell, tell_step
+from gridagent.inject.report import EXIT_REQUEUE, one_line, say, say_size, size_text, tell_runner, tell_step
 from gridagent.inject.resume import resume_check
 from gridagent.inject.signals import HeldSignals, flush_files
 
@@ -102,10 +102,10 @@ def give_up(error: Exception) -> None:
     """Tell the runner why the script trains without gridctl's checkpoints."""
     why = str(error) if isinstance(error, Unprotected) else f"gridagent's callback fails ({one_line(error)})"
     if why:
-        tell(level=RESTART, why=why, is_busy=False)
+        tell_runner(level=RESTART, why=why, is_busy=False)
 
 
-class Saver:
+class FrameworkSaver:
     """Decides for one run of one rank when to save. A callback calls it between steps, on every rank.
 
     An error in its own code must neither reach the script nor keep a rank from a meeting. So it is noted, and
@@ -151,8 +151,10 @@ class Saver:
         with self.guard():
             self._hold_signals()
             can_be_asked = signal.getsignal(SAVE_SIGNAL) == self._on_request
-            tell(step=step, first_step=step)
-            tell(level=CHECKPOINT, framework=framework, framework_saves=True, saves_when_asked=can_be_asked)
+            tell_runner(step=step, first_step=step)
+            tell_runner(
+                level=CHECKPOINT, framework=framework, framework_saves=True, saves_when_asked=can_be_asked
+            )
             if why := saves.why_left_to_script():
                 self.refuse(why)
             if saved_unix_s := saves.saved_unix_s(step):
@@ -211,7 +213,7 @@ class Saver:
             if now_s > self._repeats_until_s:
                 self._end_repeats()
             is_finite = loss is not None and math.isfinite(loss)
-            tell(step=step, has_stepped=True, loss=loss if is_finite else None, is_busy=False)
+            tell_runner(step=step, has_stepped=True, loss=loss if is_finite else None, is_busy=False)
         has_failed, pauses, saves, least_gap = self._meet(bool(self._error), is_urgent, wants_save, -gap)
         self._met_step = step
         self._gap = -least_gap
@@ -232,7 +234,7 @@ class Saver:
         self._began_s = time.monotonic()
         lack = ""
         with self.guard():
-            tell(is_busy=True)
+            tell_runner(is_busy=True)
             lack = _why_not_finite() or (self._lack_of_room() if self._rank == 0 else "")
         if any(self._meet(bool(lack or self._error))):
             self._after_save(step, lack or f"{self.saves.new_path()} has too little room, or cannot be used")
@@ -295,7 +297,7 @@ class Saver:
     def finish(self, step: int) -> None:
         """Close, at the end of the run."""
         with self.guard():
-            tell(step=step)
+            tell_runner(step=step)
             if self._rank == 0:
                 self.saves.note_finished(step)
         self.close()
@@ -305,7 +307,7 @@ class Saver:
         self.is_on = False
         self.is_due = False
         with self.guard():
-            tell(saves_when_asked=False, is_busy=False)
+            tell_runner(saves_when_asked=False, is_busy=False)
             self._end_repeats()
         with self.guard():
             if self._signals:
@@ -333,7 +335,7 @@ class Saver:
             self._saved_s = self._ours_s = self._met_s = time.monotonic()
             self._is_behind_script = False
             self._saved_step = step
-            tell(
+            tell_runner(
                 step=step,
                 is_busy=False,
                 trouble=trouble,
@@ -357,7 +359,9 @@ class Saver:
             why = f"it has received {signal.Signals(self._notice).name}; step {step} is saved"
             say(f"rank {self._rank}: {why}")
             if self._notice != signal.SIGTERM and not self._signals.is_handled(self._notice):
-                tell(leaving=why)  # a warning of the scheduler's, which the runner would take for a crash
+                tell_runner(
+                    leaving=why
+                )  # a warning of the scheduler's, which the runner would take for a crash
                 os._exit(EXIT_REQUEUE)
         self._pass_notice_on()
 

@@ -33,7 +33,7 @@ def changed(owner: Any, **values: Any) -> Iterator[None]:
         vars(owner).update(before)
 
 
-class Shield:
+class SaveErrorTrap:
     """Notes the first error of one rank's save.
 
     Args:

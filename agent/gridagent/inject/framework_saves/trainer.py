@@ -21,9 +21,9 @@ from gridagent.inject import workers
 from gridagent.inject.constants import TRAINER
 from gridagent.inject.framework_saves import fallback
 from gridagent.inject.framework_saves.saves import TRAINER_STATE, RunSaves, Save
-from gridagent.inject.framework_saves.saving import Saver, Unprotected, count_bytes, give_up
-from gridagent.inject.framework_saves.shield import Shield, changed
-from gridagent.inject.report import say, tell
+from gridagent.inject.framework_saves.saving import FrameworkSaver, Unprotected, count_bytes, give_up
+from gridagent.inject.framework_saves.shield import SaveErrorTrap, changed
+from gridagent.inject.report import say, tell_runner
 from gridagent.inject.resume import resume_check
 from gridagent.inject.start_up import START_UP
 
@@ -128,7 +128,7 @@ def _newer_than_scripts(trainer: Any, saves: RunSaves, wanted: Any, is_first_run
         if path and _read_state(path)["global_step"] > newest.step:
             return None
     say(f"Trainer resumes from step {newest.step}, in {newest.path}")
-    tell(is_busy=True)
+    tell_runner(is_busy=True)
     START_UP.is_resuming = True
     return newest
 
@@ -169,11 +169,11 @@ class _Checkpoints:
         self._trainer = trainer
         self._saves = saves
         self._resumed = resumed
-        self._saver: Saver | None = None
+        self._saver: FrameworkSaver | None = None
         self._loss: float | None = None
         self._passes = 0  #: over the data, that this process has begun
         self._changes = contextlib.ExitStack()  #: of the save that is under way
-        self._shield: Shield | None = None  #: of that save
+        self._shield: SaveErrorTrap | None = None  #: of that save
         self._until_called = contextlib.ExitStack()  #: ends once the loop has called back at a step
 
     def close(self) -> None:
@@ -186,7 +186,7 @@ class _Checkpoints:
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         trainer = self._trainer
-        self._saver = Saver(TRAINER, self._saves, args.device, self._count_bytes, state.global_step)
+        self._saver = FrameworkSaver(TRAINER, self._saves, args.device, self._count_bytes, state.global_step)
         if trainer.is_fsdp_enabled and (args.save_only_model or args.save_strategy == "no"):
             self._saver.refuse("with FSDP, Trainer's save may gather the optimizer, which the script avoids")
         with self._saver.guard():
@@ -292,7 +292,7 @@ class _Checkpoints:
             "push_to_hub": False,
         }
         kept = {"total_flos": state.total_flos, "stateful_callbacks": copy.deepcopy(state.stateful_callbacks)}
-        self._shield = Shield(self._saves.new_path())
+        self._shield = SaveErrorTrap(self._saves.new_path())
         methods = {"current_flos": trainer.current_flos, **self._shielded_methods(self._shield)}
         for owner, values in ((trainer.args, arguments), (state, kept), (trainer, methods)):
             self._changes.enter_context(changed(owner, **values))
@@ -303,7 +303,7 @@ class _Checkpoints:
             self._changes.enter_context(changed(trainer.model, save_pretrained=with_present_names))
         self._changes.enter_context(changed(trainer.callback_handler, on_save=self._end_save))
 
-    def _shielded_methods(self, shield: Shield) -> dict[str, Callable[..., None]]:
+    def _shielded_methods(self, shield: SaveErrorTrap) -> dict[str, Callable[..., None]]:
         """Return stand-ins for Trainer's saving methods that keep an error, such as a full disk, in `shield`.
 
         Trainer has no public way to do so. In a release without these methods, the writes are still shielded.

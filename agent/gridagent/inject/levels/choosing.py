@@ -25,7 +25,7 @@ from gridagent.inject.levels.stack import Stack, describe, highest_level, needs_
 _WITHOUT_ADAPTER = "level-lowered.json"
 
 
-class Choice(NamedTuple):
+class LevelChoice(NamedTuple):
     """How a job's ranks are protected."""
 
     level: str
@@ -33,14 +33,14 @@ class Choice(NamedTuple):
     framework_saves: bool = False  #: see `FRAMEWORK_SAVES`
 
 
-def choose(allowed: str, framework: str) -> Choice:
+def choose(allowed: str, framework: str) -> LevelChoice:
     """Return how this process is protected.
 
     Ranks at different levels would wait for each other in vain. So the first rank of a start that has an
     answer gives it for all.
     """
     if allowed == RESTART:
-        return Choice(RESTART)
+        return LevelChoice(RESTART)
     folder = os.environ.get(START_FOLDER, "")
     if lowered := _read(folder, _WITHOUT_ADAPTER):
         return lowered
@@ -54,7 +54,9 @@ def choose(allowed: str, framework: str) -> Choice:
 
 def rule_out_adapter(why: str) -> None:
     """Have this start's later processes leave the saves to the framework."""
-    _offer(os.environ.get(START_FOLDER, ""), _WITHOUT_ADAPTER, Choice(CHECKPOINT, why, framework_saves=True))
+    _offer(
+        os.environ.get(START_FOLDER, ""), _WITHOUT_ADAPTER, LevelChoice(CHECKPOINT, why, framework_saves=True)
+    )
 
 
 def is_outdated() -> bool:
@@ -63,25 +65,25 @@ def is_outdated() -> bool:
     return is_ruled_out and not os.environ.get(FRAMEWORK_SAVES)
 
 
-def _best_on(stack: Stack, allowed: str) -> Choice:
+def _best_on(stack: Stack, allowed: str) -> LevelChoice:
     level, why = highest_level(stack)
     if LEVELS.index(allowed) <= LEVELS.index(level):
         level, why = allowed, ""
     if level == LIVE and not (why := _why_not(LIVE, stack)):
-        return Choice(LIVE)
+        return LevelChoice(LIVE)
     if not stack.has_agent:
         why = why or highest_level(stack)[1]
     elif not os.environ.get(FRAMEWORK_SAVES):
         # A job with a checkpoint has shown that it can take one, and each load is checked.
         is_tried = stack.framework in (SESSION, TRAINER, LIGHTNING) and os.environ.get(RESUME) != "1"
         if not (failure := is_tried and _why_not(CHECKPOINT, stack)):
-            return Choice(CHECKPOINT, why)
+            return LevelChoice(CHECKPOINT, why)
         why = failure
     if stack.framework == SESSION and not os.environ.get(FRAMEWORK_SAVES):
-        return Choice(RESTART, why)
+        return LevelChoice(RESTART, why)
     if stack.framework in (TRAINER, LIGHTNING) and (failure := _why_not(self_test.FRAMEWORK_SAVE, stack)):
-        return Choice(RESTART, failure)
-    return Choice(CHECKPOINT, why, framework_saves=True)
+        return LevelChoice(RESTART, failure)
+    return LevelChoice(CHECKPOINT, why, framework_saves=True)
 
 
 def _why_not(trial: str, stack: Stack) -> str:
@@ -90,15 +92,15 @@ def _why_not(trial: str, stack: Stack) -> str:
     return ""
 
 
-def _read(folder: str, name: str) -> Choice | None:
+def _read(folder: str, name: str) -> LevelChoice | None:
     with contextlib.suppress(OSError, ValueError):
         if name in os.listdir(folder):  # NFS remembers that a name was missing, until the folder is listed
             with open(os.path.join(folder, name), encoding="utf-8") as file:
-                return Choice(*json.load(file))
+                return LevelChoice(*json.load(file))
     return None
 
 
-def _offer(folder: str, name: str, choice: Choice) -> None:
+def _offer(folder: str, name: str, choice: LevelChoice) -> None:
     """Create the file, unless it exists. A container may not see the folder, and then decides alone."""
     if not folder:
         return

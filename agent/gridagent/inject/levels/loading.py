@@ -76,7 +76,7 @@ class Loader:
 
     def level_for(self, framework: str) -> str:
         """Return the level of this process. The first call chooses it, and tells the runner."""
-        from gridagent.inject.report import one_line, tell
+        from gridagent.inject.report import one_line, tell_runner
 
         if self._level or LEVEL not in os.environ:
             return self._level or LIVE
@@ -93,7 +93,7 @@ class Loader:
         elif not faulthandler.is_enabled():
             with contextlib.suppress(OSError, RuntimeError):  # a crash then shows whether it was in our code
                 faulthandler.enable(2, all_threads=False)
-        tell(loaded=self._level, why=why, level=RESTART if self._level == RESTART else "")
+        tell_runner(loaded=self._level, why=why, level=RESTART if self._level == RESTART else "")
         return self._level
 
     def _adapt(self, framework: str) -> None:
@@ -111,7 +111,7 @@ class Loader:
                 self._imports.when_loaded(name, add_callback)
 
     def _enable_adapters(self) -> bool:
-        from gridagent.inject.report import one_line, say, tell
+        from gridagent.inject.report import one_line, say, tell_runner
 
         try:
             importlib.import_module(_LIBRARY).enable()
@@ -120,7 +120,7 @@ class Loader:
             say(f"ranks cannot move live, since {why}: see docs/train/containers.md")
             if LEVEL in os.environ:
                 self._level = os.environ[LEVEL] = CHECKPOINT
-            tell(why=why)
+            tell_runner(why=why)
             return False
         return True
 

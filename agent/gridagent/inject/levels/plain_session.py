@@ -49,7 +49,6 @@ class Session:
 
     is_owner = True
     generation = 0
-    epoch = 0
 
     def __init__(self, model: Any = None, /, **objects: Any) -> None:
         self._objects = objects if model is None else {"model": model, **objects}

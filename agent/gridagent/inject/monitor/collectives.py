@@ -104,7 +104,7 @@ def _group_of(entry: dict[str, Any]) -> str:
     return str(entry["process_group"][0])
 
 
-class _Quiet:
+class _LongWait:
     """Finds out, once in each long wait, what the process waits for and until when."""
 
     def __init__(self) -> None:
@@ -124,7 +124,7 @@ class _Quiet:
             self.fields["awaited"] = _awaited(groups)
 
 
-_quiet = _Quiet()
+_quiet = _LongWait()
 
 
 def _is_at_prompt() -> bool:

@@ -15,7 +15,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from gridagent.inject.fingerprints import checksums
 from gridagent.inject.fingerprints.fingerprint import WEIGHTS, Difference
 from gridagent.inject.patching import standing_in
-from gridagent.inject.report import say, tell
+from gridagent.inject.report import say, tell_runner
 
 
 class OwnResume:
@@ -78,7 +78,7 @@ class OwnResume:
                 path = os.path.relpath(self._paths[-1])
                 text = f"resume from {path} has not restored these weights: {names}"
                 say(f"WARNING: THE SCRIPT'S OWN {text}")
-                tell(doubts=[f"the script's own {text}"])
+                tell_runner(doubts=[f"the script's own {text}"])
 
     def _lost_in(self, optimizer: Any) -> Iterator[int]:
         """Yield the ids of the optimizer's lost weights. Call it before its first update."""

@@ -23,7 +23,7 @@ from gridagent.inject.files.own_files import is_shared
 from gridagent.inject.files.script_checkpoints import FOLDERS_FILE, NOT_STATE, holds_state, is_state
 from gridagent.inject.files.start_up_times import is_later_start, now_ns
 from gridagent.inject.patching import standing_in
-from gridagent.inject.report import say, tell
+from gridagent.inject.report import say, tell_runner
 from gridagent.inject.resume import lost_training, resume_choice
 from gridagent.inject.signals import flush_files
 
@@ -56,7 +56,7 @@ _EXIT_REQUEUE = 75
 _TRAINERS = ("transformers.trainer", "lightning.pytorch.trainer.trainer", "pytorch_lightning.trainer.trainer")
 
 
-class PlainLoop:
+class ResumeWatcher:
     """One per process. The constructor raises `OSError`; no method raises.
 
     Args:
@@ -203,7 +203,7 @@ class PlainLoop:
             return
         with contextlib.suppress(OSError):
             if earlier := self._earlier(self._checkpoints()):
-                tell(has_skipped_training=True)
+                tell_runner(has_skipped_training=True)
                 say(
                     f"THE SCRIPT ENDS WITHOUT TRAINING, and has not read {os.path.relpath(earlier[1])}. If it"
                     " skips a run whose output exists, that output is of an UNFINISHED run"
@@ -233,9 +233,9 @@ class PlainLoop:
             with contextlib.suppress(OSError):
                 if self._may_begin_again:
                     self._append(_STARTS_FILE, str(self._began_ns))
-            tell(has_trained=True, has_begun_again=self._may_begin_again and self._says_loss())
+            tell_runner(has_trained=True, has_begun_again=self._may_begin_again and self._says_loss())
         elif self._is_rank_0 and self._has_new_copy and not self._has_said_loss and self._says_loss():
-            tell(has_begun_again=True)  # only its save has shown where the earlier ones are
+            tell_runner(has_begun_again=True)  # only its save has shown where the earlier ones are
         self._has_new_copy = False
         if self._may_begin_again and self._may_end and not self._has_sought_saves:
             with contextlib.suppress(OSError):
@@ -403,7 +403,7 @@ def _prepares_to_load() -> bool:
 
 def _end(why: str) -> None:
     """End the job for a person to decide. The script's own clean-up may save, so it must not run."""
-    tell(leaving=why, needs_person=True)
+    tell_runner(leaving=why, needs_person=True)
     flush_files()
     os._exit(_EXIT_REQUEUE)
 

@@ -27,7 +27,7 @@ from gridagent.inject.fingerprints.fingerprint import (
     of_weights,
 )
 from gridagent.inject.framework_saves.saves import RunSaves
-from gridagent.inject.report import leave, one_line, say, tell
+from gridagent.inject.report import exit_for_requeue, one_line, say, tell_runner
 from gridagent.inject.resume.lost_training import GIVEN_UP_S_MAX
 
 if TYPE_CHECKING:
@@ -142,7 +142,7 @@ class ResumeCheck:
         if doubts and os.environ.get(RESUME) != "1":  # else gridctl's checkpoint replaces this state
             for doubt in doubts[bool(lost) :]:
                 say(f"later losses may differ, since {doubt}")
-            tell(doubts=doubts)
+            tell_runner(doubts=doubts)
         self.resumed_path = ""
 
     def _compare(self, fingerprinter: Fingerprinter) -> tuple[str, list[str]]:
@@ -177,7 +177,9 @@ class ResumeCheck:
                     f"gridagent: {why}; the job starts again without that save", file=sys.stderr, flush=True
                 )
                 os._exit(1)
-        leave(f"{why}. Launch with `--continue JOB` to go on all the same, or with `--fresh` to begin again")
+        exit_for_requeue(
+            f"{why}. Launch with `--continue JOB` to go on all the same, or with `--fresh` to begin again"
+        )
 
     def _note_load(self, model: torch.nn.Module, keys: Any) -> None:
         """A checkpoint may be loaded file by file, and a tied weight under any of its names."""

@@ -21,14 +21,14 @@ _BEAT_NS = 2 * 10**9
 _AVERAGE = re.compile(r"(?<![a-z])(ema|swa|avg|averaged?)(?![a-z])(?![-_=]?(loss|acc|val))", re.IGNORECASE)
 
 
-class Choice(NamedTuple):
+class CheckpointChoice(NamedTuple):
     """Only the newest of those that are passed over is explained."""
 
     checkpoint: Checkpoint | None
     passed_over: str = ""
 
 
-def choose(found: Sequence[Checkpoint], saves_folder: str) -> Choice:
+def choose(found: Sequence[Checkpoint], saves_folder: str) -> CheckpointChoice:
     """Choose among checkpoints that are sorted as by `script_checkpoints.written_since`."""
     unloadable = _unloadable(saves_folder)
     spans = _starts_of_jobs(found[-1].modified_ns) if found else {}
@@ -43,11 +43,11 @@ def choose(found: Sequence[Checkpoint], saves_folder: str) -> Choice:
 
     chosen = newest_complete([one for one in found if not objection(one)])
     if not found or found[0] == chosen:
-        return Choice(chosen)
+        return CheckpointChoice(chosen)
     why = objection(found[0]) or (
         "it has less than the other checkpoints" if is_whole(found[0]) else "it is not complete"
     )
-    return Choice(chosen, f"{os.path.relpath(found[0].path)} is passed over, since {why}")
+    return CheckpointChoice(chosen, f"{os.path.relpath(found[0].path)} is passed over, since {why}")
 
 
 def _is_average(checkpoint: Checkpoint) -> bool:

@@ -53,7 +53,7 @@ class ResumeArgs:
             resume_choice.note_error(self._saves_folder, self._given)
 
 
-def _choice_text(choice: resume_choice.Choice) -> str:
+def _choice_text(choice: resume_choice.CheckpointChoice) -> str:
     text = "the script has no complete checkpoint, so it starts without --resume-args"
     if choice.checkpoint:
         text = f"the script is told to resume from {os.path.relpath(choice.checkpoint.path)}"

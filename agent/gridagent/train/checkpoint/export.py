@@ -23,7 +23,7 @@ from gridagent.node.checkpoint.rpc import CheckpointError
 from gridagent.train.checkpoint.export_files import Written, write_module
 from gridagent.train.checkpoint.pretrained import Model
 from gridagent.train.checkpoint.reader import ChunkReader, key_of
-from gridagent.train.checkpoint.shards import Piece, dtype_of, global_shape, plain_name
+from gridagent.train.checkpoint.shards import LocalShard, dtype_of, global_shape, plain_name
 from gridagent.train.rank.inventory import FINGERPRINT, VARIABLES
 from gridagent.train.state.packing import memory_of, unpack_on_host
 from gridagent.train.state.tensors import PART_MARK
@@ -96,7 +96,7 @@ def _assemble(reader: ChunkReader, folder: Path, prefix: str) -> dict[Any, Tenso
             return torch.empty(item.shape, dtype=dtype_of(item))
         return torch.frombuffer(memory, dtype=dtype_of(item), count=count, offset=at).view(item.shape)
 
-    pieces = {key: Piece(item, view(item, at)) for key, item, at in wanted.values()}
+    pieces = {key: LocalShard(item, view(item, at)) for key, item, at in wanted.values()}
     reader.load(pieces)
     return {content: pieces[key].tensor for content, (key, _, _) in wanted.items()}
 

@@ -12,7 +12,7 @@ from gridagent.node.checkpoint.rpc import CheckpointError
 from gridagent.train.checkpoint.reader import CheckpointReader, key_of
 from gridagent.train.checkpoint.repartition import Repartition
 from gridagent.train.checkpoint.runs import EARLIER_RUNS
-from gridagent.train.checkpoint.shards import Piece, Placement, box_of, digest_of, dtype_of, hashes_of
+from gridagent.train.checkpoint.shards import LocalShard, Placement, box_of, digest_of, dtype_of, hashes_of
 from gridagent.train.common import device
 from gridagent.train.rank.inventory import (
     FINGERPRINT,
@@ -48,7 +48,7 @@ class LoadedState:
         pieces = {}
         for item in saved:
             local_item = item if item.whole is None else placement.local_item(item)
-            pieces[key_of(item, source)] = Piece(
+            pieces[key_of(item, source)] = LocalShard(
                 local_item, torch.empty(local_item.shape, dtype=dtype_of(item), device="cpu")
             )
         all_pieces = [*pieces.values(), *repartition.pieces.values()]

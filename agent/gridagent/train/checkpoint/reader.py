@@ -14,7 +14,7 @@ from torch.distributed.checkpoint.planner_helpers import create_read_items_for_c
 
 from gridagent.common.host.memory import MemoryClaim
 from gridagent.node.checkpoint.rpc import CheckpointError, RpcConnection
-from gridagent.train.checkpoint.shards import Piece, box_of, dtype_of, global_shape
+from gridagent.train.checkpoint.shards import LocalShard, box_of, dtype_of, global_shape
 from gridagent.train.state.hashes import hash_of
 from gridagent.train.state.packing import memory_of
 from gridagent.wire import NEEDS_ALL_SHARDS, Item, Manifest
@@ -63,7 +63,7 @@ class ChunkReader:
         if len(self.manifests) < self.world_size:
             raise CheckpointError(f"{why}: {NEEDS_ALL_SHARDS}")
 
-    def load(self, pieces: dict[str, Piece], claim: MemoryClaim | None = None) -> None:
+    def load(self, pieces: dict[str, LocalShard], claim: MemoryClaim | None = None) -> None:
         """Fill every element of the pieces' tensors."""
         wanted = {key: piece for key, piece in pieces.items() if piece.tensor.numel()}
         reads = [
@@ -80,7 +80,7 @@ class ChunkReader:
             except Exception as error:
                 raise CheckpointError(str(error)) from error
 
-    def _plan(self, key: str, piece: Piece) -> list[dcp.ReadItem]:
+    def _plan(self, key: str, piece: LocalShard) -> list[dcp.ReadItem]:
         """Return what to read for a piece, after checking that stored ones cover every element of it."""
         if not (found := self.stored.get(key)):
             self.require_all(f"another rank stores {key}")

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from gridagent.common.host.memory import MemoryClaim
 from gridagent.node.checkpoint.rpc import CheckpointError
 from gridagent.train.checkpoint.reader import ChunkReader
-from gridagent.train.checkpoint.shards import Piece, dtype_of
+from gridagent.train.checkpoint.shards import LocalShard, dtype_of
 from gridagent.train.rank.inventory import RankState
 from gridagent.train.state.modules import unwrap
 from gridagent.train.state.optimizers import indexed
@@ -30,7 +30,7 @@ class Repartition:
         self._engines = [engine for engine in engines if not engine.why_size_is_fixed(ranks_min)]
         self._own = self._partitions(rank, world_size)
         self._owners: dict[str, int] = {}  #: by entry: the id of the tensor whose layout it has
-        self.pieces: dict[str, Piece] = {}  #: by entry; `load` fills them
+        self.pieces: dict[str, LocalShard] = {}  #: by entry; `load` fills them
         tensor_ids = _tensor_ids(state)
         for item in saved:
             # An optimizer's state follows its parameter, except for scalars such as the step.
@@ -39,7 +39,7 @@ class Repartition:
                 shape = [self._own[owner].size]
                 tensor = torch.empty(shape, dtype=dtype_of(item), device="cpu")
                 self._owners[item.name] = owner
-                self.pieces[item.name] = Piece(replace(item, shape=shape), tensor)
+                self.pieces[item.name] = LocalShard(replace(item, shape=shape), tensor)
 
     def load(self, claim: MemoryClaim) -> None:
         """Fill the pieces. Only the ranges that this rank needs are read."""

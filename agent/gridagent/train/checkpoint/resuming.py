@@ -22,7 +22,7 @@ from gridagent.common.notice import print_notice
 from gridagent.node.checkpoint.rpc import CheckpointError, RpcConnection
 from gridagent.train.checkpoint import acceptance, runs
 from gridagent.train.checkpoint.run_keys import is_another_run
-from gridagent.train.checkpoint.saving import LIBRARIES, RUN_KEY, Saver, provenance
+from gridagent.train.checkpoint.saving import LIBRARIES, RUN_KEY, CheckpointSaver, provenance
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.injected import repeating_s, say
 from gridagent.train.rank.exit import requeue
@@ -47,11 +47,11 @@ _RELEASES = ("torch", *LIBRARIES)
 _SKIPPED = "with another command, only tensors are restored of what the script derived from earlier runs"
 
 
-class Resuming:
+class CheckpointRestorer:
     """Handles the commands `load`, `probe` and `resume`, which raise `CheckpointError`."""
 
     def __init__(
-        self, runtime: Runtime, feeds: Feeds, saver: Saver, present_session: Callable[[], Any]
+        self, runtime: Runtime, feeds: Feeds, saver: CheckpointSaver, present_session: Callable[[], Any]
     ) -> None:
         self._present_session = present_session  #: another one once the script has begun a later run
         self._runtime, self._feeds, self._saver = runtime, feeds, saver
@@ -160,9 +160,9 @@ class Resuming:
             loaded, self._loaded = self._loaded, None
             if loaded is None or loaded.shard.checkpoint != request.checkpoint:
                 raise CheckpointError(f"this process has not loaded {request.checkpoint}")
-            runtime.admitted_epoch = request.epoch
+            runtime.admitted_generation = request.epoch
             self._install(loaded)
-            runtime.resuming, runtime.first_epoch = False, request.epoch
+            runtime.resuming, runtime.first_generation = False, request.epoch
             self._saver.taken = [(loaded.shard.step, request.checkpoint)]
             self._saver.status = wire.Saving(request.order)
             if SKIP_STEPS not in os.environ:

@@ -18,7 +18,7 @@ from torch import nn
 from gridagent.common.notice import print_notice
 from gridagent.train.checkpoint.final_weights import FINAL_WEIGHTS
 from gridagent.train.checkpoint.run_keys import key_of_call, nearest
-from gridagent.train.collectives.startup import Phase
+from gridagent.train.collectives.startup import ProcessPhase
 from gridagent.train.injected import FILE_GUARD, FilePhase
 from gridagent.train.rank.context import CONTEXT
 from gridagent.train.rank.inventory import RankState
@@ -79,7 +79,7 @@ def skipping(take_outcome: Callable[[Any], None], model: nn.Module) -> Iterator[
     """Enclose what a framework does around a run that `has_ended`. If that has failed, raise its error."""
     recording = CONTEXT.registry.recording
     print_notice(f"this process skips training run {recording.run + 1}, which the job has ended")
-    CONTEXT.is_catching_up, recording.phase = True, Phase.TRAINING
+    CONTEXT.is_catching_up, recording.phase = True, ProcessPhase.TRAINING
     FILE_GUARD.enter(FilePhase.AFTER_SKIPPED_RUN)
     _, packed, tensors = msgspec.msgpack.decode(recording.outcomes[recording.run])
     made = [torch.tensor(values, dtype=dtype_named(dtype)) for dtype, values in tensors]

@@ -24,7 +24,7 @@ from gridagent.common.local.agent_link import LIVENESS_SOCKETS
 from gridagent.common.redact import redacted_argv
 from gridagent.node.checkpoint.rpc import CheckpointError, RpcConnection
 from gridagent.train.checkpoint.finite import DivergedError, FiniteCheck
-from gridagent.train.common.guard import Guard
+from gridagent.train.common.guard import ErrorBoundary
 from gridagent.train.common.job_store import job_store
 from gridagent.train.common.support import version_of
 from gridagent.train.injected import SAVE_EVERY, SAVES_FOLDER, say_size
@@ -86,7 +86,7 @@ def _can_start_threads() -> bool:
     return True
 
 
-class Saver:
+class CheckpointSaver:
     """Takes the checkpoints of one rank. `status` is None until checkpointing is requested.
 
     An adopter also saves a shard for each `absent` rank, so the checkpoint restores the job at full size.
@@ -94,7 +94,7 @@ class Saver:
 
     def __init__(self, runtime: Runtime, absent: int | None = None) -> None:
         self._rank = runtime.rank if absent is None else absent
-        self._adopted: dict[int, Saver] = {}  #: replaced as a whole, since other threads read it
+        self._adopted: dict[int, CheckpointSaver] = {}  #: replaced as a whole, since other threads read it
         self.status: wire.Saving | None = None
         self.taken: list[tuple[int, str]] = []  #: step and name of the checkpoints in this state's history
         self.own_saves = OwnSaves()
@@ -112,7 +112,7 @@ class Saver:
         self._urgent: Future[tuple[str, str]] = Future()
         self._finite = FiniteCheck()
         self._frozen: FrozenWeights | None = None
-        self._recording = Guard("record of the model's configuration")
+        self._recording = ErrorBoundary("record of the model's configuration")
         self._last_loss: float | None = None
         self._earlier_error_id = id(sys.exc_info()[1])  #: a script may train within an `except` block
         self._first_step_s: float | None = None
@@ -122,7 +122,7 @@ class Saver:
         self._is_retry_wanted = False
         self.total_stall_s = 0.0  #: what all checkpoints have cost the training thread
         #: An error is reported as a missed checkpoint, and the next one is tried all the same.
-        self.guard = Guard("checkpoint", lambda text: self._missed(runtime.step, text), logs=False)
+        self.guard = ErrorBoundary("checkpoint", lambda text: self._missed(runtime.step, text), logs=False)
 
     @property
     def report(self) -> wire.Saving | None:
@@ -137,7 +137,7 @@ class Saver:
 
     def note_start(self) -> None:
         """Note the NaNs and infinities that the script has built its model with."""
-        with Guard("look at the first weights", logs=False):  # a checkpoint meets the same error
+        with ErrorBoundary("look at the first weights", logs=False):  # a checkpoint meets the same error
             self._finite.allow(self._runtime.state, nan_too=not self._runtime.registry.recording.run)
 
     def note_step(self, loss: float | None) -> None:
@@ -145,7 +145,7 @@ class Saver:
         self._last_loss = loss if self._runtime.is_owner else None
         if self._first_step_s is None:
             self._first_step_s = time.monotonic()
-            with Guard("look at the first weights", logs=False):
+            with ErrorBoundary("look at the first weights", logs=False):
                 self._finite.allow(self._runtime.state, nan_too=False)
 
     def configure(self, args: dict[str, Any]) -> Any:
@@ -172,7 +172,9 @@ class Saver:
 
     def save_now(self, loss: float | None, step_s: float) -> None:
         """Start a checkpoint for every tier of the schedule, unless this step has one. Likewise."""
-        if self.status is not None and self._urgent_at != (now := (self._runtime.epoch, self._runtime.step)):
+        if self.status is not None and self._urgent_at != (
+            now := (self._runtime.generation, self._runtime.step)
+        ):
             self._urgent_at, self._urgent, self._waited = now, Future(), False
             self._save(self.status.order, loss, step_s, lambda: _URGENT)
 
@@ -335,7 +337,7 @@ class Saver:
         stager = self._stager()
         size_bytes = stager.size_bytes
         self._update_status(size_bytes=size_bytes, frozen_bytes=stager.frozen.size_bytes)
-        if self._rank == 0 and self.status and not self._runtime.epoch:
+        if self._rank == 0 and self.status and not self._runtime.generation:
             self._say_size(self.status.order.schedule.keep)
         self._reserved_by_s = time.monotonic() + size_bytes / _RESERVE_BYTES_PER_S
         thread = threading.Thread(target=reserve, args=(size_bytes,), daemon=True)
@@ -393,7 +395,15 @@ class Saver:
         if skipped := [str(step) for step in runtime.skips if step < runtime.step]:
             caveats.append(f"the job has skipped step {', '.join(skipped)}")
         return wire.Shard(
-            *(runtime.job, order, runtime.epoch, runtime.step, runtime.rank, runtime.world_size, time.time()),
+            *(
+                runtime.job,
+                order,
+                runtime.generation,
+                runtime.step,
+                runtime.rank,
+                runtime.world_size,
+                time.time(),
+            ),
             parent=self.taken[-1][1] if self.taken else "",
             facts=provenance(self._runtime.identity),
             caveats=[_SHRUNK, *caveats] if runtime.absent else caveats,
@@ -449,11 +459,11 @@ class Saver:
 
         written.add_done_callback(finish)
 
-    def _adopt(self, order: wire.Checkpointing) -> dict[int, "Saver"]:
+    def _adopt(self, order: wire.Checkpointing) -> dict[int, "CheckpointSaver"]:
         """Return a saver for each absent rank whose share this one has."""
         runtime, before = self._runtime, self._adopted
         self._adopted = {
-            rank: before.get(rank) or Saver(runtime, rank) for rank in runtime.state.shares.ended
+            rank: before.get(rank) or CheckpointSaver(runtime, rank) for rank in runtime.state.shares.ended
         }
         for rank in before.keys() - self._adopted.keys():
             threading.Thread(target=before[rank].close, daemon=True).start()  # it may still be writing

@@ -69,7 +69,7 @@ def state_keys(module: nn.Module, prefix: str) -> Iterator[tuple[str, Any]]:
 
 
 @dataclass
-class Piece:
+class LocalShard:
     """A local tensor and its placement."""
 
     item: Item

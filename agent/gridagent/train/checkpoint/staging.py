@@ -23,7 +23,14 @@ from gridagent.common.host import memory
 from gridagent.common.host.memory import STEP_BYTES, MemoryClaim
 from gridagent.node.checkpoint.rpc import CheckpointError
 from gridagent.train.checkpoint.frozen import FrozenPart, FrozenWeights
-from gridagent.train.checkpoint.shards import CHUNK_BYTES, SMALL_BYTES, Piece, Placement, aligned, dtype_of
+from gridagent.train.checkpoint.shards import (
+    CHUNK_BYTES,
+    SMALL_BYTES,
+    LocalShard,
+    Placement,
+    aligned,
+    dtype_of,
+)
 from gridagent.train.injected import memfd_create
 from gridagent.train.rank.inventory import StateEntry, flat_bytes
 from gridagent.train.state.fingerprint import checksum
@@ -205,7 +212,7 @@ class Stager:
             summed = self.frozen.checksums.get(entry.name) or checksum(entry.data)
             item = self.items[entry.name] = replace(item, checksum=summed)
         if item.at >= 0 and entry.name not in self.frozen:
-            piece = self._pieces[entry.name] = Piece(item, self.buffer.tensor(item))
+            piece = self._pieces[entry.name] = LocalShard(item, self.buffer.tensor(item))
             if isinstance(entry.data, bytes):
                 memory_of(piece.tensor)[:] = entry.data
             elif entry.data.is_cpu or not entry.nbytes:

@@ -44,7 +44,7 @@ from gridagent.train.collectives.inner import (
     torchs_group,
 )
 from gridagent.train.collectives.no_compile import untraced
-from gridagent.train.collectives.startup import Phase, Recording
+from gridagent.train.collectives.startup import ProcessPhase, StartupRecording
 from gridagent.train.common import device, trace
 from gridagent.train.common.costs import GUARD_TIME
 
@@ -203,7 +203,7 @@ class ForwardingGroup(ProcessGroup):
         registry = self.registry
         registry.calls += 1
         registry.methods.add(method)
-        if registry.recording.phase is Phase.FIRST_STEP:
+        if registry.recording.phase is ProcessPhase.FIRST_STEP:
             registry.first_step_bytes += sum(
                 tensor.nbytes for tensor in tensors_in(args[:1]) if not tensor.is_sparse
             )
@@ -573,7 +573,7 @@ class GroupRegistry:
         self.gate_closed = False
         self._gate = threading.Condition()
         self.fake_group_factory: Callable[[int, int], Any] | None = None  #: makes inner groups in a spare
-        self.recording = Recording()
+        self.recording = StartupRecording()
         self.failures: FailureHandler | None = None  #: set if steps are attempts
         self.captured = False  #: a CUDA graph holds a collective, and with it this generation's communicator
         self.tape: Any = None  #: set during shadow steps: see `proof/tape.py`
@@ -582,7 +582,7 @@ class GroupRegistry:
     def begin_session(self) -> None:
         """Count afresh, from a session's first step."""
         self.methods.clear()
-        self.first_step_bytes, self.recording.phase = 0, Phase.FIRST_STEP
+        self.first_step_bytes, self.recording.phase = 0, ProcessPhase.FIRST_STEP
 
     def tolerate_failures(self) -> FailureHandler:
         """Record failures within attempts from now on, and return the handler. For the training thread."""

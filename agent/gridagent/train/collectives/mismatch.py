@@ -142,9 +142,9 @@ class MismatchWatch:
         file, line = next((place for place in places if not place[0].startswith(_LIBRARIES)), ("?", 0))
         return Waiting(step, f"{os.path.basename(file)}:{line}", tuple(calls), queued)
 
-    def _ask(self, epoch: int, waiting: Waiting) -> str:
+    def _ask(self, generation: int, waiting: Waiting) -> str:
         store, world = c10d._get_default_store(), self._registry.groups()[0]
-        prefix, self._beats = f"gridagent/waiting/{epoch}", self._beats + 1
+        prefix, self._beats = f"gridagent/waiting/{generation}", self._beats + 1
         store.set(f"{prefix}/{world.rank()}", msgspec.msgpack.encode((self._beats, waiting)))  # type: ignore[arg-type]
         if store.check([f"{prefix}/verdict"]):
             return store.get(f"{prefix}/verdict").decode()

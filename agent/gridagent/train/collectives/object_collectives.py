@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
 from gridagent.train.collectives.group import ForwardingGroup
-from gridagent.train.collectives.startup import Phase, Recording, Result, Site, site_of
+from gridagent.train.collectives.startup import ProcessPhase, Result, Site, StartupRecording, site_of
 from gridagent.train.state.packing import memory_of
 
 #: Function -> the argument that it fills.
@@ -85,9 +85,9 @@ def _serialised(objects: list[Any], codec: dict[str, Any]) -> list[bytes]:
 
 
 def _replay(
-    recording: Recording, site: Site, objects: list[Any], codec: dict[str, Any], *, answered: bool
+    recording: StartupRecording, site: Site, objects: list[Any], codec: dict[str, Any], *, answered: bool
 ) -> None:
-    if answered and recording.phase is Phase.TRAINING:
+    if answered and recording.phase is ProcessPhase.TRAINING:
         return
     result = recording.replay(site, repeat=not answered)
     if result is None or len(result.parts) != len(objects):

@@ -51,7 +51,7 @@ _SYMMETRIC = ("broadcast", "allreduce", "allgather", "all_gather", "_allgather")
 _NO_RESULT = ("send", "barrier", "monitored_barrier", "_start_coalescing", "_end_coalescing")
 
 
-class Phase(enum.Enum):
+class ProcessPhase(enum.Enum):
     """How far the process has come."""
 
     SETUP = enum.auto()  #: there is no Session yet
@@ -76,12 +76,12 @@ class Site:
     by_torch: bool
 
 
-class Recording:
+class StartupRecording:
     """The results of one rank's collectives. A spare loads them, replays them and keeps them as its own."""
 
     def __init__(self) -> None:
         self.enabled = False  #: the process runs under an agent
-        self.phase = Phase.SETUP
+        self.phase = ProcessPhase.SETUP
         self.size_bytes = 0  #: only grows
         self.peers: dict[int, bytes] = {}  #: recordings of this buddy's peers; a former one may come back
         self.run = 0  #: training runs that this process has ended or skipped
@@ -111,7 +111,7 @@ class Recording:
 
     def next_run(self) -> None:
         """Treat what follows as the start-up of another run."""
-        self.run, self.phase = self.run + 1, Phase.SETUP
+        self.run, self.phase = self.run + 1, ProcessPhase.SETUP
 
     def dump(self) -> bytes:
         """Return the recording for `load`; empty if it has nothing."""
@@ -127,7 +127,7 @@ class Recording:
     def reserve(self, site: Site) -> Callable[[Result], bool] | None:
         """Return a function that stores the result of the call that begins now; None if it is not kept."""
         with self._lock:
-            calls_max = 1 if self.phase is Phase.TRAINING else _CALLS_PER_SITE_MAX
+            calls_max = 1 if self.phase is ProcessPhase.TRAINING else _CALLS_PER_SITE_MAX
             if self.size_bytes > _TOTAL_BYTES_MAX or len(self._results.get(site.key, ())) >= calls_max:
                 return None
             results = self._results.setdefault(site.key, [])
@@ -150,12 +150,12 @@ class Recording:
         self._replayed[site.key] += 1
         if index < len(results):
             return results[index]
-        return results[-1] if results and repeat and self.phase is not Phase.SETUP else None
+        return results[-1] if results and repeat and self.phase is not ProcessPhase.SETUP else None
 
     def miss(self, site: Site, tensors: list[Tensor]) -> None:
         """Note that a call of the script's set-up has no recorded result. `tensors`: what it fills."""
         # Between two runs a spare's results are wrong anyway, and the rank's state replaces them.
-        if self.phase is Phase.SETUP and not (site.by_torch or self.run):
+        if self.phase is ProcessPhase.SETUP and not (site.by_torch or self.run):
             self._missed.append((site.where, _storages(tensors)))
 
     def unverified(self, modules: Iterable[nn.Module]) -> list[str]:
@@ -168,10 +168,10 @@ class Recording:
 
     def record_tensors(self, group: Any, method: str, args: tuple[Any, ...]) -> Callable[[], object] | None:
         """Return what to call once a live collective has completed; None if it is not recorded."""
-        if not self.enabled or (self.phase is Phase.TRAINING and not method.startswith(_ONE_WAY)):
+        if not self.enabled or (self.phase is ProcessPhase.TRAINING and not method.startswith(_ONE_WAY)):
             return None
         outputs = _outputs(method, args)
-        if not outputs or (self.phase is Phase.TRAINING and outputs[0].is_floating_point()):
+        if not outputs or (self.phase is ProcessPhase.TRAINING and outputs[0].is_floating_point()):
             return None
         if (site := site_of(group, method)) is None:
             return None
@@ -196,7 +196,7 @@ class Recording:
         # In a step the data differ: sizes of another batch would not fit, and a source may send a view of
         # its data set.
         stale = result is not None and result.inputs != _inputs_digest(method, args)
-        if self.phase is not Phase.SETUP and (stale or (is_source and outputs[0].numel() > 1)):
+        if self.phase is not ProcessPhase.SETUP and (stale or (is_source and outputs[0].numel() > 1)):
             result = None
         work = answer()
         if result is not None and result.layout == _layout(outputs):

@@ -14,7 +14,7 @@ from gridagent.train.errors import SessionError
 _log = logging.getLogger("gridagent.train")
 
 
-class Guard:
+class ErrorBoundary:
     """A context manager around one kind of our work, such as snapshots. An error ends only the block.
 
     These pass: `SessionError`, which is about a misuse; what the script's signal handlers raise; and all that

@@ -8,7 +8,7 @@ from typing import Any
 
 from gridagent.common.local.environment import ATTEMPT
 from gridagent.common.notice import print_notice
-from gridagent.train.injected import FRAMEWORK_SAVES, is_tested, tell
+from gridagent.train.injected import FRAMEWORK_SAVES, is_tested, tell_runner
 from gridagent.wire.levels import RESTART
 
 
@@ -46,7 +46,7 @@ class Notices:
         else:
             restarts = ". --max-restarts adds restarts"
         if not (os.environ.get(FRAMEWORK_SAVES) or self.has_own_session):  # else the callback reports
-            tell(level=RESTART, why=why)
+            tell_runner(level=RESTART, why=why)
         self.show(f"WARNING: training continues without handover: {why}{restarts}")
 
 

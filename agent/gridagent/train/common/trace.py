@@ -11,20 +11,20 @@ from typing import Protocol
 from gridagent.common.log_level import set_up_agent_log, trace_log
 
 
-class Position(Protocol):
+class JobPosition(Protocol):
     """Where a process is in its job."""
 
     job: str
     rank: int
-    epoch: int
+    generation: int
     step: int
 
 
 #: Weak, because a session's runtime leads to the script's model.
-_position: weakref.ref[Position] | None = None
+_position: weakref.ref[JobPosition] | None = None
 
 
-def follow(position: Position) -> None:
+def follow(position: JobPosition) -> None:
     """Label all later lines with `position`, as it is at their time."""
     global _position
     _position = weakref.ref(position)
@@ -50,7 +50,7 @@ def _with_label(message: str) -> str:
 
 def _label() -> str:
     if now := _position and _position():
-        return f"job={now.job} rank={now.rank} generation={now.epoch} step={now.step}"
+        return f"job={now.job} rank={now.rank} generation={now.generation} step={now.step}"
     # Before the script has made its session.
     job = os.environ.get("GRIDAGENT_JOB") or "-"
     rank = os.environ.get("RANK") or "-"

@@ -10,7 +10,7 @@ from typing import Any
 
 from gridagent.train.data.feeds import Feed, Feeds
 from gridagent.train.data.loops import Loops
-from gridagent.train.data.trail import Trail
+from gridagent.train.data.trail import FetchLog
 from gridagent.train.loaders.adapters import unwrapped
 from gridagent.train.rank.inventory import RankState
 from gridagent.train.rank.saved_objects import Packed, read_loaders
@@ -22,7 +22,7 @@ class Passes:
 
     def __init__(self, state: RankState, feeds: Feeds, loops: Loops, give_up: Callable[[str], None]) -> None:
         self._state, self._feeds, self._loops, self._give_up = state, feeds, loops, give_up
-        self.trail = Trail()
+        self.trail = FetchLog()
         self._readers: Counter[Feed] = Counter()
         self._unfinished: set[int] = set()  #: ids of the loaders whose last fetch gave a batch
         self._after_break: dict[Feed, Rng] = {}  #: opened since the boundary, and the random states before

@@ -6,7 +6,7 @@ from typing import Literal
 Move = Literal["restart", "skip", "use"]
 
 
-class Trail:
+class FetchLog:
     """The moves of one step. A repeated step fetches nothing, and follows them again."""
 
     def __init__(self) -> None:

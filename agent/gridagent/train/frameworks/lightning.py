@@ -23,7 +23,7 @@ from gridagent.train.common.wrapping import replaced, wrap
 from gridagent.train.data.feeds import Feed
 from gridagent.train.frameworks import lightning_folders, lightning_sizes
 from gridagent.train.frameworks.eval_workers import EvalWorkers
-from gridagent.train.frameworks.lightning_state import Fetcher, Outcome, Results, note_openings
+from gridagent.train.frameworks.lightning_state import Fetcher, FitOutcome, Results, note_openings
 from gridagent.train.frameworks.run import (
     Counters,
     Restart,
@@ -40,7 +40,7 @@ from gridagent.train.frameworks.run import (
 )
 from gridagent.train.frameworks.set_up import SetUp, Unsupported, require
 from gridagent.train.frameworks.start_hooks import observing
-from gridagent.train.injected import EFFECTS, checkpoint_folders, note_own_save
+from gridagent.train.injected import EFFECT_GUARD, checkpoint_folders, note_own_save
 from gridagent.train.rank.context import CONTEXT
 from gridagent.train.state import earlier
 from gridagent.train.variables.process import package_of
@@ -127,7 +127,7 @@ class _Adapter:
         """Lightning names the folder of checkpoints after their runs, which `inject/effects/` holds back."""
         kinds = self.package.loggers
         self.rank_zero_only.rank = trainer.global_rank
-        for logger in trainer.loggers if EFFECTS.held else ():
+        for logger in trainer.loggers if EFFECT_GUARD.held else ():
             if isinstance(logger, kinds.WandbLogger | kinds.MLFlowLogger):
                 _ = logger.experiment
 
@@ -156,7 +156,7 @@ class _Adapter:
             if why := session_blocker() or self._unsupported(trainer):
                 raise Unsupported(why)
             counters = Counters(_counters(trainer), _LOADER_ATTRIBUTES)
-            outcome = Outcome(trainer, self.package.callbacks, counters)
+            outcome = FitOutcome(trainer, self.package.callbacks, counters)
             runs.begin((trainer.default_root_dir, getattr(trainer.checkpoint_callback, "dirpath", None)))
             self._run = None if runs.has_ended() else _FitRun(self, trainer)
         if set_up.why:
@@ -223,7 +223,7 @@ class _FitRun(Run):
             },
             "scaler": getattr(trainer.precision_plugin, "scaler", None),
             "loader": self._loader,
-            "counters": lightning_sizes.Progress(_counters(trainer), _LOADER_ATTRIBUTES, self._loader),
+            "counters": lightning_sizes.LoopCounters(_counters(trainer), _LOADER_ATTRIBUTES, self._loader),
             "results": Results(adapter.package.__name__, trainer),
             "trainer": trainer,
             "step": self._step,
@@ -425,7 +425,7 @@ class _FitRun(Run):
         self._stepped = False
         if not self._trainer.lightning_module.automatic_optimization:
             self._step.output = output
-        if self.session.attention and self._trainer.is_global_zero:
+        if self.session.has_requests and self._trainer.is_global_zero:
             for logger in self._trainer.loggers:  # buffered metrics are lost if the process exits
                 logger.save()
                 if flush := getattr(getattr(logger, "_experiment", None), "flush", None):

@@ -18,7 +18,7 @@ from gridagent.train.frameworks.run import Counters
 from gridagent.train.loaders.adapters import ReplayedLoader
 from gridagent.train.state.engine import CountsBatches
 
-#: By their owners' names in `Progress`. None: all of its numbers.
+#: By their owners' names in `LoopCounters`. None: all of its numbers.
 _BATCH_COUNTS = {"batches.total": None, "batches.current": None, "fit": ("max_batches",)}
 
 _resizings: WeakKeyDictionary[Any, Resizing] = WeakKeyDictionary()
@@ -84,7 +84,7 @@ def _obstacle(package: ModuleType, trainer: Any) -> str:
     return ""
 
 
-class Progress(Counters, CountsBatches):
+class LoopCounters(Counters, CountsBatches):
     """The counters of Lightning's loops. Those of batches are converted if the job's size has changed."""
 
     def __init__(self, objects: Mapping[str, Any], skip: Collection[str], loader: ReplayedLoader) -> None:

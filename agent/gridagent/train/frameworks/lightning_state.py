@@ -182,7 +182,7 @@ def _describe(result: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
     return (*fields, meta.sync.should, meta.sync.rank_zero_only), values
 
 
-class Outcome:
+class FitOutcome:
     """What a script may read after a fit: the progress, the last metrics, and the best checkpoint's path."""
 
     def __init__(self, trainer: Any, kinds: Any, counters: Any) -> None:

@@ -23,9 +23,9 @@ from gridagent.train.injected import (
     FILE_GUARD,
     FRAMEWORK_SAVES,
     START_UP,
-    leave,
-    step_down,
-    tell,
+    exit_for_requeue,
+    fall_back_to_callback,
+    tell_runner,
     trainer_parts,
 )
 from gridagent.train.quorum.eligibility import refuse
@@ -56,9 +56,9 @@ def train_without_handover(why: str) -> None:
     """
     has_had_session = CONTEXT.session is not None or CONTEXT.link is not None or CONTEXT.last_run is not None
     if CONTEXT.waits_for_checkpoint and not has_had_session:
-        leave(f"its state is in gridctl's checkpoint, which this run cannot load: {why}")
+        exit_for_requeue(f"its state is in gridctl's checkpoint, which this run cannot load: {why}")
     if not (has_had_session or is_warming()):
-        step_down(why)
+        fall_back_to_callback(why)
     START_UP.end()
     NOTICES.warn_no_handover(why)
 
@@ -119,7 +119,7 @@ def without_moves(why: str) -> str:
         return why
     if CONTEXT.is_live:
         CONTEXT.level = os.environ[LEVEL] = CHECKPOINT
-        tell(why=why)
+        tell_runner(why=why)
     return ""
 
 
@@ -208,7 +208,7 @@ class Run:
         self.session = session = _AdaptedSession(
             resizing, model=model, **objects, start_hooks=start_hooks.OBSERVED
         )
-        tell(framework=package)
+        tell_runner(framework=package)
         runs.join_later_run(session.state)
         self.muted = not session.is_owner  #: suppress side effects that the rank has already had
         self._is_started = session.is_owner

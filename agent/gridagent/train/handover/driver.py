@@ -52,7 +52,7 @@ from gridagent.train.handover.events import (
 from gridagent.train.handover.membership import NextGeneration, make_room_for_handover
 from gridagent.train.handover.messages import (
     Armed,
-    Entry,
+    DecisionRecord,
     HandoverResult,
     Party,
     Plan,
@@ -61,7 +61,7 @@ from gridagent.train.handover.messages import (
     from_wire,
     to_wire,
 )
-from gridagent.train.handover.parts import Parts
+from gridagent.train.handover.parts import SessionParts
 from gridagent.train.handover.protocol import Coordinator, Member
 from gridagent.train.handover.records import RecordFile
 from gridagent.train.handover.recovery import align, dead_sources, publish_standby_vote
@@ -142,7 +142,7 @@ class Driver:
 
     def __init__(
         self,
-        parts: Parts,
+        parts: SessionParts,
         exit_handler: ExitHandler,
         handover: str,
         epoch_from: int,
@@ -392,7 +392,7 @@ class Driver:
         if isinstance(machine, Member) and isinstance(event, Received):
             # The order matters: set the flag first, so that a thread that ends its step from now on
             # takes the lock. Then read its step under the lock.
-            self._runtime.mailbox.attention = True
+            self._runtime.mailbox.has_requests = True
             with self._runtime.mailbox.lock:
                 effects = machine.on(
                     Received(event.msg, COORDINATOR, self._last_begun_step()), time.monotonic()
@@ -472,15 +472,15 @@ class Driver:
             case StartRestore():
                 runtime.mailbox.jobs.put(self._restore)
                 threading.Thread(target=self._report_arrivals, name="gridagent-arrivals", daemon=True).start()
-            case StartGather(epoch):
-                runtime.mailbox.jobs.put(lambda: self._gather(epoch))
+            case StartGather(generation):
+                runtime.mailbox.jobs.put(lambda: self._gather(generation))
             case ContinueOld():
                 runtime.mailbox.cancel_stop()
-            case ContinueNew(epoch):
-                runtime.admitted_epoch = epoch
-                runtime.mailbox.cancel_stop(lambda: self._enter(epoch))
-            case ContinueReturned(epoch):
-                runtime.mailbox.cancel_stop(lambda: self._return(epoch))
+            case ContinueNew(generation):
+                runtime.admitted_generation = generation
+                runtime.mailbox.cancel_stop(lambda: self._enter(generation))
+            case ContinueReturned(generation):
+                runtime.mailbox.cancel_stop(lambda: self._return(generation))
 
     def _report_arrivals(self) -> None:
         """As target, report progress to the coordinator while the training thread receives the state."""
@@ -492,7 +492,7 @@ class Driver:
                 before_bytes = now_bytes
                 self.post("member", RestoreAdvanced(now_bytes))
 
-    def _record(self, entry: Entry) -> None:
+    def _record(self, entry: DecisionRecord) -> None:
         assert self._records is not None
         try:
             self._records.append(to_wire(entry))
@@ -596,26 +596,26 @@ class Driver:
         self._channels.close_state()
         self.post("member", RestoreFailed(found))
 
-    def _gather(self, epoch: int) -> None:
+    def _gather(self, generation: int) -> None:
         assert self._member is not None
-        when = epoch, self._member.boundary, self._member.plan.resume_deadline_s
+        when = generation, self._member.boundary, self._member.plan.resume_deadline_s
         why = self._next.gather(*when) or self._parts.sharing.prepare(self.members, *when)
         self.post("member", GatherFailed(why) if why else GatherDone())
 
-    def _enter(self, epoch: int) -> None:
+    def _enter(self, generation: int) -> None:
         assert self._state_source is not None
         self._runtime.stores = self._next.enter()
         self._parts.sharing.enter(self.members)
         self._state_source.roll_back()
         if self._terms.skips is not None:
             self._runtime.skips = self._terms.skips
-        self._runtime.enter_generation(epoch)
+        self._runtime.enter_generation(generation)
 
-    def _return(self, epoch: int) -> None:
+    def _return(self, generation: int) -> None:
         """Continue with the old members and the old groups, as a new generation."""
         self._next.roll_back()
         self._runtime.frozen = False
-        self._runtime.enter_generation(epoch)
+        self._runtime.enter_generation(generation)
 
     # ------------------------------------------------------------------------------------ the end
 

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import TypeAlias
 
-from gridagent.train.handover.messages import Entry, HandoverResult, Message
+from gridagent.train.handover.messages import DecisionRecord, HandoverResult, Message
 from gridagent.train.transport.star import COORDINATOR
 
 
@@ -63,7 +63,7 @@ class Lost:
 class Recorded:
     """Coordinator: `entry` is durable. A failed write is never reported: the process must exit."""
 
-    entry: Entry
+    entry: DecisionRecord
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,7 +172,7 @@ class Send:
 class Record:
     """Coordinator: append `entry` and flush it to disk, then deliver `Recorded(entry)`."""
 
-    entry: Entry
+    entry: DecisionRecord
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,9 +201,9 @@ class StartRestore:
 
 @dataclass(frozen=True, slots=True)
 class StartGather:
-    """Gather (generation, S) over the groups of `epoch`; e's groups stay until ContinueNew."""
+    """Gather (generation, S) over the groups of `generation`; e's groups stay until ContinueNew."""
 
-    epoch: int
+    generation: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -217,14 +217,14 @@ class ContinueOld:
 class ContinueNew:
     """Run the boundary step in e+1; e's groups may be released."""
 
-    epoch: int
+    generation: int
 
 
 @dataclass(frozen=True, slots=True)
 class ContinueReturned:
     """Run the boundary step in e+2: the old members over e's groups."""
 
-    epoch: int
+    generation: int
 
 
 @dataclass(frozen=True, slots=True)

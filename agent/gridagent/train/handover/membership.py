@@ -57,9 +57,9 @@ class NextGeneration:
         """Connect to the coordinator's store. Raises `HandoverError`, `RuntimeError`."""
         self._store = KeyedStore(connect_store(offer), secret)
 
-    def store(self, epoch: int) -> Store:
-        """Return the part of the store that belongs to generation `epoch`."""
-        store: Store = self._store.within(f"epoch/{epoch}")
+    def store(self, generation: int) -> Store:
+        """Return the part of the store that belongs to a generation."""
+        store: Store = self._store.within(f"epoch/{generation}")
         return store
 
     def build(
@@ -109,7 +109,7 @@ class NextGeneration:
         """The world group that `build` has made."""
         return self._inners[self._registry.groups()[0].key]
 
-    def gather(self, epoch: int, boundary: int, timeout_s: float) -> str:
+    def gather(self, generation: int, boundary: int, timeout_s: float) -> str:
         """Switch to the new groups and verify that all members are at the same (generation, S).
 
         Returns why that failed, "" if it did not. Runs in the training thread.
@@ -118,16 +118,16 @@ class NextGeneration:
         self._before, self._old_store = registry.switch(self._inners, self._store)
         world = registry.groups()[0].inner
         world = world.survivors_group if isinstance(world, ShrunkGroup) else world
-        local = torch.tensor([epoch, boundary], dtype=torch.int64, device="cpu")
+        local = torch.tensor([generation, boundary], dtype=torch.int64, device="cpu")
         gathered = [local.clone()]
         try:
             # Each member compares itself with the first. gloo's allgather takes a round for every rank.
             world.broadcast(gathered).wait(timedelta(seconds=timeout_s))
         except RuntimeError as error:
-            trace.debug("the gather in generation %s failed", epoch, exc_info=True)
-            return f"gather in generation {epoch}: {error}"
+            trace.debug("the gather in generation %s failed", generation, exc_info=True)
+            return f"gather in generation {generation}: {error}"
         if any(not torch.equal(other, local) for other in gathered):
-            return f"gather in generation {epoch}: members are at different steps"
+            return f"gather in generation {generation}: members are at different steps"
         return ""
 
     def enter(self) -> list[Any]:

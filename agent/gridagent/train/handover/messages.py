@@ -14,7 +14,7 @@ from gridagent.errors import GridagentError
 SURVIVOR: Final = "survivor"
 SOURCE: Final = "source"
 TARGET: Final = "target"
-NO_EPOCH: Final = -1  #: a report's generation when training cannot continue
+NO_GENERATION: Final = -1  #: a report's generation when training cannot continue
 
 Owners: TypeAlias = tuple[tuple[int, str], ...]  # (rank, party id) of every moved rank, by rank
 
@@ -221,7 +221,7 @@ class NotReady(Message):
 
 
 @dataclass(frozen=True, slots=True)
-class Entry(Message):
+class DecisionRecord(Message):
     """A decision that the coordinator writes to disk before it notifies any member.
 
     A handover has two slots: the outcome (abort or commit) and, after a commit, the ending (run, return or
@@ -234,6 +234,11 @@ class Entry(Message):
     reason: str
     found: tuple[str, ...]
     owners: Owners
+
+
+def _wire_name(kind: type[Message]) -> str:
+    """Return a message's type on the wire and in record files."""
+    return "Entry" if kind is DecisionRecord else kind.__name__
 
 
 _SENDER_ROLES: Final[
@@ -250,7 +255,8 @@ _SENDER_ROLES: Final[
     NotReady: (SURVIVOR, TARGET),
 }
 _KINDS: Final[dict[str, type[Message]]] = {
-    kind.__name__: kind for kind in (*_SENDER_ROLES, Arm, Go, Extend, Abort, Commit, Run, Return, Dead, Entry)
+    _wire_name(kind): kind
+    for kind in (*_SENDER_ROLES, Arm, Go, Extend, Abort, Commit, Run, Return, Dead, DecisionRecord)
 }
 
 
@@ -293,7 +299,7 @@ _READ: Final[dict[Any, Callable[[Any], Any]]] = {
 
 def to_wire(msg: Message) -> dict[str, Any]:
     """Return a message or record as a JSON-ready dict: its fields and "type"."""
-    wire: dict[str, Any] = {"type": type(msg).__name__}
+    wire: dict[str, Any] = {"type": _wire_name(type(msg))}
     for field in fields(msg):
         value = getattr(msg, field.name)
         if field.type == Owners:
@@ -325,22 +331,22 @@ class HandoverResult:
     """How a handover ended."""
 
     outcome: str  #: "commit", "abort", "returned" or "dead"
-    epoch: int  #: the generation that continues training; NO_EPOCH when dead
+    epoch: int  #: the generation that continues training; NO_GENERATION when dead
     boundary: int  #: S, -1 if none was set
     reason: str = ""  #: why the outcome is not "commit"
     found: tuple[str, ...] = ()
     owners: Owners = ()  #: who owns the moved ranks now
 
 
-def fold_records(entries: Iterable[Entry], epoch_from: int) -> HandoverResult:
+def fold_records(entries: Iterable[DecisionRecord], epoch_from: int) -> HandoverResult:
     """Derive the outcome from the coordinator's records alone. The first record of each slot counts.
 
     With no record, Commit was never sent, so e is the only generation. With a commit but no ending, Run
     was never sent, so no step >= S ran in any generation and the job restarts from its checkpoint.
     Raises `TransactionError` for an ending without a commit.
     """
-    outcome: Entry | None = None
-    ending: Entry | None = None
+    outcome: DecisionRecord | None = None
+    ending: DecisionRecord | None = None
     for entry in entries:
         if entry.kind in ("abort", "commit"):
             outcome = outcome or entry
@@ -352,7 +358,7 @@ def fold_records(entries: Iterable[Entry], epoch_from: int) -> HandoverResult:
         return HandoverResult("abort", epoch_from, -1, "the coordinator exited before making a decision")
     if ending is None and outcome.kind == "commit":
         reason = "the coordinator exited after the commit, before any member was told to run"
-        return HandoverResult("dead", NO_EPOCH, outcome.boundary, reason)
+        return HandoverResult("dead", NO_GENERATION, outcome.boundary, reason)
     last = ending or outcome
     name = {"abort": "abort", "run": "commit", "return": "returned", "dead": "dead"}[last.kind]
     return HandoverResult(name, last.epoch, last.boundary, last.reason, last.found, last.owners)

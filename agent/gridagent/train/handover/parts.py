@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from gridagent.train.checkpoint.saving import Saver
+from gridagent.train.checkpoint.saving import CheckpointSaver
 from gridagent.train.common.costs import CostMeter
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.handover.standby import Standbys
@@ -15,7 +15,7 @@ from gridagent.wire.losses import LossWatch
 
 
 @dataclass(frozen=True, slots=True)
-class Parts:
+class SessionParts:
     """Everything that holds some of the rank's state or may refuse its move."""
 
     runtime: Runtime
@@ -23,7 +23,7 @@ class Parts:
     attempts: Attempts
     standbys: Standbys
     snapshots: Snapshots
-    saver: Saver
+    saver: CheckpointSaver
     sharing: Shares
     proofs: Proofs
     losses: LossWatch

@@ -66,7 +66,7 @@ from gridagent.train.handover.messages import (
     Captured,
     Commit,
     Dead,
-    Entry,
+    DecisionRecord,
     Extend,
     Failed,
     Go,
@@ -113,8 +113,8 @@ class Coordinator:
         self._lost: frozenset[str] = frozenset()
         self._captured: frozenset[tuple[int, str]] = frozenset()  # (rank, digest)
         self._restored: frozenset[tuple[int, str]] = frozenset()
-        self._entries: tuple[Entry, ...] = ()  # the records that are on disk
-        self._writing: Entry | None = None
+        self._entries: tuple[DecisionRecord, ...] = ()  # the records that are on disk
+        self._writing: DecisionRecord | None = None
         self._due_s: float | None = None
         self._cut_due_s: float | None = None  # before any extension
         self._cut_cap_s = plan.cut_cap_s
@@ -253,7 +253,7 @@ class Coordinator:
         owner = {"abort": SOURCE, "commit": TARGET, "run": TARGET, "return": SOURCE}
         self.phase = Phase.DECIDED if self.phase < Phase.DECIDED else Phase.ENDING
         self._due_s = None
-        self._writing = Entry(
+        self._writing = DecisionRecord(
             handover=self.plan.handover,
             kind=kind,
             epoch=self.plan.epoch_from + epoch[kind] if kind in epoch else -1,
@@ -264,7 +264,7 @@ class Coordinator:
         )
         return [Record(self._writing)]
 
-    def _recorded(self, entry: Entry, now_s: float) -> list[Effect]:
+    def _recorded(self, entry: DecisionRecord, now_s: float) -> list[Effect]:
         self._entries += (entry,)
         self._writing = None
         handover = self.plan.handover

@@ -14,7 +14,7 @@ from gridagent.train.collectives import sockets
 from gridagent.train.errors import HandoverError
 from gridagent.train.handover.driver import Driver
 from gridagent.train.handover.events import Refuse
-from gridagent.train.handover.parts import Parts
+from gridagent.train.handover.parts import SessionParts
 from gridagent.train.proof.proving import PURPOSE
 from gridagent.train.rank.exit import end_process, end_soon, requeue
 from gridagent.train.state.hashes import known_hashes
@@ -41,7 +41,7 @@ def check_spare_handover(spare: wire.Specialise | None, args: dict[str, Any]) ->
 class Handovers:
     """Handlers of the agent's handover commands. At most one handover is live at a time."""
 
-    def __init__(self, parts: Parts) -> None:
+    def __init__(self, parts: SessionParts) -> None:
         self._parts = parts
         self._runtime = parts.runtime
         self._driver: Driver | None = None
@@ -129,7 +129,7 @@ class Handovers:
 
     def _open(self, args: dict[str, Any]) -> Any:
         request = msgspec.convert(args, wire.HandoverOpen)
-        self._check_epoch(request.epoch_from)
+        self._check_generation(request.epoch_from)
         driver = Driver(
             self._parts, self, request.handover, request.epoch_from, request.members, request.ttl_s
         )
@@ -151,7 +151,7 @@ class Handovers:
 
     def _join(self, args: dict[str, Any]) -> Any:
         request = msgspec.convert(args, wire.HandoverJoin)
-        self._check_epoch(request.epoch_from)
+        self._check_generation(request.epoch_from)
         if request.me.session != request.chair.session:
             if request.me not in request.members:  # the short list that all survivors get
                 request = msgspec.structs.replace(request, members=[*request.members, request.me])
@@ -174,12 +174,12 @@ class Handovers:
         )
         return wire.plain(msgspec.structs.replace(found, unverified=[*found.unverified, *unverified]))
 
-    def _check_epoch(self, epoch: int) -> None:
+    def _check_generation(self, generation: int) -> None:
         if self._parts.standbys.follower is not None:  # other ranks may have moved since it warmed up
-            self._runtime.epoch = epoch
-        if epoch != self._runtime.epoch:
+            self._runtime.generation = generation
+        if generation != self._runtime.generation:
             raise HandoverError(
-                f"this process is in generation {self._runtime.epoch}, not {epoch}: make a new plan"
+                f"this process is in generation {self._runtime.generation}, not {generation}: make a new plan"
             )
         if self._runtime.frozen:
             raise HandoverError("this process has handed over its rank and is frozen")

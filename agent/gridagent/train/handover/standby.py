@@ -10,7 +10,7 @@ import msgspec
 from gridagent import wire
 from gridagent.common.local import command_progress
 from gridagent.train.common import device
-from gridagent.train.common.guard import Guard
+from gridagent.train.common.guard import ErrorBoundary
 from gridagent.train.data import preview
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.errors import HandoverError
@@ -47,7 +47,7 @@ class Standbys:
         self._attempts = attempts
         self._channels: Channels | None = None
         self._expecting_leader = threading.Event()
-        self.guard = Guard("hot standby", lambda _why: self._drop())
+        self.guard = ErrorBoundary("hot standby", lambda _why: self._drop())
 
     def begin(self, args: dict[str, Any]) -> Any:
         """Handle the command `shadow` at either end; block until the standby is hot.

@@ -8,14 +8,14 @@ import msgspec
 
 from gridagent import wire
 from gridagent.common.local.agent_link import Link
-from gridagent.train.collectives.startup import Recording
+from gridagent.train.collectives.startup import StartupRecording
 from gridagent.train.errors import HandoverError
 from gridagent.train.transport.channels import Channels
 
 _FRAME_BYTES = 1 << 20
 
 
-def send(link: Link, recording: Recording, rank: int, args: dict[str, Any]) -> Any:
+def send(link: Link, recording: StartupRecording, rank: int, args: dict[str, Any]) -> Any:
     """Send the start-up recording to the spare: the source's end of the command `startup`.
 
     `rank` is this process's rank. If it acts for a dead peer and holds that peer's recording, it sends that

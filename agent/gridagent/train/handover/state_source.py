@@ -17,7 +17,7 @@ from gridagent.common.host.memory import MemoryClaim
 from gridagent.common.local.environment import hold_s
 from gridagent.train.data import preview
 from gridagent.train.errors import HandoverError
-from gridagent.train.handover.parts import Parts
+from gridagent.train.handover.parts import SessionParts
 from gridagent.train.rank.exit import requeue
 from gridagent.train.rank.inventory import RankState, StateEntry, StateError, digests
 from gridagent.train.rank.runtime import Runtime
@@ -47,7 +47,7 @@ class StateSource:
     Its methods raise `StateError`, `TransferError` and `ChannelError`.
     """
 
-    def __init__(self, parts: Parts, order: wire.HandoverJoin, damage: Damage) -> None:
+    def __init__(self, parts: SessionParts, order: wire.HandoverJoin, damage: Damage) -> None:
         runtime = parts.runtime
         self._parts = parts
         self._runtime = runtime

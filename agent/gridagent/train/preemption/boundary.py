@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from gridagent.node.checkpoint.rpc import CheckpointError
-from gridagent.train.checkpoint.saving import Saver
+from gridagent.train.checkpoint.saving import CheckpointSaver
 from gridagent.train.common.job_store import job_store
 from gridagent.train.rank.runtime import Runtime
 from gridagent.wire.preemption import Saved
@@ -30,12 +30,12 @@ class CommonCheckpoint:
     It is void once the job is stalled or in another generation.
     """
 
-    def __init__(self, runtime: Runtime, saver: Saver, name: str) -> None:
-        self._runtime, self._saver, self._epoch = runtime, saver, runtime.epoch
+    def __init__(self, runtime: Runtime, saver: CheckpointSaver, name: str) -> None:
+        self._runtime, self._saver, self._generation = runtime, saver, runtime.generation
         ranks = sorted(set(range(runtime.world_size)).difference(runtime.absent))
         restarts = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")  # torchrun's store outlives them
-        prefix = f"gridagent/preempt/{restarts}/{self._epoch}/{name}"
-        self._agreement = Agreement(job_store(), prefix, runtime.rank, ranks)
+        prefix = f"gridagent/preempt/{restarts}/{self._generation}/{name}"
+        self._agreement = StoreAgreement(job_store(), prefix, runtime.rank, ranks)
         self._is_deciding, self._step = False, -1
         self._saves = True
         self._decided, self._taken = threading.Event(), threading.Event()
@@ -44,7 +44,7 @@ class CommonCheckpoint:
 
     @property
     def is_outdated(self) -> bool:
-        return self._runtime.epoch != self._epoch
+        return self._runtime.generation != self._generation
 
     @property
     def is_hopeless(self) -> bool:
@@ -110,7 +110,7 @@ class CommonCheckpoint:
         return not (self.is_outdated or self._runtime.aborted or self._runtime.frozen)
 
 
-class Agreement:
+class StoreAgreement:
     """Agrees on a number through the job's store, while the training threads use the process groups.
 
     The first of `ranks` reads the values of all, since a keyed store adds slowly.

@@ -19,7 +19,7 @@ from gridagent.common.local.environment import hold_s, resumes_by_itself
 from gridagent.common.notice import print_notice
 from gridagent.node.checkpoint.rpc import CheckpointError
 from gridagent.runner.options import read_options
-from gridagent.train.checkpoint.saving import Saver
+from gridagent.train.checkpoint.saving import CheckpointSaver
 from gridagent.train.injected import HeldSignals, flush_files
 from gridagent.train.preemption.boundary import CommonCheckpoint
 from gridagent.train.rank.exit import note_end, requeue
@@ -35,7 +35,7 @@ _POLL_S = 0.05
 class Preemptions:
     """Stops a session's rank on a preemption. Create it before any other part sets a signal's handler."""
 
-    def __init__(self, runtime: Runtime, saver: Saver) -> None:
+    def __init__(self, runtime: Runtime, saver: CheckpointSaver) -> None:
         self._runtime, self._saver = runtime, saver
         self._signals = _signals_of_process()
         self._signals.report_to(self._on_signal)

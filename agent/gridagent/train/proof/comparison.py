@@ -31,7 +31,7 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
     sketch: bytes  #: doubles: its norm and some of its values, which tell how far two tensors are apart
 
 
-class Marking:
+class PendingMark:
     """A mark in the making. Creating it queues work on the tensor's device, and `finish` waits for that."""
 
     def __init__(self, tensor: Tensor) -> None:

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from gridagent.train.collectives.failures import finished_work
 from gridagent.train.proof import tape
-from gridagent.train.proof.comparison import Marking, Observation, Pass
+from gridagent.train.proof.comparison import Observation, Pass, PendingMark
 from gridagent.train.proof.tape import Call, End, StepEnd
 from gridagent.train.rank.inventory import RankState
 from gridagent.train.transport.interface import Transport
@@ -133,7 +133,7 @@ class Player:
         for theirs, tensor in zip(call.sent, found.sent, strict=True):
             name = f"what goes into {found.name}"
             self._observations.append(
-                Observation(self._step, name, theirs, Marking(tensor).finish(), found.is_figure)
+                Observation(self._step, name, theirs, PendingMark(tensor).finish(), found.is_figure)
             )
         with torch.no_grad():
             for place, result in zip(found.results, results, strict=True):

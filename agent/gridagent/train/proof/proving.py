@@ -18,12 +18,12 @@ import msgspec
 
 from gridagent import wire
 from gridagent.common.local import command_progress
-from gridagent.train.common.guard import Guard
+from gridagent.train.common.guard import ErrorBoundary
 from gridagent.train.data import preview
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.errors import HandoverError
 from gridagent.train.proof.recorder import Recorder
-from gridagent.train.proof.replaying import Replaying
+from gridagent.train.proof.replaying import ShadowStepRunner
 from gridagent.train.rank.inventory import VARIABLES, StateEntry, StateError, entry_bytes
 from gridagent.train.rank.runtime import Runtime
 from gridagent.train.replication.leader import Leader
@@ -46,7 +46,7 @@ _REPLY_SHARE = 0.1
 
 
 @dataclass
-class _Leading:
+class _RankSide:
     """The rank's part in one try."""
 
     order: Prove
@@ -67,16 +67,16 @@ class Proofs:
         check_loaders: Callable[[preview.Preview], wire.Joined],
         has_finished: Callable[[], bool],
     ) -> None:
-        self.replaying = Replaying(runtime, feeds, attempts)
+        self.replaying = ShadowStepRunner(runtime, feeds, attempts)
         self.structure = ""  #: see `wire.Protection.structure`
         self.late_groups: list[str] = []  #: likewise
         self._runtime, self._feeds, self._attempts = runtime, feeds, attempts
         self._check_loaders, self._has_finished = check_loaders, has_finished
-        self._leading: _Leading | None = None
+        self._leading: _RankSide | None = None
         self._channels: dict[str, Channels] = {}
         self._expecting = threading.Condition()
         self._rebuilt: dict[str, Proof] = {}  #: as a donor, by handover
-        self.guard = Guard("proof", self._stop_leading)
+        self.guard = ErrorBoundary("proof", self._stop_leading)
 
     # ------------------------------------------------------------------------------ the training thread
 
@@ -252,14 +252,14 @@ class Proofs:
 
     def _record(self, order: Prove, transport: Transport, delay: int) -> int:
         """Copy the state, record some steps, and return the recording's size."""
-        made: queue.SimpleQueue[_Leading] = queue.SimpleQueue()
+        made: queue.SimpleQueue[_RankSide] = queue.SimpleQueue()
 
         def begin() -> None:
             if self._leading is not None and self.is_leading:
                 raise HandoverError("another proof of this rank is under way")
             self._runtime.state.variables.look_closely()
             leader = Leader(self._runtime, transport, lambda: self._attempts.broken)
-            self._leading = _Leading(order, transport, leader, delay)
+            self._leading = _RankSide(order, transport, leader, delay)
             made.put(self._leading)
 
         self._runtime.at_boundary(begin, max(1.0, _left_s(order)))

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from gridagent.train.common import device
 from gridagent.train.proof import tape
-from gridagent.train.proof.comparison import Marking
+from gridagent.train.proof.comparison import PendingMark
 from gridagent.train.proof.tape import Call, End, Message, StepEnd
 from gridagent.train.rank.inventory import RankState
 from gridagent.train.transport.interface import Transport
@@ -46,7 +46,7 @@ class Recorder:
         try:
             if (found := tape.describe(group, method, args, self._trainer, self._skipped)) is None:
                 return None
-            markings = list(map(Marking, found.sent))
+            markings = list(map(PendingMark, found.sent))
         except Exception as error:
             self.end(f"cannot record {method}: {error}")
             return None

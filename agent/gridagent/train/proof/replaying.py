@@ -49,7 +49,7 @@ class _Pass:
     over: threading.Event = field(default_factory=threading.Event)
 
 
-class Replaying:
+class ShadowStepRunner:
     """`follow`, `referee` and `pass_on` run in a thread of the link, the rest in the training thread."""
 
     def __init__(self, runtime: Runtime, feeds: Feeds, attempts: Attempts) -> None:

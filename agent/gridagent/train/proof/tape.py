@@ -18,7 +18,7 @@ from torch import Tensor
 
 import gridagent
 from gridagent.train.collectives.failures import OUTPUT_FIRST, tensors_in
-from gridagent.train.proof.comparison import Mark, Marking
+from gridagent.train.proof.comparison import Mark, PendingMark
 from gridagent.train.rank.inventory import RankState, StateEntry
 from gridagent.train.state.modules import unwrap
 from gridagent.train.state.rng import Rng
@@ -145,13 +145,15 @@ def _is_comparable(callers: _Stack, outside: _Stack) -> bool:
     return not (is_object or is_own)
 
 
-def mark_state(state: RankState, loss: Any) -> tuple[dict[str, Marking], bytes]:
+def mark_state(state: RankState, loss: Any) -> tuple[dict[str, PendingMark], bytes]:
     """Begin to mark a step's loss, parameters and buffers. Also return a digest of the random states."""
     markings = (
-        {} if loss is None else {"the loss": Marking(torch.tensor(loss, dtype=torch.float64, device="cpu"))}
+        {}
+        if loss is None
+        else {"the loss": PendingMark(torch.tensor(loss, dtype=torch.float64, device="cpu"))}
     )
     for name, module in state.modules.items():
         for key, tensor in (*unwrap(module).named_parameters(), *unwrap(module).named_buffers()):
             if not tensor.is_meta and (tensor.requires_grad or not isinstance(tensor, torch.nn.Parameter)):
-                markings |= {path: Marking(part) for path, part in parts(tensor, f"{name}/{key}").items()}
+                markings |= {path: PendingMark(part) for path, part in parts(tensor, f"{name}/{key}").items()}
     return markings, hashlib.blake2b(Rng.read(state.generators).pack(), digest_size=8).digest()

@@ -55,7 +55,7 @@ class Rules:
         return min(0.5, self.timeout_s / 5)
 
 
-class Agreement:
+class QuorumAgreement:
     """One replica's part. Call `advance` after each event, and at `due_s`."""
 
     def __init__(self, replica: int, incarnation: int, rules: Rules, combine: Combine) -> None:

@@ -16,7 +16,7 @@ from gridagent.train.state.packing import memory_of
 _COMPARED_ELEMENTS = 64
 
 
-class Packed(msgspec.Struct, array_like=True):
+class HostTensor(msgspec.Struct, array_like=True):
     """A tensor in host memory."""
 
     dtype: str
@@ -24,7 +24,7 @@ class Packed(msgspec.Struct, array_like=True):
     data: memoryview
 
     @classmethod
-    def of(cls, tensor: Tensor) -> "Packed":
+    def of(cls, tensor: Tensor) -> "HostTensor":
         """May share the tensor's memory."""
         own = local(tensor).cpu().contiguous()
         return cls(str(own.dtype).removeprefix("torch."), tuple(own.shape), memory_of(own))
@@ -39,8 +39,8 @@ class Packed(msgspec.Struct, array_like=True):
 class Shard(msgspec.Struct, array_like=True):
     """One rank's piece of a contribution or of a mean. A payload lists those of a replica's ranks."""
 
-    gradients: list[Packed | None]
-    buffers: list[Packed]
+    gradients: list[HostTensor | None]
+    buffers: list[HostTensor]
     fingerprint: bytes  #: of the parameters
     scale: float = 1.0  #: of the loss, by a `GradScaler`
 
@@ -66,7 +66,7 @@ def combine(contributions: list[Contribution]) -> tuple[bytes, str]:
     return payload, hashlib.sha256(payload).hexdigest()[:32]
 
 
-def _sum(terms: tuple[Packed | None, ...], weights: list[float]) -> Packed | None:
+def _sum(terms: tuple[HostTensor | None, ...], weights: list[float]) -> HostTensor | None:
     total = None
     for packed, weight in zip(terms, weights, strict=True):
         if packed is not None and weight:  # the mean loss of no samples is NaN
@@ -75,7 +75,7 @@ def _sum(terms: tuple[Packed | None, ...], weights: list[float]) -> Packed | Non
             # Not add_(alpha=): whether that rounds once or twice depends on the CPU.
             term = term.to(torch.promote_types(dtype, torch.float32)).mul_(weight)
             total = term if total is None else total.add_(term)
-    return None if total is None else Packed.of(total.to(dtype))
+    return None if total is None else HostTensor.of(total.to(dtype))
 
 
 class Gradients:
@@ -94,9 +94,9 @@ class Gradients:
         flats = (local(parameter).reshape(-1) for parameter in self._parameters)
         sample = torch.cat([flat[:: flat.numel() // _COMPARED_ELEMENTS | 1] for flat in flats])
         return Shard(
-            [None if p.grad is None else Packed.of(p.grad) for p in self._parameters],
-            [Packed.of(buffer) for buffer in self._buffers()],
-            hashlib.sha256(Packed.of(sample).data).digest()[:8],
+            [None if p.grad is None else HostTensor.of(p.grad) for p in self._parameters],
+            [HostTensor.of(buffer) for buffer in self._buffers()],
+            hashlib.sha256(HostTensor.of(sample).data).digest()[:8],
             (self._scalers[0].get_scale() if self._scalers else 0) or 1.0,
         )
 

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from gridagent import wire
 from gridagent.runner.placement.notices import CONTACT
 from gridagent.train.collectives.group import GroupRegistry
-from gridagent.train.collectives.startup import Recording
+from gridagent.train.collectives.startup import StartupRecording
 from gridagent.train.errors import SessionError
 from gridagent.train.handover.rendezvous import connect_store, host_store
 from gridagent.train.quorum.mesh import Mesh
@@ -25,7 +25,7 @@ _JOIN_S = 30.0
 _CHARTER = "briefing"  # the service's name on the wire, which running jobs of older releases answer to
 
 
-class Charter(msgspec.Struct):
+class JoinReply(msgspec.Struct):
     """What a new process gets from a live rank before it runs the script."""
 
     rules: QuorumSettings  #: without the folders
@@ -39,7 +39,7 @@ class Membership:
     """A process's place in a job."""
 
     mesh: Mesh
-    charter: Charter
+    charter: JoinReply
 
     def __post_init__(self) -> None:
         self.mesh.services[_CHARTER] = lambda _step: msgspec.msgpack.encode(self.charter)
@@ -65,7 +65,9 @@ def _rules(settings: QuorumSettings) -> QuorumSettings:
     return replace(settings, record="", replay="yes" if settings.replay else "")
 
 
-def found(settings: QuorumSettings, ranks_per_replica: int, recording: Recording, script: str) -> Membership:
+def found(
+    settings: QuorumSettings, ranks_per_replica: int, recording: StartupRecording, script: str
+) -> Membership:
     """Exchange keys and addresses: the job's last collective across replicas. Raises `SessionError`."""
     mesh = Mesh(dist.get_rank(), KeyPair(), settings.timeout_s)
     run = f"{time.strftime('%Y%m%dT%H%M%S', time.gmtime())}-{os.urandom(3).hex()}"
@@ -78,7 +80,7 @@ def found(settings: QuorumSettings, ranks_per_replica: int, recording: Recording
     if odd := [rank for rank, theirs in enumerate(rules) if theirs != rules[0]]:
         raise SessionError(f"ranks 0 and {odd[0]} differ in {QUORUM}*: give all ranks the same settings")
     mesh.start(Ticket(run=runs[0], ranks_per_replica=ranks_per_replica, peers=list(peers)))
-    return Membership(mesh, Charter(rules[0], script, list(supervisors), recording.dump()))
+    return Membership(mesh, JoinReply(rules[0], script, list(supervisors), recording.dump()))
 
 
 def _gather(own: bytes) -> list[bytes]:
@@ -109,7 +111,7 @@ def admit(mesh: Mesh, request: Admit) -> Ticket:
     return mesh.ticket
 
 
-def rejoin(mesh: Mesh, settings: QuorumSettings, recording: Recording) -> None:
+def rejoin(mesh: Mesh, settings: QuorumSettings, recording: StartupRecording) -> None:
     """Get the charter over a started mesh, before the script runs. Raises `SessionError`."""
     global rejoined
     deadline_s = time.monotonic() + _JOIN_S
@@ -118,7 +120,7 @@ def rejoin(mesh: Mesh, settings: QuorumSettings, recording: Recording) -> None:
             if time.monotonic() > deadline_s:
                 raise SessionError(f"no replica of run {mesh.ticket.run} answers: has the job ended?")
             time.sleep(0.05)
-        charter = msgspec.msgpack.decode(data, type=Charter)
+        charter = msgspec.msgpack.decode(data, type=JoinReply)
         if charter.rules != _rules(settings):
             raise SessionError(f"this process differs from the job in {QUORUM}*: give it the same settings")
     except SessionError:

@@ -58,7 +58,7 @@ class _Call(msgspec.Struct, tag=True):
 _DECODER = msgspec.msgpack.Decoder(_Table | _Ping | _Letter | _Call | Message)
 
 
-class Listener(Protocol):
+class MeshListener(Protocol):
     """Told what happens on the links to other replicas, from their threads. See `Agreement`."""
 
     def received(self, replica: int, message: Message) -> None: ...
@@ -80,7 +80,7 @@ class Mesh:
         LIVENESS_SOCKETS.add(self._server)
         host, port = self._server.getsockname()[:2]
         self.own = Peer(rank=rank, key=pair.public.hex(), host=host, port=port)
-        self.listener: Listener | None = None
+        self.listener: MeshListener | None = None
         self.lost: set[int] = set()  #: ranks whose link broke before they had finished
         self.services: dict[str, Callable[[int], bytes]] = {}  #: they answer `call`
         self.look_up: Callable[[], list[Peer]] = list  #: asked when a stranger calls

@@ -38,7 +38,7 @@ class Seeds:
             seed(int.from_bytes(hashlib.sha256(base + repr(place).encode()).digest()[:8]) >> 1)
 
 
-class Reading:
+class QuorumReader:
     """Reads the loaders, and passes over the batches of the steps that the job took without this rank."""
 
     def __init__(self, seeds: Seeds) -> None:

@@ -13,7 +13,7 @@ _log = logging.getLogger("gridagent.train")
 _FILES = "replica-*.jsonl"
 
 
-class Recorder:
+class QuorumRecorder:
     """Appends the steps that one process learns of. Raises `SessionError` if it cannot create its file."""
 
     def __init__(self, folder: Path, replica: int, incarnation: int) -> None:

@@ -26,7 +26,7 @@ _REFUSAL = (
 )
 
 
-class Reporting:
+class QuorumReporter:
     """Answers from any thread, also while the job is below its quorum."""
 
     def __init__(self, runtime: Runtime, mesh: Mesh) -> None:
@@ -46,7 +46,8 @@ class Reporting:
             "pid": os.getpid(),
             "facts": self._runtime.identity.facts(),
             "environment": self._runtime.identity.environment,
-            **{name: getattr(runtime, name) for name in ("job", "rank", "world_size", "epoch", "step")},
+            **{name: getattr(runtime, name) for name in ("job", "rank", "world_size", "step")},
+            "epoch": runtime.generation,
         }
 
     def hello(self, status: QuorumStatus) -> wire.Hello:

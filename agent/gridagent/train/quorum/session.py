@@ -16,7 +16,7 @@ from gridagent import wire
 from gridagent.common.notice import print_notice
 from gridagent.node.output.capture import label
 from gridagent.runner.reports import RankReport, keep_reporting
-from gridagent.train.common.guard import Guard
+from gridagent.train.common.guard import ErrorBoundary
 from gridagent.train.data.loops import Loops
 from gridagent.train.errors import SessionError
 from gridagent.train.injected import FILE_GUARD, FilePhase
@@ -28,10 +28,10 @@ from gridagent.train.quorum.isolation import Isolation
 from gridagent.train.quorum.reading import samples_in
 from gridagent.train.quorum.replay import Replay
 from gridagent.train.quorum.replica import Replica
-from gridagent.train.quorum.reporting import Reporting
-from gridagent.train.quorum.stepping import Stepping
+from gridagent.train.quorum.reporting import QuorumReporter
+from gridagent.train.quorum.stepping import QuorumStepper
 from gridagent.train.quorum.voter import Voter
-from gridagent.train.quorum.watch import Watch
+from gridagent.train.quorum.watch import QuorumWatchdog
 from gridagent.train.rank.context import CONTEXT
 from gridagent.train.rank.exit import close_at_exit, note_end, requeue
 from gridagent.train.rank.inventory import RankState, digests
@@ -47,20 +47,20 @@ _LINGER_S, _LINGER_STEPS = 60.0, 10
 class QuorumSession:
     """One rank's membership in a job with quorum steps. Raises `SessionError` for what they rule out."""
 
-    generation = first_epoch = 0  #: there are no handovers
+    generation = first_generation = 0  #: there are no handovers
 
     def __init__(self, state: RankState) -> None:
         settings = membership.settings_of(os.environ)
-        self.state, self.runtime = state, Runtime(CONTEXT, state, self.hello, lambda _epoch: None)
+        self.state, self.runtime = state, Runtime(CONTEXT, state, self.hello, lambda _generation: None)
         runtime, registry = self.runtime, CONTEXT.registry
         self.rank, self.world_size = runtime.rank, runtime.world_size
         self.job, self.tenant = runtime.job, runtime.tenant
         self._callbacks: list[Callable[[], None]] = []
         self._final_digests: dict[str, str] | None = None  #: None until it is closed
         supervisors = self._join(settings)
-        self._stepping = Stepping(runtime, Replica(self._mesh, self._voter or self._replay), self._watch)
+        self._stepping = QuorumStepper(runtime, Replica(self._mesh, self._voter or self._replay), self._watch)
         self._mesh.services["state"] = self._stepping.shared.serve
-        self._reporting = Reporting(runtime, self._mesh)
+        self._reporting = QuorumReporter(runtime, self._mesh)
         self._isolation = Isolation(registry, self._mesh.siblings, self._stepping.reduce)
         self._hooks = [
             o.register_step_pre_hook(self._stepping.require_mean) for o in state.optimizers.values()
@@ -109,7 +109,7 @@ class QuorumSession:
                 settings.hang_s,
             )
             with FILE_GUARD.suspended():
-                recorder = record.Recorder(folder, mesh.replica, mesh.own.incarnation)
+                recorder = record.QuorumRecorder(folder, mesh.replica, mesh.own.incarnation)
             self._voter = Voter(mesh, rules, recorder)
         status = QuorumStatus(
             replica=mesh.replica,
@@ -121,7 +121,7 @@ class QuorumSession:
             replaying=bool(decisions),
         )
         timeout_s = registry.groups()[0].timeout.total_seconds()
-        self._watch = Watch(
+        self._watch = QuorumWatchdog(
             self.runtime, mesh, self._voter, status, connect_s=settings.timeout_s, step_timeout_s=timeout_s
         )
         if not (self.rank or decisions or membership.rejoined):
@@ -277,7 +277,7 @@ class QuorumSession:
         self._watch.stop()
         self._final_digests = {}
         if with_digests:
-            with Guard("digest of the final state"):
+            with ErrorBoundary("digest of the final state"):
                 self._final_digests = digests(self._stepping.shared.entries())
                 del self._final_digests["rng"]
         self._mesh.close(_LINGER_S + _LINGER_STEPS * max(self._reporting.step_times_s, default=0.0))

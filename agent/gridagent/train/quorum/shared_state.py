@@ -7,7 +7,7 @@ import msgspec
 from torch import Tensor
 
 from gridagent.train.common import device
-from gridagent.train.quorum.gradients import Packed
+from gridagent.train.quorum.gradients import HostTensor
 from gridagent.train.quorum.reading import Positions
 from gridagent.train.rank.inventory import RankState, StateEntry, StateError
 
@@ -22,7 +22,7 @@ class Copy(msgspec.Struct):
     step: int
     samples: int
     positions: Positions
-    entries: list[tuple[str, str, Packed | bytes]]
+    entries: list[tuple[str, str, HostTensor | bytes]]
 
 
 class SharedState:
@@ -70,7 +70,7 @@ class SharedState:
             step, samples, positions, entries = self._offered
             with device.after(None):
                 packed = [
-                    (e.name, e.category, e.data if isinstance(e.data, bytes) else Packed.of(e.data))
+                    (e.name, e.category, e.data if isinstance(e.data, bytes) else HostTensor.of(e.data))
                     for e in entries
                 ]
             return msgspec.msgpack.encode(Copy(step, samples, positions, packed))

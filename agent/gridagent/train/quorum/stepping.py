@@ -8,21 +8,21 @@ from gridagent.train.errors import SessionError
 from gridagent.train.quorum.eligibility import refuse
 from gridagent.train.quorum.gradients import Gradients
 from gridagent.train.quorum.messages import Decision
-from gridagent.train.quorum.reading import Reading, Seeds
+from gridagent.train.quorum.reading import QuorumReader, Seeds
 from gridagent.train.quorum.replica import Replica
 from gridagent.train.quorum.shared_state import Copy, SharedState
-from gridagent.train.quorum.watch import Watch
+from gridagent.train.quorum.watch import QuorumWatchdog
 from gridagent.train.rank.inventory import StateEntry
 from gridagent.train.rank.runtime import Runtime
 
 
-class Stepping:
+class QuorumStepper:
     """Takes one replica through its quorum steps, in the training thread."""
 
-    def __init__(self, runtime: Runtime, replica: Replica, watch: Watch) -> None:
+    def __init__(self, runtime: Runtime, replica: Replica, watch: QuorumWatchdog) -> None:
         self._runtime, self._replica, self._watch = runtime, replica, watch
         self._seeds = Seeds(runtime.state.generators)
-        self.reading, self.shared = Reading(self._seeds), SharedState(runtime.state)
+        self.reading, self.shared = QuorumReader(self._seeds), SharedState(runtime.state)
         self._gradients = Gradients(runtime.state)
         self.samples = 0  #: in all steps before this one
         self.counted: list[int | None] = []  #: samples of each batch of this step

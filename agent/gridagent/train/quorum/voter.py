@@ -1,4 +1,4 @@
-"""Runs a replica's `Agreement` on the mesh, so that it votes while the script computes."""
+"""Runs a replica's `QuorumAgreement` on the mesh, so that it votes while the script computes."""
 
 import threading
 import time
@@ -6,11 +6,11 @@ from collections import deque
 from collections.abc import Callable
 
 from gridagent.train.errors import SessionError
-from gridagent.train.quorum.agreement import Agreement, Rules
+from gridagent.train.quorum.agreement import QuorumAgreement, Rules
 from gridagent.train.quorum.gradients import combine
 from gridagent.train.quorum.mesh import Mesh
 from gridagent.train.quorum.messages import Contribution, Decision, Message, Proposal
-from gridagent.train.quorum.record import Recorder
+from gridagent.train.quorum.record import QuorumRecorder
 
 _RECENT_STEPS = 20
 
@@ -18,9 +18,9 @@ _RECENT_STEPS = 20
 class Voter:
     """Lives in the first rank of each replica."""
 
-    def __init__(self, mesh: Mesh, rules: Rules, recorder: Recorder) -> None:
+    def __init__(self, mesh: Mesh, rules: Rules, recorder: QuorumRecorder) -> None:
         self._mesh, self._recorder = mesh, recorder
-        self._agreement = Agreement(mesh.replica, mesh.own.incarnation, rules, combine)
+        self._agreement = QuorumAgreement(mesh.replica, mesh.own.incarnation, rules, combine)
         self._lock = threading.RLock()
         self._progressed, self._due = threading.Condition(self._lock), threading.Condition(self._lock)
         self._means: deque[Proposal] = deque(maxlen=rules.staleness_steps + 2)

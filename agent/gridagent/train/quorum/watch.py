@@ -22,7 +22,7 @@ _POLL_S = 0.1
 _COUNTERS_S = 5.0
 
 
-class Watch:
+class QuorumWatchdog:
     """A thread beside the training. `step_timeout_s` bounds a wait for replicas that are connected."""
 
     def __init__(

@@ -20,7 +20,7 @@ from gridagent.job.status import EXIT_REQUEUE
 from gridagent.node.exits import notes
 from gridagent.runner.reports import report_now
 from gridagent.train.common import trace
-from gridagent.train.injected import EFFECTS, flush_files
+from gridagent.train.injected import EFFECT_GUARD, flush_files
 from gridagent.train.rank import script_line
 from gridagent.train.rank.context import CONTEXT
 from gridagent.train.rank.runtime import Runtime
@@ -40,9 +40,9 @@ def end_process(runtime: Runtime, reason: str, status: int, why: str = "") -> No
     trace.info("this process ends (%s) with status %s", reason, status)
     if CONTEXT.link is not None:
         note_end(reason, why, status)
-        CONTEXT.link.close(wire.Farewell(reason=reason, step=runtime.step, epoch=runtime.epoch))
+        CONTEXT.link.close(wire.Farewell(reason=reason, step=runtime.step, epoch=runtime.generation))
     try:
-        EFFECTS.flush()
+        EFFECT_GUARD.flush()
         sys.stdout.flush()
         sys.stderr.flush()
         report_now()

@@ -8,8 +8,8 @@ from collections.abc import Callable
 class Mailbox:
     """The requests that wait for the training thread.
 
-    While it trains, the thread reads only `attention` at the end of a step, and calls `serve` if that is set.
-    While it is blocked or has no rank, it runs `jobs` until it gets None.
+    While it trains, the thread reads only `has_requests` at the end of a step, and calls `serve` if that is
+    set. While it is blocked or has no rank, it runs `jobs` until it gets None.
 
     Args:
         lacks_rank: returns whether the process has no rank yet, or has given it away.
@@ -20,7 +20,7 @@ class Mailbox:
         self._lacks_rank = lacks_rank
         self._is_aborted = is_aborted
         self.lock = threading.Lock()
-        self.attention = False  #: a request waits for the end of the step
+        self.has_requests = False  #: a request waits for the end of the step
         self.stop_at = -1  #: the step before which the training thread is to block; -1 for none
         self.blocked = False  #: the training thread waits at the boundary, or in an aborted step
         self.jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
@@ -35,19 +35,19 @@ class Mailbox:
                 self.jobs.put(job)
             else:
                 self._boundary_jobs.put(job)
-                self.attention = True
+                self.has_requests = True
 
     def at_each_boundary(self, hook: Callable[[int], bool]) -> None:
         """Call `hook` with the step, in the training thread, at each boundary until it returns True."""
         with self.lock:
             self._boundary_hooks.append(hook)
-            self.attention = True
+            self.has_requests = True
 
     def request_stop(self, step: int) -> None:
         """Have the training thread block before `step`."""
         with self.lock:
             self.stop_at = step
-            self.attention = True
+            self.has_requests = True
 
     def cancel_stop(self, last_job: Callable[[], None] | None = None) -> None:
         """Cancel the stop: the training thread leaves the boundary after `last_job`, or does not block."""
@@ -86,7 +86,7 @@ class Mailbox:
                 self._boundary_hooks.remove(hook)
         with self.lock:
             self.blocked = 0 <= self.stop_at <= step
-            self.attention = self.stop_at >= 0 or bool(self._boundary_hooks)
+            self.has_requests = self.stop_at >= 0 or bool(self._boundary_hooks)
         self.run_boundary_jobs()
 
     def run_boundary_jobs(self) -> None:

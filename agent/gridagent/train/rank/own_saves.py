@@ -5,8 +5,10 @@ Going back would repeat a save. That may rotate newer checkpoints away, or remov
 
 #: Following a save may cost what the script has paused for it, and this share of the training time.
 _SHARE = 0.01
-#: It may also cost this much, if that is at most the second share. Only a tiny job saves so often.
-_TRIFLE_S, _TRIFLE_SHARE = 0.25, 0.1
+#: A snapshot this cheap may follow every save,
+_NEGLIGIBLE_COST_S = 0.25
+#: unless it takes more than this share of the training time. Only a tiny job saves so often.
+_NEGLIGIBLE_SHARE_MAX = 0.1
 
 
 class OwnSaves:
@@ -43,7 +45,8 @@ class OwnSaves:
         if self._caught_up_s is None:
             return self.is_behind
         trained_s = now_s - self._caught_up_s
-        allowed_s = self._paused_s + _SHARE * trained_s + min(_TRIFLE_S, _TRIFLE_SHARE * trained_s)
+        negligible_s = min(_NEGLIGIBLE_COST_S, _NEGLIGIBLE_SHARE_MAX * trained_s)
+        allowed_s = self._paused_s + _SHARE * trained_s + negligible_s
         return self.is_behind and cost_s <= allowed_s
 
     def boundary_after_next(self, step: int) -> int | None:

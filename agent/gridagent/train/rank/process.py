@@ -16,7 +16,7 @@ from gridagent.common.local.program import own_program, own_program_key, own_roo
 from gridagent.common.read_variables import patterns_read_by
 from gridagent.node.users.names import own_uid, session_of
 from gridagent.train.collectives.group import GroupRegistry
-from gridagent.train.collectives.startup import Recording
+from gridagent.train.collectives.startup import StartupRecording
 from gridagent.train.common import gpu_choice
 from gridagent.train.common.code_digest import AGENT_CODE, script_digest, script_sources
 from gridagent.train.injected import START_UP
@@ -40,7 +40,7 @@ class Startup:
 class Identity:
     """What the process tells its agent about itself. All but `session_id` changes, so keep no copy."""
 
-    def __init__(self, recording: Recording) -> None:
+    def __init__(self, recording: StartupRecording) -> None:
         self._recording = recording
         self.session_id = session_of(own_uid(), uuid.uuid4().hex[:16])
         self.run_key = ""  #: of the framework's run that it has begun last: see `run_keys.py`

@@ -13,7 +13,7 @@ from gridagent import wire
 from gridagent.common.local.agent_link import Link
 from gridagent.common.local.environment import skipped_steps
 from gridagent.train.common import trace
-from gridagent.train.common.guard import Guard
+from gridagent.train.common.guard import ErrorBoundary
 from gridagent.train.errors import SessionError
 from gridagent.train.rank.inventory import RankState
 from gridagent.train.rank.mailbox import Mailbox
@@ -60,12 +60,12 @@ class Runtime:
         earlier = context.last_run
         self.resuming = context.waits_for_checkpoint
         #: The generation in which all processes of the job started this run together.
-        self.first_epoch: int = earlier.epoch if earlier else 0
+        self.first_generation: int = earlier.generation if earlier else 0
         self.saved_files = SavedFiles(context.registry.recording.run, self.rank)
         self.is_resized = False  #: it has just loaded the checkpoint of another number of ranks
-        self.epoch = spare.epoch if spare else self.first_epoch
+        self.generation = spare.epoch if spare else self.first_generation
         #: The generation that it is about to enter. Finding its place in the data first can take minutes.
-        self.admitted_epoch = 0
+        self.admitted_generation = 0
         self.step: int = spare.step if spare else earlier.step if earlier else 0
         self.micro = 0
         #: The steps whose updates `step/skips.py` drops.
@@ -90,8 +90,8 @@ class Runtime:
             lacks_rank=lambda: not self.is_owner or self.frozen, is_aborted=lambda: self.aborted
         )
         #: After an error in this, a move or a restore may miss part of the state.
-        self.tracking = Guard("tracking of the script's state")
-        self._hello_guard = Guard("status report")
+        self.tracking = ErrorBoundary("tracking of the script's state")
+        self._hello_guard = ErrorBoundary("status report")
         self._hello_lock = threading.Lock()
         trace.follow(self)
 
@@ -140,7 +140,7 @@ class Runtime:
         self._restored()
         self.boundary_s = time.perf_counter()
 
-    def let_go(self) -> None:
+    def drop_references(self) -> None:
         """Drop all that leads to the script's objects. Threads and exit handlers keep a runtime for good."""
         self.link = None
         with self._hello_guard:

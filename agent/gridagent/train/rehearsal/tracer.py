@@ -83,7 +83,7 @@ class Tracer:
             return
         loss = seen if loss is None else loss
         loss_hex = "" if loss is None else loss.hex()
-        step = TracedStep(runtime.step - 1, runtime.epoch, loss_hex, now_s - self._step_began_s)
+        step = TracedStep(runtime.step - 1, runtime.generation, loss_hex, now_s - self._step_began_s)
         with open(f"{self._stem}.steps", "ab") as file:
             file.write(msgspec.json.encode(step) + b"\n")
         if runtime.step >= self._pace().steps:
@@ -104,7 +104,7 @@ class Tracer:
     def _must_wait(self) -> bool:
         runtime, pace = self._runtime, self._pace()
         handover_is_armed = runtime.mailbox.stop_at >= 0
-        return runtime.step >= (pace.steps if runtime.epoch or handover_is_armed else pace.wait_at)
+        return runtime.step >= (pace.steps if runtime.generation or handover_is_armed else pace.wait_at)
 
     def _final_state(self) -> FinalState:
         state, parts = self._runtime.state, defaultdict(list)

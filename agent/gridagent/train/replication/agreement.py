@@ -19,7 +19,7 @@ from gridagent.train.collectives.failures import CollectiveError
 from gridagent.train.common.job_store import job_store
 from gridagent.train.rank.runtime import Runtime
 from gridagent.train.step.buddy_exchange import world_call
-from gridagent.train.step.mode import AGREED_MODES, Choice
+from gridagent.train.step.mode import AGREED_MODES, ModeChoice
 from gridagent.wire.protection import RecoveryMode
 
 #: A new order or a new standby takes effect within this time, unless meetings would cost more than the share.
@@ -39,15 +39,15 @@ class Proposal:
     asks: bool = False  #: for one, as after its script's save. It is taken if all are ready
 
 
-class Agreement:
+class SnapshotAgreement:
     """The meetings of one generation. All methods run in the training thread, at a boundary.
 
     A failed exchange drops the process groups, so that the next step is aborted on all ranks.
     """
 
     def __init__(self, runtime: Runtime) -> None:
-        self.epoch = runtime.epoch
-        self.choice: Choice | None = None  #: what has followed from the last meeting
+        self.generation = runtime.generation
+        self.choice: ModeChoice | None = None  #: what has followed from the last meeting
         self._runtime = runtime
         self._key = ""  #: in the store, once this rank has counted itself
         self._next_step: int | None = None
@@ -102,7 +102,7 @@ class Agreement:
         runtime = self._runtime
         store = job_store()
         if not self._key:
-            self._key = f"{_MEETINGS}/{series}/{runtime.registry.recording.run}/{self.epoch}"
+            self._key = f"{_MEETINGS}/{series}/{runtime.registry.recording.run}/{self.generation}"
             if store.add(self._key, 1) == runtime.world_size - len(runtime.absent):
                 store.set(f"{self._key}/first", str(runtime.step + 1))
         if store.check([f"{self._key}/first"]):

@@ -28,18 +28,18 @@ from gridagent.common.local.agent_link import Link, LinkError
 from gridagent.node.checkpoint import snapshot_file
 from gridagent.node.checkpoint.rpc import CheckpointError
 from gridagent.train.common.costs import CostMeter, Stopwatch, Stored
-from gridagent.train.common.guard import Guard
+from gridagent.train.common.guard import ErrorBoundary
 from gridagent.train.rank.inventory import StateEntry, StateError, digests
 from gridagent.train.rank.own_saves import OwnSaves
 from gridagent.train.rank.runtime import Runtime
 from gridagent.train.replication import splitting
-from gridagent.train.replication.agreement import Agreement, Proposal
+from gridagent.train.replication.agreement import Proposal, SnapshotAgreement
 from gridagent.train.replication.splitting import Split
 from gridagent.train.state.hashes import HashMissing, known_hashes
 from gridagent.train.state.shares import SHARES, unpack_shares
 from gridagent.train.state.tensors import computable
 from gridagent.train.step.eligibility import wrapper_optimizer
-from gridagent.train.step.mode import Choice, RankFacts, acceptable_modes, choose_mode, wanted_mode
+from gridagent.train.step.mode import ModeChoice, RankFacts, acceptable_modes, choose_mode, wanted_mode
 from gridagent.train.transport import partial
 from gridagent.train.transport.encrypted import FRAME_BYTES_MAX, Buffer
 from gridagent.train.transport.host_copy import HostCopy, TornError, on_host
@@ -85,17 +85,19 @@ class Snapshots:
         self._runtime, self._meter = runtime, meter
         self._folder = Path()
         self._keys = snapshot_file.WriterKeys()
-        self._agreement = Agreement(runtime)
+        self._agreement = SnapshotAgreement(runtime)
         self._facts: RankFacts | None = None  #: as of the last step
         self._hooks = contextlib.ExitStack()
         self._may_overlap: bool | None = None  #: None until the optimizers have our hooks
         self._host_copy: HostCopy[StateEntry] | None = None
         self._storing: threading.Thread | None = None
         self._pause = Stopwatch()  #: what the last snapshot has cost the training thread
-        self._tried_epoch = self._stored_epoch = -1  #: the generations of the last try and the last success
+        self._tried_generation = (
+            self._stored_generation
+        ) = -1  #: the generations of the last try and the last success
         #: An error is reported in `last_error`, and the next snapshot is tried all the same.
-        self.guard = Guard("snapshot", self._set_error, logs=False)
-        self._meetings = Guard("agreement on snapshots", self._leave_meetings)
+        self.guard = ErrorBoundary("snapshot", self._set_error, logs=False)
+        self._meetings = ErrorBoundary("agreement on snapshots", self._leave_meetings)
 
     @property
     def are_taken(self) -> bool:
@@ -109,7 +111,7 @@ class Snapshots:
         return agreed.mode if agreed else RecoveryMode.REPLICA
 
     @property
-    def choice(self) -> Choice | None:
+    def choice(self) -> ModeChoice | None:
         """How the job recovers now, and why; None until this process has ended a step as its rank."""
         if (facts := self._facts) is None:
             return None
@@ -118,9 +120,9 @@ class Snapshots:
         replication = self.replication
         return choose_mode(wanted_mode(replication.cadence if replication else None), facts)
 
-    def _agreed_choice(self) -> Choice | None:
+    def _agreed_choice(self) -> ModeChoice | None:
         agreement = self._agreement
-        return agreement.choice if agreement.epoch == self._runtime.epoch else None
+        return agreement.choice if agreement.generation == self._runtime.generation else None
 
     @property
     def is_budgeted(self) -> bool:
@@ -145,8 +147,8 @@ class Snapshots:
         """
         runtime, replication = self._runtime, self.replication
         self._facts = facts
-        if self._agreement.epoch != runtime.epoch:
-            self._agreement = Agreement(runtime)
+        if self._agreement.generation != runtime.generation:
+            self._agreement = SnapshotAgreement(runtime)
         can_meet = not (facts.why_no_attempts or self._meetings.failure)
         needs_meetings = can_meet and replication is not None and replication.cadence.is_budgeted
         takes_part = needs_meetings or self._agreement.has_begun
@@ -167,11 +169,13 @@ class Snapshots:
             with self.guard:  # the others wait for this rank, even if it has nothing to propose
                 every = replication.cadence.memory_steps
                 # A new generation has ranks on other nodes, and the ranks' costs are not measured yet.
-                is_due = is_healthy and (self._tried_epoch != runtime.epoch or not runtime.step % every)
+                is_due = is_healthy and (
+                    self._tried_generation != runtime.generation or not runtime.step % every
+                )
                 if is_due:  # so all have stored the last one before anybody drops the one before
                     self.wait_for_copy()
                 facts = replace(
-                    facts, has_snapshot=self._stored_epoch == runtime.epoch and not self.last_error
+                    facts, has_snapshot=self._stored_generation == runtime.generation and not self.last_error
                 )
                 next_step = min(own.next_step, (runtime.step // every + 1) * every)
                 own = Proposal(is_due, acceptable_modes(wanted, facts), next_step)
@@ -210,9 +214,9 @@ class Snapshots:
         began_s = time.monotonic()
         self.own_saves.note_caught_up(began_s)
         self._meter.snapshot_began()
-        taken = wire.Snapshot(replication.series, runtime.rank, runtime.epoch, runtime.step)
+        taken = wire.Snapshot(replication.series, runtime.rank, runtime.generation, runtime.step)
         if is_agreed:
-            self._tried_epoch = runtime.epoch
+            self._tried_generation = runtime.generation
         may_split = is_agreed and not runtime.absent
         making_room = threading.Thread(target=self._make_room, args=(taken,), daemon=True)
         self._pause = Stopwatch()
@@ -330,7 +334,7 @@ class Snapshots:
                 self._may_overlap = False
             self._set_error(str(error))
             return
-        self._stored_epoch = taken.epoch
+        self._stored_generation = taken.epoch
         self._set_error("")
         copy_s = time.monotonic() - began_s
         pause_s = min(copy_s, self._pause.total_s) if order.cadence.overlaps else copy_s

@@ -21,7 +21,7 @@ from gridagent.train.variables.records import Stuck
 from gridagent.train.variables.variables import MISSED_MAX, describe
 
 
-class Doubts:
+class SaveWarnings:
     """Keeps `Runtime.doubts`, and prints each doubt once."""
 
     def __init__(self, runtime: Runtime, feeds: Feeds) -> None:

@@ -14,14 +14,14 @@ from gridagent.common.notice import print_notice
 from gridagent.train.collectives.own_connections import library_in_use
 from gridagent.train.common import allocator, device, gpu_choice
 from gridagent.train.handover.membership import make_room_for_handover
-from gridagent.train.handover.parts import Parts
+from gridagent.train.handover.parts import SessionParts
 from gridagent.train.proof.proving import Proofs
 from gridagent.train.rank.inventory import CATEGORIES, StateError, inventory_digest
 from gridagent.train.rank.numerics import is_autotuned, unverified_numerics
 from gridagent.train.rank.runtime import Runtime
 from gridagent.train.replication.reconstruct import donor_blocker, variable_doubts
 from gridagent.train.state.hashes import known_hashes
-from gridagent.train.step.mode import AGREED_MODES, Choice
+from gridagent.train.step.mode import AGREED_MODES, ModeChoice
 from gridagent.train.step.rebalance import Rebalancer
 from gridagent.train.transport.negotiation import job_backend
 from gridagent.train.variables import variables
@@ -41,7 +41,7 @@ _REPLACED = (
 
 
 def describe(
-    parts: Parts,
+    parts: SessionParts,
     rebalancer: Rebalancer,
     *,
     buckets: str,
@@ -81,7 +81,7 @@ def describe(
         job=runtime.job,
         rank=runtime.rank,
         world_size=runtime.world_size,
-        epoch=runtime.epoch,
+        epoch=runtime.generation,
         step=runtime.step,
         pid=os.getpid(),
         state_bytes=sizes,
@@ -123,7 +123,7 @@ def describe(
     )
 
 
-def _variable_findings(parts: Parts) -> tuple[list[wire.Blocker], list[str]]:
+def _variable_findings(parts: SessionParts) -> tuple[list[wire.Blocker], list[str]]:
     """Return the variables with which a new process trains differently, and those with which it may."""
     state, buddy = parts.runtime.state, parts.attempts.buddy_exchange.store
     wrong, doubts = list[Stuck](), list[str]()
@@ -196,11 +196,11 @@ class ModeWatch:
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
-        self._last: Choice | None = None
+        self._last: ModeChoice | None = None
         self._printed: list[object] = []  #: the modes that the log has named, the newest last
         self._due_s = 0.0
 
-    def step_ended(self, choice: Choice | None, *, speaks_for_job: bool) -> None:
+    def step_ended(self, choice: ModeChoice | None, *, speaks_for_job: bool) -> None:
         """Report `choice` if it is new. Only the rank that `speaks_for_job` prints it."""
         if choice is None:
             return
@@ -228,7 +228,7 @@ def structure_of(runtime: Runtime) -> str:
     return hashlib.sha256(ascii(parts).encode()).hexdigest()[:12]
 
 
-def build_hello(parts: Parts, portion: int, diverged: str) -> wire.Hello:
+def build_hello(parts: SessionParts, portion: int, diverged: str) -> wire.Hello:
     """Return the first frame to the agent, also after a reconnect."""
     runtime = parts.runtime
     attempts, follower = parts.attempts, parts.standbys.follower
@@ -246,7 +246,7 @@ def build_hello(parts: Parts, portion: int, diverged: str) -> wire.Hello:
         job=runtime.job,
         rank=runtime.rank,
         world_size=runtime.world_size,
-        epoch=runtime.epoch,
+        epoch=runtime.generation,
         step=runtime.step,
         facts=runtime.identity.facts(),
         environment=runtime.identity.environment,

@@ -7,9 +7,9 @@ from typing import Any
 import torch
 
 from gridagent import wire
-from gridagent.train.checkpoint.saving import Saver
+from gridagent.train.checkpoint.saving import CheckpointSaver
 from gridagent.train.common import device
-from gridagent.train.common.guard import Guard
+from gridagent.train.common.guard import ErrorBoundary
 from gridagent.train.data.resizing import Resizing
 from gridagent.train.rank.process import Context
 from gridagent.train.rank.runtime import Runtime
@@ -25,7 +25,12 @@ class StepReporter:
     """Reports each step's time and loss, and notes what is known only after the first steps."""
 
     def __init__(
-        self, context: Context, runtime: Runtime, resizing: Resizing, saver: Saver, losses: LossWatch
+        self,
+        context: Context,
+        runtime: Runtime,
+        resizing: Resizing,
+        saver: CheckpointSaver,
+        losses: LossWatch,
     ) -> None:
         self._runtime = runtime
         self._resizing = resizing
@@ -36,9 +41,9 @@ class StepReporter:
         self._starting_up = context.spare is None and not context.registry.recording.run
         self._has_announced_size = runtime.rank != 0 or context.warms_up_for is not None
         # One for each, since a job whose steps are not reported looks hung.
-        self._step_guard = Guard("report of the steps")
-        self._loss_guard = Guard("watch of the loss")
-        self._weight_guard = Guard("watch of the weights")
+        self._step_guard = ErrorBoundary("report of the steps")
+        self._loss_guard = ErrorBoundary("watch of the loss")
+        self._weight_guard = ErrorBoundary("watch of the weights")
         self._weights = WeightWatch(lambda: nan_parameter(runtime.state))
 
     def step_ended(self, step_s: float, loss: float | None, grad_norm: float | None) -> None:
@@ -51,7 +56,7 @@ class StepReporter:
             return
         with self._step_guard:
             entry = self._entry(step_s, loss, grad_norm)
-            runtime.agent.step(runtime.job, runtime.rank, runtime.epoch, entry)
+            runtime.agent.step(runtime.job, runtime.rank, runtime.generation, entry)
         with self._weight_guard:
             if self._weights.step_ended(runtime.step - 1, loss):
                 runtime.send_hello()

@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping
 
 import msgspec
 
-from gridagent.train.common.guard import Guard
+from gridagent.train.common.guard import ErrorBoundary
 from gridagent.train.injected import (
     OPTIMIZER_STATE,
     WEIGHTS,
@@ -25,7 +25,7 @@ class StateChecks:
     def __init__(self) -> None:
         self.differences: list[Difference] = []  #: after the last load
         self.fingerprinter: Fingerprinter | None = None
-        self.guard = Guard("fingerprint of the state")
+        self.guard = ErrorBoundary("fingerprint of the state")
         self._saved: dict[str, dict[str, str]] = {}
 
     def begin(self, subject: Callable[[], Subject], data: Mapping[str, object]) -> None:

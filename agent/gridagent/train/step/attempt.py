@@ -42,7 +42,7 @@ from gridagent.train.step.script_checks import CallsBetweenSteps, FirstStepsChec
 from gridagent.train.step.stall import Stall
 from gridagent.train.step.strategies import (
     VOTE_GRACE_S,
-    Snapshots,
+    SnapshotSchedule,
     SnapshotSteps,
     StepParts,
     Strategy,
@@ -82,7 +82,7 @@ class Attempts:
     """
 
     def __init__(
-        self, runtime: Runtime, feeds: Feeds, loops: Loops, snapshots: Snapshots, own_time: Stopwatch
+        self, runtime: Runtime, feeds: Feeds, loops: Loops, snapshots: SnapshotSchedule, own_time: Stopwatch
     ) -> None:
         self._runtime = runtime
         self._feeds = feeds
@@ -384,7 +384,7 @@ class Attempts:
             self.buddy_exchange.collect()
             FILE_GUARD.release()
 
-    def let_go(self) -> None:
+    def drop_references(self) -> None:
         """Remove all hooks from the script's objects, which its next run may train again.
 
         Call `stop` first.
@@ -434,7 +434,7 @@ class Attempts:
             return self._window is not None and runtime.is_owner
         self.disabled_reason = ineligible_reason(runtime)
         if (
-            runtime.epoch == runtime.first_epoch
+            runtime.generation == runtime.first_generation
             and runtime.world_size > 1
             and not all_eligible(runtime, not self.disabled_reason)
         ):

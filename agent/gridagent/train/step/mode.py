@@ -23,7 +23,7 @@ class RankFacts:
 
 
 @dataclass(frozen=True, slots=True)
-class Choice:
+class ModeChoice:
     """A mode, and why it was chosen."""
 
     mode: RecoveryMode
@@ -39,12 +39,12 @@ def wanted_mode(cadence: Cadence | None) -> RecoveryMode:
     return RecoveryMode.REPLICA_ELSE_SNAPSHOT
 
 
-def choose_mode(wanted: RecoveryMode, facts: RankFacts) -> Choice:
+def choose_mode(wanted: RecoveryMode, facts: RankFacts) -> ModeChoice:
     """Return the wanted mode if the facts allow it, and otherwise the nearest that they do."""
     if wanted is RecoveryMode.QUORUM:
-        return Choice(wanted, "the job has asked for quorum steps")
+        return ModeChoice(wanted, "the job has asked for quorum steps")
     if wanted is RecoveryMode.RESTART or facts.why_no_attempts:
-        return Choice(RecoveryMode.RESTART, facts.why_no_attempts or "live recovery is turned off")
+        return ModeChoice(RecoveryMode.RESTART, facts.why_no_attempts or "live recovery is turned off")
     if wanted is RecoveryMode.REPLICA:
         return _with_votes(wanted, "no overhead budget applies to it now", facts)
     if facts.why_votes:
@@ -53,7 +53,7 @@ def choose_mode(wanted: RecoveryMode, facts: RankFacts) -> Choice:
         return _with_votes(RecoveryMode.REPLICA, "it has no current snapshot", facts)
     if wanted is RecoveryMode.SNAPSHOT and wanted in facts.accepted:
         why = "repeatable steps would exceed its overhead budget, or no replica is known to work"
-        return Choice(wanted, why)
+        return ModeChoice(wanted, why)
     if facts.why_waits_for_buddy:
         return _with_votes(RecoveryMode.REPLICA, facts.why_waits_for_buddy, facts)
     if RecoveryMode.REPLICA_ELSE_SNAPSHOT not in facts.accepted:
@@ -72,5 +72,5 @@ def acceptable_modes(wanted: RecoveryMode, facts: RankFacts) -> frozenset[Recove
     )
 
 
-def _with_votes(mode: RecoveryMode, reason: str, facts: RankFacts) -> Choice:
-    return Choice(mode, reason + _SHARDED if facts.is_sharded else reason)
+def _with_votes(mode: RecoveryMode, reason: str, facts: RankFacts) -> ModeChoice:
+    return ModeChoice(mode, reason + _SHARDED if facts.is_sharded else reason)

@@ -63,13 +63,13 @@ class GradientProbe:
             self._is_doubtful = self._may_be_garbage
         self._samples = []
 
-    def step_ended(self, epoch: int, step: int) -> None:
+    def step_ended(self, generation: int, step: int) -> None:
         """Compare the step with its aborted try, if it had one."""
         first = self._aborted
         again = self._sizes()[: len(self._aborted)] if self._aborted else []
         self.forget()
         if first and len(first) == len(again) and (first == again or not self._is_doubtful):
-            self.compared = AbortedStep(epoch, step, first, again)
+            self.compared = AbortedStep(generation, step, first, again)
             self._on_compared()
 
     def forget(self) -> None:

@@ -19,7 +19,7 @@ import torch.distributed as dist
 from gridagent import wire
 from gridagent.train.collectives.group import COLLECTIVES, GroupError, GroupRegistry
 from gridagent.train.data.feeds import Feed, Feeds
-from gridagent.train.data.trail import Move, Trail
+from gridagent.train.data.trail import FetchLog, Move
 from gridagent.train.loaders.adapters import ReplayedLoader, copy_epochs, reads_same_shard
 from gridagent.train.rank.exit import requeue
 from gridagent.train.rank.inventory import (
@@ -147,7 +147,7 @@ class Shares:
         trail: Records what the script did with its own loader, to be repeated with the adopted ones.
     """
 
-    def __init__(self, runtime: Runtime, buddy_exchange: BuddyExchange, trail: Trail) -> None:
+    def __init__(self, runtime: Runtime, buddy_exchange: BuddyExchange, trail: FetchLog) -> None:
         self.loader_of: Callable[[int], Any] | None = None
         self._runtime = runtime
         self._buddy_exchange = buddy_exchange
@@ -188,7 +188,9 @@ class Shares:
         entries = share_entries(self._runtime.state, rank)
         return entries, lambda: [entry for entry in entries if entry.category == "rng"]
 
-    def prepare(self, members: Sequence[wire.Member], epoch: int, boundary: int, timeout_s: float) -> str:
+    def prepare(
+        self, members: Sequence[wire.Member], generation: int, boundary: int, timeout_s: float
+    ) -> str:
         """Get the shares of the next generation, whose groups are in place. Return why that failed, or "".
 
         Nothing changes before `enter`, so a handover that rolls back has nothing to undo.
@@ -198,7 +200,7 @@ class Shares:
         found = dict(self._held.ended)
         try:
             for buddy in (member for member in members if member.adopts >= 0):
-                left = self._left_by(buddy.adopts, epoch, boundary) if buddy.rank == own_rank else {}
+                left = self._left_by(buddy.adopts, generation, boundary) if buddy.rank == own_rank else {}
                 if any(member.shares for member in members):
                     left = unpack_shares(_broadcast(pack_shares(left), buddy.rank, timeout_s))
                 found |= left
@@ -244,7 +246,7 @@ class Shares:
         size = int.from_bytes(_pass_on(len(data).to_bytes(8), 8, ring, timeout_s))
         return _pass_on(data, size, ring, timeout_s)
 
-    def _left_by(self, rank: int, epoch: int, boundary: int) -> dict[int, Share]:
+    def _left_by(self, rank: int, generation: int, boundary: int) -> dict[int, Share]:
         """Return the dead peer's own share at `boundary`, and those that it had adopted."""
         store = self._buddy_exchange.store
         peer = store.peer_states.get(boundary) if store and self._buddy_exchange.peer_rank == rank else None
@@ -254,7 +256,7 @@ class Shares:
         shares = unpack_shares(positions.pop(SHARES).data) if SHARES in positions else {}
         (position,) = positions.values()
         shares[rank] = Share(msgspec.msgpack.encode(position), peer.buddy_state.rng)
-        return {absent: Share(share.position, share.rng, epoch) for absent, share in shares.items()}
+        return {absent: Share(share.position, share.rng, generation) for absent, share in shares.items()}
 
     def _new_reader(self, rank: int, loader: Any) -> _Reader:
         runtime = self._runtime

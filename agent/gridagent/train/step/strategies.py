@@ -30,7 +30,7 @@ _NOT_SENT = "the job was interrupted around an update, before all ranks had sent
 _UPDATE_BEGUN = "a collective failed after its update had begun"
 
 
-class Snapshots(Protocol):
+class SnapshotSchedule(Protocol):
     """What an attempt needs to know of the rank's snapshots."""
 
     @property
@@ -47,7 +47,7 @@ class StepParts:
     """What `Attempts` shares with its strategies."""
 
     runtime: Runtime
-    snapshots: Snapshots
+    snapshots: SnapshotSchedule
     own_time: Stopwatch  #: measures the time that gridagent adds to a step
     passes: Passes
     buddy_exchange: BuddyExchange
@@ -300,7 +300,7 @@ class VotingSteps:
 
     def keep_boundary(self) -> None:
         parts = self._parts
-        parts.probe.step_ended(parts.runtime.epoch, parts.runtime.step - 1)
+        parts.probe.step_ended(parts.runtime.generation, parts.runtime.step - 1)
         if (read := parts.buddy_exchange.ended) is None:
             parts.window().ended()
         else:

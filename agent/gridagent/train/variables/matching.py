@@ -74,7 +74,7 @@ def parts_of(value: Any) -> tuple[Any, ...]:
     return value.__self__, getattr(value, "__func__", None)
 
 
-class Matching:
+class RecordMatcher:
     """Which records get an object that exists. The others get a new one, unless they are `unmakeable`.
 
     A new object is safer, since an existing one may be part of something that the walk does not follow.

@@ -22,7 +22,7 @@ from gridagent.train.variables.baseline import Baseline
 from gridagent.train.variables.bytecode import nested_codes
 from gridagent.train.variables.encoding import CHUNK, DIGEST, INLINE, KEPT, LARGE, NODE, STUCK, VIEW, Record
 from gridagent.train.variables.kinds import Leaf, Surroundings
-from gridagent.train.variables.matching import ABSENT, Matching, parts_of
+from gridagent.train.variables.matching import ABSENT, RecordMatcher, parts_of
 from gridagent.train.variables.process import Process
 from gridagent.train.variables.records import Records, Stuck, is_tagged, reachable, tagged_values
 from gridagent.train.variables.scopes import LOOP, Frame
@@ -34,7 +34,7 @@ _ERRORS = (OSError, LookupError, TypeError, ValueError, AttributeError, RuntimeE
 
 
 @dataclass
-class Wanted:
+class RestoreTarget:
     """The objects of a rank at one moment."""
 
     start: Records
@@ -51,17 +51,17 @@ class Wanted:
     is_after_hooks: bool = False  #: the state is loaded again, after the hooks with which a run starts
 
 
-class Restoring:
+class VariableRestorer:
     """Restores on creation. `known` has the objects of the records that need no search."""
 
     def __init__(
-        self, wanted: Wanted, known: Mapping[str, Any], baseline: Baseline, around: Surroundings
+        self, wanted: RestoreTarget, known: Mapping[str, Any], baseline: Baseline, around: Surroundings
     ) -> None:
         self.missed: list[Stuck] = []
         self.renamed: dict[str, str] = {}  #: paths of this process's start-up -> the rank's
         self._wanted, self._baseline, self._around, self._here = wanted, baseline, around, Process.this()
         self._records = reachable(wanted.start, wanted.changes)
-        self._matching = Matching(self._records, known, wanted.large, around, self._is_from_start_hook)
+        self._matching = RecordMatcher(self._records, known, wanted.large, around, self._is_from_start_hook)
         self._objects, self._made = self._matching.objects, set[str]()
         self.objects, self.records = self._objects, self._records  #: by the names in `wanted`
         self._views: dict[str, Any] = {}

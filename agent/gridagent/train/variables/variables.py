@@ -20,7 +20,7 @@ from gridagent.train.variables.handle_watch import WATCH
 from gridagent.train.variables.kinds import Registered, Surroundings
 from gridagent.train.variables.process import Process
 from gridagent.train.variables.records import ROOT, Stuck
-from gridagent.train.variables.restoring import BUILT_DIFFERENTLY, Restoring, Wanted
+from gridagent.train.variables.restoring import BUILT_DIFFERENTLY, RestoreTarget, VariableRestorer
 from gridagent.train.variables.scopes import Scope, WorkingDirectory
 from gridagent.train.variables.settings import TorchSettings
 
@@ -279,8 +279,8 @@ class Variables:
         with self._entered() as baseline:
             known = {name: node.value for name, node in baseline.nodes.items()} | snapshot.objects
             items = baseline.chunk_items | snapshot.chunk_items
-            wanted = Wanted(baseline.records, snapshot.changes, snapshot.large, chunk_items=items)
-            Restoring(wanted, known, baseline, self._around)
+            wanted = RestoreTarget(baseline.records, snapshot.changes, snapshot.large, chunk_items=items)
+            VariableRestorer(wanted, known, baseline, self._around)
 
     def find_stuck(self, snapshot: Snapshot) -> list[Stuck]:
         """Return what a new process would lack."""
@@ -347,13 +347,13 @@ class Variables:
             lineage.move_to_start(sent.inherited, changes, start)
         if changes_only and (sent.ranks != _ranks() or os.environ.get(ACCEPTS_CHANGES)):
             self._lineage.put_own_first_step(changes, sent.of_first_step)
-        wanted = Wanted(start, changes, large, blobs | sent.blobs, {}, origin, is_partial, all_arrays)
+        wanted = RestoreTarget(start, changes, large, blobs | sent.blobs, {}, origin, is_partial, all_arrays)
         wanted.overwritten = self._overwritten
         wanted.is_after_hooks = is_after_hooks
         with self._entered() as baseline:
             self._around.registered = self._registered()
             known = matching.by_start(start, baseline, baseline.capture(encoding.EACH_STEP).changes)
-            done = Restoring(wanted, known | {ROOT: self._root}, baseline, self._around)
+            done = VariableRestorer(wanted, known | {ROOT: self._root}, baseline, self._around)
             if not sent.changes_only:
                 baseline.scan()
                 self._lineage.adopt(baseline, done.objects, changes, sent.inherited)

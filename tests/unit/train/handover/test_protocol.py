@@ -13,7 +13,7 @@ import gridagent.train.handover.protocol as transaction
 from gridagent.train.handover import events as ev
 from gridagent.train.handover import messages as ms
 from gridagent.train.handover.events import Phase
-from gridagent.train.handover.messages import Entry, Party, Plan, TransactionError, fold_records
+from gridagent.train.handover.messages import DecisionRecord, Party, Plan, TransactionError, fold_records
 from gridagent.train.handover.protocol import Coordinator, Member
 
 SURVIVOR, SOURCE, TARGET = Party("survivor", 0), Party("source", 1), Party("target", 1)
@@ -188,7 +188,7 @@ MESSAGES = st.one_of(
     *(st.builds(kind, TEXT, COUNT) for kind in (ms.Arm, ms.AtBoundary, ms.Ready, ms.Return)),
     st.builds(ms.Commit, TEXT, COUNT, OWNERS),
     st.builds(ms.Failed, TEXT, LINES),
-    st.builds(Entry, TEXT, TEXT, COUNT, COUNT, TEXT, LINES, OWNERS),
+    st.builds(DecisionRecord, TEXT, TEXT, COUNT, COUNT, TEXT, LINES, OWNERS),
 )
 JSON = st.recursive(
     st.none() | st.booleans() | COUNT | st.floats(allow_nan=False) | TEXT,
@@ -229,8 +229,8 @@ def test_garbage_is_refused(garbage: Any) -> None:
 # Records
 
 
-def entry(kind: str, epoch: int = 4, reason: str = "") -> Entry:
-    return Entry("h", kind, epoch, 13, reason, (), ())
+def entry(kind: str, epoch: int = 4, reason: str = "") -> DecisionRecord:
+    return DecisionRecord("h", kind, epoch, 13, reason, (), ())
 
 
 @pytest.mark.parametrize(
@@ -238,15 +238,17 @@ def entry(kind: str, epoch: int = 4, reason: str = "") -> Entry:
     [
         ([], "abort", 4),
         ([entry("abort")], "abort", 4),
-        ([entry("commit", 5)], "dead", ms.NO_EPOCH),
+        ([entry("commit", 5)], "dead", ms.NO_GENERATION),
         ([entry("commit", 5), entry("run", 5)], "commit", 5),
         ([entry("commit", 5), entry("return", 6)], "returned", 6),
-        ([entry("commit", 5), entry("dead", -1)], "dead", ms.NO_EPOCH),
+        ([entry("commit", 5), entry("dead", -1)], "dead", ms.NO_GENERATION),
         ([entry("abort"), entry("commit", 5)], "abort", 4),
         ([entry("commit", 5), entry("run", 5), entry("return", 6)], "commit", 5),
     ],
 )
-def test_records_determine_outcome_and_generation(entries: list[Entry], outcome: str, epoch: int) -> None:
+def test_records_determine_outcome_and_generation(
+    entries: list[DecisionRecord], outcome: str, epoch: int
+) -> None:
     report = fold_records(entries, 4)
     assert (report.outcome, report.epoch) == (outcome, epoch)
 
@@ -254,7 +256,7 @@ def test_records_determine_outcome_and_generation(entries: list[Entry], outcome:
 @pytest.mark.parametrize(
     "entries", [[entry("run")], [entry("abort"), entry("run")], [entry("commit"), entry("maybe")]]
 )
-def test_records_out_of_order_are_refused(entries: list[Entry]) -> None:
+def test_records_out_of_order_are_refused(entries: list[DecisionRecord]) -> None:
     with pytest.raises(TransactionError):
         fold_records(entries, 4)
 

@@ -32,7 +32,7 @@ from gridagent.train.handover.messages import (
     SOURCE,
     SURVIVOR,
     TARGET,
-    Entry,
+    DecisionRecord,
     Message,
     Party,
     Plan,
@@ -83,8 +83,8 @@ class Simulation:
         self.down: dict[str, list[Message]] = {name: [] for name in self.members}
         self.up: dict[str, list[Message]] = {name: [] for name in self.members}
         self.broken: set[str] = set()
-        self.writing: list[Entry] = []
-        self.disk: list[Entry] = []
+        self.writing: list[DecisionRecord] = []
+        self.disk: list[DecisionRecord] = []
         self.now_s = 0.0
         self.lines: list[str] = []
 
