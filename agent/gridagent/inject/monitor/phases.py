@@ -111,7 +111,7 @@ class Sampler:
         self._recent = [seconds * (1 - passed_s / _RECENT_S) for seconds in self._recent]
         self._recent[phase] += passed_s
 
-    def split(self) -> list[float] | None:
+    def split(self) -> list[Any] | None:
         """Return the fields of a `wire.Split`; None before the first sample."""
         if not (recent_s := sum(recent := self._recent)):
             return None
@@ -224,6 +224,6 @@ def sample() -> float:
     return SAMPLE_S * (0.75 + time.monotonic_ns() // 1000 % 97 / 194)
 
 
-def split() -> list[float] | None:
+def split() -> list[Any] | None:
     """Return `Sampler.split` of this process."""
     return sampler.split() if sampler else None

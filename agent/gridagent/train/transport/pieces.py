@@ -29,7 +29,7 @@ class TransferError(GridagentError):
 
 
 class ManifestEntry(msgspec.Struct, frozen=True, array_like=True):
-    """One entry as it is announced: an `inventory.Entry` without the data."""
+    """One entry as it is announced: an `StateEntry` without the data."""
 
     name: str
     category: str
