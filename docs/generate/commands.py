@@ -3,6 +3,7 @@
 import argparse
 import inspect
 import os
+import re
 from collections.abc import Iterator
 from typing import Any
 from unittest import mock
@@ -98,9 +99,28 @@ def _section(path: str, text: str) -> str:
 
 def _gridctl(command: Any, name: str, parent: Any = None) -> Iterator[tuple[str, str]]:
     context = typer.Context(command, parent, name, max_content_width=WIDTH, terminal_width=WIDTH)
+    for parameter in command.params:
+        _fix_notation(parameter, context)
     yield context.command_path, command.get_help(context)
     for word in getattr(command, "commands", {}):
         yield from _gridctl(command.commands[word], word, context)
+
+
+def _fix_notation(parameter: Any, context: typer.Context) -> None:
+    """Write a parameter the same in every release of typer, which names types in changing ways."""
+    if (record := parameter.get_help_record(context)) is None:
+        return
+    term, text = record
+    if parameter.param_type_name == "argument":
+        name = parameter.metavar or parameter.name
+        dots = "..." if parameter.nargs < 0 and not parameter.metavar else ""
+        usage = f"{{{name}}}{dots}" if parameter.required else f"[{name}]{dots}"
+        parameter.get_usage_pieces = lambda _: [usage]
+        term = " ".join([name + dots, *re.findall(r"<[^>]*\|[^>]*>", term)])
+        text = re.sub(r"\[\S*x[<>]\S*; ", "[", text)  # only later releases give an argument's range
+    elif parameter.multiple:
+        term = re.sub(r"<(?:list\[)?(\w+)(?:\]| range)>", lambda found: f"<{found[1].lower()}>", term)
+    parameter.get_help_record = lambda _: (term, text)
 
 
 class _Help(argparse.HelpFormatter):

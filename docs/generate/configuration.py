@@ -24,6 +24,7 @@ _PAGE = """\
 
 The files are TOML, in `~/.config/gridctl` or `$GRIDCTL_HOME`; `agent.toml` is in each agent's home. `gridctl config validate` checks the controller's
 files, `gridctl config show` prints each setting with its origin, and `gridctl config schema FILE` prints a JSON Schema for your editor.
+Save them as UTF-8. UTF-16 with a byte order mark is read too, and so is Windows-1252, except in `agent.toml`.
 
 | File | Holds | An unknown key is |
 |---|---|---|

@@ -47,17 +47,21 @@ NUMBER_MAX = 10**15
 _ANY_SIZE = ("seed",)
 
 
-def bounded(command: Any) -> Any:
-    """Make a command and its subcommands refuse absurd numbers, which would overflow in an agent or a job."""
+def _prepared(command: Any) -> Any:
+    """Make a command and its subcommands refuse absurd numbers, and let those that only read use a pager."""
     for parameter in command.params:
-        if parameter.name not in _ANY_SIZE and parameter.type.name.startswith(("int", "float")):
+        if parameter.name not in _ANY_SIZE:
             parameter.callback = partial(_check_number, parameter.callback)
+    is_action = any(parameter.name == "yes" for parameter in command.params)
+    if command.callback and not is_action:  # an action must never wait for a pager
+        command.callback = pager.allowed()(command.callback)
     for subcommand in getattr(command, "commands", {}).values():
-        bounded(subcommand)
+        _prepared(subcommand)
     return command
 
 
 def _check_number(then: Callable[..., Any] | None, context: Any, parameter: Any, value: Any) -> Any:
+    """Refuse a number that would overflow in an agent or a job."""
     for number in value if isinstance(value, tuple | list) else (value,):
         if isinstance(number, int | float) and not abs(number) <= NUMBER_MAX:  # a range lets NaN pass
             raise typer.BadParameter(f"it must be a number of at most {NUMBER_MAX:.0e}")
@@ -87,7 +91,7 @@ class _Commands(Mapping[str, Any]):
                 wrapper.add_typer(found, name=name)
             else:
                 wrapper.command(name, cls=getattr(file, "OwnParsing", None))(found)
-            self._loaded[name] = bounded(typer.main.get_group(wrapper).commands[name])
+            self._loaded[name] = _prepared(typer.main.get_group(wrapper).commands[name])
         return self._loaded[name]
 
     def __iter__(self) -> Iterator[str]:

@@ -4,10 +4,10 @@ import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from itertools import takewhile
+from typing import Protocol, runtime_checkable
 
 import msgspec
 
-from gridctl.cli.click_parts import ClickException
 from gridctl.cli.exits import MEANINGS, Exit
 from gridctl.cli.output import Format, as_json, data_writes, emit_if_possible
 from gridctl.errors import ConfigError, GridctlError, Refused
@@ -16,6 +16,13 @@ from gridctl.errors import ConfigError, GridctlError, Refused
 _OUTPUT = re.compile(r"-[fwy]*o(.*)|--output(?:=(.*))?")
 #: After these, the reader has gone or may be stuck.
 _SILENT_EXITS = (None, Exit.OK, Exit.INTERRUPTED, Exit.BROKEN_PIPE)
+
+
+@runtime_checkable
+class _ParserError(Protocol):
+    """An error of typer. Their base class has no public name in its older releases."""
+
+    def format_message(self) -> str: ...
 
 
 class Obstacle(msgspec.Struct, frozen=True):
@@ -76,7 +83,7 @@ def _failure_of(ended: SystemExit) -> Failure:
             blockers = [Obstacle(blocker.code, blocker.text) for blocker in refused.blockers]
         case ConfigError() as error:
             code, text = "config", str(error)
-        case ClickException() as mistake:
+        case _ParserError() as mistake:
             text = mistake.format_message()
         case Exception() as error:
             text = str(error) or text
@@ -86,6 +93,6 @@ def _failure_of(ended: SystemExit) -> Failure:
 def _handled_error(ended: SystemExit) -> BaseException | None:
     """Return the error in whose handler the command, typer or `run` has exited, if there is one."""
     error = ended.__context__
-    while error and not isinstance(error, GridctlError | ClickException | OSError | MemoryError):
+    while error and not isinstance(error, GridctlError | _ParserError | OSError | MemoryError):
         error = error.__context__
     return error

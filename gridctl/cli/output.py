@@ -7,12 +7,16 @@ import shutil
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import cache
 from operator import attrgetter, itemgetter
-from typing import Any, TextIO
+from typing import TYPE_CHECKING, Any, TextIO
 
 from gridctl.cli.exits import Exit
 from gridctl.common.cells import csv_cell, flatten
 from gridctl.common.visible import visible
+
+if TYPE_CHECKING:
+    from rich.console import Console
 
 CELL_MIN = 6
 GAP = "  "
@@ -151,35 +155,26 @@ def truncate(text: str, max_width: int) -> str:
     """Truncate `text` to `max_width` columns, ending in an ellipsis if anything is dropped."""
     if display_width(text) <= max_width:
         return text
-    return _head(text, max_width - 1) + ELLIPSIS
+    from rich.cells import set_cell_size
 
-
-def _head(text: str, max_width: int) -> str:
-    """Return the longest prefix of `text` that fits in `max_width` columns."""
-    used = 0
-    for count, character in enumerate(text):
-        used += display_width(character)
-        if used > max_width:
-            return text[:count]
-    return text
+    return set_cell_size(text, max_width - 1) + ELLIPSIS
 
 
 def wrap(text: str, max_width: int) -> list[str]:
-    """Wrap `text` to `max_width` columns, breaking between words where possible."""
-    lines, line = [], ""
-    for word in text.split(" "):
-        joined = f"{line} {word}" if line else word
-        if display_width(joined) <= max_width:
-            line = joined
-            continue
-        if line:
-            lines.append(line)
-        line = word
-        while display_width(line) > max_width:
-            head = _head(line, max_width) or line[0]
-            lines.append(head)
-            line = line[len(head) :]
-    return [*lines, line] if line or not lines else lines
+    """Wrap `text` to `max_width` columns, breaking between words where possible. It is never markup."""
+    text = text.lstrip(" ")
+    if display_width(text) <= max_width:
+        return [text]
+    from rich.text import Text
+
+    return [line.plain.rstrip(" ") for line in Text(text).wrap(_rich_console(), max(max_width, 2))]
+
+
+@cache
+def _rich_console() -> "Console":
+    from rich.console import Console
+
+    return Console()
 
 
 def fit(widths: Sequence[int], max_width: int) -> list[int]:
@@ -194,7 +189,10 @@ def fit(widths: Sequence[int], max_width: int) -> list[int]:
 
 
 def table(columns: Sequence[Column], items: Sequence[Any], *, width: int | None, colour: bool) -> str:
-    """Render an aligned table. `width` is the terminal's, or None for no limit (a pipe, a file)."""
+    """Render an aligned table. `width` is the terminal's, or None for no limit (a pipe, a file).
+
+    rich's `Table` takes fifty times as long: five seconds for 10,000 rows.
+    """
     if not items:
         return ""
     rows = [[column.text(item) for column in columns] for item in items]

@@ -9,7 +9,6 @@ from typing import Annotated, Any, TypeVar
 
 import msgspec
 import typer
-from typer._types import TyperChoice
 
 from gridagent.common.plural import plural
 from gridctl.cli import pager
@@ -37,19 +36,19 @@ T = TypeVar("T")
 
 WATCH_S = 1.0
 _WRAP_MIN = 20
+_FORMATS = (*map(str, Format), "jsonpath=")
 
 
-class _Formats(TyperChoice[str]):
-    def convert(self, value: Any, param: Any, ctx: Any) -> Format:
-        try:
-            form = Format(value)
-        except ValueError:
-            self.fail(self.get_invalid_choice_message(value, ctx), param, ctx)
-        if form.template is not None:
-            from gridctl.cli.jsonpath import Template
+def _parse_format(value: str) -> Format:
+    try:
+        form = Format(value)
+    except ValueError:
+        raise typer.BadParameter(f"{value!r} is not one of {', '.join(map(repr, _FORMATS))}.") from None
+    if form.template is not None:
+        from gridctl.cli.jsonpath import Template
 
-            Template(form.template)  # a mistake must stop the command before it acts
-        return form
+        Template(form.template)  # a mistake must stop the command before it acts
+    return form
 
 
 #: A `Format`. Typer would drop the template of `jsonpath=` if it knew that.
@@ -58,7 +57,8 @@ Output = Annotated[
     typer.Option(
         "-o",
         "--output",
-        click_type=_Formats([*map(str, Format), "jsonpath="]),
+        parser=_parse_format,
+        autocompletion=lambda: _FORMATS,
         metavar="FORMAT",
         help="Print as table, wide, json, yaml, csv or jsonpath=TEMPLATE.",
         show_default=True,

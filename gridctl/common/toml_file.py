@@ -6,6 +6,7 @@ from typing import TypeVar
 
 from gridagent.common import toml_file
 from gridagent.common.toml_file import Document, TomlError
+from gridctl.common.decoding import decode
 from gridctl.errors import ConfigError
 
 T = TypeVar("T")
@@ -14,7 +15,7 @@ T = TypeVar("T")
 def document(path: Path, text: str | None = None) -> Document:
     """Parse a file, or `text` as its content. `FileNotFoundError` is left to the caller."""
     try:
-        return Document(path, text)
+        return Document(path, text, decode)
     except TomlError as error:
         raise ConfigError(str(error)) from None
 

@@ -1,12 +1,15 @@
 """Progress on stderr: a bar on a terminal, plain lines otherwise."""
 
 import contextlib
-import os
 import threading
 import time
 from collections.abc import Iterator
 from types import TracebackType
 from typing import TextIO
+
+import rich.progress
+from rich.console import Console
+from rich.table import Column
 
 WIDTH = 24
 #: Without a terminal, an activity is named again after this long.
@@ -18,7 +21,21 @@ class Progress:
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
-        self._terminal = stream.isatty()
+        console = Console(file=stream, force_terminal=stream.isatty())
+        self._terminal = console.is_interactive
+        self._bar = rich.progress.Progress(
+            rich.progress.BarColumn(WIDTH),
+            rich.progress.TextColumn(
+                "{task.description}", markup=False, table_column=Column(no_wrap=True, ratio=1)
+            ),
+            console=console,
+            expand=True,
+            transient=True,
+            auto_refresh=False,  # the demo's commands write to the same terminal
+            redirect_stdout=False,
+            redirect_stderr=False,
+        )
+        self._task = self._bar.add_task("", total=100)
         self._started_s = time.monotonic()
         self._last = ""
         self._percent = 0
@@ -42,10 +59,9 @@ class Progress:
         self._percent = max(self._percent, percent)
         elapsed_s = time.monotonic() - self._started_s
         if self._terminal:
-            filled = self._percent * WIDTH // 100
-            line = f"[{'#' * filled}{'.' * (WIDTH - filled)}] {elapsed_s:3.0f} s  {what}"
-            columns = os.get_terminal_size(self._stream.fileno()).columns or 80
-            self._stream.write(f"\r\x1b[K{line[: columns - 1]}")  # a wrapped line could not be drawn over
+            text = f"{elapsed_s:3.0f} s  {what}"
+            self._bar.update(self._task, completed=self._percent, description=text, refresh=True)
+            self._bar.start()
         elif what != self._last:
             self._write_line(what)
         self._last = what
@@ -73,5 +89,4 @@ class Progress:
 
     def _clear(self) -> None:
         if self._terminal:
-            self._stream.write("\r\x1b[K")
-            self._stream.flush()
+            self._bar.stop()

@@ -2,7 +2,6 @@
 
 import csv
 import io
-import json
 import re
 from collections.abc import Callable, Iterator
 from functools import cached_property
@@ -11,6 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from gridagent.common import quantity
+from gridctl.common.decoding import decode
 from gridctl.errors import ConfigError
 
 _BYTES_MAX = 4 << 20
@@ -116,10 +116,7 @@ def _text(path: Path) -> str:
         raise ConfigError(f"{path} is a workbook: save the sheet as CSV")
     if len(content) > _BYTES_MAX:
         raise ConfigError(f"{path} is larger than {_BYTES_MAX >> 20} MiB; is it the right file?")
-    try:
-        text = content.decode(json.detect_encoding(content))
-    except UnicodeDecodeError:
-        text = content.decode("cp1252", "replace")  # Excel's plain "CSV"
+    text = decode(content)
     if "\0" in text or not text.strip():
         raise ConfigError(f"{path} is {'not text' if text.strip() else 'empty'}: save the sheet as CSV")
     return re.sub("[\ufeff\u200b\x1a]", "", text)

@@ -4,7 +4,6 @@ At most `HELD_BYTES` are in memory for all inputs together. A larger input that 
 an archive) is copied to an anonymous temporary file.
 """
 
-import codecs
 import io
 import os
 import re
@@ -18,6 +17,7 @@ from pathlib import Path
 from typing import BinaryIO, cast
 
 from gridagent.common.signals.lines import strip_colours
+from gridctl.common.decoding import decode_log
 from gridctl.errors import ConfigError
 from gridctl.model.health.diagnosis import WHOLE_CHARS_MAX, DamagedInput, InputText
 from gridctl.ports.bundles import archive_kind, members
@@ -26,10 +26,9 @@ from gridctl.ports.compressed import UnreadableArchive, open_decompressed
 HELD_BYTES = 32 << 20
 SPOOL_BYTES_MAX = 16 << 30
 FILES_MAX = 65_536
-_CONTROL_BYTES = bytes((*range(1, 8), *range(14, 27), *range(28, 32)))
+_CONTROL = re.compile(r"[\x01-\x07\x0e-\x1a\x1c-\x1f]")
 _LONE_CR = re.compile(r"\r+(?=[^\r])")
 _BLOCK_BYTES = 128 << 10
-_MARK_BYTES = 4  #: the longest byte order mark
 
 
 @contextmanager
@@ -104,7 +103,7 @@ class _Loader:
         text: str | Callable[[], Iterator[str]]
         if len(held) <= self._free_bytes:
             self._free_bytes -= len(held)
-            text = strip_colours(held.decode(_encoding(bytes(held[:_MARK_BYTES])), errors="replace"))
+            text = strip_colours("".join(decode_log([bytes(held)])))
         elif regular is None:
             spool = self._spool = self._spool or self._closing.enter_context(self._temporary(name))
             begin = spool.tell()
@@ -156,10 +155,8 @@ def _blocks(file: BinaryIO, problems: list[str]) -> Iterator[bytes]:
 
 def _is_binary(first: bytes) -> bool:
     """Return whether a file's beginning has too many control characters. A crash leaves NULs in a log."""
-    if _encoding(first) != "utf-8-sig":
-        return False
-    first = first.replace(b"\0", b"")
-    return 20 * (len(first) - len(first.translate(None, _CONTROL_BYTES))) > max(len(first), 100)
+    text = "".join(decode_log([first])).replace("\0", "")
+    return 20 * len(_CONTROL.findall(text)) > max(len(text), 100)
 
 
 def _is_regular(file: BinaryIO) -> bool:
@@ -194,7 +191,7 @@ def whole_lines(blocks: Iterable[bytes]) -> Iterator[str]:
 
     Decodes UTF-8 unless a byte order mark names another encoding, and strips terminal colours.
     """
-    yield from filter(None, map(strip_colours, _split_at_line_ends(_decoded(blocks))))
+    yield from filter(None, map(strip_colours, _split_at_line_ends(decode_log(blocks))))
 
 
 def _split_at_line_ends(blocks: Iterable[str]) -> Iterator[str]:
@@ -212,24 +209,3 @@ def _split_at_line_ends(blocks: Iterable[str]) -> Iterator[str]:
             held_chars += len(block) - split
     if held:
         yield "".join(held)
-
-
-def _encoding(first: bytes) -> str:
-    """Return UTF-8, or the encoding of a byte order mark as written by Windows tools and serial loggers."""
-    if first.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
-        return "utf-32"
-    return "utf-16" if first.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
-
-
-def _decoded(blocks: Iterable[bytes]) -> Iterator[str]:
-    blocks = iter(blocks)
-    first = b""
-    for block in blocks:
-        first += block
-        if len(first) >= _MARK_BYTES:
-            break
-    decoder = codecs.getincrementaldecoder(_encoding(first))("replace")
-    yield decoder.decode(first)
-    for block in blocks:
-        yield decoder.decode(block)
-    yield decoder.decode(b"", final=True)

@@ -16,6 +16,7 @@ from shamir_mnemonic.wordlist import WORD_INDEX_MAP
 
 from gridagent.common.host.fsync import make_folder
 from gridagent.common.identity import NAME, write_file
+from gridctl.common.decoding import decode
 from gridctl.errors import Refused
 from gridctl.model.security.keys import HOLDERS_MAX, Split
 
@@ -72,9 +73,7 @@ def combine(split: Split, shares: Collection[str]) -> X25519PrivateKey:
 def parse(content: str | bytes, where: str = "the share") -> str:
     """Return a share's words, however they were wrapped, numbered or capitalised. Raises `Refused`."""
     if isinstance(content, bytes):
-        content = content.decode(
-            "utf-16" if content[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8", "replace"
-        )
+        content = decode(content)
     text = re.sub(r"#[^\r\n]*", "", unicodedata.normalize("NFKC", content))
     words = re.findall(r"[^\W0-9_]+", text.lower())
     unknown = next((at for at, word in enumerate(words, 1) if word not in WORD_INDEX_MAP), 0)

@@ -63,7 +63,7 @@ def test_the_command_line_takes_each_equivalent_command(verb: Verb[Any]) -> None
         line = verb.cli_command(name, Answers("ann", "it's", values=least | more)).removeprefix("gridctl ")
         path = path_of(line)
         parsed = COMMANDS[path].make_context(path, split(line.removeprefix(path))).params
-        assert verb.on == FLEET or name in parsed.values() or (name,) in parsed.values(), line
+        assert verb.on == FLEET or any(value in (name, (name,), [name]) for value in parsed.values()), line
         assert not parsed.get("yes") or parsed["reason"] == "it's", line
 
 

@@ -83,7 +83,6 @@ def test_a_command_imports_no_other_command() -> None:
     assert mine == {
         "about",
         "app",
-        "click_parts",
         "commands",
         "confirm",
         "context",

@@ -31,6 +31,20 @@ def test_the_bundled_agent_has_the_requirements_extras_and_command_of_the_separa
     assert AGENT["scripts"].items() <= CONSOLE["scripts"].items()
 
 
+@both
+def test_installing_beside_a_job_downgrades_none_of_its_packages(project: dict[str, Any]) -> None:
+    """torchtitan is old on purpose (docs/start/install.md); the console's own extras are not for jobs."""
+    extras = [name for name in AGENT["optional-dependencies"] if name != "torchtitan"]
+    lines = project["dependencies"] + [
+        line for name in extras for line in project["optional-dependencies"][name]
+    ]
+    assert [
+        line
+        for line in lines
+        if any(bound.operator not in (">=", "!=") for bound in Requirement(line).specifier)
+    ] == []
+
+
 def test_the_manual_names_every_extra() -> None:
     page = (ROOT / "docs/start/install.md").read_text()
     assert [extra for extra in CONSOLE["optional-dependencies"] if f"`{extra}`" not in page] == []

@@ -1,4 +1,4 @@
-"""The text of a TOML file that a person wrote: its encoding, limits and syntax, and the line of each key."""
+"""The text of a TOML file that a person wrote: its limits and syntax, and the line of each key."""
 
 import errno
 import json
@@ -6,7 +6,7 @@ import os
 import re
 import tomllib
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import lru_cache
 from itertools import accumulate
 from pathlib import Path
@@ -27,6 +27,7 @@ WORD_CHARS_MAX = 1000
 #: Where a value is: the names of tables and keys, and positions in arrays.
 Keys = tuple[str | int, ...]
 
+# The limits are checked before tomllib runs, which has none, on the text without strings and comments.
 # A string that is not closed runs to the end of its line or of the text, so that nothing is scanned twice.
 _STRING_OR_COMMENT = re.compile(
     r'"""(?:[^"\\]+|\\.?|"(?!""))*+"{0,5}'
@@ -38,8 +39,13 @@ _STRING_OR_COMMENT = re.compile(
 )
 _LONG_KEY = re.compile(rf"\.(?:[^.=,\n]*\.){{{DEPTH_MAX - 1}}}")
 _LONG_WORD = re.compile(rf"(?<![\w-])[\w-]{{{WORD_CHARS_MAX + 1}}}")
+#: The last line of a value of several lines ends in a bracket or a quote.
+_CLOSING = re.compile(r"""[\]}'"]\s*(#|$)""")
+#: Of text that is parsed again because a value goes on; it bounds the time to find the lines of keys.
+_REPARSED_CHARS_MAX = FILE_BYTES_MAX // 4
 #: What a line with a syntax error looks like -> the advice. The line is not quoted: it may hold a secret.
 _ADVICE = {
+    r"\x00": "save the file as UTF-8",
     r"[\u2018\u2019\u201c\u201d\u201e]": 'replace typographic quotes with straight ones (")',
     r"[\u00a0\u2000-\u200b\u202f\ufeff]": "the line has a no-break or invisible space: retype it",
     r"^\s*```": "remove the ``` lines that were pasted with the example",
@@ -56,13 +62,20 @@ class TomlError(ConfigError):
     """A TOML file cannot be used. The message names the file and, if known, the line."""
 
 
+def _decode_unicode(content: bytes) -> str:
+    """Decode UTF-8, -16 or -32. A spare in a container reads agent.toml, and has no library for more."""
+    return content.decode(json.detect_encoding(content))
+
+
 class Document:
     """A parsed file. Raises `TomlError`; `FileNotFoundError` is left to the caller."""
 
-    def __init__(self, path: Path, text: str | None = None) -> None:
-        """Read the file at `path`, or take `text` as its content."""
+    def __init__(
+        self, path: Path, text: str | None = None, decode: Callable[[bytes], str] = _decode_unicode
+    ) -> None:
+        """Read the file at `path` with `decode`, or take `text` as its content."""
         self.path = path
-        self.text = _decoded(path) if text is None else text
+        self.text = _read(path, decode) if text is None else text
         try:
             self.table = _parsed(self.text)  #: not to be changed: documents with the same text share it
         except tomllib.TOMLDecodeError as error:
@@ -99,20 +112,19 @@ def _lines(text: str) -> dict[Keys, int]:
     lines: dict[Keys, int] = {}
     counts: Counter[Keys] = Counter()
     table: Keys = ()
-    masked = _STRING_OR_COMMENT.sub(lambda found: _blank(found[0]), text)  # keeps lines and offsets
-    for number, start, end in _statements(masked):
-        if masked[start] == "[":
-            names = _key_parts(text[start : masked.index("]", start)].lstrip("["))
+    for number, first_line, parsed in _statements(text):
+        names, value = _unnested(parsed)
+        if first_line.lstrip().startswith("["):
             table = ()
             for depth, name in enumerate(names, 1):
                 table += (name,)
-                if depth == len(names) and masked.startswith("[[", start):
+                if depth == len(names) and isinstance(value, list):
                     counts[table] += 1
                 if counts[table]:
                     table += (counts[table] - 1,)
             keys = table
         else:
-            keys = table + _key_parts(text[start : masked.index("=", start, end)])
+            keys = table + names
         for depth in range(1, len(keys) + 1):
             lines.setdefault(keys[:depth], number)
     return lines
@@ -134,7 +146,7 @@ def _parsed(text: str) -> dict[str, Any]:
     return tomllib.loads(text)
 
 
-def _decoded(path: Path) -> str:
+def _read(path: Path, decode: Callable[[bytes], str]) -> str:
     try:
         with path.open("rb") as file:
             content = file.read(FILE_BYTES_MAX + 1)
@@ -145,34 +157,40 @@ def _decoded(path: Path) -> str:
     if len(content) > FILE_BYTES_MAX:
         raise TomlError(f"{path}: larger than {FILE_BYTES_MAX >> 20} MiB; is it the right file?")
     try:
-        text = content.decode(json.detect_encoding(content))  # UTF-8, -16 or -32, with or without a BOM
+        text = decode(content)
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
         raise TomlError(f"{path}, line {line}: cannot read it as Unicode: save the file as UTF-8") from None
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
-def _blank(text: str) -> str:
-    return " " * len(text) if text[0] == "#" else "\n".join("_" * len(line) for line in text.split("\n"))
+def _statements(text: str) -> Iterator[tuple[int, str, dict[str, Any]]]:
+    """Yield the line number, first line and content of each heading and assignment of a valid text.
+
+    A statement is the fewest lines that tomllib accepts by themselves.
+    """
+    lines = text.split("\n")
+    start = reparsed_chars = 0
+    for end, line in enumerate(lines):
+        if end > start and not _CLOSING.search(line):
+            continue
+        statement = "\n".join(lines[start : end + 1]) + "\n"
+        try:
+            parsed = tomllib.loads(statement)
+        except tomllib.TOMLDecodeError:
+            reparsed_chars += len(statement)
+            if reparsed_chars > _REPARSED_CHARS_MAX:
+                return
+            continue
+        if parsed:
+            yield start + 1, lines[start], parsed
+        start = end + 1
 
 
-def _statements(masked: str) -> Iterator[tuple[int, int, int]]:
-    """Yield line number, start and end of each line that begins a heading or an assignment."""
-    depth = offset = 0
-    for number, line in enumerate(masked.split("\n"), 1):
-        if not depth and ("=" in line or line.lstrip().startswith("[")):
-            yield number, offset + len(line) - len(line.lstrip()), offset + len(line)
-        depth += line.count("[") + line.count("{") - line.count("]") - line.count("}")
-        offset += len(line) + 1
-
-
-def _key_parts(written: str) -> Keys:
-    """Split a key that may be dotted and quoted."""
-    if '"' not in written and "'" not in written:
-        return tuple(part.strip() for part in written.split("."))
-    parts: list[str] = []
-    inside = tomllib.loads(f"{written} = 0")
-    while isinstance(inside, dict):
-        ((name, inside),) = inside.items()
-        parts.append(name)
-    return tuple(parts)
+def _unnested(value: Any) -> tuple[Keys, Any]:
+    """Return the parts of a statement's dotted key, and its value."""
+    names: Keys = ()
+    while isinstance(value, dict) and len(value) == 1:
+        ((name, value),) = value.items()
+        names += (name,)
+    return names, value

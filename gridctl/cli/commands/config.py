@@ -78,7 +78,7 @@ def validate(
     context: typer.Context,
     folder: Annotated[
         str,
-        typer.Argument(metavar="[PATH]", help="Check this file, or the files in this directory, instead."),
+        typer.Argument(metavar="PATH", help="Check this file, or the files in this directory, instead."),
     ] = "",
     strict: Annotated[bool, typer.Option("--strict", help="Fail on warnings too.")] = False,
     output: Output = Format.table,

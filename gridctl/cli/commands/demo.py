@@ -69,7 +69,7 @@ def demo(
     command: Annotated[
         list[str] | None,
         typer.Argument(
-            metavar="[-- python SCRIPT ARGS]", help="Swap and kill a rank of your own script instead."
+            metavar="-- python SCRIPT ARGS", help="Swap and kill a rank of your own script instead."
         ),
     ] = None,
     fsdp: Annotated[bool, typer.Option("--fsdp", help="Train with FSDP2 instead of DDP.")] = False,

@@ -79,7 +79,7 @@ def rehearse(
     change: Change,
     command: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[-- python SCRIPT ARGS]", help="Your own job, instead of the built-in one."),
+        typer.Argument(metavar="-- python SCRIPT ARGS", help="Your own job, instead of the built-in one."),
     ] = None,
     nodes: Annotated[
         str,
@@ -156,7 +156,7 @@ def rehearsals(
     name: Annotated[
         str,
         typer.Argument(
-            metavar="[ID]", autocompletion=complete.rehearsals, help="The rehearsal whose report to show."
+            metavar="ID", autocompletion=complete.rehearsals, help="The rehearsal whose report to show."
         ),
     ] = "",
     report: Annotated[

@@ -8,7 +8,6 @@ from typer.core import TyperGroup
 
 from gridctl.actions.planning import SWAP
 from gridctl.cli import complete
-from gridctl.cli.click_parts import CompletionItem
 from gridctl.cli.context import DryRun
 from gridctl.cli.runner import Change, changes, proposes
 from gridctl.model.plans import Plan
@@ -22,11 +21,9 @@ class _NodeFirst(TyperGroup):
             args = ["now", *args]
         return super().parse_args(context, args)
 
-    def shell_complete(self, ctx: Any, incomplete: str) -> list[CompletionItem]:
-        return [
-            *super().shell_complete(ctx, incomplete),
-            *map(CompletionItem, complete.nodes(incomplete, ctx)),
-        ]
+    def shell_complete(self, ctx: Any, incomplete: str) -> list[Any]:
+        node = next(one for one in self.commands["now"].params if one.name == "node")
+        return [*super().shell_complete(ctx, incomplete), *node.shell_complete(ctx, incomplete)]
 
 
 app = typer.Typer(

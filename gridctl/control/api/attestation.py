@@ -5,6 +5,7 @@ import tomllib
 import msgspec
 
 from gridctl.client import routes
+from gridctl.common.decoding import decode
 from gridctl.control.api.call import Call, Handlers, select_nodes
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import ConfigError, Refused
@@ -55,9 +56,9 @@ async def _save(call: Call[BaselineApproval]) -> str:
     text = "; ".join(f"{reference.name} for {reference.nodes}" for reference in approval.references)
     try:
         before, mode = (path.read_bytes(), path.stat().st_mode & 0o777) if path.exists() else (b"", 0o644)
-        after = before + "".join(f"\n{reference.as_toml()}" for reference in approval.references).encode()
-        tomllib.loads(after.decode("utf-8-sig"))  # an inline table cannot be added to
-        write_file(path, after, mode)
+        after = decode(before) + "".join(f"\n{reference.as_toml()}" for reference in approval.references)
+        tomllib.loads(after)  # an inline table cannot be added to
+        write_file(path, after.encode(), mode)
     except (OSError, ValueError) as error:
         advice = "add what `gridctl attest baseline` prints by hand"
         raise ConfigError(f"cannot add to {path} ({error}): {advice}") from error

@@ -21,6 +21,7 @@ from pathlib import Path
 import msgspec
 
 from gridagent.common import duration
+from gridctl.common.decoding import decode
 from gridctl.errors import ConfigError, UsageError
 from gridctl.history import VIEWS, History
 from gridctl.history.query.condition import condition
@@ -77,8 +78,8 @@ def questions(site: Path) -> dict[str, Question]:
         if name in found:
             raise ConfigError(f"{file}: {name} is the name of a built-in question; rename the file")
         try:
-            found[name] = parse(name, file.read_text(encoding="utf-8"), str(file))
-        except (OSError, UnicodeDecodeError, ValueError) as error:
+            found[name] = parse(name, decode(file.read_bytes()).replace("\r\n", "\n"), str(file))
+        except (OSError, ValueError) as error:
             raise ConfigError(f"{file}: {error}") from None
     return dict(sorted(found.items()))
 

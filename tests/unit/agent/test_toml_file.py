@@ -111,3 +111,18 @@ def test_it_reads_what_tomllib_reads_and_finds_every_key(text: str) -> None:
         document = Document(FILE, text)
         assert document.table == table
         assert all(", line " in document.where(key) for key in table)
+
+
+def test_lines_after_values_of_several_lines() -> None:
+    nodes = "{name = 'n', gpus = [0]},\n" * 5000
+    text = f'a = [\n{nodes}] # ],\nb = """\n[c]\nd = "x"\n"""\n\n# e = 1\n[c]\nd = 1'
+    document = Document(FILE, text)
+    assert [document.where(*keys) for keys in ("b", "c", "cd")] == [
+        f"f.toml, line {line}" for line in (5003, 5009, 5010)
+    ]
+
+
+@pytest.mark.costly
+def test_the_search_for_lines_gives_up_on_a_huge_value_that_often_seems_to_end() -> None:
+    document = Document(FILE, "a = 1\nb = '''\n" + "]\n" * 100_000 + "'''\nc = 1")
+    assert (document.where("a"), document.where("c")) == ("f.toml, line 1", "f.toml")

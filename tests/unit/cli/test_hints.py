@@ -94,10 +94,13 @@ def check(command: Any, words: list[str]) -> str:
 
 
 def bad_choice(parameter: Any, value: str) -> str:
-    if value and hasattr(parameter.type, "choices") and not PLACEHOLDER.search(value):
+    """Typer has no public way to ask for choices, but its help lists them: <a|b>."""
+    context = typer.Context(TREE)
+    has_choices = re.search(r"<.*\|.*>|FORMAT$", (parameter.get_help_record(context) or [""])[0])
+    if value and has_choices and not PLACEHOLDER.search(value):
         for one in value.split("|"):
             try:
-                parameter.type.convert(one, parameter, None)
+                parameter.process_value(context, [one] if parameter.multiple else one)
             except typer.BadParameter:
                 return f"no choice {one}"
     return ""

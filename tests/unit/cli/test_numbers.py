@@ -12,16 +12,14 @@ from gridctl.history import History, HistoryError
 from gridctl.history.query.reader import DEPTH_MAX, depth
 
 
-def numeric(command: Any) -> Iterator[tuple[Any, Any]]:
-    for parameter in command.params:
-        if parameter.type.name.startswith(("int", "float")) and parameter.name != "seed":
-            yield command, parameter
+def parameters(command: Any) -> Iterator[tuple[Any, Any]]:
+    yield from ((command, parameter) for parameter in command.params if parameter.name != "seed")
     for subcommand in getattr(command, "commands", {}).values():
-        yield from numeric(subcommand)
+        yield from parameters(subcommand)
 
 
-def test_every_numeric_parameter_refuses_absurd_values() -> None:
-    found = list(numeric(typer.main.get_command(root)))
+def test_every_parameter_refuses_absurd_numbers() -> None:
+    found = [one for command in typer.main.get_command(root).commands.values() for one in parameters(command)]
     assert len(found) > 20
     for command, parameter in found:
         for absurd in (10**30, -(10**30), float("nan")):

@@ -189,3 +189,7 @@ def test_a_csv_cell_is_guarded_only_where_it_must_be(text: str, number: float) -
     ((cell, n),) = csv.reader(io.StringIO(as_csv(COLUMNS, [(text, number)], header=False)))
     assert cell.removeprefix("'" if cell != escape(text) else "") == escape(text)
     assert n == str(number)
+
+
+def test_wrapped_text_is_not_markup() -> None:
+    assert wrap("[red]gpu-[001-004][/] :fire: {0} 節點", 22) == ["[red]gpu-[001-004][/]", ":fire: {0} 節點"]
