@@ -40,7 +40,7 @@ def sessions_call(at_boundary):
         original(session, *args, **objects)
         session.state.follow_script(installed_too=False)  # the caller is this module
         session.state.variables._has_own_loop = True
-        session.runtime.mailbox.attention = True
+        session.runtime.mailbox.has_requests = True
 
     with pytest.MonkeyPatch.context() as patch:
         patch.delenv("GRIDAGENT_SOCKET", raising=False)

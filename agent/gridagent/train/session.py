@@ -339,7 +339,7 @@ class Session:
         return self.runtime.takeovers
 
     @property
-    def has_requests(self) -> bool:
+    def attention(self) -> bool:
         """Whether a request is waiting for the end of the step."""
         return self.runtime.mailbox.has_requests
 

@@ -48,7 +48,7 @@ def may_go(session):
         seen.update(generation=session.generation, until=session.step + WATCHED_STEPS)
     leader, wanted = session.standbys.leader, FOLDER / f"wanted-{session.step}"
     is_proving = hasattr(session, "proofs") and session.proofs.is_leading  # 0.1.0 has none
-    if session.has_requests or is_proving or (leader and not leader.settled.is_set()):
+    if session.attention or is_proving or (leader and not leader.settled.is_set()):
         wanted.touch()
     limit = words("limit")
     return not limit or session.step < max(int(limit[0]), seen["until"]) or wanted.exists()

@@ -425,7 +425,7 @@ class _FitRun(Run):
         self._stepped = False
         if not self._trainer.lightning_module.automatic_optimization:
             self._step.output = output
-        if self.session.has_requests and self._trainer.is_global_zero:
+        if self.session.attention and self._trainer.is_global_zero:
             for logger in self._trainer.loggers:  # buffered metrics are lost if the process exits
                 logger.save()
                 if flush := getattr(getattr(logger, "_experiment", None), "flush", None):
