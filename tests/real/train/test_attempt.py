@@ -9,10 +9,8 @@ import pytest
 from gridagent.wire import RankStatus, SessionReport
 from support.fleets.agents import DEADLINE_S, Agent, wait_for
 from support.fleets.fleet import Job, Run, TrainingFleet, assert_same
+from support.fleets.standbys import MOMENTS
 from support.marks import in_rotation
-
-#: Where one of three ranks loses its groups.
-MOMENTS = ["backward", "vote", "voted", *in_rotation("start", "forward", "late", "memory", "tail")]
 
 
 def disturbed(job: Job, *words: str, **environment: str) -> Job:
@@ -21,19 +19,16 @@ def disturbed(job: Job, *words: str, **environment: str) -> Job:
     return replace(job, args=args, env=tuple(environment.items()))
 
 
-@pytest.mark.parametrize("moment", MOMENTS)
-def test_broken_process_groups_lose_no_step_and_stay_bit_identical(
-    trained: TrainingFleet, moment: str
-) -> None:
-    """BatchNorm, dropout, clipping, a schedule. First rank 1's groups break, later rank 0's."""
-    job = Job("ddp", steps=24)
-    run = trained.start(
-        disturbed(job, "regroup", f"fault=drop:{moment}:9:1", f"fault=drop:{moment}:17:0"), hold=None
-    )
+def test_broken_process_groups_lose_no_step_and_stay_bit_identical(trained: TrainingFleet) -> None:
+    """BatchNorm, dropout, clipping, a schedule. At each moment rank 1's groups break, and later rank 0's."""
+    job = Job("ddp")
+    places = [(moment, rank) for rank in (1, 0) for moment in MOMENTS]
+    faults = [f"fault=drop:{moment}:{3 + 2 * turn}:{rank}" for turn, (moment, rank) in enumerate(places)]
+    run = trained.start(disturbed(job, "regroup", *faults), hold=None)
     assert_same(run, run.finish(), trained.control(job))
     for rank in range(3):
         log = (run.folder / f"rank-{rank}.log").read_text()
-        assert log.count(f"rank {rank} is blocked") == 2, log
+        assert log.count(f"rank {rank} is blocked") == len(faults), log
 
 
 @pytest.mark.parametrize("moment", ["backward", *in_rotation("voted", "forward", "vote")])

@@ -3,53 +3,63 @@
 import pytest
 
 from gridagent.train.transport.pieces import CHUNK_BYTES
-from support.fleets.fleet import Job, TrainingFleet, assert_same
-from support.marks import in_rotation
+from support.fleets.fleet import Job, Run, TrainingFleet, assert_same
+from support.marks import in_full
 
-WIDE = Job("wide", steps=24)
-
-#: damage -> job, what must be named in `found`
+HASH = ("does not match the source's hash",)
+NO_MOMENT = ("optimizer/0/exp_avg (optimizer)", "not in the manifest")
+#: kind of training -> damage -> what must be named in `found`
 DAMAGE = {
-    "bit=0": (WIDE, ("does not match the source's hash",)),
-    "truncate=middle": (WIDE, ("truncated", "(optimizer)")),
-    "manifest": (Job("ddp"), ("model/0.weight", "in the manifest")),
-    "moment": (Job("ddp"), ("optimizer/0/exp_avg (optimizer)", "not in the manifest")),
-    "buffer": (Job("ddp"), ("model/mask (buffers)", "not in the manifest")),
-    "rng": (Job("ddp"), ("rng: received digest",)),
-    "nan": (Job("ddp"), ("model/0.weight (parameters)", "NaN")),
+    "ddp": {
+        "bit": HASH,
+        "manifest": ("model/0.weight", "in the manifest"),
+        "moment": NO_MOMENT,
+        "buffer": ("model/mask (buffers)", "not in the manifest"),
+        "rng": ("rng: received digest",),
+        "nan": ("model/0.weight (parameters)", "NaN"),
+    },
+    "wide": {
+        "bit=0": HASH,
+        "bit=middle": HASH,
+        "bit=last": HASH,
+        "truncate=middle": ("truncated", "(optimizer)"),
+    },
+    "fsdp": {"bit": HASH, "moment": NO_MOMENT},
 }
-SHARDED = {"moment": (Job("fsdp"), ("optimizer/0/exp_avg (optimizer)", "not in the manifest"))}
-MORE = {
-    "bit=middle": ("bit=middle", *DAMAGE["bit=0"]),
-    "bit=last": ("bit=last", *DAMAGE["bit=0"]),
-    "fsdp-bit": ("bit", Job("fsdp"), ("does not match the source's hash",)),
-}
+#: Enough for one handover, even if its requests are slow to arrive.
+HANDOVER_STEPS = 30
 
 
-@pytest.mark.matrix
-@pytest.mark.parametrize(
-    ("damage", "job", "named"),
-    [
-        *((damage, *rest) for damage, rest in [*DAMAGE.items(), *SHARDED.items()]),
-        ("", Job("stubborn"), ("cannot load the received state: AssertionError: not in this room",)),
-        *in_rotation(*MORE.values()),
-    ],
-    ids=[*DAMAGE, *(f"fsdp-{damage}" for damage in SHARDED), "the-script-refuses", *MORE],
-)
-def test_damage_is_found(trained: TrainingFleet, damage: str, job: Job, named: tuple[str, ...]) -> None:
-    run = trained.start(job)
-    handover = trained.handover(run, [1])
+def aborts(fleet: TrainingFleet, run: Run, damage: str, named: tuple[str, ...]) -> None:
+    handover = fleet.handover(run, [1])
     handover.describe()
     chunks = -(-sum(handover.reports[1].state_bytes.values()) // CHUNK_BYTES)
-    assert chunks >= 3 or job != WIDE
     numbers = {"middle": str(chunks // 2), "last": str(chunks - 1)}
     word, _, at = damage.partition("=")
+    assert chunks >= 3 or not at
     handover.damage = f"{word}={numbers.get(at, at)}" if at else word
+    handover.then = run.held + handover.lead_steps + 3
     for act in (handover.specialise, handover.open, handover.join):
         act()
     report = handover.cut()
     handover.end()
-    assert (report.outcome, report.epoch) == ("abort", 0), report
-    assert any(all(part in line for part in named) for line in report.found), report.found
+    assert (report.outcome, report.epoch) == ("abort", 0), (damage, report)
+    assert any(all(part in line for part in named) for line in report.found), (damage, report.found)
     assert report.reason
+
+
+@pytest.mark.parametrize("kind", ["ddp", *in_full("wide", "fsdp")])
+def test_each_damage_is_found_and_then_a_swap_succeeds(trained: TrainingFleet, kind: str) -> None:
+    run = trained.start(Job(kind, steps=HANDOVER_STEPS * (len(DAMAGE[kind]) + 1)))
+    for damage, named in DAMAGE[kind].items():
+        aborts(trained, run, damage, named)
+    report = trained.handover(run, [1]).swap()
+    assert (report.outcome, report.epoch) == ("commit", 1), (report, run.logs())
+    assert_same(run, run.finish(), trained.control(run.job))
+
+
+@pytest.mark.rotating
+def test_the_script_refuses_the_state(trained: TrainingFleet) -> None:
+    run = trained.start(Job("stubborn"))
+    aborts(trained, run, "", ("cannot load the received state: AssertionError: not in this room",))
     assert_same(run, run.finish(), trained.control(run.job))

@@ -14,7 +14,6 @@ from gridctl.model.plans import Plan
 from support.fleets.forkserver import JOBS
 from support.fleets.scripts import EXAMPLES, RESTARTS, UNATTENDED, Script, ScriptFleet, script
 from support.fleets.swap_fleet import wait_for
-from support.marks import in_rotation
 
 PLAIN = "Plain loop, stock DataLoader"  # test_plain_loops.py has more of these
 ROWS = {
@@ -45,12 +44,15 @@ def supports(record_property, row):
     return note
 
 
-@pytest.mark.parametrize("row", [*in_rotation(PLAIN), *(row for row in ROWS if row != PLAIN)])
+@rows
 def test_rank_0_leaves_mid_epoch_and_another_is_killed(fleet, row, supports):
-    supports("swap", "kill")
+    """Then a standby takes over rank 0."""
+    supports("swap", "kill", "standby")
     with script(fleet, ROWS[row]) as it:
         it.swap(rank=0, phase=3)
         it.recover(rank=2, phase=0, node=4)  # the first step of an epoch: its end is repeated
+        it.fail_over(rank=0, phase=6, node=3)
+        print("REACHED", it.reach())
         it.assert_identical()
 
 
@@ -65,20 +67,16 @@ def test_a_rank_leaves_at_an_epochs_end_and_rank_0_is_killed(fleet, row):
 
 @rows
 @pytest.mark.rotating
-def test_a_standby_takes_over(fleet, row, supports):
-    supports("standby")
-    with script(fleet, ROWS[row]) as it:
-        it.fail_over(rank=0, phase=6)
-        it.assert_identical()
-
-
-@rows
-@pytest.mark.rotating
-def test_the_job_resumes_from_a_checkpoint(fleet, row, supports):
+def test_the_job_resumes_from_a_checkpoint_and_rolls_back_to_a_snapshot(fleet, row, supports):
     supports("checkpoint")
     with script(fleet, ROWS[row]) as it:
-        it.restore()
-        it.assert_continued()
+        it.restore(hold=20)
+        it.spare()
+        it.do(runbook="replicate", cadence=Cadence(4))
+        it.strike(1, phase=6)
+        it.wait_stalled()
+        assert it.do(runbook="recover-rank", source="memory").cost.steps_lost
+        it.assert_continued(repeats=True)
 
 
 @rows
@@ -146,18 +144,6 @@ def test_a_global_that_changes_and_cannot_move_is_unverified(fleet):
         plan = it.plan(node=it.node_of(0))
         assert plan.identity == "unverified"
         assert [text.partition(" ")[0] for text in plan.unverified] == ["`unmoved`"]
-
-
-@rows
-@pytest.mark.rotating
-def test_the_job_rolls_back_to_a_snapshot(fleet, row):
-    with script(fleet, ROWS[row]) as it:
-        it.spare()
-        it.do(runbook="replicate", cadence=Cadence(4))
-        it.strike(1, phase=1)
-        it.wait_stalled()
-        assert it.do(runbook="recover-rank", source="memory").cost.steps_lost
-        it.assert_identical(repeats=True)
 
 
 @pytest.mark.rotating

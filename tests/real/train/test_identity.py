@@ -78,16 +78,6 @@ def test_a_group_created_during_the_handover_aborts_it(trained: TrainingFleet) -
 
 
 @pytest.mark.matrix
-def test_after_an_aborted_swap_the_next_one_succeeds(trained: TrainingFleet) -> None:
-    run = trained.start(Job("fsdp"))
-    first = trained.handover(run, [2], damage="bit", then=20).swap()
-    assert (first.outcome, first.epoch) == ("abort", 0), (first, run.logs())
-    second = trained.handover(run, [2]).swap()
-    assert (second.outcome, second.epoch) == ("commit", 1), (second, run.logs())
-    assert_same(run, run.finish(), trained.control(run.job))
-
-
-@pytest.mark.matrix
 def test_cancelled_after_it_was_prepared(trained: TrainingFleet) -> None:
     run = trained.start(Job("ddp"))
     handover = trained.handover(run, [1])

@@ -1,22 +1,21 @@
 """Every parallelism under a swap, a kill, a standby and a checkpoint: all losses and digests are compared.
 
-Each test records one cell of the documentation's support table.
+The tests record the cells of the documentation's support table.
 """
 
 import json
 import random
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 import pytest
 
 from gridctl.cli.exits import Exit
 from support.fleets.agents import wait_for
-from support.fleets.checkpoint_commands import do, is_identical, refused, requeue, taken
-from support.fleets.checkpoint_fleet import CheckpointFleet, checkpoint_fleet
+from support.fleets.checkpoint_commands import do, is_identical, refused, requeue, taken, wait_resumed
 from support.fleets.command_line import gridctl
 from support.fleets.crash_fleet import CrashFleet
-from support.fleets.drill import drill
+from support.fleets.drill import PACE_S, drill
 from support.fleets.fleet import Job
 from support.fleets.forkserver import JOBS
 from support.fleets.standbys import EVERY, YES, chosen
@@ -64,45 +63,60 @@ def cell(record_property: Callable[[str, Any], None], kind: str) -> Record:
     return record
 
 
-@pytest.fixture(scope="module")
-def fleet() -> Iterator[CheckpointFleet]:
-    with checkpoint_fleet() as made:
-        yield made
-
-
-@pytest.mark.rotating
-@kinds("zero")
-def test_swap(crashing: CrashFleet, kind: str, cell: Record) -> None:
+@kinds()
+def test_a_restore_and_two_swaps(crashing: CrashFleet, kind: str, cell: Record) -> None:
+    """Neither needs attempts."""
+    inferred = kind.startswith("pipeline") and "static" not in kind  # a lone stage cannot infer its shapes
+    cell("checkpoint", "no `verify`" if inferred else "")
     cell("swap")
-    with drill(crashing, job_of(kind), attempts=False, spares=2) as it:
-        plans = [it.do(node="n2"), it.do(node="n1")]
-        assert [(plan.blockers, plan.unverified) for plan in plans] == [([], [])] * 2
-        assert it.finish() == 0
+    with drill(crashing, job_of(kind), spares=0, attempts=False) as it:
+        do(it, "start", "--every", "10", *YES)
+        item = taken(it)
+        if inferred:
+            assert "PipeliningMetadataError" in refused(it, "verify", code=Exit.NOT_VERIFIED)
+        else:
+            assert [trial["outcome"] for trial in do(it, "verify")] == ["verified"]
+        requeue(it)
+        assert [(t["checkpoint"], t["outcome"]) for t in do(it, "restore", *YES)] == [(item.id, "restored")]
+        wait_resumed(it, item.step)
+        it.run.wait_sessions()
+        it.run.pace(PACE_S)
+        for node in ("n2", "n1"):
+            it.park()
+            it.release()
+            plan = it.do(node=node)
+            assert (plan.blockers, plan.unverified) == ([], [])
+        is_identical(it, item.step)
 
 
-@pytest.mark.rotating
-@kinds("pipeline")
-def test_kill(crashing: CrashFleet, kind: str, cell: Record) -> None:
+@kinds("fsdp")
+def test_a_standby_and_a_kill_with_and_without_votes(crashing: CrashFleet, kind: str, cell: Record) -> None:
+    cell("standby")
     cell("kill", "" if kind in REPLICATED else "from a snapshot")
-    with drill(crashing, job_of(kind), "late:1") as it:
+    unvoted = random.Random(kind).choice(["forward", "backward", "tail"])
+    with drill(crashing, job_of(kind), "late:0", "late:1", f"{unvoted}:1") as it:
+        it.do(runbook="standby-add", rank=0)
+        it.strike_only("late:0")
+        plan = it.wait_recovered()
+        assert (chosen(plan), plan.cost.steps_lost, it.repeated_steps()) == (["standby"], 0, 0)
+
+        it.park(1)
         if kind not in REPLICATED:
             gridctl(it.home.state, "snapshot", it.run.name, "--every", str(EVERY), *YES)
-        it.strike(1, more=EVERY + 2)
+        it.strike_only("late:1", more=EVERY + 2)
         it.wait_stalled()
         plan = it.do(runbook="recover-rank")
         assert chosen(plan) == ["replica" if kind in REPLICATED else "memory"]
-        assert it.finish() == plan.cost.steps_lost <= EVERY
+        it.hold(EVERY)
+        assert it.repeated_steps() == plan.cost.steps_lost <= EVERY
 
-
-@kinds("hsdp")
-def test_kill_without_votes(crashing: CrashFleet, kind: str) -> None:
-    moment = random.Random(kind).choice(["forward", "backward", "late", "tail"])
-    with drill(crashing, job_of(kind), f"{moment}:1") as it:
+        it.park(2)
+        it.release()
         it.stop_voting(EVERY)
-        it.strike(1, more=EVERY + 2)
+        it.strike_only(f"{unvoted}:1", more=EVERY + 2)
         it.wait_stalled()
         assert chosen(it.do(runbook="recover-rank")) == ["memory"]
-        assert it.finish() <= 2 * EVERY
+        assert it.finish() <= plan.cost.steps_lost + 2 * EVERY
 
 
 @pytest.mark.rotating
@@ -121,29 +135,3 @@ def test_a_rank_of_fsdp_dies_in_the_step_after_an_evaluation(crashing: CrashFlee
         it.do(runbook="standby-add", rank=0)
         it.strike(0)
         assert (it.wait_recovered().cost.steps_lost, it.finish()) == (0, 0)
-
-
-@kinds()
-def test_standby(crashing: CrashFleet, kind: str, cell: Record) -> None:
-    cell("standby")
-    with drill(crashing, job_of(kind), "late:0") as it:
-        it.do(runbook="standby-add", rank=0)
-        it.strike(0)
-        plan = it.wait_recovered()
-        assert (chosen(plan), plan.cost.steps_lost, it.finish()) == (["standby"], 0, 0)
-
-
-@kinds()
-def test_checkpoint(fleet: CheckpointFleet, kind: str, cell: Record) -> None:
-    inferred = kind.startswith("pipeline") and "static" not in kind  # a lone stage cannot infer its shapes
-    cell("checkpoint", "no `verify`" if inferred else "")
-    with drill(fleet, job_of(kind), spares=0, attempts=False) as it:
-        do(it, "start", "--every", "10", *YES)
-        item = taken(it)
-        if inferred:
-            assert "PipeliningMetadataError" in refused(it, "verify", code=Exit.NOT_VERIFIED)
-        else:
-            assert [trial["outcome"] for trial in do(it, "verify")] == ["verified"]
-        requeue(it)
-        assert [(t["checkpoint"], t["outcome"]) for t in do(it, "restore", *YES)] == [(item.id, "restored")]
-        is_identical(it, item.step)

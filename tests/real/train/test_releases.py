@@ -3,7 +3,7 @@
 import json
 import os
 import sys
-from contextlib import closing, contextmanager
+from contextlib import closing
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -66,7 +66,6 @@ def own_loop(*args):
     return Row("", (), which, is_sharded=args[0] != "ddp", lines=which.lines_changed())
 
 
-IN_CI = "DeepSpeed 0.20, ZeRO 3, bf16"
 ROWS = {
     "transformers.Trainer 4.57": older("transformers-4.57", TRAINER, "train_trainer.py", auto=True),
     "transformers.Trainer 5.0": older("transformers-5.0", TRAINER, "train_trainer.py", auto=True),
@@ -87,7 +86,7 @@ ROWS = {
     "DeepSpeed 0.20, ZeRO 1": deepspeed("1"),
     "DeepSpeed 0.20, ZeRO 2, fp16": under("deepspeed", (), "2", "fp16"),
     "DeepSpeed 0.20, ZeRO 2, bf16, offload with CPUAdam": deepspeed("2", "bf16", "offload", "cpu_adam"),
-    IN_CI: deepspeed("3", "bf16"),
+    "DeepSpeed 0.20, ZeRO 3, bf16": deepspeed("3", "bf16"),
     "DeepSpeed 0.20, ZeRO 3, offload": deepspeed("3", "offload"),
     "Trainer + ZeRO 3": under("trainer", TRAINER, "zero3"),
     "Accelerate + ZeRO 2": under("accelerate", ("accelerate",), "zero2"),
@@ -103,17 +102,7 @@ ROWS = {
 }
 
 
-def case(name):
-    marks = [pytest.mark.rotating] * (name != IN_CI) + [pytest.mark.device] * ROWS[name].has_gpus
-    return pytest.param(name, marks=marks)
-
-
-@pytest.fixture(scope="module", params=[case(name) for name in ROWS])
-def name(request):
-    return request.param
-
-
-@pytest.fixture(scope="module")
+@pytest.fixture
 def fleet(name, request):
     row = ROWS[name]
     if not (folder := Path(sys.prefix) / row.folder).exists() and not os.environ.get("CI"):
@@ -123,67 +112,50 @@ def fleet(name, request):
         yield made
 
 
-@pytest.fixture
-def job(fleet, name, record_property):
-    """Start the row's script. It claims cells of the docs' table, which count if the test passes."""
-
-    @contextmanager
-    def start(policy="", changes=None, **notes):
-        for column, note in notes.items():
-            cell = {"row": name, "column": column, "lines": ROWS[name].lines, "note": note}
-            record_property("support", json.dumps(cell))
-        with script(fleet, replace(ROWS[name].script, **changes or {}), policy) as it:
-            yield it
-
-    return start
-
-
-@pytest.mark.rotating
-def test_rank_0_is_swapped_and_another_is_killed(job, name):
-    is_sharded = ROWS[name].is_sharded
-    with job(swap="", kill="from a snapshot" * is_sharded) as it:
-        it.swap(rank=0, phase=3)
-        if is_sharded:
-            it.spare(4)
-            it.do(runbook="replicate", cadence=Cadence(4))
-            it.reach(it.reach() + 5)
-            it.strike(1, phase=0)
-            it.wait_stalled()
-            assert it.do(runbook="recover-rank").bit_identical
-        else:
-            it.recover(rank=1, phase=0, node=4)
-        it.assert_identical(repeats=is_sharded)
-
-
-@pytest.mark.rotating
-def test_a_kill_under_a_budget_goes_back_to_a_snapshot_if_it_can(job, name):
-    """Accelerate dispatches a batch before the script's attempt begins, so that job keeps its votes."""
-    with job() as it:
+def lose_three_processes(it, row):
+    """A swap of rank 0, a kill of rank 1, and a standby for rank 0 on the node that rank 1 has left."""
+    it.swap(rank=0, phase=3)
+    if row.is_sharded:
         it.spare(4)
-        it.stop_voting(4, can=name != "Accelerate, batches that rank 0 dispatches")
-        it.strike(1, phase=3)
+        it.do(runbook="replicate", cadence=Cadence(4))
+        it.reach(it.reach() + 5)
+        it.strike(1, phase=0)
         it.wait_stalled()
         assert it.do(runbook="recover-rank").bit_identical
-        it.assert_identical(repeats=True)
+    else:
+        it.recover(rank=1, phase=0, node=4)
+    it.fail_over(rank=0, phase=0, node=2)
+    it.assert_identical(repeats=row.is_sharded)
+
+
+def resume_and_lose_a_rank_under_a_budget(it, name):
+    """Accelerate dispatches a batch before the script's attempt begins, so that job keeps its votes."""
+    it.restore(hold=20)
+    it.spare(4)
+    it.stop_voting(4, can=name != "Accelerate, batches that rank 0 dispatches")
+    it.strike(1, phase=3)
+    it.wait_stalled()
+    assert it.do(runbook="recover-rank").bit_identical
+    it.assert_continued(repeats=True)
 
 
 @pytest.mark.rotating
-def test_a_standby_takes_over(job):
-    with job(standby="") as it:
-        it.fail_over(rank=0, phase=0)
-        it.assert_identical()
-
-
-@pytest.mark.rotating
-def test_the_job_resumes_from_a_checkpoint(job):
-    with job(checkpoint="") as it:
-        it.restore()
-        it.assert_continued()
-
-
-@pytest.mark.rotating
-def test_the_job_is_restarted_in_place(job):
-    with job(UNATTENDED, {"options": RESTARTS, "world": 2}, restart="") as it:
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=[pytest.mark.device] * row.has_gpus) for name, row in ROWS.items()]
+)
+def test_a_script_survives_every_recovery(fleet, name, record_property):
+    """One test claims the whole row of the docs' table, so that its jobs share their imports in any turn."""
+    row = ROWS[name]
+    for column in ("swap", "kill", "standby", "checkpoint", "restart"):
+        note = "from a snapshot" if column == "kill" and row.is_sharded else ""
+        record_property(
+            "support", json.dumps({"row": name, "column": column, "lines": row.lines, "note": note})
+        )
+    with script(fleet, row.script) as it:
+        lose_three_processes(it, row)
+    with script(fleet, row.script) as it:
+        resume_and_lose_a_rank_under_a_budget(it, name)
+    with script(fleet, replace(row.script, options=RESTARTS, world=2), UNATTENDED) as it:
         it.restart()
 
 

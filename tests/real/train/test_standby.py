@@ -14,11 +14,13 @@ from support.fleets.command_line import data, gridctl
 from support.fleets.crash_fleet import CrashFleet
 from support.fleets.drill import drill
 from support.fleets.fleet import Job
-from support.fleets.standbys import MOMENTS, YES, named
+from support.fleets.standbys import MOMENTS, YES, chosen, named
 from support.fleets.swap_fleet import wait_for
-from support.marks import in_rotation
 
 MORE = ("ddp", "ema", "buckets", "unused", "static", "attributes", "held", "two_ddp", "fsdp")
+TAKEN_OVER = (Job("ddp", world=4), Job("fsdp"), Job("hsdp", world=4))
+#: So many faults within a minute would rightly trip the breaker and quarantine the nodes.
+MANY_FAULTS = "caps = {rack_hour = 32, fleet_hour_min = 32}\nquarantine.faults_30d = 1000\n"
 
 
 @pytest.mark.rotating
@@ -34,22 +36,25 @@ def test_a_swap_to_a_hot_standby_moves_no_state_in_the_pause(crashing: CrashFlee
         assert it.finish() == 0
 
 
-SAMPLE = [(Job("fsdp"), "tail")]
-ALL = [(Job("mixed", world=4), "tail")] + [
-    (job, moment) for job in (Job("ddp", world=4), Job("fsdp"), Job("hsdp", world=4)) for moment in MOMENTS
-]
-
-
+@pytest.mark.rotating
 @pytest.mark.parametrize(
-    ("job", "moment"), [*SAMPLE, *in_rotation(*(c for c in ALL if c not in SAMPLE))], ids=named
+    ("job", "moments"),
+    [
+        (Job("mixed", world=4), ("tail",)),
+        *((job, half) for job in TAKEN_OVER for half in (MOMENTS[:4], MOMENTS[4:])),
+    ],
+    ids=lambda case: "-".join(case) if isinstance(case, tuple) else named(case),
 )
-def test_a_standby_takes_over_by_itself(crashing: CrashFleet, job: Job, moment: str) -> None:
-    with drill(crashing, job, f"{moment}:0") as it:
-        it.do(runbook="standby-add", rank=0)
-        it.strike(0)
-        plan = it.wait_recovered()
-        assert [source.name for source in plan.sources if source.chosen] == ["standby"]
-        assert (plan.cost.steps_lost, it.finish()) == (0, 0)
+def test_a_standby_takes_over_by_itself(crashing: CrashFleet, job: Job, moments: tuple[str, ...]) -> None:
+    """Rank 0 dies at each moment, and so goes back and forth between two nodes."""
+    with drill(crashing, job, *(f"{moment}:0" for moment in moments), spares=0, policy=MANY_FAULTS) as it:
+        for turn, moment in enumerate(moments):
+            it.park((5, 1)[turn % 2])
+            it.do(runbook="standby-add", rank=0)
+            it.strike_only(f"{moment}:0")
+            plan = it.wait_recovered(epoch=turn + 1)
+            assert (chosen(plan), plan.cost.steps_lost) == (["standby"], 0), moment
+        assert it.finish() == 0
 
 
 @pytest.mark.rotating
@@ -100,21 +105,29 @@ def test_from_the_command_line_and_a_standby_that_dies_costs_nothing(crashing: C
         assert it.finish() == 0
 
 
-@pytest.mark.matrix
-def test_a_frozen_standby_is_dropped(crashing: CrashFleet) -> None:
-    with drill(crashing, Job("ddp"), policy="auto = true\n") as it:
+def test_a_freeze_blocks_a_takeover_and_a_frozen_standby_is_dropped(crashing: CrashFleet) -> None:
+    with drill(crashing, Job("ddp"), "late:1", policy="auto = true\n") as it:
         it.do(runbook="standby-add", rank=1)
-        it.run.left[0].process.send_signal(signal.SIGSTOP)
+        gridctl(it.home.state, "freeze", it.run.name, *YES)
+        it.strike(1)
+        wait_for("it is refused", lambda: any(r.data.get("code") == "frozen" for r in read(it.home.journal)))
+        it.wait_stalled()
+        gridctl(it.home.state, "thaw", it.run.name, *YES)
+        assert chosen(it.wait_recovered()) == ["standby"]
+
+        standby = it.park(4)
+        it.do(runbook="standby-add", rank=2)
+        standby.process.send_signal(signal.SIGSTOP)
         wait_for(
             "it is dropped", lambda: "dropped by its rank" in data(it.home.state, "standby", "list")[0]["why"]
         )
-        it.park()
+        it.park(4)
         it.hold()
-        it.kill(1)
+        it.kill(2)
         it.release()
-        assert [source.name for source in it.wait_recovered().sources if source.chosen] == ["replica"]
+        assert chosen(it.wait_recovered(epoch=2)) == ["replica"]
         assert it.finish() == 0
-        assert "rank 1 lost its hot standby" in it.run.logs()
+        assert "rank 2 lost its hot standby" in it.run.logs()
 
 
 @pytest.mark.rotating
@@ -151,19 +164,6 @@ def test_a_standby_also_tracks_state_outside_any_state_dict(crashing: CrashFleet
         it.run.pace(0.02)
         it.release()
         it.bury(1)
-        it.wait_recovered()
-        assert it.finish() == 0
-
-
-@pytest.mark.matrix
-def test_a_freeze_blocks_a_takeover(crashing: CrashFleet) -> None:
-    with drill(crashing, Job("ddp"), "late:1") as it:
-        it.do(runbook="standby-add", rank=1)
-        gridctl(it.home.state, "freeze", it.run.name, *YES)
-        it.strike(1)
-        wait_for("it is refused", lambda: any(r.data.get("code") == "frozen" for r in read(it.home.journal)))
-        it.wait_stalled()
-        gridctl(it.home.state, "thaw", it.run.name, *YES)
         it.wait_recovered()
         assert it.finish() == 0
 

@@ -21,17 +21,23 @@ from support.programs import need
 FOUR = Job("ddp", world=4)
 
 
-@pytest.mark.parametrize("seed", [1, *in_rotation(0, *range(2, 50))])
-def test_any_rank_is_killed_at_any_point_of_a_step(crashing: CrashFleet, seed: int) -> None:
-    """A kernel timer kills the rank at a random fraction of a step."""
-    rank, share = seed % FOUR.world, random.Random(seed).random()
-    with drill(crashing, FOUR, f"{share:.4f}:{rank}") as it:
-        it.run.pace(0.0)
-        it.strike(rank, more=6)
-        it.wait_stalled()
-        it.run.pace(0.02)
-        plan = it.do(runbook="recover-rank")
-        assert (plan.cost.steps_lost, it.finish()) == (0, 0)
+@pytest.mark.parametrize("seed", [0, *in_rotation(*range(1, 13))])
+def test_each_rank_is_killed_at_any_point_of_a_step(crashing: CrashFleet, seed: int) -> None:
+    """A kernel timer kills one rank after the other, each at a random fraction of a step."""
+    draw = random.Random(seed)
+    ranks = draw.sample(range(FOUR.world), FOUR.world)
+    faults = [f"{draw.random():.4f}:{rank}" for rank in ranks]
+    with drill(crashing, FOUR, *faults, spares=0) as it:
+        free_node = 5
+        for rank, fault in zip(ranks, faults, strict=True):
+            it.park(free_node)
+            it.run.pace(0.0)
+            it.strike_only(fault, more=6)
+            it.wait_stalled()
+            it.run.pace(0.02)
+            assert it.do(runbook="recover-rank").cost.steps_lost == 0
+            free_node = rank + 1
+        assert it.finish() == 0
 
 
 @pytest.mark.matrix

@@ -29,6 +29,8 @@ ENDLESS = 100_000
 PACE_S = 0.05
 #: Jobs end at a multiple of this, so that many share one undisturbed run.
 ROUND_STEPS = 25
+#: A job trains at most so many more steps to share one. They cost about as much as a run of its own.
+SHARED_STEPS_MAX = 100
 
 _controls: dict[tuple[Job, int], Trace] = {}
 
@@ -156,6 +158,11 @@ class Drill:
         self.bury(*ranks)
         return step
 
+    def strike_only(self, fault: str, more: int = 3) -> int:
+        """Trigger one of the job's faults, as MOMENT:RANK. The others can follow later."""
+        self.run.write("striking", fault)
+        return self.strike(int(fault.rpartition(":")[2]), more=more)
+
     def kill(self, *ranks: int) -> None:
         """kill -9, wherever they are."""
         for rank in ranks:
@@ -179,14 +186,17 @@ class Drill:
 
     def traces(self) -> tuple[Trace, Trace]:
         """Let the job end; return its trace and that of the undisturbed run."""
-        last = -(-(self.hold() + 1) // ROUND_STEPS) * ROUND_STEPS
+        job = replace(self.job, options=())  # which the undisturbed run does not use
+        first = -(-(self.hold() + 1) // ROUND_STEPS) * ROUND_STEPS
+        ends = range(first, first + SHARED_STEPS_MAX + 1, ROUND_STEPS)
+        last = next((end for end in ends if (job, end) in _controls), first)
         self.run.write("stop", str(last))
         self.run.let_run()
         for holder in self.run.ranks.values():
             assert holder.process.wait(DEADLINE_S) == 0
-        if (self.job, last) not in _controls:
-            _controls[self.job, last] = self.fleet.start_alone(self.job, stop=last).finish()
-        return self.run.trace(), _controls[self.job, last]
+        if (job, last) not in _controls:
+            _controls[job, last] = self.fleet.start_alone(job, stop=last).finish()
+        return self.run.trace(), _controls[job, last]
 
     def finish(self) -> int:
         """Every loss and final digest must be the undisturbed run's. Returns the steps done twice."""
@@ -197,7 +207,11 @@ class Drill:
             assert len(set(control.losses[rank]) - set(lines)) <= len(self.dead)
         assert all(control.digests.values())
         assert trace.digests == control.digests
-        return max(len(lines) - len(set(lines)) for lines in trace.losses.values())
+        return self.repeated_steps()
+
+    def repeated_steps(self) -> int:
+        """Return how many steps were done twice so far."""
+        return max(len(lines) - len(set(lines)) for lines in self.run.trace().losses.values())
 
 
 @contextmanager

@@ -26,6 +26,7 @@ from support.fleets.crash_fleet import CrashFleet
 from support.fleets.drill import Drill, supervised
 from support.fleets.fleet import Holder, Job, Run
 from support.fleets.forkserver import TRAINING, close_shared, shared
+from support.fleets.standbys import chosen
 from support.fleets.swap_fleet import controller_of, wait_for
 
 EXAMPLES = Path(__file__).parents[3] / "docs" / "examples"
@@ -114,6 +115,10 @@ def written(run: Run) -> dict[str, list[str]]:
     }
 
 
+def _without_repeats(files: dict[str, list[str]]) -> dict[str, list[str]]:
+    return {name: list(dict.fromkeys(lines)) for name, lines in files.items()}
+
+
 class ScriptDrill(Drill):
     def __init__(self, fleet: ScriptFleet, script: Script, policy: str = "") -> None:
         self.fleet, self.script, self.dead = fleet, script, []
@@ -186,11 +191,12 @@ class ScriptDrill(Drill):
         assert (plan.cost.steps_lost, plan.bit_identical) == (0, True), (plan.blockers, plan.unverified)
         return plan
 
-    def fail_over(self, rank: int, moment: str = "step", phase: int = 3) -> None:
-        self.spare()
+    def fail_over(self, rank: int, moment: str = "step", phase: int = 3, node: int = 0) -> None:
+        self.spare(node)
         self.do(runbook="standby-add", rank=rank)
+        epoch = self.job_view().epoch
         self.strike(rank, moment, phase)
-        assert [source.name for source in self.wait_recovered().sources if source.chosen] == ["standby"]
+        assert chosen(self.wait_recovered(epoch + 1)) == ["standby"]
 
     def restart(self) -> None:
         """With `UNATTENDED` and `RESTARTS`: kill all ranks after a checkpoint.
@@ -225,8 +231,8 @@ class ScriptDrill(Drill):
             lambda: [c for c in data(home, "checkpoint", "list", name) if "disk" in json.dumps(c)],
         )
 
-    def restore(self) -> None:
-        """Take a checkpoint, verify it, kill all ranks, and go on from it in a new folder."""
+    def restore(self, hold: int = 10**6) -> None:
+        """Take a checkpoint, verify it, kill all ranks, and go on from it in a new folder, up to `hold`."""
         self._checkpoint()
         name, home = self.run.name, self.home.state
         assert [trial["outcome"] for trial in data(home, "checkpoint", "verify", name)] == ["verified"]
@@ -234,7 +240,7 @@ class ScriptDrill(Drill):
         wait_for(
             "all are lost", lambda: {rank.state for rank in self.job_view().ranks} <= {"lost", "unknown"}
         )
-        self.run = self._start(replace(self.job, options=(*self.job.options, "--resume")), name, hold=10**6)
+        self.run = self._start(replace(self.job, options=(*self.job.options, "--resume")), name, hold=hold)
         wait_for("they wait", lambda: self.run.alive() and self.job_view().state == "resuming")
         (trial,) = data(home, "checkpoint", "restore", name, *YES)
         changed = "changed since the checkpoint was taken: " + "arguments" * (not self.script.release)
@@ -254,17 +260,19 @@ class ScriptDrill(Drill):
         if but_last:
             ours, control = ({n: ls[:-but_last] for n, ls in one.items()} for one in (ours, control))
         if repeats:
-            ours, control = ({n: list(dict.fromkeys(ls)) for n, ls in one.items()} for one in (ours, control))
+            ours, control = _without_repeats(ours), _without_repeats(control)
         assert sum(map(len, control.values())) > 50
         assert ours.keys() == control.keys(), ours.keys() ^ control.keys()
         for name, lines in control.items():
             differing = [pair for pair in zip_longest(ours[name], lines) if pair[0] != pair[1]]
             assert not differing, f"{name}: first differing line {differing[0]} (disturbed, undisturbed)"
 
-    def assert_continued(self) -> None:
+    def assert_continued(self, *, repeats: bool = False) -> None:
         """After `restore`: each rank's losses are the last of the undisturbed run's."""
         end(self.run)
         ours, control = written(self.run), self.fleet.control(self.script)
+        if repeats:
+            ours, control = _without_repeats(ours), _without_repeats(control)
         for name in (f"losses-{rank}.txt" for rank in range(self.job.world)):
             assert 40 < len(ours[name]) < len(control[name]), ours[name]
             assert ours[name] == control[name][-len(ours[name]) :], (ours[name], control[name])

@@ -56,12 +56,14 @@ class Fault:
     synced: before a forward pass that is not under `no_sync`; buffers: as DDP hands them out.
     device: like late, but only the GPU stops there, and the process dies a second later.
     A number: that fraction of the previous step's duration. The step "told" is read from FOLDER/strikes.
+    If FOLDER/striking exists, only the "MOMENT:RANK" that it names happens in that step.
     """
 
     def __init__(
         self, session: Session, model: Any, optimizer: Any, act: str, moment: str, step: str, rank: str
     ) -> None:
         self.session, self.act, self.step = session, act, step
+        self.name = f"{moment}:{rank}"
         self.done = record.FOLDER / f"fault-{moment}-{step}-{rank}"
         self.due = session.rank == int(rank)
         self.begun_s: list[float] = []
@@ -98,7 +100,10 @@ class Fault:
 
     def now(self) -> bool:
         step = record.number("strikes", -1) if self.step == "told" else int(self.step)
-        return self.due and self.session.is_owner and self.session.step == step and not self.done.exists()
+        if not self.due or not self.session.is_owner or self.session.step != step or self.done.exists():
+            return False
+        striking = record.FOLDER / "striking"
+        return not striking.exists() or striking.read_text() == self.name
 
     def set_timer(self, share: float) -> None:
         """Use a kernel timer: a thread would run only where the training releases the GIL."""
