@@ -7,7 +7,8 @@
 
 static long offset_s;
 
-__attribute__((constructor)) static void read_offset(void) { offset_s = atol(getenv("CLOCK_OFFSET_S") ?: "0"); }
+/* moved_clock.py calls it again. */
+__attribute__((constructor)) void read_offset(void) { offset_s = atol(getenv("CLOCK_OFFSET_S") ?: "0"); }
 
 int clock_gettime(clockid_t clock, struct timespec *now) {
     int failed = syscall(SYS_clock_gettime, clock, now);

@@ -6,16 +6,20 @@ from contextlib import closing
 
 import pytest
 
-from compatibility.cli_site import JOURNAL, PASSPHRASE, YES, Site, lost, unpack
+from compatibility.cli_site import JOURNAL, PASSPHRASE, YES, lost, unpack
+from compatibility.forked_site import ForkedSite
 from compatibility.releases import having
+from support.marks import in_full
 from support.programs import need
 from support.services.postgres import postgres
 
+*EARLIER, NEWEST = having("cluster.tar.gz")
 
-@pytest.fixture(params=having("cluster.tar.gz"), ids=lambda path: path.name)
-def site(request, tmp_path):
-    facts = json.loads((unpack(request.param / "cluster.tar.gz", tmp_path) / "facts.json").read_text())
-    with closing(Site(tmp_path, f"{facts['day']}T01:00")) as site:
+
+@pytest.fixture
+def site(release, tmp_path):
+    facts = json.loads((unpack(release / "cluster.tar.gz", tmp_path) / "facts.json").read_text())
+    with closing(ForkedSite(tmp_path, f"{facts['day']}T01:00")) as site:
         site.facts = facts
         yield site
 
@@ -28,12 +32,14 @@ def check_home(site):
     assert list(lost(site.facts["keys"], site.data("keys", "status"))) == []
 
 
+@pytest.mark.parametrize("release", [*EARLIER, NEWEST], ids=lambda path: path.name)
 def test_the_backup_restores(site):
     site.run("gridctl", "backup", "restore", "home.gridbackup", "--passphrase-file", "-", types=PASSPHRASE)
     site.watch()
     check_home(site)
 
 
+@pytest.mark.parametrize("release", [NEWEST, *in_full(*EARLIER)], ids=lambda path: path.name)
 def test_a_new_controller_joins_the_database_and_leads(site):
     with postgres() as server:
         url = server.url(server.new_database())

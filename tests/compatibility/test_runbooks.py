@@ -7,7 +7,8 @@ from contextlib import closing
 import msgspec
 import pytest
 
-from compatibility.cli_site import Site, lost, unpack
+from compatibility.cli_site import lost, unpack
+from compatibility.forked_site import ForkedSite
 from compatibility.releases import having
 from gridagent.train.quorum import record
 
@@ -25,7 +26,7 @@ def test_every_plan_and_run_is_as_it_was(root):
     plans = facts["views"]["plans"]
     # The release left out the runbook of a plan without moves.
     completed = [(f"plan {plan['id']}: ", f"plan {plan['id']}: {plan['runbook']}") for plan in plans]
-    with closing(Site(root, f"{facts['day']}T00:20")) as site:  # before the silence and the window end
+    with closing(ForkedSite(root, f"{facts['day']}T00:20")) as site:  # before the silence and the window end
         site.watch()
         site.run("gridctl", "journal", "verify")
         for name, stored in facts["views"].items():

@@ -7,7 +7,8 @@ from contextlib import closing
 
 import pytest
 
-from compatibility.cli_site import CHECKPOINT_STEP, LAST_STEP, SNAPSHOT_STEP, YES, Site, unpack
+from compatibility.cli_site import CHECKPOINT_STEP, LAST_STEP, SNAPSHOT_STEP, YES, unpack
+from compatibility.forked_site import ForkedSite
 from compatibility.releases import having
 from gridagent.node.checkpoint import keys, snapshot_file
 from gridagent.wire import Release, Terms
@@ -17,12 +18,7 @@ from support.marks import in_rotation
 *EARLIER, NEWEST = having("homes.tar.gz")
 
 
-@pytest.fixture(scope="module", params=[NEWEST, *in_rotation(*EARLIER)], ids=lambda path: path.name)
-def release(request):
-    return request.param
-
-
-@pytest.fixture(scope="module")
+@pytest.fixture
 def facts(release):
     return json.loads((release / "facts.json").read_text())
 
@@ -42,32 +38,38 @@ def content(snapshot, root):
     return b"".join(segments)
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def site(release, facts, tmp_path_factory):
-    """The stored fleet, an hour later, with its job restored from the stored checkpoint."""
+    """The stored homes, an hour later, with only their controller."""
     root = unpack(release / "homes.tar.gz", tmp_path_factory.mktemp("stored"))
-    with closing(Site(root, f"{facts['day']}T01:00")) as site:
+    with closing(ForkedSite(root, f"{facts['day']}T01:00")) as site:
         site.stored_snapshots = {path.name[0]: content(path, root) for path in root.glob("n?/snapshots/*/*")}
         site.watch("--listen", "127.22.0.9:7440")
-        site.serve()
-        site.limit(CHECKPOINT_STEP + 2)
-        site.ranks = site.train("kept", 7503, "--resume")
-        site.park()
-        site.until(lambda: site.state_of("kept") == "resuming")
-        (site.restore,) = site.data("checkpoint", "restore", "kept", *YES)
-        site.reach(CHECKPOINT_STEP + 2)
         yield site
 
 
-def test_the_journal_and_the_history_are_complete(site, facts):
+def restore_the_job(site):
+    site.serve()
+    site.limit(CHECKPOINT_STEP + 2)
+    site.ranks = site.train("kept", 7503, "--resume")
+    site.park()
+    site.until(lambda: site.state_of("kept") == "resuming")
+    assert [trial["outcome"] for trial in site.data("checkpoint", "restore", "kept", *YES)] == ["restored"]
+    site.reach(CHECKPOINT_STEP + 2)
+
+
+@pytest.mark.parametrize("release", [*EARLIER, NEWEST], ids=lambda path: path.name)
+def test_the_journal_and_the_history_are_complete_and_the_snapshots_open(site, facts):
+    assert sorted(site.stored_snapshots) == ["0", "1"]
     count = len(facts["journal"])
     assert site.data("sql", f"SELECT seq, hash FROM events ORDER BY seq LIMIT {count}") == facts["journal"]
     assert "the board is replaced" in site.run("gridctl", "incident", "report", facts["ids"]["incident"])
     assert site.data("run", "show", facts["ids"]["run"])["state"] == "done"
 
 
+@pytest.mark.parametrize("release", [NEWEST, *in_rotation(*EARLIER)], ids=lambda path: path.name)
 def test_the_job_resumes_from_the_checkpoint_and_the_snapshot(site, facts):
-    assert site.restore["outcome"] == "restored"
+    restore_the_job(site)
     site.run("gridctl", "checkpoint", "stop", "kept", *YES)
     site.run("gridctl", "snapshot", "kept", "--every", SNAPSHOT_STEP, "--disk-every", SNAPSHOT_STEP, *YES)
     before = set(site.root.glob("n?/snapshots/*/*.snapshot"))

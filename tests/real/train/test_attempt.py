@@ -10,7 +10,7 @@ from gridagent.wire import RankStatus, SessionReport
 from support.fleets.agents import DEADLINE_S, Agent, wait_for
 from support.fleets.fleet import Job, Run, TrainingFleet, assert_same
 from support.fleets.standbys import MOMENTS
-from support.marks import in_rotation
+from support.marks import in_full, in_rotation
 
 
 def disturbed(job: Job, *words: str, **environment: str) -> Job:
@@ -31,7 +31,7 @@ def test_broken_process_groups_lose_no_step_and_stay_bit_identical(trained: Trai
         assert log.count(f"rank {rank} is blocked") == len(faults), log
 
 
-@pytest.mark.parametrize("moment", ["backward", *in_rotation("voted", "forward", "vote")])
+@pytest.mark.parametrize("moment", [*in_full("backward"), *in_rotation("voted", "forward", "vote")])
 def test_accumulation_clipping_and_a_grad_scaler(trained: TrainingFleet, moment: str) -> None:
     """An accumulation window has three batches and may span two epochs; one step overflows."""
     job = Job("mixed", steps=24)
@@ -83,7 +83,7 @@ def test_a_replica_that_is_frozen_in_the_aborted_step_is_left_alone(
 
 
 KINDS = [
-    Job("fsdp"),
+    *in_full(Job("fsdp")),
     *in_rotation(
         Job("ddp", ("torchdata",), steps=24),
         Job("scaler", ("float16",), steps=24),

@@ -52,7 +52,6 @@ def test_rank_0_leaves_mid_epoch_and_another_is_killed(fleet, row, supports):
         it.swap(rank=0, phase=3)
         it.recover(rank=2, phase=0, node=4)  # the first step of an epoch: its end is repeated
         it.fail_over(rank=0, phase=6, node=3)
-        print("REACHED", it.reach())
         it.assert_identical()
 
 

@@ -3,9 +3,8 @@
 import pytest
 
 from support.fleets.fleet import Job, TrainingFleet, assert_same
-from support.marks import in_rotation
+from support.marks import in_full, in_rotation
 
-KINDS = [Job("ddp"), Job("fsdp")]
 #: For `make matrix`.
 MORE_KINDS = [
     *(Job("ddp", ("torchdata",)), Job("late_group", ("3",)), Job("held")),
@@ -22,7 +21,7 @@ MORE_KINDS = [
 @pytest.mark.quick
 @pytest.mark.parametrize(
     "job",
-    [*KINDS, *in_rotation(*MORE_KINDS)],
+    [Job("ddp"), *in_full(Job("fsdp")), *in_rotation(*MORE_KINDS)],
     ids=lambda job: "-".join((job.kind, *job.args)),
 )
 def test_a_rank_moves_and_nothing_else_changes(trained: TrainingFleet, job: Job) -> None:
@@ -37,6 +36,7 @@ def test_a_rank_moves_and_nothing_else_changes(trained: TrainingFleet, job: Job)
     assert_same(run, run.finish(), trained.control(run.job))
 
 
+@pytest.mark.matrix
 def test_rank_0_leaves_and_a_group_is_made_afterwards(trained: TrainingFleet) -> None:
     """The host of the old generation's store is gone by then."""
     run = trained.start(Job("late_group", ("24",)))

@@ -29,6 +29,7 @@ def test_a_stateful_loader_resumes_in_the_ranks_epoch(fleet, kind):
         it.assert_identical()
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("which", "moment", "phase"),
     [

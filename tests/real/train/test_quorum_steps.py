@@ -3,7 +3,6 @@
 import json
 import os
 import signal
-import subprocess
 import sys
 import time
 from pathlib import Path
@@ -14,6 +13,8 @@ from torch.distributed import TCPStore
 from gridagent.train.quorum import record
 from gridagent.train.quorum.messages import Part
 from support.accelerator import build
+from support.fleets.forkserver import shared
+from support.fleets.gpu_fleet import MODULES
 from support.programs import need
 
 SCRIPT = Path(__file__).parents[2] / "support/jobs/gated.py"
@@ -38,18 +39,17 @@ class Job:
             **env,
         }
         self.processes = {}
+        self.server = shared(MODULES, **build.environment()) if "gpu" in options else shared()
 
     def ranks(self, replicas):
         return [replica * self.width + shard for replica in replicas for shard in range(self.width)]
 
     def start(self, replica, **env):
         for rank in self.ranks([replica]):
-            with (self.folder / f"out-{rank}").open("a") as out:
-                self.processes[rank] = subprocess.Popen(
-                    [sys.executable, SCRIPT, self.folder, *self.options],
-                    env={**self.env, "RANK": str(rank), **env},
-                    stderr=out,
-                )
+            (out := self.folder / f"out-{rank}").touch()
+            argv = [sys.executable, str(SCRIPT), str(self.folder), *self.options]
+            own = {**self.env, "RANK": str(rank), **env}
+            self.processes[rank] = self.server.fork("python", argv, own, (os.devnull, os.devnull, str(out)))
 
     def output(self):
         return "\n".join(path.read_text() for path in sorted(self.folder.glob("out-*")))
@@ -129,7 +129,7 @@ def disturbed(job):
     return ends
 
 
-@pytest.mark.rotating
+@pytest.mark.matrix
 def test_replicas_that_were_late_or_replaced_end_equal(launch):
     disturbed(launch(3))
 

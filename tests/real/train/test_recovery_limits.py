@@ -14,6 +14,7 @@ from support.fleets.crash_fleet import CrashFleet
 from support.fleets.fleet import Job, Run, assert_same
 from support.fleets.recoveries import ended_run, watched
 from support.fleets.swap_fleet import wait_for
+from support.marks import in_full, in_rotation
 
 
 def job_of(kind: str, *args: str) -> Job:
@@ -36,8 +37,7 @@ CASES = [
     (job_of("behind", "schedule"), "kill:late:9:1", "recovered", ""),
     # module attributes other than parameters and buffers
     (job_of("flags"), "kill:late:9:1", "recovered", ""),
-]
-MORE_CASES = [
+    # more of each kind
     (job_of("behind", "moments"), "kill:late:9:1", "refused", "between end_step and the next batch"),
     (job_of("moments"), "kill:late:9:1", "ended", "the optimizers' state was changed before their step"),
     (job_of("behind", "rate"), "kill:late:9:1", "recovered", ""),
@@ -54,11 +54,13 @@ MORE_CASES = [
     (job_of("loop", "draw"), "kill:late:9:1", "ended", "did not come through session.batches()"),
     (job_of("epoch"), "kill:late:12:1", "recovered", ""),
 ]
-CASES += [pytest.param(*case, marks=pytest.mark.rotating) for case in MORE_CASES]
 
 
-@pytest.mark.matrix
-@pytest.mark.parametrize(("job", "fault", "ends", "why"), CASES, ids=lambda case: getattr(case, "kind", case))
+@pytest.mark.parametrize(
+    ("job", "fault", "ends", "why"),
+    [*in_full(*CASES[:2]), *in_rotation(*CASES[2:])],
+    ids=lambda case: getattr(case, "kind", case),
+)
 def test_recovery_is_bit_identical_or_reports_why_not(
     crashing: CrashFleet, job: Job, fault: str, ends: str, why: str
 ) -> None:

@@ -105,6 +105,7 @@ def test_from_the_command_line_and_a_standby_that_dies_costs_nothing(crashing: C
         assert it.finish() == 0
 
 
+@pytest.mark.matrix
 def test_a_freeze_blocks_a_takeover_and_a_frozen_standby_is_dropped(crashing: CrashFleet) -> None:
     with drill(crashing, Job("ddp"), "late:1", policy="auto = true\n") as it:
         it.do(runbook="standby-add", rank=1)

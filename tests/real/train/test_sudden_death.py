@@ -120,6 +120,7 @@ def test_ranks_whose_connections_broke_need_no_spare(crashing: CrashFleet) -> No
         assert it.finish() == 0
 
 
+@pytest.mark.matrix
 def test_a_device_is_evacuated_within_its_node(crashing: CrashFleet) -> None:
     with drill(crashing, Job("ddp", env=(("CUDA_VISIBLE_DEVICES", "0"),)), spares=0) as it:
         for gpu in "01":
