@@ -14,6 +14,7 @@ from gridctl.model.plans import Plan
 from support.fleets.forkserver import JOBS
 from support.fleets.scripts import EXAMPLES, RESTARTS, UNATTENDED, Script, ScriptFleet, script
 from support.fleets.swap_fleet import wait_for
+from support.marks import in_full
 
 PLAIN = "Plain loop, stock DataLoader"  # test_plain_loops.py has more of these
 ROWS = {
@@ -44,14 +45,21 @@ def supports(record_property, row):
     return note
 
 
-@rows
+@pytest.mark.parametrize("row", [*in_full(PLAIN), *(row for row in ROWS if row != PLAIN)])
 def test_rank_0_leaves_mid_epoch_and_another_is_killed(fleet, row, supports):
-    """Then a standby takes over rank 0."""
-    supports("swap", "kill", "standby")
+    supports("swap", "kill")
     with script(fleet, ROWS[row]) as it:
         it.swap(rank=0, phase=3)
         it.recover(rank=2, phase=0, node=4)  # the first step of an epoch: its end is repeated
-        it.fail_over(rank=0, phase=6, node=3)
+        it.assert_identical()
+
+
+@rows
+@pytest.mark.rotating
+def test_a_standby_takes_over(fleet, row, supports):
+    supports("standby")
+    with script(fleet, ROWS[row]) as it:
+        it.fail_over(rank=0, phase=6)
         it.assert_identical()
 
 

@@ -112,8 +112,7 @@ def fleet(name, request):
         yield made
 
 
-def lose_three_processes(it, row):
-    """A swap of rank 0, a kill of rank 1, and a standby for rank 0 on the node that rank 1 has left."""
+def swap_rank_0_and_kill_rank_1(it, row):
     it.swap(rank=0, phase=3)
     if row.is_sharded:
         it.spare(4)
@@ -124,7 +123,6 @@ def lose_three_processes(it, row):
         assert it.do(runbook="recover-rank").bit_identical
     else:
         it.recover(rank=1, phase=0, node=4)
-    it.fail_over(rank=0, phase=0, node=2)
     it.assert_identical(repeats=row.is_sharded)
 
 
@@ -152,7 +150,10 @@ def test_a_script_survives_every_recovery(fleet, name, record_property):
             "support", json.dumps({"row": name, "column": column, "lines": row.lines, "note": note})
         )
     with script(fleet, row.script) as it:
-        lose_three_processes(it, row)
+        swap_rank_0_and_kill_rank_1(it, row)
+    with script(fleet, row.script) as it:  # the scripts' 70 steps are too few for a third recovery
+        it.fail_over(rank=0, phase=0)
+        it.assert_identical()
     with script(fleet, row.script) as it:
         resume_and_lose_a_rank_under_a_budget(it, name)
     with script(fleet, replace(row.script, options=RESTARTS, world=2), UNATTENDED) as it:

@@ -191,12 +191,11 @@ class ScriptDrill(Drill):
         assert (plan.cost.steps_lost, plan.bit_identical) == (0, True), (plan.blockers, plan.unverified)
         return plan
 
-    def fail_over(self, rank: int, moment: str = "step", phase: int = 3, node: int = 0) -> None:
-        self.spare(node)
+    def fail_over(self, rank: int, moment: str = "step", phase: int = 3) -> None:
+        self.spare()
         self.do(runbook="standby-add", rank=rank)
-        epoch = self.job_view().epoch
         self.strike(rank, moment, phase)
-        assert chosen(self.wait_recovered(epoch + 1)) == ["standby"]
+        assert chosen(self.wait_recovered()) == ["standby"]
 
     def restart(self) -> None:
         """With `UNATTENDED` and `RESTARTS`: kill all ranks after a checkpoint.
