@@ -80,6 +80,7 @@ def test_the_job_resumes_from_a_checkpoint_and_rolls_back_to_a_snapshot(fleet, r
         it.restore(hold=20)
         it.spare()
         it.do(runbook="replicate", cadence=Cadence(4))
+        it.reach(it.reach() + 5)
         it.strike(1, phase=6)
         it.wait_stalled()
         assert it.do(runbook="recover-rank", source="memory").cost.steps_lost
